@@ -22,10 +22,10 @@ _REGROUPED = {
     ("dws", "dws.balancer"): "rebuild",
     ("dws", "dws.balancer.core"): "events",
     ("dws", "dws.balancer.members"): "health load policy",
-    ("dws", "dws.balancer.metadata"): "catalog entries",
     ("dws", "dws.balancer.replication"): "garbage maintenance repair",
     ("dws", "dws.balancer.requests"): "batch lookup placement",
     ("dws", "dws.client"): "outbox trace upload",
+    ("dws", "dws.compatibility.memory_catalog"): "catalog",
     ("dws", "dws.primitives"): "cache digest_set key_refusals units",
     ("dws", "dws.protocol"): """
         addresses config effects extras limits messages names page_reading places releases response_times
@@ -36,9 +36,13 @@ _REGROUPED = {
     ("dws.balancer", "dws.balancer.core"): "effects events jobs",
     ("dws.balancer", "dws.balancer.ha"): "followers log log_reader standby",
     ("dws.balancer", "dws.balancer.members"): "apps health load membership policy rejected_hellos server",
-    ("dws.balancer", "dws.balancer.metadata"): "catalog entries listing",
+    ("dws.balancer", "dws.balancer.metadata"): "listing",
     ("dws.balancer", "dws.balancer.replication"): "garbage maintenance rebalance repair",
     ("dws.balancer", "dws.balancer.requests"): "batch batches expiry leases lookup placement",
+    ("dws.balancer", "dws.compatibility"): "replica_map",
+    ("dws.balancer", "dws.compatibility.memory_catalog"): "catalog",
+    ("dws.balancer.replica_map", "dws.compatibility.replica_map"): "entries loading name_order saving",
+    ("dws.cli", "dws"): "compatibility",
     ("dws.cli", "dws.backup"): "restore_config restore_locks restore_plan restore_versions",
     ("dws.cli", "dws.cli.backups"): "backup restore",
     ("dws.cli", "dws.cli.deploys"): "certificate_wait releases site_urls sites",
@@ -53,6 +57,7 @@ _REGROUPED = {
     ("dws.cli", "dws.doctor"): "app_findings release_findings site_checks tenancy_findings",
     ("dws.cli", "dws.primitives"): "packed_list",
     ("dws.cli", "dws.sdk"): "batching",
+    ("dws.cli.compatibility", "dws.compatibility"): "bulk_changes deploy_losses host_rules old_signatures",
     ("dws.cli.diagnostics", "dws.doctor"): """
         app_findings backup_survey host_survey release_findings tenancy_findings""",
     ("dws.client", "dws.client.batching"): "caller shared_put shared_read",
@@ -83,6 +88,7 @@ _REGROUPED = {
     ("dws.nodes", "dws.auth"): "key_mismatch keyring keys",
     ("dws.nodes", "dws.backup"): "archive",
     ("dws.nodes", "dws.client"): "results",
+    ("dws.nodes", "dws.compatibility.replica_map"): "map_writer",
     ("dws.nodes", "dws.runtime"): "endpoints processes",
     ("dws.nodes", "dws.sdk"): "arguments async_client client content_types sources transfers",
     ("dws.nodes", "dws.sdk.transport"): "dispatcher",
@@ -99,36 +105,53 @@ _REGROUPED = {
     ("dws.s3", "dws.web.s3.wire"): """
         arguments bodies checksums chunks conditions cors errors form_parser json_documents metadata names
         part_layout periods signatures signatures_v2 tags targets upload_checks version_ids xml""",
+    ("dws.sim", "dws.compatibility.replica_map"): "saved_map",
     ("dws.sim", "dws.recording"): "recorder",
     ("dws.sim", "dws.sim.consistency"): "history linearization operations",
     ("dws.sim", "dws.sim.environment"): """
-        buckets disks observer options saved_map shared_catalog_disk shared_store topology wall_clock""",
+        buckets disks observer options shared_catalog_disk shared_store topology wall_clock""",
     ("dws.sim", "dws.sim.processes"): """
         app_node balancer_node client_node holder_node nodes peer_node program_node server_node""",
     ("dws.sim", "dws.sim.studies"): "demand layout queue_model whatif",
+    ("dws.sim.environment", "dws.compatibility.replica_map"): "saved_map",
+    ("dws.stores", "dws.compatibility.hashed_catalog"): "catalog_history",
+    ("dws.stores", "dws.compatibility.replica_map"): "replica_map_file",
     ("dws.stores", "dws.stores.catalog"): """
-        catalog_history catalog_rebuild catalog_store catalog_tables checked_records journal replica_map_file
-        shared_catalog_store""",
+        catalog_rebuild catalog_store checked_records journal shared_catalog_store""",
     ("dws.stores", "dws.stores.pages"): """
         compaction consistency_check disk_reads lifecycle page_files page_index page_layout page_log
         page_reader page_store page_tables page_transaction quarantine recovery segments staged_files
         writeback""",
+    ("dws.stores.catalog", "dws.balancer.recovery"): "rebuild_state",
+    ("dws.stores.catalog", "dws.compatibility.hashed_catalog"): "catalog_history settings_index",
+    ("dws.stores.catalog", "dws.compatibility.replica_map"): "replica_map_file",
     ("loadgen", "loadgen.reports"): "html_charts html_compare html_page html_report scaling thresholds",
     ("dws.sdk", "dws.client"): "results",
     ("dws.sdk", "dws.sdk.inputs"): "arguments content_types file_scan ignore_patterns sources",
 }  # fmt: skip
 
+_IN_MEMORY = "dws.compatibility.memory_catalog"
+_ENTRIES = f"{_IN_MEMORY}.entries dws.balancer.metadata.entries"
+_GROUPS = f"{_IN_MEMORY}.placement_groups dws.balancer.metadata.placement_groups"
+_NAME_INDEX = f"{_IN_MEMORY}.name_index dws.balancer.metadata.current_pages"
+_TABLES = (
+    "dws.compatibility.hashed_catalog.catalog_tables dws.stores.catalog.header"
+    " dws.stores.catalog.catalog_file"
+)
+
 #: Modules that were renamed, merged or split. Several new modules are separated by spaces.
 _RENAMED = {
     "dws.balancer.appending": "dws.balancer.ha.log_writer",
     "dws.balancer.decisions": "dws.balancer.core.commit_queue",
+    "dws.balancer.entries": _ENTRIES,
     "dws.balancer.front": "dws.balancer.request_router",
     "dws.balancer.fullness": "dws.balancer.replication.utilization",
-    "dws.balancer.groups": "dws.balancer.metadata.placement_groups",
+    "dws.balancer.groups": _GROUPS,
     "dws.balancer.hot": "dws.balancer.replication.hot_pages",
     "dws.balancer.lanes": "dws.balancer.replication.copy_queues",
+    "dws.balancer.metadata.name_index": _NAME_INDEX,
     "dws.balancer.news": "dws.balancer.ha.operator_notices",
-    "dws.balancer.order": "dws.balancer.metadata.name_index",
+    "dws.balancer.order": _NAME_INDEX,
     "dws.balancer.pairs": "dws.balancer.members.partitions",
     "dws.balancer.plausibility": "dws.balancer.requests.report_validation",
     "dws.balancer.refusals": "dws.balancer.members.rejected_hellos",
@@ -142,11 +165,11 @@ _RENAMED = {
     "dws.choices": "dws.balancer.requests.lookup",
     "dws.cli.backup_locks": "dws.backup.locked_versions dws.cli.backups.backup",
     "dws.cli.files.password_changes": "dws.sdk.stored_guards",
-    "dws.cli.files.removal": "dws.cli.files.lost_protection dws.cli.compatibility.bulk_changes",
+    "dws.cli.files.removal": "dws.cli.files.lost_protection dws.compatibility.bulk_changes",
     "dws.cli.front": "dws.settings.parsers",
     "dws.cli.groups": "dws.sdk.batching",
     "dws.cli.password_changes": "dws.sdk.stored_guards",
-    "dws.cli.removal": "dws.cli.files.lost_protection dws.cli.compatibility.bulk_changes",
+    "dws.cli.removal": "dws.cli.files.lost_protection dws.compatibility.bulk_changes",
     "dws.cli.settings": "dws.settings.resolution",
     "dws.client.apps": "dws.doctor.rules.app_summary",
     "dws.client.balancer_findings": "dws.doctor.rules.balancers",
@@ -170,10 +193,11 @@ _RENAMED = {
     "dws.diagnostics.doctor_tenancy": "dws.doctor.rules.tenancy",
     "dws.download": "dws.client.download dws.client.page_stream",
     "dws.elision": "dws.client.trace",
+    "dws.entries": _ENTRIES,
     "dws.following": "dws.webserver.registration",
     "dws.gateway.sites.checks": "dws.doctor.site_checks",
     "dws.gateway.sites.rules": "dws.access.site_rules",
-    "dws.groups": "dws.balancer.metadata.placement_groups",
+    "dws.groups": _GROUPS,
     "dws.host.overview.findings": "dws.doctor.host_findings",
     "dws.http.app_requests": "dws.web.sites.app_proxy.translate",
     "dws.http.app_talk": "dws.web.sites.app_proxy.upstream",
@@ -219,10 +243,10 @@ _RENAMED = {
     "dws.membership": "dws.balancer.members.membership dws.balancer.members.server",
     "dws.meter": "dws.balancer.replication.copy_queues",
     "dws.nodes.catalog_copies": "dws.nodes.catalog_snapshots",
-    "dws.nodes.catalog_store": "dws.stores.catalog.catalog_store dws.stores.catalog.catalog_tables",
+    "dws.nodes.catalog_store": f"dws.stores.catalog.catalog_store {_TABLES}",
     "dws.nodes.client_calls": "dws.sdk.calls",
     "dws.nodes.cluster_options": "dws.supervisor.options",
-    "dws.deploy.losses": "dws.cli.compatibility.deploy_losses",
+    "dws.deploy.losses": "dws.compatibility.deploy_losses",
     "dws.nodes.deploying": "dws.deploy.deploy",
     "dws.nodes.excluded": "dws.sdk.inputs.ignore_patterns",
     "dws.nodes.fetching": "dws.sdk.transport.page_fetcher",
@@ -277,6 +301,8 @@ _RENAMED = {
     "dws.store": "dws.stores.interface",
     "dws.stores.backup_archive": "dws.backup.archive",
     "dws.stores.backup_baseline": "dws.backup.baseline",
+    "dws.stores.catalog.catalog_tables": _TABLES,
+    "dws.stores.catalog_tables": _TABLES,
     "dws.stores.cleaning": "dws.stores.pages.compaction",
     "dws.stores.resuming": "dws.stores.pages.recovery",
     "dws.stores.store_lives": "dws.stores.pages.lifecycle",
@@ -318,9 +344,9 @@ OLD_NAMES = {
     "SuspectPages": "Suspects",
 }
 
-_ADAPTED = "dws.cli.compatibility.old_signatures"
-_BULK = "dws.cli.compatibility.bulk_changes"
-_HOST_RULES = "dws.cli.compatibility.host_rules"
+_ADAPTED = "dws.compatibility.old_signatures"
+_BULK = "dws.compatibility.bulk_changes"
+_HOST_RULES = "dws.compatibility.host_rules"
 
 #: Functions and classes that left a module, as old module: {old name: new place}. A place is a module, with
 #: `:name` if the name has changed too. The new object must accept every call that the old one accepted.
@@ -328,6 +354,11 @@ MOVED_NAMES = {
     "dws.balancer.history.rebuilding": {
         "with_history_from": "dws.balancer.history.rebuilding:rebuilt_record",
     },
+    "dws.balancer.metadata.catalog": dict.fromkeys(("HeldRecords", "SavedCopy"), f"{_IN_MEMORY}.catalog"),
+    "dws.balancer.metadata.entries": dict.fromkeys(
+        ("HEAD_BYTES", "Pages", "pack", "regroup", "unpack_head", "unpack_page"), f"{_IN_MEMORY}.entries"
+    ),
+    "dws.balancer.metadata.version_listing": {"order_names": f"{_IN_MEMORY}.version_listing"},
     "dws.balancer.requests.batch": {"validate_removal": _ADAPTED},
     "dws.bulk.moves.plan": {
         "MovedFile": f"{_BULK}:moved_file",
@@ -354,8 +385,8 @@ MOVED_NAMES = {
     "dws.console.services.traffic": {"TrafficInterval": "dws.protocol.traffic"},
     "dws.deploy.blobs": {"records": _ADAPTED},
     "dws.deploy.rule_files": {
-        "lost_password_warnings": "dws.cli.compatibility.deploy_losses",
-        "lost_rule_warnings": "dws.cli.compatibility.deploy_losses",
+        "lost_password_warnings": "dws.compatibility.deploy_losses",
+        "lost_rule_warnings": "dws.compatibility.deploy_losses",
     },
     "dws.deploy.uploads": {"Selection": "dws.deploy.file_filter"},
     "dws.doctor.rules.space": {
@@ -391,6 +422,7 @@ MOVED_NAMES = {
     "dws.sim.cluster": {"current_after": _ADAPTED},
     "dws.sim.fuzz": {"count_good_copies": _ADAPTED},
     "dws.stores.backup_archive": {"BackupLock": "dws.backup.base.manifest"},
+    "dws.stores.interface": {"MapWrite": "dws.compatibility.replica_map.entries"},
     "dws.supervisor.options": {"check_free_port": _ADAPTED, "check_http_port": f"{_ADAPTED}:check_free_port"},
     "dws.tenancy.bucket_history": {"with_default_history": _HOST_RULES},
     "dws.tenancy.config": {"is_public": _ADAPTED, "is_public_page": _ADAPTED},

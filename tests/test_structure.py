@@ -5,7 +5,7 @@
   Imports inside functions count; imports under `if TYPE_CHECKING:` do not. `__init__` may import importlib,
   to export lazily.
 - **Layers**: `patterns` imports nothing of `dws` or `loadgen`, and of libraries only zmq; `dws` nothing of
-  `loadgen`. Here imports for types count.
+  `loadgen`. Nothing imports `dws.compatibility` from outside. Here imports for types count.
 - **Rooms**: a room of `dws` imports only those below it (ROOMS), for types too.
 - **Circles**: no module imports itself by way of others, in a function or for types either. What an
   `__init__` exports lazily does not count.
@@ -37,12 +37,12 @@ SHELLS = (
     "patterns.zeromq", "patterns.easy", "patterns.demos", "patterns.bench",
     "dws.stores", "dws.settings", "dws.auth", "dws.runtime", "dws.sdk", "dws.web", "dws.nodes", "dws.deploy",
     "dws.supervisor", "dws.apps", "dws.filesystem", "dws.backup", "dws.host", "dws.cli", "dws.bulk",
-    "dws.doctor",
+    "dws.doctor", "dws.compatibility",
 )  # fmt: skip
 #: What lies in a shell's room and is pure: what the machines know of disks, and the machine of the job queue.
 PURE_IN_SHELLS = (
     "dws.stores", "dws.stores.interface", "dws.stores.shared_log", "dws.web.certificates.issuance",
-    "dws.web.certificates.problems", "dws.web.certificates.renewal", "dws.stores.catalog.rebuild_state",
+    "dws.web.certificates.problems", "dws.web.certificates.renewal",
     "dws.host.roster", "dws.host.report", "dws.host.overview.listing",
     "dws.host.coordinator.recovery", "dws.bulk.removal.plan", "dws.bulk.moves.rules",
     "dws.host.coordinator.steps", "dws.host.coordinator.plan", "dws.host.coordinator.votes",
@@ -56,17 +56,18 @@ PURE_IN_SHELLS = (
     "patterns.easy.feed", "dws.web.sites.app_proxy.dispatcher", "dws.web.sites.app_proxy.pace",
     "dws.web.sites.last_known.rules", "dws.bulk.edits", "dws.bulk.record", "dws.sdk.batching",
     "dws.doctor.rules", "dws.doctor.alerts.messages", "dws.doctor.alerts.state",
+    "dws.doctor.process_findings",
     "dws.doctor.watching.tracker", "dws.doctor.watching.notifier", "dws.doctor.alerts.receivers",
 )  # fmt: skip
 #: From the bottom to the top. Those of one floor know nothing of each other.
 ROOMS = (
     ("stores", "tenancy"), ("access",),
     ("client", "balancer", "webserver", "doctor.rules", "auth", "runtime"),
-    ("recording", "settings", "sdk", "web.server"), ("bulk",), ("sdk.client",),
+    ("stores.catalog", "recording", "settings", "sdk", "web.server"), ("bulk",), ("sdk.client",),
     ("sim", "nodes", "deploy", "supervisor", "web.certificates"),
     ("web.base", "apps", "host"),
     ("web.sites", "web.s3", "backup"), ("doctor", "backup.importing"), ("web.console", "filesystem"),
-    ("web.gateway",), ("cli",),
+    ("web.gateway",), ("cli",), ("compatibility",),
 )  # fmt: skip
 #: The clients join the calls of `sdk` and of `bulk`, so they are a layer above both.
 CLIENTS = dict.fromkeys(("dws.sdk.client", "dws.sdk.async_client", "dws.sdk.all_calls"), "dws.sdk.client")
@@ -284,6 +285,9 @@ def layer_problems(module: Module) -> Iterator[tuple[int, str]]:
             yield line, f"patterns imports the library {top}"
         elif module.top == "dws" and top == "loadgen":
             yield line, f"dws imports {name}"
+    for line, name in module.imported(module.nodes):
+        if room_of(name) == "dws.compatibility" != module.room:
+            yield line, f"{name} is only for programs that use released names"
 
 
 def room_problems(module: Module) -> Iterator[tuple[int, str]]:
@@ -406,7 +410,8 @@ def test_every_directory_of_modules_is_a_package() -> None:
 
 
 def test_no_folder_of_dws_has_too_many_modules() -> None:
-    assert len(list(ROOT.glob("dws/*/__init__.py"))) <= FOLDER_MAX_MODULES
+    packages = {path.parent.name for path in ROOT.glob("dws/*/__init__.py")}
+    assert len(packages - {"compatibility"}) <= FOLDER_MAX_MODULES
     counts = Counter(path.parent for path in modules("dws") if path.name != "__init__.py")
     assert {folder: count for folder, count in counts.items() if count > FOLDER_MAX_MODULES} == {}
 
@@ -448,6 +453,8 @@ def test_pure_modules_load_no_library_that_does_io() -> None:
 FOR_TYPES = "from typing import TYPE_CHECKING\nif TYPE_CHECKING:\n    "
 
 BAD = [
+    ("layers", "loadgen/a.py", "from dws import compatibility"),
+    ("layers", "dws/cli/a.py", "from dws.compatibility.host_rules import Move"),
     ("purity", "dws/a.py", "import zmq"),
     ("purity", "dws/a.py", "import os.path"),
     ("purity", "dws/a.py", "from os import path"),

@@ -1,7 +1,7 @@
 """The file of the saved replica map: appending, rewriting, and what a crash or a damaged disk leaves."""
 
-from dws.stores.catalog.replica_map_file import MAP_NAME, ReplicaMapFile
-from dws.stores.interface import MapWrite
+from dws.compatibility.replica_map.entries import MapWrite
+from dws.compatibility.replica_map.replica_map_file import MAP_NAME, ReplicaMapFile
 
 ENTRIES = [b"first", b"second", b"third"]
 

@@ -11,9 +11,10 @@ import lmdb
 import msgspec
 from msgspec.structs import replace
 
+from dws.balancer.metadata.layout import number_key
+from dws.compatibility.hashed_catalog.catalog_tables import CatalogTables, mark_history
 from dws.protocol.messages import Record, Revision, decode_record, encode
 from dws.protocol.names import page_key
-from dws.stores.catalog.catalog_tables import CatalogTables, mark_history, number_key
 from dws.stores.interface import Decision, StoredRevision
 
 #: The last byte of a key says whether its value is a Record or a (page name, Revision) pair.

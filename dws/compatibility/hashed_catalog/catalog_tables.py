@@ -1,4 +1,4 @@
-"""The catalog's on-disk layout: its LMDB databases, keys and values.
+"""The layout of a catalog file of the formats 1 to 4: its LMDB databases, keys and values.
 
 | database | key | value |
 | --- | --- | --- |
@@ -21,7 +21,7 @@
 """
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -30,10 +30,12 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from dws.balancer.metadata.layout import number_key
 from dws.errors import Refused
-from dws.protocol.limits import EPOCH_BITS, GIB
+from dws.protocol.limits import EPOCH_BITS
 from dws.protocol.messages import Record, encode
 from dws.protocol.names import page_key
+from dws.stores.catalog.header import start_key
 from dws.stores.interface import CatalogHead, KnownServer, RebuildState, SavedTime
 from dws.stores.store_directory import READ_SINCE, open_environment, wrong_format
 
@@ -47,17 +49,10 @@ HISTORY_FORMAT: Final = 4
 FORMAT_SINCE: Final = b"0.1.0"
 _HISTORY_SINCE: Final = b"0.2.0"
 _HAS_HISTORY: Final = b"history"
-#: The LMDB map size, which limits the file: enough for 100 million pages at about 400 bytes each. Beyond it,
-#: commits fail with Full.
-MAP_BYTES: Final = 64 * GIB
 POSITION: Final = b"place"
 TIME: Final = b"time"
 JOURNAL: Final = b"journal"
 _REBUILD: Final = b"rebuild"
-_NONCE_MASK: Final = (1 << 63) - 1
-
-
-RandomBytes = Callable[[int], bytes]
 
 
 class StoredHead(Struct):
@@ -174,10 +169,6 @@ def put_rebuild_state(txn: "lmdb.Transaction[bytes]", tables: CatalogTables, sta
     txn.put(_REBUILD, encode(state), db=tables.meta)
 
 
-def new_nonce(random_bytes: RandomBytes) -> int:
-    return int.from_bytes(random_bytes(8)) & _NONCE_MASK
-
-
 def write_start(txn: "lmdb.Transaction[bytes]", tables: CatalogTables, head: StoredHead, nonce: int) -> None:
     """Write the catalog header, and record this balancer startup by its number and random id (`nonce`)."""
     if head.epoch >= 1 << EPOCH_BITS:
@@ -196,14 +187,6 @@ def put_server(txn: "lmdb.Transaction[bytes]", tables: CatalogTables, server: Kn
     txn.put(number_key(server.number), encode(server), db=tables.servers)
     if server.number > _last_number(txn, tables):
         txn.put(b"last-number", number_key(server.number), db=tables.meta)
-
-
-def number_key(number: int) -> bytes:
-    return number.to_bytes(8, "big")
-
-
-def start_key(epoch: int, nonce: int) -> bytes:
-    return number_key(epoch) + number_key(nonce)
 
 
 def forget_key(forget_at: float, batch: bytes) -> bytes:

@@ -10,9 +10,10 @@ from typing import Final
 
 import lmdb
 
+from dws.balancer.metadata.layout import number_key
+from dws.compatibility.hashed_catalog.catalog_tables import CatalogTables, decision_number
 from dws.protocol.messages import Record, decode_record
 from dws.protocol.names import CONFIG_PREFIX, RESERVATIONS_PREFIX, RESERVED_PREFIX, page_key
-from dws.stores.catalog.catalog_tables import CatalogTables, decision_number, number_key
 from dws.stores.interface import Decision
 
 INDEXED_PREFIXES: Final = (CONFIG_PREFIX, RESERVATIONS_PREFIX)

@@ -22,28 +22,13 @@ from msgspec.structs import replace
 
 from dws.access.exposure import controls_access
 from dws.access.site_rules import FILE_MAX_BYTES
-from dws.compatibility.memory_catalog.entries import (
-    PageEntry,
-    Pages,
-    is_kept,
-    kept_key,
-    name_in,
-    pack,
-    regroup,
-    unpack_head,
-    unpack_page,
-)
+from dws.balancer.metadata.entries import is_kept, kept_key, name_in
+from dws.balancer.metadata.placement_groups import CONFIG_COPIES, GUARD_COPIES, LOG_COPIES, GroupKey
+from dws.compatibility.memory_catalog.entries import PageEntry, Pages, pack, regroup, unpack_head, unpack_page
 from dws.compatibility.memory_catalog.expiry_index import ExpiryIndex
 from dws.compatibility.memory_catalog.history_index import HistoryIndex
 from dws.compatibility.memory_catalog.name_index import NameIndex
-from dws.compatibility.memory_catalog.placement_groups import (
-    CONFIG_COPIES,
-    GUARD_COPIES,
-    LOG_COPIES,
-    GroupKey,
-    PlacementGroup,
-    PlacementGroups,
-)
+from dws.compatibility.memory_catalog.placement_groups import PlacementGroup, PlacementGroups
 from dws.compatibility.memory_catalog.tenants import Tenants
 from dws.protocol.limits import INLINE_MAX_BYTES, MANIFEST_BUCKETS
 from dws.protocol.messages import Record

@@ -41,21 +41,6 @@ _BATCH_BYTES: Final = 16
 unpack_page: Final = _HEAD.unpack_from
 #: Returns the same fields up to the group number, which is all that lookups need.
 unpack_head: Final = Layout("<QQ32sBI").unpack_from
-_KEPT: Final = "\0"
-
-
-def kept_key(name: str, version: int) -> str:
-    """Return the catalog's key for a version of a page that is kept but not current."""
-    return f"{name}{_KEPT}{version:x}"
-
-
-def is_kept(key: str) -> bool:
-    return _KEPT in key
-
-
-def name_in(key: str) -> str:
-    """Return the name of the page that a catalog key belongs to."""
-    return key.partition(_KEPT)[0]
 
 
 class _Rest(Struct, array_like=True, gc=False):

@@ -8,7 +8,8 @@ from collections.abc import Mapping
 from heapq import heapify, heappop, heappush
 from typing import Final
 
-from dws.compatibility.memory_catalog.entries import kept_key
+from dws.balancer.metadata.entries import kept_key
+from dws.balancer.metadata.history_index import latest_time
 from dws.compatibility.memory_catalog.name_index import NameIndex
 from dws.protocol.messages import Revision
 from dws.stores.interface import PageChange
@@ -18,12 +19,6 @@ from dws.tenancy.history import folder_of
 _SLACK: Final = 4
 #: (the time from which the history period runs, page name, version)
 _Dropped = tuple[float, str, int]
-
-
-def latest_time(revision: Revision) -> float:
-    """Return the latest time at which something happened to a version."""
-    own = max(revision.since, revision.until, revision.dropped_at, revision.noticed_at)
-    return max(own, revision.page_since or 0.0, revision.earlier[-1].until if revision.earlier else 0.0)
 
 
 class HistoryIndex:

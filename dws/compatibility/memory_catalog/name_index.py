@@ -15,7 +15,7 @@ from collections.abc import Container, Iterable
 from itertools import islice
 from typing import Final
 
-from dws.protocol.limits import NAME_MAX_BYTES
+from dws.balancer.metadata.current_pages import AFTER_FOLDER
 
 #: The page names indexed per step, if no sorted block of names is rebuilt. Lookups are served between steps.
 STEP: Final = 250
@@ -26,8 +26,6 @@ _MANY: Final = 2048
 _FEW: Final = 512
 #: The number of block rebuilds after which one step of a folder listing returns.
 _RENEWALS: Final = 4
-#: A folder name plus this suffix sorts after every name in the folder, since no name can be that long.
-AFTER_FOLDER: Final = "\U0010ffff" * (NAME_MAX_BYTES // 4)
 
 
 class NameIndex:
@@ -73,7 +71,7 @@ class NameIndex:
         return True
 
     def _buffer(self, name: str, is_new: bool) -> int:
-        """Buffer a name for its sorted block, and merge a full buffer. Return the cost (1 without a merge)."""
+        """Buffer a name for its sorted block, and merge a full buffer. Return the cost (at least 1)."""
         at = bisect_right(self._firsts, name) - 1
         buffer = self._buffers[at]
         buffer.append(name)

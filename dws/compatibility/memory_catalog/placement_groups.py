@@ -9,22 +9,13 @@ per page. Free slots are reused before the arrays grow.
 from array import array
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
-from typing import Any, Final, NamedTuple
+from typing import Any
 
 from msgspec import Struct
 
-#: The replica counts of configuration records, and of pages that protect others. The cluster default is
-#: enough, but every server gets a copy, so that a rebuild from any server finds them.
-CONFIG_COPIES: Final = -1
-GUARD_COPIES: Final = -2
-#: Audit entries and ACME state go to every server too, because nobody can upload a lost one again.
-LOG_COPIES: Final = -3
-EVERYWHERE: Final = (CONFIG_COPIES, GUARD_COPIES, LOG_COPIES)
-
-
-class GroupKey(NamedTuple):
-    copies: int  # the requested replica count, 0 for the cluster default, or one of EVERYWHERE
-    holders: tuple[int, ...]  # server numbers, ascending
+from dws.balancer.metadata.placement_groups import (
+    GroupKey,
+)
 
 
 class PlacementGroup(Struct, dict=True):

@@ -7,8 +7,9 @@ from typing import Final
 from msgspec.structs import replace
 
 from dws.balancer.metadata.config_index import ConfigIndex
+from dws.balancer.metadata.tenants import charged_folder
 from dws.protocol.messages import FolderUsage, Record
-from dws.protocol.names import LOCKS, MULTIPART_PARTS, RELEASES_FOLDER, RESERVED_PREFIX
+from dws.protocol.names import LOCKS, RELEASES_FOLDER, RESERVED_PREFIX
 from dws.protocol.namespace import Kind, folder_marker, kind_of
 from dws.protocol.releases import state_name
 from dws.tenancy.history import NO_HISTORY, HistoryPolicy, folder_of, history_of
@@ -19,14 +20,6 @@ _SITE_STATE: Final = state_name("")
 #: The endings of the pages that are counted differently from the others in their folder.
 _SPECIAL_ENDINGS: Final = (*LOCKS, _SITE_STATE, folder_marker(""), RELEASES_FOLDER.removesuffix("/"))
 _EMPTY: Final = FolderUsage()
-
-
-def charged_folder(name: str) -> str | None:
-    """Return the top-level folder whose quota a page counts towards: ROOT for a top-level file, or None."""
-    if (kind := kind_of(name)) is Kind.UPLOAD:
-        is_part = name.startswith(MULTIPART_PARTS)
-        return name.removeprefix(MULTIPART_PARTS).partition("/")[0] if is_part else None
-    return folder_of(name) if kind.is_charged and not name.endswith(_SITE_STATE) else None
 
 
 class Tenants:

@@ -1,1 +1,1 @@
-"""The saved replica map, which spares a starting balancer from reading every web server's page list."""
+"""The file in which an in-memory catalog saves the locations of its pages. No balancer reads this file."""

@@ -16,7 +16,7 @@ from typing import Final
 import msgspec
 from msgspec import Raw, Struct
 
-from dws.balancer.metadata.catalog import SavedCopy
+from dws.compatibility.memory_catalog.catalog import SavedCopy
 
 PARTITIONS: Final = 256
 
@@ -106,3 +106,21 @@ class MapSize(Struct):
 
 decode_entry: Final = msgspec.msgpack.Decoder(MapEntry).decode
 decode_rows: Final = msgspec.msgpack.Decoder(dict[str, Row]).decode
+
+
+class MapWrite(Struct):
+    """An update of a balancer's saved replica map, which is a sequence of encoded entries.
+
+    While the map is rewritten, a new file grows beside the current one, which it replaces when complete.
+
+    Attributes:
+        changes: An entry to append to the current file, or b"".
+        rewritten: Entries to append to the new file.
+        begins: Create the new file first.
+        ends: Finally replace the current file with the new one.
+    """
+
+    changes: bytes = b""
+    rewritten: list[bytes] = []
+    begins: bool = False
+    ends: bool = False

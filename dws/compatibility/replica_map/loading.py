@@ -14,10 +14,10 @@ from typing import Final
 
 from msgspec import Raw
 
-from dws.balancer.metadata.catalog import Catalog, SavedCopy
 from dws.balancer.metadata.entries import is_kept, name_in
-from dws.balancer.metadata.version_listing import order_names
-from dws.balancer.replica_map.entries import (
+from dws.compatibility.memory_catalog.catalog import Catalog, SavedCopy
+from dws.compatibility.memory_catalog.version_listing import order_names
+from dws.compatibility.replica_map.entries import (
     PARTITIONS,
     Kind,
     MapEntry,
@@ -28,7 +28,7 @@ from dws.balancer.replica_map.entries import (
     decode_rows,
     partition_of,
 )
-from dws.balancer.replica_map.name_order import NO_RANK, NameOrder, WrongRanks
+from dws.compatibility.replica_map.name_order import NO_RANK, NameOrder, WrongRanks
 from dws.protocol.messages import Record
 from dws.protocol.names import bucket_of, page_key, record_hash
 from dws.stores.interface import CatalogEntry, CatalogHead

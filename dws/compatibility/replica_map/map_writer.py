@@ -12,10 +12,11 @@ from typing import Final
 
 import zmq
 
-from dws.balancer.replica_map.loading import load_catalog
-from dws.balancer.replica_map.saving import MapSaver, SaveSettings
-from dws.stores.catalog.replica_map_file import ReplicaMapFile
-from dws.stores.interface import CatalogStore, MapWrite
+from dws.compatibility.replica_map.entries import MapWrite
+from dws.compatibility.replica_map.loading import load_catalog
+from dws.compatibility.replica_map.replica_map_file import ReplicaMapFile
+from dws.compatibility.replica_map.saving import MapSaver, SaveSettings
+from dws.stores.interface import CatalogStore
 from dws.stores.store_directory import SyncFailed
 from patterns.zeromq.process import release_freed_memory
 from patterns.zeromq.reactor import Reactor

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from dws.compatibility.replica_map.entries import MapWrite
 from dws.stores.catalog.checked_records import checked_record, read_checked
-from dws.stores.interface import MapWrite
 from dws.stores.store_directory import sync_file
 
 MAP_NAME: Final = "replica-map"

@@ -7,10 +7,10 @@ from typing import Final
 
 from msgspec import Raw
 
-from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.replica_map.entries import decode_entry, decode_rows
-from dws.balancer.replica_map.loading import load_catalog
-from dws.balancer.replica_map.saving import MapSaver, SaveSettings
+from dws.compatibility.memory_catalog.catalog import Catalog
+from dws.compatibility.replica_map.entries import decode_entry, decode_rows
+from dws.compatibility.replica_map.loading import load_catalog
+from dws.compatibility.replica_map.saving import MapSaver, SaveSettings
 from dws.protocol.messages import encode
 from dws.stores.interface import CatalogEntry, CatalogHead
 

@@ -11,14 +11,16 @@ from itertools import takewhile
 
 from msgspec import Raw, Struct
 
-from dws.balancer.metadata.catalog import Catalog, Inventory, SavedCopy
-from dws.balancer.metadata.entries import kept_key, unpack_head
-from dws.balancer.metadata.version_listing import names_from, order_names
-from dws.balancer.replica_map.entries import (
+from dws.balancer.metadata.entries import kept_key
+from dws.compatibility.memory_catalog.catalog import Catalog, Inventory, SavedCopy
+from dws.compatibility.memory_catalog.entries import unpack_head
+from dws.compatibility.memory_catalog.version_listing import names_from, order_names
+from dws.compatibility.replica_map.entries import (
     HolderSet,
     Kind,
     MapEntry,
     MapSize,
+    MapWrite,
     Row,
     Rows,
     Summary,
@@ -26,7 +28,6 @@ from dws.balancer.replica_map.entries import (
 )
 from dws.protocol.messages import encode
 from dws.protocol.names import MASK_64, bucket_of, page_key, record_hash
-from dws.stores.interface import MapWrite
 
 
 class SaveSettings(Struct, frozen=True):

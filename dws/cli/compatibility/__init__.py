@@ -1,1 +1,0 @@
-"""Code that exists only for programs that import names of earlier releases."""
