@@ -332,7 +332,7 @@ SAMPLES: list[tuple[str, Any, bytes | None]] = [
     (REPLY, HostsBehind(["h2"], True), None),
     (REQUEST, Follow("h2", EPOCH, NONCE, DECISION, True, True), None),
     (REPLY, Followed(DECISION, [], Horizon(VERSION, [OLD])), None),
-    (REQUEST, ReadCatalog(BATCH, 0), None),
+    (REQUEST, ReadCatalog(BATCH, 0, 5), None),
     (REPLY, CatalogData(BATCH, len(SMALL_BODY)), SMALL_BODY),
     (REQUEST, Fetch([("/index.html", VERSION), ("/gone", VERSION), ("/film", VERSION)]), None),
     (REPLY, Fetched([len(SMALL_BODY), NOT_HELD, NO_ROOM]), SMALL_BODY),
