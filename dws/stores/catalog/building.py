@@ -7,6 +7,8 @@ import logging
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
+from itertools import groupby
+from operator import itemgetter
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -26,6 +28,9 @@ _log = logging.getLogger("dws.balancer")
 
 #: The tables that are not in the order of the names, and that loading an entry does not read.
 _SORTED_LATER: Final = (layout.MEMBERS, layout.RANKS, layout.DROPPED, layout.EXPIRING, layout.DUE)
+#: VERSIONS is not in that order either. Its rows are counted from the members after sorting.
+_WRITTEN_LATER: Final = (*_SORTED_LATER, layout.VERSIONS)
+_SHORT_NAME_BYTES: Final = 255
 _PROGRESS_S: Final = 5.0
 _Item = TypeVar("_Item")
 
@@ -39,7 +44,8 @@ class _SortingView(FileView):
 
     def write(self, changes: Changes) -> None:
         self._later.extend((key, it) for key, it in changes.items() if it and key.startswith(_SORTED_LATER))
-        super().write({key: it for key, it in changes.items() if not key.startswith(_SORTED_LATER)})
+        self._later.extend(_version_row(key) for key in changes if key.startswith(layout.MEMBERS))
+        super().write({key: it for key, it in changes.items() if not key.startswith(_WRITTEN_LATER)})
 
 
 def build_catalog(
@@ -59,12 +65,22 @@ def build_catalog(
             tables.write_all()
             view.txn.abort()
         tables = ScratchTables(FileView(file))
-        for key, value in _logged(later, later.count, f"{activity}, step 3 of 3"):
+        for key, value in _counted(_logged(later, later.count, f"{activity}, step 3 of 3")):
             tables.put(key, value)
         tables.write_all()
         fill_header(header := Header(tables))
         header.flush()
         tables.write_all()
+
+
+def space_for(entry: CatalogEntry) -> int:
+    """Return a measured upper limit for the disk space that an entry takes while a catalog is built."""
+    size_bytes, name_bytes = len(encode(entry)), len(entry.name.encode())
+    is_indexed = entry.expires if isinstance(entry, Record) else not entry.revision.is_current
+    # The sorted runs and each index repeat the name, and large rows leave much of their disk pages empty.
+    if is_indexed or name_bytes > _SHORT_NAME_BYTES:
+        return 4 * size_bytes + 14 * name_bytes + 500
+    return 4 * size_bytes + 2 * name_bytes + 150
 
 
 def _row_of(entry: CatalogEntry) -> Row:
@@ -75,6 +91,22 @@ def _row_of(entry: CatalogEntry) -> Row:
 def _entry_in(row: Row) -> CatalogEntry:
     _, _, rank = row[0].partition(b"\0")
     return _decode_revision(row[1]) if rank else decode_record(row[1])
+
+
+def _version_row(member_key: bytes) -> Row:
+    """Return a member's key in VERSIONS, with the number of its subgroup."""
+    key = layout.VERSIONS + layout.version_key(layout.version_in(member_key))
+    return key, member_key[len(layout.MEMBERS) : -layout.POSITION_BYTES]
+
+
+def _counted(rows: Iterable[Row]) -> Iterator[Row]:
+    """Yield sorted rows, with the results of `_version_row` added up for each version."""
+    for key, same in groupby(rows, itemgetter(0)):
+        if key.startswith(layout.VERSIONS):
+            counts = {int.from_bytes(number): sum(1 for _ in it) for (_, number), it in groupby(same)}
+            yield key, encode(counts)
+        else:
+            yield from same
 
 
 def _logged(items: Iterable[_Item], total: int, step: str) -> Iterator[_Item]:

@@ -69,12 +69,9 @@ class EarlierCatalog:
     def _value(self, key: bytes, kind: type[_Value]) -> _Value | None:
         return msgspec.msgpack.decode(raw, type=kind) if (raw := self._get("meta", key)) else None
 
-    def size(self) -> tuple[int, int]:
-        """Return the number of rows in all databases, and the bytes that they occupy."""
+    def row_count(self, *databases: str) -> int:
         with self._environment.begin() as txn:
-            stats = [txn.stat(database) for database in self._databases.values()]
-        size_bytes = sum(it["psize"] * (it["leaf_pages"] + it["overflow_pages"]) for it in stats)
-        return sum(it["entries"] for it in stats), size_bytes
+            return sum(txn.stat(self._databases[it])["entries"] for it in databases if it in self._databases)
 
     def copy_head(self, header: Header) -> None:
         """Copy everything but the entries and the outcomes. The journal stays valid for the new header."""

@@ -5,19 +5,23 @@ starts again. Until the rename, the host's gateway serves public sites from the 
 """
 
 import logging
+from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
 import lmdb
+import msgspec
 
+from dws.balancer.metadata.tables import DamagedCatalog
 from dws.errors import Full
 from dws.protocol.limits import MIB
 from dws.stores.catalog import freshness
-from dws.stores.catalog.building import build_catalog
+from dws.stores.catalog.building import build_catalog, space_for
 from dws.stores.catalog.catalog_file import EARLIER_FORMATS, FORMAT, open_file, remove_file, stored_format
 from dws.stores.catalog.catalog_rebuild import replace_catalog
 from dws.stores.catalog.earlier_formats import EarlierCatalog
+from dws.stores.interface import CatalogEntry
 from dws.stores.preallocation import is_out_of_space
 from dws.stores.store_directory import CATALOG_NAME, free_disk_bytes
 
@@ -26,8 +30,8 @@ _log = logging.getLogger("dws.balancer")
 _MIGRATING: Final = f"{CATALOG_NAME}.migrating"
 #: The files in which earlier releases saved the locations.
 _OBSOLETE: Final = ("replica-map", "replica-map.rewriting")
-#: The new file and the sorted runs take up to this multiple of the old file's data.
-_SPACE_FACTOR: Final = 4
+#: The disk space for the outcome of one write.
+_OUTCOME_BYTES: Final = 400
 
 
 def migrate(directory: Path, map_bytes: int) -> None:
@@ -39,19 +43,19 @@ def migrate(directory: Path, map_bytes: int) -> None:
             return
         cleanup.callback(remove_file, new_file)
         old = EarlierCatalog(environment)
-        row_count, size_bytes = old.size()
-        needed_bytes = _SPACE_FACTOR * size_bytes + MIB
         try:
             _offer_to_gateway(directory, old)
-            if free_disk_bytes(directory) < needed_bytes:
-                raise _no_space(directory, needed_bytes)
             _log.info("migrating the catalog from format %s to format %d", found, FORMAT)
-            build_catalog(
-                new_file, map_bytes, old.entries(), old.copy_header, "migrating the catalog", row_count
-            )
+            entries, count = _if_they_fit(directory, old), old.row_count("pages", "history")
+            build_catalog(new_file, map_bytes, entries, old.copy_header, "migrating the catalog", count)
+        except msgspec.DecodeError as error:
+            raise DamagedCatalog(
+                f"cannot migrate {directory / CATALOG_NAME}, because a record is damaged: {error}. Move this"
+                " file away. Unless the cluster has other balancers, then start this one once with --rebuild"
+            ) from error
         except (OSError, lmdb.Error) as error:
             if is_out_of_space(error, directory):
-                raise _no_space(directory, needed_bytes) from error
+                raise _no_space(directory, f"ran out of space ({error})") from error
             raise
         environment.close()
         for name in _OBSOLETE:
@@ -63,15 +67,25 @@ def migrate(directory: Path, map_bytes: int) -> None:
 def _offer_to_gateway(directory: Path, old: EarlierCatalog) -> None:
     """Make a catalog from before 0.6.0 usable as the last known state."""
     if not old.has_settings_index:
-        old.index_settings()
         # A single balancer's catalog has every acknowledged change.
         if not old.is_shared and not (directory / freshness.CONFIRMED_NAME).exists():
             freshness.confirm(directory)
+        # This comes last, because the index tells the next attempt that nothing is left to do.
+        old.index_settings()
 
 
-def _no_space(directory: Path, needed_bytes: int) -> Full:
-    return Full(
-        f"{directory}: migrating the catalog needs {needed_bytes // MIB + 1:,} MiB of free disk space, but"
-        f" {free_disk_bytes(directory) // MIB:,} MiB are free. The catalog is unchanged; free some space, or"
-        " enlarge the disk"
-    )
+def _if_they_fit(directory: Path, old: EarlierCatalog) -> Iterator[CatalogEntry]:
+    """Yield the entries. If they would fill the disk, stop early, and raise Full with the space for all."""
+    free_bytes, needed_bytes = free_disk_bytes(directory), MIB + _OUTCOME_BYTES * old.row_count("batches")
+    for entry in old.entries():
+        needed_bytes += space_for(entry)
+        if needed_bytes <= free_bytes:
+            yield entry
+    if needed_bytes > free_bytes:
+        needed = f"needs {needed_bytes // MIB + 1:,} MiB of free disk space"
+        raise _no_space(directory, f"{needed}, but {free_bytes // MIB:,} MiB are free")
+
+
+def _no_space(directory: Path, problem: str) -> Full:
+    remedy = "The catalog is unchanged; free some space, or enlarge the disk"
+    return Full(f"{directory}: migrating the catalog {problem}. {remedy}")
