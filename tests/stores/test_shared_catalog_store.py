@@ -2,17 +2,19 @@
 back."""
 
 from collections.abc import Sequence
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from dws.balancer.ha.log import next_step
-from dws.errors import Refused, Stale
+from dws.errors import IntegrityError, Refused, Stale
 from dws.protocol.limits import RECORD_FORMAT
 from dws.protocol.messages import Record, encode
 from dws.stores.catalog.catalog_store import LmdbCatalogStore
 from dws.stores.catalog.shared_catalog_store import SharedLmdbCatalogStore, install_copy
 from dws.stores.interface import Decision, LogEntry, LogStep, Position, SharedCatalogStore
+from tests.stores.hashed_catalogs import write_hashed
 
 CLUSTER = b"c" * 16
 LOG = Position(b"l" * 16)
@@ -120,3 +122,26 @@ def test_interrupted_copy_leaves_the_catalog_unchanged(tmp_path: Path) -> None:
     again = SharedLmdbCatalogStore(tmp_path)
     assert names(again) == {"/a": 1, "/b": 1}
     again.close()
+
+
+def test_truncated_or_damaged_snapshot_leaves_the_catalog_unchanged(tmp_path: Path) -> None:
+    with closing(SharedLmdbCatalogStore(target := tmp_path / "catalog")) as store:
+        store.take_in(STEPS[:2])
+        store.copy_to(tmp_path / "copy")
+        store.take_in(STEPS[2:])
+    good, files = (tmp_path / "copy").read_bytes(), {*target.iterdir()}
+    # The last record, which marks the end, has 21 bytes.
+    for at in (0, 5, 23, 40, len(good) // 2, len(good) - 21, len(good) - 1):
+        for bad in (good[:at], good[:at] + bytes([good[at] ^ 1]) + good[at + 1 :]):
+            with pytest.raises(IntegrityError, match="damaged or incomplete"):
+                install_copy(target, [bad])
+            assert {*target.iterdir()} == files
+    with closing(SharedLmdbCatalogStore(target)) as store:
+        assert store.position == STEPS[-1].position
+
+
+def test_catalog_file_from_a_leader_of_an_earlier_release_is_installed(tmp_path: Path) -> None:
+    write_hashed(tmp_path, put(1, "/a").puts, {("meta", b"place"): encode(LOG)})
+    install_copy(tmp_path / "standby", [(tmp_path / "catalog.mdb").read_bytes()])
+    with closing(SharedLmdbCatalogStore(tmp_path / "standby")) as store:
+        assert (names(store), store.position) == ({"/a": 1}, LOG)

@@ -4,6 +4,7 @@ After SIGNATURE come the records of checked_records.py. Each has a msgpack list 
 keys. An empty list ends the stream, so a truncated one is never taken for a smaller catalog.
 """
 
+import sys
 from collections.abc import Iterator
 from contextlib import closing
 from itertools import chain
@@ -20,6 +21,7 @@ from dws.stores.catalog.checked_records import checked_record, read_checked
 from dws.stores.catalog.lmdb_rows import LmdbRows
 
 SIGNATURE: Final = b"dws catalog snapshot 5\n"
+_LMDB_MAGIC: Final = (0xBEEFC0DE).to_bytes(4, sys.byteorder)
 
 _decode_rows = msgspec.msgpack.Decoder(list[Row]).decode
 
@@ -32,13 +34,19 @@ def snapshot_of(rows: LmdbRows) -> Iterator[bytes]:
 
 
 def is_snapshot(file: Path) -> bool:
+    """Return False for an LMDB file. Anything else is a snapshot, though it may be a damaged one."""
+    return _LMDB_MAGIC not in _start_of(file)
+
+
+def _start_of(file: Path) -> bytes:
     with file.open("rb") as opened:
-        return opened.read(len(SIGNATURE)) == SIGNATURE
+        return opened.read(len(SIGNATURE))
 
 
 def read_snapshot(file: Path) -> Iterator[Row]:
     """Yield the rows of a snapshot. Raises IntegrityError where it is damaged or truncated."""
-    for payload, _ in read_checked(file, SIGNATURE, 0, len(SIGNATURE)):
+    records = read_checked(file, SIGNATURE, 0, len(SIGNATURE)) if _start_of(file) == SIGNATURE else ()
+    for payload, _ in records:
         if not (rows := _decode_rows(payload)):
             return
         yield from rows
