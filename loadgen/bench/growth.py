@@ -5,6 +5,7 @@ What lives here: filling clusters and measuring before and after. What must not:
 
 import time
 from collections.abc import Iterable
+from contextlib import closing
 from pathlib import Path
 from typing import Final
 
@@ -12,13 +13,15 @@ import psutil
 
 from dws.errors import DwsError
 from dws.protocol.config import Config
-from dws.stores.catalog.replica_map_file import ReplicaMapFile
+from dws.runtime.processes import node_environment
+from dws.stores.catalog.catalog_store import LmdbCatalogStore
+from dws.stores.catalog.replay import replayed
 from dws.supervisor.options import ClusterOptions
 from dws.supervisor.supervisor import Supervisor
 from loadgen.bench.driving import DriverFailed, Measured, drive
 from loadgen.bench.jobs import Lookups, Puts
 from loadgen.bench.run import Run
-from loadgen.bench.stages import WEBSERVERS, cluster, in_a_place, nodes_of, reads, store
+from loadgen.bench.stages import WEBSERVERS, cluster, in_a_place, nodes_of, reads, replaced_balancer, store
 from loadgen.connecting import connect
 from patterns.zeromq import interrupts
 
@@ -63,7 +66,7 @@ def _note(run: Run, key: str, value: float, measured: Measured | None = None) ->
 def _many_pages(run: Run, place: Path) -> None:
     few, many = run.sizes.grow_few, run.sizes.grow_many
     run.say(f"growth: {few:,} pages, then {many:,}")
-    options = ClusterOptions(data=place / "dws", webservers=WEBSERVERS, port=0, restart_first_s=0.1)
+    options = ClusterOptions(data=place / "dws", webservers=WEBSERVERS, port=0, restart=False)
     running = Supervisor(options)
     try:
         running.start()
@@ -109,19 +112,25 @@ def _lookup_cost(run: Run, running: Supervisor, place: Path, stored: Iterable[tu
     return measured.cpu["balancer"]
 
 
+def forget_locations(directory: Path) -> None:
+    """Make a stopped balancer read the page list of every web server at its next start."""
+    with closing(LmdbCatalogStore(directory)) as catalog_store, catalog_store.file.rows() as rows:
+        catalog_store.awaits_checkpoints = True
+        catalog = replayed(rows)
+        for server in list(catalog.inventories):
+            catalog.forget(server)
+        catalog_store.write_checkpoint(catalog.checkpoint())
+
+
 def _restart_balancer(run: Run, running: Supervisor) -> float:
     """Seconds from its first answer until it knows every copy on every server again."""
-    before = running.node("balancer").pid
     running.kill("balancer")
-    # With its saved replica map, the balancer would have no copies to synchronize.
-    ReplicaMapFile(running.options.data / "balancer").remove()
+    forget_locations(running.options.data / "balancer")
     until_s = time.monotonic() + _SYNCED_WITHIN_S
     began_s = 0.0
-    with run.watched():
+    with run.watched(), replaced_balancer(running, node_environment()):
         while time.monotonic() < until_s:
             interrupts.sleep(_POLL_S)
-            if running.node("balancer").pid in (0, before):
-                continue
             with connect(running.endpoint, timeout_s=_SOON_S) as client:
                 try:
                     servers = client.status().servers

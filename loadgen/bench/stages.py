@@ -9,6 +9,8 @@ whom he is compared. Data are fresh in each round.
 
 import os
 import shutil
+import subprocess
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -49,6 +51,7 @@ from loadgen.connecting import connect, own_cluster
 from loadgen.histogram import from_plain, merged
 from loadgen.measured import ClientResult
 from loadgen.plan import Plan, filling, made_up
+from patterns.address import Address
 from patterns.zeromq import interrupts
 
 WEBSERVERS: Final = 4
@@ -567,3 +570,16 @@ STAGES: Final[Stages] = (
     (tuple(table.APPS_DWS), measure_app),
     (tuple(table.APPS_PEER), measure_app_peer),
 )
+
+
+@contextmanager
+def replaced_balancer(running: Supervisor, environment: dict[str, str]) -> Iterator[None]:
+    """Run a balancer on the port and the directory of one that was killed, and that is not restarted."""
+    command = [sys.executable, "-P", "-m", "dws", "serve", "balancer", "--log-level", "error"]
+    command += ["--port", str(Address.parse(running.endpoint).port)]
+    command += ["--data", str(running.options.data / "balancer")]
+    with subprocess.Popen(command, env=environment) as process:
+        try:
+            yield
+        finally:
+            process.terminate()

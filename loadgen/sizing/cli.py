@@ -24,7 +24,7 @@ MARKER: Final = "sizing-run"
 @click.option(
     "--baseline",
     type=LocalPath(exists=True, file_okay=False, path_type=Path),
-    help="The source tree of another dws release. The step `restart` also restarts its balancer.",
+    help="The source tree of a release with the same catalog format. `restart` also restarts its balancer.",
 )
 def sizing(data: Path, pages: int, only: tuple[str, ...], baseline: Path | None) -> int:
     """Measure memory, restarts and long commands on a cluster with many pages.

@@ -13,19 +13,17 @@ from typing import Final
 
 import click
 from blake3 import blake3
+from msgspec.structs import replace
 
-from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.replica_map.entries import MapSize
-from dws.balancer.replica_map.loading import load_catalog
-from dws.balancer.replica_map.saving import MapSaver, SaveSettings
 from dws.errors import DwsError
 from dws.protocol.config import Config
 from dws.protocol.extras import pack_extra
 from dws.protocol.limits import BATCH_MAX_PAGES, RECORD_FORMAT
 from dws.protocol.messages import Record
 from dws.protocol.names import make_version
+from dws.stores.catalog.catalog_file import FileView
 from dws.stores.catalog.catalog_store import LmdbCatalogStore
-from dws.stores.catalog.replica_map_file import ReplicaMapFile
+from dws.stores.catalog.replay import replayed
 from dws.stores.interface import Blob, Decision, StoreBatch
 from dws.stores.pages.page_store import LmdbPageStore
 from dws.supervisor.options import ClusterOptions
@@ -36,9 +34,8 @@ PREFIX: Final = "/restic/"
 WEBSERVERS: Final = 4
 _PAGE_BYTES: Final = 200
 _CONTENT_TYPE: Final = "application/octet-stream"
-#: The catalog's keys are hashes, so each of its commits rewrites most of the file. Fewer commits are quicker.
-_CATALOG_COMMIT_PAGES: Final = 1_000_000
-_STORE_COMMIT_PAGES: Final = 20_000
+_PROGRESS_PAGES: Final = 1_000_000
+_COMMIT_PAGES: Final = 20_000
 
 
 def page(number: int) -> tuple[str, bytes]:
@@ -73,37 +70,27 @@ def create_cluster(data: Path, count: int) -> None:
             )
             for it in store.head.servers
         }
-        catalog, _ = load_catalog(store.head, (), (), 0.0)
+        store.awaits_checkpoints = True
+        catalog = replayed(view := FileView(store.file))
         pairs, epoch = list(combinations(disks, 2)), store.head.epoch
-        uncommitted: list[Record] = []
-        for start in range(0, count, _STORE_COMMIT_PAGES):
+        for start in range(0, count, _COMMIT_PAGES):
             interrupts.check()
-            end = min(count, start + _STORE_COMMIT_PAGES)
+            end = min(count, start + _COMMIT_PAGES)
             blobs = [_blob(number, epoch, time.time()) for number in range(start, end)]
-            for blob in blobs:
-                catalog.show(blob.record, (), 0.0)
-                uncommitted.append(blob.record)
+            # The store needs only the decision's number, because the checkpoint has its pages.
+            store.commit([decision := Decision(store.decision + 1, bytes(16), 0, [], [], 0.0)], epoch)
+            catalog.apply(replace(decision, puts=[blob.record for blob in blobs]), (), 0.0)
             for number, disk in disks.items():
                 own = [blob for index, blob in enumerate(blobs) if number in pairs[index % len(pairs)]]
                 _store(disk, own)
-                catalog.hold_all(number, [blob.record for blob in own], 0.0)
+                catalog.add_server(number)
+                catalog.inventories[number].hold_all([blob.record for blob in own], 0.0)
                 catalog.inventories[number].change_number = disk.number
-            if len(uncommitted) >= _CATALOG_COMMIT_PAGES or end == count:
-                store.commit([Decision(store.head.decision + end, bytes(16), 0, uncommitted, [], 0.0)], epoch)
-                uncommitted = []
+            store.write_checkpoint(catalog.checkpoint())
+            view.renew()
+            catalog.tables.written()
+            if end % _PROGRESS_PAGES == 0 or end == count:
                 click.echo(f"{end:,} of {count:,} pages stored", err=True)
-        _save_map(catalog, data / "balancer")
-
-
-def _save_map(catalog: Catalog, directory: Path) -> None:
-    """Save the replica map, as a balancer that had received the pages would have done."""
-    saver = MapSaver(catalog, MapSize(), SaveSettings(rewrite_min=-1, step_s=0), 0.0)
-    file = ReplicaMapFile(directory)
-    while (write := saver.poll(0.0)) is not None:
-        file.write(write)
-        saver.written()
-        if write.ends:
-            return
 
 
 def _store(disk: LmdbPageStore, blobs: list[Blob]) -> None:

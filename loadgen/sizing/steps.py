@@ -21,22 +21,21 @@ from typing import Final, TypeVar
 import psutil
 from msgspec import Struct
 
-from dws.balancer.metadata.catalog import Catalog
 from dws.errors import DwsError, OutcomeUnknown, TimedOut, TryAgain, Unavailable, Unreachable
 from dws.protocol.config import Config
 from dws.protocol.limits import BATCH_MAX_PAGES
 from dws.protocol.messages import LEADING
 from dws.runtime.processes import node_environment
 from dws.stores.catalog.catalog_store import LmdbCatalogStore
-from dws.stores.catalog.replica_map_file import MAP_NAME
+from dws.stores.catalog.replay import replayed
 from dws.supervisor.options import ClusterOptions, balancer_name
 from dws.supervisor.supervisor import Supervisor
+from loadgen.bench.stages import replaced_balancer
 from loadgen.sizing.checks import add_customers, measure_checks
 from loadgen.sizing.pages import PREFIX, WEBSERVERS, create_cluster, metadata, page
-from patterns.address import Address
 from patterns.zeromq import interrupts
 
-#: This share of the pages is uploaded, so that the saved replica map has a typical amount of recent changes.
+#: This share of the pages is uploaded, to measure uploads into a large catalog.
 _UPLOADED_SHARE: Final = 0.05
 #: Enough random pages that a read needs every web server.
 _READ_PAGES: Final = 100
@@ -52,6 +51,10 @@ _CHECKS_MIN: Final = 3
 #: A new cluster begins with its daily scrub, which would take half of a small host's CPU during every step.
 _CONFIG: Final = Config(scrub_bytes_s=0)
 _NOT_YET: Final = (OutcomeUnknown, TimedOut, TryAgain, Unavailable, Unreachable)
+_OPEN_CATALOG: Final = (
+    "import pathlib, sys; from dws.stores.catalog.catalog_store import LmdbCatalogStore;"
+    " LmdbCatalogStore(pathlib.Path(sys.argv[1])).close()"
+)
 
 _Result = TypeVar("_Result")
 
@@ -103,10 +106,10 @@ def upload(run: Sizing, first: int) -> None:
 
 def _load_s(directory: Path) -> float:
     began = time.monotonic()
-    with closing(LmdbCatalogStore(directory)) as store:
-        catalog = Catalog(store.load())
+    with closing(LmdbCatalogStore(directory)) as store, store.file.rows() as rows:
+        catalog = replayed(rows)
         elapsed_s = time.monotonic() - began
-    assert catalog.page_count
+    assert catalog.totals.pages
     return elapsed_s
 
 
@@ -138,25 +141,21 @@ def restart(run: Sizing) -> None:
 
 def _restart_baseline(run: Sizing, source: Path) -> None:
     """Kill the balancer, and start that of another release in its place."""
+    environment = node_environment() | {"PYTHONPATH": str(source.resolve())}
+    # A balancer that refuses the catalog would otherwise be awaited for an hour.
+    command = [sys.executable, "-P", "-c", _OPEN_CATALOG, str(run.data / "balancer")]
+    opened = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    if opened.returncode:
+        reason = opened.stderr.strip().rpartition("\n")[2]
+        raise DwsError(f"the baseline cannot open the catalog ({reason}). Run its own `dws-loadgen sizing`")
     with run.cluster(restart=False) as cluster, ExitStack() as stack:
-        port = Address.parse(cluster.endpoint).port
-        command = [sys.executable, "-P", "-m", "dws", "serve", "balancer", "--port", str(port)]
-        command += ["--data", str(run.data / "balancer"), "--log-level", "error"]
-        environment = node_environment() | {"PYTHONPATH": str(source.resolve())}
-
-        def begin() -> None:
-            stack.callback(stack.enter_context(subprocess.Popen(command, env=environment)).terminate)
-
+        begin = partial(stack.enter_context, replaced_balancer(cluster, environment))
         _outage(run, cluster, "restart of the baseline after SIGKILL", ["balancer"], then=begin)
 
 
 def failover(run: Sizing) -> None:
     """Measure the loss of the leader among three balancers, and a start of all three at once."""
     names = [balancer_name(number + 1) for number in range(_BALANCERS)]
-    for name in names[1:]:
-        # A standby that has run before has a map of its own. The first one must read every page list.
-        (run.data / name).mkdir(exist_ok=True)
-        shutil.copy(run.data / names[0] / MAP_NAME, run.data / name)
     with run.cluster(balancers=_BALANCERS) as cluster:
         _outage(run, cluster, "restart of three balancers after SIGKILL", names)
         cluster.wait_until_alive(_WAIT_S)
