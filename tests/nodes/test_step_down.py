@@ -10,7 +10,7 @@ import pytest
 from dws.balancer.core.effects import EndRun
 from dws.nodes import balancer, balancer_ha
 from dws.nodes.balancer_node import BalancerNode, BalancerSettings
-from dws.nodes.map_writer import MapWriter
+from dws.nodes.working_catalog import WorkingCatalog
 from patterns.zeromq import interrupts
 
 
@@ -44,7 +44,7 @@ def test_reload_after_step_down_frees_the_old_catalog_and_exits_on_sigterm(setti
             assert catalogs[0]() is None
             signal.raise_signal(signal.SIGTERM)
             pytest.fail("the signal was lost")
-        loaded = MapWriter(*arguments)
+        loaded = WorkingCatalog(*arguments)
         catalogs.append(weakref.ref(loaded.catalog))
         return loaded
 
@@ -52,7 +52,7 @@ def test_reload_after_step_down_frees_the_old_catalog_and_exits_on_sigterm(setti
         raise SystemExit
 
     step_down_at_once(monkeypatch)
-    monkeypatch.setattr(balancer_ha, "MapWriter", load)
+    monkeypatch.setattr(balancer_ha, "WorkingCatalog", load)
     monkeypatch.setattr(interrupts, "end_now", end_now)
     with pytest.raises(SystemExit):
         balancer.serve(settings)

@@ -13,6 +13,7 @@ import requests
 import dws
 from dws.cli import exits
 from dws.runtime.processes import node_environment
+from dws.stores.catalog.catalog_store import LmdbCatalogStore
 from tests.host.load import Load
 from tests.launcher.commands import finish
 from tests.launcher.supervised import ROOT
@@ -117,6 +118,21 @@ def test_backups_of_either_version_keep_a_password_in_force(shared_cluster, old_
     admin.remove_password(folder)
     assert "not restored" in old_dws(shared_cluster, "restore", tmp_path / "new", folder, check=False).stderr
     assert admin.stat([name]) == [None]
+
+
+def test_previous_release_refuses_a_migrated_catalog_without_changing_it(previous, tmp_path):
+    def open_with_previous():
+        program = (
+            "import pathlib, dws.stores.catalog.catalog_store as it; it.LmdbCatalogStore(pathlib.Path())"
+        )
+        command, variables = [sys.executable, "-c", program], node_environment() | previous
+        return subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, check=False)
+
+    assert open_with_previous().returncode == 0
+    LmdbCatalogStore(tmp_path).close()
+    migrated = (tmp_path / "catalog.mdb").read_bytes()
+    assert b"start dws 0.7.0 or later" in open_with_previous().stderr
+    assert (tmp_path / "catalog.mdb").read_bytes() == migrated
 
 
 def test_earlier_agents_refuse_a_host_on_which_this_version_has_run(hosts, previous, tmp_path_factory):

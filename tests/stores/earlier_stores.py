@@ -13,6 +13,7 @@ A change of format adds a file, with the same pages, and keeps the others.
 | page-4 | 0.2.0 | only a stopped `web-1`, in which the page FRAGMENTED is a directory of fragments |
 | backup-2 | 0.2.0 | a backup of that cluster |
 | backup-4 | 0.5.0 | two encrypted backups of a restore of backup-2; the second also has ADDED |
+| catalog-5 | 0.7.0 | only the `balancer` of page-3-catalog-4, after its web servers have reported |
 """
 
 import tarfile
@@ -26,6 +27,7 @@ ARCHIVES = [_EARLIER / "page-2-catalog-1.tar.xz", _EARLIER / "page-3-catalog-3.t
 OF_SEVERAL = _EARLIER / "page-3-catalog-2.tar.xz"
 BACKUP = _EARLIER / "backup-1.tar.xz"
 WITH_HISTORY = _EARLIER / "page-3-catalog-4.tar.xz"
+ORDERED_CATALOG = _EARLIER / "catalog-5.tar.xz"
 BACKUP_WITH_LOCKS = _EARLIER / "backup-2.tar.xz"
 ENCRYPTED_BACKUP = _EARLIER / "backup-4.tar.xz"
 #: Its recovery key, whose 32 bytes are all 0x42.

@@ -7,11 +7,11 @@ from random import Random
 import pytest
 
 from dws.errors import Unavailable
-from dws.stores.catalog import catalog_store
 from dws.stores.catalog.catalog_reader import CatalogReader
 from dws.stores.catalog.catalog_store import LmdbCatalogStore
 from dws.stores.catalog.installation_lock import installation_lock
 from tests.stores.decisions import decision, loaded, record
+from tests.stores.hashed_catalogs import DECISION, write_hashed
 
 SETTINGS = ["/_dws/config/buckets/a", "/_dws/config/domains/a.test", "/_dws/apps/shop"]
 NAMES = [*SETTINGS, "/a", "/a/_headers", "/b/_dws/config/x", "/_dws/audit/1"]
@@ -37,12 +37,9 @@ def test_reader_sees_every_committed_change_whether_or_not_it_was_checkpointed(t
             }
 
 
-def test_catalog_that_an_older_release_changed_is_refused_until_it_is_indexed(tmp_path, monkeypatch):
-    with closing(LmdbCatalogStore(tmp_path)) as store:
-        store.commit([decision(1, [record(SETTINGS[0])])], store.head.epoch)
-        loaded(store)
-        monkeypatch.setattr(catalog_store, "update_index", lambda *_: None)
-        store.commit([decision(2, [record(SETTINGS[1]), record("/a")], [SETTINGS[0]])], store.head.epoch)
+def test_catalog_that_an_older_release_changed_is_refused_until_it_is_indexed(tmp_path):
+    stale_index = {("meta", b"settings-decision"): (DECISION - 1).to_bytes(8)}
+    write_hashed(tmp_path, [record(SETTINGS[1]), record("/a")], stale_index)
     with pytest.raises(Unavailable, match="another dws version"):
         CatalogReader(tmp_path)
     LmdbCatalogStore(tmp_path).close()

@@ -16,13 +16,15 @@ import lmdb
 import msgpack
 import pytest
 
+from dws.balancer.metadata.layout import OUTCOME_ENDS, OUTCOMES
+from dws.balancer.metadata.tables import scan
 from dws.errors import ConfigError, Full, Refused
 from dws.protocol.limits import EPOCH_BITS, RECORD_FORMAT
-from dws.protocol.messages import Record, encode
-from dws.protocol.names import page_key
+from dws.protocol.messages import Record
 from dws.stores.catalog import catalog_store
 from dws.stores.catalog.catalog_rebuild import write_rebuilt
 from dws.stores.catalog.catalog_store import CATALOG_NAME, JOURNAL_NAME, LmdbCatalogStore
+from dws.stores.catalog.replay import replayed
 from dws.stores.interface import KnownServer, RememberedBatch
 from tests.stores.decisions import NOW, Clock, batch_id, decision, loaded, record
 from tests.stores.interruptions import reopening
@@ -30,14 +32,15 @@ from tests.stores.interruptions import reopening
 ROOT = Path(__file__).resolve().parent.parent.parent
 
 
-def count(store: LmdbCatalogStore, table: str) -> int:
-    store._checkpoint()
-    return count_in_lmdb(store, table)
+def count(store: LmdbCatalogStore, table: bytes) -> int:
+    store._flush_journal()
+    with store.file.rows() as rows:
+        return len(list(scan(rows, table)))
 
 
-def count_in_lmdb(store: LmdbCatalogStore, table: str) -> int:
-    with store._environment.begin() as txn:
-        return txn.stat(getattr(store._tables, table))["entries"]
+def pages_without_journal(store: LmdbCatalogStore) -> int:
+    with store.file.rows() as rows:
+        return replayed(rows).totals.pages
 
 
 Opener = Callable[..., LmdbCatalogStore]
@@ -102,19 +105,6 @@ def test_the_decision_number_is_never_lowered(opener: Opener) -> None:
     assert opener().head.decision == 8
 
 
-def test_old_catalog_without_the_newer_fields_is_readable(opener: Opener) -> None:
-    """Records without `copies`, servers without `draining`, no last number."""
-    store = opener()
-    with store._environment.begin(write=True) as txn:
-        old = msgpack.packb(msgpack.unpackb(encode(record("/a")))[:-1])
-        txn.put(page_key("/a"), old, db=store._tables.pages)
-        known = {"number": 4, "server": b"s" * 16, "name": "web-4"}
-        txn.put((4).to_bytes(8), msgpack.packb(known), db=store._tables.servers)
-    store = opener()
-    assert loaded(store) == {"/a": record("/a")}
-    assert (store.head.servers, store.head.last_number) == ([KnownServer(4, b"s" * 16, "web-4")], 4)
-
-
 def test_expired_batch_outcomes_are_deleted(store: LmdbCatalogStore, clock: Clock) -> None:
     epoch = store.head.epoch
     store.commit([decision(n, keep_s=n + 0.5) for n in range(1, 11)], epoch)
@@ -124,21 +114,21 @@ def test_expired_batch_outcomes_are_deleted(store: LmdbCatalogStore, clock: Cloc
     remembered = [n for n in range(1, 11) if store.outcome(batch_id(n))]
     assert remembered == [3, 6, 7, 8, 9, 10]
     store.commit([decision(20), decision(21)], epoch)
-    assert count(store, "batches") == 6 + 2
+    assert count(store, OUTCOMES) == 6 + 2
     clock.now = NOW + 100
     store.commit([decision(22), decision(23)], epoch)
-    assert count(store, "batches") == count(store, "forget") == 4
+    assert count(store, OUTCOMES) == count(store, OUTCOME_ENDS) == 4
 
 
 def test_commit_deletes_a_bounded_number_of_expired_batches(store: LmdbCatalogStore, clock: Clock) -> None:
     epoch, factor = store.head.epoch, catalog_store.FORGET_FACTOR
     store.commit([decision(n, keep_s=1) for n in range(1, 101)], epoch)
-    assert count(store, "batches") == 100
+    assert count(store, OUTCOMES) == 100
     clock.now = NOW + 10
     store.commit([decision(1000)], epoch)
-    assert count(store, "batches") == 100 - factor + 1
+    assert count(store, OUTCOMES) == 100 - factor + 1
     store.commit([], epoch)
-    assert count(store, "batches") == 100 - factor + 1
+    assert count(store, OUTCOMES) == 100 - factor + 1
 
 
 def test_full_catalog_refuses_the_commit_and_stays_usable(opener: Opener) -> None:
@@ -173,9 +163,9 @@ def test_decisions_are_recovered_from_the_journal_after_a_crash(
         decision(3, server=server),
     ):
         store.commit([each], store.head.epoch)
-    assert not count_in_lmdb(store, "pages"), "or this is no test of the journal"
-    assert loaded(store) == {"/a": record("/a", 2)}
+    assert not pages_without_journal(store), "or this is no test of the journal"
     crashed = as_after_a_crash(store, tmp_path / "crashed")
+    assert loaded(store) == {"/a": record("/a", 2)}
     clock.now += 50
     for epoch in (2, 3):
         again = LmdbCatalogStore(crashed, wall_clock=clock)
@@ -191,7 +181,7 @@ def test_crash_after_any_commit_loses_no_decision(opener: Opener, tmp_path: Path
     for number in range(1, 13):
         store.commit([decision(number, [record("/a", number), record(f"/{number}")])], store.head.epoch)
         if number % 5 == 0:
-            store._checkpoint()
+            store._flush_journal()
         again = LmdbCatalogStore(as_after_a_crash(store, tmp_path / str(number)))
         assert again.head.decision == number
         assert loaded(again) == {"/a": record("/a", number)} | {
@@ -205,10 +195,10 @@ def test_idle_catalog_checkpoints_decisions_into_lmdb(store: LmdbCatalogStore) -
     store.commit([decision(1, [record("/a")])], store.head.epoch)
     wait_s = store.rest()
     assert wait_s is not None and 0 < wait_s < 1
-    assert not count_in_lmdb(store, "pages")
+    assert not pages_without_journal(store)
     store._committed_at -= wait_s
     assert store.rest() is None
-    assert count_in_lmdb(store, "pages") == 1
+    assert pages_without_journal(store) == 1
 
 
 def test_full_journal_is_checkpointed_and_reused(opener: Opener, tmp_path: Path) -> None:
@@ -219,14 +209,14 @@ def test_full_journal_is_checkpointed_and_reused(opener: Opener, tmp_path: Path)
         pages = [record(f"/{number % 7}/{page}/{'x' * 900}", number) for page in range(50)]
         store.commit([decision(number, pages)], store.head.epoch)
         expected |= {page.name: page for page in pages}
-    assert count_in_lmdb(store, "pages")
+    assert pages_without_journal(store)
     assert (store.path / JOURNAL_NAME).stat().st_size == size
     again = LmdbCatalogStore(as_after_a_crash(store, tmp_path / "crashed"))
     assert loaded(again) == expected == loaded(store)
     again.close()
 
 
-def test_a_catalog_that_was_closed_is_one_file_of_the_first_format(opener: Opener) -> None:
+def test_a_catalog_that_was_closed_is_one_file_that_names_its_format(opener: Opener) -> None:
     store = opener()
     store.commit([decision(1, [record("/a")])], store.head.epoch)
     store.close()
@@ -234,7 +224,7 @@ def test_a_catalog_that_was_closed_is_one_file_of_the_first_format(opener: Opene
     with lmdb.open(str(store.path / CATALOG_NAME), subdir=False, max_dbs=8, readonly=True) as environment:
         meta = environment.open_db(b"meta", create=False)
         with environment.begin(db=meta) as txn:
-            assert msgpack.unpackb(txn.get(b"head"))["format"] == 1
+            assert msgpack.unpackb(txn.get(b"head"))["format"] == 5
 
 
 WRITER = dedent("""

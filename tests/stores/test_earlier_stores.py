@@ -12,11 +12,13 @@ from dws.auth.keys import ClusterKeys
 from dws.backup.archive import Archive
 from dws.backup.encrypted.keys import RecoveryKey
 from dws.backup.targets import open_reader
+from dws.balancer.metadata.consistency import check_catalog
 from dws.errors import Refused
 from dws.protocol.messages import Record
 from dws.protocol.names import RESERVED_PREFIX, epoch_of
-from dws.stores.catalog import catalog_tables
+from dws.stores.catalog import catalog_file
 from dws.stores.catalog.catalog_store import LmdbCatalogStore
+from dws.stores.catalog.replay import replayed
 from dws.stores.catalog.shared_catalog_store import SharedLmdbCatalogStore
 from dws.stores.interface import GOOD, Part, StoredRevision
 from dws.stores.pages import page_tables
@@ -34,6 +36,7 @@ from tests.stores.earlier_stores import (
     HISTORY,
     LEFT_ON_DRAINED,
     OF_SEVERAL,
+    ORDERED_CATALOG,
     PAGES,
     PUBLIC_TEST_KEY,
     WEBSERVERS,
@@ -86,8 +89,12 @@ def test_every_page_is_in_the_backup(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("server", WEBSERVERS)
-def test_every_version_and_lock_is_in_the_catalog_with_history(server: str, tmp_path: Path) -> None:
-    unpack(WITH_HISTORY, tmp_path)
+@pytest.mark.parametrize("archives", [[WITH_HISTORY], [WITH_HISTORY, ORDERED_CATALOG]], ids=["4", "5"])
+def test_every_version_and_lock_is_in_the_catalog_with_history(
+    archives: list[Path], server: str, tmp_path: Path
+) -> None:
+    for archive in archives:
+        unpack(archive, tmp_path)
     with closing(LmdbCatalogStore(tmp_path / "balancer")) as catalog:
         entries = list(catalog.load())
     current = {it.name: it for it in entries if isinstance(it, Record)}
@@ -106,6 +113,14 @@ def test_every_version_and_lock_is_in_the_catalog_with_history(server: str, tmp_
     assert history == HISTORY
     assert [it.name for it in revisions if it.revision.earlier] == ["/kept/restored"]
     assert [it.name for it in revisions if it.revision.was_removed] == ["/kept/removed", "/vault/removed"]
+
+
+def test_ordered_catalog_has_valid_checksums_indexes_and_locations(tmp_path: Path) -> None:
+    unpack(ORDERED_CATALOG, tmp_path)
+    with closing(LmdbCatalogStore(tmp_path / "balancer")) as store, store.file.rows() as rows:
+        assert list(rows.verified())
+        check_catalog(catalog := replayed(rows))
+        assert {len(entry.holders) for entry in catalog.pages.values()} == {2}
 
 
 def test_every_locked_version_is_in_the_backup_with_locks(tmp_path: Path) -> None:
@@ -153,7 +168,7 @@ def open_catalog(path: Path) -> None:
 
 LATER = [
     pytest.param(open_pages, page_tables, b"9", "page store", id="pages"),
-    pytest.param(open_catalog, catalog_tables, 9, "catalog", id="catalog"),
+    pytest.param(open_catalog, catalog_file, 9, "catalog", id="catalog"),
 ]
 
 

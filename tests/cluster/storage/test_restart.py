@@ -3,14 +3,18 @@
 import random
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from dws.errors import NotFound, TimedOut
 from dws.protocol.limits import MIB
-from dws.stores.catalog.replica_map_file import MAP_NAME
+from dws.stores.catalog.catalog_file import CatalogFile
+from dws.stores.catalog.replay import replayed
+from dws.stores.store_directory import CATALOG_NAME
+from loadgen.bench.growth import forget_locations
 from tests.launcher.launch import NodeCluster
 from tests.launcher.wire import Wire
 from tests.waiting import until
@@ -122,19 +126,23 @@ def test_acknowledged_puts_survive_killing_all_nodes_at_once(cluster: Make) -> N
         running.check_stored(name, acknowledged[name])
 
 
+def saved_copies(directory: Path) -> int:
+    with closing(CatalogFile(directory / CATALOG_NAME)) as file, file.rows() as rows:
+        return sum(len(entry.holders) for entry in replayed(rows).pages.values())
+
+
 def test_restarted_balancer_remembers_the_copies_on_servers_that_are_down(cluster: Make) -> None:
     running = cluster(webservers=2, **PATIENT)
-    saved = running.directory / "balancer" / MAP_NAME
     running.admin.put({"/saved": b"saved"})
-    until(lambda: saved.exists() and b"/saved" in saved.read_bytes(), "the replica map is saved")
+    until(lambda: saved_copies(running.directory / "balancer") == 2, "a checkpoint has both copies")
     running.kill(*running.nodes)
     running.start("balancer")
     with running.client() as client:
         assert {holder.state for holder in client.stat(["/saved"])[0].holders} == {"joining"}
     running.kill("balancer")
-    # A map that cannot be read or written costs only time.
-    saved.unlink()
-    saved.mkdir()
+    # A catalog without locations costs only time.
+    forget_locations(running.directory / "balancer")
+    assert saved_copies(running.directory / "balancer") == 0
     running.start(*running.nodes)
     running.wait_alive()
     running.check_stored("/saved", b"saved")
