@@ -7,7 +7,7 @@ import threading
 import pytest
 
 from dws.errors import OverBound
-from dws.protocol.messages import Dropped
+from dws.protocol.messages import Dropped, encode
 from dws.stores.pages import page_index, page_reader, page_tables
 from dws.stores.pages.page_files import PageFiles
 from dws.stores.pages.page_store import LmdbPageStore
@@ -181,3 +181,17 @@ def test_change_list_is_limited_to_the_message_size(
     assert [change.number for change in found] == [5, 6]
     monkeypatch.setattr(page_reader, "CHANGES_MAX_BYTES", 1)
     assert [change.number for change in store.changes(4, 100) or []] == [5]
+
+
+def test_trimming_the_log_reads_only_entries_from_before_the_start(
+    opener: Opener, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(page_index, "LOG_MAX_BYTES", 1000)
+    put(opener(), "/earlier", 1, 1)
+    store, get, read = opener(), page_index.Edits.get, []
+    monkeypatch.setattr(page_index.Edits, "get", lambda self, *entry: read.append(entry) or get(self, *entry))
+    for version in range(2, 40):
+        put(store, "/p" * version, version, 1)
+    assert read == [("changes", page_tables.change_key(1))]
+    kept = next(filter(None, (store.changes(since, 100) for since in range(40))))
+    assert store._counters.state.log_bytes == sum(len(encode(change)) for change in kept)

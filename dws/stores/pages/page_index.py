@@ -67,6 +67,9 @@ class IndexCounters(NamedTuple):
 
     state: StoreState
     oldest: int
+    #: The sizes of the log's entries since the store was opened. LMDB gives a value's size only after reading
+    #: all of the value, block by block, and an entry that is old enough to trim is rarely in the cache.
+    log_sizes: tuple[int, ...] = ()
 
 
 class Edits:
@@ -76,7 +79,8 @@ class Edits:
         self, tables: PageTables, txn: "lmdb.Transaction[bytes]", pending: PendingIndex,
         counters: IndexCounters, live: LiveBytes,
     ) -> None:  # fmt: skip
-        state, self._oldest = counters
+        state, self._oldest, log_sizes = counters
+        self._log_sizes = list(log_sizes)
         # Used only to read the part of the index that is in LMDB.
         self.txn = txn
         self.tables = tables
@@ -154,6 +158,7 @@ class Edits:
         self.number += 1
         self._mine.changes[change_key(self.number)] = encoded
         self._log_bytes += len(encoded)
+        self._log_sizes.append(len(encoded))
 
     def _set_extent(self, key: bytes, extent: bytes) -> None:
         segment, _, size = unpack_extent(extent)
@@ -192,7 +197,7 @@ class Edits:
         for segment, size in self._growth.items():
             self._live.add(segment, size)
         state = StoreState(self.number, self._pages, self._bytes, self._log_bytes, tuple(self._sums))
-        return IndexCounters(state, self._oldest)
+        return IndexCounters(state, self._oldest, tuple(self._log_sizes))
 
     def _trim_log(self) -> None:
         """Trim the log of added and deleted pages to its size limits, always keeping the newest entry."""
@@ -203,7 +208,8 @@ class Edits:
             self.number - self._oldest >= kept or self._log_bytes > LOG_MAX_BYTES
         ):
             key = change_key(self._oldest)
-            self._log_bytes -= len(self.get("changes", key) or b"")
+            is_known = len(self._log_sizes) > self.number - self._oldest
+            self._log_bytes -= self._log_sizes.pop(0) if is_known else len(self.get("changes", key) or b"")
             self._mine.changes[key] = None
             self._oldest += 1
 
