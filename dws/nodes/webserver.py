@@ -2,6 +2,7 @@
 
 The event loop's thread owns all sockets and reads the store. A writer thread commits, so that readers never
 wait for an fsync. A checker thread verifies stored pages, so that readers never wait for those disk reads.
+A third thread reads ahead for manifests and copies.
 """
 
 import errno
@@ -27,6 +28,7 @@ from dws.nodes.balancer_links import BalancerLinks
 from dws.nodes.endpoint_process import EndpointProcess, EndpointProcessSettings, HttpSettings
 from dws.nodes.process_stats import LiveCounters, ProcessStats, disk_stats
 from dws.nodes.reactor_calls import reactor_calls
+from dws.nodes.read_ahead import ReadAhead, pages_to_read_ahead
 from dws.nodes.space_samples import SpaceSamples
 from dws.nodes.traffic_file import TrafficFile
 from dws.protocol import messages
@@ -49,6 +51,7 @@ from dws.runtime.local_socket import bind_local, remove_sockets
 from dws.runtime.optional_dependencies import how_to_install, is_installed
 from dws.stores.interface import GOOD, UNREADABLE, OpResult
 from dws.stores.pages.consistency_check import walk
+from dws.stores.pages.disk_reads import read_from_disks
 from dws.stores.pages.lifecycle import StoreLifecycle
 from dws.stores.pages.page_store import LmdbPageStore
 from dws.stores.store_directory import ReadOnly
@@ -100,6 +103,8 @@ _ROUND_PAGES = 128
 _ROUND_JOBS = 16
 #: CPU usage is not meaningful over a shorter interval than this.
 _CPU_INTERVAL_S = 0.2
+#: After this long, a disk thread is watched for progress within its current operation.
+_SLOW_OPERATION_S = 0.2
 
 
 class _PendingIo(Struct):
@@ -107,8 +112,9 @@ class _PendingIo(Struct):
 
     count: int = 0
     good_at: float = -1.0
-    progress_at: float = 0.0  # when the thread last finished an operation or was idle
+    progress_at: float = 0.0  # when the thread last finished an operation, began a disk read or was idle
     failing_since: float | None = None
+    read_bytes: int = 0
 
     def submitted(self, now: float) -> None:
         if not self.count:
@@ -120,6 +126,12 @@ class _PendingIo(Struct):
         self.progress_at = now
         if good:
             self.good_at = now
+
+    def watch_reads(self, now: float, read_bytes: Callable[[], int]) -> None:
+        """Count the thread's disk reads as progress. With a cold index, one operation takes thousands."""
+        is_slow = self.count and now - self.progress_at >= _SLOW_OPERATION_S
+        if is_slow and (total := read_bytes()) > self.read_bytes:
+            self.read_bytes, self.progress_at = total, now
 
     def failing(self, now: float, is_failing: bool) -> None:
         """Record whether the disk is currently failing all operations."""
@@ -201,7 +213,7 @@ class _CpuShare:
 
 
 class _DiskThreads:
-    """A web server's two disk threads: one writes to the store, and the other verifies stored pages."""
+    """A web server's disk threads, which write to the store, verify stored pages and read ahead."""
 
     def __init__(
         self,
@@ -225,6 +237,8 @@ class _DiskThreads:
             context, "dws-checker", self._check, one_each, 1, used
         )
         self.written_socket, self.inspected_socket = self._writer.socket, self._checker.socket
+        self._loader, self._pending_loads = ReadAhead(context, store, used), _PendingIo()
+        self.loaded_socket = self._loader.socket
 
     def write(self, effect: Write) -> bool:
         """Queue a page store write, which `begin` later starts. Return False if the queue is full."""
@@ -241,6 +255,18 @@ class _DiskThreads:
         accepted = self._checker.submit(type(effect.tag).__name__, effect, 1)
         assert accepted, "only one check of each kind may be pending"
         self._pending_reads.submitted(time.monotonic())
+
+    def read_ahead(self, request: PeerAsked) -> bool:
+        """Start to load the data of a request. Return False if the caller must answer the request now."""
+        accepted = self._loader.offer(request)
+        if accepted:
+            self._pending_loads.submitted(time.monotonic())
+        return accepted
+
+    def loaded(self) -> Iterator[PeerAsked]:
+        for request, _ in self._loader.results():
+            self._pending_loads.completed(time.monotonic(), good=True)
+            yield request
 
     def written(self) -> Iterator[Written]:
         """Yield an event for each page store write that has finished since the last call."""
@@ -261,19 +287,20 @@ class _DiskThreads:
                 yield Inspected(inspect.tag, [])
 
     def figures(self, cpu_share: float, now: float) -> ProcessMetrics:
-        written, read = self._pending_writes, self._pending_reads
+        written, read, loads = self._pending_writes, self._pending_reads, self._pending_loads
+        for pending, thread in ((written, self._writer), (read, self._checker), (loads, self._loader)):
+            pending.watch_reads(now, partial(read_from_disks, thread.thread_id))
+        read_wait_s = max(read.wait(now), loads.wait(now))
         return ProcessMetrics(
-            cpu_share, written.age(now), read.age(now), written.wait(now), read.wait(now),
+            cpu_share, written.age(now), read.age(now), written.wait(now), read_wait_s,
             self._write_error or self._read_error, self._store.is_disk_full, self._store.inodes,
             self._store.inodes_free, self._samples.poll(time.time()), self._store.refused_bytes,
         )  # fmt: skip
 
     def close(self) -> None:
-        """Finish the queued work and stop both threads."""
-        try:
-            self._checker.close()
-        finally:
-            self._writer.close()
+        """Finish the queued work and stop the threads."""
+        with closing(self._writer), closing(self._checker):
+            self._loader.close()
 
     # -- in the threads --------------------------------------------------------------------------
 
@@ -459,6 +486,7 @@ class WebServerNode:
             (self._sockets.jobs, self._drain_jobs, _ROUND_JOBS),
             (self._disk.written_socket, partial(self._drain_disk, self._disk.written), 1),
             (self._disk.inspected_socket, partial(self._drain_disk, self._disk.inspected), 1),
+            (self._disk.loaded_socket, self._drain_loaded, 1),
         ):
             self._reactor.add(socket, handler, quantum, is_told=True)
 
@@ -527,7 +555,7 @@ class WebServerNode:
             return
         if self._keyring is not None and (refusal := self._keyring.refusal(self._service.user, message)):
             self._service.reply(peer, frame, encode(refusal))
-        elif type(message) is Fetch:
+        elif type(message) is Fetch and not pages_to_read_ahead(message):
             reply, payload = self.server.fetch(message)
             self._service.reply(peer, frame, encode(reply), payload)
         elif type(message) is Read:
@@ -542,7 +570,18 @@ class WebServerNode:
                 self._service.reply(peer, frame, encode(Error(TryAgain.code, error.text, 0.1)))
                 return
             buffer: Any = data.buffer if data is not None else memoryview(b"")
-            self._handle(PeerAsked(peer, token, message, buffer))
+            if not self._disk.read_ahead(PeerAsked(peer, token, message, memoryview(b""))):
+                self._answer_deferred(PeerAsked(peer, token, message, buffer))
+
+    def _drain_loaded(self, limit: int) -> None:
+        for request in self._disk.loaded():
+            self._answer_deferred(request)
+
+    def _answer_deferred(self, request: PeerAsked) -> None:
+        if type(request.message) is Fetch:
+            self._do_answer_data(AnswerData(request.token, *self.server.fetch(request.message)))
+        else:
+            self._handle(request)
 
     def _offers_local_socket(self) -> bool:
         # A gateway forwards the requests of its tunnels with the admin role.

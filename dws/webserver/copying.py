@@ -25,6 +25,8 @@ from patterns.line import Line, Share
 
 #: The size limit for the pages in one Fetch, because readers at the source wait behind each reply.
 _GROUP_BYTES: Final = 512 * KIB
+#: Each page may cost the source a disk read, and the reply must arrive before the request times out.
+_GROUP_PAGES: Final = 100
 
 Expected = TypeVar("Expected")
 
@@ -258,7 +260,9 @@ class Copying:
         most_bytes = min(_GROUP_BYTES, self._line.piece_bytes)
         group = [self._waiting.popleft()]
         size_bytes = group[0].size
-        while self._waiting and size_bytes + self._waiting[0].size <= most_bytes:
+        while self._waiting and len(group) < _GROUP_PAGES:
+            if size_bytes + self._waiting[0].size > most_bytes:
+                break
             group.append(self._waiting.popleft())
             size_bytes += group[-1].size
         request = Fetch([(record.name, record.version) for record in group], for_copy=True)

@@ -22,7 +22,7 @@ class ProcessMetrics(Struct):
     write_wait_s: float = 0.0
     """How long the disk writer thread has been stalled: it has had work but finished none."""
     read_wait_s: float = 0.0
-    """How long the thread that verifies pages has been stalled: it has had work but finished none."""
+    """How long a thread that reads pages has been stalled: it has had work but finished none."""
     refuses: str = ""
     """The error text if the disk rejects all reads or all writes. That also counts as being stalled."""
     disk_full: bool = False

@@ -70,6 +70,8 @@ class Writer(Generic[Job, Result]):
         self._failure_raised = False
         self._thread = threading.Thread(target=self._run, name=name)
         self._thread.start()
+        self.thread_id = self._thread.native_id
+        """The operating system's id of the background thread."""
 
     def submit(self, name: str, job: Job, cost_bytes: int, *, ring: bool = True) -> bool:
         """Queue a job for the background thread in the queue `name`. Return False if that queue is full.

@@ -31,3 +31,11 @@ def test_disk_wait_time_grows_until_a_failing_disk_recovers() -> None:
     assert owed.wait(12.0) == 7.0
     owed.failing(15.0, False)
     assert owed.wait(16.0) == 0.0
+
+
+def test_long_operation_counts_as_stalled_only_after_its_disk_reads_stop() -> None:
+    owed = _PendingIo()
+    owed.submitted(0.0)
+    for now, total, wait_s in [(1.0, 4096, 0.0), (5.0, 8192, 0.0), (6.0, 8192, 1.0), (9.0, -1, 4.0)]:
+        owed.watch_reads(now, lambda total=total: total)
+        assert owed.wait(now) == wait_s

@@ -147,7 +147,7 @@ def test_direct_reads_served_from_cache_are_logged_once(
 ) -> None:
     path = tmp_path / "file"
     path.write_bytes(b"bytes")
-    monkeypatch.setattr(disk_reads, "_read_from_disks", lambda: 0)
+    monkeypatch.setattr(disk_reads, "read_from_disks", lambda: 0)
     doubts = DirectReadCheck()
     for _ in range(3):
         with DiskReads(doubts) as reads:

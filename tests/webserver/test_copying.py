@@ -372,3 +372,9 @@ def test_a_batch_is_fenced_by_the_epoch_that_ordered_it() -> None:
     bench.run()
     assert not bench.stored()
     assert bench.store.identity.start_epoch == 0
+
+
+def test_tiny_pages_are_fetched_in_groups_that_a_cold_disk_can_read_in_time() -> None:
+    bench = Bench({f"/{number}": b"x" for number in range(250)})
+    bench.order()
+    assert [len(each.message.pages) for each in bench.asked] == [100, 100, 50]

@@ -26,11 +26,11 @@ class DirectReadCheck:
 
     def before(self) -> int:
         """Return how many bytes this thread has read from disk. Pass it to `after` after an O_DIRECT read."""
-        return -1 if self.is_done else _read_from_disks()
+        return -1 if self.is_done else read_from_disks()
 
     def after(self, path: Path, before: int) -> None:
         """Call this after an O_DIRECT read: warn if the kernel's disk read counter is still `before`."""
-        if before >= 0 and _read_from_disks() == before:
+        if before >= 0 and read_from_disks() == before:
             self.warn(path, "serves direct reads from memory or from another host")
         self.is_done = True
 
@@ -160,10 +160,11 @@ def _open_direct(path: Path, direct_check: DirectReadCheck) -> tuple[int, bool]:
         return os.open(path, os.O_RDONLY), False
 
 
-def _read_from_disks() -> int:
-    """Return the number of bytes that this thread has read from disks, or -1 if the kernel does not say."""
+def read_from_disks(thread_id: int | None = None) -> int:
+    """Return the bytes that a thread (by default, the caller) has requested from disks, or -1 if unknown."""
+    thread = "thread-self" if thread_id is None else f"self/task/{thread_id}"
     try:
-        text = Path("/proc/thread-self/io").read_text("ascii")
+        text = Path(f"/proc/{thread}/io").read_text("ascii")
     except OSError:
         return -1
     return next((int(line.split()[1]) for line in text.splitlines() if line.startswith("read_bytes:")), -1)

@@ -10,6 +10,7 @@ import logging
 import time
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
 from pathlib import Path
 from typing import Any, Final
 
@@ -17,7 +18,7 @@ import lmdb
 from blake3 import blake3
 
 from dws.errors import OverBound, Refused
-from dws.protocol.limits import CHUNK_BYTES, GET_MAX_BYTES, INLINE_MAX_BYTES, MIB
+from dws.protocol.limits import CHUNK_BYTES, FETCH_MAX_BYTES, GET_MAX_BYTES, INLINE_MAX_BYTES, KIB
 from dws.protocol.messages import Change, Dropped, Record, decode_change, decode_record
 from dws.stores.interface import GOOD, NOT_THERE, UNREADABLE, WRONG, Part
 from dws.stores.pages.disk_reads import DirectReadCheck, DiskProbe, DiskReads, evict_from_cache
@@ -30,8 +31,8 @@ from dws.stores.store_directory import SEGMENTS_NAME, STORE_NAME
 
 _log = logging.getLogger("dws.store")
 
-#: The size limit for the result of `changes`, so that it fits in one message.
-CHANGES_MAX_BYTES: Final = 4 * MIB
+#: The size limit for the result of `changes`, which the event loop may have to read from disk.
+CHANGES_MAX_BYTES: Final = 512 * KIB
 DAMAGED_MAX: Final = 1000
 #: Sorts after every key.
 _LAST: Final = b"\xff" * 32
@@ -295,6 +296,33 @@ class PageReader:
         """Return the saved position of the background corruption scan."""
         with self._environment.begin() as txn:
             return txn.get(b"place", db=self._tables.meta) or b""
+
+    # -- read-ahead: other threads keep running while these wait for the disk ------------------
+
+    def preload_manifest(self, bucket: int, after: bytes, limit: int) -> None:
+        """Load the part of the index that `manifest` will read into the page cache."""
+        with self._environment.begin() as txn:
+            cursor = txn.cursor(db=self._tables.records)
+            if cursor.set_range(bytes((bucket,)) + after):
+                for key, _ in islice(cursor, limit):
+                    if key[0] != bucket:
+                        return
+
+    def preload_pages(self, pages: Iterable[tuple[str, int]]) -> None:
+        """Load the small pages among `pages` into the page cache, as far as they fit in one reply."""
+        extents, left_bytes, pending = [], FETCH_MAX_BYTES, self._pending
+        with self._environment.begin() as txn:
+            for page in pages:
+                raw = self._get("places", inline_key(record_key(*page)), pending, txn)
+                if raw is not None and left_bytes > 0:
+                    _, _, size = extent = unpack_extent(raw)
+                    extents.append(extent)
+                    left_bytes -= size
+        try:
+            self._segments.preload(extents)
+        except OSError as error:
+            # The read that follows finds a moved page, or reports the damage.
+            _log.debug("cannot read ahead: %s", error)
 
     # -- verification: too slow for the serving thread -----------------------------------------
 

@@ -22,7 +22,7 @@ zeros after the last frame are the only space for deletions, so neither a stop n
 import mmap
 import os
 import struct
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -50,6 +50,8 @@ _PREALLOCATE_BYTES: Final = 256 * KIB
 _LAST_RESORT_BYTES: Final = 128 * KIB
 #: Linux's limit on buffers per system call (IOV_MAX).
 _PIECES_MAX: Final = 1024
+#: The block size for reading ahead. Neighbouring pages share a block, and Linux may cut larger requests.
+_ADVICE_BYTES: Final = 64 * KIB
 
 _MAGIC: Final = b"dwsF"
 _HEAD: Final = struct.Struct(">4sQII")
@@ -142,6 +144,20 @@ class SegmentReader:
         if end > found.size + MIB:
             self._open.pop(segment, None)  # the segment has grown: remap it on the next read
         return os.pread(found.descriptor, size, offset)
+
+    def preload(self, extents: Iterable[tuple[int, int, int]]) -> None:
+        """Load (segment, offset, size) ranges into the page cache, all in parallel. Raises OSError."""
+        ends: dict[tuple[int, int], int] = {}  # the last wanted byte + 1, by segment and block start
+        for segment, offset, size in sorted(extents):
+            for start in range(offset - offset % _ADVICE_BYTES, offset + size, _ADVICE_BYTES):
+                ends[segment, start] = min(offset + size, start + _ADVICE_BYTES)
+        for segment, start in ends:
+            file = self._opened(segment)
+            os.posix_fadvise(file.descriptor, start, _ADVICE_BYTES, os.POSIX_FADV_WILLNEED)
+        for (segment, _), end in ends.items():
+            # A page fault in the map would hold the interpreter's lock while it waits.
+            file = self._opened(segment)
+            os.pread(file.descriptor, 1, end - 1)
 
     def forget(self, segment: int) -> None:
         """Evict a segment file from the OS cache, unless another process has it mapped. Raises OSError."""
