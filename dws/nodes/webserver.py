@@ -50,6 +50,7 @@ from dws.runtime.heap import HeapTrimmer
 from dws.runtime.local_socket import bind_local, remove_sockets
 from dws.runtime.optional_dependencies import how_to_install, is_installed
 from dws.stores.interface import GOOD, UNREADABLE, OpResult
+from dws.stores.pages.background_check import BackgroundCheck
 from dws.stores.pages.consistency_check import walk
 from dws.stores.pages.disk_reads import read_from_disks
 from dws.stores.pages.lifecycle import StoreLifecycle
@@ -105,6 +106,8 @@ _ROUND_JOBS = 16
 _CPU_INTERVAL_S = 0.2
 #: After this long, a disk thread is watched for progress within its current operation.
 _SLOW_OPERATION_S = 0.2
+#: The time limit for the consistency check that delays the start of a server that was killed.
+_BRIEF_CHECK_S = 0.1
 
 
 class _PendingIo(Struct):
@@ -167,10 +170,17 @@ class WebServerSettings(Struct):
 def serve(settings: WebServerSettings) -> int:
     """Run a web server until SIGINT, SIGTERM or SIGHUP. Raise DwsError if it cannot start."""
     host = advertised(settings.bind, settings.advertise)
-    lifecycle = StoreLifecycle(settings.data, lambda path: walk(path, settings.config.walk_s))
+    walk_s = settings.config.walk_s
+    lifecycle = StoreLifecycle(
+        settings.data, partial(walk, within_s=walk_s), partial(walk, within_s=min(walk_s, _BRIEF_CHECK_S))
+    )
     try:
         lifecycle.enable_fault_log()
         _serve(settings, host, lifecycle)
+    except Exception:
+        lifecycle.record_failure()
+        raise
+    else:
         lifecycle.end()
     finally:
         lifecycle.unlock()
@@ -184,6 +194,7 @@ def _serve(settings: WebServerSettings, host: str, lifecycle: StoreLifecycle) ->
         quota_bytes=config.quota_bytes,
         set_aside_bytes=config.set_aside_bytes,
         lock=lifecycle.lock,
+        is_checked=not lifecycle.needs_full_check,
     )
     store.damaged += [Dropped(name, version) for name, version in lifecycle.lost]
     try:
@@ -422,6 +433,7 @@ class WebServerNode:
         self._settings = settings
         self._store = store
         self._lifecycle = lifecycle
+        self._check = BackgroundCheck(settings.data, settings.config.walk_s)
         self._heap = HeapTrimmer()
         for balancer in endpoints_of(settings.balancer):
             with_offset(balancer, BEATS_OFFSET)  # raises if this is not a valid balancer endpoint
@@ -503,11 +515,14 @@ class WebServerNode:
         gc.freeze()
         if self._http is not None:
             self._http.start()
+        if self._lifecycle.needs_full_check:
+            self._check.thread.start()
         self._reactor.run()
         _log.info("%s is stopping", settings.name)
 
     def close(self) -> None:
         """Flush the pending writes and release all resources, continuing even if one step fails."""
+        self._check.thread.cancel()
         with ExitStack() as cleanup:
             cleanup.callback(self._context.term)
             cleanup.callback(self._reactor.close)
@@ -639,6 +654,10 @@ class WebServerNode:
             damaged = self._store.take_damaged()
             if damaged:
                 self._handle(Doubted([(each.name, each.version) for each in damaged]))
+            if (checked := self._check.take_result()) is not None:
+                self._store.check_readers()  # the child may have been killed
+                self._store.is_checked = True
+                self._handle(Doubted(checked.damaged))
             if self._http is not None:
                 self._http.watch(now)
             self._lifecycle.tick(now)

@@ -194,7 +194,7 @@ class Config(Struct, frozen=True, kw_only=True):
 
     walk_s: float = 5.0
     """The time limit for a web server's check of its stored data after an unclean shutdown, at about 200,000
-    records per second. The background scrub checks the rest. A longer limit finds more but delays startup."""
+    records per second. The background scrub checks the rest. It delays startup only after a failure."""
 
     # A web server's resources
 

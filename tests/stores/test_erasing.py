@@ -145,3 +145,10 @@ def test_reader_closes_a_segment_that_another_process_has_deleted(tmp_path: Path
     reader.close_deleted()
     with pytest.raises(FileNotFoundError):
         reader.read(0, 0, 1)
+
+
+def test_erasure_deletes_orphaned_files_that_the_start_left(opener: Opener) -> None:
+    page_file(opener(), "/a/secret", 1).write_bytes(content("/a/secret", 1, SIZE))
+    store = opener(is_checked=False)
+    assert erase(store, "/a/secret") == []
+    assert not is_on_disk(store, "/a/secret")

@@ -361,14 +361,14 @@ def test_check_detects_a_truncated_store_file(path: Path) -> None:
         assert walked.fault or walked.damaged, (left, walked)
 
 
-def test_check_stops_at_its_time_limit_without_a_fault(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(consistency_check._Checker, "_is_late", lambda self: True)
+def test_check_stops_at_its_time_limit_without_a_fault(path: Path) -> None:
     store = LmdbPageStore(path, quota_bytes=1 << 30)
     store.commit([storing(store, *(blob(f"/more/{number}", 1, 10) for number in range(1000)))])
     store.close()
     walked = look(path, 0.0)
     assert walked.fault == ""
     assert "stopped at the time limit" in walked.text
+    assert walked.is_partial
 
 
 def test_a_store_of_another_format_is_not_set_aside(path: Path) -> None:
@@ -406,3 +406,27 @@ def test_check_reports_eio_as_a_store_fault_but_raises_enomem(path: Path, number
         else:
             with pytest.raises(OSError, match=os.strerror(number)):
                 look(path, 5.0)
+
+
+# Checking while the server runs
+
+
+@pytest.mark.parametrize("ending", ["kill", "crash", "error"])
+def test_full_check_delays_the_start_unless_the_server_was_killed(lives: Lives, ending: str) -> None:
+    life = lives.begin()
+    if ending == "error":
+        life.record_failure()
+    lives.die(life, fault_at=1000.0 if ending == "crash" else None)
+    life = StoreLifecycle(lives.path, lives.look, lambda path: CheckResult(is_partial=True))
+    life.end()
+    assert (lives.looks, life.needs_full_check) == ((0, True) if ending == "kill" else (1, False))
+
+
+def test_check_of_an_open_store_writes_nothing(store: LmdbPageStore) -> None:
+    put(store, "/file", 1, INLINE_MAX_BYTES + 1)
+    put(store, "/not-yet-in-the-index", 2, 10)
+    files = [store.path / "store.mdb", *store.path.glob("segments/*")]
+    before = [each.read_bytes() for each in files]
+    result = walk(store.path, 60.0, is_in_use=True)
+    assert result == CheckResult(text=result.text)
+    assert [each.read_bytes() for each in files] == before

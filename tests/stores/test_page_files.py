@@ -1,6 +1,7 @@
 """Large pages in files, and the bytes staged for them."""
 
 import os
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -13,11 +14,14 @@ from dws.stores.pages.page_files import PageFiles
 from dws.stores.pages.page_store import LmdbPageStore
 from tests.stores.pages import (
     INLINE,
+    Opener,
     blob,
     codes,
     content,
     dropping,
+    page_file,
     page_file_names,
+    put,
     record_of,
     staging,
     storing,
@@ -152,3 +156,29 @@ def test_deleted_page_file_stays_readable_until_released(tmp_path: Path) -> None
     with pytest.raises(FileNotFoundError):
         files.read(key, 0, 1)
     files.close()
+
+
+def test_large_store_deletes_orphans_after_its_start(opener: Opener, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(page_store, "_RECONCILED_FILES", 1)
+    store = opener()
+    put(store, "/first", 1, INLINE + 1)
+    orphan = page_file(store, "/orphan", 3)
+    orphan.touch()
+    page_file(store, "/again", 2).mkdir()
+    store = opener(clock=count().__next__)
+    assert not put(store, "/again", 2, INLINE + 1).code
+    assert orphan.exists()
+    assert any(store.rest() is None for _ in range(10))
+    assert not orphan.exists()
+    assert store.get("/again", 2) == content("/again", 2, INLINE + 1)
+
+
+def test_files_that_an_unchecked_index_lacks_are_kept(opener: Opener) -> None:
+    orphan = page_file(opener(), "/orphan", 3)
+    orphan.touch()
+    store = opener(told=False, is_checked=False)
+    assert store.rest() is None
+    assert orphan.exists()
+    store.is_checked = True
+    assert store.rest() is None
+    assert not orphan.exists()

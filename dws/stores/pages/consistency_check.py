@@ -10,6 +10,8 @@ Within a time limit, it checks in this order that:
 
 A failure in step 1 or 2 makes the whole store unusable. Steps 3 and 4 report individual damaged pages. The
 background corruption scan covers anything that the time limit cuts off.
+
+The check can also run beside the web server. It then skips the replay, and writes nothing.
 """
 
 import errno
@@ -63,6 +65,9 @@ DAMAGED_MAX: Final = 1000
 FAULT_SIGNALS: Final = (signal.SIGSEGV, signal.SIGBUS, signal.SIGILL, signal.SIGFPE, signal.SIGABRT)
 #: A child that overruns its time limit by this much is assumed to hang on the disk.
 _HANGS_S: Final = 60.0
+_IN_USE: Final = "--in-use"
+#: The clock is read after this many index entries.
+_STEP_ENTRIES: Final = 100
 
 
 class CheckResult(Struct):
@@ -73,20 +78,23 @@ class CheckResult(Struct):
     damaged: list[tuple[str, int]] = []
     text: str = ""
     refused: str = ""
+    is_partial: bool = False  # the time limit ended the check
 
 
 class CheckFailed(DwsError):
     """The consistency check was killed or timed out, so the state of the store is unknown."""
 
 
-def walk(path: Path, within_s: float) -> CheckResult:
+def walk(path: Path, within_s: float, *, is_in_use: bool = False) -> CheckResult:
     """Run a consistency check (like fsck) of the page store at `path`, in a child process. The caller must
-    hold the directory's lock. Raises CheckFailed, or Refused if the store's format is unknown."""
+    hold the directory's lock, and pass `is_in_use` if it has the store open. Raises CheckFailed, or Refused
+    if the store's format is unknown."""
     read, lifeline = os.pipe()
+    options = [_IN_USE] if is_in_use else []
     try:
         # Without -u, a warning that a full disk keeps out of the log would change the exit status.
         child = subprocess.run(
-            [sys.executable, "-P", "-u", "-m", __name__, str(path), str(within_s), str(read)],
+            [sys.executable, "-P", "-u", "-m", __name__, str(path), str(within_s), str(read), *options],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             pass_fds=[read],
@@ -111,14 +119,15 @@ def walk(path: Path, within_s: float) -> CheckResult:
     return result
 
 
-def look(path: Path, within_s: float) -> CheckResult:
+def look(path: Path, within_s: float, *, is_in_use: bool = False) -> CheckResult:
     """Run the consistency check in this process, which a damaged store may crash. Raises Refused if the
     store's format is unknown."""
     try:
-        if _was_never_used(path):
-            return CheckResult(text="the store was never used")
-        _replay(path)
-        return _Checker(path, time.monotonic() + within_s).walk()
+        if not is_in_use:
+            if _was_never_used(path):
+                return CheckResult(text="the store was never used")
+            _replay(path)
+        return _Checker(path, within_s, is_in_use=is_in_use).walk()
     except (lmdb.Error, msgspec.DecodeError, ValueError) as error:
         if is_out_of_space(error, path):
             return CheckResult(refused=f"{path}: the disk is too full to update the index; free some space")
@@ -130,11 +139,11 @@ def look(path: Path, within_s: float) -> CheckResult:
         return CheckResult(f"disk read error: {error}")
 
 
-def _open(path: Path, *, readonly: bool) -> lmdb.Environment:
-    # LMDB's lock is not needed, because the caller's directory lock excludes other writers.
+def _open(path: Path, *, readonly: bool, is_in_use: bool = False) -> lmdb.Environment:
+    # The caller's directory lock excludes other writers, so LMDB's lock is needed only if the caller writes.
     return lmdb.open(
-        str(path / STORE_NAME), map_size=1 << 40, subdir=False, readonly=readonly, create=False, lock=False,
-        readahead=True, max_dbs=8,
+        str(path / STORE_NAME), map_size=1 << 40, subdir=False, readonly=readonly, create=False,
+        lock=is_in_use, readahead=readonly, max_dbs=8,
     )  # fmt: skip
 
 
@@ -158,14 +167,17 @@ def _was_never_used(path: Path) -> bool:
 
 
 class _Checker:
-    def __init__(self, path: Path, until: float) -> None:
-        self._until = until
-        self._environment = _open(path, readonly=True)
+    def __init__(self, path: Path, within_s: float, *, is_in_use: bool) -> None:
+        self._within_s = within_s
+        self._until = time.monotonic() + within_s
+        self._is_in_use = is_in_use
+        self._is_partial = False
+        self._environment = _open(path, readonly=True, is_in_use=is_in_use)
         self._tables: PageTables = find_tables(self._environment)
         self._files = PageFiles(path / "pages", make=False)
         segments = SegmentReader(path / SEGMENTS_NAME)
         self._reader = PageReader(self._environment, self._tables, self._files, segments)
-        self._segments = sizes_in(segments.directory)
+        self._segments = segments.directory
         self._size_bytes = (path / STORE_NAME).stat().st_size
         self._damaged: dict[tuple[str, int], None] = {}
         self._seen = 0
@@ -173,55 +185,54 @@ class _Checker:
         self._checked = 0
 
     def walk(self) -> CheckResult:
-        state = self._state()
-        fault, whole = self._walk_records(state)
+        with self._environment.begin(db=self._tables.meta) as txn:
+            state = self._state(txn)
+            fault = self._walk_records(txn, state)
         if not fault:
             self._touch_all()
             self._check_extents()
             self._check_last()
         text = f"{self._seen:,} of {state.pages:,} records read, {self._files_seen:,} files found, "
         text += f"{self._checked:,} of the latest pages verified"
-        if not whole:
+        if self._is_partial:
             text += "; stopped at the time limit"
         if self._damaged:
             text += f"; {len(self._damaged):,} pages are damaged"
-        return CheckResult(fault, list(self._damaged), text)
+        return CheckResult(fault, list(self._damaged), text, is_partial=self._is_partial)
 
-    def _state(self) -> StoreState:
-        with self._environment.begin(db=self._tables.meta) as txn:
-            identity, state = txn.get(b"identity"), txn.get(b"state")
+    def _state(self, txn: "lmdb.Transaction[bytes]") -> StoreState:
+        identity, state = txn.get(b"identity"), txn.get(b"state")
         if identity is not None:
             decode_identity(identity)
         elif state is not None:
             raise ValueError("the store's server identity is missing")
         return StoreState() if state is None else decode_state(state)
 
-    def _walk_records(self, state: StoreState) -> tuple[str, bool]:
-        """Check the index's page records. Return an error message or "", and whether all were checked."""
+    def _walk_records(self, txn: "lmdb.Transaction[bytes]", state: StoreState) -> str:
+        """Check the index's page records. Return an error message or ""."""
         sums = [0] * MANIFEST_BUCKETS
         size_bytes = large = 0
-        with self._environment.begin() as txn:
-            for key, raw in txn.cursor(db=self._tables.records):
-                record = decode_record(raw)
-                if record_key(record.name, record.version) != key:
-                    return f"the record of {record.name!r} is stored under the wrong key", False
-                sums[bucket_of(record.version)] += record_hash(page_key_of(key), record.version)
-                size_bytes += record.size
-                self._seen += 1
-                if record.size > INLINE_MAX_BYTES:
-                    large += 1
-                    self._check_file(key, record)
-                # A large page may have thousands of files.
-                if (record.size > INLINE_MAX_BYTES or not self._seen % 1000) and self._is_late():
-                    return "", False
-            small = txn.stat(self._tables.inline)["entries"] + txn.stat(self._tables.places)["entries"]
-            lists = txn.stat(self._tables.lists)["entries"]
+        for key, raw in txn.cursor(db=self._tables.records):
+            record = decode_record(raw)
+            if record_key(record.name, record.version) != key:
+                return f"the record of {record.name!r} is stored under the wrong key"
+            sums[bucket_of(record.version)] += record_hash(page_key_of(key), record.version)
+            size_bytes += record.size
+            self._seen += 1
+            if record.size > INLINE_MAX_BYTES:
+                large += 1
+                self._check_file(key, record)
+            # A large page may have thousands of files.
+            if (record.size > INLINE_MAX_BYTES or not self._seen % _STEP_ENTRIES) and self._is_late():
+                return ""
+        small = txn.stat(self._tables.inline)["entries"] + txn.stat(self._tables.places)["entries"]
+        lists = txn.stat(self._tables.lists)["entries"]
         counters = (self._seen, size_bytes, [each & MASK_64 for each in sums])
         if counters != (state.pages, state.bytes, list(state.sums)):
-            return "the store's records do not match its counters", True
+            return "the store's records do not match its counters"
         if (small, lists) != (self._seen - large, large):
-            return "the index has records without content, or content without a record", True
-        return "", True
+            return "the index has records without content, or content without a record"
+        return ""
 
     def _check_file(self, key: bytes, record: Record) -> None:
         try:
@@ -241,28 +252,29 @@ class _Checker:
         with self._environment.begin(buffers=True) as txn:
             for number, value in enumerate(txn.cursor(db=self._tables.inline).iternext(keys=False)):
                 _ = bytes(value[:1]) + bytes(value[-1:])
-                if not number % 1000 and self._is_late():
+                if not number % _STEP_ENTRIES and self._is_late():
                     return
 
     def _check_extents(self) -> None:
         """Mark small pages as damaged if the segment file that holds them is missing or too short."""
         with self._environment.begin() as txn:
+            sizes = sizes_in(self._segments)  # listed after the transaction began, because segments grow
             for number, (key, extent) in enumerate(txn.cursor(db=self._tables.places)):
                 segment, offset, size = unpack_extent(extent)
-                if offset + size > self._segments.get(segment, -1):
+                if offset + size > sizes.get(segment, -1):
                     raw = txn.get(
                         bucket_of(int.from_bytes(key[:8])).to_bytes() + key, db=self._tables.records
                     )
                     if raw is not None:
                         self._note(decode_record(raw))
-                if not number % 1000 and self._is_late():
+                if not number % _STEP_ENTRIES and self._is_late():
                     return
 
     def _check_last(self) -> None:
         left_bytes = LAST_BYTES
-        until = max(self._until, time.monotonic() + 1.0)
+        self._until = max(self._until, time.monotonic() + min(1.0, self._within_s))
         for record in islice(self._latest(), LAST_PAGES):
-            if record.size > left_bytes or time.monotonic() > until:
+            if record.size > left_bytes or self._is_late():
                 return
             left_bytes -= record.size
             last = max(1, -(-record.size // CHUNK_BYTES))
@@ -278,18 +290,22 @@ class _Checker:
                 yield from decode_change(raw).added
 
     def _note(self, record: Record) -> None:
+        if self._is_in_use and self._reader.record(record.name, record.version) is None:
+            return  # the server has deleted the page meanwhile
         if len(self._damaged) < DAMAGED_MAX:
             self._damaged[record.name, record.version] = None
 
     def _is_late(self) -> bool:
-        return time.monotonic() > self._until
+        is_late = time.monotonic() > self._until
+        self._is_partial |= is_late
+        return is_late
 
 
 def main(arguments: list[str]) -> int:
-    path, within_s, lifeline = arguments
+    path, within_s, lifeline, *options = arguments
     tie(int(lifeline))
     try:
-        result = look(Path(path), float(within_s))
+        result = look(Path(path), float(within_s), is_in_use=_IN_USE in options)
     except Refused as refused:
         result = CheckResult(refused=str(refused))
     print(json.dumps(msgspec.to_builtins(result)))

@@ -48,17 +48,19 @@ class Eraser:
         is_stored: Returns True if the store still has the small page with this index key.
         rewrite: Moves some live pages out of a segment, and deletes the segment once it has none. Returns
             why that is impossible, or "".
+        delete_orphans: Deletes some of the files that a crash left behind. Returns True if none remain.
     """
 
     def __init__(
         self, path: Path, segments: Segments, quarantine: Quarantine, is_stored: Callable[[bytes], bool],
-        rewrite: Callable[[int], str],
+        rewrite: Callable[[int], str], delete_orphans: Callable[[], bool] = lambda: True,
     ) -> None:  # fmt: skip
         self._aside = path / ASIDE_NAME
         self._segments = segments
         self._quarantine = quarantine
         self._is_stored = is_stored
         self._rewrite = rewrite
+        self._delete_orphans = delete_orphans
 
     def step(self, op: EraseStep) -> OpResult:
         try:
@@ -66,7 +68,9 @@ class Eraser:
         except MalformedMessage as error:
             return OpResult(code=BadRequest.code, text=f"invalid cursor of an erasure: {error}")
         self._quarantine.erase(op.unwanted)
-        if isinstance(cursor, _InQuarantine):
+        if not self._delete_orphans():
+            wiped = Wiped(encode(cursor))
+        elif isinstance(cursor, _InQuarantine):
             wiped = self._search_quarantine(op.target, cursor.after)
         elif cursor.segment not in self._segments.sizes:
             wiped = self._leave(cursor.segment)

@@ -10,6 +10,9 @@ aside if the consistency check crashes, or if the server crashes twice in a row,
 minute of starting. The running server measures that minute itself and then forgets the earlier crash, so
 wall-clock jumps have no effect.
 
+A kill or a power loss says nothing against the store, so only a brief check delays that start, and the full
+check runs while the server serves. After a crash or an error, the full check comes first.
+
 After a store is moved aside, the server starts empty and its pages are copied back from the other servers. No
 page is deleted anywhere as a result.
 """
@@ -35,6 +38,7 @@ from dws.stores.store_directory import (
     SEGMENTS_NAME,
     STORE_NAME,
     DirectoryLock,
+    SyncFailed,
     make_directory,
     refuse_foreign,
     sync_directory,
@@ -69,13 +73,15 @@ class StoreLifecycle:
     4. Call `end()` after a clean shutdown, otherwise `unlock()`.
     """
 
-    def __init__(self, path: Path, walk: Walk) -> None:
+    def __init__(self, path: Path, walk: Walk, brief_walk: Walk | None = None) -> None:
         """Lock the data directory and check the store if the last shutdown was unclean. Raises OSError,
         SyncFailed, or Refused (in use, not mounted, unknown format, or too many damaged stores kept)."""
         self.path = path
         self.set_aside = ""
         """Why the store was moved to `aside/` as damaged during this startup, or an empty string."""
         self.lost: list[tuple[str, int]] = []
+        self.needs_full_check = False
+        """True if the brief check did not cover the store, so that the caller must run the full one."""
         self._faults_file: IO[bytes] | None = None
         self._earlier_crash: float | None = None
         self._began = 0.0
@@ -86,12 +92,12 @@ class StoreLifecycle:
         try:
             refuse_foreign(path, CATALOG_NAME, "balancer")
             release_spare_inodes(path)
-            self._begin(walk)
+            self._begin(walk, brief_walk)
         except BaseException:
             self.lock.close()
             raise
 
-    def _begin(self, walk: Walk) -> None:
+    def _begin(self, walk: Walk, brief_walk: Walk | None) -> None:
         self._finish_setting_aside()
         last = self._previous_run()
         died_at = self._previous_crash() if last is not None else None
@@ -103,16 +109,26 @@ class StoreLifecycle:
             # A run killed just after recording a crash leaves that crash's log behind. Count it only once.
             again = died_at is not None and before is not None and died_at != before
             how = "was killed or failed" if died_at is None else "crashed with a fatal signal"
-            self._check_after_unclean_stop(how, again, walk)
+            if brief_walk is not None and died_at is None and not last.get("failed"):
+                self.needs_full_check = self._check_after_unclean_stop(how, again, brief_walk)
+            else:
+                self._check_after_unclean_stop(how, again, walk)
         self._earlier_crash = None if self.set_aside else died_at
         self._began = time.monotonic()
         # The last run's files are reused, because a full disk may not allow new ones.
         (write_atomic if last is None else overwrite)(self.path / _MARKER, self._marker().encode())
         (self.path / _FAULTS).write_bytes(b"")
 
-    def _marker(self) -> str:
+    def _marker(self, *, failed: bool = False) -> str:
         content = {"pid": os.getpid(), "began": time.time(), "fault_before": self._earlier_crash}
-        return json.dumps(content) + "\n"
+        return json.dumps(content | {"failed": failed}) + "\n"
+
+    def record_failure(self) -> None:
+        """Make the next start run the full check first, because this run ends with an error."""
+        try:
+            overwrite(self.path / _MARKER, self._marker(failed=True).encode())
+        except (OSError, SyncFailed) as error:
+            _log.warning("cannot record the failure in %s: %s", self.path / _MARKER, error)
 
     def tick(self, now: float) -> None:
         """Stop counting the previous crash towards a crash loop once the server has run for a minute."""
@@ -134,20 +150,21 @@ class StoreLifecycle:
         self._faults_file = open(self.path / _FAULTS, "wb")  # noqa: SIM115
         faulthandler.enable(self._faults_file)
 
-    def _check_after_unclean_stop(self, how: str, again: bool, walk: Walk) -> None:
-        """After an unclean shutdown, check the store and move it aside if it is unusable."""
+    def _check_after_unclean_stop(self, how: str, again: bool, walk: Walk) -> bool:
+        """Check the store and move it aside if it is unusable. Return True if a part remains unchecked."""
         if again:
             within = f"the second time within {FAULTS_WITHIN_S:.0f} s of its start"
             self._set_aside(f"the server crashed twice with a fatal signal, {within}")
-            return
+            return False
         began = time.monotonic()
         result = walk(self.path)
         took_s = time.monotonic() - began
         if result.fault:
             self._set_aside(f"after the server {how}: {result.fault}")
-            return
+            return False
         self.lost = result.damaged
         _log.warning("the previous run %s; consistency check: %s, in %.2f s", how, result.text, took_s)
+        return result.is_partial
 
     def end(self) -> None:
         """Record a clean shutdown and unlock the directory. The store must be closed already."""

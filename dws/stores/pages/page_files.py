@@ -67,7 +67,7 @@ class PageFiles:
     def reconcile(self, number: int, held: set[bytes]) -> set[bytes]:
         """Compare one page directory with the keys in the index (`held`) after a crash. Delete the files that
         are not in the index, and return the keys whose files are missing."""
-        missing = {self.path(key).name: key for key in held}
+        missing = {file_name(key): key for key in held}
         for entry in os.scandir(self._fanout[number]):
             if missing.pop(entry.name, None) is None:
                 delete(Path(entry.path))
@@ -77,7 +77,9 @@ class PageFiles:
 
     def add(self, key: bytes, staged: Path) -> None:
         """Rename a synced upload file to its final path. The rename is durable only after `sync_names`."""
-        staged.rename(self.path(key))
+        path = self.path(key)
+        delete(path)  # an orphan that `reconcile` has not reached yet
+        staged.rename(path)
 
     def undo_add(self, key: bytes, staged: Path) -> None:
         """Move a page's file back to its temporary upload path, to roll back a failed transaction."""

@@ -37,7 +37,7 @@ DAMAGED_MAX: Final = 1000
 #: Sorts after every key.
 _LAST: Final = b"\xff" * 32
 #: Errors that mean this process is out of resources. They do not indicate that a page is damaged.
-_RESOURCE_ERRORS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM})
+RESOURCE_ERRORS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM})
 #: The minimum interval between log messages about these errors, because every read may fail at once.
 _RESOURCE_LOG_S: Final = 10.0
 
@@ -272,6 +272,11 @@ class PageReader:
                 found.append(decode_change(encoded))
         return found or None
 
+    def _large_page_keys(self, bucket: int) -> set[bytes]:
+        first, pending = bytes((bucket,)), self._pending
+        with self._environment.begin() as txn:
+            return {key for key, _ in self._walk("lists", first, first + _LAST, pending, txn)}
+
     def _walk(
         self, table: str, first: bytes, last: bytes, pending: PendingIndex, txn: "lmdb.Transaction[bytes]"
     ) -> Iterator[tuple[bytes, bytes]]:
@@ -360,7 +365,7 @@ class PageReader:
             is_intact = False
         except OSError as error:
             # A lack of resources must not be reported as lost data.
-            return NOT_THERE if error.errno in _RESOURCE_ERRORS else UNREADABLE
+            return NOT_THERE if error.errno in RESOURCE_ERRORS else UNREADABLE
         if is_intact:
             return GOOD
         # A concurrent delete of the page also removes its file, which is not damage.
@@ -402,7 +407,7 @@ class PageReader:
         try:
             data = self._segments.read(segment, offset, size)
         except OSError as error:
-            if error.errno in _RESOURCE_ERRORS:
+            if error.errno in RESOURCE_ERRORS:
                 self._log_resource_error(error)
                 return None
         if len(data) == size:
@@ -422,7 +427,7 @@ class PageReader:
         try:
             data = self._files.read(key, offset, expected_bytes)
         except OSError as error:
-            if error.errno in _RESOURCE_ERRORS:
+            if error.errno in RESOURCE_ERRORS:
                 # Report the page as absent. The client tries another replica and may return later.
                 self._log_resource_error(error)
                 return None

@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from dws.errors import Refused
 from dws.protocol.control import is_control_record
 from dws.protocol.limits import CHUNK_BYTES, GIB, KIB, MANIFEST_BUCKETS, MIB, PAGE_MAX_BYTES
-from dws.protocol.messages import Span, decode_record
+from dws.protocol.messages import Span
 from dws.stores.interface import (
     GOOD,
     DiscardStaged,
@@ -46,7 +46,7 @@ from dws.stores.pages.erasing import Eraser
 from dws.stores.pages.inodes import inodes_of, lacks_inodes
 from dws.stores.pages.page_files import PageFiles
 from dws.stores.pages.page_index import Edits, IndexCounters, LiveBytes, PendingIndex
-from dws.stores.pages.page_reader import PageReader
+from dws.stores.pages.page_reader import RESOURCE_ERRORS, PageReader
 from dws.stores.pages.page_tables import open_tables, record_key, set_format
 from dws.stores.pages.page_transaction import FreeSpace, PageTransaction, StoreParts, full
 from dws.stores.pages.quarantine import Quarantine
@@ -95,6 +95,8 @@ _FULL_RECOVERY_BYTES: Final = 4 * MIB
 _INODES_RESERVE: Final = 16
 #: Hard links to a damaged file that are reported at once. The rest follow when these are quarantined.
 _LINKS_MAX: Final = 500
+#: A step that compares large pages' files with the index begins no further directory after this many files.
+_RECONCILED_FILES: Final = 2_000
 
 #: The space that the index holds for a full disk.
 _PREALLOCATION_MIN_BYTES: Final = 4 * MIB
@@ -162,6 +164,7 @@ class LmdbPageStore(PageReader):
         random_bytes: Callable[[int], bytes] = os.urandom,
         lock: DirectoryLock | None = None,
         clock: Callable[[], float] = time.monotonic,
+        is_checked: bool = True,
     ) -> None:
         """Open or create the store. The three size limits may differ from one open to the next.
 
@@ -187,6 +190,9 @@ class LmdbPageStore(PageReader):
         """The file system's inodes at the last call to `usage`, or 0 if it has no fixed number."""
         self._refusals = RefusedWrites(clock)
         self._reported_links: set[bytes] = set()
+        self.is_checked = is_checked
+        """False while a consistency check is pending. Files that the index lacks are kept until then."""
+        self._reconciled = 0  # the number of page directories that were compared with the index
         make_directory(path)
         with ExitStack() as undo:
             self._lock = DirectoryLock(path) if lock is None else None
@@ -216,9 +222,11 @@ class LmdbPageStore(PageReader):
                 segments, compactor, self._files, self._staged, self.quarantine, self.check,
                 self._report_links, reserve,
             )  # fmt: skip
-            self._eraser = Eraser(path, segments, self.quarantine, self._has_small_page, self._rewrite)
-            self._reconcile_files()
-            set_store_format(has_fragments=self._files.found_fragments or self.quarantine.has_fragments())
+            self._eraser = Eraser(
+                path, segments, self.quarantine, self._has_small_page, self._rewrite, self._reconcile_files
+            )
+            if is_checked and self._reconcile_files():
+                set_store_format(has_fragments=self._files.found_fragments or self.quarantine.has_fragments())
             sync_directory(path)
             undo.pop_all()
 
@@ -296,11 +304,11 @@ class LmdbPageStore(PageReader):
                 self._checkpoint_if_due()
                 return _IDLE_S
             if self._written_end == self._segment_log.end:
-                return None
+                return self._reconcile_while_idle()
             wait_s = self._committed_at + _IDLE_S - self._clock()
             if wait_s <= 0:
                 self._checkpoint()
-                return _IDLE_S if self._index_error else None
+                return _IDLE_S if self._index_error or self._reconciled < MANIFEST_BUCKETS else None
             return wait_s
 
     @contextmanager
@@ -562,20 +570,29 @@ class LmdbPageStore(PageReader):
             self._environment, self._tables, known._replace(identity=self.identity), self._written_end
         )
 
-    def _reconcile_files(self) -> None:
-        """Delete page files that are not in the index, and report indexed pages without a file as damaged."""
-        with self._environment.begin() as txn:
-            cursor = txn.cursor(db=self._tables.lists)
-            more = cursor.first()
-            for number in range(MANIFEST_BUCKETS):
-                held = set()
-                while more and cursor.key()[0] == number:
-                    held.add(cursor.key())
-                    more = cursor.next()
-                for key in self._files.reconcile(number, held):
-                    raw = txn.get(key, db=self._tables.records)
-                    if raw is not None:
-                        self.note_damage(decode_record(raw))
+    def _reconcile_while_idle(self) -> float | None:
+        try:
+            return None if not self.is_checked or self._reconcile_files() else _IDLE_S
+        except OSError as error:
+            if error.errno not in RESOURCE_ERRORS:
+                raise
+            _log.warning("%s: cannot list the page files now: %s", self.path, error)
+            return None
+
+    def _reconcile_files(self) -> bool:
+        """Delete page files that are not in the index, and report indexed pages without a file as damaged.
+
+        Each call does one step, and returns True if all directories are done. The first step runs when the
+        store is opened, and the others while the writer is idle.
+        """
+        files = 0
+        while self._reconciled < MANIFEST_BUCKETS and files < _RECONCILED_FILES:
+            held = self._large_page_keys(self._reconciled)
+            for record in filter(None, map(self._record, self._files.reconcile(self._reconciled, held))):
+                self.note_damage(record)
+            files += len(held)
+            self._reconciled += 1
+        return self._reconciled == MANIFEST_BUCKETS
 
 
 def _free_bytes(disk: os.statvfs_result) -> int:

@@ -5,7 +5,7 @@ An error during a write, such as a full disk, invalidates the transaction, and t
 
 A large page's file becomes durable first, then its directory entry, then the page's metadata. A file is
 deleted only after the deletion of its metadata is durable. A crash therefore leaves at worst an orphaned
-file, which is deleted when the store is next opened.
+file, which is deleted after the store is next opened.
 """
 
 from collections.abc import Callable, Collection, Sequence

@@ -8,6 +8,7 @@ import os
 import random
 import signal
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 
 import lmdb
@@ -18,10 +19,13 @@ from dws.errors import Unavailable
 from dws.protocol.limits import INLINE_MAX_BYTES, MIB
 from dws.protocol.messages import Doubt, NodeStats, NodeStatsAre, Verified, Verify
 from dws.protocol.names import bucket_of, page_key
+from dws.stores.pages.page_store import LmdbPageStore
+from dws.stores.pages.page_tables import record_key
 from dws.stores.pages.segments import unpack_extent
 from tests.launcher.launch import NodeCluster, launch
 from tests.launcher.nodes import MAP_BYTES
 from tests.launcher.wire import Wire
+from tests.stores.pages import blob, storing
 from tests.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -221,6 +225,21 @@ def test_a_server_that_is_stopped_and_killed_again_and_again_keeps_its_store(clu
     running.wait_alive("web-1")
     wait_two_good_copies(running, pages)
     assert set_aside(running, "web-1") == {}
+
+
+def test_damage_that_the_background_check_finds_stops_the_server(cluster: Make) -> None:
+    running = cluster(webservers=1, walk_s=60, **UNSCRUBBED)
+    running.kill("web-1")
+    running.stop("balancer")
+    with closing(LmdbPageStore(running.data("web-1"), quota_bytes=1 << 30)) as store:
+        for version in range(1, 101):  # far more than the brief check covers
+            store.commit([storing(store, *(blob(f"/{number}", version, 0) for number in range(1000)))])
+        store._pending.records[record_key("/0", 100)] = None
+    running.start("web-1")
+    assert until(running.nodes["web-1"].exit_code, "the check has ended")
+    assert "may be damaged: the store's records do not match" in running.log("web-1")
+    running.start("web-1")
+    assert len(aside(running, "web-1")) == 1
 
 
 def test_store_is_set_aside_after_two_segmentation_faults(cluster: Make) -> None:
