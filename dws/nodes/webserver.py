@@ -102,6 +102,8 @@ _log = logging.getLogger("dws.webserver")
 #: The maximum number of messages handled per loop iteration, which limits how long other work waits.
 _ROUND_PAGES = 128
 _ROUND_JOBS = 16
+#: The time for one Fetch of a client. A thousand pages from a slow disk would stop the heartbeats.
+_FETCH_S = 0.05
 #: CPU usage is not meaningful over a shorter interval than this.
 _CPU_INTERVAL_S = 0.2
 #: After this long, a disk thread is watched for progress within its current operation.
@@ -205,6 +207,12 @@ def _serve(settings: WebServerSettings, host: str, lifecycle: StoreLifecycle) ->
     finally:
         withdraw(settings.data)
         store.close()
+
+
+def _fetch_timer() -> Callable[[], bool]:
+    """Return a function that tells whether a client's Fetch has used up its time in the event loop."""
+    until = time.monotonic() + _FETCH_S
+    return lambda: time.monotonic() > until
 
 
 class _CpuShare:
@@ -571,7 +579,7 @@ class WebServerNode:
         if self._keyring is not None and (refusal := self._keyring.refusal(self._service.user, message)):
             self._service.reply(peer, frame, encode(refusal))
         elif type(message) is Fetch and not pages_to_read_ahead(message):
-            reply, payload = self.server.fetch(message)
+            reply, payload = self.server.fetch(message, _fetch_timer() if len(message.pages) > 1 else None)
             self._service.reply(peer, frame, encode(reply), payload)
         elif type(message) is Read:
             answer, payload = self.server.read(message)

@@ -174,8 +174,9 @@ class WebServer:
 
     # -- the data plane -----------------------------------------------------------------------
 
-    def fetch(self, request: Fetch) -> tuple[Fetched, bytes]:
-        """Return as many of the requested small pages as fit in one reply."""
+    def fetch(self, request: Fetch, is_late: Callable[[], bool] | None = None) -> tuple[Fetched, bytes]:
+        """Return as many of the requested small pages as fit in one reply. The reply also counts as full once
+        `is_late` returns True, so that the client asks for the rest again."""
         each, visit = self.store.get_each(request.pages), self.book.visit
         pages: list[bytes] = []
         sizes: list[int] = []
@@ -202,6 +203,8 @@ class WebServer:
                     self.book.copied(len(page))
                 else:
                     visit(name, len(page))
+                if is_late is not None and is_late():
+                    free_bytes = 0
         return Fetched(sizes), pages[0] if len(pages) == 1 else b"".join(pages)
 
     def read(self, request: Read) -> tuple[ReadData | Error, bytes]:

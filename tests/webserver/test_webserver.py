@@ -760,6 +760,12 @@ def test_fetch_returns_the_pages_that_fit_and_a_status_for_the_rest(bench: Bench
     assert len(data) == 4 * MIB == FETCH_MAX_BYTES
 
 
+def test_late_fetch_returns_one_page_and_leaves_the_rest_for_another_request(bench: Bench) -> None:
+    version = bench.put(b"a", b"b", b"")
+    reply, data = bench.server.fetch(Fetch([(f"/{page}", version) for page in range(3)]), lambda: True)
+    assert (reply.sizes, data) == ([1, NO_ROOM, NO_ROOM], b"a")
+
+
 def test_read_returns_at_most_one_chunk_and_stops_at_the_page_end(bench: Bench) -> None:
     data = bytes(range(256)) * 4096 + b"end"
     version = bench.put(data)
