@@ -25,6 +25,8 @@ from dws.balancer.core.events import (
     Tick,
     Unanswered,
 )
+from dws.balancer.metadata.catalog import Catalog
+from dws.balancer.metadata.tables import Rows, Tables
 from dws.protocol import messages
 from dws.protocol.config import Config
 from dws.protocol.effects import Answer, Log
@@ -169,7 +171,7 @@ class Job(Struct):
 
 
 class Desk:
-    """names: servers that have joined and are live. More join by `join`."""
+    """names: servers that have joined and are live. More join by `join`. rows: a checkpoint to start from."""
 
     def __init__(
         self,
@@ -177,16 +179,18 @@ class Desk:
         config: Config = HASTY,
         store: CatalogDisk | None = None,
         seed: int = 1,
+        rows: Rows | None = None,
     ) -> None:
         self.now = 1000.0
         self.wall_offset_s = 1_800_000_000.0
         """The wall clock less `now`."""
         self.store = store or CatalogDisk(Random(seed), lambda: self.now)
         self.config = config
+        head = self.store.open()
+        catalog = Catalog((), Tables(rows), self.now) if rows else self.store.load()
         self.balancer = Balancer(
-            self.store.open(), self.store.load(), self.store.outcome, self.store.knows_start, self.config,
-            Random(seed), self.now,
-        )  # fmt: skip
+            head, catalog, self.store.outcome, self.store.knows_start, self.config, Random(seed), self.now
+        )
         self.figures: dict[str, Figure] = {}
         self.answers: dict[int, Any] = {}
         self.handed: list[Decision] = []
@@ -302,9 +306,9 @@ class Desk:
         self.answer_asks()
         self.beat(figure)
 
-    def restarted(self, *absent: str) -> "Desk":
+    def restarted(self, *absent: str, rows: Rows | None = None) -> "Desk":
         """Return a new balancer on the same catalog. All servers rejoin it, except the `absent` ones."""
-        again = Desk(store=self.store)
+        again = Desk(store=self.store, rows=rows)
         again.figures = dict(self.figures)
         again.silent = set(absent)
         for name, figure in again.figures.items():

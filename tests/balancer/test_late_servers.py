@@ -6,12 +6,13 @@ import pytest
 from msgspec.structs import replace
 
 from dws.balancer.balancer import Balancer
+from dws.balancer.metadata.consistency import check_catalog
+from dws.balancer.recovery import rebuild_state
 from dws.balancer.recovery.closure import CLOSED, stamp_of
 from dws.protocol.extras import pack_extra
 from dws.protocol.limits import LEVEL
 from dws.protocol.messages import COMPLIANCE, Locate, Record, Status
 from dws.sim.environment.disks import CatalogDisk
-from dws.stores.catalog import rebuild_state
 from dws.tenancy.records import (
     ENABLED,
     AccessKey,
@@ -57,7 +58,7 @@ def settle(desk: Desk) -> None:
     for _ in range(15):
         desk.work(0.1)
         desk.fsync()
-    desk.balancer.catalog.check()
+    check_catalog(desk.balancer.catalog)
 
 
 def restarted(desk: Desk) -> Balancer:
@@ -119,7 +120,8 @@ def test_pages_of_a_removed_bucket_do_not_reappear_in_its_successor(is_late: boo
     arrive(desk, "late", successor)
     catalog = desk.balancer.catalog
     assert not catalog.visible(NEW.name)
-    assert [(it.is_listed, it.lock) for it in catalog.history.past[NEW.name].values()] == [(False, None)] * 2
+    past = [entry.revision for entry in catalog.history.newest_first(NEW.name)]
+    assert [(it.is_listed, it.lock) for it in past] == [(False, None)] * 2
 
 
 def test_cluster_is_closed_until_a_missing_password_arrives():

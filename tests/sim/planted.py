@@ -149,8 +149,8 @@ PLANTED = {
     "readable": Planted(
         description="A lookup ignores the requested version.",
         module="dws/balancer/requests/lookup.py",
-        old="self._keys(request) if request.versions else ",
-        new="",
+        old="zip(request.names, request.versions, strict=False)",
+        new="()",
         options=HISTORY,
     ),
     "same-history": Planted(

@@ -16,6 +16,7 @@ from dws.balancer.core.events import (
 )
 from dws.balancer.ha.standby import Standby
 from dws.balancer.metadata.catalog import Catalog
+from dws.balancer.metadata.consistency import check_catalog
 from dws.protocol.effects import Answer, Effects
 from dws.protocol.messages import (
     Change,
@@ -101,7 +102,7 @@ def test_standby_tracks_server_inventories_and_decisions() -> None:
     scene.answer(scene.standby, scene.beat(1.5), 1.5)
     assert scene.standby.catalog.pages["/b"].holders == (1,)
     scene.standby.check()
-    scene.standby.catalog.check()
+    check_catalog(scene.standby.catalog)
 
 
 def test_standby_refuses_clients_and_holds_the_latest_server_hello() -> None:
@@ -139,7 +140,7 @@ def test_promoted_standby_requests_only_new_changes_from_servers() -> None:
     assert isinstance(located, Located)
     assert [list(page[4]) for page in located.pages if page] == [[1], [], [1]]
     balancer.check()
-    balancer.catalog.check()
+    check_catalog(balancer.catalog)
 
 
 def test_standby_compares_checksums_if_a_server_rejects_change_requests() -> None:
@@ -172,9 +173,9 @@ def test_standby_drops_the_hello_and_copies_of_a_forgotten_server() -> None:
 
 def test_page_keeps_its_holders_when_its_expiry_changes() -> None:
     standby, renewed = Standby(HEAD, Catalog([record("/a", 1)]), HASTY, 0.0), record("/a", 1)
-    standby.catalog.hold_all(1, [record("/a", 1)], 0.0)
+    standby.catalog.inventories[1].hold_all([record("/a", 1)], 0.0)
     renewed.expires = 99
     standby.handle(decided(2, renewed), 0.0)
     entry = standby.catalog.pages["/a"]
     assert (entry.expires, entry.holders) == (99, (1,))
-    standby.catalog.check()
+    check_catalog(standby.catalog)

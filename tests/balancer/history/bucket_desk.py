@@ -5,6 +5,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from dws.balancer.metadata.tables import Rows
 from dws.protocol.limits import LEVEL
 from dws.protocol.messages import (
     ABSENT,
@@ -121,9 +122,9 @@ class BucketDesk:
         self.desk.now += seconds
         self.run(1.5)
 
-    def restart(self, clock_error_s: float = 0.0) -> None:
+    def restart(self, clock_error_s: float = 0.0, rows: Rows | None = None) -> None:
         old = self.desk
-        self.desk = desk = Desk(store=old.store)
+        self.desk = desk = Desk(store=old.store, rows=rows)
         # The new process has the same wall clock, but its monotonic clock starts again.
         desk.wall_offset_s = old.now + old.wall_offset_s - desk.now + clock_error_s
         desk.figures = old.figures

@@ -2,6 +2,7 @@
 
 import pytest
 
+from dws.balancer.metadata.consistency import check_catalog
 from dws.protocol.messages import View
 from dws.protocol.names import RESERVATIONS_PREFIX
 from dws.tenancy.records import LifecycleRule
@@ -47,7 +48,7 @@ def test_guard_expires_only_after_its_pages(guard: str, page: str, keep_s: float
     bucket.skip(HOUR_S)
     bucket.skip(600)
     assert not bucket.desk.version(guard) and not bucket.desk.version(page)
-    bucket.desk.balancer.catalog.check()
+    check_catalog(bucket.desk.balancer.catalog)
 
 
 def test_guard_waits_for_a_page_that_is_being_written() -> None:

@@ -7,6 +7,7 @@ from typing import NamedTuple
 import pytest
 
 from dws.balancer.metadata.catalog import Catalog
+from dws.balancer.metadata.consistency import check_catalog
 from dws.protocol.messages import NULL_VERSION, Action, Step, View
 from dws.stores.catalog.catalog_store import LmdbCatalogStore
 from dws.tenancy.records import ENABLED, SUSPENDED
@@ -98,7 +99,7 @@ def test_every_view_matches_the_model(seed: int, history_s: int, tmp_path: Path)
             (name, *it, it == entries[-1]) for name, entries in model.listed.items() for it in entries[::-1]
         ]
         assert {name: version for name in NAMES if (version := bucket.desk.version(name))} == model.current
-        bucket.desk.balancer.catalog.check()
+        check_catalog(bucket.desk.balancer.catalog)
 
     folded = [
         it if isinstance(it, str) else it.name for it in bucket.entries(View.LISTED, limit=1, delimiter="/")
@@ -124,10 +125,5 @@ def test_every_view_matches_the_model(seed: int, history_s: int, tmp_path: Path)
     for decision in decisions:
         standby.apply(decision, (), 0.0)
     for catalog in (standby, loaded):
-        catalog.check()
-        assert contents_of(catalog) == contents_of(leader)
-
-
-def contents_of(catalog: Catalog) -> object:
-    past = {name: list(revisions.values()) for name, revisions in catalog.history.past.items()}
-    return {key: entry.record(key) for key, entry in catalog.pages.items()}, catalog.history.current, past
+        check_catalog(catalog)
+        assert list(catalog.entries()) == list(leader.entries())

@@ -4,6 +4,7 @@ from typing import Any
 
 import pytest
 
+from dws.balancer.metadata.consistency import check_catalog
 from dws.protocol.limits import PERIODS_MAX
 from dws.protocol.messages import (
     NULL_VERSION,
@@ -84,7 +85,7 @@ def test_kept_versions_are_repaired_and_their_surplus_is_deleted() -> None:
     desk.rejoin(desk.figures["web-1"])
     bucket.run(15)
     assert [len(bucket.copies_of(A, each)) for each in versions] == [2, 2, 2]
-    desk.balancer.catalog.check()
+    check_catalog(desk.balancer.catalog)
 
 
 def test_a_write_waits_for_the_pending_write_that_it_replaces() -> None:

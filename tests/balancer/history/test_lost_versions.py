@@ -5,6 +5,7 @@ from unittest.mock import patch
 import pytest
 
 from dws.access.losses import reason_to_stay
+from dws.balancer.metadata.consistency import check_catalog
 from dws.doctor.rules.losses import loss_findings
 from dws.protocol.messages import Action, Forget, LossStatus, ObjectLock, Status, Step, View
 from dws.tenancy.records import ENABLED, SUSPENDED, LockSettings
@@ -23,7 +24,7 @@ def put_and_lose(bucket, name=A, lock=None):
 
 def discard(bucket, record):
     code = bucket.code_of(Step(Action.DISCARD, record.name, record.version))
-    bucket.desk.balancer.catalog.check()
+    check_catalog(bucket.desk.balancer.catalog)
     return code
 
 

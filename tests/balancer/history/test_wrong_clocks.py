@@ -3,6 +3,7 @@
 import pytest
 
 from dws.balancer.core.clock import SAVE_S, Clock
+from dws.balancer.metadata.consistency import check_catalog
 from dws.protocol.messages import Action, ObjectLock, Status, Step, View
 from dws.stores.interface import SavedTime
 from dws.tenancy.records import ENABLED, LifecycleRule, LockSettings
@@ -114,7 +115,7 @@ def test_corrected_clock_moves_revisions_to_their_true_times(restarts: bool) -> 
     else:
         bucket.desk.wall_offset_s -= YEAR_S
     bucket.run(0.5)
-    bucket.desk.balancer.catalog.check()
+    check_catalog(bucket.desk.balancer.catalog)
     bucket.restart()
     assert [bucket.entries(View.AT, at=at)[0].version for at in times.values()] == list(times)
     bucket.skip(DAY_S)

@@ -18,6 +18,7 @@ from dws.balancer.core.effects import Ask
 from dws.balancer.members.anti_entropy import AntiEntropy, Catching, Reading, Summing
 from dws.balancer.members.server import Server
 from dws.balancer.metadata.catalog import Catalog
+from dws.balancer.metadata.consistency import check_catalog
 from dws.protocol.config import Config
 from dws.protocol.effects import Effects
 from dws.protocol.limits import MANIFEST_BUCKETS
@@ -33,6 +34,7 @@ from dws.protocol.messages import (
     SumsAre,
 )
 from dws.protocol.names import bucket_of, page_key, sums_digest
+from tests.balancer.catalogs import held_by
 from tests.balancer.desk import Figure, record
 
 NAMES = [f"/{number}" for number in range(40)]
@@ -96,7 +98,7 @@ class Bench:
         else:
             effects, _ = self.sync.page(number, asked, answer, self.now)
         self.sync.check()
-        self.catalog.check()
+        check_catalog(self.catalog)
         return effects
 
     def load(self) -> None:
@@ -121,7 +123,7 @@ class Bench:
         return self.sync.beat(self.server, figures["number"], figures["digest"], self.now)
 
     def picture(self) -> set[tuple[str, int]]:
-        return set().union(*(it.pairs() for it in self.catalog.held_in(1, set(range(256))).values()))
+        return held_by(self.catalog, 1)
 
 
 def one(effects: Effects) -> Ask:

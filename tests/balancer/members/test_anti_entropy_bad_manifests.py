@@ -8,6 +8,7 @@ from dws.balancer.core.effects import Ask
 from dws.balancer.members.anti_entropy import AntiEntropy
 from dws.balancer.members.server import Server
 from dws.balancer.metadata.catalog import Catalog
+from dws.balancer.metadata.consistency import check_catalog
 from dws.protocol.config import Config
 from dws.protocol.limits import MANIFEST_BUCKETS
 from dws.protocol.messages import Manifest, ManifestPage, Sums, SumsAre
@@ -23,7 +24,7 @@ class TestManifests:
         catalog.add_server(1)
         sync.add_server(1)
         for name in PAGES:
-            catalog.hold_all(1, [record(name, 1)], 0.0)
+            catalog.inventories[1].hold_all([record(name, 1)], 0.0)
         (ask,) = sync.begin(Server(1, bytes(16), "web-1", incarnation=5))
         return catalog, sync, ask
 
@@ -35,7 +36,7 @@ class TestManifests:
         return list(following)
 
     def held(self, catalog: Catalog) -> set[str]:
-        return {name for name in PAGES if catalog.holds(1, name, 1)}
+        return {name for name in PAGES if catalog.inventories[1].holds(name, 1)}
 
     def test_responses_to_other_requests_are_ignored(self) -> None:
         catalog, sync, ask = self.begin()
@@ -47,7 +48,7 @@ class TestManifests:
         assert sync.page(1, ask.tag.comparison + 1, ManifestPage(0, [], b""), 0.0) == ([], "")
         assert (self.held(catalog), sync.is_live(1)) == (set(PAGES), False)
         sync.check()
-        catalog.check()
+        check_catalog(catalog)
 
     def test_records_of_another_bucket_are_ignored_and_reported(self) -> None:
         catalog, sync, ask = self.begin()
@@ -56,8 +57,8 @@ class TestManifests:
         (following,), misplaced = sync.page(1, ask.tag.comparison, ManifestPage(0, strange, b""), 0.0)
         assert misplaced == "/b in bucket 0"
         assert following.message.bucket == 1 + len(ahead)
-        assert not any(catalog.holds(1, each.name, 7) for each in strange)
-        catalog.check()
+        assert not any(catalog.inventories[1].holds(each.name, 7) for each in strange)
+        check_catalog(catalog)
 
     @pytest.mark.parametrize("after", [b"\1", b"\0", b"\1" * 24])
     def test_cursor_that_does_not_advance_restarts_the_comparison(self, after: bytes) -> None:
@@ -78,4 +79,4 @@ class TestManifests:
             assert isinstance(ask.message, Manifest)
             asks += sync.page(1, ask.tag.comparison, ManifestPage(ask.message.bucket, [], b""), 0.0)[0]
         assert (self.held(catalog), len(catalog.pages)) == (set(), len(PAGES))
-        catalog.check()
+        check_catalog(catalog)

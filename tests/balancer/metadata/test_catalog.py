@@ -1,7 +1,7 @@
 """The catalog's picture, compared at every step with a model that keeps two plain dicts.
 
 The model knows what is visible (name → record) and what each server was reported to hold (a set), and
-derives everything else anew. `Catalog.check` adds up sums and counts besides.
+derives everything else anew. `check_catalog` adds up sums and counts besides.
 """
 
 from collections import Counter
@@ -12,10 +12,12 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from dws.balancer.metadata.catalog import Catalog, HeldRecords
+from dws.balancer.metadata.catalog import Catalog
+from dws.balancer.metadata.consistency import check_catalog
 from dws.protocol.messages import Record
 from dws.protocol.names import bucket_of, page_key, record_hash
 from dws.sim.environment.disks import MASK_64
+from tests.balancer.catalogs import held_by, hide, show
 from tests.balancer.desk import record
 
 NAMES = st.sampled_from(["/a", "/a/b", "/a/c", "/b", "/z"])
@@ -54,8 +56,9 @@ class CatalogBesideAModel(RuleBasedStateMachine):
         if (name, version) in self.held[server]:
             return  # a disk holds a version once, and never changes it
         self.held[server][name, version] = content(name, version, damaged)
-        assert self.catalog.hold_all(server, [content(name, version, damaged)], self.now)
-        assert not self.catalog.hold_all(server, [content(name, version, damaged)], self.now), "already known"
+        inventory = self.catalog.inventories[server]
+        assert inventory.hold_all([content(name, version, damaged)], self.now)
+        assert not inventory.hold_all([content(name, version, damaged)], self.now), "already known"
         self.note_strays()
 
     @rule(server=SERVERS, told=st.lists(st.tuples(NAMES, VERSIONS, DAMAGED), max_size=6))
@@ -65,13 +68,13 @@ class CatalogBesideAModel(RuleBasedStateMachine):
         held = self.held[server]
         before = len(held)
         records = [held.setdefault((each[0], each[1]), content(*each)) for each in told]
-        assert self.catalog.hold_all(server, records, self.now) == len(held) - before
+        assert self.catalog.inventories[server].hold_all(records, self.now) == len(held) - before
         self.note_strays()
 
     @rule(server=SERVERS, name=NAMES, version=VERSIONS)
     def release(self, server: int, name: str, version: int) -> None:
         was_held = self.held[server].pop((name, version), None) is not None
-        assert self.catalog.release_all(server, [(name, version)]) == was_held
+        assert self.catalog.inventories[server].release_all([(name, version)]) == was_held
         self.note_strays()
 
     @rule(server=SERVERS, told=st.lists(st.tuples(NAMES, VERSIONS), max_size=6))
@@ -81,7 +84,7 @@ class CatalogBesideAModel(RuleBasedStateMachine):
         before = len(held)
         for copy in told:
             held.pop(copy, None)
-        assert self.catalog.release_all(server, told) == before - len(held)
+        assert self.catalog.inventories[server].release_all(told) == before - len(held)
         self.note_strays()
 
     @rule(name=NAMES, version=VERSIONS)
@@ -93,13 +96,13 @@ class CatalogBesideAModel(RuleBasedStateMachine):
         self.shown.add((name, version))
         self.visible[name] = content(name, version)
         found = [server for server in self.held if self.is_copy(server, name)]
-        self.catalog.show(content(name, version), found, self.now)
+        show(self.catalog, content(name, version), found, self.now)
         self.note_strays()
 
     @rule(name=NAMES)
     def hide(self, name: str) -> None:
         self.now += 1
-        assert self.catalog.hide(name, self.now) == (self.visible.pop(name, None) is not None)
+        assert hide(self.catalog, name, self.now) == (self.visible.pop(name, None) is not None)
         self.note_strays()
 
     def note_strays(self) -> None:
@@ -113,7 +116,7 @@ class CatalogBesideAModel(RuleBasedStateMachine):
 
     @invariant()
     def the_picture_adds_up(self) -> None:
-        self.catalog.check()
+        check_catalog(self.catalog)
 
     @invariant()
     def what_is_visible_and_who_has_it(self) -> None:
@@ -121,7 +124,7 @@ class CatalogBesideAModel(RuleBasedStateMachine):
         assert {name: entry.record(name) for name, entry in pages.items()} == self.visible
         for name, entry in pages.items():
             assert entry.holders == tuple(server for server in self.held if self.is_copy(server, name))
-        assert self.catalog.bytes_visible == sum(each.size for each in self.visible.values())
+        assert self.catalog.totals.size_bytes == sum(each.size for each in self.visible.values())
         counted = {holders: group.pages for (_, holders), group in self.catalog.groups.items()}
         assert counted == Counter(entry.holders for entry in pages.values())
 
@@ -131,10 +134,9 @@ class CatalogBesideAModel(RuleBasedStateMachine):
             strays = self.catalog.inventories[server].strays
             wanted = {key[1:]: since for key, since in self.strays_since.items() if key[0] == server}
             assert strays == wanted
-            assert list(strays.values()) == sorted(strays.values()), "the eldest first"
             assert self.catalog.inventories[server].count == len(held)
             for key in held:
-                assert self.catalog.holds(server, *key)
+                assert self.catalog.inventories[server].holds(*key)
 
     @invariant()
     def sums_are_those_of_the_disk(self) -> None:
@@ -144,10 +146,7 @@ class CatalogBesideAModel(RuleBasedStateMachine):
                 bucket = bucket_of(version)
                 sums[bucket] = (sums[bucket] + record_hash(page_key(name), version)) & MASK_64
             assert self.catalog.inventories[server].sums == sums
-            buckets = set(range(256))
-            assert set().union(*(it.pairs() for it in self.catalog.held_in(server, buckets).values())) == set(
-                held
-            )
+            assert held_by(self.catalog, server) == set(held)
 
 
 TestCatalogBesideAModel: Any = CatalogBesideAModel.TestCase
@@ -179,21 +178,21 @@ def test_listing_continues_after_the_last_returned_name(listed: Catalog) -> None
 
 
 def test_listing_reflects_added_and_removed_pages(listed: Catalog) -> None:
-    listed.hide("/a/1", 1.0)
-    listed.show(record("/a/3", 2), [], 1.0)
+    hide(listed, "/a/1", 1.0)
+    show(listed, record("/a/3", 2), [], 1.0)
     assert listed.names_from("/a/", "", 10) == (["/a/2", "/a/3"], False)
-    listed.show(record("/a/2", 3), [], 1.0)
+    show(listed, record("/a/2", 3), [], 1.0)
     assert listed.names_from("/a/", "/a/2", 10) == (["/a/3"], False)
 
 
-def test_held_in_returns_only_the_requested_buckets() -> None:
+def test_held_between_returns_only_the_requested_buckets() -> None:
     catalog = Catalog()
     catalog.add_server(1)
-    catalog.hold_all(1, [record("/a", 1)], 0.0)
+    catalog.inventories[1].hold_all([record("/a", 1)], 0.0)
     bucket = bucket_of(1)
-    assert {at: it.pairs() for at, it in catalog.held_in(1, {bucket}).items()} == {bucket: {("/a", 1)}}
-    assert catalog.held_in(1, {(bucket + 1) % 256}) == {(bucket + 1) % 256: HeldRecords()}
-    assert catalog.held_in(1, set()) == {}
+    between = catalog.inventories[1].held_between
+    assert list(between(bytes([bucket]), bytes([bucket + 1]))) == [("/a", 1)]
+    assert not [*between(b"", bytes([bucket])), *between(bytes([bucket + 1]), b"")]
 
 
 def test_show_names_only_holders_that_were_reported() -> None:
@@ -201,6 +200,6 @@ def test_show_names_only_holders_that_were_reported() -> None:
     catalog = Catalog()
     for server in (1, 2):
         catalog.add_server(server)
-    catalog.hold_all(1, [record("/a", 1)], 0.0)
-    catalog.show(record("/a", 1), [1, 2], 1.0)
+    catalog.inventories[1].hold_all([record("/a", 1)], 0.0)
+    show(catalog, record("/a", 1), [1, 2], 1.0)
     assert catalog.pages["/a"].holders == (1,)

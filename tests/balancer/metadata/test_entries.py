@@ -1,22 +1,18 @@
-"""A packed page gives back what was put in, whatever that is; and its group is all that changes in it."""
+"""A stored entry gives back the record that it was made from."""
 
 from hypothesis import given
 from hypothesis import strategies as st
 
+from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.entries import (
-    HEAD_BYTES,
-    PageEntry,
-    Pages,
-    pack,
-    regroup,
-    unpack_head,
-    unpack_page,
+    decode_entry,
+    entry_of,
+    with_holders,
 )
-from dws.balancer.metadata.placement_groups import PlacementGroup
 from dws.protocol.limits import CONTENT_TYPE_MAX, PAGE_MAX_BYTES
 from dws.protocol.messages import Record, decode_record, encode
+from tests.balancer.catalogs import hide
 
-SLOTS = st.integers(0, (1 << 32) - 1)
 #: Of each length that UTF-8 has.
 LETTERS = "\0/a\x7fé€😀"
 #: All that a message may bring.
@@ -35,32 +31,17 @@ RECORDS = st.builds(
 )
 
 
-@given(RECORDS, SLOTS, SLOTS, SLOTS, st.integers(0, (1 << 64) - 1))
-def test_packed_record_round_trips_and_survives_regrouping(
-    record: Record, before: int, number: int, slot: int, known_hash: int
-) -> None:
+@given(RECORDS)
+def test_a_record_survives_storage_as_an_entry(record: Record) -> None:
     assert decode_record(encode(record)) == record
-    packed = regroup(pack(record, before, slot), number, known_hash)
-    assert regroup(packed, before, 0) == pack(record, before, slot)
-    pages = Pages({record.name: packed}, {number: PlacementGroup(number, record.copies, (3, 7))})
-    entry = pages[record.name]
-    assert entry.record(record.name) == record
-    assert entry.holders == (3, 7)
-    head = (record.version, record.size, record.digest, len(record.list_digest))
-    assert unpack_head(packed) == (*head, number)
-    assert unpack_page(packed) == (*head, number, known_hash, slot)
-    assert packed[HEAD_BYTES : HEAD_BYTES + len(record.list_digest)] == record.list_digest
+    entry = with_holders(decode_entry(encode(entry_of(record, None))), (3, 7))
+    assert (entry.record(record.name), entry.holders) == (record, (3, 7))
 
 
 def test_pages_are_a_mapping_of_entries() -> None:
     record = Record("/a", 5, bytes(16), 3, bytes(32), b"", "text/plain", 1.5, 1)
-    packed = {"/a": pack(record, 0, 1)}
-    pages = Pages(packed, {0: PlacementGroup(0, 0, ())})
+    pages = (catalog := Catalog([record])).pages
     assert list(pages) == ["/a"] and len(pages) == 1 and "/a" in pages and "/b" not in pages
-    assert pages.get("/b") is None
-    assert (
-        pages.get("/a") == pages["/a"]
-        == PageEntry(5, 3, bytes(32), b"", bytes(16), "text/plain", 1.5, 1, 0, ())
-    )
-    del packed["/a"]
+    assert pages["/a"].record("/a") == record
+    hide(catalog, "/a", 0.0)
     assert not pages and pages.get("/a") is None

@@ -1,14 +1,17 @@
 """Repair, rebalancing and deletion when a group has more pages than the balancer handles in one step."""
 
-import sys
 
 import pytest
 
-from dws.balancer.metadata.placement_groups import PlacementGroups
+from dws.balancer.metadata.catalog import Catalog
+from dws.balancer.metadata.layout import STRAYS
+from dws.balancer.metadata.placement_groups import GroupKey
+from dws.balancer.metadata.tables import end_of
 from dws.balancer.replication import garbage, group_scan, over_replicated, rebalance, repair
 from dws.balancer.replication.group_scan import GroupScan
 from dws.protocol.limits import KIB
 from dws.protocol.messages import Rebalance, Status
+from tests.balancer.catalogs import hide
 from tests.balancer.desk import HASTY, Desk, record
 
 PAGES = 24
@@ -33,16 +36,15 @@ def filled(data: bytes = b"bytes") -> Desk:
 
 @pytest.mark.parametrize("staying", [0, 2, 100])
 def test_a_scan_returns_each_page_once_however_many_stay(staying: int) -> None:
-    groups = PlacementGroups()
-    group = groups.of(0, (1, 2))
-    slots = {f"/{number}": groups.add(f"/{number}", 0, group) for number in range(100)}
-    scan, slices = GroupScan(groups, group.key), []
+    pages = sorted(f"/{number}" for number in range(100))
+    catalog = Catalog(record(name, 1) for name in pages)
+    scan, slices = GroupScan(catalog, GroupKey(0, ())), []
     while names := scan.next_slice():
         slices.append(names)
         for name in names[staying:]:
-            groups.remove(slots[name], 0, group)
-    assert [name for names in slices for name in names] == list(slots) and scan.is_complete
-    assert len(slices[0]) == 3 and (len(slices) < 8 if staying == 100 else len(slices) > 8)
+            hide(catalog, name, 0.0)
+    assert sorted(name for names in slices for name in names) == pages and scan.is_complete
+    assert max(map(len, slices)) == 3
 
 
 def test_repair_continues_from_slice_to_slice_without_a_pause() -> None:
@@ -68,12 +70,11 @@ def test_excess_replicas_are_deleted_in_consecutive_batches(monkeypatch: pytest.
     assert desk.get(Status()).repair.surplus_dropped == PAGES
 
 
-def test_deleted_garbage_gives_its_memory_back(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_deleted_garbage_leaves_no_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(garbage, "_SWEEP_MAX", 10)
     desk = filled()
     desk.remove(100, *(f"/{number}" for number in range(PAGES)))
     desk.fsync()
     inventory = desk.balancer.catalog.inventories[desk.figures["web-1"].no]
-    before = sys.getsizeof(inventory.strays)
     desk.work(HASTY.garbage_s + 2.0)
-    assert not inventory.strays and sys.getsizeof(inventory.strays) < before / 2
+    assert not inventory.strays and not desk.balancer.catalog.tables.read(STRAYS, end_of(STRAYS), 1)

@@ -5,6 +5,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from dws.balancer.metadata.consistency import check_catalog
 from dws.errors import Refused, TooFewServers
 from dws.protocol.messages import (
     ALIVE,
@@ -147,7 +148,7 @@ def test_a_dead_server_is_forgotten_for_good(desk: Desk) -> None:
     assert tell(desk, Forget("web-1")).state == "forgotten"
     desk.wait(0.3)
     assert "web-1" not in [server.name for server in desk.get(Status()).servers]
-    desk.balancer.catalog.check()
+    check_catalog(desk.balancer.catalog)
     again = Desk(store=desk.store)
     assert [server.name for server in again.get(Status()).servers] == ["web-2", "web-3", "web-4"]
 
@@ -173,7 +174,7 @@ def test_forgotten_server_rejoins_with_a_new_number(desk: Desk) -> None:
     desk.wait(0.5)
     assert figure.no > before and desk.status_of("web-1").state == ALIVE
     assert desk.get(Status()).page_copies[0] == 0
-    desk.balancer.catalog.check()
+    check_catalog(desk.balancer.catalog)
 
 
 def test_a_live_server_is_not_forgotten(desk: Desk) -> None:

@@ -6,6 +6,7 @@ import pytest
 
 from dws.balancer.core.effects import Ask
 from dws.balancer.core.events import Answered, Unanswered
+from dws.balancer.metadata.consistency import check_catalog
 from dws.balancer.replication.over_replicated import TRANSITIONS
 from dws.protocol.limits import VERIFY_MAX_BYTES
 from dws.protocol.messages import Change, Copy, Drain, Dropped, Status, Stored, Verified, Verify
@@ -141,7 +142,7 @@ def test_server_restart_cancels_a_drop_and_the_copy_counts_again(desk: Desk) -> 
     desk.wait(1.0)
     assert not desk.take_drops(), "it named the life before"
     assert len(desk.located("/a")) == 3
-    desk.balancer.catalog.check()
+    check_catalog(desk.balancer.catalog)
 
 
 def test_page_in_a_pending_drop_is_not_recopied_or_counted_on_that_server(desk: Desk) -> None:
@@ -162,7 +163,7 @@ def test_page_in_a_pending_drop_is_not_recopied_or_counted_on_that_server(desk: 
     desk.store_on(figure, drop=tuple(figure.held))
     desk.store_on(figure, record("/b", second))
     assert holders(desk, "/b") == sorted([*stay, figure.no]), "no drop names it any more"
-    desk.balancer.catalog.check()
+    check_catalog(desk.balancer.catalog)
 
 
 @pytest.mark.parametrize("what", ["was dropped", "is there"])
@@ -177,13 +178,13 @@ def test_copy_with_a_cancelled_drop_counts_only_if_the_manifest_lists_it(desk: D
     desk.silent.add(figure.name)
     for _ in range(8):
         # Neither at its hello nor while its sums and its manifest are on the way.
-        assert holders(desk) == stay and not desk.balancer.catalog.holds(figure.no, "/a", version)
+        assert holders(desk) == stay and not desk.balancer.catalog.inventories[figure.no].holds("/a", version)
         desk.wait(1.0)
     desk.silent.clear()
     desk.wait(1.0)
     assert desk.balancer.members.by_number[figure.no].live
     assert holders(desk) == (stay if what == "was dropped" else sorted([*stay, figure.no]))
-    desk.balancer.catalog.check()
+    check_catalog(desk.balancer.catalog)
 
 
 def test_endpoint_change_does_not_revive_a_copy_with_a_pending_drop(desk: Desk) -> None:
@@ -193,17 +194,17 @@ def test_endpoint_change_does_not_revive_a_copy_with_a_pending_drop(desk: Desk) 
     desk.wait(2.0)
     assert desk.balancer.members.by_number[figure.no].live
     assert figure.no not in desk.located("/a")
-    desk.balancer.catalog.check()
+    check_catalog(desk.balancer.catalog)
 
 
 def test_resync_does_not_revive_a_copy_with_a_pending_drop(desk: Desk) -> None:
     version, figure = pending_drop(desk)
     desk.store_on(figure, record("/other", version), tell=False)  # so that its manifest is read
     desk.wait(2.0)
-    assert desk.balancer.catalog.holds(figure.no, "/other", version)
+    assert desk.balancer.catalog.inventories[figure.no].holds("/other", version)
     assert figure.no not in desk.located("/a")
     desk.store_on(figure, drop=(("/a", version),))
-    desk.balancer.catalog.check()
+    check_catalog(desk.balancer.catalog)
 
 
 def test_copy_recreated_by_a_late_job_is_not_counted_and_is_dropped_again(desk: Desk) -> None:

@@ -11,6 +11,7 @@ from collections.abc import Callable
 import pytest
 from msgspec.structs import replace
 
+from dws.balancer.metadata.consistency import check_catalog
 from dws.balancer.requests.batch import CONFLICT, DECIDING, DOOMED, NEVER, OPEN, TRANSITIONS, VISIBLE
 from dws.protocol.config import Config
 from dws.protocol.limits import BATCH_MAX_BYTES, DIRECT_MAX_BYTES, GIB, PAGE_MAX_BYTES
@@ -586,7 +587,7 @@ def test_late_mismatching_copy_is_neither_counted_nor_deleted(desk: Desk) -> Non
     assert third.no not in desk.balancer.catalog.pages["/a"].holders
     desk.wait(desk.config.garbage_s + 1)
     assert not desk.take_jobs(Drop)
-    desk.balancer.catalog.check()
+    check_catalog(desk.balancer.catalog)
 
 
 # -- a lost primary --------------------------------------------------------------------

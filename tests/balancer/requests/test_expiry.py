@@ -2,6 +2,7 @@
 
 import pytest
 
+from dws.balancer.metadata.consistency import check_catalog
 from dws.protocol.limits import BATCH_MAX_PAGES
 from dws.protocol.messages import Stat
 from tests.balancer.desk import Desk, page, record
@@ -29,7 +30,7 @@ def put(desk: Desk, number: int, *names: str, data: bytes = b"bytes", keep_s: fl
 def is_there_after(desk: Desk, seconds: float) -> bool:
     desk.wait(seconds)
     desk.fsync()
-    desk.balancer.catalog.check()
+    check_catalog(desk.balancer.catalog)
     return bool(desk.version("/a"))
 
 

@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from dws.balancer.metadata.catalog import Catalog
+from dws.balancer.metadata.consistency import check_catalog
 from dws.balancer.metadata.tenants import charged_folder
 from dws.client.lease import Lease
 from dws.client.lookup import Lookup
@@ -159,7 +160,7 @@ def test_racing_writers_never_exceed_the_quota(shop: Shop, seed: int) -> None:
             shop.desk.fsync(1)
         fullest = max(fullest, shop.usage().size_bytes)
     assert 40 < fullest <= 100
-    shop.desk.balancer.catalog.check()
+    check_catalog(shop.desk.balancer.catalog)
 
 
 def test_new_bucket_is_refused_with_a_list_of_outdated_nodes(shop: Shop) -> None:

@@ -5,6 +5,7 @@ from msgspec.structs import replace
 
 from dws.balancer.core.events import Answered
 from dws.balancer.members.anti_entropy import Summing
+from dws.balancer.metadata.consistency import check_catalog
 from dws.protocol.limits import BATCH_MAX_PAGES
 from dws.protocol.messages import Change, CopyFailed, Drop, Error, Locate, ManifestPage, Status, Stored
 from dws.protocol.names import bucket_of, make_version
@@ -30,7 +31,7 @@ def assert_unharmed(desk: Desk) -> None:
     desk.wait(2 * MINUTE)
     assert len(desk.get(Locate(["/a"])).pages[0][4]) == 2
     assert not any(each.name == "/a" for job in desk.take_jobs(Drop) for each in job.message.records)
-    desk.balancer.catalog.check()
+    check_catalog(desk.balancer.catalog)
 
 
 def test_unreserved_version_is_logged_and_stays_invisible(desk: Desk) -> None:

@@ -1,21 +1,18 @@
-"""Names in order, beside the obvious model: the sorted list of what is there."""
+"""Listings, compared with the sorted list of the names that exist."""
 
-from collections.abc import Callable
-from random import Random
 from typing import Any
 
-import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
 from dws.balancer.core.events import Tick
-from dws.balancer.metadata import name_index
 from dws.balancer.metadata.catalog import Catalog
+from dws.balancer.metadata.consistency import check_catalog
 from dws.balancer.metadata.listing import Listings
-from dws.balancer.metadata.name_index import STEP, NameIndex
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import List
+from tests.balancer.catalogs import WatchedRows, hide, show
 from tests.balancer.desk import Desk, record
 
 NAMES = st.text("ab/é\U0010ffff", min_size=0, max_size=4).map(lambda text: f"/{text}")
@@ -27,16 +24,8 @@ def wanted(names: set[str], prefix: str, after: str, limit: int) -> tuple[list[s
 
 
 class OrderBesideAModel(RuleBasedStateMachine):
-    """Blocks and steps are small here, so that few names bring about all that a million do."""
-
     def __init__(self) -> None:
         super().__init__()
-        self.patch = pytest.MonkeyPatch()
-        self.patch.setattr(name_index, "STEP", 3)
-        self.patch.setattr(name_index, "_RENEWAL", 2)
-        self.patch.setattr(name_index, "_MANY", 8)
-        self.patch.setattr(name_index, "_FEW", 4)
-        self.patch.setattr(name_index, "_RENEWALS", 1)
         self.there: set[str] = set()
         self.version = 0
 
@@ -50,23 +39,23 @@ class OrderBesideAModel(RuleBasedStateMachine):
     def put(self, names: list[str]) -> None:
         for name in names:
             self.version += 1
-            # As a message brings it: an object of its own.
-            self.catalog.show(record(name.encode().decode(), self.version), [], 0.0)
+            show(self.catalog, record(name, self.version), [], 0.0)
             self.there.add(name)
 
     @rule(names=st.lists(NAMES, max_size=12))
     def remove(self, names: list[str]) -> None:
         for name in names:
-            assert self.catalog.hide(name, 0.0) == (name in self.there)
+            assert hide(self.catalog, name, 0.0) == (name in self.there)
             self.there.discard(name)
 
     @rule(prefix=NAMES)
     def remove_below(self, prefix: str) -> None:
         self.remove([name for name in self.there if name.startswith(prefix)])
 
-    @rule()
-    def step(self) -> None:
-        self.catalog.order_names()
+    @rule(is_slow=st.booleans())
+    def reopen(self, is_slow: bool) -> None:
+        self.catalog = WatchedRows(self.catalog).open()
+        self.catalog.is_slow = lambda: is_slow
 
     @rule(prefix=st.just("") | NAMES, after=st.just("") | NAMES, limit=st.integers(1, 10))
     def list(self, prefix: str, after: str, limit: int) -> None:
@@ -94,73 +83,22 @@ class OrderBesideAModel(RuleBasedStateMachine):
     @invariant()
     def all_is_where_it_belongs(self) -> None:
         if self.version:
-            self.catalog.check()
+            check_catalog(self.catalog)
 
     def teardown(self) -> None:
         if self.version:
             assert self.catalog.names_from("", "", 1_000) == wanted(self.there, "", "", 1_000)
-        self.patch.undo()
 
 
 TestOrderBesideAModel: Any = OrderBesideAModel.TestCase
 TestOrderBesideAModel.settings = settings(stateful_step_count=25, deadline=None)
 
 
-class Counted(str):
-    """A name that counts how often any is compared with another."""
-
-    __slots__ = ()
-    __hash__ = str.__hash__
-    compared = 0
-
-    def __lt__(self, other: str) -> bool:
-        Counted.compared += 1
-        return str.__lt__(self, other)
-
-
-def longest_step(count: int) -> int:
-    """Comparisons of the longest step while so many names are added, and most go again."""
-    rng = Random(count)
-    names = [Counted(f"/{rng.getrandbits(64):016x}") for _ in range(count)]
-    in_order = sorted(names)
-    pages: dict[str, bytes] = {}
-    tried = NameIndex(pages, [])
-    steps = []
-
-    def counted(step: Callable[..., Any], *arguments: Any) -> Any:
-        Counted.compared = 0
-        result = step(*arguments)
-        steps.append(Counted.compared)
-        return result
-
-    for name in names:
-        pages[name] = b""
-        counted(tried.note, name, True)
-    while not counted(tried.work):
-        pass
-    for name in in_order[count // 10 :]:
-        del pages[name]
-        counted(tried.note, name, False)
-    while not counted(tried.work):
-        pass
-    listed = counted(tried.names_from, "", "", LIST_MAX_ENTRIES)
-    assert listed == (in_order[:LIST_MAX_ENTRIES], True)
-    assert counted(tried.names_from, "", in_order[count // 10 - 1], 1) == ([], False)
-    return max(steps)
-
-
-@pytest.mark.slow
-def test_index_step_cost_stays_bounded_as_the_name_count_grows() -> None:
-    """To sort them all takes four times as many comparisons, and more."""
-    assert longest_step(48_000) < 1.5 * longest_step(12_000)
-
-
 def test_listings_take_turns_with_other_requests() -> None:
     desk = Desk()
-    for number in range(3 * STEP):
-        desk.balancer.catalog.show(record(f"/{number:05}", number + 1), [], desk.now)
-    desk.balancer.catalog.names_from("", "", 1)
-    ahead = [desk.ask(List("", "", 3 * STEP)) for _ in range(4)]
+    for number in range(LIST_MAX_ENTRIES):
+        show(desk.balancer.catalog, record(f"/{number:05}", number + 1), [], desk.now)
+    ahead = [desk.ask(List("", "", LIST_MAX_ENTRIES)) for _ in range(4)]
     asked = desk.ask(List("", "", 2))
     assert ahead[0] in desk.answers and asked not in desk.answers
     steps = 0
