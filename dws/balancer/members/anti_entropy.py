@@ -14,6 +14,7 @@ from msgspec import Struct
 from dws.balancer.core.effects import Ask
 from dws.balancer.members.server import Server
 from dws.balancer.metadata.catalog import Catalog
+from dws.balancer.metadata.layout import POSITION_BYTES, position_of
 from dws.protocol.config import Config
 from dws.protocol.effects import Effects, Purpose
 from dws.protocol.limits import MANIFEST_MAX_RECORDS
@@ -36,7 +37,7 @@ _TIMEOUT_S = 5.0
 _RETRY_S = 0.2
 #: The number of sections (hash buckets) of a web server's page list whose first part is prefetched.
 _AHEAD = 4
-_LAST_CURSOR = b"\xff" * 24
+_AFTER_BUCKET = b"\xff" * POSITION_BYTES
 
 
 class Summing(Purpose, frozen=True):
@@ -70,6 +71,7 @@ class _Session(Struct):
     to_ask: list[int] = []  # differing buckets not yet requested, the next one last
     ahead: dict[int, ManifestPage] = {}  # prefetched first pages of later buckets
     cursor: bytes = b""
+    compared_until: bytes = b""  # the position in the inventory that corresponds to `cursor`
     unread: set[int] = set()  # differing buckets of which no part has been applied
     retry_at: float | None = None
     shown: int = -1  # the last change applied to the inventory while catching up
@@ -201,15 +203,18 @@ class AntiEntropy:
         """Merge one part of a web server's page list into the balancer's copy. Return the next request."""
         inventory, bucket = self._catalog.inventories[number], bytes([page.bucket])
         session.unread.discard(page.bucket)
-        start = bucket + session.cursor + b"\0" if session.cursor else bucket
-        known = inventory.held_between(start, bucket + (page.after or _LAST_CURSOR) + b"\0")
+        start, end = session.compared_until if session.cursor else bucket, bucket + _AFTER_BUCKET
+        if page.after:
+            # A part ends with its last record, so that a wrong cursor removes nothing.
+            end = max(start, position_of(records[-1].name, records[-1].version) + b"\0") if records else start
+        known = inventory.held_between(start, end)
         listed = {(record.name, record.version) for record in records}
         gone = list(islice(filterfalse(listed.__contains__, known), MANIFEST_MAX_RECORDS))
         inventory.release_all(gone)
         inventory.hold_all(records, now)
         # A server may have lost any number of pages in this range. It is then compared again.
         if len(gone) < MANIFEST_MAX_RECORDS:
-            session.cursor = page.after
+            session.cursor, session.compared_until = page.after, end
         if page.after or len(gone) == MANIFEST_MAX_RECORDS:
             return [self._read(Reading(number, session.asked, page.bucket, session.cursor))]
         session.follower.loaded()

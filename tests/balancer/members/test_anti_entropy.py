@@ -195,16 +195,29 @@ def test_a_bucket_is_read_page_by_page(bench: Bench) -> None:
     assert bench.picture() == set(bench.disk.held)
 
 
-def test_missing_copy_is_released_only_after_its_whole_bucket_is_read(bench: Bench) -> None:
+def test_missing_copy_is_released_only_after_its_place_in_the_list_is_read(bench: Bench) -> None:
     first, second = "/0", "/1"
-    bench.disk.store(record(first, 1), record(second, 1))
+    bench.disk.store(record(first, 1 + ROUND), record(second, 1))
     bench.load()
     bench.disk.cut = 1
-    bench.disk.store(record(second, 1 + ROUND), drop=((first, 1),))
+    bench.disk.store(record(second, 1 + ROUND), drop=((first, 1 + ROUND),))
     ask = one(bench.answered(bench.begin()))
     ask = one(bench.answered(ask))
-    assert (first, 1) in bench.picture(), "half a bucket says nothing of what is missing"
+    assert (first, 1 + ROUND) in bench.picture(), "a part says nothing about the records that follow it"
     assert bench.answered(ask) == []
+    assert bench.picture() == set(bench.disk.held)
+
+
+@pytest.mark.parametrize("cut", [1, 1000])
+def test_a_large_loss_is_released_in_several_steps(
+    bench: Bench, cut: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    bench.disk.store(*(record(name, 1) for name in NAMES))
+    bench.load()
+    monkeypatch.setattr("dws.balancer.members.anti_entropy.MANIFEST_MAX_RECORDS", 4)
+    bench.disk.cut = cut
+    bench.disk.store(drop=tuple((name, 1) for name in NAMES[3:]))
+    bench.load()
     assert bench.picture() == set(bench.disk.held)
 
 
