@@ -179,11 +179,11 @@ class ReplicaCounts:
 
     def _hot_of(self, missing: dict[GroupKey, int]) -> dict[GroupKey, list[str]]:
         hot: dict[GroupKey, list[str]] = {}
-        for name in self._catalog.paced(self._hot) if missing else ():
+        for name in self._catalog.paced(reversed(self._hot)) if missing else ():
             key = self._catalog.group_of(name)
             if key is not None and key in missing:
                 hot.setdefault(key, []).append(name)
-        return hot
+        return {key: names[::-1] for key, names in hot.items()}
 
     def _ask_for_hot(self, now: float) -> Effects:
         if now < self._hot_at:
