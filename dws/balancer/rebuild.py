@@ -257,7 +257,7 @@ class Rebuild:
         self._finished = True
         self._clock.tick(event.wall, now)
         # Without a clock, the versions are kept for good.
-        return effects + self._finish(self._clock.wall(now) if event.wall else TIME_MAX)
+        return effects + self._finish(self._clock.wall(now) if event.wall else float(TIME_MAX))
 
     def _finish(self, wall: float) -> Effects:
         pages, has_system_pages, protecting = 0, False, []

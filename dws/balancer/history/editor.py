@@ -97,7 +97,7 @@ class PageEditor:
             check_lockable(self._name, policy)
         default = policy.object_lock
         if default is not None and default.mode and not (lock and lock.mode):
-            retain_until = min(TIME_MAX, default.retain_until(moment.latest))
+            retain_until = min(float(TIME_MAX), default.retain_until(moment.latest))
             lock = replace(lock or _NO_LOCK, mode=default.mode, retain_until=retain_until)
         self._end_current(was_removed=False, for_null=policy.versioning != ENABLED)
         self._current = self._new_revision(lock=lock)

@@ -67,4 +67,4 @@ def _lock(policy: HistoryPolicy, wall: float) -> ObjectLock | None:
     default = policy.object_lock
     if default is None or not default.mode:
         return None
-    return ObjectLock(GOVERNANCE, min(TIME_MAX, wall + default.retain_s))
+    return ObjectLock(GOVERNANCE, min(float(TIME_MAX), wall + default.retain_s))
