@@ -15,7 +15,7 @@ from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.layout import LISTED
 from dws.protocol.effects import Effects
 from dws.protocol.extras import unpack_extra
-from dws.protocol.messages import Action, Step
+from dws.protocol.messages import Action, Revision, Step
 from dws.protocol.names import MULTIPART_PARTS, MULTIPART_UPLOADS, site_of
 from dws.protocol.releases import is_blob, state_name
 from dws.protocol.temporary_pages import UPLOAD_ID, UPLOAD_KEY, upload_of
@@ -24,7 +24,7 @@ from dws.tenancy.history import DEFAULT_HISTORY_S
 _UPLOADS_PAUSE_S: Final = 15.0
 #: The ended uploads that one search notes. Later searches find the others.
 _ENDED_MAX: Final = 10_000
-#: The pause after a search for old releases grows with the number of pages that it has examined.
+#: The pause after a search for old releases grows with the number of entries that it has examined.
 _RELEASES_PAUSE_S: Final = 2.0
 _PAUSE_PER_NAME_S: Final = 0.001
 
@@ -84,6 +84,8 @@ class OldReleases:
         """The buckets that the search has yet to finish. It continues in the last one."""
         self._after = ""
         self._examined = 0
+        self._within: tuple[str, Revision] | None = None
+        """The page in whose history the search has paused, and the last revision examined."""
 
     def tick(self, now: float) -> Effects:
         if now < self._due or not self._writer.is_ready:
@@ -99,25 +101,34 @@ class OldReleases:
     def _advance(self, now: float) -> list[Step]:
         bucket, limit = self._buckets[-1], self._writer.pages_max
         earliest, _ = self._clock.bounds(now)
-        names = self._catalog.history.names(f"/{bucket}/", self._after, LISTED)
         steps: list[Step] = []
-        for name in islice(self._catalog.paced(names), NAMES_PER_STEP):
-            if is_blob(name) and self._writer.is_free(name):
-                steps += islice(self._due_steps(bucket, name, earliest), limit - len(steps))
-            if len(steps) == limit:
-                return steps  # this page may have more, so the search continues with it
-            self._after, self._examined = name, self._examined + 1
-        if not any(names):
-            self._after = ""
-            self._buckets.pop()
+        for name, revision in islice(self._catalog.paced(self._search(bucket)), NAMES_PER_STEP):
+            self._examined += 1
+            if revision and self._is_due(bucket, name, revision, earliest):
+                steps.append(Step(Action.PURGE, name, revision.version))
+                if len(steps) == limit:
+                    break
         return steps
 
-    def _due_steps(self, bucket: str, name: str, at: float) -> Iterator[Step]:
-        keep_s = self._keep_s(bucket, site_of(name))
-        for revision in (entry.revision for entry in self._catalog.history.newest_first(name, LISTED)):
-            is_locked = revision.lock is not None and revision.lock.protects(at)
-            if not (revision.is_marker or is_locked) and revision.until + keep_s <= at:
-                yield Step(Action.PURGE, name, revision.version)
+    def _search(self, bucket: str) -> Iterator[tuple[str, Revision | None]]:
+        """Yield the next revisions of release files, and None for any other page. Note the progress."""
+        history = self._catalog.history
+        for name in history.names(f"/{bucket}/", self._after, LISTED):
+            if is_blob(name) and self._writer.is_free(name):
+                last = self._within[1] if self._within and self._within[0] == name else None
+                for entry in history.newest_first(name, LISTED, last):
+                    self._within = name, entry.revision
+                    yield name, entry.revision
+            else:
+                yield name, None
+            self._after, self._within = name, None
+        self._after, self._within = "", None
+        self._buckets.pop()
+
+    def _is_due(self, bucket: str, name: str, revision: Revision, at: float) -> bool:
+        if revision.is_marker or (revision.lock is not None and revision.lock.protects(at)):
+            return False
+        return revision.until + self._keep_s(bucket, site_of(name)) <= at
 
     def _keep_s(self, bucket: str, site: str) -> float:
         """Return the history period. Versioning alone also allows an undo, so it has the default period,

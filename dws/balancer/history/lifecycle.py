@@ -41,12 +41,14 @@ _NO_AGE_PAUSE_S: Final = 60.0
 class _Walk(Struct):
     """The progress of one rule. It continues after the page `after`, at the monotonic time `due`.
 
-    `within` has the next page and the last revision examined, if that page takes several steps.
+    `within` has the next page and the last revision examined, if that page takes several steps. `newest`
+    has the noncurrent versions up to that revision which the rule keeps because they are the newest.
     """
 
     after: str = ""
     due: float = -inf
     within: tuple[str, Revision] | None = None
+    newest: list[Entry] = []
 
 
 class Lifecycle:
@@ -134,24 +136,24 @@ class Lifecycle:
             yield Step(Action.REMOVE, name)
         elif (second := next(listed, None)) is not None:
             if rule.expires_noncurrent:
-                older = self._after_newest(name, chain([second], listed), after, rule)
+                older = self._resume(name, second, listed, after, walk)
                 yield from self._noncurrent_steps(name, older, rule, walk, at)
         elif latest.revision.is_marker and _covers(rule, name, latest):
             if rule.expire_markers or 0 < rule.expire_s <= at - latest.revision.since:
                 yield Step(Action.DELETE, name, latest.version)
 
-    def _after_newest(
-        self, name: str, noncurrent: Iterator[Entry], after: Revision | None, rule: LifecycleRule
+    def _resume(
+        self, name: str, first: Entry, others: Iterator[Entry], after: Revision | None, walk: _Walk
     ) -> Iterator[Entry]:
-        """Return the entries that follow both `after` and the newest versions, which the rule keeps."""
-        # These are counted in every step, because a client may have deleted some of them since the last one.
-        counted = (it for it in noncurrent if _covers(rule, name, it) and not it.revision.is_marker)
-        self._examined += len(list(islice(counted, rule.keep_noncurrent)))
-        if (first := next(noncurrent, None)) is None:
-            return noncurrent
-        if after is None or rank_of(first.revision) > rank_of(after):
-            return chain([first], noncurrent)
-        return self._catalog.history.newest_first(name, LISTED, after)
+        """Return a page's noncurrent entries that follow `after`. They are among `first` and `others`."""
+        history, first_rank = self._catalog.history, rank_of(first.revision)
+        if after is None or first_rank > rank_of(after):
+            walk.newest = []
+            return chain([first], others)
+        # A client may have deleted, restored or retagged some since the last step. Older ones replace them.
+        unchanged = (it for it in walk.newest if history.get(name, it.version) == it)
+        walk.newest = [it for it in unchanged if rank_of(it.revision) >= first_rank]
+        return history.newest_first(name, LISTED, after)
 
     def _noncurrent_steps(
         self, name: str, older: Iterator[Entry], rule: LifecycleRule, walk: _Walk, at: float
@@ -159,11 +161,15 @@ class Lifecycle:
         for entry in islice(self._catalog.paced(older), NAMES_PER_STEP):
             revision = entry.revision
             walk.within, self._examined = (name, revision), self._examined + 1
-            is_due = noncurrent_due_at(rule, revision, rule.keep_noncurrent) <= at
-            if is_due and _covers(rule, name, entry) and not (revision.lock and revision.lock.protects(at)):
+            if not _covers(rule, name, entry):
+                continue
+            is_locked = revision.lock is not None and revision.lock.protects(at)
+            if noncurrent_due_at(rule, revision, len(walk.newest)) <= at and not is_locked:
                 yield Step(Action.DELETE, name, entry.version)
+            if len(walk.newest) < rule.keep_noncurrent and not revision.is_marker:
+                walk.newest.append(entry)
         if not any(older):
-            walk.within = None
+            walk.within, walk.newest = None, []
 
 
 def _has_expired(name: str, current: Entry, rule: LifecycleRule, at: float) -> bool:

@@ -47,9 +47,9 @@ class Purging:
         for folder in islice(self._catalog.paced(folders), _FOLDERS_PER_STEP):
             keep_s = self._catalog.tenants.policy_of(folder).keep_s
             due += history.dropped_before(folder, earliest - keep_s if keep_s else inf, limit - len(due))
-            self._after = folder
             if len(due) == limit:
-                break
+                return due  # this folder may have more, so the search continues with it
+            self._after = folder
         if not any(folders):
             self._after = ""
         return due

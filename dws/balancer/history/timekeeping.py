@@ -3,7 +3,7 @@
 The end of a lock is never corrected, because a client may have asked for exactly that date.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from itertools import islice
 from math import inf
 from typing import Final
@@ -14,8 +14,9 @@ from dws.balancer.core.clock import JUMP_S, SAVE_S, Clock
 from dws.balancer.core.commit_queue import CommitQueue
 from dws.balancer.history.background import NAMES_PER_STEP, BackgroundWriter
 from dws.balancer.metadata.catalog import Catalog
+from dws.balancer.metadata.current_pages import AFTER_FOLDER
 from dws.balancer.metadata.history_index import latest_time
-from dws.balancer.metadata.version_listing import names_from, revisions_of
+from dws.balancer.metadata.version_listing import names_from
 from dws.protocol.effects import Effects, Log
 from dws.protocol.messages import Revision
 
@@ -32,6 +33,8 @@ class Timekeeping:
         self._decisions = decisions
         self._save_at = now + SAVE_S
         self._warn_at = -inf
+        self._within: tuple[str, Revision] | None = None
+        """The page in whose history the search has paused, and the last revision examined."""
         if catalog.totals.time_search is not None:
             # The last corrections of an interrupted search may not have been committed.
             catalog.totals.time_search = ""
@@ -70,22 +73,33 @@ class Timekeeping:
 
         corrections: dict[str, list[Revision]] = {}
         totals, room = self._catalog.totals, self._writer.pages_max
-        names = names_from(self._catalog, "/", after)
-        for name in islice(self._catalog.paced(names), NAMES_PER_STEP):
-            revisions = revisions_of(self._catalog, name)
-            future = list(islice((it for it in revisions if latest_time(it) > horizon), room))
-            if future and self._writer.is_free(name):
-                self._catalog.warm([(name, it.version) for it in future])
-                corrections[name] = [_corrected(it, correct) for it in future]
-                room -= len(future)
-            elif future:
+        revisions = self._search(after)
+        for name, revision in islice(self._catalog.paced(revisions), NAMES_PER_STEP):
+            if latest_time(revision) <= horizon:
+                continue
+            if not self._writer.is_free(name):
                 totals.latest_at = inf  # another search must follow
-            if not room:
-                return corrections  # this page may have more, so the search continues with it
-            totals.time_search = name
-        if not (corrections or any(names)):
-            totals.time_search = None
+                continue
+            self._catalog.warm([(name, revision.version)])
+            corrections.setdefault(name, []).append(_corrected(revision, correct))
+            if not (room := room - 1):
+                break
+        if corrections and totals.time_search is None:
+            totals.time_search = AFTER_FOLDER  # the search ends only when its last corrections are durable
         return corrections
+
+    def _search(self, after: str) -> Iterator[tuple[str, Revision]]:
+        """Yield the revisions that the search has yet to examine, and note its progress."""
+        catalog = self._catalog
+        for name in names_from(catalog, "/", after):
+            last = self._within[1] if self._within and self._within[0] == name else None
+            if last is None and (current := catalog.current.get(name)):
+                yield name, current.revision
+            for entry in catalog.history.newest_first(name, after=last):
+                self._within = name, entry.revision
+                yield name, entry.revision
+            catalog.totals.time_search, self._within = name, None
+        catalog.totals.time_search = self._within = None
 
 
 def _corrected(revision: Revision, correct: Callable[[float], float]) -> Revision:

@@ -122,11 +122,12 @@ class BucketDesk:
         self.desk.now += seconds
         self.run(1.5)
 
-    def restart(self, clock_error_s: float = 0.0, rows: Rows | None = None) -> None:
+    def restart(self, clock_error_s: float = 0.0, rows: Rows | None = None, is_slow: bool = False) -> None:
         old = self.desk
         self.desk = desk = Desk(store=old.store, rows=rows)
         # The new process has the same wall clock, but its monotonic clock starts again.
         desk.wall_offset_s = old.now + old.wall_offset_s - desk.now + clock_error_s
+        desk.balancer.catalog.is_slow = lambda: is_slow
         desk.figures = old.figures
         for figure in desk.figures.values():
             desk.hello(figure, level=LEVEL)
