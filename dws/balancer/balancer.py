@@ -50,6 +50,7 @@ from dws.balancer.members.rejected_hellos import RejectedHellos
 from dws.balancer.members.server import Server
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.listing import Listings
+from dws.balancer.metadata.tables import DamagedCatalog
 from dws.balancer.recovery.closure import Closure
 from dws.balancer.recovery.late_servers import LateServers, Merging
 from dws.balancer.replication.erasure import Erasures, WipeStep
@@ -266,6 +267,17 @@ class Balancer:
         return sum(each.liveness == ALIVE and each.incarnation > 0 for each in self.members.by_id.values())
 
     def _client_asked(self, event: ClientAsked, now: float) -> Effects:
+        try:
+            return self._serve(event, now)
+        except DamagedCatalog as error:
+            # Only a request that has changed nothing yet can fail on its own.
+            message, opened = event.message, {batch.id for batch in self.batches.uncommitted}
+            is_new_write = isinstance(message, Reserve | Remove | Revise) and message.batch not in opened
+            if is_new_write or isinstance(message, Stat | Usage | Why | Status):
+                return [Answer(event.token, Error.of(error))]
+            raise
+
+    def _serve(self, event: ClientAsked, now: float) -> Effects:
         token, message = event.token, event.message
         if self.members.behind is not None and not isinstance(message, Status | NodeStats):
             return [Answer(token, self.members.behind)]

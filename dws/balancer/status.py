@@ -15,7 +15,6 @@ from dws.balancer.members.partitions import Partitions
 from dws.balancer.members.rejected_hellos import RejectedHellos
 from dws.balancer.members.server import Server
 from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.tables import DamagedCatalog
 from dws.balancer.recovery.closure import CLOSED, Closure
 from dws.balancer.replication.garbage import GarbageCollector
 from dws.balancer.replication.hot_pages import HotPageTracker
@@ -37,7 +36,6 @@ from dws.protocol.messages import (
     Because,
     Choice,
     ClusterStatus,
-    Error,
     EtcdMemberStatus,
     FrontEndStatus,
     Holder,
@@ -93,11 +91,8 @@ class StatusReporter:
         self._config = config
         self._started = now
 
-    def stat(self, request: Stat) -> Stated | Error:
-        try:
-            return Stated([self._page_stat(name) for name in request.names])
-        except DamagedCatalog as error:
-            return Error.of(error)
+    def stat(self, request: Stat) -> Stated:
+        return Stated([self._page_stat(name) for name in request.names])
 
     def _page_stat(self, name: str) -> PageStat | None:
         entry = self._parts.catalog.pages.get(name)

@@ -42,6 +42,7 @@ from dws.balancer.requests.batch import (
     validate_steps,
     validate_targets,
 )
+from dws.balancer.requests.damage_checks import check_pages
 from dws.balancer.requests.expiry import Expiry
 from dws.balancer.requests.history_limit import HistoryLimit
 from dws.balancer.requests.placement import Placement
@@ -381,6 +382,7 @@ class Batches:
         return self._batches.values()
 
     def _open(self, batch: Batch, now: float) -> None:
+        check_pages(self._catalog, [*batch.changes, *batch.conditions])
         batch.opened = self._decisions.handed
         if batch.alive < 0:
             batch.alive = batch.opened

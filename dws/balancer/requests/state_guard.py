@@ -12,7 +12,7 @@ from dws.balancer.core.commit_queue import CommitQueue
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.requests.batch import Batch
 from dws.balancer.requests.losses import Losses
-from dws.errors import NotAllowed, Refused
+from dws.errors import DwsError, NotAllowed
 from dws.protocol.extras import unpack_extra
 from dws.protocol.messages import Action, Error, ObjectLock
 from dws.protocol.names import AUDIT_PREFIX, MULTIPART_PARTS
@@ -42,7 +42,7 @@ class StateGuard:
                 check_key_ids(keys, self._tenants.config.keys)
             for name in self._removed_buckets(batch):
                 self._check_removable(name)
-        except Refused as refusal:
+        except DwsError as refusal:
             return Error.of(refusal)
         return None
 

@@ -1,0 +1,100 @@
+"""A damaged row of the catalog causes an error, and never a wrong answer or a deletion."""
+
+from copy import copy, deepcopy
+
+import pytest
+
+from dws.balancer.metadata import layout
+from dws.balancer.metadata.tables import DamagedCatalog
+from dws.protocol.messages import Action, Error, List, Locate, Stat, Step, Usage, Versions, View, Why
+from dws.tenancy.records import ENABLED
+from tests.balancer.catalogs import WatchedRows
+from tests.balancer.desk import HASTY, page, record
+from tests.balancer.history.bucket_desk import HOUR_S, BucketDesk
+
+NAME = "/b/a"
+
+
+class Scene:
+    """A checkpoint of a page with a null version, a second noncurrent version, and an expiring one."""
+
+    def __init__(self):
+        self._bucket = bucket = BucketDesk()
+        self.versions = [bucket.put(NAME)]
+        bucket.configure(versioning=ENABLED)
+        self.versions += [bucket.put(NAME), bucket.put(NAME, keep_s=HOUR_S)]
+        self.rows = WatchedRows(bucket.desk.balancer.catalog)
+
+    def start(self, *damaged):
+        """Return a new balancer with empty caches, whose rows are damaged after its start."""
+        bucket, self.rows.damaged = copy(self._bucket), set()
+        desk = bucket.desk = copy(bucket.desk)
+        desk.store, desk.figures = desk.store.backup(), deepcopy(desk.figures)
+        bucket.restart(rows=self.rows)
+        bucket.desk.balancer.catalog.tenants.folders.clear()
+        self.rows.damaged = set(damaged)
+        return bucket
+
+
+def is_damage(answer):
+    return isinstance(answer, Error) and (answer.code, "damaged" in answer.text) == ("unavailable", True)
+
+
+def test_a_read_gets_the_right_answer_or_an_error_whichever_row_is_damaged():
+    scene = Scene()
+    requests = [
+        Locate([NAME]), Locate([NAME], versions=scene.versions[:1]), Stat([NAME]), Why(NAME), Usage(["b"]),
+        List("/b/", "", 9), Versions("/b/", View.LISTED, 9), Versions(NAME, View.ALL, 9, exact=True),
+    ]  # fmt: skip
+    for request in requests:
+        right = scene.start().desk.get(request)
+        answers = [scene.start(key).desk.get(request) for key in scene.rows.values]
+        assert any(map(is_damage, answers)), request
+        assert all(answer == right or is_damage(answer) for answer in answers), request
+
+
+def put(bucket, versions):
+    if not isinstance(answer := bucket.desk.reserve(99, page(NAME)), Error):
+        for figure in bucket.desk.figures.values():
+            bucket.desk.store_on(figure, record(NAME, answer.version))
+        bucket.desk.fsync()
+        answer = bucket.desk.outcome(99)
+    return answer
+
+
+WRITES = {
+    "put": put,
+    "remove": lambda bucket, versions: bucket.revise(Step(Action.REMOVE, NAME)),
+    "restore": lambda bucket, versions: bucket.revise(Step(Action.RESTORE, NAME, versions[0])),
+    "purge": lambda bucket, versions: bucket.revise(Step(Action.PURGE, NAME, versions[0])),
+    "tag": lambda bucket, versions: bucket.revise(Step(Action.TAG, NAME, versions[1], tags="a=b")),
+    "delete the newest": lambda bucket, versions: bucket.revise(Step(Action.DELETE, NAME, versions[2])),
+    "discard": lambda bucket, versions: bucket.revise(Step(Action.DISCARD, NAME, versions[0])),
+}
+
+
+@pytest.mark.parametrize("write", WRITES)
+def test_a_write_that_meets_a_damaged_row_fails_before_it_is_decided(write):
+    scene, failures = Scene(), 0
+    right = WRITES[write](scene.start(), scene.versions)
+    for key in scene.rows.values:
+        balancer = (bucket := scene.start(key)).desk.balancer
+        before = balancer.decisions.handed
+        if is_damage(answer := WRITES[write](bucket, scene.versions)):
+            assert balancer.decisions.handed == before and not balancer.batches.uncommitted
+            failures += 1
+        else:
+            assert answer == right
+    assert failures
+
+
+@pytest.mark.parametrize(("table", "index"), [(layout.PAGES, 2), (layout.RANKS, 0), (layout.HISTORY, 0)])
+def test_garbage_collection_does_not_take_a_damaged_row_for_a_missing_one(table, index):
+    scene = Scene()
+    desk = scene.start().desk
+    # The other digest makes this copy a stray, which only the page's entry protects.
+    desk.store_on(desk.join("web-3"), record(NAME, scene.versions[index], b"other"))
+    scene.rows.damaged = {it for it in scene.rows.values if it.startswith(table) and b"/_dws/" not in it}
+    with pytest.raises(DamagedCatalog) as raised:
+        desk.wait(HASTY.garbage_s + 1)
+    assert any(it.name == "sweep" for it in raised.traceback) and "web-3" not in desk.take_drops()
