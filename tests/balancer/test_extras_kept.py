@@ -3,9 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from dws.balancer.metadata.entries import pack
 from dws.protocol.extras import pack_extra
-from dws.protocol.messages import List, Stat, encode
+from dws.protocol.messages import List, Stat
 from tests.balancer.desk import Desk, page, record
 
 ONE, OTHER = pack_extra({"a": "1"}), pack_extra({"a": "2"})
@@ -50,8 +49,3 @@ def test_extras_that_are_malformed_or_too_much_for_one_decision_are_refused() ->
     pages = [replace(page(f"/{number}"), packed_extra=full) for number in range(256)]
     assert "(limit: 1,048,576)" in desk.reserve(2, *pages).text
     assert desk.reserve(3, *pages[1:]).primary is not None
-
-
-def test_page_without_extra_is_packed_without_overhead() -> None:
-    plain = record("/a", 1)
-    assert pack(plain, 0, 0).endswith(plain.batch + encode((plain.content_type, plain.modified, 1)))

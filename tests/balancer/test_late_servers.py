@@ -79,7 +79,8 @@ def test_cluster_is_closed_until_the_missing_bucket_record_arrives() -> None:
     assert (OLD.name, OLD.version) in desk.figures["early"].held
     for balancer in (desk.balancer, restarted(desk)):
         history = balancer.catalog.history
-        assert history.current[NEW.name].lock and history.past[OLD.name][OLD.version].lock
+        assert balancer.catalog.revision_of(NEW.name).lock
+        assert history.get(OLD.name, OLD.version).revision.lock
         assert balancer.catalog.visible("/other") and not balancer.closure.is_closed
 
 

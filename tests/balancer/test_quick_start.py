@@ -3,6 +3,7 @@
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 
 from dws.balancer.balancer import Balancer
 from dws.balancer.metadata.consistency import check_catalog
@@ -90,7 +91,8 @@ def test_a_disowned_replica_counts_again_unless_the_server_has_deleted_it(was_de
 
 
 def test_a_restart_reads_no_more_rows_with_many_pages():
-    desks = [Restarted(), Restarted([record(f"/{number}/a", number + 1) for number in range(1_000)])]
+    pages = [replace(record(f"/{number}/a", number + 1), copies=1) for number in range(1_000)]
+    desks = [Restarted(pages[:10]), Restarted(pages)]
     for desk in desks:
         desk.rejoin(desk.web)
         desk.wait(2.0)

@@ -82,9 +82,9 @@ class Recorded:
         self.recorders: list[Recorder] = []
         self.effects = 0
         monkeypatch.setattr(dws.sim.processes.balancer_node, "Balancer", self._balancer())
-        # As with --record, the balancer gets the catalog's entries and no saved replica map.
+        # As with --record, the balancer gets the catalog's entries and no saved locations.
         monkeypatch.setattr(
-            dws.sim.processes.balancer_node.SimBalancerNode, "load_catalog", lambda _, head, each: each
+            dws.sim.processes.balancer_node.SimBalancerNode, "load_catalog", lambda _, disk: disk.load()
         )
         monkeypatch.setattr(dws.sim.processes.server_node, "WebServer", self._webserver())
 

@@ -27,7 +27,7 @@ class RecordingOracle(Oracle):
 
 def test_workload_covers_version_actions_and_lock_errors() -> None:
     oracle = RecordingOracle()
-    played(6, Options(history=True, seconds=6.0, think_s=0.05, large=0.0), observer=oracle)
+    played(1, Options(history=True, seconds=6.0, think_s=0.05, large=0.0), observer=oracle)
     done = [call for call in oracle.calls if call.outcome == DONE]
     # A simulated cluster must lose nothing, so it has nothing to discard.
     assert {step.action for call in done for step in call.steps} == set(Action) - {

@@ -167,7 +167,7 @@ def test_standby_drops_the_hello_and_copies_of_a_forgotten_server() -> None:
     assert only(scene.standby.handle(decided(3, forget=1), 1.5), Answer).token == 1
     assert scene.standby.held() == [], "a failover would register the server again"
     assert scene.standby.catalog.pages["/a"].holders == ()
-    assert scene.beat(1.6) == [] and scene.standby.catalog.inventories[1].change_number == -1
+    assert scene.beat(1.6) == [] and 1 not in scene.standby.catalog.inventories
     scene.standby.check()
 
 

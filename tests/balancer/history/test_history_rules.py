@@ -49,8 +49,7 @@ def test_internal_pages_and_pages_outside_the_bucket_have_no_history(name: str) 
     bucket.put(name)
     bucket.put(name)
     bucket.remove(name)
-    history = bucket.desk.balancer.catalog.history
-    assert not (history.current or history.past or bucket.desk.store.history)
+    assert not (bucket.desk.balancer.catalog.totals.revisions or bucket.desk.store.history)
 
 
 def test_a_version_leaves_the_disks_when_its_period_ends_and_not_before() -> None:

@@ -1,14 +1,16 @@
 """What counts as lost, what doctor says about it, and what the balancer refuses to discard."""
 
-from unittest.mock import patch
 
 import pytest
 
 from dws.access.losses import reason_to_stay
+from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.consistency import check_catalog
 from dws.doctor.rules.losses import loss_findings
 from dws.protocol.messages import Action, Forget, LossStatus, ObjectLock, Status, Step, View
 from dws.tenancy.records import ENABLED, SUSPENDED, LockSettings
+from tests.balancer.catalogs import WatchedRows
+from tests.balancer.desk import Desk, record
 from tests.balancer.history.bucket_desk import HOUR_S, BucketDesk
 
 A = "/b/a"
@@ -113,11 +115,6 @@ def test_locked_version_stays_in_the_history_and_is_no_problem():
     assert (bucket.versions(), levels(bucket)) == ([record.version], ["notice"])
 
 
-def test_status_visits_no_page_while_the_losses_are_unchanged():
-    bucket = BucketDesk(history_s=HOUR_S)
-    put_and_lose(bucket)
-    before = lost(bucket)
-    for _ in range(2):
-        bucket.put("/b/other")
-    with patch.object(bucket.desk.balancer.catalog.groups, "names", side_effect=AssertionError):
-        assert lost(bucket) == before
+def test_status_reads_only_a_few_of_the_lost_pages():
+    rows = WatchedRows(Catalog(record(f"/{number}", 1) for number in range(1_000)))
+    assert Desk(rows=rows).get(Status()).lost.pages == 1_000 and rows.reads < 200

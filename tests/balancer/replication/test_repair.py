@@ -155,7 +155,7 @@ def test_repair_prioritizes_fewest_copies_then_most_visits() -> None:
     for number in range(600):
         desk.put(number + 1, f"/{number:03}", on=("web-1", "web-2"))
     desk.put(1000, "/safer", on=("web-1", "web-2", "web-3"))
-    desk.figures["web-2"].hot = [("/300", 5, 5), ("/200", 9, 9), ("/safer", 99, 1), ("/gone", 100, 1)]
+    desk.figures["web-2"].hot = [("/230", 5, 5), ("/240", 9, 9), ("/safer", 99, 1), ("/gone", 100, 1)]
     desk.die(desk.figures["web-1"])
     orders: list[str] = []
     while jobs := desk.take_repairs():
@@ -167,7 +167,7 @@ def test_repair_prioritizes_fewest_copies_then_most_visits() -> None:
     # Another source may have an order to spare meanwhile for what is less urgent.
     assert "/safer" not in orders[:256]
     # The first orders go out before the servers have told what is visited most.
-    assert orders.index("/200") < orders.index("/300") < 2 * 256 + 2
+    assert orders.index("/240") < orders.index("/230") < 2 * 256 + 2
 
 
 # -- how much at once ------------------------------------------------------------------------------

@@ -30,10 +30,7 @@ def planned(full: Utilization, room: dict[int, int], told: dict[GroupKey, Placem
 
 def groups(*kinds: tuple[tuple[int, ...], int]) -> dict[GroupKey, PlacementGroup]:
     """(holders, MiB) of pages of 64 KiB."""
-    return {
-        GroupKey(0, holders): PlacementGroup(number, 0, holders, size * 16, size * MIB)
-        for number, (holders, size) in enumerate(kinds)
-    }
+    return {GroupKey(0, holders): PlacementGroup(size * 16, size * MIB) for holders, size in kinds}
 
 
 def test_plan_moves_half_of_the_data_to_two_added_servers() -> None:

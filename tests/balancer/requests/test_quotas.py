@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.consistency import check_catalog
 from dws.balancer.metadata.tenants import charged_folder
 from dws.client.lease import Lease
@@ -192,7 +191,7 @@ def test_files_are_counted_apart_from_internal_records_also_after_a_restart(shop
     shop.desk.fsync()
     status, catalog = shop.desk.get(Status()), shop.desk.balancer.catalog
     assert (status.pages, status.files, status.file_bytes) == (10, 3, 6)
-    catalog.tenants.check(Catalog(entry.record(name) for name, entry in catalog.pages.items()).tenants)
+    check_catalog(catalog)
 
 
 @pytest.mark.parametrize("limit", [1, 2, 3, 1_000])
