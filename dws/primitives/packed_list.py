@@ -1,8 +1,8 @@
 """A compressed list, which holds millions of page names in little memory."""
 
 import zlib
-from collections.abc import Iterator
-from typing import Final, Generic, TypeVar
+from collections.abc import Collection, Iterable, Iterator
+from typing import Final, Self, TypeVar
 
 import msgspec
 
@@ -11,7 +11,7 @@ _BLOCK_ITEMS: Final = 1000
 _Item = TypeVar("_Item")
 
 
-class PackedList(Generic[_Item]):
+class PackedList(Collection[_Item]):
     """An append-only list that can be iterated many times. A sorted page name takes about half its length.
 
     `block_type` is `list[T]` for the items' type T, which msgspec must be able to encode. Items are
@@ -22,23 +22,44 @@ class PackedList(Generic[_Item]):
         self._block_items = block_items
         self._decode = msgspec.msgpack.Decoder(block_type).decode
         self._blocks: list[bytes] = []
+        self._block_count = 0
         self._last: list[_Item] = []
 
     def append(self, item: _Item) -> None:
         self._last.append(item)
         if len(self._last) == self._block_items:
-            self._blocks.append(zlib.compress(msgspec.msgpack.encode(self._last), 1))
+            self._add_block(zlib.compress(msgspec.msgpack.encode(self._last), 1))
             self._last = []
+
+    def extend(self, items: Iterable[_Item]) -> Self:
+        for item in items:
+            self.append(item)
+        return self
+
+    def _add_block(self, block: bytes) -> None:
+        self._blocks.append(block)
+        self._block_count += 1
+
+    def _packed_block(self, number: int) -> bytes:
+        return self._blocks[number]
+
+    def block(self, number: int) -> list[_Item]:
+        """Return the items of one block. The last block is incomplete, and may be empty."""
+        if number == self._block_count:
+            return self._last
+        return self._decode(zlib.decompress(self._packed_block(number)))
 
     @property
     def packed_bytes(self) -> int:
-        """The size of the complete blocks."""
+        """The size of the complete blocks in memory."""
         return sum(map(len, self._blocks))
 
     def __len__(self) -> int:
-        return len(self._blocks) * self._block_items + len(self._last)
+        return self._block_count * self._block_items + len(self._last)
 
     def __iter__(self) -> Iterator[_Item]:
-        for block in self._blocks:
-            yield from self._decode(zlib.decompress(block))
-        yield from self._last
+        for number in range(self._block_count + 1):
+            yield from self.block(number)
+
+    def __contains__(self, item: object) -> bool:
+        return any(it == item for it in self)
