@@ -15,6 +15,7 @@
 """
 
 import os
+import re
 import secrets
 import shutil
 from collections.abc import Callable, Iterable, Iterator
@@ -32,8 +33,8 @@ from dws.backup.base.manifest import BackupEntry, BackupFooter, BackupHeader, Di
 from dws.backup.base.reporter import Reporter
 from dws.client.download import Page
 from dws.errors import ConfigError, DwsError, IntegrityError
-from dws.primitives.digest_set import DigestSet
 from dws.protocol.limits import MIB
+from dws.runtime.spill import difference
 from dws.stores.atomic_files import write_atomic
 from dws.stores.store_directory import make_private
 from patterns.zeromq.portable import lock_file, sync_path
@@ -44,6 +45,7 @@ LOCKS_FORMAT: Final = 2
 #: The format of a backup that lacks a guard's content. Older releases would restore its pages unprotected.
 LOST_GUARD_FORMAT: Final = 3
 MANIFESTS: Final = "manifests"
+_OBJECT_NAME: Final = re.compile("[0-9a-f]{64}")
 #: New objects are synced in groups. Eight parallel syncs take a tenth of the time of sequential ones.
 _WAITING_MAX: Final = 1000
 _SYNCS: Final = 8
@@ -260,13 +262,14 @@ class WritableArchive(Archive, BackupWriter):
         write_atomic(self._dispute, f"{msgspec.json.encode(dispute).decode()}\n")
 
     def _delete(self, old: list[str], kept: set[str]) -> None:
-        needed = DigestSet(bytes.fromhex(entry.digest) for backup in kept for entry in self.versions(backup))
+        unused: Iterable[str] = filter(_OBJECT_NAME.fullmatch, self.digests())
+        for backup in sorted(kept, reverse=True):
+            unused = difference(unused, (entry.digest for entry in self.versions(backup)))
         for backup in old:
             self._manifest(backup).unlink()
         _sync([self._manifests])  # so that a crash cannot bring back a manifest whose objects are gone
-        for digest in self.digests():
-            if bytes.fromhex(digest) not in needed:
-                self.path(digest).unlink()
+        for digest in unused:
+            self.path(digest).unlink()
 
     def set_aside(self, digest: str) -> Path:
         """Move a corrupt backed-up page to `damaged/`, so it can be saved again. Return its new path."""

@@ -11,11 +11,11 @@ from dws.backup.ancestry.standing import describe_dispute
 from dws.backup.base.interface import Backups
 from dws.backup.base.manifest import CONTENT_KINDS, BackupEntry
 from dws.errors import DwsError
-from dws.primitives.digest_set import DigestSet
-from dws.protocol.names import RELEASES_FOLDER, page_key
+from dws.protocol.names import RELEASES_FOLDER
 from dws.protocol.namespace import kind_of
 from dws.protocol.releases import state_name
 from dws.protocol.temporary_pages import is_temporary
+from dws.runtime.spill import spilled_set
 
 
 def baseline_for(archive: Backups, backup: str) -> str | None:
@@ -63,12 +63,12 @@ def count_lost(old: Iterable[BackupEntry], new: Iterable[BackupEntry], now: floa
     removal of all pages and would hide it. Deploying a website normally deletes files of its old releases, so
     a missing file of a deployed site counts as lost only if the whole site is gone.
     """
-    names = DigestSet(page_key(entry.name) for entry in new)
+    names = spilled_set(entry.name for entry in new)
     lost = total = 0
     for entry in old:
         if entry.has_expired(now) or is_temporary(entry.name) or kind_of(entry.name) not in CONTENT_KINDS:
             continue
         site, folder, _ = entry.name.partition(RELEASES_FOLDER)
         total += 1
-        lost += page_key(entry.name) not in names and not (folder and page_key(state_name(site)) in names)
+        lost += entry.name not in names and not (folder and state_name(site) in names)
     return lost, total

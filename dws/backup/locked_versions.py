@@ -9,6 +9,7 @@ from itertools import groupby
 
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import PageVersion, Versions, View
+from dws.runtime.spill import Sorter
 from dws.sdk.client import Client, calls_of
 from dws.sdk.paging import versions_of
 from dws.tenancy.config import ClusterConfig
@@ -41,9 +42,13 @@ def versions_to_save(client: Client, bucket: str) -> Iterator[tuple[PageVersion,
     wanted = (it for it in listed_versions(client, f"/{bucket}/") if it.revision.is_current or is_locked(it))
     for _, listed in groupby(wanted, lambda page: page.name):
         # The versions of a page that changes between two requests may be listed twice.
-        unique = {page.version: page for page in listed}.values()
-        *older, newest = sorted(unique, key=_age_order)
-        yield from ((page, False) for page in older if is_locked(page))
+        unique = Sorter(list[PageVersion], lambda page: page.version, listed).distinct()
+        by_age = iter(Sorter(list[PageVersion], _age_order, unique))
+        newest = next(by_age)
+        for page in by_age:
+            if is_locked(newest):
+                yield newest, False
+            newest = page
         yield newest, newest.revision.is_current
 
 

@@ -28,7 +28,6 @@ from dws.bulk.record import BulkChange
 from dws.client.batching.spreading import SplitBudget
 from dws.errors import Conflict, DwsError, IntegrityError, SourceChanged
 from dws.primitives.grouping import grouped
-from dws.primitives.packed_list import PackedList
 from dws.protocol.extras import TAGS
 from dws.protocol.limits import BATCH_MAX_PAGES, CHUNK_BYTES
 from dws.protocol.messages import ABSENT, Record, Span
@@ -36,6 +35,7 @@ from dws.protocol.names import MULTIPART_UPLOADS, epoch_of, site_of
 from dws.protocol.namespace import kind_of
 from dws.protocol.releases import is_state, pack_state, read_state
 from dws.protocol.urls import uncompressed
+from dws.runtime.spill import SpilledList
 from dws.sdk.calls import ClientCalls
 from dws.sdk.client import calls_of
 from dws.sdk.inputs.sources import SizedStream
@@ -80,7 +80,7 @@ class Restore(Plan[_Batch]):
         """The number of restored pages that want more copies than the cluster has servers for."""
         self._postponed: list[SavedPage] = []
         """The guards that must not be overwritten before the pages that they protect now."""
-        self._waiting = PackedList(list[SavedPage])
+        self._waiting = SpilledList(list[SavedPage])
         """The pages that may need one of those guards, and so follow them."""
 
     def run(self) -> Generator[PlannedRestore, None, None]:

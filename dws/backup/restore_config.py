@@ -29,7 +29,6 @@ from dws.backup.unused_buckets import unused_buckets
 from dws.doctor.rules.tenancy import LIFTED_QUOTA_BYTES, foreign_key_findings
 from dws.errors import IntegrityError, Refused
 from dws.primitives.grouping import grouped
-from dws.primitives.packed_list import PackedList
 from dws.protocol.extras import pack_extra
 from dws.protocol.messages import ABSENT, Record
 from dws.protocol.names import (
@@ -44,6 +43,7 @@ from dws.protocol.names import (
     parse_version,
 )
 from dws.protocol.namespace import Kind, kind_of
+from dws.runtime.spill import SpilledList
 from dws.sdk.audited import OLD_BALANCER, RecordWrite, write_records
 from dws.sdk.client import calls_of
 from dws.sdk.transport.thread_runner import complete
@@ -87,7 +87,7 @@ class ConfigRestore:
         self._job = job
         self._client = job.client
         self._entries: dict[str, BackupEntry] = {}
-        self._logs = {prefix: PackedList(list[BackupEntry]) for prefix in UNLISTED_PREFIXES}
+        self._logs = {prefix: SpilledList(list[BackupEntry]) for prefix in UNLISTED_PREFIXES}
         self._guards: list[BackupEntry] = []
         self._sizes = Counter[str]()
         for entry in job.archive.entries(job.backup):

@@ -260,3 +260,13 @@ def test_all_objects_stay_locked_for_the_period_after_each_backup():
         assert 30 * DAY_S <= until - store.now < 38 * DAY_S
         horizons.add(until)
     assert len(horizons) == 3
+
+
+def test_scattered_changes_do_not_add_runs_to_a_snapshot_without_limit(monkeypatch):
+    monkeypatch.setattr(lists, "_RUNS_MAX", 10)
+    store, pages, runs = MemoryStore(), {f"/shop/{it:03}": b"old" for it in range(200)}, []
+    for changed in ([], list(pages)[::5], []):
+        pages |= dict.fromkeys(changed, b"new")
+        runs.append(len(back_up(store, pages)._lists.runs))
+        assert restored(store) == pages
+    assert runs == [1, 11, 1]

@@ -6,7 +6,6 @@ from collections.abc import Iterator
 from datetime import UTC, datetime
 from typing import Final
 
-from blake3 import blake3
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -17,8 +16,8 @@ from dws.backup.base.manifest import CONTENT_KINDS, Dispute, Takeover
 from dws.backup.base.reporter import Reporter
 from dws.backup.base.retention import Retention
 from dws.errors import Conflict, DwsError, IntegrityError
-from dws.primitives.digest_set import DigestSet
 from dws.protocol.temporary_pages import is_temporary
+from dws.runtime.spill import difference
 from dws.sdk.client import Client
 
 #: For this long after a takeover, pruning spares all earlier backups.
@@ -145,10 +144,6 @@ def _count_unsaved(client: Client, archive: Backups, newest: Origin) -> int:
     if own.cluster != lineage.cluster:
         return 0
     entries = (entry for backup in {own.backup, newest.backup} for entry in archive.entries(backup))
-    saved = DigestSet(_page_id(it.name, it.digest) for it in entries)
+    saved = (f"{it.name} {it.digest}" for it in entries)
     pages = (it for it in client.list("/", kinds=CONTENT_KINDS) if not is_temporary(it.name))
-    return sum(_page_id(it.name, it.digest.hex()) not in saved for it in pages)
-
-
-def _page_id(name: str, digest: str) -> bytes:
-    return blake3(f"{digest}{name}".encode()).digest()
+    return len(difference((f"{it.name} {it.digest.hex()}" for it in pages), saved))

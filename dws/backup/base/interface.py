@@ -1,7 +1,7 @@
 """The operations on the backups in one place, and the rules that plain and encrypted backups share."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from datetime import UTC, datetime, time, timedelta
 from pathlib import Path
 from typing import BinaryIO, Final
@@ -12,6 +12,7 @@ from dws.backup.base.retention import Retention
 from dws.backup.base.side_checks import SideChecks
 from dws.client.download import Page
 from dws.errors import ConfigError, DwsError, IntegrityError
+from dws.runtime.spill import difference, spilled_set
 from dws.sdk.client import Client
 from dws.sdk.inputs.sources import SizedStream
 from dws.tenancy.backup_results import BucketReport
@@ -224,12 +225,14 @@ class BackupWriter(Backups):
 
     def _last_with_unreadable(self, partial: Iterable[str]) -> Iterator[str]:
         """Yield the newest backups that have the pages which the `partial` backups could not read."""
-        lacking = {entry.name for backup in partial for entry in self.unreadable(backup) if entry.is_current}
+        unread = (entry.name for backup in partial for entry in self.unreadable(backup) if entry.is_current)
+        lacking: Collection[str] = spilled_set(unread)
         for backup in reversed(self.backups()):
             if not lacking:
                 return
-            if found := {it.name for it in self._saved_entries(backup) if it.name in lacking}:
-                lacking -= found
+            rest = difference(lacking, (it.name for it in self._saved_entries(backup)))
+            if len(rest) < len(lacking):
+                lacking = rest
                 yield backup
 
     def _saved_entries(self, backup: str) -> Iterator[BackupEntry]:

@@ -19,6 +19,9 @@ from dws.tenancy.history import folder_of
 
 _LIST_BYTES: Final = MIB
 _REUSED_MIN_LINES: Final = 32
+#: A snapshot is read into memory, and each scattered change adds up to two runs to it. At this many runs,
+#: the rest of the manifest is stored again, and so is all of the next manifest.
+_RUNS_MAX: Final = 50_000
 
 
 def reusable_lists(snapshot: Snapshot) -> set[str]:
@@ -27,6 +30,8 @@ def reusable_lists(snapshot: Snapshot) -> set[str]:
     The lines of short and of mostly outdated lists are stored again. Reading a manifest therefore takes no
     more work after a thousand backups than after a few.
     """
+    if len(snapshot.runs) >= _RUNS_MAX:
+        return set()
     used: Counter[str] = Counter()
     for run in snapshot.runs:
         used[run.list_name] += run.count
@@ -60,7 +65,7 @@ class ListWriter:
 
     def append(self, line: Line) -> None:
         encoded = msgspec.json.encode(line)
-        if position := self._positions.get(_hash(encoded)):
+        if len(self.runs) < _RUNS_MAX and (position := self._positions.get(_hash(encoded))):
             name, number = position
             self.lists[name] = self._offered[name]
         else:

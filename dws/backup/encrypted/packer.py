@@ -26,6 +26,7 @@ from patterns.zeromq.process import release_freed_memory
 
 #: Tiny or very compressible pages would otherwise make a pack's journal entry take too much memory.
 _PACK_MAX_CONTENTS: Final = 16_384
+_BLOCK_MAX_CONTENTS: Final = _PACK_MAX_CONTENTS // 4
 
 
 class Packer:
@@ -62,7 +63,7 @@ class Packer:
         if not self.has(digest):
             self._small[digest] = data
             self._small_bytes += len(data)
-            if self._small_bytes >= SHARED_BLOCK_BYTES:
+            if self._small_bytes >= SHARED_BLOCK_BYTES or len(self._small) == _BLOCK_MAX_CONTENTS:
                 self._add_shared_block()
 
     def add_chunk(self, data: bytes) -> list[Chunk]:

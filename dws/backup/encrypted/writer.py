@@ -43,9 +43,9 @@ from dws.backup.encrypted.scratch import Rows
 from dws.backup.stores.interface import StoreFull
 from dws.client.download import Page
 from dws.errors import IntegrityError
-from dws.primitives.digest_set import DigestSet
 from dws.protocol.limits import MIB
 from dws.protocol.names import name_error
+from dws.runtime.spill import Sorter
 from dws.sdk.client import Client
 
 #: Content is uploaded again if less than this share of its pack is in use, so that the pack can be deleted.
@@ -258,14 +258,15 @@ class EncryptedWriter(EncryptedBackups, BackupWriter):
     def _write_lists(self) -> dict[str, PackInfo]:
         """Upload the new lines of the draft, and return the packs that its lines refer to."""
         used_bytes: Counter[str] = Counter()
-        seen = DigestSet()
+        used_chunks = Sorter(list[tuple[str, str, int]], tuple)
         for entry in self._draft.read(0, self._draft.count):
             chunks = self._contents.get(entry.digest)
             self._lists.append(Line(entry, chunks))
             for chunk in chunks or ():
-                if seen.add(bytes.fromhex(chunk.digest)):
-                    used_bytes[chunk.block.pack] += chunk.size_bytes
+                used_chunks.add((chunk.block.pack, chunk.digest, chunk.size_bytes))
         self._lists.flush()
+        for pack, _, size_bytes in used_chunks.distinct():
+            used_bytes[pack] += size_bytes
         known = self._reusable | self._packer.packs
         return {name: replace(known[name], used_bytes=used) for name, used in used_bytes.items()}
 
