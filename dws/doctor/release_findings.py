@@ -1,7 +1,7 @@
 """The `dws doctor` check for deployed sites whose releases lack files, or have rules that are not applied."""
 
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 from dws.backup.missing_blobs import check_site
@@ -24,9 +24,15 @@ _REPAIR: Final = (
 )
 
 
-def check_releases(client: Client, limit_s: float = CHECK_MAX_S) -> Iterator[Finding]:
-    """Yield a `dws doctor` finding for each deployed site that lacks files or could not be checked."""
-    deadline = time.monotonic() + limit_s
+def check_releases(
+    client: Client, limit_s: float = CHECK_MAX_S, on_search: Callable[[float], None] = lambda waited_s: None
+) -> Iterator[Finding]:
+    """Yield a `dws doctor` finding for each deployed site that lacks files or could not be checked.
+
+    If the search for sites takes several requests, `on_search` gets the duration of each but the last.
+    """
+    asked_at = time.monotonic()
+    deadline = asked_at + limit_s
 
     def check_time(position: str) -> None:
         if time.monotonic() > deadline:
@@ -34,11 +40,14 @@ def check_releases(client: Client, limit_s: float = CHECK_MAX_S) -> Iterator[Fin
 
     try:
         for sites, position in search_sites(client):
+            if position:
+                on_search(time.monotonic() - asked_at)
             for site in sites:
                 check_time(f"{site}/")
                 yield from _check(client, site)
             if position:
                 check_time(position)
+            asked_at = time.monotonic()
     except DwsError as error:
         yield _unchecked("cluster", str(error))
 

@@ -18,8 +18,6 @@ _TIMEOUT_S: Final = 2.0
 #: Shares of one core. Three small ones and that of the releases add up to 0.85 %.
 _SMALL_SHARE: Final = 0.0015
 RELEASES_SHARE: Final = 0.004
-#: The balancer's CPU time for each page name in a search for sites.
-_SEARCH_NAME_S: Final = 0.3e-6
 
 _Check = Callable[[Client], Iterable[Finding]]
 
@@ -36,7 +34,7 @@ class Scans:
         self._releases_budget, self._recheck_budget = CpuBudget(RELEASES_SHARE), CpuBudget(_SMALL_SHARE)
 
     def start_due(self, status: ClusterStatus) -> None:
-        def start(scan: Scan, budget: CpuBudget, check: _Check, remote_s: float = 0.0) -> None:
+        def start(scan: Scan, budget: CpuBudget, check: _Check, remote_s: Iterable[float] = ()) -> None:
             if not status.pages:
                 scan.start(list)
             elif not scan.is_running and budget.is_due:
@@ -45,8 +43,10 @@ class Scans:
         start(self._tenancy, self._tenancy_budget, lambda it: check_tenancy(it, status, self._session.key))
         start(self._rules, self._rules_budget, lambda it: check_cluster(it, cluster_sites(it, self._sites)))
         if self._releases_budget.is_due:
-            check = partial(check_releases, limit_s=self._releases_max_s)
-            start(self._releases, self._releases_budget, check, status.pages * _SEARCH_NAME_S)
+            # The balancer may read the names from a slow disk, so the cost of the search is measured.
+            searches_s: list[float] = []
+            check = partial(check_releases, limit_s=self._releases_max_s, on_search=searches_s.append)
+            start(self._releases, self._releases_budget, check, searches_s)
         elif self._releases.found:
             # A repaired site must not stay a problem until all sites are read again.
             start(self._releases, self._recheck_budget, lambda it: recheck_releases(it, self._releases.found))
@@ -54,10 +54,10 @@ class Scans:
     def wait(self, deadline: float) -> list[Finding]:
         return [it for scan in (self._tenancy, self._rules, self._releases) for it in scan.wait(deadline)]
 
-    def _run(self, check: _Check, budget: CpuBudget, remote_s: float) -> Iterator[Finding]:
+    def _run(self, check: _Check, budget: CpuBudget, remote_s: Iterable[float]) -> Iterator[Finding]:
         began_s = time.thread_time()
         try:
             with self._session.client(timeout_s=_TIMEOUT_S, on_silence=None) as client:
                 yield from check(client)
         finally:
-            budget.charge(time.thread_time() - began_s, remote_s)
+            budget.charge(time.thread_time() - began_s, sum(remote_s))

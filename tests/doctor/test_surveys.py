@@ -3,10 +3,11 @@
 import threading
 from math import inf
 from types import SimpleNamespace
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
-from dws.doctor import surveys
+from dws.doctor import release_findings, scans, surveys
 from dws.doctor.rules.findings import notice, problem
 from dws.doctor.surveys import CpuBudget, Scan, Survey, carried_over
 from dws.errors import TimedOut
@@ -64,3 +65,22 @@ def test_costly_check_runs_less_often(monkeypatch, own_s, remote_s, runs):
             budget.charge(own_s, remote_s)
             runs -= 1
     assert runs == 0
+
+
+def test_slow_search_for_sites_counts_against_the_budget(monkeypatch):
+    clock, charge = Mock(**{"monotonic.return_value": 0.0}), Mock()
+
+    def search(client):
+        for position in ("/a", "/b", ""):
+            clock.monotonic.return_value += 3.0
+            yield [], position
+
+    monkeypatch.setattr(release_findings, "time", clock)
+    monkeypatch.setattr(release_findings, "search_sites", search)
+    monkeypatch.setattr(CpuBudget, "charge", charge)
+    for other in ("check_tenancy", "check_cluster"):
+        monkeypatch.setattr(scans, other, Mock(return_value=[]))
+    running = scans.Scans(MagicMock(), {}, 30.0)
+    running.start_due(Mock(pages=1))
+    assert running.wait(inf) == []
+    assert sum(it.args[1] for it in charge.call_args_list) == 6.0
