@@ -12,7 +12,6 @@ from dws.primitives.grouping import grouped
 from dws.primitives.packed_list import PackedList
 from dws.protocol.limits import BATCH_MAX_PAGES
 from dws.protocol.messages import ANY, Action, Record, Step
-from dws.protocol.names import page_key
 from dws.sdk.batching import Sized, grouped_by_size
 
 #: The most characters of page names in a revision. It then fits in a catalog update, whatever its histories.
@@ -66,17 +65,15 @@ def usual_stage(name: str, *, is_removal: bool) -> Stage:
 
 
 class Schedule:
-    """Edits by stage, compressed in memory. The batches of one stage may be committed in any order."""
+    """Edits by stage, in lists of `list_type`. The batches of one stage may be committed in any order."""
 
-    def __init__(self) -> None:
-        self._parts: dict[Stage, dict[tuple[type[Edit], int], PackedList[AnyEdit]]] = {
-            stage: defaultdict(lambda: PackedList(list[AnyEdit], _BLOCK_EDITS)) for stage in Stage
+    def __init__(self, list_type: type[PackedList[AnyEdit]] = PackedList) -> None:
+        self._parts: dict[Stage, dict[type[Edit], PackedList[AnyEdit]]] = {
+            stage: defaultdict(lambda: list_type(list[AnyEdit], _BLOCK_EDITS)) for stage in Stage
         }
 
     def add(self, edit: AnyEdit, stage: Stage) -> None:
-        # Removals go in the order of their storage keys, so that a batch changes few blocks of the catalog.
-        # Splitting them by the key's first byte leaves parts that are quick to sort.
-        self._parts[stage][type(edit), page_key(edit.name)[0] if type(edit) is Remove else 0].append(edit)
+        self._parts[stage][type(edit)].append(edit)
 
     def __len__(self) -> int:
         return sum(len(part) for parts in self._parts.values() for part in parts.values())
@@ -87,14 +84,12 @@ class Schedule:
     def batches(self, *stages: Stage) -> Iterator[Sequence[AnyEdit]]:
         """Yield the edits of some stages in batches, each of which has one type of edit."""
 
-        def parts(kind: type[Edit]) -> Iterator[PackedList[AnyEdit]]:
-            for stage in map(self._parts.__getitem__, stages):
-                yield from (stage[key] for key in sorted(key for key in stage if key[0] is kind))
+        def edits(kind: type[Edit]) -> Iterator[AnyEdit]:
+            return chain.from_iterable(self._parts[stage].get(kind, ()) for stage in stages)
 
-        ordered = (sorted(part, key=lambda it: page_key(it.name)) for part in parts(Remove))
-        yield from grouped(chain.from_iterable(ordered), BATCH_MAX_PAGES)
-        yield from _revisions(it for part in parts(Revise) for it in part if isinstance(it, Revise))
-        yield from batches_of(it for part in parts(Copy) for it in part if isinstance(it, Copy))
+        yield from grouped(edits(Remove), BATCH_MAX_PAGES)
+        yield from _revisions(it for it in edits(Revise) if isinstance(it, Revise))
+        yield from batches_of(it for it in edits(Copy) if isinstance(it, Copy))
 
     def fits_one_batch(self, *stages: Stage) -> bool:
         return len(list(islice(self.batches(*stages), 2))) < 2

@@ -20,6 +20,7 @@ from dws.primitives.plurals import counted
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import ANY, DEAD, JOINING, Action, PageVersion, Step, Versions, View
 from dws.protocol.namespace import SYSTEM, is_reserved_name, kind_of
+from dws.runtime.spill import SpilledList
 from dws.sdk.audited import put_audited
 from dws.sdk.calls import ClientCalls
 from dws.sdk.history_calls import folder_in
@@ -75,7 +76,7 @@ class Acceptance(EditPlan):
     def __init__(self, target: str, *, is_tunneled: bool = False) -> None:
         super().__init__(BulkChange(_ACTION, (target,), (target,)))
         self.counts = Counter[Loss]()
-        self.files: list[str] = []
+        self.files = SpilledList(list[str])
         self.locked = 0
         self.left: set[str] = set()
         self._guards: set[str] = set()

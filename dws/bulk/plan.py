@@ -12,6 +12,7 @@ from dws.bulk.edits import AnyEdit, Copy, Schedule, steps_of
 from dws.bulk.record import BulkChange
 from dws.errors import Conflict, SourceChanged
 from dws.protocol.messages import Span
+from dws.runtime.spill import SpilledList
 from dws.sdk.calls import ClientCalls
 from dws.sdk.version_calls import VersionCalls
 
@@ -59,7 +60,7 @@ class EditPlan(Plan[Sequence[AnyEdit]]):
 
     def __init__(self, change: BulkChange) -> None:
         super().__init__(change)
-        self.edits = Schedule()
+        self.edits = Schedule(SpilledList)
         self.freed_bytes = Counter[str]()
         """The size of the pages that it removes before it copies any, by top-level folder."""
         self._removed: list[int] = []

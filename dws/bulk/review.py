@@ -16,6 +16,7 @@ from dws.protocol.names import folders_above, site_of
 from dws.protocol.namespace import FILES, Kind, kind_of
 from dws.protocol.releases import is_state
 from dws.protocol.urls import is_rules_file
+from dws.runtime.spill import spilled_set
 from dws.sdk.calls import ClientCalls
 from dws.sdk.paging import pages_of
 from dws.sdk.stored_guards import GuardReader
@@ -148,10 +149,9 @@ async def publication_warning(
     gone = {it: 0 for it in removed if can_protect(it) and is_rules_file(it)}
     if not (gone or uploaded or (arriving := [it for it in arriving if it[0] != it[1]])):
         return ""
-    # Hashes take less memory than the names of a large removal.
-    leaving = cache(lambda: set(map(hash, removed)))
+    leaving = cache(lambda: spilled_set(removed))
     review, names = await Review.start(client, NewGuards(gone, {}, uploaded), Reach.PUBLIC), list[str]()
-    async for found in review.all(arriving, lambda name: hash(name) in leaving()):
+    async for found in review.all(arriving, lambda name: name in leaving()):
         if (name := f"{site_of(found.name)}/" if is_state(found.name) else found.new_name) not in names:
             names.append(name)
         if names[_NAMED_MAX:]:

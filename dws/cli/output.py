@@ -6,14 +6,16 @@ page name cannot send control sequences to the terminal. JSON is pure ASCII, so 
 
 import sys
 import threading
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
+from itertools import chain
 from typing import Any, Final
 
 import click
 
 from dws.cli import exits
+from dws.primitives.grouping import grouped
 from dws.primitives.plurals import counted as counted  # noqa: PLC0414 (commands use it from here)
 from dws.primitives.printable import printable as printable  # noqa: PLC0414
 
@@ -130,6 +132,33 @@ def emit_json_list(values: Iterable[Any]) -> None:
     _write_all(texts())
 
 
+def emit_json_object(document: Mapping[str, object]) -> None:
+    """Print an object like `emit_json`. Its iterators and mappings are printed piece by piece."""
+    indent, newline, comma = (2, "\n  ", ",") if sys.stdout.isatty() else (None, "", ", ")
+
+    def pieces(value: object) -> Iterator[str]:
+        groups: Iterable[object]
+        if isinstance(value, Mapping):
+            brackets, groups = "{}", map(dict, grouped(value.items(), _LINES_AT_ONCE))
+        elif isinstance(value, Iterator):
+            brackets, groups = "[]", grouped(value, _LINES_AT_ONCE)
+        else:
+            yield to_json(value, indent)
+            return
+        separator = brackets[0]
+        for group in groups:
+            yield separator + to_json(group, indent)[1:-1].rstrip()
+            separator = comma
+        yield newline[:1] + brackets[1] if separator == comma else brackets
+
+    click.echo("{", nl=False)
+    for number, (key, value) in enumerate(document.items()):
+        click.echo(f"{comma if number else ''}{newline}{to_json(key)}: ", nl=False)
+        for piece in pieces(value):
+            click.echo(piece.replace("\n", newline), nl=False)
+    click.echo(newline[:1] + "}")
+
+
 def to_json(value: Any, indent: int | None = None) -> str:
     import json  # imported late, because most commands print no JSON
 
@@ -182,13 +211,19 @@ def duration_text(seconds: float) -> str:
 
 def table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     """Format a text table. A column whose heading starts with `>` is right-aligned."""
+    listed = list(rows)
+    return "\n".join(table_lines(headings, lambda: listed))
+
+
+def table_lines(headings: Sequence[str], rows: Callable[[], Iterable[Sequence[str]]]) -> Iterator[str]:
+    """Yield the lines of a `table`. `rows` is called twice, so the rows need not fit in memory."""
     right = [heading.startswith(">") for heading in headings]
-    lines = [[heading.lstrip(">") for heading in headings], *(list(map(printable, row)) for row in rows)]
-    widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
-    return "\n".join(
-        "  ".join(
+    titles = [heading.lstrip(">") for heading in headings]
+    widths = list(map(len, titles))
+    for row in rows():
+        widths = [max(width, len(printable(cell))) for width, cell in zip(widths, row, strict=True)]
+    for row in chain([titles], rows()):
+        yield "  ".join(
             cell.rjust(width) if is_right else cell.ljust(width)
-            for cell, width, is_right in zip(line, widths, right, strict=True)
+            for cell, width, is_right in zip(map(printable, row), widths, right, strict=True)
         ).rstrip()
-        for line in lines
-    )

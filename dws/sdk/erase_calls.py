@@ -10,7 +10,7 @@ from dws.errors import BadRequest, ErrorReason, NotFound, Refused
 from dws.protocol.messages import Erase, Erasing, PageVersion
 from dws.sdk.audited import log_if_possible
 from dws.sdk.calls import ClientCalls
-from dws.sdk.history_calls import HistoryCalls, PurgeResult
+from dws.sdk.history_calls import HistoryCalls, PurgeReport, run_purge
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.records import ROOT
 
@@ -30,6 +30,13 @@ class EraseResult(Struct, frozen=True):
     remains: list[tuple[str, str]]
 
 
+class EraseReport(PurgeReport, frozen=True):
+    """The attributes of an EraseResult, with the versions in temporary files if there are many."""
+
+    erased: list[str]
+    remains: list[tuple[str, str]]
+
+
 class EraseCalls(ClientCalls):
     async def erase(
         self, target: str, *, version: int = 0, dry_run: bool = False, bypass_governance: bool = False,
@@ -43,25 +50,12 @@ class EraseCalls(ClientCalls):
 
         This needs the admin role. Raises Refused, with nothing purged, if the balancer is too old.
         """
-        history, erasure = self._sibling(HistoryCalls), secrets.token_bytes(16)
-        # This checks the role and the balancer's release before anything is purged.
-        state = await self._poll_erasure(Erase(erasure, ROOT, dry_run=True))
-        try:
-            purge = await history.purge(
-                target, version=version, dry_run=dry_run, bypass_governance=bypass_governance, by=by,
-                on_progress=on_progress,
-            )  # fmt: skip
-        except NotFound as error:
-            if not version:
-                raise
-            purge = PurgeResult([], [], [f"{error}; unless it was purged earlier, check the number"])
-        if not dry_run:
-            entry = AuditEntry(time.time(), by, "history erase", target)
-            await log_if_possible(self, entry, purge.warnings.append)
-            state = await self._run_erasure(Erase(erasure, target), len(purge.purged), on_progress)
-        erased = [server.name for server in state.servers if not server.remains]
-        remains = [(server.name, text) for server in state.servers for text in server.remains]
-        return EraseResult(purge.purged, purge.locked, purge.warnings, erased, remains)
+        report = await run_erase(
+            self, target, version=version, dry_run=dry_run, bypass_governance=bypass_governance, by=by,
+            on_progress=on_progress,
+        )  # fmt: skip
+        purged, locked = list(report.purged), list(report.locked)
+        return EraseResult(purged, locked, report.warnings, report.erased, report.remains)
 
     async def _run_erasure(self, request: Erase, purged: int, on_progress: OnProgress) -> Erasing:
         # The balancer delays each reply, and gives up on a server that makes no progress.
@@ -80,3 +74,29 @@ class EraseCalls(ClientCalls):
             text = "erasing needs dws 0.4.0 or later; first upgrade the balancer and the web servers"
             raise Refused(text, reason=ErrorReason.OLD_NODE) from None
         return state
+
+
+async def run_erase(
+    client: EraseCalls, target: str, *, version: int = 0, dry_run: bool = False,
+    bypass_governance: bool = False, by: str = "", on_progress: OnProgress = None,
+) -> EraseReport:  # fmt: skip
+    """Erase like `EraseCalls.erase`, without holding the versions in memory."""
+    history, erasure = client._sibling(HistoryCalls), secrets.token_bytes(16)
+    # This checks the role and the balancer's release before anything is purged.
+    state = await client._poll_erasure(Erase(erasure, ROOT, dry_run=True))
+    try:
+        purge = await run_purge(
+            history, target, version=version, dry_run=dry_run, bypass_governance=bypass_governance, by=by,
+            on_progress=on_progress,
+        )  # fmt: skip
+    except NotFound as error:
+        if not version:
+            raise
+        purge = PurgeReport([], [], [f"{error}; unless it was purged earlier, check the number"])
+    if not dry_run:
+        entry = AuditEntry(time.time(), by, "history erase", target)
+        await log_if_possible(client, entry, purge.warnings.append)
+        state = await client._run_erasure(Erase(erasure, target), len(purge.purged), on_progress)
+    erased = [server.name for server in state.servers if not server.remains]
+    remains = [(server.name, text) for server in state.servers for text in server.remains]
+    return EraseReport(purge.purged, purge.locked, purge.warnings, erased, remains)

@@ -5,7 +5,7 @@ A `target` is a page or a folder. With a trailing slash it is only the folder.
 
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from datetime import datetime
 from functools import cache
 from itertools import groupby, islice
@@ -16,6 +16,7 @@ from msgspec import Struct
 
 from dws.client.results import OnProgress, Progress
 from dws.errors import BadRequest, NotFound, Refused
+from dws.primitives.grouping import grouped
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import (
     Action,
@@ -30,6 +31,7 @@ from dws.protocol.messages import (
 )
 from dws.protocol.names import check_name, format_version
 from dws.protocol.namespace import Kinds
+from dws.runtime.spill import SpilledList
 from dws.sdk.audited import log_if_possible
 from dws.sdk.calls import ClientCalls
 from dws.sdk.config_calls import ConfigCalls
@@ -70,6 +72,14 @@ class PurgeResult(Struct, frozen=True):
 
     purged: list[PageVersion]
     locked: list[PageVersion]
+    warnings: list[str]
+
+
+class PurgeReport(Struct, frozen=True):
+    """The attributes of a PurgeResult, with the versions in temporary files if there are many."""
+
+    purged: Collection[PageVersion]
+    locked: Collection[PageVersion]
     warnings: list[str]
 
 
@@ -114,7 +124,7 @@ class HistoryCalls(ClientCalls):
         if type(per_page) is not int or per_page < 0:
             raise BadRequest(f"per_page must be a number of changes, or 0 for all, got {per_page!r}")
         events: list[HistoryEvent] = []
-        await self._each_version(target, lambda page: events.extend(_events_of(page)), per_page=per_page)
+        await each_event(self, target, events.append, per_page)
         events.sort(key=lambda event: (event.page.name, -event.at))
         pages = groupby(events, key=lambda event: event.page.name)
         return [event for _, some in pages for event in islice(some, per_page or None)]
@@ -166,45 +176,24 @@ class HistoryCalls(ClientCalls):
         Current versions and locked ones stay. This needs the admin role. Raises NotFound for an unknown
         `version`, and BadRequest for a current one.
         """
-        check_version(version)
-        kept: list[PageVersion] = []
-        now = await self._each_version(target, kept.append, version)
-        if version and not kept:
-            raise NotFound(f"no such version of {target}: {format_version(version)}")
-        if version and kept[0].revision.is_current:
-            raise BadRequest(f"that is the current version of {target}; remove or replace the page first")
-        result = PurgeResult([], [], [])
-        for page in (each for each in kept if not each.revision.is_current):
-            # The lock of a version that S3 no longer lists has ended, or an admin has bypassed it.
-            lock = page.revision.lock if page.revision.is_listed else None
-            (result.locked if lock and lock.protects(now, bypass_governance) else result.purged).append(page)
-        if dry_run or not result.purged:
-            return result
-        for start in range(0, len(result.purged), _PURGE_STEPS):
-            steps = [
-                Step(Action.PURGE, it.name, it.version) for it in result.purged[start : start + _PURGE_STEPS]
-            ]
-            await self._sibling(VersionCalls).revise(steps, bypass_governance=bypass_governance)
-            if not start:
-                # Only now is it certain that this client may purge.
-                entry = AuditEntry(time.time(), by, PURGE_ACTION, target, f"{len(result.purged):,} versions")
-                await log_if_possible(self, entry, result.warnings.append)
-            if on_progress is not None:
-                on_progress(Progress(start + len(steps), len(result.purged), 0, None, 0, 0, steps[-1].name))
-        return result
+        report = await run_purge(
+            self, target, version=version, dry_run=dry_run, bypass_governance=bypass_governance, by=by,
+            on_progress=on_progress,
+        )  # fmt: skip
+        return PurgeResult(list(report.purged), list(report.locked), report.warnings)
 
     async def _coverage(self, at: float) -> _Coverage:
         return _Coverage(await self._sibling(ConfigCalls)._all_bucket_settings(), at)
 
     async def _each_version(
-        self, target: str, take: Callable[[PageVersion], None], version: int = 0, per_page: int = 0
-    ) -> float:
-        """Pass a target's versions to `take`, or only `version`, and return the balancer's time.
+        self, target: str, take: Callable[[PageVersion, float], None], version: int = 0, per_page: int = 0
+    ) -> None:
+        """Pass a target's versions to `take`, or only `version`, each with the balancer's time.
 
         With `per_page`, no more of a page's versions are fetched once that many have arrived.
         """
         seen: Counter[str] = Counter()
-        folder, now = folder_in(target), 0.0
+        folder = folder_in(target)
         requests = [] if version else [Versions(folder, View.ALL, LIST_MAX_ENTRIES)]
         if target != folder:
             requests.insert(0, Versions(target, View.ALL, LIST_MAX_ENTRIES, exact=True, version=version))
@@ -213,16 +202,61 @@ class HistoryCalls(ClientCalls):
         for request in requests:
             pager = versions_of(self, request)
             async for reply in pager:
-                now = reply.now
                 for page in reply.versions:
-                    take(page)
+                    take(page, reply.now)
                 if per_page:
                     seen.update(page.name for page in reply.versions)
+                    seen = Counter({reply.after: seen[reply.after]})  # Only this page can continue.
                     if seen[reply.after] >= per_page:
                         if request.exact:
                             break
                         pager.skip_to(reply.after)
-        return now
+
+
+async def each_event(
+    client: HistoryCalls, target: str, take: Callable[[HistoryEvent], None], per_page: int = 0
+) -> None:
+    """Pass a target's changes to `take`, by page name. `per_page` skips most of a page's older versions."""
+
+    def take_version(page: PageVersion, now: float) -> None:
+        for event in _events_of(page):
+            take(event)
+
+    await client._each_version(target, take_version, per_page=per_page)
+
+
+async def run_purge(
+    client: HistoryCalls, target: str, *, version: int = 0, dry_run: bool = False,
+    bypass_governance: bool = False, by: str = "", on_progress: OnProgress = None,
+) -> PurgeReport:  # fmt: skip
+    """Purge like `HistoryCalls.purge`, without holding the versions in memory."""
+    check_version(version)
+    purged, locked = SpilledList(list[PageVersion]), SpilledList(list[PageVersion])
+
+    def take(page: PageVersion, now: float) -> None:
+        if not page.revision.is_current:
+            # The lock of a version that S3 no longer lists has ended, or an admin has bypassed it.
+            lock = page.revision.lock if page.revision.is_listed else None
+            (locked if lock and lock.protects(now, bypass_governance) else purged).append(page)
+        elif version:
+            raise BadRequest(f"that is the current version of {target}; remove or replace the page first")
+
+    await client._each_version(target, take, version)
+    if version and not (purged or locked):
+        raise NotFound(f"no such version of {target}: {format_version(version)}")
+    report, done = PurgeReport(purged, locked, []), 0
+    if dry_run:
+        return report
+    for steps in grouped((Step(Action.PURGE, it.name, it.version) for it in purged), _PURGE_STEPS):
+        await client._sibling(VersionCalls).revise(steps, bypass_governance=bypass_governance)
+        if not done:
+            # Only now is it certain that this client may purge.
+            entry = AuditEntry(time.time(), by, PURGE_ACTION, target, f"{len(purged):,} versions")
+            await log_if_possible(client, entry, report.warnings.append)
+        done += len(steps)
+        if on_progress is not None:
+            on_progress(Progress(done, len(purged), 0, None, 0, 0, steps[-1].name))
+    return report
 
 
 def folder_in(target: str) -> str:

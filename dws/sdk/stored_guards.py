@@ -1,6 +1,7 @@
 """Reading the guards that protect some pages. `dws.access.exposure` judges them."""
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from itertools import groupby
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -9,6 +10,7 @@ from dws.access.exposure import Guards, Transition, is_headers_file, is_password
 from dws.access.site_rules import FILE_MAX_BYTES
 from dws.errors import IntegrityError, NotFound, Unavailable
 from dws.primitives.grouping import grouped
+from dws.protocol.limits import LOCATE_MAX_NAMES
 from dws.protocol.messages import PageStat
 from dws.protocol.names import name_error
 from dws.protocol.urls import is_rules_file
@@ -79,8 +81,12 @@ class GuardReader:
 
     async def current_above(self, names: Iterable[str]) -> dict[str, int]:
         """Return the current versions of the guards above some pages."""
-        pages = await self._client.stat(guards_above(names))
-        return {it.record.name: it.record.version for it in pages if it}
+        versions: dict[str, int] = {}
+        folders = (folder for folder, _ in groupby(name[: name.rfind("/") + 1] for name in names))
+        for some in grouped(folders, LOCATE_MAX_NAMES):
+            pages = await self._client.stat(guards_above(some))
+            versions |= {it.record.name: it.record.version for it in pages if it}
+        return versions
 
     async def read(
         self, versions: Mapping[str, int], closed: Iterable[str] = (), new: Mapping[str, bytes] | None = None

@@ -6,7 +6,7 @@ from unittest.mock import patch
 import pytest
 from blake3 import blake3
 
-from dws.protocol.names import format_version, page_key
+from dws.protocol.names import format_version
 from dws.protocol.releases import blob_name, state_name
 from tests.cli.fake_client import FakeClient, Run, on_a_terminal
 
@@ -99,7 +99,7 @@ def test_rm_removes_hidden_pages_then_the_release_state_then_its_files(
 
 
 def test_large_rm_uses_full_batches_and_removes_the_headers_file_last(run: Run, client: FakeClient) -> None:
-    names = sorted((f"/site/page-{number}" for number in range(2100)), key=page_key)
+    names = sorted(f"/site/page-{number}" for number in range(2100))
     for name in ["/site/_headers", *names]:
         client.add(name)
     with patch.object(client, "remove", wraps=client.remove) as remove:

@@ -1,9 +1,10 @@
 """The client methods that undo changes."""
 
 import secrets
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from datetime import datetime
+from itertools import islice
 
 from msgspec.structs import replace
 
@@ -14,8 +15,8 @@ from dws.bulk.executor import execute
 from dws.bulk.plan import EditPlan, Stages
 from dws.bulk.record import BulkChange
 from dws.bulk.undo.checks import former_apps_of
-from dws.bulk.undo.plan import UndoChange, change_for, fences_for, schedule_of
-from dws.bulk.undo.survey import UndoResult, UndoSurvey, check_version_restore
+from dws.bulk.undo.plan import UndoChange, are_same, change_for, fences_for, schedule_of
+from dws.bulk.undo.survey import UndoReport, UndoResult, UndoSurvey, check_version_restore
 from dws.client.results import OnProgress, Progress
 from dws.errors import Conflict
 from dws.protocol.limits import BATCH_MAX_PAGES
@@ -34,8 +35,8 @@ from dws.tenancy.records import ROOT
 
 class _Undo(EditPlan):
     def __init__(
-        self, change: BulkChange, to: float, survey: UndoSurvey, result: UndoResult,
-        plan_again: Callable[[], Awaitable[UndoResult]],
+        self, change: BulkChange, to: float, survey: UndoSurvey, result: UndoReport,
+        plan_again: Callable[[], Awaitable[UndoReport]],
     ) -> None:  # fmt: skip
         super().__init__(change)
         self.undone_to, self.result, self._survey, self._plan_again = to, result, survey, plan_again
@@ -44,7 +45,7 @@ class _Undo(EditPlan):
 
     @property
     def is_large(self) -> bool:
-        first = self.result.changes[:BATCH_MAX_PAGES]
+        first = list(islice(self.result.changes, BATCH_MAX_PAGES))
         return not schedule_of(first, dict.fromkeys(fences_for(first), 0)).fits_one_batch(*Stage)
 
     async def stages(self, client: ClientCalls) -> Stages:
@@ -64,6 +65,58 @@ class _Undo(EditPlan):
             # If a deploy has rewritten the fence since the last change, the fence is now that deploy's.
             with suppress(Conflict):
                 await client.remove([name], conditions={name: version})
+
+
+async def run_undo(
+    client: HistoryCalls, target: str, to: float | datetime, *, dry_run: bool = False, by: str = "",
+    on_progress: OnProgress = None, expected: Collection[UndoChange] | None = None,
+    max_changes: int | None = None, allow_public: bool = False,
+    on_plan: Callable[[UndoReport], None] | None = None,
+) -> UndoReport:  # fmt: skip
+    """Undo like `UndoCalls.undo`, without holding the changes in memory."""
+    to = checked_time("to", to)
+    coverage = await client._coverage(to)
+    coverage.require(folder_in(target))
+    skipped = await client.folders_without_history(to) if target == ROOT else []
+    survey = UndoSurvey(client, target, to, coverage.settings, coverage.covers, max_changes)
+
+    async def plan() -> UndoReport:
+        found = await survey.run(skipped, allow_public=allow_public)
+        if expected is not None and not are_same(found.changes, expected):
+            raise Conflict(f"pages in {target} have changed since the dry run; nothing was brought back")
+        return found
+
+    result = await plan()
+    if on_plan is not None:
+        on_plan(result)
+    if dry_run:
+        return result
+    change = BulkChange(
+        "undo", (target,), (target, "--to", f"@{to}", *["--allow-public"] * allow_public), by
+    )
+    earlier, undo = await earlier_run(client, change), _Undo(change, to, survey, result, plan)
+    progress = Progress(0, len(result.changes), 0, None, 0, 0, "")
+
+    def count(batch: Sequence[AnyEdit]) -> None:
+        progress.pages = len(undo.result.changes)
+        # A page whose password changes takes two edits.
+        progress.pages_done = min(progress.pages, progress.pages_done + len(batch))
+        progress.text = batch[-1].name
+        if on_progress is not None:
+            on_progress(progress)
+
+    try:
+        await execute(client, undo, count)
+    except Conflict as error:
+        if not undo.edits:
+            raise
+        done = f"{progress.pages_done:,} of {progress.pages:,} pages were brought back"
+        raise Conflict(
+            f"another client is changing {target}; {done}; stop it and retry ({error})"
+        ) from None
+    result = replace(undo.result, warnings=undo.result.warnings + undo.warnings)
+    is_resumed = earlier and earlier.arguments[1:3] == change.arguments[1:3]
+    return replace(result, started_at=earlier.started_at) if earlier and is_resumed else result
 
 
 class UndoCalls(HistoryCalls):
@@ -86,49 +139,12 @@ class UndoCalls(HistoryCalls):
             allow_public: Do not raise Refused if a page that was private or protected would be public.
             on_plan: Called before any change, with what a dry run would return.
         """
-        to = checked_time("to", to)
-        coverage = await self._coverage(to)
-        coverage.require(folder_in(target))
-        skipped = await self.folders_without_history(to) if target == ROOT else []
-        survey = UndoSurvey(self, target, to, coverage.settings, coverage.covers, max_changes)
-
-        async def plan() -> UndoResult:
-            found = await survey.run(skipped, allow_public=allow_public)
-            if expected is not None and found.changes != list(expected):
-                raise Conflict(f"pages in {target} have changed since the dry run; nothing was brought back")
-            return found
-
-        result = await plan()
-        if on_plan is not None:
-            on_plan(result)
-        if dry_run:
-            return result
-        change = BulkChange(
-            "undo", (target,), (target, "--to", f"@{to}", *["--allow-public"] * allow_public), by
-        )
-        earlier, undo = await earlier_run(self, change), _Undo(change, to, survey, result, plan)
-        progress = Progress(0, len(result.changes), 0, None, 0, 0, "")
-
-        def count(batch: Sequence[AnyEdit]) -> None:
-            progress.pages = len(undo.result.changes)
-            # A page whose password changes takes two edits.
-            progress.pages_done = min(progress.pages, progress.pages_done + len(batch))
-            progress.text = batch[-1].name
-            if on_progress is not None:
-                on_progress(progress)
-
-        try:
-            await execute(self, undo, count)
-        except Conflict as error:
-            if not undo.edits:
-                raise
-            done = f"{progress.pages_done:,} of {progress.pages:,} pages were brought back"
-            raise Conflict(
-                f"another client is changing {target}; {done}; stop it and retry ({error})"
-            ) from None
-        result = replace(undo.result, warnings=undo.result.warnings + undo.warnings)
-        is_resumed = earlier and earlier.arguments[1:3] == change.arguments[1:3]
-        return replace(result, started_at=earlier.started_at) if earlier and is_resumed else result
+        report = await run_undo(
+            self, target, to, dry_run=dry_run, by=by, on_progress=on_progress,
+            expected=None if expected is None else list(expected), max_changes=max_changes,
+            allow_public=allow_public, on_plan=(lambda plan: on_plan(plan.in_memory())) if on_plan else None,
+        )  # fmt: skip
+        return report.in_memory()
 
     async def restore_version(
         self, name: str, version: int, *, dry_run: bool = False, allow_public: bool = False

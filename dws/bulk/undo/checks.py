@@ -1,6 +1,6 @@
 """The checks that an undo makes first: that its result would last, and could be read."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -20,7 +20,7 @@ from dws.tenancy.records import LifecycleRule
 
 
 def check_lifecycle(
-    changes: Sequence[UndoChange], rules: Mapping[str, LifecycleRule], now: float
+    changes: Collection[UndoChange], rules: Mapping[str, LifecycleRule], now: float
 ) -> list[str]:
     """Return a warning for each bucket whose lifecycle rules will remove restored pages again.
 
@@ -30,7 +30,7 @@ def check_lifecycle(
         rules: The rule that would first remove a restored page, by page name.
     """
     warnings: dict[str, str] = {}
-    for name in (each.name for each in changes if each.version and each.name in rules):
+    for name in (each.name for each in changes if each.version and each.name in rules) if rules else ():
         bucket, rule = folder_of(name), rules[name]
         prefix = f"/{bucket}/{rule.prefix}"
         advice = f"`dws bucket show {bucket}` lists the rules, and `dws bucket set` removes them"
@@ -62,7 +62,7 @@ async def _is_readable(client: ClientCalls, name: str, version: int) -> bool:
     return True
 
 
-async def check_releases(client: ClientCalls, changes: Sequence[UndoChange], at: float) -> None:
+async def check_releases(client: ClientCalls, changes: Collection[UndoChange], at: float) -> None:
     """Raise Refused if a site would go back to an active release whose files cannot all be read."""
     for change in changes:
         if change.version and is_state(change.name):
@@ -96,7 +96,7 @@ async def _check_site(client: ClientCalls, site: str, state_version: int, at: fl
         raise Refused(f"{text}; choose a later time, or deploy the site again")
 
 
-async def former_apps_of(client: ClientCalls, target: str, changes: Sequence[UndoChange]) -> list[str]:
+async def former_apps_of(client: ClientCalls, target: str, changes: Collection[UndoChange]) -> list[str]:
     """Return the released prefixes whose data the changes to the page or folder `target` bring back."""
     prefixes = []
     async for record in pages_of(client, FORMER_APPS + top_folder(target)).records():

@@ -1,6 +1,7 @@
 """Tells the exposure review which pages an undo affects, and what protected them."""
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping
+from functools import cached_property
 from typing import Final
 
 from dws.access.exposure import Transition, can_protect, guarded_prefix, protected_folder
@@ -13,6 +14,7 @@ from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import VersionList, Versions, View
 from dws.protocol.names import is_below, site_of
 from dws.protocol.releases import is_state, read_state
+from dws.runtime.spill import SpilledMap
 from dws.sdk.calls import ClientCalls
 from dws.sdk.paging import pages_of, versions_of
 from dws.sdk.stored_guards import guards_above
@@ -32,7 +34,7 @@ class UndoGuards:
 
     def __init__(
         self, client: ClientCalls, config: ClusterConfig, target: str, at: float,
-        changes: Sequence[UndoChange], apps: list[str],
+        changes: Collection[UndoChange], apps: list[str],
     ) -> None:  # fmt: skip
         self._client = client
         self._folder = target.removesuffix("/") + "/"
@@ -40,6 +42,10 @@ class UndoGuards:
         self._changes = changes
         self._changed = {it.name: it.version for it in changes if can_protect(it.name) and not it.is_relisted}
         self._review = Review(client, config, apps, NewGuards(self._changed), Reach.LATENT)
+
+    @cached_property
+    def _planned(self) -> Mapping[str, int]:
+        return SpilledMap(list[tuple[str, int]], ((it.name, it.version) for it in self._changes))
 
     async def transition(self, names: Iterable[str]) -> Transition | None:
         """Return the guards of some pages before and after the undo, or None if the undo changes no guard."""
@@ -101,17 +107,17 @@ class UndoGuards:
         if not (states := {it: version for it, version in self._changed.items() if is_state(it)}):
             return
         _, after = await self._review.transition(())
-        planned = {it.name: it.version for it in self._changes}
         for state in (it for it in states if not after.hiding_state(guarded_prefix(it))):
-            await check_unpublished(self._client, guarded_prefix(state), planned, domains_since=self._at)
+            await check_unpublished(
+                self._client, guarded_prefix(state), self._planned, domains_since=self._at
+            )
 
     async def check_live_passwords(self) -> None:
         """Raise Refused if the undo would publish a file that the active release protects."""
-        planned = {it.name: it.version for it in self._changes}
         for name in filter(is_state, self._changed):
-            site, version = site_of(name), planned[name]
+            site, version = site_of(name), self._planned[name]
             earlier = read_state(await self._client.get(name, version=version)) if version else None
-            if paths := await opened_paths(self._client, site, earlier, planned):
+            if paths := await opened_paths(self._client, site, earlier, self._planned):
                 raise WouldExpose(
                     f"{site}{paths[0]} would lose the password that the live release gives it; use `dws"
                     f" rollback {site}/`, which keeps it, or run `dws password set` first, or {_OVERRIDE}"

@@ -3,8 +3,9 @@
 A large undo takes many batches and may be interrupted, so it follows the stages of `dws.access.exposure`.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping
 from enum import StrEnum
+from operator import eq
 from typing import Final
 
 from msgspec import Struct
@@ -13,6 +14,7 @@ from dws.access.exposure import Stage, Transition
 from dws.bulk.edits import Revise, Schedule, usual_stage
 from dws.protocol.messages import ABSENT, ANY, Action, PageVersion
 from dws.protocol.names import FENCE, is_in_releases, site_of
+from dws.runtime.spill import Sorter, SpilledList
 
 _PAGE_STAGES: Final = tuple(it for it in Stage if it is not Stage.NONCURRENT_VERSIONS)
 _GUARD_STAGES: Final = (Stage.NEW_GUARDS, Stage.RELEASE_STATES, Stage.OLD_GUARDS)
@@ -57,13 +59,17 @@ def change_for(found: PageVersion) -> UndoChange:
     return UndoChange(found.name, version, found.current, found.record.size)
 
 
+def are_same(changes: Collection[UndoChange], others: Collection[UndoChange]) -> bool:
+    return len(changes) == len(others) and all(map(eq, changes, others))
+
+
 def fences_for(changes: Iterable[UndoChange]) -> set[str]:
     """Return the fence pages of the sites whose releases are affected. See dws/deploy/store.py."""
     return {site_of(each.name) + FENCE for each in changes if is_in_releases(each.name)}
 
 
 def schedule_of(
-    changes: Sequence[UndoChange], fences: Mapping[str, int], guards: Transition | None = None
+    changes: Iterable[UndoChange], fences: Mapping[str, int], guards: Transition | None = None
 ) -> Schedule:
     """Return the edits of an undo. Changes of pages that fit in one batch are one atomic stage.
 
@@ -71,6 +77,8 @@ def schedule_of(
         fences: The version of each site's fence.
         guards: The guards before and after the undo, if it changes any.
     """
+    # The catalog stores the history of one version in one place.
+    changes = Sorter(list[UndoChange], lambda change: change.version or change.current, changes)
     edits = _scheduled(changes, fences, None)
     if not edits.join_if_atomic(*_PAGE_STAGES) and guards is not None:
         edits = _scheduled(changes, fences, guards)
@@ -81,9 +89,8 @@ def schedule_of(
 def _scheduled(
     changes: Iterable[UndoChange], fences: Mapping[str, int], guards: Transition | None
 ) -> Schedule:
-    edits = Schedule()
-    # The catalog stores the history of one version in one place.
-    for change in sorted(changes, key=lambda change: change.version or change.current):
+    edits = Schedule(SpilledList)
+    for change in changes:
         name, current = change.name, change.current
         if change.is_relisted:
             edits.add(Revise(name, ANY, Action.RELIST, change.version), Stage.NONCURRENT_VERSIONS)

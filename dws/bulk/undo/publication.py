@@ -1,6 +1,6 @@
 """Checks that removing a site's releases, or restoring earlier ones, publishes no protected file."""
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 
 from dws.access.basic_auth import password_files_for
 from dws.access.comparison import Comparison
@@ -13,6 +13,7 @@ from dws.errors import IntegrityError, NotFound, Unavailable
 from dws.protocol.names import CONFIG_PREFIX
 from dws.protocol.namespace import FILES
 from dws.protocol.releases import SiteState, blob_name, read_manifest, read_part, read_state, state_name
+from dws.runtime.spill import SpilledList
 from dws.sdk.calls import ClientCalls
 from dws.sdk.paging import pages_of
 from dws.tenancy.config import ClusterConfig, is_in_site
@@ -69,7 +70,7 @@ async def opened_paths(
     async def read(digest: bytes) -> bytes:
         return await client.get(name := blob_name(site, digest), version=planned.get(name, 0))
 
-    async def stored_password_files(names: list[str]) -> dict[str, bytes]:
+    async def stored_password_files(names: Iterable[str]) -> dict[str, bytes]:
         files = (it for it in names if is_password_file(it) and is_in_site(config.buckets, it))
         return {it: await client.get(it, version=planned.get(it, 0), end=FILE_MAX_BYTES + 1) for it in files}
 
@@ -84,13 +85,14 @@ async def opened_paths(
     if not before:
         return []
     config = ClusterConfig(await client._records(CONFIG_PREFIX))
+    names: Iterable[str]
     if manifest:
         names, after = await _release_files(site, manifest, read_earlier or read)
     else:
-        stored = {it.name: it.version async for it in pages_of(client, f"{site}/", FILES).records()}
-        names = [
-            name for name, version in {**stored, **planned}.items() if version and name.startswith(f"{site}/")
-        ]
+        names = plain = SpilledList(list[str])
+        async for listing in pages_of(client, f"{site}/", FILES):
+            plain.extend(it.name for it in listing.records if it.name not in planned)
+        plain.extend(name for name, version in planned.items() if version and name.startswith(f"{site}/"))
         after = await stored_password_files(names)
     above = (it.record.name for it in await client.stat(password_files_for(site)) if it and site)
     outer = await stored_password_files([name for name in above if planned.get(name) != 0])

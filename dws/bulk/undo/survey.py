@@ -1,6 +1,6 @@
 """Finds what an undo must change, and leaves out each change that would make a page worse than it is."""
 
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping
 from functools import cache, partial
 from math import nextafter
 from typing import Final
@@ -14,11 +14,13 @@ from dws.bulk.undo.checks import check_lifecycle, check_releases, former_apps_of
 from dws.bulk.undo.guards import UndoGuards
 from dws.bulk.undo.plan import UndoChange, change_for
 from dws.errors import OverBound, Refused
-from dws.protocol.limits import LIST_MAX_ENTRIES
+from dws.primitives.grouping import grouped
+from dws.protocol.limits import LIST_MAX_ENTRIES, LOCATE_MAX_NAMES
 from dws.protocol.messages import PageVersion, VersionList, Versions, View
 from dws.protocol.names import AUDIT_PREFIX, format_version, is_in_releases, site_of
 from dws.protocol.namespace import Kind, kind_of
 from dws.protocol.releases import is_state, state_name
+from dws.runtime.spill import SpilledList, SpilledMap
 from dws.sdk.calls import ClientCalls
 from dws.sdk.config_calls import ConfigCalls
 from dws.sdk.history_calls import SKEW_S
@@ -56,6 +58,21 @@ class UndoResult(Struct, frozen=True):
     changed_settings: list[str] = []
 
 
+class UndoReport(Struct, frozen=True):
+    """The attributes of an UndoResult, with `changes` and `left` in temporary files if they are long."""
+
+    changes: Collection[UndoChange]
+    started_at: float
+    skipped: list[str]
+    warnings: list[str]
+    left: Mapping[str, str]
+    changed_settings: list[str]
+
+    def in_memory(self) -> UndoResult:
+        changes, left = list(self.changes), dict(self.left)
+        return UndoResult(changes, self.started_at, self.skipped, self.warnings, left, self.changed_settings)
+
+
 class UndoSurvey:
     """A search for the changes that bring the page or folder `target` back to the Unix time `at`.
 
@@ -76,28 +93,33 @@ class UndoSurvey:
         self._covers = covers
         self._max_changes = max_changes
         self._is_balancer_old = False
-        self._ended_at: dict[str, float] = {}
-        self._expiring: dict[str, LifecycleRule] = {}
+        self._ended_at: Mapping[str, float] = {}
+        self._expiring: Mapping[str, LifecycleRule] = {}
         self.transition: Transition | None = None
         """The guards before and after the changes that were last found, if those affect any."""
         self.former_apps: list[str] = []
         """The app prefixes that must be reserved again before those changes are made."""
 
-    async def run(self, skipped: list[str], *, allow_public: bool) -> UndoResult:
+    async def run(self, skipped: list[str], *, allow_public: bool) -> UndoReport:
         """Return the plan. Raise Refused if it is unsafe. `skipped` has the folders without a history."""
         trail = await _audit_trail(self._client, self._folder, self._buckets, self._at)
-        changes, left, now = await self._differences(trail)
+        changes, reasons, now = await self._differences(trail)
         if inherited := self._inherited_folders(changes):
-            changes = [it for it in changes if folder_of(it.name) not in inherited]
+            own = (it for it in changes if folder_of(it.name) not in inherited)
+            changes = SpilledList(list[UndoChange]).extend(own)
             skipped = sorted({*skipped, *inherited})
         added = (it.name for it in changes if not it.version)
-        left |= {it: _UNCERTAIN for it in added if trail.was_purged(it) or self._may_have_expired(it, now)}
-        wanted = ((it.name, it.version) for it in changes if it.version)
-        left |= dict.fromkeys(sorted(await without_copies(self._client, wanted)), _NO_COPY)
-        if left:
-            changes = [it for it in changes if it.name not in left and _state_of(it.name) not in left]
+        reasons.extend(
+            (it, _UNCERTAIN) for it in added if trail.was_purged(it) or self._may_have_expired(it, now)
+        )
+        for wanted in grouped(((it.name, it.version) for it in changes if it.version), LOCATE_MAX_NAMES):
+            reasons.extend((it, _NO_COPY) for it in await without_copies(self._client, wanted))
+        if left := SpilledMap(list[tuple[str, str]], reasons):
+            possible = (it for it in changes if it.name not in left and _state_of(it.name) not in left)
+            changes = SpilledList(list[UndoChange]).extend(possible)
             # `check_releases` judges the files of releases.
-            left = {it: left[it] for it in left if is_state(it) or not is_in_releases(it)}
+            reported = ((it, reason) for it, reason in reasons if is_state(it) or not is_in_releases(it))
+            left = SpilledMap(list[tuple[str, str]], reported)
         warnings = [*_left_warnings(left), *check_lifecycle(changes, self._expiring, now)]
         await check_releases(self._client, changes, self._at)
         apps = await _hiding_apps(self._client, self._folder, changes)
@@ -115,41 +137,47 @@ class UndoSurvey:
             raise Refused(warnings[0])
         self.former_apps = await former_apps_of(self._client, self._folder, changes)
         warnings += (f"{it} held an app's data, so the undo reserves it again" for it in self.former_apps)
-        return UndoResult(changes, now, skipped, warnings, left, trail.changed_settings)
+        return UndoReport(changes, now, skipped, warnings, left, trail.changed_settings)
 
-    async def _differences(self, trail: AuditTrail) -> tuple[list[UndoChange], dict[str, str], float]:
-        """Return the pages that have changed, those that must stay, and the balancer's time."""
-        changes: list[UndoChange] = []
-        left, now = {}, 0.0
-        self._expiring.clear()
+    async def _differences(
+        self, trail: AuditTrail
+    ) -> tuple[SpilledList[UndoChange], SpilledList[tuple[str, str]], float]:
+        """Return the pages that have changed, those that must stay and why, and the balancer's time."""
+        changes, left, now = SpilledList(list[UndoChange]), SpilledList(list[tuple[str, str]]), 0.0
+        expiring = SpilledList(list[tuple[str, LifecycleRule]])
+        ended_at = SpilledList(list[tuple[str, float]])
         async for reply in self._replies(View.CHANGED):
             now, self._is_balancer_old = reply.now, reply.forgotten is None
             for page in (it for it in reply.versions if self._covers(folder_of(it.name))):
                 if page.revision.is_current and page.revision.since > now + SKEW_S:
-                    left[page.name] = _MISDATED
+                    left.append((page.name, _MISDATED))
                 else:
                     changes.append(change_for(page))
-                    self._note_expiry(page, now)
+                    if rule := self._expiry_rule(page, now):
+                        expiring.append((page.name, rule))
                     # Going back to another release of a live site is a rollback, which keeps it public.
                     if trail.has_opened and (
                         kind_of(page.name) is Kind.FILE or (is_state(page.name) and not page.current)
                     ):
-                        self._ended_at[page.name] = page.revision.until
-            left.update({it: _FORGOTTEN for it in reply.forgotten or () if self._is_own(folder_of(it))})
+                        ended_at.append((page.name, page.revision.until))
+            left.extend((it, _FORGOTTEN) for it in reply.forgotten or () if self._is_own(folder_of(it)))
             self._check_count(len(changes) + len(left))
+        self._expiring = SpilledMap(list[tuple[str, LifecycleRule]], expiring)
+        self._ended_at = SpilledMap(list[tuple[str, float]], ended_at)
         return changes, left, now
 
-    def _note_expiry(self, page: PageVersion, now: float) -> None:
+    def _expiry_rule(self, page: PageVersion, now: float) -> LifecycleRule | None:
         rules = self._policy(folder_of(page.name)).lifecycle
         if rules and page.record and (expiry := expiry_of(rules, Candidate.of(page.record), now)):
-            self._expiring[page.name] = expiry.rule
+            return expiry.rule
+        return None
 
     def _is_own(self, folder: str) -> bool:
         """Return True if a folder's history reaches the time, and no earlier bucket had its name then."""
         bucket = self._buckets.get(folder)
         return self._covers(folder) and (bucket is None or bucket.name_reused_at <= self._at)
 
-    def _inherited_folders(self, changes: list[UndoChange]) -> set[str]:
+    def _inherited_folders(self, changes: Collection[UndoChange]) -> set[str]:
         """Return the folders that held a removed bucket's pages. Raise Refused unless the target is `/`."""
         folders = set()
         for change in changes:
@@ -164,7 +192,7 @@ class UndoSurvey:
         policy = self._policy(folder_of(name))
         return self._at < now - policy.keep_s - policy.noncurrent_s(name)
 
-    async def _add_deleted_versions(self, changes: list[UndoChange], skipped: list[str]) -> list[str]:
+    async def _add_deleted_versions(self, changes: SpilledList[UndoChange], skipped: list[str]) -> list[str]:
         """Add the noncurrent S3 versions that were deleted by their ids to `changes`, or return a warning."""
         folders = self._buckets.keys() - skipped if self._target == ROOT else {folder_of(self._folder)}
         if not (versioned := {it for it in folders if self._policy(it).versioning}):
@@ -174,7 +202,7 @@ class UndoSurvey:
         async for reply in self._replies(View.DELETED):
             found = (it for it in reply.versions if folder_of(it.name) in versioned)
             lasting = (it for it in found if self._lasts(it, reply.now))
-            changes += (replace(change_for(it), is_relisted=True) for it in lasting)
+            changes.extend(replace(change_for(it), is_relisted=True) for it in lasting)
             self._check_count(len(changes))
         return []
 
@@ -215,7 +243,7 @@ async def check_version_restore(client: ClientCalls, page: PageVersion, *, allow
         await guards.check_restored((), trail, {page.name: at})
 
 
-async def _hiding_apps(client: ClientCalls, target: str, changes: list[UndoChange]) -> list[str]:
+async def _hiding_apps(client: ClientCalls, target: str, changes: Collection[UndoChange]) -> list[str]:
     """Return the prefixes that are reserved for apps once these changes are made."""
     return await client._app_paths("") + await former_apps_of(client, target, changes)
 
@@ -238,6 +266,6 @@ def _state_of(name: str) -> str:
 
 
 def _left_warnings(left: Mapping[str, str]) -> Iterator[str]:
-    for reason in dict.fromkeys(left.values()):
-        names = [name for name in left if left[name] == reason]
-        yield f"cannot undo {names_text(names, _NAMES_SHOWN)}: {reason}"
+    for reason in (_MISDATED, _FORGOTTEN, _UNCERTAIN, _NO_COPY):
+        if names := SpilledList(list[str]).extend(name for name in left if left[name] == reason):
+            yield f"cannot undo {names_text(names, _NAMES_SHOWN)}: {reason}"

@@ -8,9 +8,9 @@ from dws.cli import exits, output, prompts, trees
 from dws.cli.history_text import first_lines
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
-from dws.primitives.packed_list import PackedList
 from dws.protocol.messages import PageVersion
 from dws.protocol.names import format_version
+from dws.runtime.spill import SpilledList
 
 _target = click.argument("target", metavar="[NAME]", default="/")
 
@@ -29,7 +29,7 @@ def lost() -> None:
 def ls(session: Session, /, target: str) -> None:
     """List the lost files, earlier versions and internal records, or only those of a file or folder."""
     trees.check_name_or_prefix(target, is_prefix=True)
-    rows: PackedList[tuple[str, str, int, str]] = PackedList(list[tuple[str, str, int, str]], 1_000)
+    rows = SpilledList(list[tuple[str, str, int, str]])
 
     def take(page: PageVersion, now: float) -> None:
         size_bytes = page.record.size if page.record else 0
@@ -82,11 +82,14 @@ def accept(session: Session, /, target: str, yes: bool, dry_run: bool) -> int:
 
 def _report(session: Session, plan: Acceptance, dry_run: bool) -> None:
     document = {
-        "dry_run": dry_run, "files": plan.files, "versions": plan.counts[Loss.VERSION],
+        "dry_run": dry_run, "files": iter(plan.files), "versions": plan.counts[Loss.VERSION],
         "records": plan.counts[Loss.RECORD], "locked": plan.locked, "left": sorted(plan.left),
     }  # fmt: skip
     text = f"{'would accept' if dry_run else 'accepted'} the loss of {plan.summary}"
-    session.print_result(document, text if plan.edits else "there is no loss that can be accepted")
+    if session.json:
+        output.emit_json_object(document)
+    else:
+        output.data(text if plan.edits else "there is no loss that can be accepted")
     if plan.locked:
         output.warn(f"Object Lock keeps {output.counted(plan.locked, 'lost version')} in the history")
     for reason in sorted(plan.left):

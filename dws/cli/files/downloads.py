@@ -21,9 +21,9 @@ from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_options, pass_session
 from dws.errors import NotFound
 from dws.primitives.digest_set import DigestSet
-from dws.primitives.packed_list import PackedList
 from dws.protocol.limits import KIB
 from dws.protocol.names import format_version, page_key
+from dws.runtime.spill import SpilledList
 from dws.sdk.batching import get_batch, grouped_by_size
 
 if TYPE_CHECKING:
@@ -149,9 +149,9 @@ def _files(versions: dict[str, int]) -> list[PageFile]:
 
 def _tree(
     client: "Client", prefixes: Sequence[str], at: float | None, bar: ProgressBar
-) -> PackedList[PageFile]:
+) -> SpilledList[PageFile]:
     """Map every page under the prefixes to its path below the prefix."""
-    pages = PackedList(list[PageFile])
+    pages = SpilledList(list[PageFile])
     seen = DigestSet()
     for prefix in prefixes:
         for it in bar.counting(pages_within(client, prefix, at=at)):

@@ -1,10 +1,12 @@
 """The `dws history` command, which lists the changes of a page or folder."""
 
-from collections.abc import Sequence
-from itertools import filterfalse
+import sys
+from collections.abc import Iterable
+from itertools import islice
 from typing import Final
 
 import click
+from msgspec import Struct
 
 from dws.cli import exits, output, prompts, times, trees
 from dws.cli.history_text import lock_json, lock_text
@@ -12,14 +14,44 @@ from dws.cli.moments import moment_text
 from dws.cli.session import Session, client_command
 from dws.cli.versions.purge import purge_versions
 from dws.errors import NotFound
+from dws.protocol.messages import ObjectLock
 from dws.protocol.names import format_version
 from dws.protocol.namespace import RELEASES, kind_of
 from dws.protocol.releases import is_state
-from dws.sdk.history_calls import HistoryEvent
+from dws.runtime.spill import Sorter
+from dws.sdk.history_calls import HistoryEvent, each_event
 
 _DEFAULT_LIMIT: Final = 100
 #: In a summary, a longer pause between two changes starts a new line.
 _PAUSE_S: Final = 10.0
+
+
+class _Change(Struct, array_like=True, gc=False):
+    """The part of a HistoryEvent that is shown. It is much cheaper to store and to sort."""
+
+    at: float
+    action: str
+    name: str
+    version: int
+    size_bytes: int
+    is_current: bool
+    lock: ObjectLock | None
+
+    @classmethod
+    def of(cls, event: HistoryEvent) -> "_Change":
+        page, lock = event.page, event.page.revision.lock
+        size_bytes = page.record.size if page.record else 0
+        return cls(event.at, event.action, page.name, page.version, size_bytes, event.is_current, lock)
+
+
+class _Series(Struct, array_like=True):
+    """Changes of one kind without a pause. `position` is that of its newest change among all changes."""
+
+    position: int
+    action: str
+    first: float
+    last: float
+    count: int = 0
 
 
 @click.command(
@@ -72,36 +104,48 @@ def history(
         raise click.UsageError("--version, --bypass-governance, --yes and --dry-run require --purge")
     if limit is None:
         limit = 0 if session.json else _DEFAULT_LIMIT
-    # One change more than the limit shows whether any were left out.
-    events = _newest_first(session, name, 0 if summary or not limit else limit + 1)
+    limit = min(limit, sys.maxsize - 1)  # `islice` accepts no larger number
+    lines: Iterable[object]
     if summary:
-        series = _series(events)
-        _show_summary(session, series[: limit or None])
+        lines = series = _series(_newest_first(session, name, 0, with_details=True))
+        _show_summary(session, series, limit or None)
     else:
-        if kind_of(name) not in RELEASES:
-            events = list(filterfalse(_is_deploy_detail, events))
-        _show_events(session, events[: limit or None])
-    if 0 < limit < len(series if summary else events):
+        # One change more than the limit shows whether any were left out.
+        count = limit + 1 if limit else 0
+        lines = changes = _newest_first(session, name, count, with_details=kind_of(name) in RELEASES)
+        _show_changes(session, changes, limit or None)
+    if limit and any(islice(lines, limit, None)):
         output.say(
             f"these are the newest {limit:,}; pass --limit 0 for all{', or --summary' * (not summary)}"
         )
     return exits.OK
 
 
-def _newest_first(session: Session, name: str, per_page: int) -> list[HistoryEvent]:
+def _newest_first(session: Session, name: str, count: int, *, with_details: bool) -> Iterable[_Change]:
+    """Return the newest `count` changes, or all for 0."""
+    changes = Sorter(list[_Change], lambda it: -it.at, limit=count or None)
+    is_page, oldest_version = False, 0
+
+    def take(event: HistoryEvent) -> None:
+        nonlocal is_page, oldest_version
+        change = _Change.of(event)
+        is_page |= change.name == name
+        oldest_version = min(oldest_version or change.version, change.version)
+        if with_details or not _is_deploy_detail(event):
+            changes.add(change)
+
     with session.client() as client:
-        events = client.history(name, per_page=per_page)
-        is_page = bool(events) and events[0].page.name == name
+        client._complete(each_event, name, take, count)
         policy = client.history_policy(name if is_page else name.removesuffix("/") + "/")
     if name != "/" and not policy.keeps_versions:
         advice = "turn it on with `dws bucket set NAME --history 30d`"
         output.say(f"dws: {output.printable(name)} keeps no history; {advice}")
-    if any(policy.is_inherited(event.page.version) for event in events):
+    if policy.is_inherited(oldest_version):
         last = format_version(policy.inherited_version)
         output.say(f"dws: the versions up to {last} belong to a removed bucket of this name")
-    if not events:
+    if not oldest_version:
         raise NotFound(f"{name} has no pages and no kept versions")
-    return sorted(events, key=lambda event: -event.at)
+    return changes
 
 
 def _is_deploy_detail(event: HistoryEvent) -> bool:
@@ -114,58 +158,61 @@ def _time_text(at: float) -> str:
     return moment_text(at) if at else "-"
 
 
-def _show_events(session: Session, events: Sequence[HistoryEvent]) -> None:
+def _show_changes(session: Session, changes: Iterable[_Change], limit: int | None) -> None:
     if session.json:
-        return output.emit_json_list(map(_event_json, events))
-    output.data(output.table(("TIME", "CHANGE", ">VERSION", ">SIZE", "NAME", "STATE"), map(_row, events)))
+        return output.emit_json_list(map(_change_json, islice(changes, limit)))
+    headings = ("TIME", "CHANGE", ">VERSION", ">SIZE", "NAME", "STATE")
+    output.data_lines(output.table_lines(headings, lambda: map(_row, islice(changes, limit))))
 
 
-def _row(event: HistoryEvent) -> tuple[str, ...]:
-    page = event.page
-    lock = "" if event.action == "remove" else lock_text(page.revision.lock)
-    state = ", ".join(filter(None, ["current" * event.is_current, lock]))
-    size = output.bytes_text(page.record.size if page.record else 0)
-    return _time_text(event.at), event.action, format_version(page.version), size, page.name, state
+def _row(change: _Change) -> tuple[str, ...]:
+    lock = "" if change.action == "remove" else lock_text(change.lock)
+    state = ", ".join(filter(None, ["current" * change.is_current, lock]))
+    size = output.bytes_text(change.size_bytes)
+    return _time_text(change.at), change.action, format_version(change.version), size, change.name, state
 
 
-def _event_json(event: HistoryEvent) -> dict[str, object]:
-    page = event.page
+def _change_json(change: _Change) -> dict[str, object]:
     return {
-        "name": page.name,
-        "action": event.action,
-        "at": event.at or None,
-        "time": moment_text(event.at) if event.at else None,
-        "version": format_version(page.version),
-        "size": page.record.size if page.record else 0,
-        "current": event.is_current,
-        "lock": lock_json(page.revision.lock),
+        "name": change.name,
+        "action": change.action,
+        "at": change.at or None,
+        "time": moment_text(change.at) if change.at else None,
+        "version": format_version(change.version),
+        "size": change.size_bytes,
+        "current": change.is_current,
+        "lock": lock_json(change.lock),
     }
 
 
-def _series(events: Sequence[HistoryEvent]) -> list[list[HistoryEvent]]:
+def _series(changes: Iterable[_Change]) -> Iterable[_Series]:
     """Group changes, which are sorted newest first, by their kind, and split each group at its pauses."""
-    all_series: list[list[HistoryEvent]] = []
-    latest: dict[str, list[HistoryEvent]] = {}
-    for event in events:
-        series = latest.get(event.action)
-        if series is None or series[-1].at - event.at > _PAUSE_S:
-            all_series.append(series := [])
-            latest[event.action] = series
-        series.append(event)
-    return all_series
+    finished = Sorter(list[_Series], lambda it: it.position)
+    latest: dict[str, _Series] = {}
+    for position, change in enumerate(changes):
+        series = latest.get(change.action)
+        if series is None or series.first - change.at > _PAUSE_S:
+            if series:
+                finished.add(series)
+            series = latest[change.action] = _Series(position, change.action, change.at, change.at)
+        series.first = change.at
+        series.count += 1
+    for series in latest.values():
+        finished.add(series)
+    return finished
 
 
-def _show_summary(session: Session, all_series: Sequence[Sequence[HistoryEvent]]) -> None:
-    lines = [(each[-1].at, each[0].at, each[0].action, len(each)) for each in all_series]
+def _show_summary(session: Session, series: Iterable[_Series], limit: int | None) -> None:
     if session.json:
-        return output.emit_json_list(
-            {
-                "first": moment_text(first) if first else None, "last": moment_text(last) if last else None,
-                "action": action, "count": count,
-            }
-            for first, last, action, count in lines
-        )  # fmt: skip
-    rows = (
-        (_time_text(first), _time_text(last), action, f"{count:,}") for first, last, action, count in lines
-    )
-    output.data(output.table(("FIRST", "LAST", "CHANGE", ">COUNT"), rows))
+        return output.emit_json_list(map(_series_json, islice(series, limit)))
+    headings = ("FIRST", "LAST", "CHANGE", ">COUNT")
+    output.data_lines(output.table_lines(headings, lambda: map(_series_row, islice(series, limit))))
+
+
+def _series_row(series: _Series) -> tuple[str, ...]:
+    return _time_text(series.first), _time_text(series.last), series.action, f"{series.count:,}"
+
+
+def _series_json(series: _Series) -> dict[str, object]:
+    first, last = (moment_text(at) if at else None for at in (series.first, series.last))
+    return {"first": first, "last": last, "action": series.action, "count": series.count}

@@ -1,6 +1,6 @@
 """`dws history --purge`, which deletes kept versions for good, and can erase them from the disks."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -12,8 +12,9 @@ from dws.errors import Conflict, NotFound
 from dws.protocol.messages import GOVERNANCE, PageVersion
 from dws.protocol.names import format_version
 from dws.protocol.namespace import RELEASES, kind_of
-from dws.sdk.erase_calls import EraseResult
-from dws.sdk.history_calls import PurgeResult
+from dws.runtime.spill import difference
+from dws.sdk.erase_calls import EraseReport, run_erase
+from dws.sdk.history_calls import PurgeReport, run_purge
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client
@@ -33,8 +34,10 @@ def purge_versions(
     if asks:
         prompts.require_terminal("history --purge")
     with session.client() as client:
-        delete: Callable[..., PurgeResult | EraseResult] = client.erase if erase else client.purge
-        purge = partial(delete, name, version=version, bypass_governance=bypass_governance)
+        run = run_erase if erase else run_purge
+        purge: Callable[..., PurgeReport] = partial(
+            client._complete, run, name, version=version, bypass_governance=bypass_governance
+        )
         with exits.looking_in_history(), ProgressBar("find the versions"):
             result = purge(dry_run=True)
         remaining = _remaining_text(client, name)
@@ -49,17 +52,17 @@ def purge_versions(
             if not prompts.confirm(f"delete {_amount(result.purged)} for good? This cannot be undone"):
                 return exits.FAILED
             # A page that was removed while the user read the preview must not be purged unseen.
-            if _ids(purge(dry_run=True).purged) - _ids(result.purged):
+            if difference(_ids(purge(dry_run=True).purged), _ids(result.purged)):
                 raise Conflict(f"{name} has changed since the preview; nothing was purged; run it again")
         if (result.purged or erase) and not dry_run:
-            del result  # or millions of versions would be in memory twice
+            del result  # or millions of versions would be stored twice
             with ProgressBar("purge", unit="version") as bar:
                 result = purge(on_progress=bar)
     _report(session, result, dry_run)
     if remaining and not version:
         output.say(f"dws: {output.printable(remaining)}")
     _report_locked(result.locked)
-    if isinstance(result, EraseResult):
+    if isinstance(result, EraseReport):
         output.say(f"dws: {_NOT_ERASED}")
         for server, text in result.remains:
             output.say(output.printable(f"dws: error: deleted versions may remain on {server}: {text}"))
@@ -70,19 +73,19 @@ def purge_versions(
     return exits.FAILED if result.locked else exits.OK
 
 
-def _ids(versions: Sequence[PageVersion]) -> set[tuple[str, int]]:
-    return {(each.name, each.version) for each in versions}
+def _ids(versions: Collection[PageVersion]) -> Iterator[str]:
+    return (f"{each.name} {each.version}" for each in versions)
 
 
 def _size(page: PageVersion) -> int:
     return page.record.size if page.record else 0
 
 
-def _amount(versions: Sequence[PageVersion]) -> str:
+def _amount(versions: Collection[PageVersion]) -> str:
     return f"{output.counted(len(versions), 'version')} ({output.bytes_text(sum(map(_size, versions)))})"
 
 
-def _preview(versions: Sequence[PageVersion]) -> list[str]:
+def _preview(versions: Collection[PageVersion]) -> list[str]:
     lines = (
         f"{format_version(it.version):>10}  {output.bytes_text(_size(it)):>10}  {it.name}" for it in versions
     )
@@ -98,23 +101,23 @@ def _remaining_text(client: "Client", name: str) -> str:
     return f"the current pages below {folder} remain" if client.listing(folder, limit=1).records else ""
 
 
-def _report(session: Session, result: PurgeResult | EraseResult, dry_run: bool) -> None:
+def _report(session: Session, result: PurgeReport, dry_run: bool) -> None:
     output.warn_of_each(result.warnings)
     text = f"{'would purge' if dry_run else 'purged'} {_amount(result.purged)}"
     erasure: dict[str, object] = {}
-    if isinstance(result, EraseResult):
+    if isinstance(result, EraseReport):
         servers = output.counted(len(result.erased), "web server")
         text += f"; {'would erase' if dry_run else 'erased'} the deleted versions from {servers}"
         remains = [{"server": server, "text": why} for server, why in result.remains]
         erasure = {"erased": result.erased, "remains": remains}
     if session.json:
-        purged, locked = (list(map(_version_json, each)) for each in (result.purged, result.locked))
-        output.emit_json({"dry_run": dry_run, "purged": purged, "locked": locked, **erasure})
+        purged, locked = (map(_version_json, each) for each in (result.purged, result.locked))
+        output.emit_json_object({"dry_run": dry_run, "purged": purged, "locked": locked, **erasure})
     else:
         output.data(text)
 
 
-def _report_locked(locked: Sequence[PageVersion]) -> None:
+def _report_locked(locked: Collection[PageVersion]) -> None:
     if not locked:
         return
     output.say(f"dws: error: Object Lock protects {_amount(locked)}, which cannot be purged:")

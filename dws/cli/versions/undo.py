@@ -1,15 +1,18 @@
 """The `dws undo` command, which brings a page or folder back to an earlier time or version."""
 
-from collections.abc import Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Final
 
 import click
+from msgspec import Struct
 
 from dws.bulk.record import Busy
-from dws.bulk.undo.plan import UndoChange, UndoKind
-from dws.bulk.undo.survey import UndoResult
+from dws.bulk.undo.calls import run_undo
+from dws.bulk.undo.plan import UndoChange, UndoKind, are_same
+from dws.bulk.undo.survey import UndoReport
 from dws.cli import exits, output, prompts, released, times, trees
-from dws.cli.history_text import command_text, first_lines, undo_command
+from dws.cli.history_text import NAMES_SHOWN, command_text, first_lines, undo_command
 from dws.cli.moments import moment_text
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
@@ -83,7 +86,7 @@ def _to_time(
     asks, plan = not (yes or dry_run), None
     if asks or dry_run:
         with ProgressBar("find the changes"):
-            result = plan = client.undo(target, to, dry_run=True, allow_public=allow_public)
+            result = plan = client._complete(run_undo, target, to, dry_run=True, allow_public=allow_public)
         _show_plan(session, target, to, plan, asks=asks)
         if asks and plan.changes and not prompts.confirm("make these changes?"):
             return exits.FAILED
@@ -98,7 +101,7 @@ def _to_time(
         return _finish(session, document, [], dry_run, text)
     if dry_run:
         return _finish(session, document, plan.changes, dry_run, "this was a dry run; nothing was changed")
-    if result.changes != plan.changes:
+    if not are_same(result.changes, plan.changes):
         output.warn("another client made changes after the preview, and those were undone too")
     output.warn_of_each(each for each in result.warnings if each not in plan.warnings)
     if not any(kind_of(each.name) in RELEASES for each in result.changes):
@@ -110,11 +113,11 @@ def _to_time(
     return _finish(session, document, result.changes, dry_run, text, reverse)
 
 
-def _notes_json(result: UndoResult) -> dict[str, object]:
+def _notes_json(result: UndoReport) -> dict[str, object]:
     return {"left": result.left, "warnings": result.warnings, "changed_settings": result.changed_settings}
 
 
-def _show_plan(session: Session, target: str, to: float, plan: UndoResult, *, asks: bool) -> None:
+def _show_plan(session: Session, target: str, to: float, plan: UndoReport, *, asks: bool) -> None:
     output.warn_of_no_history(plan.skipped)
     if plan.changes:
         heading = f"to bring {target} back to {moment_text(to)}:"
@@ -123,11 +126,11 @@ def _show_plan(session: Session, target: str, to: float, plan: UndoResult, *, as
 
 
 def _apply(
-    session: Session, client: "Client", target: str, to: float, shown: UndoResult | None, allow_public: bool
-) -> tuple[UndoResult, UndoResult]:
+    session: Session, client: "Client", target: str, to: float, shown: UndoReport | None, allow_public: bool
+) -> tuple[UndoReport, UndoReport]:
     """Make the changes, and show their plan unless one was `shown`. Return that plan, and the result."""
 
-    def show(plan: UndoResult) -> None:
+    def show(plan: UndoReport) -> None:
         nonlocal shown
         if shown is None:
             _show_plan(session, target, to, shown := plan, asks=False)
@@ -136,9 +139,10 @@ def _apply(
     expected = shown.changes if shown and not shown.changes else None
     try:
         with ProgressBar("undo") as bar:
-            result = client.undo(
-                target, to, on_progress=bar, expected=expected, allow_public=allow_public, on_plan=show
-            )
+            result = client._complete(
+                run_undo, target, to, on_progress=bar, expected=expected, allow_public=allow_public,
+                on_plan=show,
+            )  # fmt: skip
     except BaseException as error:
         if shown and shown.changes and not isinstance(error, Busy):
             resume, reverse = (undo_command(session, target, at) for at in (to, shown.started_at))
@@ -179,45 +183,66 @@ def _to_version(
     return _finish(session, document, [change], dry_run, f"{wanted} is current again", reverse)
 
 
-def _preview(changes: Sequence[UndoChange]) -> Iterator[str]:
+class _Total(Struct):
+    """The number, the size and the first names of some changes."""
+
+    count: int = 0
+    size_bytes: int = 0
+    names: list[str] = []
+
+    def add(self, change: UndoChange) -> None:
+        self.count += 1
+        self.size_bytes += change.size_bytes
+        if self.count <= NAMES_SHOWN:
+            self.names.append(change.name)
+
+
+class _SiteTotal(Struct):
+    """The change of a site's release state, and the bytes that the undo "restores" and "removes" there."""
+
+    state: UndoKind | None = None
+    sizes: dict[str, int] = {}
+
+    def add(self, change: UndoChange) -> None:
+        if is_state(change.name):
+            self.state = change.kind
+        else:
+            verb = "restores" if change.version else "removes"
+            self.sizes[verb] = self.sizes.get(verb, 0) + change.size_bytes
+
+
+def _preview(changes: Iterable[UndoChange]) -> Iterator[str]:
     """Yield the counts and first names of each kind of change. Release files are summarized per site."""
-    sites: dict[str, list[UndoChange]] = {}
-    kinds: dict[UndoKind, list[UndoChange]] = {kind: [] for kind in UndoKind}
+    sites, kinds = defaultdict[str, _SiteTotal](_SiteTotal), {kind: _Total() for kind in UndoKind}
     for each in changes:
-        is_release = kind_of(each.name) in RELEASES
-        (sites.setdefault(site_of(each.name), []) if is_release else kinds[each.kind]).append(each)
-    for kind, some in kinds.items():
-        if some:
-            yield f"{kind} {output.pages_text(len(some))} ({_size_text(some)}) {_MEANINGS[kind]}"
-            yield from first_lines((each.name for each in some), len(some))
+        (sites[site_of(each.name)] if kind_of(each.name) in RELEASES else kinds[each.kind]).add(each)
+    for kind, total in kinds.items():
+        if total.count:
+            size = output.bytes_text(total.size_bytes)
+            yield f"{kind} {output.pages_text(total.count)} ({size}) {_MEANINGS[kind]}"
+            yield from first_lines(total.names, total.count)
     if sites:
         yield f"change the releases of {output.counted(len(sites), 'site')}"
         yield from first_lines((_site_text(*each) for each in sites.items()), len(sites))
 
 
-def _site_text(site: str, changes: Sequence[UndoChange]) -> str:
-    state = next((each.kind for each in changes if is_state(each.name)), None)
+def _site_text(site: str, total: _SiteTotal) -> str:
     effect = {None: "repair its releases", UndoKind.REMOVE: "remove all its releases"}.get(
-        state, "go back to its releases of that time"
+        total.state, "go back to its releases of that time"
     )
-    files = [each for each in changes if not is_state(each.name)]
-    back, gone = [it for it in files if it.version], [it for it in files if not it.version]
-    amounts = [f"{verb} {_size_text(some)}" for verb, some in (("restores", back), ("removes", gone)) if some]
+    verbs = (it for it in ("restores", "removes") if it in total.sizes)
+    amounts = [f"{verb} {output.bytes_text(total.sizes[verb])}" for verb in verbs]
     return f"{site}/: {effect}" + (f" ({', '.join(amounts)})" if amounts else "")
 
 
-def _size_text(changes: Sequence[UndoChange]) -> str:
-    return output.bytes_text(sum(each.size_bytes for each in changes))
-
-
 def _finish(
-    session: Session, document: dict[str, object], changes: Sequence[UndoChange], dry_run: bool, text: str,
+    session: Session, document: dict[str, object], changes: Iterable[UndoChange], dry_run: bool, text: str,
     reverse: str | None = None,
 ) -> int:  # fmt: skip
     """Print the outcome. `reverse` is the command that reverses the changes, if any were made."""
     if session.json:
-        listed = list(map(_change_json, changes))
-        output.emit_json(document | {"dry_run": dry_run, "reverse": reverse, "changes": listed})
+        listed = map(_change_json, changes)
+        output.emit_json_object(document | {"dry_run": dry_run, "reverse": reverse, "changes": listed})
     output.say(output.printable(text))
     if reverse:
         output.say(f"to reverse this: {output.printable(reverse)}")

@@ -8,7 +8,8 @@ together, before anything is sent.
 import os
 import re
 import stat
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from itertools import islice
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -56,10 +57,10 @@ def digest_of(path: Path) -> bytes:
     return hasher.digest()
 
 
-def names_text(names: Sequence[str], limit: int = _NAMED_MAX) -> str:
+def names_text(names: Collection[str], limit: int = _NAMED_MAX) -> str:
     """Return the first few names and the number of the others, for a message."""
     more = f" and {len(names) - limit:,} more" if len(names) > limit else ""
-    return ", ".join(names[:limit]) + more
+    return ", ".join(islice(names, limit)) + more
 
 
 def scan_tree(

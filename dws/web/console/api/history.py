@@ -1,6 +1,7 @@
 """The API for versions, deleted files, and bringing a folder back to an earlier time."""
 
 from collections import Counter
+from collections.abc import Iterable
 from itertools import groupby, islice
 from typing import Annotated, Final
 
@@ -9,8 +10,9 @@ from blake3 import blake3
 from msgspec import Meta
 
 from dws.access.principal import Action
+from dws.bulk.undo.calls import run_undo
 from dws.bulk.undo.plan import UndoChange
-from dws.bulk.undo.survey import UndoResult
+from dws.bulk.undo.survey import UndoReport
 from dws.errors import BadRequest, Conflict, Refused
 from dws.protocol.limits import LIST_MAX_ENTRIES, TIME_MAX
 from dws.protocol.messages import PageVersion, Versions, View
@@ -126,18 +128,19 @@ async def undo(call: Call) -> Document:
         call.caller.check(Action.WRITE, change.name)
     if _digest_of(changes) != wanted.plan:
         raise Conflict(f"files in {wanted.path} have changed since the preview; nothing was restored")
-    result = await call.client.undo(
-        wanted.path, wanted.to, by=call.caller.author, expected=changes, max_changes=UNDO_MAX_CHANGES,
-        allow_public=wanted.allow_public,
+    result = await run_undo(
+        call.client, wanted.path, wanted.to, by=call.caller.author, expected=changes,
+        max_changes=UNDO_MAX_CHANGES, allow_public=wanted.allow_public,
     )  # fmt: skip
     return _undo_document(result)
 
 
-async def _plan(call: Call, moment: _Moment) -> UndoResult:
+async def _plan(call: Call, moment: _Moment) -> UndoReport:
     call.caller.check_history(moment.path)
-    plan = await call.client.undo(
-        moment.path, moment.to, dry_run=True, max_changes=UNDO_MAX_CHANGES, allow_public=moment.allow_public
-    )
+    plan = await run_undo(
+        call.client, moment.path, moment.to, dry_run=True, max_changes=UNDO_MAX_CHANGES,
+        allow_public=moment.allow_public,
+    )  # fmt: skip
     if not all(call.caller.may_see_version(it.name, it.version) for it in plan.changes):
         raise Refused(f"at that time, {moment.path} held files of a removed bucket; choose a later time")
     return plan
@@ -152,14 +155,16 @@ def _version_document(page: PageVersion) -> Document:
     }  # fmt: skip
 
 
-def _undo_document(result: UndoResult) -> Document:
-    files = [change for change in result.changes if kind_of(change.name) is not Kind.RELEASE]
+def _undo_document(result: UndoReport) -> Document:
+    def files() -> Iterable[UndoChange]:
+        return (change for change in result.changes if kind_of(change.name) is not Kind.RELEASE)
+
     return {
         "plan": _digest_of(result.changes),
-        "counts": Counter(change.kind.value for change in files),
+        "counts": Counter(change.kind.value for change in files()),
         "changes": [
             {"name": it.name, "action": it.kind.value, "size_bytes": it.size_bytes}
-            for it in islice(files, _PREVIEWED_CHANGES)
+            for it in islice(files(), _PREVIEWED_CHANGES)
         ],
         "sites": _sites_in(result.changes),
         "started_at": result.started_at,
@@ -169,10 +174,13 @@ def _undo_document(result: UndoResult) -> Document:
     }
 
 
-def _sites_in(changes: list[UndoChange]) -> list[str]:
+def _sites_in(changes: Iterable[UndoChange]) -> list[str]:
     return sorted({f"{site_of(it.name)}/" for it in changes if kind_of(it.name) is Kind.RELEASE})
 
 
-def _digest_of(changes: list[UndoChange]) -> str:
-    digest: str = blake3(msgspec.msgpack.encode(changes)).hexdigest(16)
+def _digest_of(changes: Iterable[UndoChange]) -> str:
+    hasher = blake3()
+    for change in changes:
+        hasher.update(msgspec.msgpack.encode(change))
+    digest: str = hasher.hexdigest(16)
     return digest
