@@ -92,14 +92,18 @@ class StatusReporter:
         self._started = now
 
     def stat(self, request: Stat) -> Stated:
-        return Stated([self._page_stat(name) for name in request.names])
-
-    def _page_stat(self, name: str) -> PageStat | None:
-        entry = self._parts.catalog.pages.get(name)
-        if entry is None:
-            return None
-        servers = [self._parts.members.by_number[number] for number in entry.holders]
-        return PageStat(entry.record(name), [Holder(each.name, each.state, each.place) for each in servers])
+        catalog, holders = self._parts.catalog, dict[int, list[Holder]]()
+        stats: list[PageStat | None] = []
+        for name in request.names:
+            if (entry := catalog.current.get(name)) is None:
+                stats.append(None)
+                continue
+            subgroup = catalog.groups.subgroup_of(name, entry.version)
+            if subgroup.number not in holders:
+                servers = [self._parts.members.by_number[number] for number in subgroup.key.holders]
+                holders[subgroup.number] = [Holder(each.name, each.state, each.place) for each in servers]
+            stats.append(PageStat(entry.record(name), holders[subgroup.number]))
+        return Stated(stats)
 
     def why(self, request: Why, now: float) -> Because:
         parts = self._parts

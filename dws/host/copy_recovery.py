@@ -11,6 +11,7 @@ from typing import Final
 
 import lmdb
 
+from dws.balancer.metadata.tables import DamagedCatalog
 from dws.errors import Refused
 from dws.host.directory import HostDirectory
 from dws.protocol.limits import MIB
@@ -48,7 +49,7 @@ def promote_copy(directory: HostDirectory) -> bool:
     try:
         with closing(CopyStore(path)) as store:
             store.promote()
-    except lmdb.Error as error:
+    except (lmdb.Error, DamagedCatalog) as error:
         remedy = "move that directory away, and start this host once with --rebuild"
         raise Refused(f"cannot recover from the catalog in {path}: {error}; {remedy}") from error
     # The balancer's directory may be on another disk.

@@ -6,6 +6,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import closing
 
+from dws.balancer.metadata.tables import DamagedCatalog
 from dws.balancer.rebuild import Rebuild
 from dws.nodes.balancer_node import (
     BalancerNode,
@@ -14,12 +15,12 @@ from dws.nodes.balancer_node import (
     make_balancer,
     release_closed_node,
 )
+from dws.nodes.catalog.working_catalog import WorkingCatalog
 from dws.nodes.catalog_sharing import CatalogSharing
 from dws.nodes.catalog_space import CatalogSpace, pausing_if_full
 from dws.nodes.decision_log import LocalLog
 from dws.nodes.directives_watcher import DirectivesWatcher, etcd_address, read_directives
 from dws.nodes.process_stats import LiveCounters
-from dws.nodes.working_catalog import WorkingCatalog
 from dws.runtime.endpoints import (
     advertised,
     withdraw,
@@ -100,9 +101,13 @@ def _rebuild(settings: BalancerSettings, host: str, sorter: DiskSorter) -> bool:
     """Rebuild the catalog from the lists of pages that the web servers hold. Return False after a signal."""
     epoch, expected = 0, []
     if LmdbCatalogStore.exists(settings.data):
-        old = LmdbCatalogStore(settings.data)
-        epoch, expected = old.head.epoch, old.head.servers
-        old.close()
+        try:
+            with closing(LmdbCatalogStore(settings.data)) as old:
+                epoch, expected = old.head.epoch, old.head.servers
+        except DamagedCatalog:
+            _log.warning(
+                "the old catalog is too damaged to name the web servers; make sure that all are running"
+            )
     machine = Rebuild(epoch, expected, settings.config, os.urandom(16), time.monotonic(), sorter)
     node = BalancerNode(settings, machine, host, NO_REALM, local_log(lambda decisions: []))
     with closing(node):

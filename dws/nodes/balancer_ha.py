@@ -23,11 +23,11 @@ from dws.balancer.ha.standby import Standby
 from dws.balancer.metadata.footprint import decision_footprint
 from dws.errors import DwsError, Refused
 from dws.nodes.balancer_node import BalancerNode, BalancerSettings, make_balancer
+from dws.nodes.catalog.working_catalog import WorkingCatalog
 from dws.nodes.catalog_snapshots import fetch_catalog
 from dws.nodes.decision_log import Handle, Used
 from dws.nodes.directives_watcher import DirectivesWatcher
 from dws.nodes.shared_log import SharedLog, lease_clock
-from dws.nodes.working_catalog import WorkingCatalog
 from dws.protocol.messages import ALIVE
 from dws.runtime.endpoints import SERVERS_OFFSET, advertised, with_offset, withdraw
 from dws.stores.catalog.shared_catalog_store import REPLACED_NAME, SharedLmdbCatalogStore, install_copy

@@ -29,14 +29,14 @@ from dws.balancer.core.events import (
 from dws.balancer.ha.standby import Standby
 from dws.balancer.request_router import CLIENTS, SERVERS, Forward, Machine, RequestRouter, SendReply
 from dws.nodes.bad_frames import refuse
+from dws.nodes.catalog.event_gate import Message
+from dws.nodes.catalog.working_catalog import WorkingCatalog
 from dws.nodes.catalog_sharing import CatalogSharing
 from dws.nodes.decision_log import DecisionLog, Handle, Used
 from dws.nodes.directives import Directives
-from dws.nodes.event_gate import Message
 from dws.nodes.front_end_keeper import FrontEndKeeper
 from dws.nodes.process_stats import ProcessStats
 from dws.nodes.reactor_calls import reactor_calls
-from dws.nodes.working_catalog import WorkingCatalog
 from dws.protocol.addresses import is_wildcard
 from dws.protocol.config import Config
 from dws.protocol.effects import Answer, Log

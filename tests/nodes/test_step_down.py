@@ -10,7 +10,7 @@ import pytest
 from dws.balancer.core.effects import EndRun
 from dws.nodes import balancer, balancer_ha
 from dws.nodes.balancer_node import BalancerNode, BalancerSettings
-from dws.nodes.working_catalog import WorkingCatalog
+from dws.nodes.catalog.working_catalog import WorkingCatalog
 from patterns.zeromq import interrupts
 
 

@@ -13,12 +13,11 @@ from dws.balancer.core.events import Answered, ClientAsked
 from dws.balancer.metadata.catalog import stored_totals
 from dws.balancer.metadata.consistency import check_catalog
 from dws.balancer.metadata.footprint import Footprint
-from dws.nodes import event_gate, working_catalog
-from dws.nodes.working_catalog import WorkingCatalog
+from dws.nodes.catalog import event_gate, read_ahead, working_catalog
+from dws.nodes.catalog.read_ahead import StepBudget
+from dws.nodes.catalog.working_catalog import WorkingCatalog
 from dws.protocol.messages import Locate, ManifestPage, Stat, Status
-from dws.stores.catalog import read_ahead
 from dws.stores.catalog.catalog_store import LmdbCatalogStore
-from dws.stores.catalog.read_ahead import StepBudget
 from dws.stores.catalog.replay import replayed
 from patterns.zeromq.reactor import Reactor
 from tests.stores.decisions import decision, loaded, record

@@ -4,13 +4,15 @@ from collections.abc import Iterator
 from typing import Final
 
 from dws.balancer.metadata.entries import Entry, decode_entry
-from dws.balancer.metadata.layout import PAGES
+from dws.balancer.metadata.layout import PAGES, SITES
 from dws.balancer.metadata.tables import Tables, scan
 from dws.protocol.limits import MIB, NAME_MAX_BYTES
 from dws.protocol.messages import Record, encode
+from dws.protocol.releases import state_name
 
 #: A folder name plus this suffix sorts after every name in the folder, since no name can be that long.
 AFTER_FOLDER: Final = "\U0010ffff" * (NAME_MAX_BYTES // 4)
+SITE_STATE: Final = state_name("")
 #: The most rows that a listing reads at once.
 _LISTED_ROWS: Final = 100
 _CACHE_BYTES: Final = 12 * MIB
@@ -53,6 +55,14 @@ class CurrentPages:
         raw = None if entry is None else encode(entry)
         self._tables.put(PAGES + name.encode(), raw)
         self._cache.keep(name, entry, raw)
+        if name.endswith(SITE_STATE):
+            self._tables.put(SITES + name.encode(), None if entry is None else b"")
+
+    def site_states(self, prefix: str, after: str) -> Iterator[Record]:
+        """Yield the records that `scan` would find, if their names end with SITE_STATE."""
+        for key, _ in scan(self._tables, SITES, *name_range(prefix, after)):
+            if entry := self.get(name := key[1:].decode()):
+                yield entry.record(name)
 
     def scan(self, prefix: str = "", after: str = "") -> Iterator[tuple[str, Entry]]:
         """Yield the pages whose names start with `prefix` and follow `after`, in order."""

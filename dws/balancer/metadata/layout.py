@@ -20,6 +20,7 @@ NULLS: Final = b"n"  # the same, for the listed revisions whose S3 version id is
 DROPPED: Final = b"d"  # top-level folder, NUL, start of the history period, position → name
 EXPIRING: Final = b"e"  # 1 for a deploy lock or else 0, page key → name and due time
 DUE: Final = b"f"  # due time, page key → name
+SITES: Final = b"a"  # name → nothing, for the current pages that hold the state of a site
 FOLDERS: Final = b"u"  # top-level folder → FolderTotals
 TOTALS: Final = b"t"  # nothing → Totals
 

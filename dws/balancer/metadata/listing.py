@@ -15,6 +15,7 @@ from math import inf
 from typing import Final
 
 from dws.balancer.metadata.catalog import Catalog
+from dws.balancer.metadata.current_pages import SITE_STATE
 from dws.balancer.metadata.tables import DamagedCatalog
 from dws.balancer.metadata.version_listing import list_versions
 from dws.protocol.effects import Answer, Effects
@@ -106,6 +107,8 @@ class Listings:
     def _search(self, message: List) -> _Steps:
         """Reply with the pages that have the suffix, and the last page examined, to continue from."""
         remaining = self._entries(message.prefix, message.after, "")
+        if message.suffix == SITE_STATE:
+            remaining = self._catalog.current.site_states(message.prefix, message.after)
         examined = [
             it for it in islice(self._catalog.paced(remaining), _SEARCHED_MAX) if not isinstance(it, str)
         ]

@@ -8,6 +8,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from dws.balancer.metadata.config_index import ConfigIndex
+from dws.balancer.metadata.current_pages import SITE_STATE
 from dws.balancer.metadata.entries import Entry, decode_entry
 from dws.balancer.metadata.layout import FOLDERS, HISTORY
 from dws.balancer.metadata.tables import Tables, end_of
@@ -15,12 +16,9 @@ from dws.balancer.metadata.totals import CounterRows, Totals
 from dws.protocol.messages import FolderUsage, Record
 from dws.protocol.names import MULTIPART_PARTS
 from dws.protocol.namespace import Kind, kind_of
-from dws.protocol.releases import state_name
 from dws.tenancy.history import NO_HISTORY, HistoryPolicy, folder_of, history_of
 from dws.tenancy.records import ROOT, Bucket, bucket_named_by, bucket_page, checksum_of, setting_of
 
-#: A site's state counts towards no quota, so that a full bucket can still be rolled back.
-_SITE_STATE: Final = state_name("")
 #: The kept versions that one step of a recount examines.
 _RECOUNT_ROWS: Final = 200
 
@@ -34,7 +32,8 @@ def _charged_folder(name: str, kind: Kind) -> str | None:
     if kind is Kind.UPLOAD:
         is_part = name.startswith(MULTIPART_PARTS)
         return name.removeprefix(MULTIPART_PARTS).partition("/")[0] if is_part else None
-    return folder_of(name) if kind.is_charged and not name.endswith(_SITE_STATE) else None
+    # A site's state counts towards no quota, so that a full bucket can still be rolled back.
+    return folder_of(name) if kind.is_charged and not name.endswith(SITE_STATE) else None
 
 
 class Settings:

@@ -33,7 +33,7 @@ from dws.tenancy.records import bucket_page, protects_pages
 
 _TIMEOUT_S: Final = 5.0
 _RETRY_S: Final = 1.0
-#: The strays or pages examined per step. This limits how long the balancer is busy.
+#: The strays examined per step. This limits how long the balancer is busy.
 _SCAN_MAX: Final = 2_000
 #: The stage of the configuration, which precedes every `exposure.Stage`.
 _CONFIG: Final = -1
@@ -220,7 +220,7 @@ class LateServers:
                 continue  # the copy's pages were written under these settings
             after, has_more = "", bool(bucket.versioning or bucket.identity.inherited_version)
             while has_more:
-                pages, has_more = self._catalog.names_from(f"/{name}/", after, _SCAN_MAX)
+                pages, has_more = self._catalog.names_from(f"/{name}/", after, 2 * SAFE_PAGES)
                 for some in grouped(pages, SAFE_PAGES):
                     adoption, after = self._adoption(), some[-1]
                     for page in filter(self._is_free, some):

@@ -34,6 +34,8 @@ from dws.protocol.places import nearness
 
 #: The maximum pages per job. A server stores them with one fsync, and a failed job is repeated as a whole.
 _JOB_PAGES: Final = 256
+#: A job gets this many pages even if the catalog's disk is slow.
+_JOB_MIN_PAGES: Final = 16
 #: The maximum queue items examined to find the next copy job, so the time is independent of cluster size.
 _LOOK_MAX: Final = 64
 #: The maximum jobs created at once. Each scans all servers while lookups wait. Each report triggers more.
@@ -243,7 +245,9 @@ class Repair:
             free_bytes = min(free_bytes, self._loads.bytes_free(target), self._room_bytes(queue, key, target))
         strays = self._catalog.inventories[target].strays
         pages: dict[str, PageEntry] = {}
-        while names and len(pages) < _JOB_PAGES and not (pages and self._catalog.is_slow()):
+        while names and len(pages) < _JOB_PAGES:
+            if len(pages) >= _JOB_MIN_PAGES and self._catalog.is_slow():
+                break
             name = names[-1]
             if self._is_due(name, key, now):
                 entry = self._catalog.pages[name]

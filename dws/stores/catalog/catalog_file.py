@@ -14,7 +14,7 @@ import msgspec
 from msgspec import Struct
 
 from dws.balancer.metadata.tables import Changes
-from dws.protocol.limits import GIB
+from dws.protocol.limits import GIB, MIB
 from dws.protocol.messages import encode
 from dws.stores.catalog.lmdb_rows import LmdbRows
 from dws.stores.store_directory import READ_SINCE, open_environment, wrong_format
@@ -28,6 +28,7 @@ MAP_BYTES: Final = 64 * GIB
 #: Enough for the databases of any format.
 DATABASES: Final = 8
 ROWS: Final = b"rows"
+_PRELOAD_MAX_BYTES: Final = 512 * MIB
 
 
 class _Format(Struct):
@@ -51,6 +52,14 @@ def stored_format(environment: lmdb.Environment) -> int | None:
 def open_file(file: Path, map_bytes: int) -> lmdb.Environment:
     # The kernel's read-ahead would fill the page cache with unrelated parts of the tree.
     return open_environment(file, map_bytes=map_bytes, databases=DATABASES, readahead=False)
+
+
+def preload(environment: lmdb.Environment) -> None:
+    """Read the start of a file in sequence, before a full scan. The scan itself waits for each disk page."""
+    used_bytes = environment.info()["last_pgno"] * environment.stat()["psize"]
+    with Path(environment.path()).open("rb", buffering=0) as file:
+        for _ in range(min(used_bytes, _PRELOAD_MAX_BYTES) // MIB):
+            file.read(MIB)
 
 
 def remove_file(file: Path) -> None:

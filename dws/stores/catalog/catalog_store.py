@@ -26,7 +26,7 @@ from dws.errors import Full, Refused, Stale, TimedOut
 from dws.protocol.limits import KIB, MIB
 from dws.protocol.messages import encode
 from dws.stores.atomic_files import retire
-from dws.stores.catalog.catalog_file import MAP_BYTES, CatalogFile
+from dws.stores.catalog.catalog_file import MAP_BYTES, CatalogFile, preload
 from dws.stores.catalog.catalog_rebuild import clear_rebuilding
 from dws.stores.catalog.header import Header, RandomBytes, new_nonce, outcome_in, start_key
 from dws.stores.catalog.journal import Journal
@@ -161,6 +161,7 @@ class LmdbCatalogStore:
         returns False.
         """
         self._flush_journal()
+        preload(self.file.environment)
         with self.file.rows() as rows, target.open("wb") as file:
             for part in snapshot_of(rows):
                 if not is_wanted():

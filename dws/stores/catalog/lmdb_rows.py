@@ -89,7 +89,8 @@ class LmdbRows:
         if (gap := self._gaps.get(key[0])) and gap[0] < key < gap[1]:
             return None
         if (sealed := self.txn.get(key)) is None:
-            self._seek(key)
+            if self._seek(key) and self._gaps[key[0]][1] == key:
+                _raise_damaged("its index does not lead to a record that exists")
             return None
         return _opened(key, sealed)
 
@@ -137,6 +138,8 @@ class LmdbRows:
 
     def write(self, changes: Changes) -> None:
         sums, cursor = defaultdict(int, self.sums()), self.txn.cursor()
+        # LMDB fills its pages only to half if another row follows the rows that are appended.
+        self.txn.delete(_SUMS)
         # With sorted keys, the cursor is usually already on the right leaf.
         for key in sorted(changes):
             value = changes[key]

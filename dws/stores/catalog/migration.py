@@ -18,7 +18,14 @@ from dws.errors import Full
 from dws.protocol.limits import MIB
 from dws.stores.catalog import freshness
 from dws.stores.catalog.building import build_catalog, space_for
-from dws.stores.catalog.catalog_file import EARLIER_FORMATS, FORMAT, open_file, remove_file, stored_format
+from dws.stores.catalog.catalog_file import (
+    EARLIER_FORMATS,
+    FORMAT,
+    open_file,
+    preload,
+    remove_file,
+    stored_format,
+)
 from dws.stores.catalog.catalog_rebuild import replace_catalog
 from dws.stores.catalog.earlier_formats import EarlierCatalog
 from dws.stores.interface import CatalogEntry
@@ -46,6 +53,7 @@ def migrate(directory: Path, map_bytes: int) -> None:
         try:
             _offer_to_gateway(directory, old)
             _log.info("migrating the catalog from format %s to format %d", found, FORMAT)
+            preload(environment)
             entries, count = _if_they_fit(directory, old), old.row_count("pages", "history")
             build_catalog(new_file, map_bytes, entries, old.copy_header, "migrating the catalog", count)
         except msgspec.DecodeError as error:

@@ -15,9 +15,9 @@ from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.footprint import Footprint, Use
 from dws.balancer.metadata.tables import OVERLAY_BYTES
 from dws.errors import TryAgain
+from dws.nodes.catalog.read_ahead import SAMPLE_STRIDE, ReadAhead, is_finished
 from dws.protocol.effects import Answer
 from dws.protocol.messages import Error, Locate
-from dws.stores.catalog.read_ahead import SAMPLE_STRIDE, ReadAhead, is_finished
 
 Message = ClientAsked | ServerAsked | Answered
 

@@ -1,0 +1,1 @@
+"""The I/O layer between a running balancer and its catalog on disk."""
