@@ -9,7 +9,7 @@ import random
 import socket
 import threading
 import time
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from typing import Any, Final
 
 import zmq
@@ -23,6 +23,7 @@ from dws.balancer.ha.standby import Standby
 from dws.balancer.metadata.footprint import decision_footprint
 from dws.errors import DwsError, Refused
 from dws.nodes.balancer_node import BalancerNode, BalancerSettings, make_balancer
+from dws.nodes.catalog.log_hold import holding_log
 from dws.nodes.catalog.working_catalog import WorkingCatalog
 from dws.nodes.catalog_snapshots import fetch_catalog
 from dws.nodes.decision_log import Handle, Used
@@ -34,6 +35,7 @@ from dws.stores.catalog.shared_catalog_store import REPLACED_NAME, SharedLmdbCat
 from dws.stores.etcd import Etcd
 from dws.stores.etcd.watch import MemberWatch
 from dws.stores.interface import LogEntry
+from patterns.address import Address
 from patterns.request_reply import NO_REALM
 from patterns.zeromq import interrupts
 
@@ -88,12 +90,20 @@ def _copy_from(settings: BalancerSettings, leader: str) -> bool:
     if leader:
         try:
             endpoint = with_offset(leader, SERVERS_OFFSET)
-            install_copy(settings.data, fetch_catalog(endpoint, secure, lambda: not stopped.is_set()))
+            with _holding_log(settings):
+                install_copy(settings.data, fetch_catalog(endpoint, secure, lambda: not stopped.is_set()))
             _log.info("copied the catalog from %s", leader)
         except DwsError as error:
             _log.warning("cannot copy the catalog from %s: %s; retrying", leader, error)
     # Start over after a failure too, because the leader may have changed by then.
     return not stopped.wait(_RETRY_S)
+
+
+def _holding_log(settings: BalancerSettings) -> AbstractContextManager[None]:
+    if not settings.port:
+        return nullcontext()  # a balancer is known by its endpoint, and this one has none yet
+    endpoint = Address(advertised(settings.bind, settings.advertise), settings.port).endpoint
+    return holding_log(lambda: Etcd.parse(settings.peers), settings.name or socket.gethostname(), endpoint)
 
 
 def _realm(store: SharedLmdbCatalogStore) -> bytes:
@@ -106,7 +116,8 @@ class _Incarnation:
     def __init__(self, settings: BalancerSettings, host: str) -> None:
         self._settings = settings
         self._left = EndRun("the directives name other peers")
-        self._store = store = SharedLmdbCatalogStore(settings.data)
+        with _holding_log(settings):
+            self._store = store = SharedLmdbCatalogStore(settings.data)
         try:
             self._working = working = WorkingCatalog(store, store.write_checkpoint)
             self._standby = Standby(store.head, working.catalog, settings.config, time.monotonic())

@@ -105,7 +105,9 @@ def test_only_a_withdrawal_waits_and_only_for_a_running_host(name, is_removed, i
 def test_replaced_catalog_does_not_look_current(tmp_path):
     freshness.confirm(tmp_path, 5.0)
     assert freshness.confirmed_at(tmp_path) == 5.0
-    install_copy(tmp_path, [b""])
+    with closing(LmdbCatalogStore(tmp_path / "leader")) as store:
+        store.copy_to(tmp_path / "snapshot")
+    install_copy(tmp_path, [(tmp_path / "snapshot").read_bytes()])
     assert freshness.confirmed_at(tmp_path) == freshness.NEVER
 
 

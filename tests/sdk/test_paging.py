@@ -7,6 +7,7 @@ from dws.protocol.messages import List, Record, Versions, View
 from dws.protocol.namespace import ALL_KINDS, DATA, FILES, OBJECTS, Kind, kind_of
 from dws.sdk.paging import Pager, VersionPager
 from tests.balancer.desk import Desk
+from tests.stores.decisions import decision
 
 FOLDERS = ["/_dws/config/keys/", "/_dws/s3/parts/", "/a/_dws-releases/"]
 NEIGHBOURS = ["/_dws-a", "/_dws/apps/a", "/_dws0", "/a/ ", "/a/_dws-releases.txt", "/a/_dws-releases0", "/z"]
@@ -18,7 +19,8 @@ def ask():
     desk = Desk()
     desk.happen(Tick(desk.now + desk.wall_offset_s))
     for name in NAMES:
-        desk.balancer.catalog.show(Record(name, 1, bytes(16), 0, bytes(32), b"", "", 1.0, 1), [], desk.now)
+        page = Record(name, 1, bytes(16), 0, bytes(32), b"", "", 1.0, 1)
+        desk.balancer.catalog.apply(decision(0, [page]), [], desk.now)
 
     async def ask(request):
         token = desk.ask(request)

@@ -41,6 +41,7 @@ from dws.balancer.ha.log import (
     end_at,
     key_of,
     number_of,
+    status_key,
 )
 from dws.balancer.ha.log_reader import LOST_LOG_REMEDY, LogRead, LogReader
 from dws.balancer.ha.log_writer import Appended, LogWriter
@@ -177,7 +178,7 @@ class LeaderElection:
         """The number of web servers whose heartbeats arrive. The caller of `poll` keeps it up to date."""
         self._heard_servers_at = now
         self._me = me
-        self._status_key = BALANCERS[0] + me.endpoint
+        self._status_key = status_key(me.endpoint)
         self._position = position
         self._cluster = cluster
         self._epoch = epoch

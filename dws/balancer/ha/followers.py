@@ -53,7 +53,7 @@ class Followers:
         statuses = [
             BalancerStatus(
                 each.status.name, each.status.endpoint,
-                FOLLOWING if now - each.heard_at < AWAY_S else AWAY,
+                FOLLOWING if now - each.heard_at < AWAY_S and not each.status.is_preparing else AWAY,
                 max(0, last_entry - each.status.number), max(0.0, now - each.heard_at),
                 each.status.dws_version,
             )

@@ -63,6 +63,7 @@ class FollowerStatus(Struct, array_like=True, frozen=True):
     number: int  # the last log entry that it has applied
     hears: int = 0  # the number of web servers whose heartbeats it receives
     dws_version: str = ""
+    is_preparing: bool = False  # it migrates or copies its catalog, and cannot take over
 
 
 decode_log_identity = msgspec.msgpack.Decoder(LogIdentity).decode
@@ -73,6 +74,10 @@ decode_entry = msgspec.msgpack.Decoder(LogEntry).decode
 
 def end_at(number: int) -> bytes:
     return f"{number:016x}".encode()
+
+
+def status_key(endpoint: str) -> str:
+    return BALANCERS[0] + endpoint
 
 
 def key_of(number: int) -> str:

@@ -145,7 +145,7 @@ class Standby:
         return effects + self._ask_newer(server, event.beat.number)
 
     def _ask_newer(self, server: Server, number: int) -> Effects:
-        shown = self._sync.applied(server.number)
+        shown = self._sync.followed(server.number)
         if not 0 <= shown < number or server.number in self._asking:
             return []
         self._asking.add(server.number)
@@ -160,7 +160,7 @@ class Standby:
             return []
         match purpose:
             case RecentChanges() if isinstance(answer, ChangesAre) and answer.changes:
-                self._sync.stored(server.number, server.incarnation, answer.changes, now)
+                self._sync.follow(server, answer.changes, now)
                 return self._ask_newer(server, answer.number)
             case RecentChanges():
                 return []  # if the server no longer has the changes, its heartbeats trigger a full comparison

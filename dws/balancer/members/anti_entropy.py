@@ -276,6 +276,26 @@ class AntiEntropy:
                 fresh.append(change)
         return Applied(follower.applied), fresh
 
+    def followed(self, number: int) -> int:
+        """Return the change after which `follow` continues, or -1 if it cannot."""
+        follower = self._sessions[number].follower
+        return follower.applied if follower.state in (LOADING, LIVE) else -1
+
+    def follow(self, server: Server, changes: list[Change], now: float) -> None:
+        """Apply a web server's changes on a standby, also while its page list is being read.
+
+        The leader keeps writing to that server, which would forget those changes before a long reading ends.
+        A part of the list that was in transit may undo one. The next heartbeat then shows a wrong bucket.
+        """
+        follower = self._sessions[server.number].follower
+        if follower.state != LOADING:
+            self.stored(server.number, server.incarnation, changes, now)
+            return
+        for change in changes:
+            if change.number == follower.applied + 1:
+                self._apply(server.number, change, now)
+                follower.applied = change.number
+
     def _apply(self, number: int, change: Change, now: float) -> None:
         inventory = self._catalog.inventories[number]
         inventory.release_all([(each.name, each.version) for each in change.dropped])

@@ -4,7 +4,7 @@ A record that the server has reported is either a replica of a current or kept v
 checksums cover both. They are updated incrementally, so they can be compared with the server's at any time.
 """
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
 from typing import NamedTuple
@@ -20,7 +20,7 @@ from dws.balancer.metadata.layout import (
     position_of,
     version_in,
 )
-from dws.balancer.metadata.placement_groups import PlacementGroups
+from dws.balancer.metadata.placement_groups import Member, PlacementGroups
 from dws.balancer.metadata.tables import Tables, scan
 from dws.protocol.limits import MANIFEST_BUCKETS, MANIFEST_MAX_RECORDS
 from dws.protocol.messages import Record, encode
@@ -143,7 +143,7 @@ class Inventory:
         for name, version in saved.disowned:
             found = groups.find(version, position := position_of(name, version))
             if found and self.strays.take(name, position):
-                groups.move(*found, position, tuple(sorted((*found[0].key.holders, server))))
+                groups.move(found[0].number, version, {position: found[1]}, server)
 
     def to_save(self) -> SavedInventory:
         return SavedInventory(
@@ -156,18 +156,26 @@ class Inventory:
         A record does not count as a replica if its digest is wrong or it is about to be deleted.
         """
         known = self.count
+        joining: defaultdict[tuple[int, int], dict[bytes, Member]] = defaultdict(dict)
         for record in records:
             name, version = record.name, record.version
             found = self._groups.find(version, position := position_of(name, version))
             if is_wrong := found is not None and not record.digest.startswith(found[1].digest_start):
                 self.wrong_digests.append(name)
-            if (found and self._server in found[0].key.holders) or self.strays.has(position):
+            if found and (
+                self._server in found[0].key.holders or position in joining[found[0].number, version]
+            ):
+                continue
+            if self.strays.has(position):
                 continue
             if found is None or is_wrong or (name, version) in self.disowned:
                 self.strays.add(name, position, now)
             else:
-                self._groups.move(*found, position, tuple(sorted((*found[0].key.holders, self._server))))
+                joining[found[0].number, version][position] = found[1]
             self._count(position, version, 1)
+        for (subgroup, version), members in joining.items():
+            if members:
+                self._groups.move(subgroup, version, members, self._server)
         return self.count - known
 
     def release_all(self, copies: Iterable[StoredVersion]) -> int:
@@ -199,7 +207,7 @@ class Inventory:
         found = self._groups.find(version_in(position), position)
         if found is None or self._server not in found[0].key.holders:
             return False
-        self._groups.move(*found, position, tuple(it for it in found[0].key.holders if it != self._server))
+        self._groups.move(found[0].number, version_in(position), {position: found[1]}, self._server)
         return True
 
     def _count(self, position: bytes, version: int, count: int) -> None:

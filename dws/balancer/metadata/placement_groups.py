@@ -170,39 +170,44 @@ class PlacementGroups(Mapping[GroupKey, PlacementGroup]):
         if not is_kept and "/_" in name and is_bookkeeping(name, entry.size):
             kind = MemberKind.RECORD
         member = Member(name, entry.size, entry.digest[:_DIGEST_START_BYTES])
-        self._add(_group_key(_copies_of(name, entry), holders), kind, member, entry.version, position)
+        subgroup = self._subgroup(_group_key(_copies_of(name, entry), holders), kind)
+        self._tables.put(member_key(subgroup.number, position), encode(member))
+        self._count(subgroup, entry.version, entry.size, 1)
 
     def remove(self, name: str, entry: Entry, position: bytes) -> tuple[int, ...]:
         """Remove a version from its group, and return the servers that store it."""
         subgroup = self.subgroup_of(name, entry.version)
-        self._remove(subgroup, entry.size, entry.version, position)
+        self._tables.put(member_key(subgroup.number, position), None)
+        self._count(subgroup, entry.version, -entry.size, -1)
         return subgroup.key.holders
 
-    def move(self, subgroup: Subgroup, member: Member, position: bytes, holders: tuple[int, ...]) -> None:
-        """Change the servers of a member that `find` has returned."""
-        version = version_in(position)
-        self._remove(subgroup, member.size, version, position)
-        self._add(_group_key(subgroup.key.copies, holders), subgroup.kind, member, version, position)
+    def move(self, number: int, version: int, members: Mapping[bytes, Member], server: int) -> None:
+        """Add a server to the holders of some members of a subgroup, or remove it if it is among them.
 
-    def _add(self, key: GroupKey, kind: MemberKind, member: Member, version: int, position: bytes) -> None:
+        The members are given by position, and all have the same version.
+        """
+        old = self._subgroups[number]
+        new = self._subgroup(
+            _group_key(old.key.copies, tuple(sorted({*old.key.holders} ^ {server}))), old.kind
+        )
+        old_prefix, new_prefix, size_bytes = member_key(old.number), member_key(new.number), 0
+        for position, member in members.items():
+            self._tables.put(old_prefix + position, None)
+            self._tables.put(new_prefix + position, encode(member))
+            size_bytes += member.size
+        self._count(new, version, size_bytes, len(members))
+        self._count(old, version, -size_bytes, -len(members))
+
+    def _subgroup(self, key: GroupKey, kind: MemberKind) -> Subgroup:
+        """Get or create a subgroup, to which the caller must add a member."""
         for subgroup in group.subgroups if (group := self._by_key.get(key)) else ():
             if subgroup.kind is kind:
-                break
-        else:
-            self._attach(subgroup := Subgroup(self._totals.next_number(), key, kind))
-        self._tables.put(member_key(subgroup.number, position), encode(member))
-        self._count(subgroup, version, member.size, 1)
-
-    def _remove(self, subgroup: Subgroup, size_bytes: int, version: int, position: bytes) -> None:
-        self._tables.put(member_key(subgroup.number, position), None)
-        self._count(subgroup, version, -size_bytes, -1)
-        if not subgroup.pages:
-            del self._subgroups[subgroup.number]
-            self._by_key[subgroup.key].subgroups.remove(subgroup)
-            if not self._by_key[subgroup.key].pages:
-                del self._by_key[subgroup.key]
+                return subgroup
+        self._attach(subgroup := Subgroup(self._totals.next_number(), key, kind))
+        return subgroup
 
     def _count(self, subgroup: Subgroup, version: int, size_bytes: int, pages: int) -> None:
+        """Update the totals, and delete what has become empty."""
         group, number, counts = self._by_key[subgroup.key], subgroup.number, self._versions.edit(version)
         group.pages += pages
         group.size_bytes += size_bytes
@@ -212,6 +217,10 @@ class PlacementGroups(Mapping[GroupKey, PlacementGroup]):
         counts[number] = counts.get(number, 0) + pages
         if not counts[number]:
             del counts[number]
+        if not subgroup.pages:
+            group.subgroups.remove(self._subgroups.pop(number))
+        if not group.pages:
+            del self._by_key[subgroup.key]
 
     def _attach(self, subgroup: Subgroup) -> None:
         self._subgroups[subgroup.number] = subgroup

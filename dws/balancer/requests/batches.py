@@ -29,6 +29,7 @@ from dws.balancer.core.versions import VersionCounter
 from dws.balancer.history.planner import HistoryPlanner
 from dws.balancer.members.membership import Members
 from dws.balancer.metadata.catalog import Catalog
+from dws.balancer.metadata.damage_checks import check_pages
 from dws.balancer.requests.batch import (
     CONFLICT,
     DECIDING,
@@ -42,7 +43,6 @@ from dws.balancer.requests.batch import (
     validate_steps,
     validate_targets,
 )
-from dws.balancer.requests.damage_checks import check_pages
 from dws.balancer.requests.expiry import Expiry
 from dws.balancer.requests.history_limit import HistoryLimit
 from dws.balancer.requests.placement import Placement

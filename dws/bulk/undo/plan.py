@@ -77,7 +77,7 @@ def schedule_of(
         fences: The version of each site's fence.
         guards: The guards before and after the undo, if it changes any.
     """
-    # The catalog stores the history of one version in one place.
+    # The catalog stores the locations of one version in one place.
     changes = Sorter(list[UndoChange], lambda change: change.version or change.current, changes)
     edits = _scheduled(changes, fences, None)
     if not edits.join_if_atomic(*_PAGE_STAGES) and guards is not None:

@@ -97,7 +97,11 @@ def install_catalog(path: Path, made: Path) -> None:
 
 def replace_catalog(path: Path, made: Path) -> None:
     """Rename a complete, synced catalog file over the directory's catalog, which must not be open."""
-    with installation_lock(path):
+    with ExitStack() as stack:
+        if (path / CATALOG_NAME).exists():
+            # Freeing a large file takes long. While it is open, that happens only after readers are let in.
+            stack.enter_context((path / CATALOG_NAME).open("rb"))
+        stack.enter_context(installation_lock(path))
         # The lock file belongs to the old catalog. LMDB creates a new one.
         (path / f"{CATALOG_NAME}-lock").unlink(missing_ok=True)
         made.rename(path / CATALOG_NAME)

@@ -26,6 +26,7 @@ from dws.protocol.messages import (
     Error,
     Locate,
     Located,
+    ManifestPage,
     Record,
     Status,
     Sums,
@@ -103,6 +104,18 @@ def test_standby_tracks_server_inventories_and_decisions() -> None:
     assert scene.standby.catalog.pages["/b"].holders == (1,)
     scene.standby.check()
     check_catalog(scene.standby.catalog)
+
+
+def test_standby_follows_a_busy_server_while_it_reads_its_page_list() -> None:
+    scene = Scene()
+    scene.store(record("/a", 1))
+    summing = only(scene.standby.handle(ServerAsked(1, scene.web.hello()), 1.0), Ask)
+    reading = only(scene.standby.handle(Answered(summing.tag, SumsAre(1, scene.web.sums())), 1.0), Ask)
+    scene.store(record("/b", 2))
+    assert scene.answer(scene.standby, scene.beat(1.2), 1.2) == [Changes(5, 1)]
+    scene.standby.handle(Answered(reading.tag, ManifestPage(1, scene.web.manifest(1), b"")), 1.3)
+    assert scene.beat(1.4) == []
+    assert scene.standby.catalog.inventories[1].sums == scene.web.sums()
 
 
 def test_standby_refuses_clients_and_holds_the_latest_server_hello() -> None:

@@ -70,14 +70,14 @@ class Line:
             + body
         )  # fmt: skip
 
-    def say(self, *frames: bytes) -> Any:
-        """The reply, or None if there was none."""
+    def say(self, *frames: bytes, is_request: bool = False) -> Any:
+        """Return the reply, or None if there was none. A request that waits for a disk may be overtaken."""
         asked = self.last_id if hasattr(self, "last_id") else None
         self.socket.send_multipart(frames)
         self.socket.send(self.frame(encode(self._good)))
-        reply = None
+        reply, is_good_answered = None, False
         give_up = time.monotonic() + AT_ONCE_S
-        while True:
+        while not is_good_answered or (is_request and reply is None):
             assert self.socket.poll(max(0, 1000 * (give_up - time.monotonic()))), (
                 "no answer to a good request"
             )
@@ -85,10 +85,12 @@ class Line:
             request_id = int.from_bytes(frame[4:12])
             if request_id == self.last_id:
                 assert frame[:4] == b"\xd7\x01\x02\x00"
-                return reply
+                is_good_answered = True
+                continue
             assert request_id == asked, "a reply to what was no request"
             assert reply is None, "two replies to one request"
             reply = decode_any_reply(frame[request_reply.HEADER_BYTES :])
+        return reply
 
     def ask(self, message: Any, data: bytes | None = None) -> Any:
         """What is answered to a message, a list of raw fields, or raw bytes."""
@@ -96,7 +98,7 @@ class Line:
             message = msgpack.packb(message)
         elif not isinstance(message, bytes):
             message = encode(message)
-        return self.say(self.frame(message), *(() if data is None else (data,)))
+        return self.say(self.frame(message), *(() if data is None else (data,)), is_request=True)
 
     def refusal(self, message: Any, data: bytes | None = None) -> str:
         """The code of the error with which it is answered."""

@@ -11,6 +11,7 @@ from dws.protocol.messages import List, Listing, Record
 from dws.protocol.urls import parse_version_path
 from dws.web.base.sites.listing import Folder, list_folder, render_listing
 from tests.balancer.desk import Desk
+from tests.stores.decisions import decision
 
 
 def record(name: str) -> Record:
@@ -63,7 +64,7 @@ def test_listing_of_1100_folders_takes_two_balancer_requests() -> None:
     desk, asked = Desk(), []
     folders = [f"{number:04}" for number in range(1_100)]
     for name in ("/0500", "/_dws/s3/a", "/z", *(f"/{folder}/{file}" for folder in folders for file in "ab")):
-        desk.balancer.catalog.show(record(name), [], desk.now)
+        desk.balancer.catalog.apply(decision(0, [record(name)]), [], desk.now)
 
     async def ask(message: List) -> Any:
         asked.append(desk.ask(message))
