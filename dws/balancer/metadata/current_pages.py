@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from typing import Final
 
-from dws.balancer.metadata.entries import Entry, decode_entry
+from dws.balancer.metadata.entries import Entry, decode_entry, decode_record_fields
 from dws.balancer.metadata.layout import PAGES, SITES
 from dws.balancer.metadata.tables import Tables, scan
 from dws.protocol.limits import MIB, NAME_MAX_BYTES
@@ -87,7 +87,7 @@ class CurrentPages:
                 if hidden and (folder or name).startswith(hidden):
                     folder = next(filter(name.startswith, hidden))
                 elif not folder:
-                    yield decode_entry(raw).record(name)
+                    yield decode_record_fields(raw).record(name)
                     continue
                 elif folder > after:
                     yield folder

@@ -36,11 +36,8 @@ def kept_version_in(key: str) -> int:
     return int(found[1], 16) if (found := _KEPT_KEY.fullmatch(key)) else 0
 
 
-class Entry(Struct, array_like=True, frozen=True, gc=False):
-    """A version as it is stored: the fields of its Record without the name, and its revision, if it has one.
-
-    A delete marker has only a version and a revision.
-    """
+class RecordFields(Struct, array_like=True, frozen=True, gc=False):
+    """The fields of a Record without the name. A listing decodes only this part of an entry."""
 
     version: int
     batch: bytes = b""
@@ -53,6 +50,17 @@ class Entry(Struct, array_like=True, frozen=True, gc=False):
     copies: int = 0
     expires: int = 0
     packed_extra: bytes = b""
+
+    def record(self, name: str) -> Record:
+        return Record(
+            name, self.version, self.batch, self.size, self.digest, self.list_digest,
+            self.content_type, self.modified, self.format, self.copies, self.expires, self.packed_extra,
+        )  # fmt: skip
+
+
+class Entry(RecordFields, frozen=True, gc=False):
+    """A version as it is stored. A delete marker has only a version and a revision."""
+
     stored_revision: Revision | None = None
 
     @property
@@ -66,12 +74,6 @@ class Entry(Struct, array_like=True, frozen=True, gc=False):
         revision = self.stored_revision
         return revision.since if revision and revision.earlier else 0.0
 
-    def record(self, name: str) -> Record:
-        return Record(
-            name, self.version, self.batch, self.size, self.digest, self.list_digest,
-            self.content_type, self.modified, self.format, self.copies, self.expires, self.packed_extra,
-        )  # fmt: skip
-
 
 class PageEntry(Entry, frozen=True, gc=False):
     """An entry, with the numbers of the servers that store its version, in ascending order."""
@@ -79,6 +81,7 @@ class PageEntry(Entry, frozen=True, gc=False):
     holders: tuple[int, ...] = ()
 
 
+decode_record_fields: Final = msgspec.msgpack.Decoder(RecordFields).decode
 decode_entry: Final = msgspec.msgpack.Decoder(Entry).decode
 
 

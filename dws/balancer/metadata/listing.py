@@ -26,7 +26,7 @@ from dws.protocol.names import UNLISTED_PREFIXES
 #: The names that a request with a suffix examines. This takes about as long as a full reply.
 _SEARCHED_MAX: Final = 4_000
 #: The names that a listing takes between two looks at its time budget.
-_PACE_NAMES: Final = 16
+_PACE_NAMES: Final = 32
 #: Yields None after each step of a request, and finally its reply.
 _Steps = Iterator[Listing | VersionList | None]
 

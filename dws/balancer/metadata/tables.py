@@ -118,7 +118,7 @@ class Overlay:
     def read(self, start: bytes, end: bytes, limit: int) -> list[Row]:
         if self._unsorted:
             self._sort()
-        if not _between(self._sorted, start, end, 1):
+        if bisect_left(self._sorted, start) == bisect_left(self._sorted, end):
             return self.below.read(start, end, limit)
         found: list[Row] = []
         count = limit

@@ -30,6 +30,8 @@ _END: Final = b"\xff" * 2_048
 #: The CRC-32 of any data that ends with its own CRC-32.
 _INTACT: Final = 0x2144DF1C
 _BATCH_ROWS: Final = 256
+#: The key is not shown, because a client that may not list that name could receive the message.
+_BAD_CHECKSUM: Final = "a record has failed its checksum"
 _REMEDY: Final = (
     "If the cluster has other balancers, stop this one and move its catalog away, so that it copies theirs."
     " Otherwise start it once with --rebuild"
@@ -65,8 +67,7 @@ def _raise_damaged(what: str) -> NoReturn:
 
 def _opened(key: bytes, sealed: bytes) -> bytes:
     if crc32(sealed, crc32(key)) != _INTACT:
-        # The key is not shown, because a client that may not list this name could receive the message.
-        _raise_damaged("a record has failed its checksum")
+        _raise_damaged(_BAD_CHECKSUM)
     return sealed[:-4]
 
 
@@ -121,12 +122,13 @@ class LmdbRows:
         stored_end, skipped = space + end, len(space)
         while len(found) < limit and self._seek(first):
             for stored_key, sealed in islice(self._cursor, limit - len(found)):
-                value = _opened(stored_key, sealed)
+                if crc32(sealed, crc32(stored_key)) != _INTACT:
+                    _raise_damaged(_BAD_CHECKSUM)
                 if stored_key >= stored_end:
                     return found
                 if len(key := stored_key[skipped:]) > _PIECE_BYTES:
                     break
-                found.append((key, value))
+                found.append((key, sealed[:-4]))
             else:
                 return found
             head, first = key[:-1], stored_key + b"\0"
