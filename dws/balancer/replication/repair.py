@@ -38,6 +38,8 @@ _JOB_PAGES: Final = 256
 _JOB_MIN_PAGES: Final = 16
 #: The maximum queue items examined to find the next copy job, so the time is independent of cluster size.
 _LOOK_MAX: Final = 64
+#: The most urgent groups whose next pages are read ahead, so that jobs are large even on a slow disk.
+_LISTED_AHEAD: Final = 4
 #: The maximum jobs created at once. Each scans all servers while lookups wait. Each report triggers more.
 _ORDERS_MAX: Final = 16
 #: The initial and maximum retry delay for a page that failed to copy. It is retried in a job of its own.
@@ -171,6 +173,9 @@ class Repair:
                 long_ago = now - _RETRY_MAX_S
                 self._failed = {name: each for name, each in self._failed.items() if each.retry_at > long_ago}
             self._start_jobs(now)
+            for item in self._missing.pending[-_LISTED_AHEAD:]:
+                if item.scan and not self._catalog.is_slow():
+                    item.scan.list_ahead()
         return effects
 
     def _start_jobs(self, now: float) -> None:
