@@ -207,7 +207,8 @@ class AntiEntropy:
         if page.after:
             # A part ends with its last record, so that a wrong cursor removes nothing.
             end = max(start, position_of(records[-1].name, records[-1].version) + b"\0") if records else start
-        known = inventory.held_between(start, end)
+        # An empty bucket has the checksum 0, which saves a search in each of the server's placement groups.
+        known = inventory.held_between(start, end) if inventory.sums[page.bucket] else ()
         listed = {(record.name, record.version) for record in records}
         gone = list(islice(filterfalse(listed.__contains__, known), MANIFEST_MAX_RECORDS))
         inventory.release_all(gone)

@@ -7,6 +7,7 @@ in sequence, whatever the names are.
 A group consists of numbered *subgroups*. Forgetting a server moves whole subgroups, and rewrites no member.
 """
 
+from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from enum import IntEnum
 from functools import lru_cache
@@ -122,6 +123,8 @@ class PlacementGroups(Mapping[GroupKey, PlacementGroup]):
         self._totals = totals
         self._by_key: dict[GroupKey, PlacementGroup] = {}
         self._subgroups: dict[int, Subgroup] = {}
+        self._by_server: defaultdict[int, set[int]] = defaultdict(set)
+        """Server number → the numbers of the subgroups that it stores."""
         self._edited: set[int] = set()
         self._versions: CounterRows[int, dict[int, int]] = CounterRows(
             tables, lambda version: VERSIONS + version_key(version), decode_counts, dict
@@ -219,11 +222,15 @@ class PlacementGroups(Mapping[GroupKey, PlacementGroup]):
             del counts[number]
         if not subgroup.pages:
             group.subgroups.remove(self._subgroups.pop(number))
+            for server in subgroup.key.holders:
+                self._by_server[server].remove(number)
         if not group.pages:
             del self._by_key[subgroup.key]
 
     def _attach(self, subgroup: Subgroup) -> None:
         self._subgroups[subgroup.number] = subgroup
+        for server in subgroup.key.holders:
+            self._by_server[server].add(subgroup.number)
         group = self._by_key.setdefault(subgroup.key, PlacementGroup())
         group.subgroups.append(subgroup)
         group.pages += subgroup.pages
@@ -231,6 +238,7 @@ class PlacementGroups(Mapping[GroupKey, PlacementGroup]):
 
     def forget(self, server: int) -> None:
         """Remove a server from all groups."""
+        self._by_server.pop(server, None)
         for key in [key for key in self._by_key if server in key.holders]:
             for subgroup in self._by_key.pop(key).subgroups:
                 subgroup.key = GroupKey(key.copies, tuple(it for it in key.holders if it != server))
@@ -253,8 +261,8 @@ class PlacementGroups(Mapping[GroupKey, PlacementGroup]):
 
     def held_between(self, server: int, start: bytes, end: bytes) -> Iterator[tuple[str, int]]:
         """Yield the name and version of each replica on a server, from the position `start` up to `end`."""
-        for subgroup in [it for it in self._subgroups.values() if server in it.key.holders]:
-            for key, raw in scan(self._tables, member_key(subgroup.number), start, end):
+        for number in sorted(self._by_server[server]):
+            for key, raw in scan(self._tables, member_key(number), start, end):
                 yield _decode_member(raw).name, version_in(key)
 
     def flush(self) -> None:
