@@ -190,11 +190,8 @@ class AntiEntropy:
             records, elsewhere = _in_bucket(page)
             misplaced = elsewhere or misplaced
             effects += self._apply_page(number, session, page, records, now)
-            page = (
-                session.ahead.pop(session.follower.part, None)
-                if session.follower.part != page.bucket
-                else None
-            )
+            part = session.follower.part
+            page = session.ahead.pop(part, None) if part != page.bucket else None
         return effects, misplaced
 
     def _apply_page(

@@ -58,6 +58,7 @@ def _check_directly(session: Session) -> DoctorReport:
         if session.host_of_keys:
             _show_host_problems(session.host_of_keys)
             output.warn("no balancer leads; `dws host ls` shows which hosts and nodes are down")
+            output.say("if no balancer can return, see `dws host recover --help` before you remove a host")
         raise
 
 

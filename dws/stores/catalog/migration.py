@@ -69,7 +69,7 @@ def migrate(directory: Path, map_bytes: int) -> None:
         for name in _OBSOLETE:
             (directory / name).unlink(missing_ok=True)
         replace_catalog(directory, new_file)
-    _log.info("the catalog is migrated; the web servers now report their pages once")
+    _log.info("the catalog is migrated")
 
 
 def _offer_to_gateway(directory: Path, old: EarlierCatalog) -> None:
