@@ -253,9 +253,11 @@ def test_readme_performance_figures_appear_in_the_detailed_docs() -> None:
     assert headlines and headlines <= set(re.findall(r"\d+(?:,\d{3})+", "\n".join(pages)))
 
 
-def test_the_readme_gives_the_measured_memory_for_a_million_pages() -> None:
-    [figure] = re.findall(r"(\d+ MB) of the balancer's memory", README.read_text("utf-8"))
-    assert f"| Balancer's private memory | {figure} |" in prose(ROOT / "docs/reference/performance.md")
+def test_the_readme_gives_the_measured_number_of_files_and_the_memory_limit() -> None:
+    sizing, readme = ((ROOT / it).read_text("utf-8") for it in ("docs/reference/performance.md", "README.md"))
+    (files,) = re.findall(r"\| Files stored, with no process killed \| (\d+ million) \|", sizing)
+    (limit,) = re.findall(r"whose memory is limited to (\d+ MiB)", sizing)
+    assert f"A host with {limit} of memory [has stored {files}]" in " ".join(readme.split())
 
 
 def test_documented_make_targets_exist() -> None:
