@@ -32,7 +32,7 @@ def name_in(key: str) -> str:
 
 
 def kept_version_in(key: str) -> int:
-    """Return the version in a kept version's key, or 0 if a client's name only resembles such a key."""
+    """Return the version in a kept version's key, or 0 if the key is malformed."""
     return int(found[1], 16) if (found := _KEPT_KEY.fullmatch(key)) else 0
 
 

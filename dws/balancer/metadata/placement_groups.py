@@ -153,7 +153,7 @@ class PlacementGroups(Mapping[GroupKey, PlacementGroup]):
         return found[0]
 
     def find(self, version: int, position: bytes) -> tuple[Subgroup, Member] | None:
-        """Return where a version is, or None if it is neither current nor kept."""
+        """Return a version's subgroup and member, or None if the version is neither current nor kept."""
         for number in self._versions[version]:
             if (raw := self._tables.get(member_key(number, position))) is not None:
                 return self._subgroups[number], _decode_member(raw)

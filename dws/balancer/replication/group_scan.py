@@ -13,7 +13,7 @@ SLICE_PAGES: Final = 2_048
 
 
 class GroupScan:
-    """A position in a group of pages, which pages may join or leave at any time."""
+    """A cursor over a placement group. Pages may join or leave the group during the scan."""
 
     def __init__(self, catalog: Catalog, key: GroupKey) -> None:
         self._catalog = catalog

@@ -30,7 +30,7 @@ def _disk_reads() -> int:
 
 
 class StepBudget:
-    """Measures a step of the calling thread, from the first question after `reset`."""
+    """Measures a step of the calling thread, from the first method call after `reset`."""
 
     def __init__(self) -> None:
         self._began: tuple[float, float, int] | None = None

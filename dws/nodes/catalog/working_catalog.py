@@ -59,7 +59,7 @@ class WorkingCatalog:
         self._budget.reset()
 
     def exchange_for_scratch(self) -> Tables:
-        """Give the entries back to the store, and return empty tables in a temporary file.
+        """Let the store apply decisions by itself, and return empty tables in a temporary file.
 
         A recorded balancer loads its catalog into these, so that it behaves exactly as its replay will.
         """

@@ -100,7 +100,7 @@ def _version_row(member_key: bytes) -> Row:
 
 
 def _counted(rows: Iterable[Row]) -> Iterator[Row]:
-    """Yield sorted rows, with the results of `_version_row` added up for each version."""
+    """Yield the sorted rows. The VERSIONS rows of one version become one row of counts by subgroup."""
     for key, same in groupby(rows, itemgetter(0)):
         if key.startswith(layout.VERSIONS):
             counts = {int.from_bytes(number): sum(1 for _ in it) for (_, number), it in groupby(same)}
