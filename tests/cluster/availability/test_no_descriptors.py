@@ -1,6 +1,7 @@
 """A web server that has run out of file descriptors lives on, and serves again when it has some."""
 
 import resource
+import time
 from collections.abc import Callable
 
 import pytest
@@ -13,8 +14,11 @@ Make = Callable[..., NodeCluster]
 
 LARGE = bytes(INLINE_MAX_BYTES + 1)  # a file of its own
 # The limit applies to a new descriptor's number. A server keeps these first ones for life, while higher ones
-# are freed all the time, as after each reading of /proc.
-FEW_FILES = 8
+# are freed all the time, as after each reading of /proc. The limit must not be below the number of the
+# server's ZeroMQ sockets, or poll() fails. A real limit never is, because each socket has a descriptor.
+FEW_FILES = 12
+# The shortage must outlast the work that a server does once a second, such as polling all its sockets.
+SHORTAGE_S = 2.5
 
 
 def allow(pid: int, files: int) -> None:
@@ -39,7 +43,9 @@ def test_web_server_recovers_from_file_descriptor_exhaustion(cluster: Make) -> N
         with pytest.raises(dws.DwsError) as caught:
             client.get("/large")
         assert not isinstance(caught.value, dws.NotFound)
-        assert client.get("/small") == b"small"
+        ends_at = time.monotonic() + SHORTAGE_S
+        while time.monotonic() < ends_at:
+            assert client.get("/small") == b"small"
         for pid in pids:
             allow(pid, 1024)
     with running.client() as client:
