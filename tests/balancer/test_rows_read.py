@@ -105,6 +105,15 @@ def test_requests_read_few_rows_of_a_long_history(count, versioning):
         assert request() and bucket.rows.reads < REPLY_ROWS_MAX
 
 
+def test_a_batch_of_purges_reads_few_rows_for_each_version_of_a_removed_page():
+    bucket = LongHistory(600)
+    steps = [Step(Action.PURGE, NAME, version) for version in bucket.versions()[:300]]
+    bucket.remove(NAME)
+    bucket.rows.reads = 0
+    assert bucket.code_of(*steps) == "visible"
+    assert bucket.rows.reads < 30 * len(steps)
+
+
 def test_a_search_for_a_time_reads_a_long_history_in_steps(count):
     bucket = LongHistory(count)
     token = bucket.desk.ask(Versions("/b/", View.CHANGED, LIMIT, at=1.0))

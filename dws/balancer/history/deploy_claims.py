@@ -23,11 +23,15 @@ def unreleased_files(catalog: Catalog, names: Iterable[str]) -> list[str]:
         # A rebuilt catalog may have a claim that had ended, and lack the state that ended it.
         if claim is None or claim.expires <= EXPIRED:
             continue
-        state_version = max((it.version for it in revisions_of(catalog, state_name(site))), default=0)
-        for name in blobs:
-            page = catalog.current.get(name)
-            if page is not None and page.modified == claim.modified and page.version > state_version:
-                found.append(name)
+        claimed = {
+            name: page.version
+            for name in blobs
+            if (page := catalog.current.get(name)) and page.modified == claim.modified
+        }
+        # The site's history can be long, so it is read only for the files of a failed deploy.
+        if claimed:
+            state_version = max((it.version for it in revisions_of(catalog, state_name(site))), default=0)
+            found += [name for name, version in claimed.items() if version > state_version]
     return found
 
 

@@ -72,7 +72,9 @@ class PageEditor:
         history: Has the page's other revisions.
     """
 
-    __slots__ = ("_before", "_current", "_edited", "_history", "_moment", "_name", "_policy", "_stored")
+    __slots__ = (
+        "_before", "_current", "_edited", "_history", "_moment", "_name", "_policy", "_searched", "_stored",
+    )  # fmt: skip
 
     def __init__(
         self, name: str, version: int, current: Revision | None, history: HistoryIndex,
@@ -87,6 +89,8 @@ class PageEditor:
         self._moment = moment
         self._edited: dict[int, Revision | None] = {}
         """The new revisions by version. None stands for a purged one."""
+        self._searched: Revision | None = None
+        """The listed history down to this revision has only delete markers and edited versions."""
 
     def put(self, lock: ObjectLock | None) -> None:
         """Make the write's new version current."""
@@ -153,7 +157,7 @@ class PageEditor:
         if revision.is_listed:
             self._check_unlocked(revision)
         self._edited[revision.version] = None
-        if revision.is_listed and all(each.is_marker for each in self._listed()):
+        if revision.is_listed and not self._lists_content():
             self._edited |= dict.fromkeys([marker.version for marker in self._listed()])
 
     def discard(self, version: int) -> None:
@@ -288,6 +292,16 @@ class PageEditor:
         stored = self._history.newest_first(self._name, table)
         unchanged = (entry.revision for entry in stored if entry.version not in self._edited)
         yield from merge(sorted(edited, key=rank_of), unchanged, key=rank_of)
+
+    def _lists_content(self) -> bool:
+        """Return True if S3 would list a version. Each search continues where the last one ended."""
+        if self._current is not None:
+            return True
+        for entry in self._history.newest_first(self._name, LISTED, self._searched):
+            if not entry.revision.is_marker and entry.version not in self._edited:
+                return True
+            self._searched = entry.revision
+        return any(it and it.is_listed and not it.is_marker for it in self._edited.values())
 
     def _find(self, version: int) -> Revision | None:
         if version == NULL_VERSION:
