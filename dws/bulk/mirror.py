@@ -4,7 +4,7 @@ A page is removed only if it still has the version that it had during the compar
 clients store in the meantime are kept.
 """
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping
 from math import ceil
 
 from dws.access.exposure import Stage
@@ -15,6 +15,7 @@ from dws.bulk.record import BulkChange
 from dws.bulk.review import NewGuards, Review
 from dws.protocol.limits import BATCH_MAX_PAGES
 from dws.protocol.messages import Record
+from dws.runtime.spill import SpilledList, spilled_set
 from dws.sdk.calls import ClientCalls, upload_batches
 
 
@@ -30,7 +31,7 @@ class Mirror(EditPlan):
     def __init__(
         self,
         change: BulkChange,
-        surplus: Sequence[Record],
+        surplus: Collection[Record],
         rules: Mapping[str, bytes],
         upload: Callable[[], None],
         changed_sizes: Iterable[int],
@@ -44,10 +45,12 @@ class Mirror(EditPlan):
         return self._upload_batches + ceil(len(self._surplus) / BATCH_MAX_PAGES) > 1
 
     async def stages(self, client: ClientCalls) -> Stages:
-        exposed = set[str]()
+        exposed_names = SpilledList(list[str])
         if self._rules and self._surplus:
             review = await Review.start(client, NewGuards(uploaded=self._rules), Reach.LIMITED)
-            exposed = {it.name async for it in review.pages((it.name, it.name) for it in self._surplus)}
+            async for found in review.pages((it.name, it.name) for it in self._surplus):
+                exposed_names.append(found.name)
+        exposed = spilled_set(exposed_names)
         for page in self._surplus:
             stage = max(Stage.MOVED_PAGES, usual_stage(page.name, is_removal=True))
             self.edits.add(

@@ -6,20 +6,23 @@ A prefix matches whole segments: /docs covers the page /docs and everything unde
 import os
 import sys
 from collections.abc import Callable, Iterable
+from itertools import groupby
+from operator import itemgetter
 from pathlib import Path
 from typing import Final
 
 from dws.cli.output import printable, warn
 from dws.errors import BadName, DwsError
-from dws.primitives.digest_set import DigestSet
-from dws.protocol.names import check_name, name_error, page_key
+from dws.protocol.names import check_name, name_error
 from dws.protocol.namespace import SYSTEM, kind_of
+from dws.runtime.spill import Sorter
 from dws.sdk.inputs.local_names import file_identity, is_link, nearest_existing, windows_name_error
 
 #: A page name, and its path relative to the target directory.
 Target = tuple[str, str]
-#: How often `unfit_targets` reads the targets.
-PASSES: Final = 3
+#: How often `unfit_targets` goes through the targets: to sort them, and to check them.
+PASSES: Final = 2
+_CACHED_FOLDERS_MAX: Final = 1000
 
 
 def check_name_or_prefix(name: str, is_prefix: bool) -> None:
@@ -47,13 +50,14 @@ def relative(name: str, prefix: str) -> str:
 
 
 def unfit_targets(
-    targets: Callable[[], Iterable[Target]], directory: Path, *, skip_unfit: bool
-) -> set[Target]:
-    """Return the pages that cannot be saved as files under `directory`. `targets` is called for each pass.
+    targets: Callable[[], Iterable[Target]], directory: Path, *, skip_unfit: bool,
+    on_checked: Callable[[], None] = lambda: None,
+) -> set[Target]:  # fmt: skip
+    """Return the pages that cannot be saved as files under `directory`. Call `on_checked` for each page.
 
     If there are any, raise a DwsError that lists them. With `skip_unfit`, print warnings instead.
     """
-    unfit = _unfit(targets, directory)
+    unfit = _unfit(targets(), directory, on_checked)
     lines = sorted({printable(text) for text in unfit.values()})
     if lines and not skip_unfit:
         raise DwsError(
@@ -65,38 +69,28 @@ def unfit_targets(
     return set(unfit)
 
 
-def _unfit(targets: Callable[[], Iterable[Target]], directory: Path) -> dict[Target, str]:
+def _unfit(targets: Iterable[Target], directory: Path, on_checked: Callable[[], None]) -> dict[Target, str]:
     """Return the reason for each page that cannot be saved as a file. Of /a and /a/b, /a is rejected."""
-    checker = _PathChecker(directory)
+    checker, identity = _PathChecker(directory), file_identity(directory)
+    # With a slash at its end, a path sorts directly before the paths below it.
+    keyed = ((identity(path) + "/", (name, path)) for name, path in targets)
     unfit: dict[Target, str] = {}
-    first: dict[str, Target] = {}
-    identity = file_identity(directory)
-    contested = _contested(identity(path) for _, path in targets())
-    for name, path in targets():
-        file = identity(path)
-        before = first.setdefault(file, (name, path))[0] if file in contested else name
-        if before != name:
-            unfit[name, path] = f"{name} and {before} would both be saved as {path}"
-        elif error := checker.error(path):
-            unfit[name, path] = f"{name}: {error}"
-    for name, path in targets():
-        parent = identity(path).rpartition("/")[0]
-        while parent and (name, path) not in unfit:
-            if above := first.get(parent):
-                unfit.setdefault(above, f"{above[0]} would be a file, but {name} needs a folder there")
-            parent = parent.rpartition("/")[0]
+    above: dict[str, Target] = {}
+    for key, same in groupby(Sorter(list[tuple[str, Target]], itemgetter(0), keyed), itemgetter(0)):
+        above = {prefix: target for prefix, target in above.items() if key.startswith(prefix)}
+        competing = [target for _, target in same]
+        first_name, _ = competing[0]
+        for name, path in competing:
+            if name != first_name:
+                unfit[name, path] = f"{name} and {first_name} would both be saved as {path}"
+            elif error := checker.error(path):
+                unfit[name, path] = f"{name}: {error}"
+            else:
+                for file in above.values():
+                    unfit.setdefault(file, f"{file[0]} would be a file, but {name} needs a folder there")
+            on_checked()
+        above[key] = competing[0]
     return unfit
-
-
-def _contested(paths: Iterable[str]) -> set[str]:
-    """Return the paths that occur twice, and all folders. Only these can be wanted by two pages."""
-    seen, twice, folders = DigestSet(), set(), {""}
-    for path in paths:
-        if not seen.add(page_key(path)):
-            twice.add(path)
-        while (path := path.rpartition("/")[0]) not in folders:
-            folders.add(path)
-    return twice | folders
 
 
 class _PathChecker:
@@ -110,6 +104,8 @@ class _PathChecker:
 
     def error(self, path: str) -> str:
         """Return the reason why a file cannot be created at `path`, or "" if it can."""
+        if len(self._folders) > _CACHED_FOLDERS_MAX:
+            self._folders = {"": ""}
         parent, _, name = path.rpartition("/")
         error = self._folder_error(parent) or self._name_error(name)
         if not error and (self._directory / path).is_dir():

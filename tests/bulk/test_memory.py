@@ -16,14 +16,18 @@ BUFFERS = (
     "runtime.spill._RUN_ITEMS", "runtime.spill._BUFFER_BYTES", "cli.output._LINES_AT_ONCE",
     "sdk.history_calls.LIST_MAX_ENTRIES", "sdk.history_calls._PURGE_STEPS", "bulk.edits.BATCH_MAX_PAGES",
     "bulk.edits._BLOCK_EDITS", "bulk.undo.survey.LIST_MAX_ENTRIES", "bulk.undo.survey.LOCATE_MAX_NAMES",
+    "cli.released._FOLDERS_MAX",
 )  # fmt: skip
 
 
-def peaks_of_commands(cluster, random, hundreds):
+def peaks_of_commands(cluster, random, hundreds, directory):
     folder, peaks = f"/{cluster.bucket()}/", {}
     for _ in range(hundreds):
-        cluster.admin.put({folder + random.randbytes(450).hex(): b"x" for _ in range(100)})
+        cluster.admin.put({folder + random.randbytes(450).hex("/", 90): b"x" for _ in range(100)})
+    (source := directory / "source").mkdir(exist_ok=True)
+    (source / "file").write_text("x")
     commands = {
+        "put": ("put", str(source), "--delete", "--dry-run", "--to"),
         "rm": ("rm", "-r", "--yes"),
         "history": ("history", "--json"),
         "undo": ("undo", "--to", f"@{time.time()}", "--dry-run", "--json"),
@@ -41,7 +45,7 @@ def peaks_of_commands(cluster, random, hundreds):
 
 
 @pytest.mark.slow
-def test_commands_need_no_more_memory_for_more_files(shared_cluster, monkeypatch, seed):
+def test_commands_need_no_more_memory_for_more_files(shared_cluster, monkeypatch, seed, tmp_path):
     for buffer in BUFFERS:
         monkeypatch.setattr(f"dws.{buffer}", 100)
     monkeypatch.setattr(spill.SpilledList.__init__, "__defaults__", (100,))
@@ -50,7 +54,7 @@ def test_commands_need_no_more_memory_for_more_files(shared_cluster, monkeypatch
     monkeypatch.setattr("dws.bulk.plan.Plan.window", 1)
     monkeypatch.setattr("click.echo", lambda *arguments, **options: None)
     # The first round imports the commands' modules.
-    _, few, many = (peaks_of_commands(shared_cluster, Random(seed), it) for it in (1, 3, 9))
+    _, few, many = (peaks_of_commands(shared_cluster, Random(seed), it, tmp_path) for it in (1, 3, 9))
     bytes_per_file = {name: (many[name] - few[name]) // 600 for name in few}
     assert max(bytes_per_file.values()) < 300, bytes_per_file
 

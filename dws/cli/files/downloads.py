@@ -9,6 +9,8 @@ import sys
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from io import BufferedIOBase
+from itertools import groupby
+from operator import attrgetter
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, BinaryIO, Final, NamedTuple, cast
 
@@ -20,10 +22,9 @@ from dws.cli.local_path import PATH_TEXT
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_options, pass_session
 from dws.errors import NotFound
-from dws.primitives.digest_set import DigestSet
 from dws.protocol.limits import KIB
-from dws.protocol.names import format_version, page_key
-from dws.runtime.spill import SpilledList
+from dws.protocol.names import format_version
+from dws.runtime.spill import Sorter, SpilledList
 from dws.sdk.batching import get_batch, grouped_by_size
 
 if TYPE_CHECKING:
@@ -152,22 +153,28 @@ def _tree(
 ) -> SpilledList[PageFile]:
     """Map every page under the prefixes to its path below the prefix."""
     pages = SpilledList(list[PageFile])
-    seen = DigestSet()
     for prefix in prefixes:
         for it in bar.counting(pages_within(client, prefix, at=at)):
             path = trees.relative(it.name, prefix)
-            if len(prefixes) == 1 or seen.add(page_key(f"{it.name}\0{path}")):
-                pages.append(PageFile(it.name, it.size, path, it.modified, 0 if at is None else it.version))
+            pages.append(PageFile(it.name, it.size, path, it.modified, 0 if at is None else it.version))
     if not pages:
         raise NotFound(f"no pages found under {', '.join(prefixes)}")
-    return pages
+    return pages if len(prefixes) == 1 else SpilledList(list[PageFile]).extend(_without_repeats(pages))
+
+
+def _without_repeats(pages: Iterable[PageFile]) -> Iterator[PageFile]:
+    """Yield each page once for each of its paths. Pages with the same path keep their order."""
+    path_of = attrgetter("path")
+    for _, same in groupby(Sorter(list[PageFile], path_of, pages), path_of):
+        yield from {page.name: page for page in same}.values()
 
 
 def _checked_plan(directory: Path, pages: Iterable[PageFile], skip_unfit: bool, bar: ProgressBar) -> _Plan:
     def targets() -> Iterator[trees.Target]:
         return ((page.name, page.path) for page in bar.counting(pages))
 
-    return _Plan(directory, pages, trees.unfit_targets(targets, directory, skip_unfit=skip_unfit))
+    unfit = trees.unfit_targets(targets, directory, skip_unfit=skip_unfit, on_checked=lambda: bar.advance(1))
+    return _Plan(directory, pages, unfit)
 
 
 def _write_all(client: "Client", plan: _Plan, bar: ProgressBar) -> list[str]:

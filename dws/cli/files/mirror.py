@@ -1,6 +1,6 @@
 """Compares a local directory with a prefix for `dws put --delete`, and shows the difference."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -13,6 +13,7 @@ from dws.cli.session import Session
 from dws.errors import DwsError
 from dws.protocol.messages import Record
 from dws.protocol.namespace import OBJECTS
+from dws.runtime.spill import SpilledList
 from dws.sdk.inputs.file_scan import PlannedFile, digest_of
 from dws.sdk.inputs.ignore_patterns import IgnorePatterns
 
@@ -41,8 +42,13 @@ class Difference(NamedTuple):
     prefix: str
     plan: Sequence[PlannedFile]
     kept: dict[str, Record]
-    """The stored pages that --delete keeps, by name: those with a local file, and those that are excluded."""
-    surplus: list[Record]
+    """The stored pages that have a local file, by name."""
+    surplus: Collection[Record]
+    excluded: Collection[Record] = ()
+    """The pages without a local file that --delete keeps, because they match a pattern."""
+
+    def surplus_names(self) -> Collection[str]:
+        return SpilledList(list[str]).extend(it.name for it in self.surplus)
 
     def confirm(self) -> bool:
         if not self.surplus:
@@ -53,11 +59,11 @@ class Difference(NamedTuple):
 
     def old_names(self) -> dict[str, str]:
         """Detect renames by content. Return the old name of each renamed file, by its new name."""
-        removed = {it.digest: it.name for it in self.surplus if it.size}
-        sizes = {it.size for it in self.surplus}
-        new = {
-            it.name: digest_of(it.path) for it in self.plan if it.name not in self.kept and it.size in sizes
-        }
+        added = [it for it in self.plan if it.size and it.name not in self.kept]
+        sizes = {it.size for it in added}.intersection(it.size for it in self.surplus)
+        new = {it.name: digest_of(it.path) for it in added if it.size in sizes}
+        digests = set(new.values())
+        removed = {it.digest: it.name for it in self.surplus if it.digest in digests}
         return {name: removed[digest] for name, digest in new.items() if digest in removed}
 
     def apply(
@@ -77,7 +83,7 @@ class Difference(NamedTuple):
         plan.warn, plan.timeout_s = output.warn, session.timeout_s or plan.timeout_s
         with session.client(timeout_s=session.timeout_s or _PUT_TIMEOUT_S) as client:
             earlier = client._complete(earlier_run, change)
-            note = prepare_note(session, client, [self.prefix], [it.name for it in self.surplus], earlier)
+            note = prepare_note(session, client, [self.prefix], self.surplus_names(), earlier)
             try:
                 with note.shown_on_failure():
                     client._complete(execute, plan)
@@ -101,14 +107,11 @@ class Difference(NamedTuple):
         )
 
     def _actions(self) -> Iterator[dict[str, Any]]:
-        planned = set()
         for name, path, size in self.plan:
-            planned.add(name)
             action = "leave" if _is_same(self.kept.get(name), path, size) else "store"
             yield {"action": action, "name": name, "path": str(path), "size": size}
-        for record in self.kept.values():
-            if record.name not in planned:
-                yield {"action": "leave", "name": record.name, "path": None, "size": record.size}
+        for record in self.excluded:
+            yield {"action": "leave", "name": record.name, "path": None, "size": record.size}
         for record in self.surplus:
             yield {"action": "remove", "name": record.name, "path": None, "size": record.size}
 
@@ -121,12 +124,14 @@ def compare(
     Raise DwsError instead of removing pages if the directory has no files: it may be an unmounted disk.
     """
     prefix = to.rstrip("/") + "/"
-    planned, excluded = {page.name for page in plan}, IgnorePatterns(exclude)
-    kept, surplus = {}, []
+    planned, patterns = {page.name for page in plan}, IgnorePatterns(exclude)
+    kept, excluded, surplus = {}, SpilledList(list[Record]), SpilledList(list[Record])
     with session.client() as client:
         for record in client.list(prefix, kinds=OBJECTS, on_skip=released.note_skipped):
-            if record.name in planned or excluded.covers(record.name.removeprefix(prefix)):
+            if record.name in planned:
                 kept[record.name] = record
+            elif patterns.covers(record.name.removeprefix(prefix)):
+                excluded.append(record)
             else:
                 surplus.append(record)
     if surplus and not plan:
@@ -134,7 +139,7 @@ def compare(
             f"{directory} has no files to store; refusing to remove all {output.pages_text(len(surplus))} "
             f"under {prefix}. If you want that, run: dws rm -r {prefix}"
         )
-    return Difference(prefix, plan, kept, surplus)
+    return Difference(prefix, plan, kept, surplus, excluded)
 
 
 def _looks_same(record: Record | None, file: PlannedFile) -> bool:

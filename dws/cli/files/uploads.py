@@ -153,7 +153,7 @@ def put(
         return exits.FAILED
     change = mirror.compare(session, plan, paths[0], to, exclude) if delete else None
     if change is not None and no_hidden:
-        exposure.warn_of_kept(change.kept.keys() - {page.name for page in plan}, to)
+        exposure.warn_of_kept((it.name for it in change.excluded), to)
     rules = {file.name: read_rules(file.path) for file in plan if can_protect(file.name)}
     if not _review_protection(session, plan, change, condition, rules, may_ask):
         return exits.FAILED
@@ -189,7 +189,7 @@ def _review_protection(
 
     names = [file.name for file in plan]
     output.warn_of_each(missed_folders({it: rules[it] for it in filter(is_headers_file, rules)}, names))
-    removed, renamed = ([it.name for it in mirrored.surplus], mirrored.old_names()) if mirrored else ([], {})
+    removed, renamed = (mirrored.surplus_names(), mirrored.old_names()) if mirrored else ([], {})
     arriving = ((renamed.get(name, name), name) for name in names)
     return condition == ABSENT or review(session, removed, rules, arriving, may_ask=may_ask)
 
