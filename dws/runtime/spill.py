@@ -1,9 +1,11 @@
 """A list, a sort and a mapping for more items than fit in memory.
 
-Large ones use unlinked temporary files, which close when their owner is freed. If the disk is nearly full or
-not writable, the items stay in memory, compressed, because a removal must work on a full disk.
+Large ones use unlinked temporary files, which close when their owner is freed. If the temporary directory is
+nearly full or not writable, the items stay in memory, compressed, because a removal must work on a full disk.
+A caller that names its own `directory` gets the OSError instead.
 """
 
+import errno
 import heapq
 import logging
 import os
@@ -45,8 +47,11 @@ _Item = TypeVar("_Item")
 class SpilledList(PackedList[_Item]):
     """A PackedList that moves its blocks to a temporary file."""
 
-    def __init__(self, block_type: type[list[_Item]], block_items: int = _BLOCK_ITEMS) -> None:
+    def __init__(
+        self, block_type: type[list[_Item]], block_items: int = _BLOCK_ITEMS, *, directory: Path | None = None
+    ) -> None:
         super().__init__(block_type, block_items)
+        self._directory = directory
         self._file: IO[bytes] | None = None
         self._offsets = array("Q", [0])
         """The boundaries of the blocks in the file. The blocks in memory come after those."""
@@ -59,12 +64,14 @@ class SpilledList(PackedList[_Item]):
             try:
                 self._spill()
             except OSError as error:
+                if self._directory is not None:
+                    raise
                 self._can_spill = False
                 _warn_once(error.strerror or str(error))
 
     def _spill(self) -> None:
-        directory = _directory()
-        if usable_bytes(directory) < max(self._offsets[-1], _USABLE_MIN_BYTES):
+        directory = self._directory or _default_directory()
+        if not self._directory and usable_bytes(directory) < max(self._offsets[-1], _USABLE_MIN_BYTES):
             raise OSError(f"{directory} is nearly full")
         if self._file is None:
             self._file = tempfile.TemporaryFile(buffering=0, dir=directory)  # noqa: SIM115
@@ -72,7 +79,7 @@ class SpilledList(PackedList[_Item]):
         with self._position_lock:
             self._file.seek(self._offsets[-1])
             if self._file.write(b"".join(self._blocks)) != self.packed_bytes:
-                raise OSError(f"{directory} is full")
+                raise OSError(errno.ENOSPC, f"{directory} is full")
         for block in self._blocks:
             self._offsets.append(self._offsets[-1] + len(block))
         self._blocks.clear()
@@ -86,7 +93,7 @@ class SpilledList(PackedList[_Item]):
             return self._file.read(self._offsets[number + 1] - self._offsets[number])
 
 
-def _directory() -> Path:
+def _default_directory() -> Path:
     if sys.platform == "win32":
         return Path(tempfile.gettempdir())
     # The container image sets this variable, because its root file system may be read-only.
@@ -106,16 +113,21 @@ class Sorter(Generic[_Item]):
 
     def __init__(
         self, block_type: type[list[_Item]], key: Callable[[_Item], "SupportsRichComparison"],
-        items: Iterable[_Item] = (), limit: int | None = None,
+        items: Iterable[_Item] = (), limit: int | None = None, *, directory: Path | None = None,
     ) -> None:  # fmt: skip
-        self._block_type, self._key, self._limit = block_type, key, limit
+        self._block_type, self._key, self._limit, self._directory = block_type, key, limit, directory
         self._newest: list[_Item] = []
         self._levels: list[list[Iterable[_Item]]] = []
         """The sorted runs, by the number of merges that produced them."""
+        self.count = 0
+        self.extend(items)
+
+    def extend(self, items: Iterable[_Item], /) -> None:
         for item in items:
             self.add(item)
 
     def add(self, item: _Item) -> None:
+        self.count += 1
         self._newest.append(item)
         if len(self._newest) == _RUN_ITEMS:
             self._add_run(sorted(self._newest, key=self._key), 0)
@@ -125,7 +137,8 @@ class Sorter(Generic[_Item]):
         if level == len(self._levels):
             self._levels.append([])
         runs = self._levels[level]
-        runs.append(SpilledList(self._block_type, _RUN_BLOCK_ITEMS).extend(islice(items, self._limit)))
+        run = SpilledList(self._block_type, _RUN_BLOCK_ITEMS, directory=self._directory)
+        runs.append(run.extend(islice(items, self._limit)))
         if len(runs) == _MERGED_RUNS:
             self._add_run(heapq.merge(*runs, key=self._key), level + 1)
             runs.clear()
@@ -137,6 +150,10 @@ class Sorter(Generic[_Item]):
     def distinct(self) -> Iterator[_Item]:
         """Yield the item that was added last for each key, in order."""
         return (deque(equal, 1)[0] for _, equal in groupby(self, self._key))
+
+    def close(self) -> None:
+        """Discard the items, which frees their disk space."""
+        self._newest, self._levels = [], []
 
 
 class SpilledMap(Mapping[str, _Item]):

@@ -2,6 +2,7 @@
 
 import errno
 import io
+import tracemalloc
 from operator import itemgetter
 from random import Random
 
@@ -51,3 +52,22 @@ def test_list_stays_whole_when_the_disk_fills_up(monkeypatch, caplog, fault):
     for _ in range(2):
         assert list(SpilledList(list[int], 4).extend(range(999))) == list(range(999))
     assert caplog.text.count("set TMPDIR") == 1
+
+
+def test_sort_in_a_given_directory_leaves_no_files_and_reports_disk_errors(tmp_path):
+    sorter = Sorter(list[int], int, range(999, 0, -1), directory=tmp_path)
+    assert list(sorter) == list(range(1, 1000)) and sorter.count == 999
+    assert not list(tmp_path.iterdir())
+    with pytest.raises(FileNotFoundError):
+        Sorter(list[int], int, range(999), directory=tmp_path / "missing")
+
+
+def test_sort_keeps_only_a_small_part_of_its_items_in_memory(tmp_path, seed):
+    random = Random(seed)
+    tracemalloc.start()
+    try:
+        items = (random.randbytes(5_000) for _ in range(1_000))
+        assert sum(1 for _ in Sorter(list[bytes], bytes, items, directory=tmp_path)) == 1_000
+        assert tracemalloc.get_traced_memory()[1] < 1_500_000
+    finally:
+        tracemalloc.stop()
