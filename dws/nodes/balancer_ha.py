@@ -168,6 +168,7 @@ class _Incarnation:
         self._log = SharedLog(
             context, store, self._election, self._etcd, used,
             handle=self._handle, count_servers=self._count_live_servers, lead=self._lead, leave=self._leave,
+            is_preparing=self._is_preparing,
         )  # fmt: skip
         return self._log
 
@@ -186,6 +187,9 @@ class _Incarnation:
         machine = self._node.machine
         assert isinstance(machine, Balancer | Standby)
         return machine.hears(time.monotonic())
+
+    def _is_preparing(self) -> bool:
+        return self._node.machine is self._standby and self._standby.is_preparing(time.monotonic())
 
     def _lead(self) -> None:
         head = self._store.head

@@ -101,6 +101,7 @@ class SharedLog:
     Args:
         shared: The etcd client, which this log closes.
         count_servers: Returns the number of web servers that are sending heartbeats.
+        is_preparing: Returns True while this follower could not serve at once.
         lead: Called when this balancer becomes the leader.
         leave: Called when this balancer must step down and start over, or exit.
     """
@@ -117,12 +118,14 @@ class SharedLog:
         count_servers: Callable[[], int],
         lead: Callable[[], None],
         leave: Callable[[EndRun], None],
+        is_preparing: Callable[[], bool],
     ) -> None:
         self._store = store
         self._election = election
         self._notices = OperatorNotices()
         self._handle = handle
         self._count_servers = count_servers
+        self._is_preparing = is_preparing
         self._leave = leave
         self.on_durable: Callable[[LogEntry], None] = lambda entry: None
         """Called with each entry that is in etcd, in order."""
@@ -167,6 +170,7 @@ class SharedLog:
         now = lease_clock()
         if now >= self._election.wake_at():
             self._election.hears = self._count_servers()
+            self._election.is_preparing = self._is_preparing()
             self._perform(self._election.poll(now))
 
     def close(self) -> None:

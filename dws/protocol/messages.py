@@ -864,6 +864,7 @@ class BalancerStatus(_Message):
     behind: Count = 0  # log entries that this balancer has not applied yet
     heard_age_s: float = 0.0
     dws_version: Text = ""  # empty if unknown, or before 0.2.0
+    is_preparing: bool = False  # it is running, and counts as away until its catalog is ready
 
 
 class EtcdMemberStatus(_Message):

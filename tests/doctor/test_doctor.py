@@ -217,6 +217,10 @@ CASES: dict[str, tuple[ClusterStatus, list[tuple[str, ...]]]] = {
     "a balancer that is far behind": (
         status(balancers=balancers("following", behind=5_000)), [("problem", "balancer-behind", "b-2")],
     ),
+    "a balancer that prepares its catalog": (
+        status(balancers=balancers("away", is_preparing=True)),
+        [("problem", "balancer-behind", "b-2"), ("problem", "no-standby", "balancers")],
+    ),
     "without the log nobody knows of the others": (
         status(balancers=balancers("away", "away"), log="no majority of etcd answers"),
         [("problem", "shared-log", "balancers")],

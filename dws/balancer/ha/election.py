@@ -71,7 +71,7 @@ STATUS_EVERY_S: Final = 1.0
 #: which would keep the other balancers from taking over.
 LOST_S: Final = 5.0
 #: A leader steps down after this long without web server heartbeats, if another balancer receives some. A
-#: follower that receives none waits this much longer before it takes over.
+#: follower that receives none, or is still preparing, waits this much longer before it takes over.
 DEAF_S: Final = 1.5
 #: A leader steps down if a write to its local catalog is stalled for this long.
 STUCK_S: Final = 10.0
@@ -176,6 +176,8 @@ class LeaderElection:
         """The last known leader."""
         self.hears = 0
         """The number of web servers whose heartbeats arrive. The caller of `poll` keeps it up to date."""
+        self.is_preparing = False
+        """True while this follower lacks many locations. The caller of `poll` keeps it up to date too."""
         self._heard_servers_at = now
         self._me = me
         self._status_key = status_key(me.endpoint)
@@ -545,8 +547,8 @@ class LeaderElection:
         if not self._has_all or self._is_applying:
             return False
         silent_s = now - self._heard_at
-        if not self.hears and silent_s < LEASE_S + DEAF_S and self.leader is not None:
-            return False  # defer to a balancer that may be receiving web server heartbeats
+        if (self.is_preparing or not self.hears) and silent_s < LEASE_S + DEAF_S and self.leader is not None:
+            return False  # defer to a balancer that may be able to serve at once
         return self.leader is None or self._is_gone or silent_s >= LEASE_S
 
     def _take_over(self, now: float) -> Effects:
@@ -654,7 +656,9 @@ class LeaderElection:
 
     def _own_status(self) -> FollowerStatus:
         me = self._me
-        return FollowerStatus(me.id, me.name, me.endpoint, self._position.number, self.hears, __version__)
+        # A leader before 0.7.0 ignores `is_preparing`, but reports a follower that is far behind.
+        number = 0 if self.is_preparing else self._position.number
+        return FollowerStatus(me.id, me.name, me.endpoint, number, self.hears, __version__, self.is_preparing)
 
     def _ask(self, transaction: Transaction, tag: Purpose, now: float) -> Transact:
         self._in_flight += 1

@@ -55,7 +55,7 @@ class Followers:
                 each.status.name, each.status.endpoint,
                 FOLLOWING if now - each.heard_at < AWAY_S and not each.status.is_preparing else AWAY,
                 max(0, last_entry - each.status.number), max(0.0, now - each.heard_at),
-                each.status.dws_version,
+                each.status.dws_version, now - each.heard_at < AWAY_S and each.status.is_preparing,
             )
             for each in self._by_key.values()
             if not each.is_forgotten

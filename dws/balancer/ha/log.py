@@ -63,7 +63,7 @@ class FollowerStatus(Struct, array_like=True, frozen=True):
     number: int  # the last log entry that it has applied
     hears: int = 0  # the number of web servers whose heartbeats it receives
     dws_version: str = ""
-    is_preparing: bool = False  # it migrates or copies its catalog, and cannot take over
+    is_preparing: bool = False  # it migrates or copies its catalog, or reads the page lists
 
 
 decode_log_identity = msgspec.msgpack.Decoder(LogIdentity).decode

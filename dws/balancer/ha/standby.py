@@ -34,6 +34,10 @@ _TICK_S: Final = 0.1
 _TIMEOUT_S: Final = 2.0
 #: A server counts as reachable for this long after its last heartbeat.
 _HEARD_S: Final = 1.0
+#: The page list of a server that has been silent for this long is no longer waited for.
+_SILENT_S: Final = 10.0
+#: A new leader reads this many records of the page lists in about the time that a failover takes.
+_UNREAD_MAX: Final = 50_000
 
 
 class RecentChanges(Purpose, frozen=True):
@@ -57,6 +61,7 @@ class Standby:
         self._asking: set[int] = set()
         self._heard_at: dict[int, float] = {}
         """Server number → the time of its last heartbeat."""
+        self._reported_pages: dict[int, int] = {}
         self._next_tick = now
         for known in head.servers:
             self._know(known)
@@ -90,6 +95,13 @@ class Standby:
         """Return the number of web servers whose heartbeats are arriving."""
         return sum(now - at < _HEARD_S for at in self._heard_at.values())
 
+    def is_preparing(self, now: float) -> bool:
+        """Return True if many locations are still unknown, as after a migration, so lookups would wait."""
+        counts = {number: inventory.count for number, inventory in self.catalog.inventories.items()}
+        if heard := [number for number, at in self._heard_at.items() if now - at < _SILENT_S]:
+            return sum(max(0, self._reported_pages[it] - counts[it]) for it in heard) > _UNREAD_MAX
+        return len(self.catalog.pages) - sum(counts.values()) > _UNREAD_MAX
+
     def _decided(self, event: DecisionsApplied, now: float) -> Effects:
         return [effect for decision in event.decisions for effect in self._follow(decision, now)]
 
@@ -103,6 +115,7 @@ class Standby:
     def _forget(self, server: Server) -> Effects:
         del self._by_id[server.id]
         self._heard_at.pop(server.number, None)
+        self._reported_pages.pop(server.number, None)
         self._sync.stop(server.number)
         self.catalog.forget(server.number)
         # A new leader replays pending registrations, which would add the forgotten server again.
@@ -141,6 +154,7 @@ class Standby:
         if server is None or not server.incarnation or server.incarnation != event.incarnation:
             return []
         self._heard_at[server.number] = now
+        self._reported_pages[server.number] = event.beat.pages
         effects = self._sync.beat(server, event.beat.number, event.beat.sums_digest, now)
         return effects + self._ask_newer(server, event.beat.number)
 

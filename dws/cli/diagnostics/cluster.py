@@ -187,6 +187,8 @@ def _balancers_text(status: ClusterStatus) -> str:
 def _balancer_text(balancer: BalancerStatus, is_name_online: bool) -> str:
     """Describe one balancer's state for `dws status`, such as `balancer-2 away for 5 s`."""
     heard = output.duration_text(balancer.heard_age_s)
+    if balancer.is_preparing:
+        return f"{balancer.name} preparing its catalog"
     if balancer.state == AWAY:
         # If a balancer of the same name is online, the address shows which of the two is away.
         return f"{balancer.name} away{f' from {balancer.endpoint}' if is_name_online else ''} for {heard}"

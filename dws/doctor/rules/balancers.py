@@ -55,7 +55,12 @@ def _high_availability(seen: Observations) -> Iterator[Finding]:
         )  # fmt: skip
     online = {each.name for each in status.balancers if each.state != AWAY}
     for each in status.balancers:
-        if each.state == AWAY:
+        if each.is_preparing:
+            yield problem(
+                "balancer-behind", each.name, "is preparing its catalog, and is not ready to take over",
+                "wait before you stop another host; this takes a few minutes per million files",
+            )  # fmt: skip
+        elif each.state == AWAY:
             yield _away(each, each.name in online, seen)
     before = {each.endpoint: each.behind for each in seen.status.balancers}
     followers = [each for each in status.balancers if each.state == FOLLOWING]

@@ -94,7 +94,9 @@ def _seen_by_balancer(host: Host, seen: Snapshot) -> Iterator[str]:
         elif server.disk_full:
             yield f"the disk of {name} is full"
     balancer = seen.balancer_of(host)
-    if host.runs_balancer and not is_leader(host, seen) and (balancer is None or balancer.state == AWAY):
+    if balancer is not None and balancer.is_preparing:
+        yield "its balancer is preparing its catalog"
+    elif host.runs_balancer and not is_leader(host, seen) and (balancer is None or balancer.state == AWAY):
         yield "its balancer does not follow the leader"
     if (member := seen.member_of(host)) and member.state != MemberState.HEALTHY:
         yield f"its etcd member is {member.state}"

@@ -69,8 +69,10 @@ class PeerNode(SimBalancerNode):
     def woken(self) -> None:
         super().woken()
         if self.now >= self.election.wake_at():
-            assert isinstance(self.machine, Balancer | Standby)
-            self.election.hears = self.machine.hears(self.now)
+            machine = self.machine
+            assert isinstance(machine, Balancer | Standby)
+            self.election.hears = machine.hears(self.now)
+            self.election.is_preparing = isinstance(machine, Standby) and machine.is_preparing(self.now)
             self.perform_log(self.election.poll(self.now))
 
     def perform_log(self, effects: Effects) -> None:

@@ -329,6 +329,21 @@ def test_leader_without_web_servers_yields_to_a_connected_follower() -> None:
     assert lab["c"].leads
 
 
+@pytest.mark.parametrize(("preparing", "winner"), [("b", "c"), ("c", "b")])
+def test_follower_that_is_preparing_takes_over_only_if_no_other_does(preparing, winner):
+    lab = Lab("a", "b", "c").led_by("a")
+    lab[preparing].machine.is_preparing = True
+    lab.run(2.0)
+    followers = {it.name: (it.state, it.is_preparing) for it in lab["a"].machine.status(lab.now)[1:]}
+    assert followers == {preparing: ("away", True), winner: ("following", False)}
+    lab.loses = lambda peer, transaction: peer.name == "a"
+    lab.run(30.0, lambda: lab[winner].leads)
+    assert lab[winner].leads
+    lab.loses = lambda peer, transaction: peer.name != preparing
+    lab.run(30.0, lambda: lab[preparing].leads)
+    assert lab[preparing].leads
+
+
 def test_leader_that_gets_no_etcd_responses_does_not_block_failover() -> None:
     lab = Lab("a", "b").led_by("a")
     lab.loses = lambda peer, transaction: peer.name == "a"

@@ -192,3 +192,21 @@ def test_page_keeps_its_holders_when_its_expiry_changes() -> None:
     entry = standby.catalog.pages["/a"]
     assert (entry.expires, entry.holders) == (99, (1,))
     check_catalog(standby.catalog)
+
+
+def test_standby_is_preparing_until_it_knows_most_locations(monkeypatch):
+    monkeypatch.setattr("dws.balancer.ha.standby._UNREAD_MAX", 2)
+    scene, pages = Scene(), [record(f"/{number}", 1) for number in range(5)]
+    standby = scene.standby
+    assert not standby.is_preparing(0.0)
+    standby.handle(decided(1, *pages), 0.0)
+    assert standby.is_preparing(0.0)
+    scene.store(*pages)
+    standby.handle(ServerAsked(1, scene.web.hello()), 0.0)
+    scene.beat(0.0)
+    assert standby.is_preparing(0.0)
+    standby.catalog.inventories[1].hold_all(pages[:3], 0.0)
+    assert not standby.is_preparing(0.0)
+    # Lost pages are on no server, so there is nothing to wait for.
+    standby.handle(decided(2, *(record(f"/lost/{number}", 2) for number in range(5))), 0.0)
+    assert not standby.is_preparing(0.0)
