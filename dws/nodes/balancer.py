@@ -8,7 +8,6 @@ from contextlib import closing
 
 from dws.balancer.metadata.tables import DamagedCatalog
 from dws.balancer.rebuild import Rebuild
-from dws.balancer.recovery.found_versions import RowSorter
 from dws.nodes.balancer_node import (
     BalancerNode,
     BalancerSettings,
@@ -26,9 +25,9 @@ from dws.runtime.endpoints import (
     advertised,
     withdraw,
 )
-from dws.stores.catalog.building import row_sorter
 from dws.stores.catalog.catalog_rebuild import write_rebuilt
 from dws.stores.catalog.catalog_store import LmdbCatalogStore
+from dws.stores.catalog.sorter import DiskSorter
 from dws.stores.etcd import NO_PEERS
 from dws.stores.interface import Decision
 from dws.stores.store_directory import make_directory
@@ -59,7 +58,7 @@ def _run_once(settings: BalancerSettings) -> bool:
     try:
         if settings.rebuild:
             make_directory(settings.data)
-            with closing(row_sorter(settings.data)) as sorter:
+            with closing(DiskSorter(settings.data)) as sorter:
                 if not _rebuild(settings, host, sorter):
                     return False
             settings.rebuild = False
@@ -98,7 +97,7 @@ def _serve(settings: BalancerSettings, store: LmdbCatalogStore, host: str) -> bo
     return not node.is_interrupted
 
 
-def _rebuild(settings: BalancerSettings, host: str, sorter: RowSorter) -> bool:
+def _rebuild(settings: BalancerSettings, host: str, sorter: DiskSorter) -> bool:
     """Rebuild the catalog from the lists of pages that the web servers hold. Return False after a signal."""
     epoch, expected = 0, []
     if LmdbCatalogStore.exists(settings.data):

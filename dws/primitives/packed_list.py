@@ -49,6 +49,11 @@ class PackedList(Collection[_Item]):
             return self._last
         return self._decode(zlib.decompress(self._packed_block(number)))
 
+    def between(self, start: int, end: int) -> Iterator[_Item]:
+        """Yield the items from the index `start` up to `end`."""
+        for first in range(start - start % self._block_items, end, self._block_items):
+            yield from self.block(first // self._block_items)[max(0, start - first) : end - first]
+
     @property
     def packed_bytes(self) -> int:
         """The size of the complete blocks in memory."""

@@ -17,12 +17,13 @@ from array import array
 from bisect import bisect
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from functools import lru_cache
-from itertools import groupby, islice
+from functools import lru_cache, partial
+from itertools import groupby, islice, pairwise
 from operator import itemgetter
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Final, Generic, TypeVar
 
+from dws.primitives.grouping import grouped
 from dws.primitives.packed_list import PackedList
 from dws.protocol.limits import KIB, MIB
 from dws.runtime.temporary_space import temporary_directory, usable_bytes
@@ -38,8 +39,8 @@ _USABLE_MIN_BYTES: Final = 16 * MIB
 _BLOCK_ITEMS: Final = 1000
 #: A sort orders this many items in memory, as one run. A merge holds one block of each run.
 _RUN_ITEMS: Final = 5000
-_RUN_BLOCK_ITEMS: Final = 100
-_MERGED_RUNS: Final = 32
+_RUN_BLOCK_ITEMS: Final = 64
+_MERGED_RUNS: Final = 64
 
 _Item = TypeVar("_Item")
 
@@ -109,16 +110,23 @@ def _warn_once(cause: str) -> None:
 
 
 class Sorter(Generic[_Item]):
-    """A stable external merge sort. Iterating it yields the items in order, or only the first `limit`."""
+    """A stable external merge sort. Iterating it yields the items in order, or only the first `limit`.
+
+    Only iterating merges the sorted runs, so adding an item never blocks an event loop for long.
+    """
 
     def __init__(
         self, block_type: type[list[_Item]], key: Callable[[_Item], "SupportsRichComparison"],
         items: Iterable[_Item] = (), limit: int | None = None, *, directory: Path | None = None,
     ) -> None:  # fmt: skip
-        self._block_type, self._key, self._limit, self._directory = block_type, key, limit, directory
+        self._key, self._limit = key, limit
+        self._new_list = partial(SpilledList, block_type, _RUN_BLOCK_ITEMS, directory=directory)
+        self._run_size, self._merged_runs = _RUN_ITEMS, _MERGED_RUNS
         self._newest: list[_Item] = []
-        self._levels: list[list[Iterable[_Item]]] = []
-        """The sorted runs, by the number of merges that produced them."""
+        self._newest_size = 0
+        self._stored: SpilledList[_Item] = self._new_list()
+        self._boundaries = [0]
+        """The indexes in `_stored` at which the sorted runs begin and end."""
         self.count = 0
         self.extend(items)
 
@@ -129,23 +137,28 @@ class Sorter(Generic[_Item]):
     def add(self, item: _Item) -> None:
         self.count += 1
         self._newest.append(item)
-        if len(self._newest) == _RUN_ITEMS:
-            self._add_run(sorted(self._newest, key=self._key), 0)
-            self._newest = []
+        self._newest_size += self._size_of(item)
+        if self._newest_size >= self._run_size:
+            self._add_run(sorted(self._newest, key=self._key))
+            self._newest, self._newest_size = [], 0
 
-    def _add_run(self, items: Iterable[_Item], level: int) -> None:
-        if level == len(self._levels):
-            self._levels.append([])
-        runs = self._levels[level]
-        run = SpilledList(self._block_type, _RUN_BLOCK_ITEMS, directory=self._directory)
-        runs.append(run.extend(islice(items, self._limit)))
-        if len(runs) == _MERGED_RUNS:
-            self._add_run(heapq.merge(*runs, key=self._key), level + 1)
-            runs.clear()
+    def _size_of(self, item: _Item) -> int:
+        """Return how much of a run's size an item takes."""
+        return 1
+
+    def _add_run(self, items: Iterable[_Item]) -> None:
+        self._stored.extend(islice(items, self._limit))
+        self._boundaries.append(len(self._stored))
+
+    def _runs(self) -> list[Iterator[_Item]]:
+        return [self._stored.between(start, end) for start, end in pairwise(self._boundaries)]
 
     def __iter__(self) -> Iterator[_Item]:
-        older = (run for runs in reversed(self._levels) for run in runs)
-        return islice(heapq.merge(*older, sorted(self._newest, key=self._key), key=self._key), self._limit)
+        while len(runs := self._runs()) > self._merged_runs:
+            self._stored, self._boundaries = self._new_list(), [0]
+            for some in grouped(runs, self._merged_runs):
+                self._add_run(heapq.merge(*some, key=self._key))
+        return islice(heapq.merge(*runs, sorted(self._newest, key=self._key), key=self._key), self._limit)
 
     def distinct(self) -> Iterator[_Item]:
         """Yield the item that was added last for each key, in order."""
@@ -153,7 +166,7 @@ class Sorter(Generic[_Item]):
 
     def close(self) -> None:
         """Discard the items, which frees their disk space."""
-        self._newest, self._levels = [], []
+        self._newest, self._stored, self._boundaries = [], self._new_list(), [0]
 
 
 class SpilledMap(Mapping[str, _Item]):

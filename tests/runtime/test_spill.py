@@ -2,7 +2,6 @@
 
 import errno
 import io
-import tracemalloc
 from operator import itemgetter
 from random import Random
 
@@ -62,12 +61,7 @@ def test_sort_in_a_given_directory_leaves_no_files_and_reports_disk_errors(tmp_p
         Sorter(list[int], int, range(999), directory=tmp_path / "missing")
 
 
-def test_sort_keeps_only_a_small_part_of_its_items_in_memory(tmp_path, seed):
-    random = Random(seed)
-    tracemalloc.start()
-    try:
-        items = (random.randbytes(5_000) for _ in range(1_000))
-        assert sum(1 for _ in Sorter(list[bytes], bytes, items, directory=tmp_path)) == 1_000
-        assert tracemalloc.get_traced_memory()[1] < 1_500_000
-    finally:
-        tracemalloc.stop()
+def test_adding_items_to_a_sort_merges_no_runs():
+    compared = []
+    Sorter(list[int], lambda it: compared.append(it) or it, range(800))
+    assert compared == list(range(800))

@@ -19,9 +19,9 @@ from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.history_index import rank_of
 from dws.balancer.metadata.tables import Changes, Row, ScratchTables
 from dws.protocol.messages import Record, decode_record, encode
-from dws.runtime.spill import Sorter
 from dws.stores.catalog.catalog_file import CatalogFile, FileView
 from dws.stores.catalog.header import Header
+from dws.stores.catalog.sorter import DiskSorter
 from dws.stores.interface import CatalogEntry, StoredRevision
 
 _log = logging.getLogger("dws.balancer")
@@ -38,7 +38,7 @@ _decode_revision = msgspec.msgpack.Decoder(StoredRevision).decode
 
 
 class _SortingView(FileView):
-    def __init__(self, file: CatalogFile, later: Sorter[Row]) -> None:
+    def __init__(self, file: CatalogFile, later: DiskSorter) -> None:
         super().__init__(file)
         self._later = later
 
@@ -46,11 +46,6 @@ class _SortingView(FileView):
         self._later.extend((key, it) for key, it in changes.items() if it and key.startswith(_SORTED_LATER))
         self._later.extend(_version_row(key) for key in changes if key.startswith(layout.MEMBERS))
         super().write({key: it for key, it in changes.items() if not key.startswith(_WRITTEN_LATER)})
-
-
-def row_sorter(directory: Path) -> Sorter[Row]:
-    """Return a sort of rows by key and value, with its temporary files in `directory`."""
-    return Sorter(list[Row], tuple, directory=directory)
 
 
 def build_catalog(
@@ -61,8 +56,8 @@ def build_catalog(
 
     Raises OSError or lmdb.Error, after which the caller must remove the file.
     """
-    with closing(CatalogFile(target, map_bytes)) as file, closing(row_sorter(target.parent)) as later:
-        with closing(row_sorter(target.parent)) as by_name:
+    with closing(CatalogFile(target, map_bytes)) as file, closing(DiskSorter(target.parent)) as later:
+        with closing(DiskSorter(target.parent)) as by_name:
             by_name.extend(map(_row_of, _logged(entries, entry_count, f"{activity}, step 1 of 3")))
             rows = _logged(by_name, by_name.count, f"{activity}, step 2 of 3")
             tables = ScratchTables(view := _SortingView(file, later))
