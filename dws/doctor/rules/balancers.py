@@ -58,7 +58,7 @@ def _high_availability(seen: Observations) -> Iterator[Finding]:
         if each.is_preparing:
             yield problem(
                 "balancer-behind", each.name, "is preparing its catalog, and is not ready to take over",
-                "wait before you stop another host; this takes a few minutes per million files",
+                "wait before you stop another host; this can take ten minutes per million files",
             )  # fmt: skip
         elif each.state == AWAY:
             yield _away(each, each.name in online, seen)
