@@ -15,7 +15,6 @@ from dws.cli.output import printable, warn
 from dws.errors import BadName, DwsError
 from dws.protocol.names import check_name, name_error
 from dws.protocol.namespace import SYSTEM, kind_of
-from dws.runtime.spill import Sorter
 from dws.sdk.inputs.local_names import file_identity, is_link, nearest_existing, windows_name_error
 
 #: A page name, and its path relative to the target directory.
@@ -71,6 +70,8 @@ def unfit_targets(
 
 def _unfit(targets: Iterable[Target], directory: Path, on_checked: Callable[[], None]) -> dict[Target, str]:
     """Return the reason for each page that cannot be saved as a file. Of /a and /a/b, /a is rejected."""
+    from dws.runtime.spill import Sorter  # imported late, so that `--help` does not load msgspec
+
     checker, identity = _PathChecker(directory), file_identity(directory)
     # With a slash at its end, a path sorts directly before the paths below it.
     keyed = ((identity(path) + "/", (name, path)) for name, path in targets)

@@ -31,7 +31,9 @@ def unreleased_files(catalog: Catalog, names: Iterable[str]) -> list[str]:
         # The site's history can be long, so it is read only for the files of a failed deploy.
         if claimed:
             state_version = max((it.version for it in revisions_of(catalog, state_name(site))), default=0)
-            found += [name for name, version in claimed.items() if version > state_version]
+            for name, version in claimed.items():
+                if version > state_version:
+                    found.append(name)
     return found
 
 
