@@ -44,6 +44,14 @@ class Persist(Effect):
     decision: Decision
 
 
+class CheckCatalog(Effect):
+    """Verify every row and sum of the catalog on disk, in a scan that begins after this effect.
+
+    `CatalogChecked` follows if the catalog is intact. Otherwise the balancer ends. The I/O layer may delay
+    the scan. A balancer asks for one check at a time.
+    """
+
+
 class Rebuilt(Effect):
     """Write the catalog that was rebuilt from the web servers' page lists, then start the balancer on it.
 

@@ -43,6 +43,10 @@ class Persisted(Struct):
     number: int
 
 
+class CatalogChecked(Struct):
+    """The catalog has passed the check that the last `CheckCatalog` asked for."""
+
+
 class LinkUp(Struct):
     server: int
 
@@ -71,5 +75,5 @@ class DecisionsApplied(Struct):
 
 Event = (
     ClientAsked | ServerAsked | Beaten | Answered | Unanswered | Persisted | LinkUp | LinkDown | Tick
-    | CopiesChanged
+    | CopiesChanged | CatalogChecked
 )  # fmt: skip
