@@ -1,0 +1,20 @@
+"""The rule for stored Unix times, which a clock that was wrong may have produced.
+
+A time is *misdated* if it lies further in the future than a right clock could have put it. Nothing waits for
+a misdated time. The reader's clock may be the wrong one, so never use this rule to end a protection.
+"""
+
+from typing import Final
+
+#: The clocks of two hosts may differ by this much. A smaller error causes a delay of at most its own size.
+CLOCK_SKEW_S: Final = 3600.0
+
+
+def is_misdated(at: float, now: float, period_s: float = 0.0) -> bool:
+    """Return True if `at` is too late for a past event, or for the end of a period of up to `period_s`."""
+    return at > now + period_s + CLOCK_SKEW_S
+
+
+def credible(at: float, now: float, period_s: float = 0.0) -> float:
+    """Return `at`, or 0 if it is misdated."""
+    return 0.0 if is_misdated(at, now, period_s) else at
