@@ -5,9 +5,12 @@ import os
 import time
 from collections.abc import Callable, Sequence
 from contextlib import closing
+from pathlib import Path
 
-from dws.balancer.metadata.tables import DamagedCatalog
+import lmdb
+
 from dws.balancer.rebuild import Rebuild
+from dws.errors import DwsError
 from dws.nodes.balancer_node import (
     BalancerNode,
     BalancerSettings,
@@ -15,6 +18,8 @@ from dws.nodes.balancer_node import (
     make_balancer,
     release_closed_node,
 )
+from dws.nodes.catalog.archive_upkeep import ArchiveUpkeep
+from dws.nodes.catalog.self_repair import repair_if_damaged
 from dws.nodes.catalog.working_catalog import WorkingCatalog
 from dws.nodes.catalog_sharing import CatalogSharing
 from dws.nodes.catalog_space import CatalogSpace, pausing_if_full
@@ -25,12 +30,15 @@ from dws.runtime.endpoints import (
     advertised,
     withdraw,
 )
+from dws.runtime.isolation import IsolatedProcess
 from dws.stores.catalog.catalog_rebuild import write_rebuilt
 from dws.stores.catalog.catalog_store import LmdbCatalogStore
+from dws.stores.catalog.checks import is_small
+from dws.stores.catalog.findings import damage_in, recording_findings
 from dws.stores.catalog.sorter import DiskSorter
 from dws.stores.etcd import NO_PEERS
-from dws.stores.interface import Decision
-from dws.stores.store_directory import make_directory
+from dws.stores.interface import CatalogHead, Decision
+from dws.stores.store_directory import STORE_NAME, make_directory, refuse_foreign
 from patterns.request_reply import NO_REALM
 
 __all__ = ["BalancerSettings", "serve"]
@@ -43,8 +51,11 @@ def serve(settings: BalancerSettings) -> int:
     if settings.directives is not None:
         settings.config, settings.directed = read_directives(settings.directives, settings.config)
         settings.peers = settings.directed.peers
-    while _run_once(settings):
-        release_closed_node()
+    make_directory(settings.data)
+    refuse_foreign(settings.data, STORE_NAME, "web server")
+    with recording_findings(settings.data):
+        while _run_once(settings):
+            release_closed_node()
     return 0
 
 
@@ -57,12 +68,12 @@ def _run_once(settings: BalancerSettings) -> bool:
     host = advertised(settings.bind, settings.advertise) if settings.advertise else settings.bind
     try:
         if settings.rebuild:
-            make_directory(settings.data)
             with closing(DiskSorter(settings.data)) as sorter:
                 if not _rebuild(settings, host, sorter):
                     return False
             settings.rebuild = False
             release_closed_node()
+        repair_if_damaged(settings.data)
         store = LmdbCatalogStore(settings.data, leaves_peers=settings.peers == NO_PEERS)
         with closing(store):
             return _serve(settings, store, host)
@@ -74,6 +85,9 @@ def _serve(settings: BalancerSettings, store: LmdbCatalogStore, host: str) -> bo
     head = store.head
     locked_at = time.monotonic()
     space = CatalogSpace(store)
+    upkeep = ArchiveUpkeep(store)
+    if is_small(store.file.environment):
+        upkeep.maintain_now()
     working = WorkingCatalog(store, space.retrying(store.write_checkpoint))
     machine, recorder = make_balancer(settings, store, working)
 
@@ -86,6 +100,7 @@ def _serve(settings: BalancerSettings, store: LmdbCatalogStore, host: str) -> bo
         settings, machine, host, head.cluster, log, recorder, working=working, locked_at=locked_at
     )
     sharing: CatalogSharing = node.share(store)
+    node.scrub(store, upkeep)
     node.counters["catalog"] = LiveCounters(space.counters)
     machine.counted_elsewhere = node.counters
     node.front.space_refusal = space.refusal
@@ -102,9 +117,12 @@ def _rebuild(settings: BalancerSettings, host: str, sorter: DiskSorter) -> bool:
     epoch, expected = 0, []
     if LmdbCatalogStore.exists(settings.data):
         try:
-            with closing(LmdbCatalogStore(settings.data)) as old:
-                epoch, expected = old.head.epoch, old.head.servers
-        except DamagedCatalog:
+            with closing(IsolatedProcess()) as child:
+                old = child.call(_head_of, settings.data)
+            epoch, expected = old.epoch, old.servers
+        except (DwsError, lmdb.Error) as error:
+            if not damage_in(error):
+                raise
             _log.warning(
                 "the old catalog is too damaged to name the web servers; make sure that all are running"
             )
@@ -122,6 +140,11 @@ def _rebuild(settings: BalancerSettings, host: str, sorter: DiskSorter) -> bool:
     )  # fmt: skip
     _log.info("the catalog is rebuilt%s", f"; the old catalog was saved as {kept}" if kept else "")
     return not node.is_interrupted
+
+
+def _head_of(directory: Path) -> CatalogHead:
+    with closing(LmdbCatalogStore(directory)) as store:
+        return store.head
 
 
 def local_log(

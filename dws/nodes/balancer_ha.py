@@ -9,7 +9,8 @@ import random
 import socket
 import threading
 import time
-from contextlib import AbstractContextManager, ExitStack, nullcontext
+from collections.abc import Callable
+from contextlib import AbstractContextManager, ExitStack, closing, nullcontext
 from typing import Any, Final
 
 import zmq
@@ -18,12 +19,13 @@ from dws.auth.keyring import keyring_of
 from dws.balancer.balancer import Balancer
 from dws.balancer.core.effects import EndRun
 from dws.balancer.ha.election import LeaderElection
-from dws.balancer.ha.log import FollowerStatus
+from dws.balancer.ha.log import LEADER, FollowerStatus, decode_leader
 from dws.balancer.ha.standby import Standby
 from dws.balancer.metadata.footprint import decision_footprint
 from dws.errors import DwsError, Refused
 from dws.nodes.balancer_node import BalancerNode, BalancerSettings, make_balancer
 from dws.nodes.catalog.log_hold import holding_log
+from dws.nodes.catalog.self_repair import repair_if_damaged
 from dws.nodes.catalog.working_catalog import WorkingCatalog
 from dws.nodes.catalog_snapshots import fetch_catalog
 from dws.nodes.decision_log import Handle, Used
@@ -35,6 +37,7 @@ from dws.stores.catalog.shared_catalog_store import REPLACED_NAME, SharedLmdbCat
 from dws.stores.etcd import Etcd
 from dws.stores.etcd.watch import MemberWatch
 from dws.stores.interface import LogEntry
+from dws.stores.shared_log import ReadRange, Transaction
 from patterns.address import Address
 from patterns.request_reply import NO_REALM
 from patterns.zeromq import interrupts
@@ -42,6 +45,9 @@ from patterns.zeromq import interrupts
 _log = logging.getLogger("dws.peers")
 
 _RETRY_S: Final = 1.0
+#: How often a balancer with a damaged catalog looks for a leader, and how long it waits for etcd each time.
+_LEADER_ATTEMPTS: Final = 30
+_ETCD_TIMEOUT_S: Final = 3.0
 
 
 def run_with_peers(settings: BalancerSettings) -> bool:
@@ -54,6 +60,7 @@ def run_with_peers(settings: BalancerSettings) -> bool:
             "cannot rebuild a catalog that several balancers share: stop all balancers, rebuild one "
             "with `--rebuild --peers none`, and then start it with --peers on a new etcd prefix"
         )
+    repair_if_damaged(settings.data, lambda: _copy_from_any_leader(settings))
     incarnation = _Incarnation(settings, advertised(settings.bind, settings.advertise))
     left = incarnation.run()
     if left is None:
@@ -85,18 +92,44 @@ def _copy_from(settings: BalancerSettings, leader: str) -> bool:
     """Replace this balancer's catalog with the leader's. Return False if the process should exit."""
     stopped = threading.Event()
     interrupts.take(lambda *_: stopped.set())
-    keyring = keyring_of(settings.keys)
-    secure = keyring.secure if keyring is not None else None
     if leader:
-        try:
-            endpoint = with_offset(leader, SERVERS_OFFSET)
-            with _holding_log(settings):
-                install_copy(settings.data, fetch_catalog(endpoint, secure, lambda: not stopped.is_set()))
-            _log.info("copied the catalog from %s", leader)
-        except DwsError as error:
-            _log.warning("cannot copy the catalog from %s: %s; retrying", leader, error)
+        _download(settings, leader, lambda: not stopped.is_set())
     # Start over after a failure too, because the leader may have changed by then.
     return not stopped.wait(_RETRY_S)
+
+
+def _download(settings: BalancerSettings, leader: str, is_wanted: Callable[[], bool]) -> bool:
+    """Install the leader's catalog, or return False."""
+    keyring = keyring_of(settings.keys)
+    secure = keyring.secure if keyring is not None else None
+    try:
+        with _holding_log(settings):
+            install_copy(settings.data, fetch_catalog(with_offset(leader, SERVERS_OFFSET), secure, is_wanted))
+    except DwsError as error:
+        _log.warning("cannot copy the catalog from %s: %s; retrying", leader, error)
+        return False
+    _log.info("copied the catalog from %s", leader)
+    return True
+
+
+def _copy_from_any_leader(settings: BalancerSettings) -> bool:
+    """Replace a damaged catalog. Return False if no other balancer leads. Raises DwsError without etcd."""
+    own = Address(advertised(settings.bind, settings.advertise), settings.port).endpoint
+    with closing(Etcd.parse(settings.peers)) as etcd:
+
+        def leader() -> str:
+            (found,) = etcd.transact(Transaction(then=(ReadRange(LEADER),)), _ETCD_TIMEOUT_S).found
+            return decode_leader(found[0].value).endpoint if found else own
+
+        def download(source: str) -> bool:
+            # etcd may still name a leader that has stopped, so a download ends when another takes over.
+            return source != own and _download(settings, source, lambda: leader() == source)
+
+        for _ in range(_LEADER_ATTEMPTS):
+            if download(leader()):
+                return True
+            time.sleep(_RETRY_S)
+    return False
 
 
 def _holding_log(settings: BalancerSettings) -> AbstractContextManager[None]:
@@ -128,6 +161,7 @@ class _Incarnation:
             store.close()
             raise
         self._etcd_watch = MemberWatch(self._etcd, settings.data)
+        self._node.scrub(store)
         self._sharing = self._node.share(store)
         self._sharing.read_log = lambda: self._election.hurry(lease_clock())
         self._log.on_durable = self._on_durable

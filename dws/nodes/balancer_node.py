@@ -17,8 +17,17 @@ from msgspec import Struct
 from dws.auth.keyring import ALL, NODES
 from dws.auth.socket_security import SocketSecurity
 from dws.balancer.balancer import Balancer
-from dws.balancer.core.effects import Ask, Connect, Disconnect, Persist, Push, Rebuilt
+from dws.balancer.core.effects import (
+    Ask,
+    CheckCatalog,
+    Connect,
+    Disconnect,
+    Persist,
+    Push,
+    Rebuilt,
+)
 from dws.balancer.core.events import (
+    CatalogChecked,
     ClientAsked,
     LinkDown,
     LinkUp,
@@ -29,7 +38,10 @@ from dws.balancer.core.events import (
 from dws.balancer.ha.standby import Standby
 from dws.balancer.request_router import CLIENTS, SERVERS, Forward, Machine, RequestRouter, SendReply
 from dws.nodes.bad_frames import refuse
+from dws.nodes.catalog.archive_upkeep import ArchiveUpkeep
+from dws.nodes.catalog.check_schedule import CheckSchedule
 from dws.nodes.catalog.event_gate import Message
+from dws.nodes.catalog.scrubber import CatalogScrubber
 from dws.nodes.catalog.working_catalog import WorkingCatalog
 from dws.nodes.catalog_sharing import CatalogSharing
 from dws.nodes.decision_log import DecisionLog, Handle, Used
@@ -50,6 +62,7 @@ from dws.runtime.endpoints import (
     with_offset,
 )
 from dws.stores.catalog.catalog_store import LmdbCatalogStore
+from dws.stores.catalog.checks import is_small
 from dws.stores.interface import CatalogStore
 from patterns.address import Address
 from patterns.request_reply import Replier, Requester
@@ -215,6 +228,7 @@ class BalancerNode:
         self._backups: BackupLauncher | None = None
         self._watcher: WatcherLauncher | None = None
         self._sharing: CatalogSharing | None = None
+        self._scrubber: CatalogScrubber | None = None
         self._log = make_log(self._context, self.handle, used, self.endpoint)
         self.front.log_refusal = self._log.refusal
         self._reactor.add(self._beats, self._drain_beats, config.round_beats, is_told=True)
@@ -273,6 +287,13 @@ class BalancerNode:
         )  # fmt: skip
         return self._sharing
 
+    def scrub(self, store: LmdbCatalogStore, upkeep: ArchiveUpkeep | None = None) -> None:
+        """Check the catalog regularly, and whenever the state machine asks, until this node is closed."""
+        is_checked = is_small(store.file.environment)
+        schedule = CheckSchedule(self._settings.config, time.monotonic(), is_checked=is_checked)
+        self._scrubber = CatalogScrubber(store.path, schedule, upkeep)
+        self._perform_by[CheckCatalog] = lambda _: schedule.request()
+
     def direct(self, directives: Directives) -> None:
         """Apply what the directives say about the other hosts."""
         self._settings.directed = directives
@@ -300,6 +321,8 @@ class BalancerNode:
         try:
             self._log.close()
         finally:
+            if self._scrubber is not None:
+                self._scrubber.close()
             if self._sharing is not None:
                 self._sharing.close()
             if self._backups is not None:
@@ -398,6 +421,8 @@ class BalancerNode:
             for step in self.front.poll(now):
                 self._perform_by[type(step)](step)
             self.handle(Tick(time.time()))
+            if self._scrubber is not None and self._scrubber.poll(now):
+                self.handle(CatalogChecked())
             self._keeper.poll(now)
             for link in self._links.values():
                 link.dialer.follow()

@@ -42,11 +42,11 @@ class Preallocation:
 
     def refill(self) -> None:
         """Extend the file as far as the disk allows. Call this after each write transaction."""
-        used_bytes = (self._environment.info()["last_pgno"] + 1) * self._block_bytes
-        wanted_bytes = used_bytes + min(self._min_bytes + _FACTOR * used_bytes, self._max_bytes)
+        data_bytes = used_bytes(self._environment)
+        wanted_bytes = data_bytes + min(self._min_bytes + _FACTOR * data_bytes, self._max_bytes)
         if self.file_bytes < wanted_bytes:
             affordable_bytes = self.file_bytes + free_disk_bytes(self._path) - _LEFT_FREE_BYTES
-            size_bytes = max(used_bytes + self._min_bytes, min(wanted_bytes + _STEP_BYTES, affordable_bytes))
+            size_bytes = max(data_bytes + self._min_bytes, min(wanted_bytes + _STEP_BYTES, affordable_bytes))
             try:
                 allocate(self._path, size_bytes)
             except OSError as error:
@@ -61,6 +61,15 @@ class Preallocation:
             stats = [txn.stat(table) for table in tables]
         blocks = sum(each["branch_pages"] + each["leaf_pages"] + each["overflow_pages"] for each in stats)
         return self.file_bytes - blocks * self._block_bytes + free_disk_bytes(self._path)
+
+
+def used_bytes(environment: lmdb.Environment) -> int:
+    """Return the size of a file up to LMDB's last block. Raises lmdb.CorruptedError if that is impossible."""
+    size_bytes: int = (environment.info()["last_pgno"] + 1) * environment.stat()["psize"]
+    # LMDB does not write the free blocks at the end, so a healthy file may be a little shorter.
+    if not (file := Path(environment.path())).exists() or size_bytes > 2 * file.stat().st_size + _STEP_BYTES:
+        raise lmdb.CorruptedError(f"{file.name} is missing, or shorter than its header says")
+    return size_bytes
 
 
 def is_out_of_space(error: Exception, directory: Path) -> bool:

@@ -58,14 +58,14 @@ def build_catalog(
     """
     with closing(CatalogFile(target, map_bytes)) as file, closing(DiskSorter(target.parent)) as later:
         with closing(DiskSorter(target.parent)) as by_name:
-            by_name.extend(map(_row_of, _logged(entries, entry_count, f"{activity}, step 1 of 3")))
-            rows = _logged(by_name, by_name.count, f"{activity}, step 2 of 3")
+            by_name.extend(map(_row_of, logged(entries, entry_count, f"{activity}, step 1 of 3")))
+            rows = logged(by_name, by_name.count, f"{activity}, step 2 of 3")
             tables = ScratchTables(view := _SortingView(file, later))
             Catalog(map(_entry_in, rows), tables).flush()
             tables.write_all()
             view.txn.abort()
         tables = ScratchTables(FileView(file))
-        for key, value in _counted(_logged(later, later.count, f"{activity}, step 3 of 3")):
+        for key, value in _counted(logged(later, later.count, f"{activity}, step 3 of 3")):
             tables.put(key, value)
         tables.write_all()
         fill_header(header := Header(tables))
@@ -109,7 +109,8 @@ def _counted(rows: Iterable[Row]) -> Iterator[Row]:
             yield from same
 
 
-def _logged(items: Iterable[_Item], total: int, step: str) -> Iterator[_Item]:
+def logged(items: Iterable[_Item], total: int, step: str) -> Iterator[_Item]:
+    """Yield the items, and log the progress of a long run. `total` is 0 if it is unknown."""
     log_at = time.monotonic() + _PROGRESS_S
     for count, item in enumerate(items):
         if time.monotonic() >= log_at:

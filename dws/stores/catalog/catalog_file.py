@@ -4,6 +4,7 @@ The database `rows` has the tables (dws/balancer/metadata/layout.py). The databa
 and the oldest release that reads it, under the keys at which every release looks for them.
 """
 
+import resource
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -13,10 +14,11 @@ import lmdb
 import msgspec
 from msgspec import Struct
 
-from dws.balancer.metadata.tables import Changes
+from dws.balancer.metadata.tables import Changes, DamagedCatalog
 from dws.protocol.limits import GIB, MIB
 from dws.protocol.messages import encode
 from dws.stores.catalog.lmdb_rows import LmdbRows
+from dws.stores.preallocation import used_bytes
 from dws.stores.store_directory import READ_SINCE, open_environment, wrong_format
 
 FORMAT: Final = 5
@@ -28,6 +30,7 @@ MAP_BYTES: Final = 64 * GIB
 #: Enough for the databases of any format.
 DATABASES: Final = 8
 ROWS: Final = b"rows"
+OUTDATED: Final = "the catalog's file lacks its latest changes"
 _PRELOAD_MAX_BYTES: Final = 512 * MIB
 
 
@@ -43,6 +46,8 @@ def stored_format(environment: lmdb.Environment) -> int | None:
         return None
     with environment.begin(db=meta) as txn:
         head, since = txn.get(b"head"), txn.get(READ_SINCE)
+    if since == FORMAT_SINCE and head != encode(_Format(FORMAT)):
+        raise DamagedCatalog("the catalog's format number is damaged")
     found = None if head is None else msgspec.msgpack.decode(head, type=_Format).format
     if found not in (None, FORMAT, *EARLIER_FORMATS):
         raise wrong_format(environment.path(), "catalog", str(found), str(FORMAT), since)
@@ -54,11 +59,23 @@ def open_file(file: Path, map_bytes: int) -> lmdb.Environment:
     return open_environment(file, map_bytes=map_bytes, databases=DATABASES, readahead=False)
 
 
+def open_for_reading(file: Path) -> lmdb.Environment:
+    """Open a file that another process may be writing."""
+    try:
+        return lmdb.open(
+            str(file), map_size=0, subdir=False, readonly=True, create=False, readahead=False, mode=0o644,
+            max_dbs=DATABASES,
+        )  # fmt: skip
+    except lmdb.MemoryError as error:
+        if resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY:
+            raise
+        raise DamagedCatalog(f"the header of {file.name} has an impossible size") from error
+
+
 def preload(environment: lmdb.Environment) -> None:
     """Read the start of a file in sequence, before a full scan. The scan itself waits for each disk page."""
-    used_bytes = environment.info()["last_pgno"] * environment.stat()["psize"]
     with Path(environment.path()).open("rb", buffering=0) as file:
-        for _ in range(min(used_bytes, _PRELOAD_MAX_BYTES) // MIB):
+        for _ in range(min(used_bytes(environment), _PRELOAD_MAX_BYTES) // MIB):
             file.read(MIB)
 
 
@@ -68,7 +85,7 @@ def remove_file(file: Path) -> None:
 
 
 class CatalogFile:
-    """Opens or creates a file of the current format. Any thread may begin a transaction."""
+    """Opens or creates a file of the current format. Any thread may read, and one at a time may write."""
 
     def __init__(self, file: Path, map_bytes: int = MAP_BYTES) -> None:
         self.environment = open_file(file, map_bytes)
@@ -80,17 +97,27 @@ class CatalogFile:
                     meta = self.environment.open_db(b"meta", txn=txn)
                     txn.put(b"head", encode(_Format(FORMAT)), db=meta)
                     txn.put(READ_SINCE, FORMAT_SINCE, db=meta)
+            self._last_id: int = self.environment.info()["last_txnid"]
         except BaseException:
             self.close()
             raise
 
     def begin(self, *, write: bool = False) -> "lmdb.Transaction[bytes]":
-        return self.environment.begin(db=self.database, write=write)
+        last_id, txn = self._last_id, self.environment.begin(db=self.database, write=write)
+        # With a damaged lock file, LMDB would silently go back to the state before the last commit.
+        if txn.id() != last_id + 1 if write else txn.id() < last_id:
+            txn.abort()
+            raise DamagedCatalog(OUTDATED)
+        return txn
 
     @contextmanager
     def rows(self, *, write: bool = False) -> Iterator[LmdbRows]:
+        if write and self.environment.info()["last_txnid"] != self._last_id:
+            raise DamagedCatalog(OUTDATED)
         with self.begin(write=write) as txn:
             yield LmdbRows(txn)
+        if write:
+            self._last_id = self.environment.info()["last_txnid"]
 
     def close(self) -> None:
         self.environment.close()

@@ -18,7 +18,7 @@ from dws.balancer.metadata.footprint import decision_footprint
 from dws.balancer.metadata.tables import MemoryRows, Overlay, Rows, Tables
 from dws.errors import Refused, Unavailable
 from dws.protocol.messages import Record
-from dws.stores.catalog.catalog_file import DATABASES, FORMAT, ROWS, stored_format
+from dws.stores.catalog.catalog_file import FORMAT, ROWS, open_for_reading, stored_format
 from dws.stores.catalog.earlier_formats import SETTINGS_PREFIXES, EarlierCatalog
 from dws.stores.catalog.header import Header
 from dws.stores.catalog.installation_lock import installation_lock
@@ -65,6 +65,8 @@ class CatalogReader:
 
     def _load(self) -> None:
         with self._reading() as source:
+            if isinstance(source, LmdbRows):
+                source.verify_header()
             header = _header_of(source)
             self.head = header.head()
             if not self.head.cluster:
@@ -99,11 +101,8 @@ class CatalogReader:
         try:
             with (
                 installation_lock(self._directory, is_reader=True),
-                lmdb.open(
-                    str(self._directory / CATALOG_NAME), map_size=0, subdir=False, readonly=True,
-                    create=False, readahead=False, mode=0o644, max_dbs=DATABASES,
-                ) as environment,
-            ):  # fmt: skip
+                open_for_reading(self._directory / CATALOG_NAME) as environment,
+            ):
                 if stored_format(environment) == FORMAT:
                     with environment.begin(db=environment.open_db(ROWS, create=False)) as txn:
                         yield LmdbRows(txn)

@@ -18,8 +18,10 @@ from dws.errors import Full
 from dws.protocol.messages import Record
 from dws.protocol.temporary_pages import expiry_after_rebuild
 from dws.stores.catalog import freshness
+from dws.stores.catalog.archive import Archive
 from dws.stores.catalog.building import build_catalog
 from dws.stores.catalog.catalog_file import MAP_BYTES, remove_file
+from dws.stores.catalog.findings import clear_findings
 from dws.stores.catalog.header import Header, RandomBytes, new_nonce
 from dws.stores.catalog.installation_lock import installation_lock
 from dws.stores.interface import CatalogEntry, KnownServer, RebuildState, StoredRevision
@@ -92,6 +94,7 @@ def _swap(path: Path) -> Path | None:
 def install_catalog(path: Path, made: Path) -> None:
     """Replace the directory's catalog by one with other content, which is not known to be current."""
     freshness.revoke(path)
+    Archive(path).discard()
     replace_catalog(path, made)
 
 
@@ -106,6 +109,7 @@ def replace_catalog(path: Path, made: Path) -> None:
         (path / f"{CATALOG_NAME}-lock").unlink(missing_ok=True)
         made.rename(path / CATALOG_NAME)
     sync_directory(path)
+    clear_findings(path)
 
 
 def clear_rebuilding(path: Path) -> None:

@@ -21,18 +21,20 @@ from msgspec import Struct
 
 from dws.balancer.metadata.catalog import Checkpoint
 from dws.balancer.metadata.layout import STARTS
-from dws.balancer.metadata.tables import Overlay
-from dws.errors import Full, Refused, Stale, TimedOut
+from dws.balancer.metadata.tables import DamagedCatalog, Overlay
+from dws.errors import Full, Refused, Stale
 from dws.protocol.limits import KIB, MIB
 from dws.protocol.messages import encode
 from dws.stores.atomic_files import retire
+from dws.stores.catalog.archive import Archive, ArchivePosition
+from dws.stores.catalog.archiving import Archiving
 from dws.stores.catalog.catalog_file import MAP_BYTES, CatalogFile, preload
 from dws.stores.catalog.catalog_rebuild import clear_rebuilding
 from dws.stores.catalog.header import Header, RandomBytes, new_nonce, outcome_in, start_key
 from dws.stores.catalog.journal import Journal
 from dws.stores.catalog.migration import migrate
-from dws.stores.catalog.replay import JOURNAL_NAME, DecisionGroup, journaled_groups, replayed
-from dws.stores.catalog.snapshot import snapshot_of
+from dws.stores.catalog.replay import JOURNAL_NAME, DecisionGroup, catch_up, journaled_groups, replayed
+from dws.stores.catalog.snapshot import write_snapshot
 from dws.stores.interface import CatalogEntry, CatalogHead, Decision, RememberedBatch
 from dws.stores.preallocation import Preallocation, is_out_of_space
 from dws.stores.store_directory import (
@@ -128,6 +130,8 @@ class LmdbCatalogStore:
             self._preallocation = Preallocation(
                 self.file.environment, _PREALLOCATION_MIN_BYTES, _PREALLOCATION_MAX_BYTES
             )
+            self._archiving = Archiving(path)
+            undo.callback(self._archiving.close)
             self._replay_journal()
             self.head = self._open_head(random_bytes)
             self.decision, self.awaits_checkpoints = self.head.decision, False
@@ -136,7 +140,8 @@ class LmdbCatalogStore:
 
     @staticmethod
     def exists(path: Path) -> bool:
-        return (path / CATALOG_NAME).exists()
+        """Return True if the directory has a catalog, or an archive from which it can be restored."""
+        return (path / CATALOG_NAME).exists() or Archive(path).snapshot.exists()
 
     def close(self) -> None:
         """Close the catalog and unlock its directory. Call this after the other threads have stopped."""
@@ -145,6 +150,7 @@ class LmdbCatalogStore:
                 self._close_journal(self._journal)
         finally:
             self._journal = None
+            self._archiving.close()
             self.file.close()
             self._lock.close()
 
@@ -162,11 +168,21 @@ class LmdbCatalogStore:
         """
         self._flush_journal()
         preload(self.file.environment)
-        with self.file.rows() as rows, target.open("wb") as file:
-            for part in snapshot_of(rows):
-                if not is_wanted():
-                    raise TimedOut("the snapshot was cancelled")
-                file.write(part)
+        with self.file.rows() as rows:
+            write_snapshot(rows, target, is_wanted)
+
+    @property
+    def archived(self) -> ArchivePosition | None:
+        """The end of the archive's log, or None if the catalog has no archive."""
+        return self._archiving.position
+
+    def rotate_archive(self) -> None:
+        """Begin the archive, or a new file of its log, before a new snapshot. Any thread may call this."""
+        with self._write_lock:
+            self._flush_journal()
+            self._archiving.rotate()
+            with self._writing(()):
+                pass  # every transaction records the archive's position
 
     def outcome(self, batch: bytes) -> RememberedBatch | None:
         """Return the version that an upload batch was committed as, or None if unknown or expired."""
@@ -241,6 +257,7 @@ class LmdbCatalogStore:
             try:
                 if not self._journal.append(text):
                     return False
+                self._archiving.append(text)
             except (OSError, SyncFailed) as failure:
                 self._failure = failure
                 raise
@@ -259,8 +276,13 @@ class LmdbCatalogStore:
 
     def _replay_journal(self) -> None:
         """Take in and delete the journal that a killed balancer left behind, if there is one."""
+        with self._handling_errors(()):
+            catch_up(self.file, self.path)
         with self._reading() as header:
             self._pending.groups = journaled_groups(self.path, header.fields)
+        self._archiving.resume(header.fields.archive)
+        for group in self._pending.groups:
+            self._archiving.append(encode(group))
         self._flush_journal()
         retire(self.path / JOURNAL_NAME)
 
@@ -293,10 +315,13 @@ class LmdbCatalogStore:
             with self._handling_errors(decisions), self.file.rows(write=True) as rows:
                 header = Header(Overlay(rows))
                 header.fields.journal += len(journaled)
+                epoch = header.fields.epoch
                 for group in journaled:
                     self._record(header, group, applied)
                 yield header
                 header.expire_outcomes(self._wall_clock(), FORGET_FACTOR * count)
+                if self.archived != header.fields.archive or decisions or header.fields.epoch != epoch:
+                    self._archive_transaction(header, decisions)
                 header.flush()
                 if not self.awaits_checkpoints and self._unapplied_bytes >= _UNAPPLIED_MAX_BYTES:
                     self._take_checkpoint(header, replayed(header.rows).checkpoint())
@@ -307,18 +332,28 @@ class LmdbCatalogStore:
             self._pending = _JournalOnly()
             if self._journal is not None:
                 self._journal.rewind()
+            self._archiving.committed()
             self._preallocation.refill()
+
+    def _archive_transaction(self, header: Header, decisions: Sequence[Decision]) -> None:
+        if self.archived is not None:
+            group = DecisionGroup(self._wall_clock(), list(decisions), header.fields)
+            self._archiving.append(encode(group), sync=True)
+        header.fields.archive = self.archived
 
     @contextmanager
     def _handling_errors(self, decisions: Sequence[Decision]) -> Iterator[None]:
         if self._failure is not None:
-            raise Refused(f"{self.path}: an earlier commit failed ({self._failure}); reopen the catalog")
+            text = f"an earlier commit failed ({self._failure}); reopen the catalog"
+            raise Refused(f"{self.path}: {text}") from self._failure
         try:
             yield
-        except lmdb.Error as error:
+        except (lmdb.Error, OSError, SyncFailed, DamagedCatalog) as error:
             if not is_out_of_space(error, self.path):
                 self._failure = error
                 raise
+            # The archive may already have this transaction.
+            self._archiving.discard()
             records = sum(len(decision.puts) for decision in decisions)
             what = f"{records:,} catalog entries" if records else "the changes of the catalog"
             raise Full(f"{self.path}: not enough space for {what}: {error}") from error
@@ -330,10 +365,7 @@ class LmdbCatalogStore:
                 self._unapplied_bytes += header.put_unapplied(decision)
 
     def _take_checkpoint(self, header: Header, checkpoint: Checkpoint) -> None:
-        assert checkpoint.decision <= header.fields.decision
-        header.forget_unapplied(checkpoint.decision)
-        # The header reads none of these rows, so its overlay need not sort them.
-        header.rows.changes.update(checkpoint.changes)
+        header.take_checkpoint(checkpoint)
         self._unapplied_bytes = 0
 
     def _open_head(self, random_bytes: RandomBytes) -> CatalogHead:

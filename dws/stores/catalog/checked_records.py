@@ -7,20 +7,28 @@
 | payload | |
 """
 
+import errno
 import os
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import count
 from pathlib import Path
-from typing import Final
+from typing import BinaryIO, Final
 
 from blake3 import blake3
 
 _DIGEST_BYTES: Final = 16
 _HEAD_BYTES: Final = _DIGEST_BYTES + 4
+_PIECE_BYTES: Final = 1 << 20
 
 
 def checked_record(key: bytes, number: int, payload: bytes) -> bytes:
-    return _head(key, number, payload) + payload
+    return _head(key, number, [payload]) + payload
+
+
+def write_at(descriptor: int, data: bytes, offset: int, path: Path) -> None:
+    """Write to the open file `path`. A short write raises OSError, as a full disk does."""
+    if os.pwrite(descriptor, data, offset) < len(data):
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(path))
 
 
 def read_checked(path: Path, key: bytes, after: int, offset: int = 0) -> Iterator[tuple[bytes, int]]:
@@ -32,16 +40,27 @@ def read_checked(path: Path, key: bytes, after: int, offset: int = 0) -> Iterato
     if not path.exists():
         return
     with path.open("rb") as file:
-        size_bytes = os.fstat(file.fileno()).st_size
         file.seek(offset)
         for number in count(after + 1):
             head = file.read(_HEAD_BYTES)
-            payload = file.read(min(int.from_bytes(head[_DIGEST_BYTES:]), size_bytes))
-            if head != _head(key, number, payload):
+            length, start = int.from_bytes(head[_DIGEST_BYTES:]), file.tell()
+            # A damaged length must not take the memory, so a long payload is verified before it is loaded.
+            if length > _PIECE_BYTES:
+                if head != _head(key, number, _pieces(file, length)):
+                    return
+                file.seek(start)
+            if head != _head(key, number, [payload := file.read(length)]):
                 return
             yield payload, file.tell()
 
 
-def _head(key: bytes, number: int, payload: bytes) -> bytes:
-    digest: bytes = blake3(key + number.to_bytes(8)).update(payload).digest(_DIGEST_BYTES)
-    return digest + len(payload).to_bytes(4)
+def _pieces(file: BinaryIO, length: int) -> Iterator[bytes]:
+    return (file.read(min(_PIECE_BYTES, length - at)) for at in range(0, length, _PIECE_BYTES))
+
+
+def _head(key: bytes, number: int, payload: Iterable[bytes]) -> bytes:
+    hasher, length = blake3(key + number.to_bytes(8)), 0
+    for piece in payload:
+        hasher.update(piece)
+        length += len(piece)
+    return hasher.digest(_DIGEST_BYTES) + length.to_bytes(4)

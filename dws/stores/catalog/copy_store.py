@@ -1,15 +1,20 @@
 """The copy of the catalog on a host without a balancer, from which a recovery can start."""
 
 from collections.abc import Sequence
+from contextlib import closing
+from functools import cache
+from pathlib import Path
 
+import msgspec
 from msgspec.structs import replace
 
 from dws.balancer.recovery.rebuild_state import DECISION_STEP
 from dws.protocol.limits import REBUILD_EPOCH_STEP
 from dws.protocol.messages import Horizon
 from dws.protocol.names import make_version
+from dws.stores.catalog.checks import check_at_start, check_catalog, is_small
 from dws.stores.catalog.shared_catalog_store import SharedLmdbCatalogStore
-from dws.stores.interface import CopyOrigin, LogEntry, RebuildState
+from dws.stores.interface import CatalogHead, CopyOrigin, LogEntry, RebuildState
 
 
 class CopyStore(SharedLmdbCatalogStore):
@@ -61,3 +66,24 @@ class CopyStore(SharedLmdbCatalogStore):
     def _horizon(self) -> Horizon:
         with self._reading() as header:
             return header.fields.horizon or Horizon(0, [])
+
+
+# A host's agent calls the following functions in a child process, which keeps the store open until it ends.
+_opened = cache(CopyStore)
+
+
+def open_copy(path: Path) -> tuple[CatalogHead, bool]:
+    """Return the copy's header, and whether the copy was small enough to be checked in full."""
+    check_at_start(path)
+    return _opened(path).head, is_small(_opened(path).file.environment)
+
+
+def follow_copy(path: Path, entries: Sequence[bytes], horizon: Horizon | None) -> CatalogHead:
+    _opened(path).follow([msgspec.msgpack.decode(raw, type=LogEntry) for raw in entries], horizon)
+    return _opened(path).head
+
+
+def promote_checked(path: Path) -> None:
+    with closing(CopyStore(path)) as store:
+        store.promote()
+    check_catalog(path)

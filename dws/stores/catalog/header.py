@@ -12,6 +12,7 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
+from dws.balancer.metadata.catalog import Checkpoint
 from dws.balancer.metadata.layout import (
     HEADER,
     OUTCOME_ENDS,
@@ -26,6 +27,7 @@ from dws.balancer.recovery.rebuild_state import affects_state, state_after
 from dws.errors import Refused
 from dws.protocol.limits import EPOCH_BITS
 from dws.protocol.messages import Horizon, encode
+from dws.stores.catalog.archive import ArchivePosition
 from dws.stores.interface import (
     CatalogHead,
     Decision,
@@ -55,6 +57,7 @@ class HeaderFields(Struct):
         position: How far the balancers' log in etcd has been applied, if the catalog follows one.
         horizon: In a host's copy, the writes that were undecided when it was last current.
         promoted_epoch: In a host's copy, the epoch that its promotion chose.
+        archive: How much of the archive's log the file includes, if the catalog has an archive.
     """
 
     cluster: bytes = b""
@@ -68,6 +71,7 @@ class HeaderFields(Struct):
     position: Position | None = None
     horizon: Horizon | None = None
     promoted_epoch: int = 0
+    archive: ArchivePosition | None = None
 
 
 _decode_fields = msgspec.msgpack.Decoder(HeaderFields).decode
@@ -165,7 +169,10 @@ class Header:
         for _, parts in groupby(scan(self.rows, UNAPPLIED), lambda row: row[0][:9]):
             yield msgspec.msgpack.decode(b"".join([raw for _, raw in parts]), type=Decision)
 
-    def forget_unapplied(self, last: int) -> None:
-        """Delete the stored decisions up to number `last`."""
-        for key, _ in scan(self.rows, UNAPPLIED, end=number_key(last + 1)):
+    def take_checkpoint(self, checkpoint: Checkpoint) -> None:
+        """Add the changes of a checkpoint, and delete the stored decisions that it includes."""
+        assert checkpoint.decision <= self.fields.decision
+        for key, _ in scan(self.rows, UNAPPLIED, end=number_key(checkpoint.decision + 1)):
             self.rows.put(key, None)
+        # The header reads none of these rows, so its overlay need not sort them.
+        self.rows.changes.update(checkpoint.changes)

@@ -7,7 +7,6 @@ Records have the format of checked_records.py, and are numbered from 1 in each f
 when the file is rewound, so data left from before is never mistaken for a record.
 """
 
-import errno
 import os
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,7 +14,7 @@ from typing import Final
 
 from dws.protocol.limits import MIB
 from dws.stores.atomic_files import spare_of
-from dws.stores.catalog.checked_records import checked_record, read_checked
+from dws.stores.catalog.checked_records import checked_record, read_checked, write_at
 from dws.stores.store_directory import sync_directory, sync_file
 
 #: The fixed file size. When the journal is full, the store applies its records and rewinds it.
@@ -37,7 +36,7 @@ class Journal:
             spare_of(path).replace(path)
         self._descriptor = os.open(path, os.O_WRONLY | os.O_CREAT, 0o644)
         try:
-            self._write(bytes(JOURNAL_BYTES), 0)
+            write_at(self._descriptor, bytes(JOURNAL_BYTES), 0, path)
             sync_file(self._descriptor, path)
             sync_directory(path.parent)
         except BaseException:
@@ -50,7 +49,7 @@ class Journal:
         record = checked_record(self._key, self.number + 1, payload)
         if self._end + len(record) > JOURNAL_BYTES:
             return False
-        self._write(record, self._end)
+        write_at(self._descriptor, record, self._end, self._path)
         sync_file(self._descriptor, self._path)
         self._end += len(record)
         self.number += 1
@@ -63,10 +62,6 @@ class Journal:
 
     def close(self) -> None:
         os.close(self._descriptor)
-
-    def _write(self, data: bytes, offset: int) -> None:
-        if os.pwrite(self._descriptor, data, offset) < len(data):
-            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(self._path))
 
 
 def read(path: Path, key: bytes, after: int) -> Iterator[bytes]:

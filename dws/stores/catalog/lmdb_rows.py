@@ -18,7 +18,8 @@ import lmdb
 import msgspec
 from blake3 import blake3
 
-from dws.balancer.metadata.tables import Changes, DamagedCatalog, Row
+from dws.balancer.metadata.layout import HEADER, SERVERS, TOTALS, UNAPPLIED
+from dws.balancer.metadata.tables import Changes, DamagedCatalog, Row, scan
 from dws.protocol.messages import encode
 
 _PIECE_BYTES: Final = 480
@@ -32,10 +33,7 @@ _INTACT: Final = 0x2144DF1C
 _BATCH_ROWS: Final = 256
 #: The key is not shown, because a client that may not list that name could receive the message.
 _BAD_CHECKSUM: Final = "a record has failed its checksum"
-_REMEDY: Final = (
-    "If the cluster has other balancers, stop this one and move its catalog away, so that it copies theirs."
-    " Otherwise start it once with --rebuild"
-)
+_OUT_OF_ORDER: Final = "its records are out of order"
 
 _decode_sums = msgspec.msgpack.Decoder(dict[int, int]).decode
 
@@ -62,7 +60,7 @@ def _path(key: bytes) -> list[bytes]:
 
 
 def _raise_damaged(what: str) -> NoReturn:
-    raise DamagedCatalog(f"the balancer's catalog is damaged: {what}. {_REMEDY}")
+    raise DamagedCatalog(f"the balancer's catalog is damaged: {what}")
 
 
 def _opened(key: bytes, sealed: bytes) -> bytes:
@@ -105,7 +103,7 @@ class LmdbRows:
             after, sealed = cursor.item()
             _opened(after, sealed)
         if not before < key <= after:
-            _raise_damaged("its records are out of order")
+            _raise_damaged(_OUT_OF_ORDER)
         self._gaps[key[0]] = before, after
         return has_next
 
@@ -119,12 +117,14 @@ class LmdbRows:
         """Read from one level of the trie. All keys, also those of the result, are relative to that level."""
         found: list[Row] = []
         first = space + (start[:_PIECE_BYTES] + b"\0" if len(start) > _PIECE_BYTES else start)
-        stored_end, skipped = space + end, len(space)
+        stored_end, skipped, previous = space + end, len(space), b""
         while len(found) < limit and self._seek(first):
             for stored_key, sealed in islice(self._cursor, limit - len(found)):
                 if crc32(sealed, crc32(stored_key)) != _INTACT:
                     _raise_damaged(_BAD_CHECKSUM)
-                if stored_key >= stored_end:
+                if stored_key <= previous:
+                    _raise_damaged(_OUT_OF_ORDER)
+                if (previous := stored_key) >= stored_end:
                     return found
                 if len(key := stored_key[skipped:]) > _PIECE_BYTES:
                     break
@@ -174,6 +174,13 @@ class LmdbRows:
         """Return the running sum of each table that has rows, by the first byte of its keys."""
         raw = self.get(_SUMS)
         return {table: total for table, total in _decode_sums(raw).items() if total} if raw else {}
+
+    def verify_header(self) -> None:
+        """Raise DamagedCatalog if a row is missing from the small tables with which a catalog is opened."""
+        sums = self.sums()
+        for table in (HEADER, SERVERS, TOTALS, UNAPPLIED):
+            if sum(_checksum(*row) for row in scan(self, table)) != sums.get(table[0], 0):
+                _raise_damaged(f"records are missing from the table {table.decode()!r}")
 
     def verified(self) -> Iterator[list[Row]]:
         """Yield all rows in batches. Raise DamagedCatalog at the end if a table does not match its sum."""

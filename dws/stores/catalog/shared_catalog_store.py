@@ -77,6 +77,8 @@ class SharedLmdbCatalogStore(LmdbCatalogStore):
 
     def _apply_entries(self, header: Header, entries: Sequence[LogEntry]) -> CatalogHead:
         """Apply log entries, and return the catalog's header after them."""
+        # From now on, the other balancers have the second copy.
+        self._archiving.discard()
         for entry in entries:
             if (entry.epoch, entry.nonce) != (header.fields.epoch, header.fields.nonce):
                 header.start(entry.cluster, entry.epoch, entry.nonce)

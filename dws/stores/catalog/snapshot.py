@@ -5,7 +5,7 @@ keys. An empty list ends the stream, so a truncated one is never taken for a sma
 """
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 from itertools import chain
 from pathlib import Path
@@ -14,11 +14,13 @@ from typing import Final
 import msgspec
 
 from dws.balancer.metadata.tables import Row, ScratchTables
-from dws.errors import IntegrityError
+from dws.errors import IntegrityError, TimedOut
 from dws.protocol.messages import encode
+from dws.stores.catalog.building import logged
 from dws.stores.catalog.catalog_file import CatalogFile, FileView
 from dws.stores.catalog.checked_records import checked_record, read_checked
 from dws.stores.catalog.lmdb_rows import LmdbRows
+from dws.stores.store_directory import sync_file
 
 SIGNATURE: Final = b"dws catalog snapshot 5\n"
 _LMDB_MAGIC: Final = (0xBEEFC0DE).to_bytes(4, sys.byteorder)
@@ -31,6 +33,17 @@ def snapshot_of(rows: LmdbRows) -> Iterator[bytes]:
     yield SIGNATURE
     for number, batch in enumerate(chain(rows.verified(), [[]]), 1):
         yield checked_record(SIGNATURE, number, encode(batch))
+
+
+def write_snapshot(rows: LmdbRows, target: Path, is_wanted: Callable[[], bool] = lambda: True) -> None:
+    """Write and sync a snapshot. Raises DamagedCatalog, or TimedOut once `is_wanted` returns False."""
+    with target.open("wb") as file:
+        for part in snapshot_of(rows):
+            if not is_wanted():
+                raise TimedOut("the snapshot was cancelled")
+            file.write(part)
+        file.flush()
+        sync_file(file.fileno(), target)
 
 
 def is_snapshot(file: Path) -> bool:
@@ -55,8 +68,12 @@ def read_snapshot(file: Path) -> Iterator[Row]:
 
 def unpack_snapshot(file: Path, target: Path) -> None:
     """Write a new, synced catalog file with the rows of a snapshot."""
+    write_catalog(read_snapshot(file), target)
+
+
+def write_catalog(rows: Iterable[Row], target: Path) -> None:
     with closing(CatalogFile(target)) as catalog_file:
         tables = ScratchTables(FileView(catalog_file))
-        for key, value in read_snapshot(file):
+        for key, value in logged(rows, 0, "writing the catalog"):
             tables.put(key, value)
         tables.write_all()

@@ -1,0 +1,76 @@
+"""Writes a new snapshot when a single balancer's archive is missing or damaged, or has a long log."""
+
+import logging
+import time
+from collections.abc import Callable
+from typing import Final
+
+from dws.errors import Full
+from dws.protocol.limits import MIB
+from dws.stores.catalog.archive import Archive
+from dws.stores.catalog.catalog_store import LmdbCatalogStore
+from dws.stores.catalog.checks import archive_problem, renew_snapshot
+from dws.stores.preallocation import is_out_of_space, used_bytes
+from dws.stores.repairs import report_repair
+from dws.stores.store_directory import free_disk_bytes
+
+_log = logging.getLogger("dws.balancer")
+
+#: The log may grow to the size of the snapshot, or to this size. That bounds the time of a repair.
+_LOG_MIN_BYTES: Final = 16 * MIB
+#: A snapshot leaves this much of the disk to the pages.
+_LEFT_FREE_BYTES: Final = 64 * MIB
+_AFTER_FULL_S: Final = 600.0
+
+
+class ArchiveUpkeep:
+    """One thread at a time may use this."""
+
+    def __init__(self, store: LmdbCatalogStore) -> None:
+        self._store = store
+        self._archive = Archive(store.path)
+        self._snapshot_bytes = self._archive.snapshot.stat().st_size if self._archive.snapshot.exists() else 0
+        self._retry_at = 0.0
+        self._is_begun = len(self._archive.log_numbers()) > 1
+        """True if the last snapshot was interrupted after the log had moved on to a new file."""
+
+    def needs_snapshot(self, now: float) -> bool:
+        """This does no I/O."""
+        if now < self._retry_at or self._store.is_short:
+            return False
+        if (at := self._store.archived) is None or self._is_begun or not self._snapshot_bytes:
+            return True
+        return at.offset > max(self._snapshot_bytes, _LOG_MIN_BYTES)
+
+    def maintain_now(self) -> None:
+        """Do the work in this thread, so that a small catalog has an archive before its first write."""
+
+        def write_snapshot() -> None:
+            with self._store.file.rows() as rows:
+                renew_snapshot(self._store.path, rows)
+
+        self.maintain(lambda: archive_problem(self._store.path), write_snapshot)
+
+    def maintain(self, find_problem: Callable[[], str], write_snapshot: Callable[[], None]) -> bool:
+        """Check the archive, and renew it if necessary. Return True if a snapshot was written."""
+        store, now = self._store, time.monotonic()
+        problem = find_problem() if store.archived and self._snapshot_bytes else ""
+        if not (problem or self.needs_snapshot(now)):
+            return False
+        try:
+            if free_disk_bytes(store.path) < used_bytes(store.file.environment) + _LEFT_FREE_BYTES:
+                raise Full("the disk is nearly full")
+            self._is_begun, self._snapshot_bytes = True, self._snapshot_bytes if store.archived else 0
+            store.rotate_archive()
+            write_snapshot()
+        except (Full, OSError) as error:
+            if not (isinstance(error, Full) or is_out_of_space(error, store.path)):
+                raise
+            _log.warning("cannot renew the second copy of the catalog in %s: %s", self._archive.path, error)
+            self._retry_at = now + _AFTER_FULL_S
+            return False
+        if store.archived:
+            self._is_begun, self._snapshot_bytes = False, self._archive.snapshot.stat().st_size
+            if problem:
+                report_repair(store.path, f"the catalog's second copy was written again, because {problem}")
+        return True

@@ -1,0 +1,54 @@
+"""Checks a starting balancer's catalog, and replaces a damaged one. It stays until its successor is ready."""
+
+import logging
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+
+import lmdb
+
+from dws.errors import DwsError, Refused
+from dws.stores.catalog import freshness
+from dws.stores.catalog.checks import check_at_start
+from dws.stores.catalog.findings import clear_findings, damage_in, finding, record_finding
+from dws.stores.catalog.repair import repair_from_archive, repair_from_rows
+from dws.stores.repairs import report_repair
+from dws.stores.store_directory import DirectoryLock
+
+_log = logging.getLogger("dws.balancer")
+
+
+def repair_if_damaged(directory: Path, copy_from_leader: Callable[[], bool] | None = None) -> None:
+    """Raises Refused if no exact repair is possible. `copy_from_leader` returns False if there is none."""
+    with closing(DirectoryLock(directory)):
+        if not (reason := finding(directory) or _check(directory)):
+            clear_findings(directory)
+            return
+        freshness.revoke(directory)
+    _log.warning("repairing the catalog in %s: %s", directory, reason)
+    if repair_from_archive(directory):
+        source = "its snapshot and the decisions since"
+    elif copy_from_leader is not None and copy_from_leader():
+        source = "the leading balancer"
+    elif repair_from_rows(directory):
+        source = "its own records"
+    else:
+        remedy = (
+            "Start the other balancers. If they are lost, run this one alone, once with --rebuild"
+            if copy_from_leader
+            else "If the cluster has a second host, run `dws host recover` there. Otherwise start once with"
+            " --rebuild"
+        )
+        raise Refused(f"the catalog in {directory} is damaged, and no intact copy is at hand. {remedy}")
+    report_repair(directory, f"the catalog was restored from {source} ({reason})")
+
+
+def _check(directory: Path) -> str:
+    try:
+        check_at_start(directory)
+    except (DwsError, lmdb.Error) as error:
+        if not (reason := damage_in(error)):
+            raise
+        record_finding(directory, reason)
+        return reason
+    return ""
