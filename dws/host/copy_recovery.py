@@ -5,6 +5,7 @@ carries it out at its next start, and repeats that after a crash.
 """
 
 import logging
+import time
 from contextlib import closing
 from functools import partial
 from typing import Final
@@ -14,10 +15,12 @@ import lmdb
 from dws.balancer.metadata.tables import DamagedCatalog
 from dws.errors import Refused
 from dws.host.directory import HostDirectory
+from dws.primitives.stored_times import is_misdated
 from dws.protocol.limits import MIB
+from dws.runtime.isolation import ChildCrashed, IsolatedProcess
 from dws.stores.atomic_files import write_atomic
 from dws.stores.catalog import freshness
-from dws.stores.catalog.copy_store import CopyStore
+from dws.stores.catalog.copy_store import CopyStore, promote_checked
 from dws.stores.catalog.shared_catalog_store import install_copy
 from dws.stores.store_directory import CATALOG_NAME, sync_directory
 
@@ -28,7 +31,8 @@ _REQUEST_NAME: Final = "promote"
 
 def prefers_copy(directory: HostDirectory, has_catalog: bool) -> bool:
     """Return True if the copy is the host's newest catalog. `has_catalog` is True if its balancer has one."""
-    is_newer = freshness.confirmed_at(directory.catalog_copy) > freshness.confirmed_at(directory.balancer)
+    copy_at, own_at = map(freshness.confirmed_at, (directory.catalog_copy, directory.balancer))
+    is_newer = copy_at > own_at and not (own_at and is_misdated(copy_at, time.time()))
     return CopyStore.exists(directory.catalog_copy) and (is_newer or not has_catalog)
 
 
@@ -47,9 +51,9 @@ def promote_copy(directory: HostDirectory) -> bool:
     if not (path / _REQUEST_NAME).exists():
         return False
     try:
-        with closing(CopyStore(path)) as store:
-            store.promote()
-    except (lmdb.Error, DamagedCatalog) as error:
+        with closing(IsolatedProcess()) as child:
+            child.call(promote_checked, path)
+    except (lmdb.Error, DamagedCatalog, ChildCrashed) as error:
         remedy = "move that directory away, and start this host once with --rebuild"
         raise Refused(f"cannot recover from the catalog in {path}: {error}; {remedy}") from error
     # The balancer's directory may be on another disk.

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from dws.host.roster import Roster, Turn
 from dws.protocol.config import Config
 from dws.settings.declarations import DECLARED
+from dws.settings.resolution import SETTINGS
 from dws.stores.etcd import NO_PEERS
 from dws.supervisor.node_group import BALANCER, GATEWAY, WEBSERVER
 
@@ -31,14 +32,15 @@ LOCAL_CONFIG: Final = (
     "quota_bytes", "free_reserve", "set_aside_bytes", "staged_memory_bytes", "staged_memory_peer_bytes",
     "write_queue_bytes", "copy_credit_bytes", "copies_at_once",
 )  # fmt: skip
-_ONLY_FOR_WEBSERVERS: Final = ("disk_check_s", "scrub_bytes_s", "scrub_every_s", "verify_bytes_s", "walk_s")
+_ONLY_FOR_WEBSERVERS: Final = ("disk_check_s", "verify_bytes_s", "walk_s")
+_FOR_SCRUBBERS: Final = ("scrub_bytes_s", "scrub_every_s")
 #: Running nodes read these from files that the agent writes.
 _LIVE_CONFIG: Final = ("copies", "last_known_s")
 _READ_AT_START: Final = [it for it in Config.__struct_fields__ if it not in (*LOCAL_CONFIG, *_LIVE_CONFIG)]
 #: The shared fields of `Config` that each role reads. A change restarts only the nodes that read the field.
 _CONFIG_READ_BY: Final = {
     BALANCER: frozenset(_READ_AT_START).difference(_ONLY_FOR_WEBSERVERS),
-    WEBSERVER: frozenset({*_ONLY_FOR_WEBSERVERS, "beat_s", "period_s", "stage_idle_s"}),
+    WEBSERVER: frozenset({*_ONLY_FOR_WEBSERVERS, *_FOR_SCRUBBERS, "beat_s", "period_s", "stage_idle_s"}),
 }
 #: The shared settings that nodes read only at their start.
 RESTARTING_KEYS: Final = (*GATEWAY_KEYS, *(f"config.{name}" for name in _READ_AT_START))
@@ -111,3 +113,9 @@ def gateway_values(settings: Mapping[str, str]) -> dict[str, object]:
 def config_pairs(settings: Mapping[str, str]) -> dict[str, str]:
     """Return the shared fields of `Config` by name. Those that only a newer version has are left out."""
     return {name: settings[key] for name in Config.__struct_fields__ if (key := f"config.{name}") in settings}
+
+
+def scrub_config(settings: Mapping[str, str]) -> Config:
+    """Return a `Config` with the shared settings of the scrubbers, and defaults otherwise."""
+    pairs = {name: text for name, text in config_pairs(settings).items() if name in _FOR_SCRUBBERS}
+    return Config(**{name: SETTINGS[f"config.{name}"].parse(text) for name, text in pairs.items()})

@@ -9,7 +9,13 @@ from contextlib import closing
 from pathlib import Path
 from typing import Final
 
+import lmdb
+
+from dws.errors import DwsError
 from dws.protocol.limits import MIB
+from dws.runtime.isolation import IsolatedProcess
+from dws.stores.catalog.archive import Archive
+from dws.stores.catalog.findings import damage_in, record_finding
 from dws.stores.catalog.shared_catalog_store import (
     COPY_NAME,
     REPLACED_NAME,
@@ -25,6 +31,13 @@ FIRST: Final = balancer_name(1)
 def adopt_newest(data: Path) -> str:
     """Give the first balancer a copy of the newest page catalog of any balancer under `data`. Return the
     source balancer's name, or "" if no copy was needed."""
+    if _has_archive(data):
+        return ""
+    with closing(IsolatedProcess()) as child:
+        return child.call(_adopt_newest, data)
+
+
+def _adopt_newest(data: Path) -> str:
     here = _catalogs(data)
     newest = max(here, key=_progress, default=data / FIRST)
     if newest.name == FIRST or (data / FIRST in here and _progress(newest) == _progress(data / FIRST)):
@@ -46,8 +59,24 @@ def last_ran_alone(data: Path) -> bool:
     are outdated."""
     if not SharedLmdbCatalogStore.exists(data / FIRST):
         return False
-    with closing(SharedLmdbCatalogStore(data / FIRST)) as store:
-        return not store.position.log
+    try:
+        with closing(IsolatedProcess()) as child:
+            return _has_archive(data) or not child.call(_follows_log, data / FIRST)
+    except (DwsError, lmdb.Error) as error:
+        if not (reason := damage_in(error)):
+            raise
+        record_finding(data / FIRST, reason)
+        return False
+
+
+def _has_archive(data: Path) -> bool:
+    """Only a single balancer keeps an archive."""
+    return Archive(data / FIRST).snapshot.exists()
+
+
+def _follows_log(directory: Path) -> bool:
+    with closing(SharedLmdbCatalogStore(directory)) as store:
+        return bool(store.position.log)
 
 
 def retire_other_catalogs(data: Path) -> None:

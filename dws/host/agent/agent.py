@@ -46,7 +46,8 @@ from dws.host.report import HostReport
 from dws.host.roster import VOTERS, Host, HostState, Roster
 from dws.host.roster_store import RosterStore
 from dws.sdk.client import Client
-from dws.stores.store_directory import CATALOG_NAME, if_space
+from dws.stores.catalog.catalog_store import LmdbCatalogStore
+from dws.stores.store_directory import if_space
 from dws.supervisor.options import address
 from patterns.address import Address
 from patterns.zeromq import interrupts
@@ -290,7 +291,7 @@ def _own_changes(directory: HostDirectory, options: HostOptions, roster: Roster,
 
 def _has_lost_catalog(directory: HostDirectory) -> bool:
     """Return True if the balancer has no catalog and may not create one. It may do so only once."""
-    if (directory.balancer / CATALOG_NAME).exists():
+    if LmdbCatalogStore.exists(directory.balancer):
         directory.founding_file.unlink(missing_ok=True)
         return False
     return not directory.founding_file.exists()

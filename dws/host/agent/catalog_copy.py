@@ -11,24 +11,26 @@ from functools import partial
 from typing import Final
 
 import lmdb
-import msgspec
 
-from dws.balancer.metadata.tables import DamagedCatalog
 from dws.errors import BadRequest, DwsError, Refused, Stale
+from dws.host.agent.copy_process import CopyProcess
 from dws.host.agent.output import FailureLog
 from dws.host.copy_recovery import cancel_promotion
 from dws.host.directory import HostDirectory
 from dws.host.roster import Host, HostState, Roster
+from dws.host.shared_settings import scrub_config
 from dws.nodes.catalog_snapshots import OLD_LEADER_RETRY_S, NodeRequests, fetch_catalog
+from dws.primitives.stored_times import credible
 from dws.primitives.versions import is_at_least
 from dws.protocol.messages import Error, Follow, Followed
 from dws.runtime.endpoints import SERVERS_OFFSET, with_offset
 from dws.runtime.processes import Backoff
 from dws.stores.catalog import freshness
 from dws.stores.catalog.copy_store import CopyStore
+from dws.stores.catalog.findings import damage_in
 from dws.stores.catalog.shared_catalog_store import REPLACED_NAME, install_copy
-from dws.stores.interface import LogEntry
 from dws.stores.preallocation import is_out_of_space
+from dws.stores.repairs import report_repair
 from patterns.zeromq.curve import Secure
 
 _log = logging.getLogger("dws.host")
@@ -42,8 +44,6 @@ _TIMEOUT_MIN_S: Final = 1.5
 _TIMEOUT_MAX_S: Final = 6.0
 #: A copy is reported as behind after this long.
 _BEHIND_S: Final = 15.0
-
-_decode_entry = msgspec.msgpack.Decoder(LogEntry).decode
 
 
 def last_known_hosts(roster: Roster) -> tuple[str, ...]:
@@ -61,13 +61,15 @@ class CatalogCopy:
     def __init__(
         self, directory: HostDirectory, secure: Secure | None, situation: Callable[[], tuple[Roster, Host]]
     ) -> None:
+        self._settings: dict[str, str] = {}
         self._directory = directory
         self._path = directory.catalog_copy
         self._secure = secure
         self._situation = situation
         self._requests: NodeRequests | None = None
-        self._store: CopyStore | None = None
+        self._store: CopyProcess | None = None
         self._needs_snapshot = False
+        self._damage = ""
         self._is_current = False
         self._turn = 0
         self._timeout_s = _TIMEOUT_MIN_S
@@ -94,7 +96,10 @@ class CatalogCopy:
                 pause_s = self._retire() if host.runs_balancer else self._follow(roster, host)
             except (DwsError, OSError, lmdb.Error) as error:
                 self._reason = str(error)
-                is_unusable = isinstance(error, lmdb.Error | Refused | DamagedCatalog)
+                if damage := damage_in(error):
+                    self._damage, pause_s = damage, _RETRY_S
+                    freshness.revoke(self._path)
+                is_unusable = damage or isinstance(error, lmdb.Error | Refused)
                 if is_unusable and not is_out_of_space(error, self._path):
                     self._needs_snapshot = True
                 self.close()
@@ -112,8 +117,8 @@ class CatalogCopy:
         """Delete the copy as soon as this host's balancer has a newer catalog."""
         self.close()
         self._worked_at = time.monotonic()
-        confirmed_at = freshness.confirmed_at
-        if self._path.exists() and confirmed_at(self._directory.balancer) > confirmed_at(self._path):
+        copy_at = credible(freshness.confirmed_at(self._path), time.time())
+        if self._path.exists() and freshness.confirmed_at(self._directory.balancer) > copy_at:
             freshness.revoke(self._path)
             shutil.rmtree(self._path)
         return _IDLE_S
@@ -121,6 +126,9 @@ class CatalogCopy:
     def _follow(self, roster: Roster, host: Host) -> float:
         if not (balancers := roster.balancers):
             return _IDLE_S
+        before, self._settings = self._settings, roster.settings
+        if before != self._settings and scrub_config(before) != scrub_config(self._settings):
+            self.close()
         endpoint = with_offset(balancers[self._turn % len(balancers)], SERVERS_OFFSET)
         reply = self._poll(endpoint, host)
         if isinstance(reply, Followed):
@@ -140,7 +148,9 @@ class CatalogCopy:
     def _poll(self, endpoint: str, host: Host) -> object:
         if self._store is None and not self._needs_snapshot and CopyStore.exists(self._path):
             cancel_promotion(self._directory)
-            self._store = CopyStore(self._path)
+            self._store = CopyProcess(self._path, scrub_config(self._settings))
+        if self._store is not None:
+            self._store.scrubber.poll(time.monotonic())
         self._requests = self._requests or NodeRequests(self._secure)
         head = self._store.head if self._store else None
         position = (head.epoch, head.nonce, head.decision) if head else (0, 0, 0)
@@ -159,7 +169,7 @@ class CatalogCopy:
         assert self._store is not None
         received_at, was_current = time.time(), self._is_current
         self._reason = "its disk or its network is too slow"
-        self._store.follow([*map(_decode_entry, reply.entries)], reply.horizon)
+        self._store.follow(reply.entries, reply.horizon)
         self._is_current = reply.horizon is not None
         if self._is_current:
             freshness.confirm(self._path, received_at)
@@ -182,4 +192,7 @@ class CatalogCopy:
             self._snapshot_at = time.monotonic() + self._snapshot_backoff.after(-wait_s)
         self._needs_snapshot = False
         _log.info("copied the catalog from %s", endpoint)
+        if self._damage:
+            report_repair(self._path, f"the copy of the catalog was fetched again ({self._damage})")
+            self._damage = ""
         return 0.0
