@@ -6,7 +6,7 @@ import threading
 import time
 from collections import Counter
 from contextlib import closing
-from http.client import HTTPConnection, HTTPException
+from http.client import HTTPConnection, HTTPException, IncompleteRead
 from typing import NamedTuple
 
 WAIT_MAX_S = 3.0
@@ -28,12 +28,13 @@ class Page(NamedTuple):
 
 
 class Response(NamedTuple):
-    """A response, or with status 0 the text of a connection error."""
+    """A response, or with status 0 the text of a connection error and the `partial` body before it."""
 
     status: int
     body: bytes
     is_last_known: bool = False
     wait_s: float = 0.0
+    partial: bytes = b""
 
 
 def visit(url: str, page: Page, *, signs_in: bool = False) -> Response:
@@ -45,7 +46,8 @@ def visit(url: str, page: Page, *, signs_in: bool = False) -> Response:
             response = connection.getresponse()
             found = response.status, response.read(), "dws-last-known" in response.headers
         except (OSError, HTTPException) as error:
-            found = 0, repr(error).encode(), False
+            partial = error.partial if isinstance(error, IncompleteRead) else b""
+            return Response(0, repr(error).encode(), False, time.monotonic() - began_at, partial)
     return Response(*found, time.monotonic() - began_at)
 
 
@@ -101,12 +103,21 @@ class Visitors:
         self._stopped = threading.Event()
         self._reader = threading.Thread(target=self._read_public, args=[public], daemon=True)
         self._reader.start()
-        for page in protected:
-            threading.Thread(target=self._read_protected, args=[page], daemon=True).start()
+        self._others = [
+            threading.Thread(target=self._read_protected, args=[it], daemon=True) for it in protected
+        ]
+        for thread in self._others:
+            thread.start()
 
     def stop(self) -> None:
         self._stopped.set()
         self._reader.join()
+
+    def stop_and_wait(self) -> None:
+        """Stop, and also wait for the last visits to the protected pages."""
+        self.stop()
+        for thread in self._others:
+            thread.join()
 
     def _read_public(self, public: list[Page]) -> None:
         turns = itertools.count()
