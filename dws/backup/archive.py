@@ -243,6 +243,7 @@ class WritableArchive(Archive, BackupWriter):
         return head, end
 
     def finish(self, head: BackupHeader, end: BackupFooter) -> str:
+        backup = self._new_name(end)
         with self._draft.open("r+b") as file:
             file.write(msgspec.json.encode(head))  # it has the same length in every format
             file.seek(0, os.SEEK_END)
@@ -250,7 +251,6 @@ class WritableArchive(Archive, BackupWriter):
         self._flush()
         # Sync every folder, because the backup may use objects that an interrupted run has added.
         _sync([*self._objects.iterdir(), self._objects, self._draft])
-        backup = self._new_name()
         self._draft.replace(self._manifest(backup))
         _sync([self._manifests])
         return backup

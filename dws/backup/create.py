@@ -33,13 +33,14 @@ from dws.backup.base.manifest import (
     is_tied_to_cluster,
 )
 from dws.backup.base.reporter import Reporter
-from dws.backup.base.retention import Retention
+from dws.backup.base.retention import PAUSE_MAX_S, Retention
 from dws.backup.baseline import baseline_for, describe_loss
 from dws.backup.locked_versions import locked_buckets, versions_to_save
 from dws.backup.missing_blobs import IncompleteSite, SiteBlobs, incomplete_site
 from dws.backup.stores.interface import StoreError
 from dws.errors import Conflict, DwsError, IntegrityError, NotFound, Refused, Unavailable
 from dws.primitives.grouping import grouped
+from dws.primitives.stored_times import is_misdated
 from dws.protocol.limits import BATCH_MAX_PAGES
 from dws.protocol.messages import ObjectLock, Record
 from dws.protocol.names import ROSTER_PAGE, TENANCY_PREFIXES, format_version, parse_version
@@ -133,7 +134,7 @@ def back_up(
         Conflict: The target's newest backup comes from another cluster, or from another copy of this one.
     """
     standing = admit(client, archive, reporter, command)
-    keep = keep and standing.sparing(keep, time.time())
+    keep = keep and standing.sparing(keep, _cautious_time(archive))
     missing = archive.missing() or ([previous] if previous > max(archive.backups(), default="") else [])
     archive.prepare(reporter, verify=verify)
     saver = _Saver(client, archive, reporter)
@@ -153,18 +154,26 @@ def back_up(
     # Object Lock is extended first, so that a failure to prune cannot let it expire.
     archive.protect(reporter)
     reporter.begin("delete old backups", unit="line")
-    deleted, prune_error = 0, ""
+    deleted, prune_error, is_prune_refused = 0, "", False
     try:
         with archive.checks.attempt("pruning"):
             deleted = archive.keep(keep) if keep and is_accepted and not archive.checks.failed else 0
+            if keep and not is_accepted:
+                is_prune_refused = keep.kept(archive.backups(), archive.time_of) != set(archive.backups())
     except IntegrityError as error:
         prune_error = str(error)
-    has_surplus = keep is not None and keep.kept(archive.backups()) != set(archive.backups())
     return BackupResult(
         name, end, archive.new_bytes, missing, archive.unrepaired(), saver.incomplete, loss, deleted,
-        is_prune_refused=has_surplus and not is_accepted, prune_error=prune_error,
+        is_prune_refused=is_prune_refused, prune_error=prune_error,
         failed_checks=archive.checks.problems, bucket=archive.bucket,
     )  # fmt: skip
+
+
+def _cautious_time(archive: BackupWriter) -> float:
+    """Return the Unix time, or that of the newest backup if the clock may have jumped ahead since."""
+    now = time.time()
+    last = archive.time_of(archive.chosen()).timestamp() if archive.backups() else now
+    return last if is_misdated(now, last, PAUSE_MAX_S) else now
 
 
 def prune(archive: BackupWriter, keep: Retention, *, force: bool) -> int:

@@ -10,14 +10,13 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
+from dws.primitives.stored_times import is_misdated
 from dws.tenancy.backup_schedule import Run, RunOptions, ScheduleState
 
 #: The delays after the first, second, ... failed attempt. After the last, the next day's backup follows.
 RETRY_DELAYS_S: Final = (60.0, 600.0, 3600.0, 4 * 3600.0)
 #: A process that reports no progress for this long is killed.
 HUNG_S: Final = 3600.0
-#: If a run is dated more than this far in the future, the clock was wrong, and a new backup is due.
-CLOCK_SKEW_S: Final = 3600.0
 #: The limits of the backoff for processes that fail without recording anything.
 _PAUSE_FIRST_S: Final = 1.0
 PAUSE_MAX_S: Final = 120.0
@@ -84,9 +83,8 @@ def _due_run(state: ScheduleState, keys: str, host: str, wall: float) -> Run | N
     if is_resumed(last):
         return again
     is_time = wall >= state.schedule.at.next_after(last.started_at)
-    is_misdated = wall < max(last.started_at, last.ended_at) - CLOCK_SKEW_S
     # After a key rotation, the earlier backups would bring back the old keys.
-    if request or is_time or is_misdated or last.keys != keys:
+    if request or is_time or is_misdated(max(last.started_at, last.ended_at), wall) or last.keys != keys:
         return new
     # The consent to prune was given for the cluster as it was, and hours may have passed.
     return replace(again, options=RunOptions(verify=last.options.verify)) if wall >= _retry_at(last) else None

@@ -26,7 +26,13 @@ def no_backoff(monkeypatch):
 
 @pytest.mark.parametrize(
     ("is_local", "is_alive", "age_s", "is_refused"),
-    [(True, True, 0, True), (True, False, 0, False), (False, False, 119, True), (False, False, 120, False)],
+    [
+        (True, True, 0, True),
+        (True, False, 0, False),
+        (False, False, 119, True),
+        (False, False, 120, False),
+        (False, False, -86_400, False),
+    ],
 )
 def test_a_lock_holds_until_it_is_stale_or_its_process_is_known_to_be_dead(
     is_local, is_alive, age_s, is_refused

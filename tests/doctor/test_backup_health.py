@@ -72,6 +72,8 @@ def health_at(hour, extras):
 #: The hour, the pages, the state, and the level of doctor's finding.
 CASES = {
     "no backup": (1, {}, "none", "notice"),
+    "misdated manual backup": (1, manual(good(50_000)), "old", "notice"),
+    "misdated schedule": (4, scheduled(good(3), set_hour=50_000), "ok", ""),
     "weekly manual backup": (7 * 24 + 5, manual(good(1)), "ok", ""),
     "manual backup long ago": (9000, manual(good(1)), "old", "notice"),
     "mistyped manual backup": (3, manual(good(1), bad(2)), "failed", "notice"),

@@ -103,7 +103,7 @@ def describe_dispute(archive: Backups) -> str:
         return ""
     backup, (_, takeover) = archive.chosen(), _newest_origin(archive)
     is_settled = takeover is not None and takeover.after >= dispute.backup
-    if is_settled or datetime.fromisoformat(backup).timestamp() > dispute.at + _DISPUTED_DAYS * _DAY_S:
+    if is_settled or archive.time_of(backup).timestamp() > dispute.at + _DISPUTED_DAYS * _DAY_S:
         return ""
     return (
         f"backup {backup} may come from a clone or a rehearsal: at"

@@ -12,6 +12,7 @@ from dws.backup.base.retention import Retention
 from dws.backup.base.side_checks import SideChecks
 from dws.client.download import Page
 from dws.errors import ConfigError, DwsError, IntegrityError
+from dws.primitives.stored_times import is_misdated
 from dws.runtime.spill import difference, spilled_set
 from dws.sdk.client import Client
 from dws.sdk.inputs.sources import SizedStream
@@ -80,6 +81,14 @@ class Backups(ABC):
         """Return the backups that something other than pruning has deleted, if the format can tell."""
         return []
 
+    def time_of(self, backup: str) -> datetime:
+        """Return what the clock showed when a backup was made. Its name may be later, to keep the order."""
+        try:
+            made_at = self.end(backup).made_at
+        except (IntegrityError, DamagedManifest):
+            made_at = 0  # the backup's own checks report damage, which must not affect the other backups
+        return datetime.fromtimestamp(made_at, UTC) if made_at else datetime.fromisoformat(backup)
+
     def chosen(self, at: str = "") -> str:
         """Return the newest backup, or the newest taken at or before the time `at`. Raises ConfigError."""
         backups = self.backups()
@@ -87,11 +96,12 @@ class Backups(ABC):
             raise ConfigError(f"{self.location} has no backup yet")
         if not at:
             return backups[-1]
-        until = _until(at)
-        by_then = [backup for backup in backups if backup <= until]
+        if (until := _until(at)) in backups:
+            return until
+        by_then = [(made, it) for it in backups if (made := self.time_of(it).strftime(_NAME)) <= until]
         if not by_then:
             raise ConfigError(f"{self.location} has no backup from {at} or earlier; oldest: {backups[0]}")
-        return by_then[-1]
+        return max(by_then)[1]
 
     def entries(self, backup: str) -> Iterator[BackupEntry]:
         """Yield the current pages of a backup. Raises DwsError if its manifest is damaged or incomplete."""
@@ -216,7 +226,8 @@ class BackupWriter(Backups):
         The last backup that has a page which a kept backup could not read stays too.
         """
         backups = self.backups()
-        kept = (Retention(last=retention) if isinstance(retention, int) else retention).kept(backups)
+        rule = Retention(last=retention) if isinstance(retention, int) else retention
+        kept = rule.kept(backups, self.time_of)
         kept |= set(self._last_with_unreadable(kept))
         old = [backup for backup in backups if backup not in kept]
         if old:
@@ -239,11 +250,15 @@ class BackupWriter(Backups):
         """Yield the current pages of a backup whose content is stored."""
         return (entry for entry in self.entries(backup) if self.has(entry.digest))
 
-    def _new_name(self) -> str:
-        backup = datetime.now(UTC).strftime(_NAME)
+    def _new_name(self, end: BackupFooter) -> str:
+        """Return the name for a new backup. If the name is misdated, record the time in the footer `end`."""
+        now = datetime.now(UTC)
+        backup = now.strftime(_NAME)
         # The new backup must sort last even if the clock went back, or `keep` would delete it.
         if backup <= (newest := max(self.backups(), default="")):
             backup = (datetime.fromisoformat(newest) + timedelta(seconds=1)).strftime(_NAME)
+        if is_misdated(datetime.fromisoformat(backup).timestamp(), now.timestamp()):
+            end.made_at = int(now.timestamp())
         return backup
 
 

@@ -102,6 +102,7 @@ class BackupFooter(Struct):
             an older version of the restore must not publish.
         position: The state of the cluster at the end of the backup, or None before dws 0.6.0.
         takeover: The target's latest takeover, if it has had one.
+        made_at: The Unix time of a backup whose name is misdated, or else 0.
     """
 
     pages: int
@@ -116,6 +117,7 @@ class BackupFooter(Struct):
     private: tuple[str, ...] = ()
     position: Position | None = None
     takeover: Takeover | None = None
+    made_at: int = 0
 
     def count(self, entry: BackupEntry) -> None:
         if entry.is_current:

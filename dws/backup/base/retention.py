@@ -1,9 +1,16 @@
 """The rule that decides which backups are kept."""
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from datetime import datetime
+from itertools import pairwise
+from typing import Final
 
 from msgspec import Struct
+
+from dws.primitives.stored_times import is_misdated
+
+#: A longer pause before the newest backup may be a clock that has jumped ahead.
+PAUSE_MAX_S: Final = 62 * 86_400
 
 
 class Retention(Struct, frozen=True):
@@ -19,12 +26,23 @@ class Retention(Struct, frozen=True):
     monthly: int = 0
     all_until: str = ""
 
-    def kept(self, backups: Iterable[str]) -> set[str]:
+    def kept(
+        self, backups: Iterable[str], time_of: Callable[[str], datetime] = datetime.fromisoformat
+    ) -> set[str]:
         """Return the names of the backups to keep. The newest one is always among them."""
         names = sorted(backups)
         kept = set(names[-max(self.last, 1) :]) | {name for name in names if name <= self.all_until}
+        times = {name: time_of(name) for name in names} if self.daily or self.weekly or self.monthly else {}
+        jumps = _count_jumps([at.timestamp() for at in times.values()])
         for count, period in ((self.daily, "%Y-%m-%d"), (self.weekly, "%G-%V"), (self.monthly, "%Y-%m")):
             if count:
-                newest = {datetime.fromisoformat(name).strftime(period): name for name in names}
-                kept.update(list(newest.values())[-count:])
+                newest = {at.strftime(period): name for name, at in times.items()}
+                # A period that a wrong clock has made up must not displace a real one.
+                kept.update(sorted(newest.values())[-count - min(jumps, count) :])
         return kept
+
+
+def _count_jumps(times: list[float]) -> int:
+    """Return how often the clock was set back between backups, plus one if it may be ahead at the last."""
+    may_be_ahead = len(times) > 1 and is_misdated(times[-1], times[-2], PAUSE_MAX_S)
+    return sum(is_misdated(earlier, later) for earlier, later in pairwise(times)) + may_be_ahead

@@ -22,6 +22,7 @@ from dws.backup.encrypted.layout import LOCKS, is_object, new_name
 from dws.backup.encrypted.metadata import MetadataStore
 from dws.backup.stores.interface import StoreError, StoreFull
 from dws.errors import IntegrityError
+from dws.primitives.stored_times import is_misdated
 
 STALE_S: Final = 120.0
 _RENEW_S: Final = 15.0
@@ -120,7 +121,7 @@ class WriterLock:
         if (now := locks.pop(self.name, time.time() if self._only_prunes else None)) is None:
             return "the store does not list this process's lock"
         for name, modified in locks.items():
-            if now - modified < STALE_S:
+            if now - modified < STALE_S and not is_misdated(modified, now):
                 try:
                     holder = self._metadata.get(name, Holder)
                 except IntegrityError:

@@ -240,12 +240,12 @@ class EncryptedWriter(EncryptedBackups, BackupWriter):
         self._packer.flush()
         self.new_bytes = self._packer.new_bytes
         packs = self._write_lists()
+        backup = self._new_name(end)
         snapshot = Snapshot(
             head.cluster, end, self._lists.runs, self._lists.lists, packs, self._metadata.key.key_file,
             self._roster, sorted(self._bad_packs),
         )  # fmt: skip
         self._check_uploads(snapshot)
-        backup = self._new_name()
         self._metadata.put(SNAPSHOTS + backup, snapshot)
         self._sizes[SNAPSHOTS + backup] = 0  # in case the store cannot be listed again
         with self.checks.attempt(_READ_BACK):

@@ -93,8 +93,10 @@ def _back_up(
 ) -> BackupResult:
     # All of today's backups stay. Otherwise a key rotation after a break-in would delete the last good one.
     today = datetime.now(UTC).date()
-    earlier = sum(datetime.fromisoformat(name).date() >= today for name in writer.backups())
-    keep = Retention(earlier + 1, schedule.keep_daily, schedule.keep_weekly, schedule.keep_monthly)
+    recent = [name for name in writer.backups() if datetime.fromisoformat(name).date() >= today]
+    with writer.checks.attempt("reading the times of the backups"):
+        recent = [name for name in recent if writer.time_of(name).date() >= today]
+    keep = Retention(len(recent) + 1, schedule.keep_daily, schedule.keep_weekly, schedule.keep_monthly)
     force_prune = options.force_prune
     previous = last_scheduled_backup(client, schedule.target, schedule.cluster)
     result = back_up(

@@ -139,7 +139,7 @@ def _prune(client: Client, archive: BackupWriter, keep: Retention, command: str,
     standing = standing_of(client, archive)
     standing.check(command)
     sparing = keep if force else standing.sparing(keep, time.time())
-    if sparing.kept(archive.backups()) != keep.kept(archive.backups()):
+    if sparing.kept(archive.backups(), archive.time_of) != keep.kept(archive.backups(), archive.time_of):
         output.warn("the backups from before the recent takeover stay; add --force-prune to delete them")
     return prune(archive, sparing, force=force)
 

@@ -63,6 +63,8 @@ def list_backups(session: Session, archive: BackupReader) -> int:
         output.data(output.table(["backup", ">pages", ">bytes", ">locked versions", ">left out"], rows))
         output.say("backups do not include history, except for older versions that are locked")
         for name, end in backups.items():
+            if end.made_at:
+                output.say(f"backup {name} was made, by its clock, at {output.time_text(end.made_at)} UTC")
             if end.unreadable:
                 output.warn(f"backup {name} lacks {output.counted(end.unreadable, 'unreadable version')}")
     return exits.OK if len(backups) == len(names) else exits.CONFLICT

@@ -11,6 +11,7 @@ from typing import Final
 from msgspec import Struct
 
 from dws.doctor.rules.findings import Finding, notice, problem
+from dws.primitives.stored_times import credible
 from dws.primitives.units import period_text
 from dws.protocol.messages import ClusterStatus, PageStat
 from dws.tenancy.backup_results import (
@@ -80,8 +81,8 @@ def backup_health(status: ClusterStatus, pages: Sequence[PageStat | None], now: 
     scheduled, manual = results_in(scheduled_page, status.cluster), results_in(manual_page, status.cluster)
     state = ScheduleState.of(status.cluster, *state_pages)
     if state.schedule is None:
-        last_good = _newest([scheduled.last_good, manual.last_good])
-        return _without_schedule(_newest([scheduled.last, manual.last]), last_good, now)
+        last_good = _newest([scheduled.last_good, manual.last_good], now)
+        return _without_schedule(_newest([scheduled.last, manual.last], now), last_good, now)
     running = state.last_run if state.last_run and not state.last_run.ended_at else None
     return _with_schedule(state.schedule, scheduled, running, now)
 
@@ -113,8 +114,7 @@ def _with_schedule(
     schedule: BackupSchedule, results: LatestResults, running: Run | None, now: float
 ) -> BackupHealth:
     last, last_good = results.last, results.last_good
-    # A time in the future comes from a wrong clock, and must not postpone the alarm.
-    times = [it for it in (schedule.set_at, last.finished_at if last else 0) if 0 < it <= now + _HOUR_S]
+    times = [it for it in (schedule.set_at, last.finished_at if last else 0) if credible(it, now)]
     due_at = schedule.at.next_after(max(times, default=now - _DAY_S - _START_WITHIN_S))
     parts = list(_results_text("scheduled backup", last, last_good, now)) if last else []
     if now > due_at + (_END_WITHIN_S if running else _START_WITHIN_S):
@@ -122,7 +122,7 @@ def _with_schedule(
         parts.insert(0, f"the backup to {schedule.target} is overdue by {_duration_text(now - due_at)}")
     elif last and last.error:
         state = BackupState.FAILED
-    elif last and _counts_for(schedule, last):
+    elif last and _counts_for(schedule, last, now):
         state = BackupState.OK
     else:
         state = BackupState.PENDING
@@ -133,9 +133,10 @@ def _with_schedule(
     return BackupHealth(state, text, True, last, last_good, _age_s(last_good, now), due_at, bucket)
 
 
-def _counts_for(schedule: BackupSchedule, run: RunResult) -> bool:
+def _counts_for(schedule: BackupSchedule, run: RunResult, now: float) -> bool:
     """Return True if a run ended after the schedule was set, or up to a day earlier with the same target."""
-    return run.finished_at >= schedule.set_at - (_DAY_S if run.target == schedule.target else 0)
+    set_at = credible(schedule.set_at, now)
+    return run.finished_at >= set_at - (_DAY_S if run.target == schedule.target else 0)
 
 
 def _without_schedule(last: RunResult | None, last_good: RunResult | None, now: float) -> BackupHealth:
@@ -144,7 +145,7 @@ def _without_schedule(last: RunResult | None, last_good: RunResult | None, now: 
     elif last.error:
         state = BackupState.FAILED
     else:
-        state = BackupState.OLD if now - last.finished_at > _OLD_AFTER_S else BackupState.OK
+        state = BackupState.OLD if now - credible(last.finished_at, now) > _OLD_AFTER_S else BackupState.OK
     parts = list(_results_text("backup", last, last_good, now)) if last else ["no backup is recorded"]
     text = "; ".join([*parts, "there is no schedule"])
     return BackupHealth(state, text, False, last, last_good, _age_s(last_good, now))
@@ -160,8 +161,8 @@ def _results_text(noun: str, last: RunResult, last_good: RunResult | None, now: 
         yield f"the last success was {_duration_text(now - last_good.finished_at)} ago"
 
 
-def _newest(runs: Iterable[RunResult | None]) -> RunResult | None:
-    return max(filter(None, runs), key=lambda run: run.finished_at, default=None)
+def _newest(runs: Iterable[RunResult | None], now: float) -> RunResult | None:
+    return max(filter(None, runs), key=lambda run: credible(run.finished_at, now), default=None)
 
 
 def _age_s(run: RunResult | None, now: float) -> float | None:
