@@ -470,7 +470,7 @@ class Batches:
         memory_s = max(0.0, batch.deadline - now) + self._config.batch_memory_s
         for name, record in batch.records.items():
             # The catalog is the authority for the replica count and the expiry time.
-            end = batch.pages[name].expires or expires
+            end = self._expiry.checked(name, own, now) if (own := batch.pages[name].expires) else expires
             if (record.copies, record.expires) != (batch.copies_asked, end):
                 batch.records[name] = replace(record, copies=batch.copies_asked, expires=end)
         puts = [*batch.records.values(), *batch.renewed.values()]

@@ -20,6 +20,8 @@ from dws.balancer.history.guards import GUARDS_PER_STEP, Write, is_needed
 from dws.balancer.metadata.catalog import Catalog
 from dws.protocol.effects import Effects, Log
 from dws.protocol.limits import TIME_MAX
+from dws.protocol.names import AUDIT_PREFIX
+from dws.protocol.temporary_pages import AUDIT_KEEP_S
 
 #: A running deploy renews its locks much more often than this.
 _LOCK_MAX_S: Final = 60.0
@@ -54,6 +56,12 @@ class Expiry:
         if earliest != latest and len(self._timers) < _TIMERS_MAX:
             for name in names:
                 heappush(self._timers, (now + expires - latest, name, expires))
+        return expires
+
+    def checked(self, name: str, expires: int, now: float) -> int:
+        """Return a new page's expiry time. A writer's slow clock must not erase its own audit entry."""
+        if name.startswith(AUDIT_PREFIX) and self.knows_time and expires <= self._clock.bounds(now)[1]:
+            return self.expiry_after(AUDIT_KEEP_S, [name], now)
         return expires
 
     def tick(self, writes: Collection[Write], now: float) -> Effects:

@@ -1,12 +1,15 @@
 """A wrong clock deletes nothing, and its correction leaves no harm."""
 
 import pytest
+from msgspec.structs import replace
 
 from dws.balancer.core.clock import SAVE_S, Clock
 from dws.balancer.metadata.consistency import check_catalog
-from dws.protocol.messages import Action, ObjectLock, Status, Step, View
+from dws.protocol.messages import ABSENT, Action, ObjectLock, Status, Step, View
+from dws.protocol.temporary_pages import AUDIT_KEEP_S
 from dws.stores.interface import SavedTime
 from dws.tenancy.records import ENABLED, LifecycleRule, LockSettings
+from tests.balancer.desk import page, record
 from tests.balancer.history.bucket_desk import HOUR_S, YEAR_S, BucketDesk
 
 DAY_S = 86_400
@@ -76,6 +79,19 @@ def test_clock_that_is_ahead_for_days_and_restarts_deletes_nothing() -> None:
     assert "the clock jumped ahead" in bucket.desk.get(Status()).clock
     bucket.skip(3 * DAY_S)
     assert not bucket.desk.version("/preview") and dropped not in bucket.versions()
+
+
+def test_audit_entry_from_a_clock_that_is_behind_is_kept_for_its_whole_period() -> None:
+    bucket, name = BucketDesk(), "/_dws/audit/entry"
+    bucket.restart(-5 * YEAR_S)
+    entry = replace(page(name, b""), condition=ABSENT, expires=int(bucket.wall) + AUDIT_KEEP_S)
+    bucket._store(record(name, bucket.desk.reserve(next(bucket.numbers), entry).version, b""))
+    bucket.desk.fsync()
+    bucket.restart(5 * YEAR_S)
+    bucket.skip(AUDIT_KEEP_S - DAY_S)
+    assert bucket.desk.version(name)
+    bucket.skip(2 * DAY_S)
+    assert not bucket.desk.version(name)
 
 
 def test_restart_of_an_idle_cluster_delays_nothing() -> None:
