@@ -20,6 +20,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from msgspec.structs import replace
 
 from dws.errors import IntegrityError, OverBound, Refused
+from dws.primitives.stored_times import credible
 from dws.protocol.limits import MIB
 from dws.protocol.names import LOCKS, RELEASES_FOLDER
 
@@ -221,7 +222,7 @@ class SiteState(Struct, frozen=True):
     def in_grace(self, now: float) -> list[Release]:
         """Return the replaced releases that are still in their grace period, newest first. Their files stay
         available so that HTML loaded before the switch can still fetch its scripts and images."""
-        return [each for each in self._latest_first() if now < each.grace_until]
+        return [each for each in self._latest_first() if now < credible(each.grace_until, now, self.grace_s)]
 
     def without_versions(self) -> Self:
         """Return this release list without its page version, which has no meaning in another cluster."""

@@ -130,9 +130,9 @@ class CertificateCalls(ClientCalls):
         [(order, version)] = await read_orders(self, [host])
         if not order.error:
             raise Refused(f"there is no failed certificate order for {host}; see `dws cert ls`")
-        if (left_s := order.blocked_until - time.time()) > 0:
+        if (left_s := order.redated(now := time.time()).blocked_until - now) > 0:
             raise Refused(f"the authority allows no order for {host} for {left_s:,.0f} s more: {order.error}")
-        if order.claimed_until <= time.time():
+        if order.claimed_until <= now:
             await save_order(self, replace(order, retry_at=0.0), version)
 
 

@@ -83,7 +83,7 @@ def certificate_infos(
     for_previews = {host for host, domain in config.domains.items() if domain.is_for_previews}
     infos = []
     for host in sorted({*config.domains, *config.certificates, *others}):
-        order = orders.get(host, Order(host))
+        order = orders.get(host, Order(host)).redated(now)
         if (certificate := certificate_for(usable, host)) is not None:
             infos.append(_with_certificate(host, certificate, order, now))
         elif host in config.certificates or host not in for_previews:

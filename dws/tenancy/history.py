@@ -8,6 +8,7 @@ from typing import Final
 from msgspec import Struct
 
 from dws.errors import Refused
+from dws.primitives.stored_times import credible
 from dws.primitives.units import parse_history
 from dws.protocol.names import RELEASES_FOLDER
 from dws.protocol.namespace import kind_of
@@ -51,9 +52,10 @@ class HistoryPolicy(Struct, frozen=True):
 
     def complete_since(self, now: float) -> float | None:
         """Return the earliest Unix time to which the folder can be brought back, or None if there is none."""
+        since = credible(self.since, now)
         if self.versioning == ENABLED:
-            return self.since
-        return max(self.since, now - self.keep_s) if self.keep_s else None
+            return since
+        return max(since, now - self.keep_s) if self.keep_s else None
 
     def noncurrent_s(self, name: str) -> float:
         """Return the lowest age at which a rule may delete a page's noncurrent versions, or infinity."""

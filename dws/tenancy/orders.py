@@ -10,7 +10,9 @@ from typing import Final
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
+from dws.primitives.stored_times import credible, is_misdated
 from dws.protocol.messages import Record
 from dws.protocol.names import ACME_PREFIX
 
@@ -20,6 +22,7 @@ PREVIEW_BUDGET: Final = f"{ACME_PREFIX}previews"
 #: The error kinds for an account that its holder has deactivated, and for any other refusal of the account.
 ACCOUNT_DEACTIVATED: Final = "accountDeactivated"
 ACCOUNT_REJECTED: Final = "accountRejected"
+CLAIM_S: Final = 10.0
 _DOCUMENT: Final = "order"
 
 
@@ -69,6 +72,23 @@ class Order(Struct, frozen=True, omit_defaults=True):
     def extra(self) -> dict[str, str]:
         """The user metadata of the order's page."""
         return {_DOCUMENT: msgspec.json.encode(self).decode()}
+
+    def redated(self, seen_at: float) -> "Order":
+        """Return this order as if a misdated claim or failure had happened at `seen_at`.
+
+        Its delays keep their length, or gateways whose clocks disagree would retry without any pause.
+        """
+        order = replace(self, placed_at=credible(self.placed_at, seen_at))
+        if is_misdated(self.claimed_until, seen_at, CLAIM_S):
+            order = replace(order, claimed_until=seen_at + CLAIM_S)
+        if not is_misdated(self.failed_at, seen_at):
+            return order
+        error_s = self.failed_at - seen_at
+        return replace(
+            order, failed_at=seen_at, retry_at=max(0.0, self.retry_at - error_s),
+            blocked_until=max(0.0, self.blocked_until - error_s),
+            rejections_until=max(0.0, self.rejections_until - error_s),
+        )  # fmt: skip
 
 
 def order_of(host: str, record: Record | None) -> Order:

@@ -10,6 +10,8 @@ from typing import Final, Self
 from msgspec import Struct
 from msgspec.structs import replace
 
+from dws.primitives.stored_times import credible
+
 NAMES_PER_WEEK: Final = 30
 #: Certificates count towards the limit on the cluster's configuration records.
 HOSTS_MAX: Final = 500
@@ -43,8 +45,9 @@ class PreviewBudget(Struct, frozen=True):
 
     def attempting(self, host: str, now: float, *, is_renewal: bool) -> Self | None:
         """Return this budget charged with one attempt to order a certificate, or None if that must wait."""
-        until = max(self.attempts_until, now) + _ATTEMPT_REFILL_S
-        if host not in self.hosts or until > now + _ATTEMPTS_BURST * _ATTEMPT_REFILL_S:
+        burst_s = _ATTEMPTS_BURST * _ATTEMPT_REFILL_S
+        until = max(credible(self.attempts_until, now, burst_s), now) + _ATTEMPT_REFILL_S
+        if host not in self.hosts or until > now + burst_s:
             return None
         charged = replace(self, attempts_until=until)
         # The authority does not count a renewal as a new certificate.
@@ -54,5 +57,6 @@ class PreviewBudget(Struct, frozen=True):
         return replace(self, hosts=self.hosts.difference(hosts))
 
     def _counting(self, host: str, now: float) -> Self | None:
-        counted = {name: at for name, at in self.counted.items() if now < at + WEEK_S} | {host: now}
+        counted = {name: at for name, at in self.counted.items() if now < credible(at, now) + WEEK_S}
+        counted[host] = now
         return replace(self, counted=counted) if len(counted) <= NAMES_PER_WEEK else None

@@ -1,7 +1,6 @@
 """The `dws host invite` command."""
 
 import time
-from typing import Final
 
 import click
 
@@ -10,10 +9,9 @@ from dws.cli.hosts.connection import host_command, open_roster
 from dws.cli.session import Session
 from dws.cli.times import seconds_up_to
 from dws.host.joining import inviting
+from dws.host.joining.admission import VALID_MAX_S
 from dws.host.recovery_record import refuse_unfinished_recovery
 from dws.protocol.addresses import is_loopback
-
-_EXPIRES_MAX_S: Final = 7 * 86_400
 
 
 @click.command(
@@ -24,7 +22,7 @@ Examples:
 """
 )
 @click.option(
-    "--expires", "expires_s", type=seconds_up_to(_EXPIRES_MAX_S, "7d", least_s=1), default="1h",
+    "--expires", "expires_s", type=seconds_up_to(VALID_MAX_S, "7d", least_s=1), default="1h",
     show_default=True, metavar="TIME", help="How long the invitation is valid, such as 10m or 2d.",
 )  # fmt: skip
 @click.option(

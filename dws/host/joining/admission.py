@@ -11,9 +11,11 @@ from msgspec.structs import replace
 from dws.errors import NotAllowed, Refused
 from dws.host.link.messages import Redeem
 from dws.host.roster import DISKS_OFFSET, HOSTS_MAX, Host, HostState, OpenInvitation, Roster
+from dws.primitives.stored_times import credible, is_misdated
 from dws.protocol.addresses import endpoint_error, host_error, is_loopback, is_wildcard
 from patterns.address import Address
 
+VALID_MAX_S: Final = 7 * 86_400
 _INVITATIONS_MAX: Final = 2 * HOSTS_MAX
 #: A name is cut to this length before a number is added to it.
 _STEM_MAX: Final = 40
@@ -26,7 +28,11 @@ def host_id_of(join_secret: bytes) -> str:
 
 def with_invitation(roster: Roster, secret: bytes, expires_at: float, now: float) -> Roster:
     """Return the roster with a new invitation, and without those that nobody can use any more."""
-    kept = [each for each in roster.invitations if now < each.expires_at or _is_joining(roster, each.used_by)]
+    kept = [
+        each
+        for each in roster.invitations
+        if now < credible(each.expires_at, now, VALID_MAX_S) or _is_joining(roster, each.used_by)
+    ]
     if len(kept) >= _INVITATIONS_MAX:
         raise Refused(f"the cluster has {len(kept)} invitations, which is the limit; wait until some expire")
     return replace(roster, invitations=(*kept, OpenInvitation(_digest(secret), expires_at)))
@@ -83,6 +89,8 @@ def _usable_invitation(roster: Roster, secret: bytes, host_id: str, now: float) 
         user = roster.host(invitation.used_by)
         name = user.name if user else "a host that has since been removed"
         raise NotAllowed(f"the invitation was already used by {name}; {_INVITE_AGAIN}")
+    if is_misdated(invitation.expires_at, now, VALID_MAX_S):
+        raise NotAllowed(f"the invitation is dated in the future; check the clocks, and {_INVITE_AGAIN}")
     if now >= invitation.expires_at:
         raise NotAllowed(f"the invitation expired {now - invitation.expires_at:,.0f} s ago; {_INVITE_AGAIN}")
     return invitation

@@ -13,10 +13,10 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.tenancy.orders import ACCOUNT_DEACTIVATED, Order
+from dws.primitives.stored_times import credible, is_misdated
+from dws.tenancy.orders import ACCOUNT_DEACTIVATED, CLAIM_S, Order
 from dws.tenancy.records import HostCertificate
 
-CLAIM_S: Final = 10.0
 #: How often the I/O layer calls `Issuance.on_tick` while it waits.
 TICK_S: Final = 1.0
 #: An attempt fails if the authority has not issued the certificate after this long.
@@ -131,7 +131,8 @@ def needs_order(host: str, certificate: HostCertificate | None, now: float) -> b
     """Return True if a host that has this certificate, or none, should get a new one."""
     if certificate is None:
         return not host.startswith("*.")
-    return bool(certificate.directory) and now >= certificate.renew_at
+    is_due = now >= certificate.renew_at or is_misdated(certificate.renewal_requested_at, now)
+    return bool(certificate.directory) and is_due
 
 
 def after_visit(order: Order, now: float) -> Order:
@@ -165,7 +166,7 @@ class Applicant(Struct, frozen=True):
 
     def may_claim(self, order: Order, now: float) -> bool:
         """Return True if nobody works on the order, and its backoff has ended."""
-        has_moved = order.account != self.account and order.failed_at < self.started_at
+        has_moved = order.account != self.account and order.failed_at < credible(self.started_at, now)
         return now >= order.claimed_until and (has_moved or now >= max(order.retry_at, order.blocked_until))
 
 
@@ -201,7 +202,7 @@ class Issuance:
 
     def on_tick(self, now: float) -> list[Save]:
         """Renew the claim once a third of it has passed. The pending `Ask` stays in force."""
-        return [self._claim(now)] if now >= self._order.claimed_until - CLAIM_S * 2 / 3 else []
+        return [self._claim(now)] if now >= credible(self._order.claimed_until, now) - CLAIM_S * 2 / 3 else []
 
     def on_progress(self, progress: Progress, now: float) -> list[Effect]:
         if progress.stage is Stage.ISSUED:
@@ -218,7 +219,7 @@ class Issuance:
         saves = self.on_tick(now) if self._order == before else [self._claim(now)]
         step = {Stage.CHALLENGE: Step.VALIDATE, Stage.READY: Step.FINALIZE}.get(progress.stage)
         ask = self._ask(step) if step and step not in self._accepted else self._poll(progress.retry_after_s)
-        if now + ask.after_s > self._deadline:
+        if now + ask.after_s > credible(self._deadline, now, ATTEMPT_MAX_S):
             text = f"the authority did not issue the certificate within {ATTEMPT_MAX_S:.0f} s"
             return self.on_failure(OrderFailed("timeout", text, True, progress.retry_after_s), now)
         return [*saves, ask]
@@ -229,7 +230,7 @@ class Issuance:
             self._stale_replies += 1
             if now + (ask := self._poll(failure.retry_after_s)).after_s <= self._deadline:
                 return [ask]
-        order, is_deactivated = self._order, failure.kind == ACCOUNT_DEACTIVATED
+        order, is_deactivated = self._order.redated(now), failure.kind == ACCOUNT_DEACTIVATED
         keeps_order = failure.is_temporary or (failure.may_be_stale and now < order.placed_at + _LAG_MAX_S)
         if not keeps_order:
             order = replace(

@@ -83,6 +83,8 @@ class Issuer:
         self._previews = previews
         self._rng = Random()
         self._running: dict[str, asyncio.Task[None]] = {}
+        self._seen_at: dict[Order, float] = {}
+        """The monotonic time at which each due order was first read in its present state."""
 
     def stop(self) -> None:
         for task in self._running.values():
@@ -98,7 +100,10 @@ class Issuer:
         due, now = self._due(await self._watch.current()), time.time()
         # In a random order, gateways rarely compete for the same name.
         self._rng.shuffle(orders)
-        for order, version in orders:
+        read_at = time.monotonic()
+        self._seen_at = {order: self._seen_at.get(order, read_at) for order, _ in orders}
+        for stored, version in orders:
+            order = stored.redated(now - (read_at - self._seen_at[stored]))
             host = order.host
             limit = _CONCURRENT_PREVIEW_ORDERS if self._is_preview(host) else _CONCURRENT_ORDERS
             if len(self._running) < limit and host in due and self._applicant.may_claim(order, now):

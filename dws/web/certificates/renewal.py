@@ -12,6 +12,7 @@ from urllib.parse import urlsplit
 from msgspec import Struct
 from msgspec.structs import replace
 
+from dws.primitives.stored_times import credible
 from dws.tenancy.records import HostCertificate
 
 REVIEW_EVERY_S: Final = 6 * 3600.0
@@ -44,7 +45,8 @@ class ReviewSchedule:
     def next_due(self, certificates: Iterable[HostCertificate], now: float) -> HostCertificate | None:
         """Return one of the current certificates to review. Without `on_reviewed`, it is retried later."""
         current = {_key(it): it for it in certificates if it.directory and now < it.renew_at}
-        self._due_at = {key: self._due_at.get(key, now + self._first_delay_s) for key in current}
+        first_at = now + self._first_delay_s
+        self._due_at = {key: credible(self._due_at.get(key, first_at), now, _REVIEW_MAX_S) for key in current}
         self._first_delay_s = REVIEW_EVERY_S
         key = min(self._due_at, key=self._due_at.__getitem__, default=None)
         if key is None or now < self._due_at[key]:

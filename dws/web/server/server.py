@@ -17,6 +17,7 @@ import time
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
+from math import inf
 from typing import Final, NamedTuple
 from weakref import WeakSet
 
@@ -60,6 +61,8 @@ _GRACE_TICK_S: Final = 0.02
 _LAST_REQUEST_S: Final = 2.0
 #: A bulk worker has the same grace period, and then flushes its access log.
 _BULK_FLUSH_S: Final = 3.0
+#: Rejected certificate files are read again after this long, because the clock may have been wrong.
+_RELOAD_RETRY_S: Final = 600.0
 #: The garbage collection threshold, in net allocations. Requests form no cycles, so few runs are needed.
 _COLLECT_EVERY: Final = 20_000
 
@@ -407,17 +410,19 @@ class _CertificateReloader:
         self._on_expiry = on_expiry
         self._reminder = ExpiryReminder()
         self._stamp = certificate.stamp()
+        self._retry_at = inf
         context, self._expiry = certificate.load()
         use(context)
 
     def tick(self) -> None:
-        if (stamp := self._certificate.stamp()) != self._stamp:
-            self._stamp = stamp
+        if (stamp := self._certificate.stamp()) != self._stamp or time.monotonic() >= self._retry_at:
+            self._stamp, self._retry_at = stamp, inf
             try:
                 self._renew()
             except ConfigError as error:
                 # This is expected briefly, because the two files are rarely replaced at the same moment.
                 _log.error("keeping the previous certificate: %s", error)
+                self._retry_at = time.monotonic() + _RELOAD_RETRY_S
         if due := self._reminder.due(self._expiry, datetime.now(UTC)):
             level, text = due
             _log.log(level, "the certificate in %s %s", self._certificate.cert, text)

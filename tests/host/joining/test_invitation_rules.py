@@ -55,6 +55,13 @@ def test_only_the_same_host_can_repeat_a_join_and_even_after_expiry():
         admitted(JOINED, replace(REQUEST, join_secret=b"other"), 2)
 
 
+def test_misdated_invitation_is_refused_and_forgotten():
+    roster = with_invitation(replace(INVITING, invitations=()), b"secret", expires_at=1e8 + 100, now=1e8)
+    with pytest.raises(NotAllowed, match="dated in the future"):
+        admitted(roster, REQUEST, 1)
+    assert len(with_invitation(roster, b"next", expires_at=100, now=1).invitations) == 1
+
+
 def test_active_or_removed_host_cannot_use_its_invitation_again():
     host = JOINED.named("b")
     for roster in (JOINED.without_host(host.id), JOINED.with_host(replace(host, state=HostState.ACTIVE))):

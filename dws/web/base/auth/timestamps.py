@@ -31,15 +31,16 @@ class Timestamps:
 
     def touch(self, name: str, event: str, extra: Mapping[str, str] | None = None) -> None:
         """Write the page `name`, unless that was done recently. A failure is logged with `event`."""
-        now = time.time()
+        now = time.monotonic()
         if now >= self._due_at.get(name, 0.0):
             if len(self._due_at) >= CONFIG_MAX_PAGES:
                 self._due_at.clear()
             self._due_at[name] = now + _INTERVAL_S
-            self._writes.add(write := asyncio.create_task(self._write(name, event, extra or {}, now)))
+            self._writes.add(write := asyncio.create_task(self._write(name, event, extra or {})))
             write.add_done_callback(self._writes.discard)
 
-    async def _write(self, name: str, event: str, extra: Mapping[str, str], now: float) -> None:
+    async def _write(self, name: str, event: str, extra: Mapping[str, str]) -> None:
+        now = time.time()
         try:
             # The content is the time too, because a put of an unchanged page would be skipped.
             await self._client.put(

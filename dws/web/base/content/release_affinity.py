@@ -13,6 +13,7 @@ from typing import Final
 from blake3 import blake3
 from msgspec import Struct
 
+from dws.primitives.stored_times import credible
 from dws.protocol.releases import Release, SiteState
 from dws.sdk.inputs.file_scan import hidden_among
 from dws.web.server.request_fields import KnownFields
@@ -114,7 +115,7 @@ def releases_for(visitor: Visitor, path: str, site: str, state: SiteState, now: 
         return [active]
     if cookie:
         own = [each for each in earlier if each is opened or _short_hash(each.secret) == cookie]
-    elif visitor.navigates is False and now < active.shown_at + _LOADING_S:
+    elif visitor.navigates is False and now < credible(active.shown_at, now) + _LOADING_S:
         own = [each for each in earlier[:1] if not each.manifest]
     else:
         own = []

@@ -15,6 +15,7 @@ from dws.access.visibility import visibility
 from dws.client.download import replaced
 from dws.client.lookup import LocatedPage
 from dws.deploy.hashed_assets import overrides_lifetime
+from dws.primitives.stored_times import credible
 from dws.protocol.messages import Record
 from dws.protocol.urls import SUFFIXES, page_name_error, uncompressed
 from dws.sdk.inputs.content_types import bare_type, content_type
@@ -117,7 +118,8 @@ class VariantSelector:
             if page is None or not page.holders or (may_compress and page.size > max(record.size, PAGE_MAX)):
                 continue
             its = await self._link.lookups.record(page)
-            is_current = blobs is not None or its.version >= record.version or its.modified >= record.modified
+            is_newer = its.modified == record.modified or credible(its.modified, time()) > record.modified
+            is_current = blobs is not None or its.version >= record.version or is_newer
             readers = {
                 (visibility(config, it, key.host).is_open, protection_of(config, it, target.auth))
                 for it in (own, name)

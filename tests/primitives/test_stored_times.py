@@ -1,0 +1,101 @@
+"""The rule for times that a wrong clock has stored, and the decisions that follow it."""
+
+from random import Random
+
+import pytest
+
+from dws.primitives.stored_times import CLOCK_SKEW_S, credible
+from dws.protocol.messages import TRAFFIC_ROWS_MAX, TrafficQuery
+from dws.protocol.releases import Release, SiteState
+from dws.protocol.traffic import INTERVAL_S
+from dws.tenancy.history import HistoryPolicy
+from dws.tenancy.orders import CLAIM_S, Order
+from dws.tenancy.preview_budget import NAMES_PER_WEEK, WEEK_S, PreviewBudget
+from dws.tenancy.records import HostCertificate
+from dws.web.certificates.issuance import Applicant, Issuance, OrderFailed, needs_order
+from dws.web.certificates.renewal import REVIEW_RETRY_S, ReviewSchedule
+from dws.webserver.traffic_history import TrafficHistory
+
+NOW, YEARS_S = 1_800_000_000, 5 * 365 * 86_400
+HOST = "shop.test"
+APPLICANT = Applicant("gateway", "account", 0)
+
+
+@pytest.mark.parametrize(
+    ("ahead_s", "period_s", "is_credible"),
+    [(-YEARS_S, 0, True), (CLOCK_SKEW_S, 0, True), (CLOCK_SKEW_S + 1, 0, False), (WEEK_S, WEEK_S, True)],
+)
+def test_time_is_credible_up_to_its_period_and_the_skew(ahead_s, period_s, is_credible):
+    assert credible(NOW + ahead_s, NOW, period_s) == (NOW + ahead_s) * is_credible
+
+
+def review_is_due(at, now):
+    schedule, certificates = ReviewSchedule(), [HostCertificate(HOST, NOW, 2 * NOW, directory="ca")]
+    schedule.next_due(certificates, at)
+    return schedule.next_due(certificates, now)
+
+
+def claim_is_renewed(at, now):
+    issuance = Issuance(APPLICANT, Order(HOST), None, Random(0))
+    issuance.start(b"key", True, at)
+    return issuance.on_tick(now)
+
+
+def preview_is_admitted(at, now):
+    return PreviewBudget(counted={str(it): at for it in range(NAMES_PER_WEEK)}).admitting(HOST, now)
+
+
+def preview_is_ordered(at, now):
+    return PreviewBudget(frozenset([HOST]), {}, at + 3 * 3600).attempting(HOST, now, is_renewal=True)
+
+
+def grace_has_ended(at, now):
+    state = SiteState(grace_s=60).deployed(Release(0, b"a", "a", NOW), NOW)
+    return not state.deployed(Release(0, b"b", "b", at), at).in_grace(now)
+
+
+def history_reaches_back_a_minute(at, now):
+    return HistoryPolicy(WEEK_S, since=at).complete_since(now) <= now - 60
+
+
+WAITS_S = {
+    review_is_due: REVIEW_RETRY_S,
+    claim_is_renewed: CLAIM_S,
+    preview_is_admitted: WEEK_S,
+    preview_is_ordered: 180,
+    grace_has_ended: 60,
+    history_reaches_back_a_minute: 60,
+}
+
+
+@pytest.mark.parametrize("has_ended", WAITS_S)
+def test_wait_that_began_with_a_wrong_clock_lasts_no_longer_than_usual(has_ended):
+    assert not has_ended(NOW, NOW)
+    for error_s in (0, YEARS_S, -YEARS_S):
+        assert has_ended(NOW + error_s, NOW + WAITS_S[has_ended])
+
+
+@pytest.mark.parametrize("retry_after_s", [0, WEEK_S])
+def test_misdated_order_keeps_the_length_of_its_claim_and_its_backoff(retry_after_s):
+    def times(at):
+        issuance = Issuance(APPLICANT, Order(HOST), None, Random(0))
+        claimed = issuance.start(b"key", True, at)[0].order.redated(NOW)
+        failed = issuance.on_failure(OrderFailed("dns", "", False, retry_after_s), at)[0].order.redated(NOW)
+        return claimed.claimed_until, round(failed.retry_at), failed.blocked_until, failed.rejections_until
+
+    assert times(NOW + YEARS_S) == times(NOW)
+
+
+def test_misdated_request_for_a_renewal_is_due():
+    certificate = HostCertificate(HOST, NOW, NOW + WEEK_S, directory="ca", renewal_requested_at=NOW + YEARS_S)
+    assert needs_order(HOST, certificate, NOW)
+
+
+@pytest.mark.parametrize("error_s", [YEARS_S, -YEARS_S])
+def test_request_with_a_wrong_clock_does_not_erase_the_traffic_history(error_s):
+    history = TrafficHistory()
+    for at in (*range(NOW - TRAFFIC_ROWS_MAX * INTERVAL_S, NOW, INTERVAL_S), NOW + error_s):
+        history.now = at
+        history.add("/shop/", 1, 0)
+    history.now = NOW
+    assert history.answer(TrafficQuery("/shop/", [])).totals[0][1] >= TRAFFIC_ROWS_MAX - 1
