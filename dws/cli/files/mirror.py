@@ -1,8 +1,10 @@
 """Compares a local directory with a prefix for `dws put --delete`, and shows the difference."""
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import click
 
@@ -36,7 +38,8 @@ def check_usage(paths: Sequence[str], to: str | None, condition: int | None, *, 
         prompts.require_terminal("put --delete")
 
 
-class Difference(NamedTuple):
+@dataclass(frozen=True)
+class Difference:
     """The difference between the local files to store and the pages under a prefix."""
 
     prefix: str
@@ -47,6 +50,7 @@ class Difference(NamedTuple):
     excluded: Collection[Record] = ()
     """The pages without a local file that --delete keeps, because they match a pattern."""
 
+    @cached_property
     def surplus_names(self) -> Collection[str]:
         return SpilledList(list[str]).extend(it.name for it in self.surplus)
 
@@ -83,7 +87,7 @@ class Difference(NamedTuple):
         plan.warn, plan.timeout_s = output.warn, session.timeout_s or plan.timeout_s
         with session.client(timeout_s=session.timeout_s or _PUT_TIMEOUT_S) as client:
             earlier = client._complete(earlier_run, change)
-            note = prepare_note(session, client, [self.prefix], self.surplus_names(), earlier)
+            note = prepare_note(session, client, [self.prefix], self.surplus_names, earlier)
             try:
                 with note.shown_on_failure():
                     client._complete(execute, plan)

@@ -189,7 +189,7 @@ def _review_protection(
 
     names = [file.name for file in plan]
     output.warn_of_each(missed_folders({it: rules[it] for it in filter(is_headers_file, rules)}, names))
-    removed, renamed = (mirrored.surplus_names(), mirrored.old_names()) if mirrored else ([], {})
+    removed, renamed = (mirrored.surplus_names, mirrored.old_names()) if mirrored else ([], {})
     arriving = ((renamed.get(name, name), name) for name in names)
     return condition == ABSENT or review(session, removed, rules, arriving, may_ask=may_ask)
 
