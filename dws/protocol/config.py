@@ -177,7 +177,7 @@ class Config(Struct, frozen=True, kw_only=True):
     """
 
     scrub_every_s: float = 86_400.0
-    """The minimum interval between the starts of two scrubs (checksum passes over a web server's pages). A
+    """The minimum interval between the starts of two scrubs (checksum passes over pages or a catalog). A
     page is lost if all its copies are corrupted within one interval."""
 
     verify_bytes_s: int = 64 * MIB
