@@ -118,4 +118,4 @@ def config_pairs(settings: Mapping[str, str]) -> dict[str, str]:
 def scrub_config(settings: Mapping[str, str]) -> Config:
     """Return a `Config` with the shared settings of the scrubbers, and defaults otherwise."""
     pairs = {name: text for name, text in config_pairs(settings).items() if name in _FOR_SCRUBBERS}
-    return Config(**{name: SETTINGS[f"config.{name}"].parse(text) for name, text in pairs.items()})
+    return replace(Config(), **{name: SETTINGS[f"config.{name}"].parse(text) for name, text in pairs.items()})

@@ -16,9 +16,10 @@ from dws.stores.catalog import archive as archive_module
 from dws.stores.catalog.archive import Archive
 from dws.stores.catalog.catalog_rebuild import write_rebuilt
 from dws.stores.catalog.catalog_store import LmdbCatalogStore
-from dws.stores.catalog.checks import archive_problem, renew_snapshot
+from dws.stores.catalog.checks import all_rows, archive_problem, renew_snapshot
 from dws.stores.catalog.findings import FINDINGS_NAME, finding, record_finding
 from dws.stores.catalog.shared_catalog_store import SharedLmdbCatalogStore
+from dws.stores.catalog.snapshot import write_catalog
 from dws.stores.interface import LogEntry, LogStep, Position
 from tests.stores.decisions import batch_id, decision, loaded, record
 
@@ -45,7 +46,8 @@ def kill(store, target):
 
 
 def replace_in(file, old, new):
-    assert old in (content := file.read_bytes())
+    content = file.read_bytes()
+    assert old in content
     file.write_bytes(content.replace(old, new))
 
 
@@ -181,3 +183,18 @@ def test_only_a_crash_in_the_storage_code_is_a_finding(tmp_path, module, counts)
     traceback = f'Current thread 0x01 (most recent call first):\n  File "/lib/{module}", line 1 in get\n'
     (tmp_path / FINDINGS_NAME).write_text(f"Fatal Python error: Aborted\n\n{traceback}")
     assert bool(finding(tmp_path)) is counts
+
+
+def test_rows_of_swapped_blocks_do_not_count_as_missing(tmp_path):
+    write_catalog(
+        ((b"p/%04d" % it, b"value %04d" % it) for it in range(1000)), file := tmp_path / "catalog.mdb"
+    )
+    content = bytearray(file.read_bytes())
+    starts = (content.index(it) // 4096 * 4096 for it in (b"value 0300", b"value 0700"))
+    one, other = (slice(at, at + 4096) for at in starts)
+    content[one], content[other] = content[other], content[one]
+    file.write_bytes(content)
+    with all_rows(tmp_path) as (_, rows):
+        for read in (lambda: rows.get(b"p/0300"), lambda: rows.get(b"p/0700"), lambda: list(rows.verified())):
+            with pytest.raises(DamagedCatalog):
+                read()

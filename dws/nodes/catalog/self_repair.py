@@ -39,7 +39,7 @@ def repair_if_damaged(directory: Path, copy_from_leader: Callable[[], bool] | No
             else "If the cluster has a second host, run `dws host recover` there. Otherwise start once with"
             " --rebuild"
         )
-        raise Refused(f"the catalog in {directory} is damaged, and no intact copy is at hand. {remedy}")
+        raise Refused(f"the catalog in {directory} is damaged, and no intact copy is available. {remedy}")
     report_repair(directory, f"the catalog was restored from {source} ({reason})")
 
 

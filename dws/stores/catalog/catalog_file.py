@@ -4,6 +4,7 @@ The database `rows` has the tables (dws/balancer/metadata/layout.py). The databa
 and the oldest release that reads it, under the keys at which every release looks for them.
 """
 
+import errno
 import resource
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -76,7 +77,12 @@ def preload(environment: lmdb.Environment) -> None:
     """Read the start of a file in sequence, before a full scan. The scan itself waits for each disk page."""
     with Path(environment.path()).open("rb", buffering=0) as file:
         for _ in range(min(used_bytes(environment), _PRELOAD_MAX_BYTES) // MIB):
-            file.read(MIB)
+            try:
+                file.read(MIB)
+            except OSError as error:
+                if error.errno != errno.EIO:
+                    raise
+                raise DamagedCatalog("the disk cannot read a block of the catalog") from error
 
 
 def remove_file(file: Path) -> None:
@@ -89,6 +95,7 @@ class CatalogFile:
 
     def __init__(self, file: Path, map_bytes: int = MAP_BYTES) -> None:
         self.environment = open_file(file, map_bytes)
+        self._last_sums: dict[int, int] | None = None
         try:
             is_empty = stored_format(self.environment) is None
             with self.environment.begin(write=True) as txn:
@@ -112,12 +119,16 @@ class CatalogFile:
 
     @contextmanager
     def rows(self, *, write: bool = False) -> Iterator[LmdbRows]:
-        if write and self.environment.info()["last_txnid"] != self._last_id:
-            raise DamagedCatalog(OUTDATED)
         with self.begin(write=write) as txn:
-            yield LmdbRows(txn)
-        if write:
-            self._last_id = self.environment.info()["last_txnid"]
+            rows = LmdbRows(txn)
+            # An outdated root block leads to an earlier state, whose rows match its own sums.
+            if write and self._last_sums not in (None, rows.sums()):
+                raise DamagedCatalog(OUTDATED)
+            yield rows
+            if not write:
+                return
+            sums = rows.sums()
+        self._last_id, self._last_sums = self.environment.info()["last_txnid"], sums
 
     def close(self) -> None:
         self.environment.close()

@@ -33,9 +33,14 @@ _DAMAGE: Final = (
 
 def damage_in(error: BaseException | None) -> str:
     """Return the damage that has led to an error, or "" for a cause such as a full or failing disk."""
-    while error is not None and not isinstance(error, _DAMAGE):
+    while error is not None and not (isinstance(error, _DAMAGE) or _is_wrong_version(error)):
         error = error.__cause__ or error.__context__
     return "" if error is None else str(error)
+
+
+def _is_wrong_version(error: BaseException) -> bool:
+    """py-lmdb has no class for this error. All releases write the same version of LMDB's format."""
+    return isinstance(error, lmdb.Error) and "LMDB data format" in str(error)
 
 
 def record_finding(directory: Path, reason: str) -> None:

@@ -18,7 +18,7 @@ import lmdb
 import msgspec
 from blake3 import blake3
 
-from dws.balancer.metadata.layout import HEADER, SERVERS, TOTALS, UNAPPLIED
+from dws.balancer.metadata.layout import HEADER, HISTORY, PAGES, SERVERS, TOTALS, UNAPPLIED
 from dws.balancer.metadata.tables import Changes, DamagedCatalog, Row, scan
 from dws.protocol.messages import encode
 
@@ -30,6 +30,7 @@ _LINKED: Final = b"\xff"
 _END: Final = b"\xff" * 2_048
 #: The CRC-32 of any data that ends with its own CRC-32.
 _INTACT: Final = 0x2144DF1C
+_ENTRY_TABLES: Final = PAGES + HISTORY + _LINKED
 _BATCH_ROWS: Final = 256
 #: The key is not shown, because a client that may not list that name could receive the message.
 _BAD_CHECKSUM: Final = "a record has failed its checksum"
@@ -81,15 +82,20 @@ class LmdbRows:
         self._cursor = txn.cursor()
         self._gaps: dict[int, tuple[bytes, bytes]] = {}
         """For each table, the last two neighbours that were checked. New names tend to share such a gap."""
+        self._misses: dict[int, tuple[bytes, bytes]] = {}
+        """The same for `get`, whose check is stricter."""
 
     def get(self, key: bytes) -> bytes | None:
         if len(key) > _PIECE_BYTES:
             key = _path(key)[-1]
-        if (gap := self._gaps.get(key[0])) and gap[0] < key < gap[1]:
+        if (gap := self._misses.get(key[0])) and gap[0] < key < gap[1]:
             return None
         if (sealed := self.txn.get(key)) is None:
             if self._seek(key) and self._gaps[key[0]][1] == key:
                 _raise_damaged("its index does not lead to a record that exists")
+            if key[0] in _ENTRY_TABLES:
+                self._check_gap(*self._gaps[key[0]])
+            self._misses[key[0]] = self._gaps[key[0]]
             return None
         return _opened(key, sealed)
 
@@ -106,6 +112,14 @@ class LmdbRows:
             _raise_damaged(_OUT_OF_ORDER)
         self._gaps[key[0]] = before, after
         return has_next
+
+    def _check_gap(self, before: bytes, after: bytes) -> None:
+        """Search for both neighbours anew. Those in a misplaced block are intact, but belong elsewhere."""
+        for key, neighbour, step in ((before, after, lmdb.Cursor.next), (after, before, lmdb.Cursor.prev)):
+            if key and key is not _END:
+                is_found = (cursor := self.txn.cursor()).set_key(key)
+                if not is_found or (cursor.key() != neighbour if step(cursor) else b"" < neighbour < _END):
+                    _raise_damaged(_OUT_OF_ORDER)
 
     def read(self, start: bytes, end: bytes, limit: int) -> list[Row]:
         gap = self._gaps.get(start[0])
@@ -155,6 +169,7 @@ class LmdbRows:
             sums[key[0]] += checksum if old is None else checksum - _checksum(key, old[:-4])
         self.txn.put(_SUMS, _sealed(_SUMS, encode(dict(sums))))
         self._gaps.clear()
+        self._misses.clear()
 
     def _write_long(self, key: bytes, value: bytes | None) -> bytes | None:
         *links, leaf = _path(key)

@@ -3,7 +3,6 @@
 import logging
 from collections.abc import Callable
 from contextlib import closing
-from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -46,7 +45,7 @@ def repair_from_archive(directory: Path) -> bool:
 def repair_from_rows(directory: Path) -> bool:
     """Move the rows to a new file, if the damage is only in LMDB's own structures. Otherwise return False."""
     with closing(IsolatedProcess()) as child:
-        return _replace(directory, partial(child.call, _rewrite))
+        return _replace(directory, lambda source, target: child.call(_rewrite, source, target))
 
 
 def _rewrite(directory: Path, target: Path) -> None:
