@@ -56,7 +56,7 @@ PURE_IN_SHELLS = (
     "patterns.easy.feed", "dws.web.sites.app_proxy.dispatcher", "dws.web.sites.app_proxy.pace",
     "dws.web.sites.last_known.rules", "dws.bulk.edits", "dws.bulk.record", "dws.sdk.batching",
     "dws.doctor.rules", "dws.doctor.alerts.messages", "dws.doctor.alerts.state",
-    "dws.doctor.process_findings",
+    "dws.doctor.process_findings", "dws.doctor.repair_findings",
     "dws.doctor.watching.tracker", "dws.doctor.watching.notifier", "dws.doctor.alerts.receivers",
 )  # fmt: skip
 #: From the bottom to the top. Those of one floor know nothing of each other.

@@ -9,6 +9,7 @@ A client key holds the cluster's public key and one role's secret key. Other rol
 """
 
 import binascii
+import os
 import stat
 import sys
 from base64 import urlsafe_b64decode, urlsafe_b64encode
@@ -23,9 +24,10 @@ import zmq
 from blake3 import blake3
 from zmq.utils import z85
 
-from dws.errors import ConfigError
+from dws.errors import ConfigError, Refused
 from dws.protocol.roles import ADMIN, CLIENT_ROLES, NODE, ROLES
 from dws.stores.atomic_files import write_atomic
+from dws.stores.checked_files import TEXT, SourceFile
 from patterns.zeromq.curve import KeyPair, dial
 from patterns.zeromq.rotation import Rotating
 
@@ -34,6 +36,8 @@ _CHECK_BYTES: Final = 4
 #: The context prefix for key derivation. Each purpose is appended to it, so no two purposes share a key.
 _PURPOSE: Final = "dws cluster keys 1: "
 _NEVER_EXPIRES: Final = datetime(9999, 1, 1, tzinfo=UTC)
+#: A valid key file that differs from its second copy in more bytes than this was edited, and not damaged.
+_FLIPPED_BYTES_MAX: Final = 32
 _HEADING: Final = """\
 # The keys of a dws cluster. This file grants full access. Copy it only to the hosts of the nodes, readable
 # only by the user that runs them. To get a key for a client, run `dws keys show ROLE`.
@@ -160,7 +164,7 @@ class ClusterKeys:
     @classmethod
     def load(cls, path: Path) -> Self:
         """Load the cluster key file. Raise ConfigError if it is invalid, without quoting its contents."""
-        return cls.parse(_secret_text(path), str(path))
+        return cls.parse(_secret_text(path, _host_source(path)), str(path))
 
     @classmethod
     def parse(cls, text: str, source: str) -> Self:
@@ -169,7 +173,7 @@ class ClusterKeys:
 
         try:
             return cls._parsed(tomllib.loads(text))
-        except (KeyError, TypeError, ValueError):
+        except (AttributeError, KeyError, OverflowError, TypeError, ValueError):
             # Hide the original exception, because its message may contain a secret.
             raise ConfigError(f"{source} is not a complete key file as written by `dws keys init`") from None
 
@@ -188,13 +192,16 @@ class ClusterKeys:
     @classmethod
     def load_or_make(cls, path: Path) -> Self:
         """Load the cluster key file, first creating it with new keys if it does not exist."""
-        if not path.exists():
+        if not (path.exists() or _host_source(path)):
             cls.new(datetime.now(UTC)).save(path)
         return cls.load(path)
 
     def save(self, path: Path) -> None:
         """Write the key file durably, with access for its owner only. A symbolic link is followed."""
-        write_atomic(path.resolve(), self.text(), mode=0o600, keep_owner=True)
+        if source := _host_source(path):
+            source.write(self.text().encode())
+        else:
+            write_atomic(path.resolve(), self.text(), mode=0o600, keep_owner=True)
 
     def fingerprint(self) -> str:
         """Return a digest of the key file that reveals no secret."""
@@ -211,6 +218,44 @@ class ClusterKeys:
         return "\n".join([*lines, ""])
 
 
+def key_source(path: Path) -> SourceFile:
+    """Return a host's key file, to which the host adds a checksum and a second copy."""
+    return SourceFile(path, TEXT, _edited_keys)
+
+
+def _host_source(path: Path) -> SourceFile | None:
+    """Return the key file with its copy, unless it is outside a host, where an operator made any copy."""
+    real = Path(os.path.realpath(path))
+    is_of_host = real.name == "keys" and SourceFile(real.with_name("host.json")).exists()
+    return key_source(real) if is_of_host and os.path.exists(key_source(real).copy) else None
+
+
+def _edited_keys(path: Path, content: bytes, copy: bytes) -> bytes | None:
+    """Return the text of a key file that was changed on purpose, or None if the file is damaged.
+
+    Raises ConfigError for an invalid new file, because the copy may hold the stolen keys that it replaces.
+    """
+    text = content.decode("utf-8-sig", "replace")
+    try:
+        keys = ClusterKeys.parse(text, str(path))
+    except ConfigError:
+        if not copy or text.startswith(_HEADING.partition(".")[0]):
+            raise
+        return None
+    differences = sum(a != b for a, b in zip(content, copy, strict=False))
+    is_edit = len(content) > len(copy) or differences > _FLIPPED_BYTES_MAX
+    if not (is_edit or _ends_old_secrets(keys, ClusterKeys.parse(copy.decode(), str(path)))):
+        return None
+    return b"".join(it for it in text.encode().splitlines(keepends=True) if not it.startswith(TEXT.opening))
+
+
+def _ends_old_secrets(new: ClusterKeys, old: ClusterKeys) -> bool:
+    """Return True if the only change is that old secrets are gone or end sooner. That is never undone."""
+    ends = {(it.value, it.used_from): it.until for it in old.secrets}
+    is_shortened = all((end := ends.get((it.value, it.used_from))) and it.until <= end for it in new.secrets)
+    return new != old and is_shortened and (new.identity, new.secrets[0]) == (old.identity, old.secrets[0])
+
+
 def _is_exposed(path: Path) -> bool:
     """Return True if a file allows more than access by its owner and reading by its group."""
     mode = path.stat().st_mode
@@ -219,17 +264,21 @@ def _is_exposed(path: Path) -> bool:
     return bool(mode & stat.S_IRWXO or (mode & stat.S_IWGRP and not is_group_volume))
 
 
-def _secret_text(path: Path) -> str:
+def _secret_text(path: Path, source: SourceFile | None = None) -> str:
     """Return the text of a key file. Raise ConfigError if it is unreadable or other users have access."""
     try:
+        if source and not path.exists():
+            path = source.copy
         if sys.platform != "win32" and _is_exposed(path):
             raise ConfigError(
                 f"{path} is accessible to other users; mount it with mode 0440 if it is a container's secret,"
                 f" or else run: chmod 600 {path}"
             )
-        return path.read_text("utf-8-sig")
+        return (source.read() or b"").decode() if source else path.read_text("utf-8-sig")
     except OSError as error:
         raise ConfigError(f"cannot read the keys in {path}: {error.strerror}") from None
+    except Refused as error:
+        raise ConfigError(str(error)) from None
     except UnicodeDecodeError:
         raise ConfigError(f"{path} is not a key file: it is not UTF-8 text") from None
 

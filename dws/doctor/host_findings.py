@@ -6,6 +6,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from dws.doctor.process_findings import process_findings
+from dws.doctor.repair_findings import repair_findings
 from dws.doctor.rules.findings import Finding, notice, problem
 from dws.doctor.rules.space import more_space_remedy
 from dws.host.etcd.versions import version_problem
@@ -70,6 +71,7 @@ def _of_host(host: Host, seen: Snapshot) -> Iterator[Finding]:
         yield (problem if is_needed else notice)("etcd-version", host.name, text, step)
     if host not in seen.silent:
         yield from process_findings(host.name, seen.reports[host.id])
+        yield from repair_findings(host.name, seen.reports[host.id].repairs)
         if seen.status and (text := seen.reports[host.id].copy_problem):
             yield problem("host-degraded", host.name, text, _read_log(host))
         # The other rules already report what the balancer sees.

@@ -1,6 +1,5 @@
 """The files in a host's data directory."""
 
-import os
 from pathlib import Path
 from typing import TypeVar
 
@@ -9,7 +8,7 @@ from msgspec import Struct
 
 from dws.errors import Refused
 from dws.host.roster import Roster
-from dws.stores.atomic_files import write_atomic
+from dws.stores.checked_files import SourceFile
 
 _Document = TypeVar("_Document", bound=Struct)
 
@@ -48,6 +47,13 @@ class HostDirectory:
         self.requested_file = path / "requested-settings.json"
         self.recovery_file = path / "recovery.json"
         self.alerts_file = path / "alerts.json"
+        self.disks_file = path / "disks.json"
+        self.proven_file = path / "settings.json"
+        self.documents = (
+            self.identity_file, self.roster_file, self.published_file, self.provisioned_file,
+            self.requested_file, self.recovery_file, self.alerts_file, self.disks_file, self.proven_file,
+        )  # fmt: skip
+        """The JSON files that have a second copy."""
         self.founding_file = path / "founding"
         self.balancer = path / "balancer"
         self.catalog_copy = path / "catalog-copy"
@@ -60,6 +66,9 @@ class HostDirectory:
 
     def save_identity(self, identity: Identity) -> None:
         save_document(self.identity_file, identity)
+
+    def has_roster(self) -> bool:
+        return SourceFile(self.roster_file).exists()
 
     def roster(self) -> Roster | None:
         """Return the last roster that this host saw, or None if it has not founded or joined a cluster."""
@@ -77,17 +86,16 @@ def directory_of_keys(key_file: Path) -> HostDirectory | None:
     """Return the directory of the host whose key file this is, or is a link to."""
     for file in (key_file.absolute(), key_file.resolve()):
         directory = HostDirectory(file.parent)
-        if directory.keys == file and os.access(directory.identity_file, os.F_OK):
+        if directory.keys == file and SourceFile(directory.identity_file).exists():
             return directory
     return None
 
 
 def load_document(file: Path, kind: type[_Document]) -> _Document | None:
-    """Return the content of a JSON file, or None if the file is missing. Raise Refused if it is damaged."""
+    """Return a JSON file or its second copy, or None if both are missing. Raise Refused if both are bad."""
     try:
-        return msgspec.json.decode(file.read_bytes(), type=kind)
-    except FileNotFoundError:
-        return None
+        body = SourceFile(file).read()
+        return None if body is None else msgspec.json.decode(body, type=kind)
     except msgspec.DecodeError as error:
         raise Refused(f"{file} is damaged: {error}") from None
 
@@ -97,6 +105,6 @@ def load_saved_settings(file: Path) -> dict[str, str] | None:
     return saved.settings if saved else None
 
 
-def save_document(file: Path, document: Struct, *, keep_spare: bool = False) -> None:
-    text = msgspec.json.format(msgspec.json.encode(document)).decode()
-    write_atomic(file, f"{text}\n", mode=0o600, keep_owner=True, keep_spare=keep_spare)
+def save_document(file: Path, document: Struct, *, mode: int = 0o600, keep_spare: bool = False) -> None:
+    text = msgspec.json.format(msgspec.json.encode(document))
+    SourceFile(file).write(text + b"\n", mode=mode, keep_spare=keep_spare)

@@ -23,7 +23,9 @@ from dws.host.directory import HostDirectory, load_document, save_document
 from dws.host.roster import DISKS_OFFSET
 from dws.protocol.addresses import PORT_MAX
 from dws.protocol.messages import ServerStatus
+from dws.stores.checked_files import SourceFile
 from dws.stores.mounts import refuse_unmounted
+from dws.stores.repairs import REPAIRS_NAME
 from dws.stores.store_directory import (
     ASIDE_NAME,
     SEGMENTS_NAME,
@@ -39,10 +41,9 @@ _log = logging.getLogger("dws.host")
 FORMAT: Final = 2
 FORMAT_SINCE: Final = "0.7.0"
 
-_LIST_NAME: Final = "disks.json"
 _LABEL_NAME: Final = "disk.json"
-#: What an otherwise empty disk may hold. The last is left behind if writing the label is interrupted.
-_HARMLESS: Final = frozenset({"lost+found", f"{_LABEL_NAME}.new"})
+#: What an otherwise empty disk may hold. Writing or repairing a label leaves all but the first behind.
+_HARMLESS: Final = ("lost+found", f"{_LABEL_NAME}.", REPAIRS_NAME)
 
 
 class Disk(Struct, frozen=True):
@@ -107,7 +108,7 @@ _OLD_AGENT_GUARD: Final = _Entry(
 
 def _load_list(directory: HostDirectory) -> _DiskList | None:
     """Return the host's real disks. Raise Refused if the directory has the format of a newer version."""
-    if (listed := load_document(directory.path / _LIST_NAME, _DiskList)) is None:
+    if (listed := load_document(directory.disks_file, _DiskList)) is None:
         return None
     if listed.format > FORMAT:
         since = listed.format_since.encode()
@@ -117,7 +118,7 @@ def _load_list(directory: HostDirectory) -> _DiskList | None:
 
 def adopt_disks(directory: HostDirectory, disks: Sequence[Disk]) -> None:
     """List existing stores under their old names and ports. All but the first need a --disk option."""
-    file = directory.path / _LIST_NAME
+    file = directory.disks_file
     if not file.exists():
         entries = [_new_entry(directory, each, each is disks[0]) for each in disks]
         save_document(file, _DiskList([replace(it, has_store=True, is_adopted=True) for it in entries]))
@@ -147,7 +148,7 @@ class Disks:
         self, directory: HostDirectory, host_name: str, base_port: int, paths: Sequence[Path]
     ) -> None:
         self._directory = directory
-        self._file = directory.path / _LIST_NAME
+        self._file = directory.disks_file
         listed = _load_list(directory)
         self._is_format_saved = False
         self._entries = listed.disks if listed else []
@@ -219,6 +220,8 @@ class Disks:
         """Make sure that the disk's web server may start. Raises Refused or OSError otherwise."""
         path = self._path(entry)
         label, has_store = load_document(path / _LABEL_NAME, _Label), _has_store(path)
+        if label != entry.label and not (path / _LABEL_NAME).exists():
+            label = None  # the operator has deleted another web server's label, and only its copy is left
         if entry.is_adopted and has_store:
             save_document(path / _LABEL_NAME, label := entry.label)
         if label == entry.label and has_store:
@@ -298,6 +301,10 @@ class Disks:
             self._is_format_saved = True
 
 
+def label_file(disk: Path) -> SourceFile:
+    return SourceFile(disk / _LABEL_NAME)
+
+
 def _has_store(path: Path) -> bool:
     """Return True if the directory has a store, even a damaged one, which its web server would set aside."""
     return any((path / name).exists() for name in (STORE_NAME, SEGMENTS_NAME, ASIDE_NAME))
@@ -312,7 +319,7 @@ def _has_label(path: Path, label: _Label) -> bool:
 
 def refuse_other_files(path: Path) -> None:
     """Raise Refused if the directory has files, but is not that of a web server."""
-    other = next((each for each in path.glob("*") if each.name not in _HARMLESS), None)
+    other = next((each for each in path.glob("*") if not each.name.startswith(_HARMLESS)), None)
     if other and not _has_store(path) and not (path / _LABEL_NAME).exists():
         raise Refused(f"{path} holds other files, such as {other.name}: use --disk {path / 'dws'}")
 

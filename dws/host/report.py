@@ -29,6 +29,15 @@ class MemoryReport(Struct, frozen=True):
     kills: int = 0
 
 
+class RepairReport(Struct, frozen=True):
+    """Damage that was repaired in the directory `path`. `lost` says what is gone, if anything is."""
+
+    path: str
+    repaired: str
+    lost: str
+    age_s: float
+
+
 class RolloutReport(Struct, frozen=True):
     """A host's progress in applying changed shared settings.
 
@@ -70,3 +79,4 @@ class HostReport(Struct, frozen=True, kw_only=True):
     copy_problem: str = ""
     rollout: RolloutReport | None = None
     memory: MemoryReport | None = None
+    repairs: tuple[RepairReport, ...] = ()

@@ -16,6 +16,7 @@ from dws.errors import ConfigError
 from dws.nodes.balancer_node import BalancerNode, BalancerSettings
 from dws.nodes.directives import Directives
 from dws.protocol.config import Config
+from dws.stores.checked_files import JSON
 from dws.stores.etcd import NO_PEERS, Etcd, EtcdAddress, parse_etcd_address
 
 _log = logging.getLogger("dws.balancer")
@@ -31,12 +32,14 @@ def etcd_address(peers: str) -> EtcdAddress | None:
 def read_directives(file: Path, config: Config) -> tuple[Config, Directives]:
     """Return the configuration that the file asks for, and the file's content. Raises ConfigError."""
     try:
-        directives = msgspec.json.decode(file.read_bytes(), type=Directives)
+        if JSON.is_damaged(file, content := file.read_bytes()):
+            raise ConfigError("its checksum is wrong")
+        directives = msgspec.json.decode(content, type=Directives)
         if directives.copies != config.copies:
             fields = asdict(config)
             fields["copies"] = directives.copies
             config = Config(**fields)  # validates, which `replace` does not in every version of msgspec
-    except (OSError, msgspec.DecodeError, ConfigError) as error:
+    except (OSError, UnicodeDecodeError, msgspec.DecodeError, ConfigError) as error:
         raise ConfigError(f"cannot use the directives in {file}: {error}") from None
     return config, directives
 

@@ -129,7 +129,7 @@ def announced_endpoint(data: Path, pid: int | None) -> str:
     except (OSError, ValueError):
         return ""
     # A previous process that was killed, or that is still exiting, has a different pid.
-    return str(info["endpoint"]) if info.get("pid") == pid else ""
+    return str(info.get("endpoint", "")) if isinstance(info, dict) and info.get("pid") == pid else ""
 
 
 def withdraw(data: Path) -> None:

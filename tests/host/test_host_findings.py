@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from dws.doctor.host_findings import adapted_to_hosts, host_findings
 from dws.doctor.rules.findings import problem
-from dws.host.report import MemoryReport, NodeReport
+from dws.host.report import MemoryReport, NodeReport, RepairReport
 from dws.host.roster import HostState
 from dws.protocol.limits import GIB, MIB
 from tests.host.test_overview import cluster
@@ -48,6 +48,9 @@ def test_enough_memory_and_two_kills_are_no_findings(memory):
         (two_hosts(memory=MemoryReport(GIB, 90 * MIB)), "problem memory-low", "add memory to b"),
         (two_hosts(memory=MemoryReport(GIB, 800 * MIB, kills=1)), "problem memory-low", "killed a process"),
         (two_hosts(nodes=(NodeReport("etcd", "b", "", "", 3, "SIGBUS"),)), "problem node-killed", "SIGBUS"),
+        (two_hosts(repairs=(RepairReport("/d", "keys", "", 9),)), "notice damage-repaired", "in /d, keys"),
+        (two_hosts(repairs=(RepairReport("/d", "index", "/a", 9),)), "problem damage-loss", "lost: /a"),
+        (two_hosts(repairs=(RepairReport("/d", "index", "/a", 4000),)), "notice earlier-damage", "lost: /a"),
         (three_hosts(copies=3), "notice not-highly-available", "at most 2"),
     ],
 )

@@ -13,6 +13,7 @@ from dws.access.exposure import guarded_prefix
 from dws.backup.encrypted.keys import RecoveryKey
 from dws.protocol.messages import ALIVE, DEAD, PageVersion
 from dws.protocol.names import CONFIG_PREFIX, LOCKS, reservation_name
+from dws.stores.checked_files import SourceFile
 from tests.alerts.receivers import Webhook
 from tests.launcher.cluster import new_name
 from tests.launcher.hosts import Host, HostCluster
@@ -95,19 +96,19 @@ class FaultyCluster(HostCluster):
         return {(page.name, page.version): page for page in pages}
 
     def fail_disks(self, names: list[str]) -> None:
-        """Kill web servers. The host cannot read the labels of their disks, so it does not restart them."""
+        """Kill web servers. The host finds other labels on their disks, so it does not restart them."""
         self._await_repair()
         processes = self.host.nodes()
         for name in names:
-            self.failed_disks[name] = self._label(name).read_bytes()
-            self._label(name).write_bytes(b"")
+            self.failed_disks[name] = SourceFile(self._label(name)).read()
+            SourceFile(self._label(name)).write(b'{"id": "other", "name": "other"}')
             with suppress(psutil.NoSuchProcess):  # the host may have noticed first
                 processes[DISKS[name]].kill()
         self._await_servers()
 
     def bring_disks_back(self) -> None:
         for name, label in self.failed_disks.items():
-            self._label(name).write_bytes(label)
+            SourceFile(self._label(name)).write(label)
         self.failed_disks.clear()
         self._await_servers()
 

@@ -31,7 +31,7 @@ def host_directory(session: Session) -> HostDirectory | None:
 def open_roster(session: Session, **client_options: object) -> Iterator[RosterStore]:
     """Connect to the cluster with its key file, and yield the store of its roster."""
     if directory := host_directory(session):
-        if not directory.roster_file.exists():
+        if not directory.has_roster():
             raise ConfigError(f"{directory.path} is not the data directory of `dws host run`")
         session.flags.setdefault("balancer", directory.balancers_url)
         session.flags.setdefault("keys", str(directory.keys))

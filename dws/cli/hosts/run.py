@@ -1,6 +1,5 @@
 """`dws host run`: run all nodes of this host, in the foreground."""
 
-import os
 import shlex
 import sys
 from collections.abc import Callable
@@ -26,6 +25,7 @@ from dws.host.agent.agent import Agent, HostRemoved
 from dws.host.agent.founding import found
 from dws.host.agent.options import LOOPBACK, HostOptions
 from dws.host.agent.output import print_line
+from dws.host.agent.scrubber import Scrubber
 from dws.host.agent.wanted import gateway_settings
 from dws.host.directory import HostDirectory
 from dws.host.etcd.seats import own_entry
@@ -78,7 +78,7 @@ def run(
     options = host_options(session, directory, pairs, rebuild)
     invitation = _invitation(session)
     request = recovery_request(from_backup, at, as_of, backup_key, allow_incomplete)
-    is_new = not os.path.exists(directory.roster_file)
+    is_new = not directory.has_roster()
     check_minio_variables(options.provisions, is_founding=is_new and not (invitation or request))
     if is_new:
         check_minio_volumes(directory.path)
@@ -91,6 +91,8 @@ def run(
         check_new_host(directory, options, recovery.settings if recovery else {}, is_joining=bool(invitation))
     with lock_directory(directory.path):
         log_to(sys.stdout, session.settings.get("log_level", session.flags.get("log_level")), "agent | ")
+        if not is_new:
+            Scrubber(directory).scrub()
         if recovery and is_new:
             recovery.found(options.name, options.address, options.port or DEFAULT_PORT)
         roster = _found_or_join(directory, options, invitation)

@@ -36,6 +36,7 @@ from dws.host.roster import DEFAULT_PORT, Host, HostState, Roster
 from dws.host.roster_store import RosterStore
 from dws.host.shared_settings import with_settings
 from dws.settings.resolution import SYSTEM_FILE, Settings
+from dws.stores.checked_files import SourceFile
 from patterns.address import Address
 
 _FILE: Final = SYSTEM_FILE.with_name("conversion.json")
@@ -69,7 +70,7 @@ def convert(name: str) -> None:
         save_document(_FILE, conversion)
     system.install()
     settings = _settings_with(system.read(SYSTEM_FILE))
-    if not DIRECTORY.roster_file.exists():
+    if not DIRECTORY.has_roster():
         _fill_directory(conversion, settings)
     if units := [unit for unit in conversion.units if unit in system.enabled_units()]:
         output.say(f"stopping {', '.join(units)}")
@@ -82,7 +83,7 @@ def convert(name: str) -> None:
         if (drop_ins := system.UNITS / f"{unit}.service.d").exists():
             drop_ins.rename(drop_ins.with_suffix(".converted"))
     host_files.hand_over(settings.get("keys"))
-    _FILE.unlink()
+    SourceFile(_FILE).remove()
 
 
 def _fill_directory(conversion: _Conversion, settings: Settings) -> None:

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from dws.doctor.alerts.messages import Message, Outcome
 from dws.doctor.alerts.receivers import Receiver
 from dws.doctor.alerts.state import AlertState, Delivery
+from dws.doctor.repair_findings import REPAIRED
 from dws.doctor.watching.tracker import Situation
 
 REMINDER_S: Final = 86_400.0
@@ -61,7 +62,8 @@ class Notifier:
         self._forget_resolved()
         # The alert about a failing heartbeat URL could never end if it stopped the heartbeats.
         harmless = {("alert-failing", it.id) for it in receivers if it.is_heartbeat}
-        is_well = {*situation.pending, *(it.key for it in situation.alerts)} <= harmless
+        keys = {*situation.pending, *(it.key for it in situation.alerts)}
+        is_well = all(code == REPAIRED for code, _ in keys - harmless)
         messages = {}
         for receiver in (it for it in receivers if it.id not in busy):
             entry = self._entries[receiver.id]

@@ -11,6 +11,7 @@ from typing import Final
 from msgspec import Struct
 
 from dws.doctor.alerts.messages import Alert, AlertKey
+from dws.doctor.repair_findings import LOSS, REPAIRED
 from dws.doctor.rules.findings import Finding, is_unchecked
 
 LASTING_S: Final = 60.0
@@ -25,6 +26,7 @@ _TEXT_MAX_CHARS: Final = 1_000
 _UNCHECKED_S: Final = 600.0
 #: The notices that announce an outage, each with the problem that replaces it if nobody acts.
 _WARNINGS: Final = {
+    REPAIRED: LOSS,
     "disk-low": "disk-full",
     "disk-filling": "disk-full",
     "inodes-low": "disk-full",

@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack, nullcontext
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 from msgspec.structs import replace
@@ -30,6 +31,7 @@ from dws.host.agent.own_changes import OwnChanges, check_options
 from dws.host.agent.provisioner import Provisioner
 from dws.host.agent.rollout_runner import RolloutRunner
 from dws.host.agent.roster_feed import RosterFeed, unpublished
+from dws.host.agent.scrubber import Scrubber
 from dws.host.agent.server import AgentServer
 from dws.host.agent.wanted import Situation, wanted_nodes
 from dws.host.coordinator.runner import Coordinator
@@ -47,6 +49,7 @@ from dws.host.roster import VOTERS, Host, HostState, Roster
 from dws.host.roster_store import RosterStore
 from dws.sdk.client import Client
 from dws.stores.catalog.catalog_store import LmdbCatalogStore
+from dws.stores.repairs import report_repair
 from dws.stores.store_directory import if_space
 from dws.supervisor.options import address
 from patterns.address import Address
@@ -57,6 +60,7 @@ _log = logging.getLogger("dws.host")
 _TICK_S: Final = 0.1
 #: The interval at which the disks are checked while nothing changes.
 _ROUND_S: Final = 1.0
+_SCRUB_S: Final = 3.0
 _REQUEST_TIMEOUT_S: Final = 5.0
 _AFTER_BUG_S: Final = 10.0
 #: Shorter failures are normal while a new cluster starts.
@@ -82,6 +86,9 @@ class Agent:
         saved = settle_address(directory, options, saved, _own_entry(directory, saved))
         self._host = _own_entry(directory, saved)
         self._seat_monitor = SeatMonitor(directory)
+        self._upkeep = Upkeep(directory)
+        self._scrubber = Scrubber(directory)
+        self._scrub_at = 0.0
         self._memory = MemoryMonitor()
         self._disks = Disks(directory, self._host.name, self._host.port, options.disks)
         self._feed = RosterFeed(directory, saved, changes, self._disks, options.shared)
@@ -97,8 +104,11 @@ class Agent:
         self._stopping = threading.Event()
         self._applying = FailureLog("apply the list of hosts")
         self._checking = FailureLog("check this host's directories")
+        self._rewriting = FailureLog("check the files that the nodes read")
         self._founding = FailureLog("make the new cluster private", _FOUNDING_S)
         self._adopted = saved
+        #: False while some of the nodes' files are ahead of `roster`. The scrubber must not revert those.
+        self._are_files_current = True
         self.roster = self._rollout.in_effect(saved)
         """The saved roster, with the shared settings that are in effect on this host."""
         self._copy = CatalogCopy(directory, self._keyring.secure, lambda: (self.roster, self._host))
@@ -138,7 +148,7 @@ class Agent:
             self._repeat("dws-coordinator", coordinator.step)
             self._repeat("dws-addresses", lambda: self._feed.addresses.step(self._feed.roster))
             self._repeat("dws-etcd-relay", Relay(self._directory).step)
-            self._repeat("dws-etcd-upkeep", Upkeep(self._directory).step)
+            self._repeat("dws-etcd-upkeep", self._upkeep.step)
             self._repeat("dws-catalog-copy", self._copy.step)
             self._repeat("dws-provisioner", self._provision)
             self._repeat("dws-formation", partial(self._formation.step, self._new_store()))
@@ -195,7 +205,9 @@ class Agent:
         if host.agent != self._host.agent:
             self._listen(host)
         in_effect = self._rollout.in_effect(roster)
+        self._are_files_current = False
         write_node_files(self._directory, self._options, in_effect, host)
+        self._are_files_current = True
         self._adopted, self.roster, self._host = roster, in_effect, host
 
     def _listen(self, host: Host) -> None:
@@ -224,7 +236,7 @@ class Agent:
         directory, seat = self._directory, self._host.seat
         if self.nodes.is_rebuilding and self._feed.has_read:
             self.nodes.finish_rebuild()
-        member = self._seat_monitor.check(self.roster, self._host, self.nodes.etcd)
+        member = self._seat_monitor.check(self.roster, self._host, self.nodes.etcd, self._upkeep.damaged_seat)
         if self._unfinished_recovery:
             self._unfinished_recovery = unfinished_recovery(directory)
         # This is read first, so that the host is never up before its front ends have started.
@@ -236,7 +248,11 @@ class Agent:
             delays_front_ends=self._provisioner.delays_front_ends,
             unfinished_recovery=self._unfinished_recovery,
         )  # fmt: skip
-        self.nodes.match(wanted_nodes(situation))
+        wanted, repairs = wanted_nodes(situation), self._report.repairs
+        if time.monotonic() >= self._scrub_at:
+            self._scrub([it.disk.path for it in situation.disks if not it.problem])
+            repairs = self._scrubber.repairs([it.data for it in wanted if not it.problem])
+        self.nodes.match(wanted)
         # A delayed gateway has yet to show that it works, but a balancer that exits may cause the delay.
         nodes = self.nodes.states()
         if not situation.delays_front_ends or any(node.exits for node in nodes):
@@ -246,9 +262,17 @@ class Agent:
             host_id=self._host.id, version=dws.__version__, generation=self.roster.generation,
             copy_problem=self._copy.problem, memory=self._memory.report(time.monotonic()),
             nodes=member.explained(self.nodes.reports()), lost_seat=member.lost_seat,
-            waiting_for=waiting_for, is_up=self._is_up,
+            waiting_for=waiting_for, is_up=self._is_up, repairs=repairs,
         )  # fmt: skip
         seats.remove_former_seats(directory, seat)
+
+    def _scrub(self, disks: list[Path]) -> None:
+        self._scrub_at = time.monotonic() + _SCRUB_S
+        self._scrubber.scrub(disks)
+        if self._are_files_current:
+            with self._rewriting.attempt():
+                for name in write_node_files(self._directory, self._options, self.roster, self._host):
+                    report_repair(self._directory.path, f"{name} was damaged, and was written again")
 
     def _repeat(self, name: str, step: Callable[[], float | None]) -> None:
         """Call `step` in a thread until the agent stops. `step` returns the next pause, or None to end."""
@@ -269,7 +293,7 @@ class Agent:
 def _own_entry(directory: HostDirectory, roster: Roster) -> Host:
     if host := seats.own_entry(directory, roster):
         return host
-    if not directory.identity_file.exists():
+    if directory.identity() is None:
         raise Refused(
             f'{directory.identity_file} is missing; create it with {{"host_id": "ID"}}, where ID is this'
             f" host's id in {directory.roster_file}"

@@ -9,11 +9,12 @@ from msgspec.structs import replace
 from dws.host.agent.output import RelayedNode
 from dws.host.directory import HostDirectory
 from dws.host.etcd import seats
-from dws.host.etcd.crashes import ROOM_BYTES, Crash, Replacements, crash_in
+from dws.host.etcd.crashes import CRASHES_MIN, ROOM_BYTES, Crash, Replacements, crash_in
 from dws.host.etcd.versions import version_problem
 from dws.host.report import NodeReport
 from dws.host.roster import Host, Roster
 from dws.runtime.processes import STEADY_S
+from dws.stores.repairs import report_repair
 from dws.stores.store_directory import free_disk_bytes
 from dws.supervisor.etcd_members import installed_version
 from dws.supervisor.node_group import ETCD
@@ -73,8 +74,18 @@ class SeatMonitor:
         self._directory = directory
         self._replacements = Replacements()
         self._awaits_space = False
+        self._lost_seat = ""
 
-    def check(self, roster: Roster, host: Host, node: EtcdNode | None) -> SeatState:
+    def check(self, roster: Roster, host: Host, node: EtcdNode | None, damaged_seat: str = "") -> SeatState:
+        """Return the member's state. `damaged_seat` is a seat whose data differs from the other members'."""
+        if self._lost_seat and host.seat and host.seat.is_voter and host.seat.id != self._lost_seat:
+            report_repair(self._directory.path, "etcd's data was unusable, and was copied from other hosts")
+            self._lost_seat = ""
+        state = self._examine(roster, host, node, damaged_seat)
+        self._lost_seat = state.lost_seat or self._lost_seat
+        return state
+
+    def _examine(self, roster: Roster, host: Host, node: EtcdNode | None, damaged_seat: str) -> SeatState:
         if (seat := host.seat) is None:
             return SeatState()
         data = seats.seat_directory(self._directory, seat)
@@ -82,6 +93,10 @@ class SeatMonitor:
             return SeatState(
                 seat.id, f"its data in {data} is missing; the other hosts will replace this member"
             )
+        if seat.id == damaged_seat:
+            text = "its data differs from that of the other members"
+            obstacle = self._obstacle(seat.id, CRASHES_MIN)
+            return SeatState("" if obstacle else seat.id, f"{text}; {obstacle or 'they will replace it'}")
         if self._awaits_space or (node and node.crash and not node.is_running()):
             self._awaits_space = free_disk_bytes(self._directory.etcd) < _RESTART_FREE_BYTES
             if self._awaits_space:
@@ -96,7 +111,10 @@ class SeatMonitor:
             return SeatState()
         if not crash.is_damage:
             return SeatState(failure=crash.text)
-        free_bytes = free_disk_bytes(self._directory.etcd)
-        if obstacle := self._replacements.obstacle(seat.id, node.crashes, free_bytes, time.monotonic()):
+        if obstacle := self._obstacle(seat.id, node.crashes):
             return SeatState(failure=f"{crash.text}; {obstacle}")
         return SeatState(seat.id, failure=f"{crash.text}; a majority of the other members will replace it")
+
+    def _obstacle(self, seat_id: str, crashes: int) -> str:
+        free_bytes = free_disk_bytes(self._directory.etcd)
+        return self._replacements.obstacle(seat_id, crashes, free_bytes, time.monotonic())

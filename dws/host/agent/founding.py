@@ -27,8 +27,12 @@ _HARMLESS: Final = frozenset({LOCK_FILE, "lost+found", "keys", "host.json.new", 
 def check_unused(directory: HostDirectory) -> None:
     """Raise Refused unless this directory, which has no roster, can become that of a new host."""
     if directory.balancers_file.exists():
-        raise Refused(f"{directory.roster_file} is missing; copy it from another host, or from a backup")
-    if directory.identity_file.exists():
+        raise Refused(
+            f"{directory.roster_file} is missing, and so is its second copy. Restore it from a backup of this"
+            " machine or, if the cluster has other hosts, copy it from one. Otherwise, `dws salvage` saves"
+            " the stored files"
+        )
+    if directory.identity():
         return
     refuse_unmounted(directory.path)
     for entry in sorted(directory.path.glob("*")):

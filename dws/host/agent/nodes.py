@@ -26,6 +26,7 @@ from dws.runtime.listener_store import VARIABLE, new_store
 from dws.runtime.prefork import DRAIN_S
 from dws.runtime.processes import Backoff, ChildProcess
 from dws.stores.atomic_files import spare_of, write_atomic
+from dws.stores.checked_files import JSON, content_of
 from dws.stores.etcd import NO_PEERS
 from dws.supervisor.node_group import BALANCER, ETCD, WEBSERVER, NodeGroup, signal_name
 
@@ -43,24 +44,30 @@ _RETIRE_S: Final = DRAIN_S + 15.0
 _RETIRING_MAX: Final = 3
 
 
-def write_node_files(directory: HostDirectory, options: HostOptions, roster: Roster, host: Host) -> None:
-    """Bring the files that the nodes read in line with the roster, which must be saved first."""
-    _update(directory.balancers_file, "".join(f"{each}\n" for each in balancer_endpoints(roster, options)))
+def write_node_files(directory: HostDirectory, options: HostOptions, roster: Roster, host: Host) -> list[str]:
+    """Derive the nodes' files from the roster, which must be saved first. Return the changed files' names."""
+    changed = []
+
+    def update(file: Path, content: bytes) -> None:
+        if content_of(file) != content:
+            changed.append(file.name)
+        if file.name in changed or not spare_of(file).exists():
+            write_atomic(file, content, keep_spare=True)
+
+    endpoints = balancer_endpoints(roster, options)
+    update(directory.balancers_file, "".join(f"{each}\n" for each in endpoints).encode())
     # Other users need this file, to connect with a client key.
     directory.balancers_file.chmod(0o644)
     if roots := roster.settings.get(ACME_CA):
-        _update(directory.acme_ca_file, roots)
+        update(directory.acme_ca_file, roots.encode())
     # A balancer that is about to stop must not be told to lead alone.
     if host.runs_balancer:
         peers = seats.peers_of(directory, roster) if roster.uses_etcd else roster.external_peers or NO_PEERS
         has_copies = not all(each.runs_balancer for each in roster.hosts)
         directives = Directives(roster.copies, peers, last_known_hosts(roster), has_copies)
-        _update(directory.directives_file, msgspec.json.encode(directives).decode())
-
-
-def _update(file: Path, text: str) -> None:
-    if not (file.exists() and spare_of(file).exists()) or file.read_bytes() != text.encode():
-        write_atomic(file, text, keep_spare=True)
+        file = directory.directives_file
+        update(file, JSON.with_checksum(file, msgspec.json.encode(directives)))
+    return changed
 
 
 class _Node(RelayedNode):

@@ -5,7 +5,6 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Final
 
-import msgspec
 from msgspec.structs import replace
 
 from dws.errors import DwsError
@@ -19,7 +18,7 @@ from dws.host.roster import Host, Roster, Turn
 from dws.host.roster_store import RosterStore
 from dws.host.shared_settings import RESTARTING_KEYS, changed_keys, name_of, with_own_settings
 from dws.protocol.messages import AWAY, DEAD, JOINING, SUSPECT
-from dws.stores.atomic_files import write_atomic
+from dws.stores.checked_files import SourceFile
 from dws.supervisor.node_group import BALANCER, WEBSERVER
 
 _log = logging.getLogger("dws.host")
@@ -29,21 +28,18 @@ _STOPPED_POLL_S: Final = 2.0
 _REPORT_TIMEOUT_S: Final = 3.0
 #: Shorter failures are normal while a balancer restarts.
 _QUIET_S: Final = 10.0
-_PROVEN_FILE: Final = "settings.json"
 
 
 def proven_settings(directory: HostDirectory) -> dict[str, str] | None:
     """Return the last shared settings with which the host's nodes ran, or None before its first start."""
-    return load_saved_settings(directory.path / _PROVEN_FILE)
+    return load_saved_settings(directory.proven_file)
 
 
 def request_changes(directory: HostDirectory, changes: Mapping[str, str]) -> None:
     """Make the host's agent try these changes now, and publish them as soon as a balancer answers."""
-    file = directory.requested_file
-    write_atomic(
-        file, msgspec.json.encode(SavedSettings(directory.requested_changes() | dict(changes))), mode=0o644
-    )
-    file.chmod(0o644)  # root may write it, and the agent must read it
+    requested = SavedSettings(directory.requested_changes() | dict(changes))
+    # Root may write the file, and the agent must read it.
+    save_document(directory.requested_file, requested, mode=0o644)
 
 
 class RolloutRunner:
@@ -120,7 +116,7 @@ class RolloutRunner:
     def _save(self) -> None:
         if (proven := self._rollout.proven) != self._saved:
             with self._saving.attempt():
-                save_document(self._directory.path / _PROVEN_FILE, SavedSettings(proven), keep_spare=True)
+                save_document(self._directory.proven_file, SavedSettings(proven), keep_spare=True)
                 self._saved = proven
 
     def _announce(self, seen: Observation) -> None:
@@ -134,7 +130,7 @@ class RolloutRunner:
     def _publish(self, store: RosterStore, requested: dict[str, str]) -> None:
         store.change(lambda roster: with_own_settings(roster, self._host_id, requested))
         if self._directory.requested_changes() == requested:
-            self._directory.requested_file.unlink()
+            SourceFile(self._directory.requested_file).remove()
 
 
 def _with_turn(current: Roster, observed: Roster, turn: Turn | None) -> Roster:

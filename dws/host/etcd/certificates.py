@@ -11,14 +11,16 @@ from dws.auth.keys import ClusterKeys
 from dws.errors import Refused
 from dws.host.directory import HostDirectory
 from dws.stores.atomic_files import write_atomic
-from dws.stores.store_directory import make_directory
+from dws.stores.checked_files import TEXT, content_of
+from dws.stores.repairs import report_repair
+from dws.stores.store_directory import if_space, make_directory
 from dws.supervisor.etcd_members import Tls
 
 _ISSUE_TIMEOUT_S: Final = 120.0
 
 
 def ensure_certificates(directory: HostDirectory, etcd_id: str, address: str) -> Tls:
-    """Return the host's TLS files. Write them if they are missing or for another etcd, address or cluster."""
+    """Return the host's TLS files. Write them unless they are intact and fit this etcd, address and keys."""
     tls = Tls(directory.etcd / "authority.pem", directory.etcd / "host.pem")
     files = tls.authority, tls.pair
     identity = ClusterKeys.load(directory.keys).identity
@@ -28,16 +30,29 @@ def ensure_certificates(directory: HostDirectory, etcd_id: str, address: str) ->
         make_directory(directory.etcd)
         with (directory.etcd / "certificates.lock").open("a") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
-            if not all(_starts_with(file, heading) for file in files):
+            bodies = {file: _read(file) for file in files}
+            if not all(body.startswith(heading.encode()) for body in bodies.values()):
                 for file, text in zip(files, _issue(identity.secret, etcd_id, address), strict=True):
-                    write_atomic(file, heading + text, mode=0o600, keep_owner=True)
+                    _write(file, (heading + text).encode())
+                    if not bodies[file] and any(bodies.values()):
+                        report_repair(directory.path, f"etcd/{file.name} was damaged, and was issued again")
     except (OSError, subprocess.TimeoutExpired) as error:
         raise Refused(f"cannot write the certificates for etcd in {directory.etcd}: {error}") from None
     return tls
 
 
-def _starts_with(file: Path, heading: str) -> bool:
-    return file.exists() and file.read_bytes().startswith(heading.encode())
+def _read(file: Path) -> bytes:
+    """Return the file's text, or b"" if it is missing or damaged. An older release's file gets a checksum."""
+    content = content_of(file) or b""
+    if content.startswith(b"For ") and content.endswith(b"-----\n"):
+        with if_space():
+            _write(file, content)
+        return content
+    return TEXT.verified(file, content) or b""
+
+
+def _write(file: Path, body: bytes) -> None:
+    write_atomic(file, TEXT.with_checksum(file, body), mode=0o600, keep_owner=True)
 
 
 def _issue(secret: bytes, etcd_id: str, address: str) -> list[str]:

@@ -9,7 +9,7 @@ from msgspec import Struct
 #: A new member preallocates two log files of 64 MB, and receives a copy of the database.
 ROOM_BYTES: Final = 256 << 20
 #: etcd repairs some damage at its next start.
-_CRASHES_MIN: Final = 2
+CRASHES_MIN: Final = 2
 #: If a replacement is damaged this soon, the cause is the machine, and another replacement would not help.
 _REPLACE_EVERY_S: Final = 3600.0
 _DETAIL_MAX_CHARS: Final = 200
@@ -32,7 +32,8 @@ _CAUSES: Final = (
         "downgrade|incompatible with current running cluster|too many learner|storage schema",
         Crash("this version of etcd does not fit the cluster; install the version that the other hosts have"),
     ),
-    ("permission denied|not permitted|read-only|input/output|too many open|memory|lock(ed)?\\b|listen", None),
+    ("permission denied|not permitted|read-only|input/output|too many open|lock(ed)?\\b|listen", None),
+    ("memory(?! address)", None),
     (
         r"tocommit\(\d+\) is out of range|already been bootstrapped",
         Crash("etcd's data is older than the other members expect, as after a rollback to a snapshot", True),
@@ -40,7 +41,8 @@ _CAUSES: Final = (
     (
         r"\b(wal|walpb|snap|proto): |(open|read|repair) WAL|recover v3 backend|database snapshot"
         r"|checksum|file size too small|freelist|freepages|invalid page|page \d+|Page expected|error: fault"
-        r"|state\.commit \d+ is out of range|invalid database|cannot use none as id",
+        r"|state\.commit \d+ is out of range|invalid database|cannot use none as id"
+        r"|unmarshal|revision pair|(index|slice bounds) out of range|assertion failed|nil pointer",
         Crash("etcd's data is damaged", True),
     ),
 )
@@ -64,7 +66,7 @@ class Replacements:
 
     def obstacle(self, seat_id: str, crashes: int, free_bytes: int, now: float) -> str:
         """Return why a member that has crashed on damaged data is not replaced yet, or "" to replace it."""
-        if crashes < _CRASHES_MIN:
+        if crashes < CRASHES_MIN:
             return "it is being restarted"
         if free_bytes < ROOM_BYTES:
             return f"it will be replaced when its disk has {ROOM_BYTES >> 20} MiB free"

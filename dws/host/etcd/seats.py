@@ -50,7 +50,7 @@ def has_lost_data(directory: HostDirectory, seat: Seat) -> bool:
 def remove_former_seats(directory: HostDirectory, seat: Seat | None) -> None:
     """Delete the data of all seats but `seat`. Their members must have exited."""
     for each in directory.etcd.glob("seat-*"):
-        if seat is None or each != seat_directory(directory, seat):
+        if each.is_dir() and (seat is None or each != seat_directory(directory, seat)):
             shutil.rmtree(each)
 
 

@@ -1,4 +1,4 @@
-"""The upkeep of a host's own etcd member: it frees unused space, and ends etcd's NOSPACE alarm.
+"""The upkeep of a host's own etcd member: it frees unused space, ends the NOSPACE alarm, and finds damage.
 
 Each agent does this by itself, because no balancer can lead while that alarm blocks all writes.
 """
@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from dws.errors import DwsError, Full, Unreachable
 from dws.host.directory import HostDirectory
+from dws.host.etcd.comparison import Comparison
 from dws.host.etcd.seats import own_entry, peers_of
 from dws.host.etcd.upkeep_policy import Database, should_defragment
 from dws.protocol.etcd_states import is_nearly_full
@@ -46,6 +47,9 @@ class Upkeep:
     def __init__(self, directory: HostDirectory) -> None:
         self._directory = directory
         self._defragmented_at = -math.inf
+        self._comparison = Comparison()
+        self.damaged_seat = ""
+        """The id of the last seat whose data differed from that of the other members."""
 
     def step(self) -> float:
         """Do what is due, and return the pause until the next step. Errors are logged."""
@@ -56,6 +60,8 @@ class Upkeep:
                 cluster = parse_etcd_address(peers_of(self._directory, roster))
                 with closing(Surveyor(cluster)) as surveyor:
                     self._maintain(cluster, surveyor, host.etcd_client)
+                    if self._comparison.is_outvoted(surveyor, host.etcd_client):
+                        self.damaged_seat = host.seat.id
         except Unreachable as error:
             # The balancers and `dws doctor` already report a member that does not respond.
             _log.debug("postponed the upkeep of etcd: %s", error)

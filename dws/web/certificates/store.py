@@ -8,6 +8,7 @@ that needs it, so the number of certificates hardly affects the start time.
 import asyncio
 import logging
 import ssl
+import time
 from collections.abc import Iterable
 from functools import lru_cache
 from pathlib import Path
@@ -21,6 +22,8 @@ from dws.auth.tls_pair import TlsPair
 from dws.errors import ConfigError, DwsError, IntegrityError, NotFound, Unavailable
 from dws.sdk.async_client import AsyncClient
 from dws.stores.atomic_files import write_atomic
+from dws.stores.checked_files import JSON, content_of, evict
+from dws.stores.repairs import report_repair
 from dws.stores.store_directory import make_directory
 from dws.tenancy.certificates import certificate_for, usable_certificates
 from dws.tenancy.config import ClusterConfig
@@ -31,6 +34,7 @@ _log = logging.getLogger("dws.https")
 
 #: The most certificates that are loaded into OpenSSL at a time. The least recently used one is unloaded.
 _LOADED_MAX: Final = 4_000
+_SCRUB_S: Final = 60.0
 
 
 class _Copy(Struct):
@@ -53,6 +57,7 @@ class CertificateStore:
         self._file = file
         self._may_write = may_write
         self._copy = _read(file)
+        self._scrub_at = 0.0
         self._config: ClusterConfig | None = None
         """The configuration that the copy matches."""
         self._context_of = lru_cache(_LOADED_MAX)(self._load)
@@ -92,6 +97,9 @@ class CertificateStore:
         Raises DwsError if one cannot be read. The others are updated, and that one keeps its predecessor.
         """
         if config is self._config:
+            if self._may_write and time.monotonic() >= self._scrub_at:
+                self._scrub_at = time.monotonic() + _SCRUB_S
+                await asyncio.to_thread(_scrub, self._file, self._copy)
             return
         wanted, old = usable_certificates(config, self._identity.public.decode()), self._copy
         kept = [host for host in old.certificates if host in wanted]
@@ -127,20 +135,33 @@ async def _fetch(client: AsyncClient, certificates: list[HostCertificate], copy:
 
 def _read(file: Path) -> _Copy:
     try:
-        copy = msgspec.json.decode(file.read_bytes(), type=_Copy)
+        if JSON.is_damaged(file, content := file.read_bytes()):
+            raise msgspec.DecodeError("its checksum is wrong")
+        copy = msgspec.json.decode(content, type=_Copy)
         if copy.certificates.keys() != copy.pairs.keys():
             raise msgspec.DecodeError("a certificate lacks its key")
         return copy
     except FileNotFoundError:
         return _Copy()
-    except (OSError, msgspec.DecodeError) as error:
+    except (OSError, UnicodeDecodeError, msgspec.DecodeError) as error:
         _log.warning("cannot read the saved certificates in %s, so they are fetched again: %s", file, error)
         return _Copy()
 
 
-def _write(file: Path, copy: _Copy) -> None:
+def _scrub(file: Path, copy: _Copy) -> None:
+    """Write the file again unless it is intact. A start without a balancer depends on it."""
+    evict(file)
+    content = content_of(file) or b""
+    if (content or copy.certificates) and not JSON.verified(file, content):
+        if _write(file, copy) and JSON.is_damaged(file, content):
+            report_repair(file.parent, f"{file.name} was damaged, and was written again")
+
+
+def _write(file: Path, copy: _Copy) -> bool:
     try:
         make_directory(file.parent)
-        write_atomic(file, msgspec.json.encode(copy).decode(), mode=0o600)
+        write_atomic(file, JSON.with_checksum(file, msgspec.json.encode(copy)), mode=0o600)
     except (OSError, DwsError) as error:
         _log.warning("cannot save the certificates in %s for the next start: %s", file, error)
+        return False
+    return True

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from dws.auth.keys import ClusterKeys
 from dws.errors import DwsError, Full, Refused, Unreachable
+from dws.host.agent.etcd_node import SeatMonitor
 from dws.host.directory import HostDirectory, Identity
 from dws.host.etcd import relay, seats
 from dws.host.etcd.admin import EtcdAdmin
@@ -161,6 +162,21 @@ def test_member_refuses_strangers_and_never_starts_empty(hosts: Hosts) -> None:
     until(lambda: "an empty member could undo" in (directory.path / "log").read_text(), "the refusal")
     seats.remove_former_seats(directory, None)
     assert not seats.seat_directory(directory, host.seat).exists()
+
+
+def test_only_the_member_with_a_flipped_value_asks_for_its_replacement(hosts: Hosts) -> None:
+    *_, host = (hosts.add(name, f"127.13.0.{number}") for number, name in enumerate("abc", 2))
+    puts = (*(Put(f"key-{number}", b"") for number in range(20)), Put("last", b"value-0"))
+    retry(lambda: hosts.etcd("c").transact(Transaction((), puts), PATIENT_S))
+    hosts.nodes["c"].terminate()
+    hosts.nodes["c"].wait(time.monotonic() + PATIENT_S)
+    [database] = seats.seat_directory(hosts.directory("c"), host.seat).rglob("db")
+    database.write_bytes(database.read_bytes().replace(b"value-0", b"value-1"))
+    hosts.nodes["c"].start()
+    healthy, damaged = Upkeep(hosts.directory("b")), Upkeep(hosts.directory("c"))
+    until(lambda: damaged.step() and healthy.step() and damaged.damaged_seat, "the comparison")
+    state = SeatMonitor(hosts.directory("c")).check(hosts.roster, host, None, damaged.damaged_seat)
+    assert state.lost_seat == "c" and state.problem and not healthy.damaged_seat
 
 
 def test_upkeep_frees_a_full_etcd_without_a_balancer(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -46,6 +46,9 @@ def fatal(message, error=""):
         (fatal("discovery failed", "listen tcp: bind: address already in use"), False, "already in use"),
         (fatal("discovery failed", "incompatible with current running cluster"), False, "version"),
         (fatal("invalid downgrade; server version is lower"), False, "version"),
+        (fatal("failed to unmarshal mvccpb.KeyValue", "unexpected EOF"), True, "damaged"),
+        (fatal("range failed to find revision pair"), True, "damaged"),
+        ("panic: runtime error: slice bounds out of range [:8] with capacity 5", True, "damaged"),
         (fatal("something new"), False, "something new"),
     ],
 )

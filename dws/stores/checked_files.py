@@ -1,0 +1,212 @@
+"""Small text files with a checksum and, if nothing else has their content, a second copy in NAME.copy.
+
+The checksum is a JSON member or a comment at the start, so readers that do not know it ignore it. The copy
+counts only while the file is missing or damaged. A write returns only when no older copy is left.
+"""
+
+import errno
+import json
+import logging
+import os
+import stat
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from blake3 import blake3
+
+from dws.errors import Refused
+from dws.stores.atomic_files import write_atomic
+from dws.stores.store_directory import if_space, sync_directory
+from patterns.zeromq.portable import lock_file
+
+_DIGEST_BYTES: Final = 16
+_LOCK_WAIT_S: Final = 10.0
+_LOCK_POLL_S: Final = 0.01
+
+
+class Syntax(NamedTuple):
+    """Where a kind of file has its checksum: between `opening` and `closing`, in place of `replaced`."""
+
+    opening: bytes
+    closing: bytes
+    replaced: bytes = b""
+
+    def with_checksum(self, path: Path, body: bytes) -> bytes:
+        digest = blake3(os.fsencode(path.name) + body).hexdigest(_DIGEST_BYTES).encode()
+        return self.opening + digest + self.closing + body.removeprefix(self.replaced)
+
+    def verified(self, path: Path, content: bytes) -> bytes | None:
+        """Return the content without its checksum, or None if the checksum is missing or wrong."""
+        body = self.replaced + content[len(self.opening + self.closing) + 2 * _DIGEST_BYTES :]
+        return body if self.with_checksum(path, body) == content else None
+
+    def is_damaged(self, path: Path, content: bytes) -> bool:
+        """Return True if the content has a wrong checksum, or the remains of one."""
+        matches = sum(a == b for a, b in zip(self.opening, content, strict=False))
+        return 2 * matches > len(self.opening) and self.verified(path, content) is None
+
+
+JSON: Final = Syntax(b'{"dws-checksum": "', b'",', b"{")
+TEXT: Final = Syntax(b"# dws-checksum ", b" (delete this line if you edit the file)\n")
+
+
+def _edited_json(path: Path, content: bytes, copy: bytes) -> bytes | None:
+    try:
+        document = json.loads(content.decode())
+    except ValueError:
+        return None
+    if not (isinstance(document, dict) and document) or JSON.is_damaged(path, content):
+        return None
+    # Without the member that follows the copy's checksum, this is the content of some other file.
+    return content.lstrip() if not copy or list(json.loads(copy))[1] in document else None
+
+
+class SourceFile(NamedTuple):
+    """A file with a checksum and a second copy. Several processes may use it. Methods raise OSError.
+
+    Attributes:
+        edited: Judges content without a correct checksum, given the intact copy or b"". It returns the text
+            to adopt if an operator or an older release wrote the content, and None if it is damaged.
+    """
+
+    path: Path
+    syntax: Syntax = JSON
+    edited: Callable[[Path, bytes, bytes], bytes | None] = _edited_json
+
+    @property
+    def copy(self) -> Path:
+        return self.path.with_name(f"{self.path.name}.copy")
+
+    def exists(self) -> bool:
+        return os.path.exists(self.path) or os.path.exists(self.copy)
+
+    def read(self) -> bytes | None:
+        """Return the content, or None if neither file exists. Raise Refused if neither is intact."""
+        return self._examine()[0]
+
+    def write(self, body: bytes, *, mode: int = 0o600, keep_spare: bool = False) -> None:
+        """Durably replace both files. If only the copy does not fit on the disk, `scrub` adds it later."""
+        content = self.syntax.with_checksum(self.path, body)
+        with locked(self.path.parent):
+            like = self.copy if self.copy.exists() and not self.path.exists() else None
+            write_atomic(self.path, content, mode=mode, keep_owner=True, keep_spare=keep_spare, like=like)
+            if mode & stat.S_IROTH:
+                self.path.chmod(mode)  # other users must read it, whatever the umask is
+            self._write_copy(content, keep_spare)
+
+    def remove(self) -> None:
+        with locked(self.path.parent):
+            self.remove_copy()
+            self.path.unlink(missing_ok=True)
+
+    def remove_copy(self) -> None:
+        if self.copy.exists():
+            self.copy.unlink()
+            sync_directory(self.path.parent)
+
+    def scrub(self) -> str:
+        """Make both files intact and equal. Return what was repaired, or "". Raises Refused like `read`."""
+        if not self.exists() or self._is_whole():
+            return ""
+        with locked(self.path.parent):
+            body, is_from_copy = self._examine()
+            if body is None:
+                return ""
+            content, copy = self.syntax.with_checksum(self.path, body), content_of(self.copy)
+            if is_from_copy:
+                return self._restore(content)
+            if content_of(self.path) != content:
+                with if_space():
+                    write_atomic(self.path, content, like=self.path)
+            self._write_copy(content)
+        if copy is not None and self.syntax.verified(self.path, copy) is None:
+            return f"{self.copy.name} was damaged, and {self.path.name} replaces it"
+        return ""
+
+    def _is_whole(self) -> bool:
+        content = content_of(self.path)
+        if not (content and content == content_of(self.copy) and self.syntax.verified(self.path, content)):
+            return False
+        return self.path.stat().st_mode == self.copy.stat().st_mode
+
+    def _examine(self) -> tuple[bytes | None, bool]:
+        """Return the content that counts, and True if only the copy has it."""
+        content = content_of(self.path)
+        if content and (body := self.syntax.verified(self.path, content)):
+            return body, False
+        copy = content_of(self.copy)
+        saved = self.syntax.verified(self.path, copy or b"")
+        if content and (body := self.edited(self.path, content, copy if copy and saved else b"")):
+            return body, False
+        if saved is None and (content, copy) != (None, None):
+            raise Refused(
+                f"{self.path} is damaged, and has no intact second copy. Restore it from a backup of this"
+                " machine, or save the stored files with `dws salvage` and set this host up again"
+            )
+        return saved, True
+
+    def _restore(self, content: bytes) -> str:
+        found = content_of(self.path)
+        fault = "missing" if found is None else "damaged"
+        text = f"{self.path.name} was {fault}, and was restored from {self.copy.name}"
+        with if_space():
+            write_atomic(self.path, content, like=self.copy)
+            if found:  # it may hold an operator's edit
+                write_atomic(kept := self.copy.with_suffix(".damaged"), found, like=self.copy)
+                text += f"; {kept.name} has the rejected content"
+        if content_of(self.path) != content:
+            self.copy.replace(self.path)  # this needs no space
+            sync_directory(self.path.parent)
+        return text
+
+    def _write_copy(self, content: bytes, keep_spare: bool = False) -> None:
+        try:
+            with if_space():
+                write_atomic(self.copy, content, keep_spare=keep_spare, like=self.path)
+        finally:
+            if content_of(self.copy) != content:
+                self.remove_copy()
+
+
+def content_of(path: Path) -> bytes | None:
+    """Return a file's content, None if the file is missing, or b"" if the disk cannot read it."""
+    try:
+        return path.read_bytes()
+    except FileNotFoundError:
+        return None
+    except OSError as error:
+        if error.errno != errno.EIO:
+            raise
+        return b""
+
+
+def evict(path: Path) -> None:
+    """Drop a file from the page cache, if it exists, so that the next read shows what the disk holds."""
+    if sys.platform == "linux":
+        with suppress(FileNotFoundError), path.open("rb") as file:
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+
+@contextmanager
+def locked(directory: Path) -> Iterator[None]:
+    """Exclude other writers of a directory's small files. This needs no space on the disk.
+
+    Any user who can read the directory can hold its lock, so the block also runs when the wait times out.
+    """
+    descriptor, deadline = os.open(directory, os.O_RDONLY), time.monotonic() + _LOCK_WAIT_S
+    try:
+        while time.monotonic() < deadline:
+            try:
+                lock_file(descriptor)
+                break
+            except BlockingIOError:
+                time.sleep(_LOCK_POLL_S)
+        else:
+            logging.getLogger("dws.stores").warning("another process keeps %s locked; continuing", directory)
+        yield
+    finally:
+        os.close(descriptor)
