@@ -63,7 +63,7 @@ PURE_IN_SHELLS = (
 ROOMS = (
     ("stores", "tenancy"), ("access",),
     ("client", "balancer", "webserver", "doctor.rules", "auth", "runtime"),
-    ("stores.catalog", "recording", "settings", "sdk", "web.server"), ("bulk",), ("sdk.client",),
+    ("stores.catalog", "stores.pages", "recording", "settings", "sdk", "web.server"), ("bulk",), ("sdk.client",),
     ("sim", "nodes", "deploy", "supervisor", "web.certificates"),
     ("web.base", "apps", "host"),
     ("web.sites", "web.s3", "backup"), ("doctor", "backup.importing"), ("web.console", "filesystem"),

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mappin
 from functools import reduce
 
 import click
+import lmdb
 from msgspec.structs import asdict
 
 from dws.access.visibility import stored_visibility
@@ -31,6 +32,8 @@ from dws.settings.declarations import Setting
 from dws.settings.resolution import Settings
 from dws.sim.cluster import Cluster, apply_change
 from dws.stores.interface import Decision
+from dws.stores.pages.page_index import PendingIndex, write_index
+from dws.stores.pages.page_tables import PageTables, format_rows
 from dws.supervisor.options import fault_of_port
 from dws.tenancy.records import Bucket
 from dws.web.base.transfers.resources import REQUEST_BYTES, Transfers
@@ -203,3 +206,8 @@ class UploadBounds(UploadLimits):
         super().__init__(streams, wait_s, collected_bytes)
         self.requests = SharedBudget(calls * 3 * REQUEST_BYTES, self.requests.when_full)
         self.body_limits = body or BodyLimits()
+
+
+def set_format(environment: lmdb.Environment, tables: PageTables, *, has_fragments: bool) -> None:
+    """Record a page store's format, which no longer depends on `has_fragments`."""
+    write_index(environment, tables, PendingIndex(), format_rows())

@@ -22,7 +22,7 @@ from msgspec import Struct
 
 from dws.auth.keyring import ADMINS, ALL, NODES
 from dws.auth.socket_security import SocketSecurity
-from dws.errors import BadRequest, Full, TryAgain
+from dws.errors import BadRequest, Full, Refused, TryAgain
 from dws.nodes.bad_frames import refuse
 from dws.nodes.balancer_links import BalancerLinks
 from dws.nodes.endpoint_process import EndpointProcess, EndpointProcessSettings, HttpSettings
@@ -55,6 +55,8 @@ from dws.stores.pages.consistency_check import walk
 from dws.stores.pages.disk_reads import read_from_disks
 from dws.stores.pages.lifecycle import StoreLifecycle
 from dws.stores.pages.page_store import LmdbPageStore
+from dws.stores.pages.page_tables import INDEX_DAMAGE
+from dws.stores.pages.rebuild import take_back
 from dws.stores.store_directory import ReadOnly
 from dws.webserver.effects import (
     WRITE_BATCH_BYTES,
@@ -79,7 +81,7 @@ from dws.webserver.events import (
     answered,
     unanswered,
 )
-from dws.webserver.integrity import Inspection
+from dws.webserver.integrity import Inspection, JobsRead
 from dws.webserver.registration import Endpoints
 from dws.webserver.webserver import WebServer
 from patterns.address import Address, is_ip, plain_host
@@ -108,8 +110,10 @@ _FETCH_S = 0.05
 _CPU_INTERVAL_S = 0.2
 #: After this long, a disk thread is watched for progress within its current operation.
 _SLOW_OPERATION_S = 0.2
-#: The time limit for the consistency check that delays the start of a server that was killed.
+#: The time limit for the consistency check that delays the start of a server that has not failed.
 _BRIEF_CHECK_S = 0.1
+#: The frames that are verified with each disk probe. The scrubber verifies one more for each page.
+_PROBED_FRAMES = 64
 
 
 class _PendingIo(Struct):
@@ -179,8 +183,12 @@ def serve(settings: WebServerSettings) -> int:
     try:
         lifecycle.enable_fault_log()
         _serve(settings, host, lifecycle)
-    except Exception:
-        lifecycle.record_failure()
+    except Exception as error:
+        causes = (each for each in (error, error.__cause__) if isinstance(each, INDEX_DAMAGE))
+        lifecycle.record_failure(damage := str(next(causes, "")))
+        if damage:
+            text = f"the index in {settings.data} is damaged: {damage}. The next start rebuilds it"
+            raise Refused(text) from error
         raise
     else:
         lifecycle.end()
@@ -200,8 +208,9 @@ def _serve(settings: WebServerSettings, host: str, lifecycle: StoreLifecycle) ->
     )
     store.damaged += [Dropped(name, version) for name, version in lifecycle.lost]
     try:
+        take_back(store)
         node = WebServerNode(settings, store, host, lifecycle)
-        node.server.counters["stores set aside"] += bool(lifecycle.set_aside)
+        node.server.counters["indexes rebuilt"] += bool(lifecycle.rebuilt)
         with closing(node):
             node.run()
     finally:
@@ -242,6 +251,7 @@ class _DiskThreads:
         used: "Callable[[zmq.Socket[bytes]], None]",
     ) -> None:
         self._store = store
+        self._is_scrubbing = config.scrub_bytes_s > 0
         self._samples = SpaceSamples(store.path, lambda: store.usage().bytes_free)
         self._pending_writes, self._pending_reads = _PendingIo(), _PendingIo()
         # The error with which the disk fails all writes or all reads. The respective thread sets it.
@@ -343,6 +353,9 @@ class _DiskThreads:
         _log.error("writes are disabled until the next restart; pages are still served: %s", error)
 
     def _check(self, inspects: Sequence[Inspect]) -> list[list[int]]:
+        for each in inspects:
+            if self._is_scrubbing and not isinstance(each.tag, JobsRead):
+                self._store.scrub_frames(len(each.parts) or _PROBED_FRAMES)
         return [self._store.check(each.parts) if each.parts else [self._probe_read()] for each in inspects]
 
     def _probe_read(self) -> int:
@@ -441,7 +454,9 @@ class WebServerNode:
         self._settings = settings
         self._store = store
         self._lifecycle = lifecycle
-        self._check = BackgroundCheck(settings.data, settings.config.walk_s)
+        self._check = BackgroundCheck(settings.data, time.monotonic())
+        self._check.is_wanted = lifecycle.needs_full_check
+        self._scrub_rounds = 0
         self._heap = HeapTrimmer()
         for balancer in endpoints_of(settings.balancer):
             with_offset(balancer, BEATS_OFFSET)  # raises if this is not a valid balancer endpoint
@@ -523,14 +538,11 @@ class WebServerNode:
         gc.freeze()
         if self._http is not None:
             self._http.start()
-        if self._lifecycle.needs_full_check:
-            self._check.thread.start()
         self._reactor.run()
         _log.info("%s is stopping", settings.name)
 
     def close(self) -> None:
         """Flush the pending writes and release all resources, continuing even if one step fails."""
-        self._check.thread.cancel()
         with ExitStack() as cleanup:
             cleanup.callback(self._context.term)
             cleanup.callback(self._reactor.close)
@@ -555,9 +567,21 @@ class WebServerNode:
             settings.name, settings.data, self._sockets.endpoints.pages, settings.balancer,
             settings.bind, settings.advertise, settings.http, settings.keys, settings.place,
         )  # fmt: skip
-        return EndpointProcess(
-            endpoint, lambda url: self._handle(HttpUp(url)), on_end=self._store.check_readers
-        )
+        return EndpointProcess(endpoint, lambda url: self._handle(HttpUp(url)), on_end=self._on_http_end)
+
+    def _on_http_end(self) -> None:
+        self._check.is_wanted = True  # a damaged index may have crashed the process
+
+    def _watch_index(self, now: float) -> None:
+        self._store.check_readers()
+        if self._store.is_index_doubted:
+            self._store.is_index_doubted, self._check.is_wanted = False, True
+        if (rounds := self.server.scrub_rounds) != self._scrub_rounds:
+            self._scrub_rounds = rounds
+            self._check.scrubbed(now, self._settings.config.scrub_every_s)
+        if (checked := self._check.poll(now)) is not None:
+            self._store.is_checked = True
+            self._handle(Doubted(checked.damaged))
 
     # -- events in ---------------------------------------------------------------------------
 
@@ -662,10 +686,7 @@ class WebServerNode:
             damaged = self._store.take_damaged()
             if damaged:
                 self._handle(Doubted([(each.name, each.version) for each in damaged]))
-            if (checked := self._check.take_result()) is not None:
-                self._store.check_readers()  # the child may have been killed
-                self._store.is_checked = True
-                self._handle(Doubted(checked.damaged))
+            self._watch_index(now)
             if self._http is not None:
                 self._http.watch(now)
             self._lifecycle.tick(now)

@@ -193,8 +193,8 @@ class Config(Struct, frozen=True, kw_only=True):
     """
 
     walk_s: float = 5.0
-    """The time limit for a web server's check of its stored data after an unclean shutdown, at about 200,000
-    records per second. The background scrub checks the rest. It delays startup only after a failure."""
+    """The time limit for the check of a web server's index that delays its start. A background check covers
+    the rest. The check at a start takes this long only after a failure."""
 
     # A web server's resources
 

@@ -6,6 +6,7 @@ A page's bytes follow from its name and version, so that any test can say what i
 from collections.abc import Callable
 from pathlib import Path
 
+import lmdb
 from blake3 import blake3
 
 from dws.protocol import limits, names
@@ -132,6 +133,16 @@ def spoil_byte(path: Path, at: int) -> None:
         byte = file.read(1)
         file.seek(at)
         file.write(bytes([byte[0] ^ 1]))
+
+
+def change(path: Path, table: str, key: bytes, value: bytes | None) -> None:
+    with lmdb.open(str(path / "store.mdb"), subdir=False, map_size=1 << 30, max_dbs=8) as environment:
+        handle = environment.open_db(table.encode(), create=False)
+        with environment.begin(write=True, db=handle) as txn:
+            if value is None:
+                assert txn.delete(key)
+            else:
+                txn.put(key, value)
 
 
 def brute_sums(records: list[Record]) -> list[int]:

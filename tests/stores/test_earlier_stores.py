@@ -44,7 +44,7 @@ from tests.stores.earlier_stores import (
     WITH_HISTORY,
     unpack,
 )
-from tests.stores.pages import QUOTA
+from tests.stores.pages import QUOTA, change
 
 
 @pytest.mark.parametrize("archive", [*ARCHIVES, OF_SEVERAL], ids=lambda archive: archive.stem)
@@ -205,10 +205,8 @@ def test_consistency_check_names_the_release_for_a_newer_format(
 
 
 def test_newer_format_without_a_release_number_gets_a_generic_hint(tmp_path: Path) -> None:
-    store = LmdbPageStore(tmp_path, quota_bytes=QUOTA)
-    with store._environment.begin(write=True, db=store._tables.meta) as txn:
-        txn.put(b"format", b"9")
-        txn.delete(page_tables.READ_SINCE)
-    store.close()
+    open_pages(tmp_path)
+    change(tmp_path, "meta", b"format", b"9")
+    change(tmp_path, "meta", page_tables.READ_SINCE, None)
     with pytest.raises(Refused, match="use the dws release that last opened it"):
         open_pages(tmp_path)

@@ -109,16 +109,16 @@ def test_only_unwanted_versions_of_the_target_leave_the_quarantine(store: LmdbPa
     assert store.quarantine.counters == {"pages": 2, "bytes": 2 * SIZE, "evicted": 0}
 
 
-@pytest.mark.parametrize("damaged_text", [b"dwsF", b"text/html"])
+@pytest.mark.parametrize("damaged_text", [b"dws5", b"text/html"])
 def test_erasure_names_the_files_that_it_cannot_clean(store: LmdbPageStore, damaged_text: bytes) -> None:
     delete_a_secret(store)
     segment = store.path / "segments" / "00000000"
     with segment.open("r+b") as file:
         os.pwrite(file.fileno(), b"\xff", file.read().index(damaged_text))
-    (store.path / "quarantine" / "unknown.page").touch()
+    (store.path / "quarantine" / f"{0:032x}-{1:016x}.page").touch()
     (store.path / "aside" / "1").mkdir(parents=True)
-    unknown, damaged, aside = erase(store, "/a/")
-    assert "unknown.page" in unknown and "it is damaged" in damaged and "aside" in aside
+    unknown, aside = erase(store, "/a/")
+    assert "unknown page" in unknown and not segment.exists() and "aside" in aside
     assert has_neighbours(store)
 
 

@@ -70,11 +70,6 @@ def links(files: list[Path]) -> list[int]:
     return [file.stat().st_nlink for file in files]
 
 
-def format_of(store: LmdbPageStore) -> bytes:
-    with store._environment.begin(db=store._tables.meta) as txn:
-        return txn.get(b"format")
-
-
 def test_a_page_adopts_its_parts_and_outlives_them(store: LmdbPageStore) -> None:
     files = join(store, put_parts(store))
     assert links(files) == [2, 1, 2, 2]
@@ -130,21 +125,20 @@ def test_a_missing_or_short_fragment_is_damage(tmp_path: Path, damage: object) -
     assert look(tmp_path, 60.0).damaged == [("/whole", 2)]
 
 
-def test_only_a_store_with_fragments_has_the_new_format(tmp_path: Path) -> None:
+def test_opening_deletes_the_fragments_that_a_crash_left(tmp_path: Path) -> None:
     with closing(LmdbPageStore(tmp_path, quota_bytes=QUOTA)) as store:
         writes = put_parts(store)
-        assert format_of(store) == b"3"
         join(store, writes)
     assert not look(tmp_path, 60.0).damaged
     with closing(LmdbPageStore(tmp_path, quota_bytes=QUOTA)) as store:
-        assert format_of(store) == b"4" and verify(store, "/whole", 2)
+        assert verify(store, "/whole", 2)
         store.commit([dropping(store, ("/whole", 2)), *writes])
         # A crash leaves staged directories, and may leave one in `pages` without a record.
         [staged] = tmp_path.glob("staging/*")
         staged.rename(page_file(store, "/whole", 2))
         store.commit([replace(write, handle=6) for write in writes])
     with closing(LmdbPageStore(tmp_path, quota_bytes=QUOTA)) as store:
-        assert format_of(store) == b"3" and not any(tmp_path.glob("staging/*"))
+        assert not any(tmp_path.glob("staging/*"))
         assert links(list(tmp_path.glob("pages/*/*"))) == [1, 1, 1]
 
 

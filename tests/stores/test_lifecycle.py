@@ -1,11 +1,10 @@
-"""Lives on a store directory: what is looked at after an unclean stop, and when a store is set aside.
+"""Lives on a store directory: what is looked at after an unclean stop, and when its index is rebuilt.
 
 Lives are objects here, their deaths are left out `end`s; the last words of an interpreter are the test's.
 Real deaths are in tests/cluster/storage/test_integrity.py.
 """
 
 import errno
-import json
 import os
 import signal
 import subprocess
@@ -22,11 +21,11 @@ from dws.errors import Refused
 from dws.protocol.limits import CHUNK_BYTES, INLINE_MAX_BYTES
 from dws.stores.pages import consistency_check
 from dws.stores.pages.consistency_check import CheckFailed, CheckResult, look, walk
-from dws.stores.pages.lifecycle import ASIDE_MAX, FAULTS_WITHIN_S, StoreLifecycle
+from dws.stores.pages.lifecycle import FAULTS_WITHIN_S, StoreLifecycle
 from dws.stores.pages.page_store import LmdbPageStore
 from dws.stores.pages.page_tables import inline_key, record_key
 from tests.stores.interruptions import failing
-from tests.stores.pages import blob, page_file, put, spoil, storing
+from tests.stores.pages import blob, change, page_file, put, spoil, storing
 
 GOOD = CheckResult(text="all is well")
 
@@ -38,6 +37,7 @@ class Lives:
         self.path = path
         self.walked: CheckResult | BaseException = GOOD
         self.looks = 0
+        self.rebuilds = 0
 
     def look(self, path: Path) -> CheckResult:
         assert path == self.path
@@ -48,6 +48,7 @@ class Lives:
 
     def begin(self) -> StoreLifecycle:
         life = StoreLifecycle(self.path, self.look)
+        self.rebuilds += bool(life.rebuilt)
         LmdbPageStore(self.path, quota_bytes=1 << 30, lock=life.lock).close()
         return life
 
@@ -58,10 +59,6 @@ class Lives:
             (self.path / "faults.log").write_text("Fatal Python error: Segmentation fault\n", "utf-8")
             os.utime(self.path / "faults.log", (fault_at, fault_at))
 
-    @property
-    def aside(self) -> list[str]:
-        return sorted(each.name for each in (self.path / "aside").glob("*"))
-
 
 @pytest.fixture
 def lives(tmp_path: Path) -> Lives:
@@ -71,10 +68,10 @@ def lives(tmp_path: Path) -> Lives:
 # How the last life ended
 
 
-def test_consistency_check_is_skipped_after_a_clean_stop(lives: Lives) -> None:
+def test_consistency_check_also_runs_after_a_clean_stop(lives: Lives) -> None:
     for _ in range(3):
         lives.begin().end()
-    assert lives.looks == 0
+    assert lives.looks == 2
     assert not (lives.path / "life.json").exists()
 
 
@@ -82,7 +79,7 @@ def test_healthy_store_is_checked_and_kept_after_an_unclean_stop(lives: Lives) -
     for _ in range(10):
         lives.die(lives.begin())
     assert lives.looks == 9
-    assert lives.aside == []
+    assert lives.rebuilds == 0
 
 
 def test_lifecycle_locks_the_store_directory_exclusively(lives: Lives) -> None:
@@ -104,48 +101,32 @@ def test_damaged_pages_found_at_startup_are_reported_as_lost(lives: Lives) -> No
     lives.die(lives.begin())
     lives.walked = CheckResult(damaged=[("/a", 3)])
     assert lives.begin().lost == [("/a", 3)]
-    assert lives.aside == []
+    assert lives.rebuilds == 0
 
 
-# Setting aside
+# Rebuilding
 
 
-def test_corrupt_store_is_set_aside_and_replaced_by_an_empty_store(lives: Lives) -> None:
+def test_damage_that_the_last_run_found_is_repaired_without_a_check(lives: Lives) -> None:
     life = lives.begin()
-    store = LmdbPageStore(lives.path, quota_bytes=1 << 30, lock=life.lock)
-    put(store, "/p", 1, INLINE_MAX_BYTES + 1)
-    old = store.identity.server
-    store.close()
+    life.record_failure("a wrong checksum")
     lives.die(life)
-    lives.walked = CheckResult("its records make no sense")
-    life = lives.begin()
-    assert "its records make no sense" in life.set_aside
-    store = LmdbPageStore(lives.path, quota_bytes=1 << 30, lock=life.lock)
-    assert store.identity.server != old
-    assert store.usage()[0] == 0
-    store.close()
-    life.end()
-    told = json.loads((lives.path / "aside" / "1" / "reason.json").read_text("utf-8"))
-    assert "its records make no sense" in told["reason"]
-    # Nothing of it was lost.
-    kept = LmdbPageStore(lives.path / "aside" / "1", quota_bytes=1 << 30)
-    assert (kept.identity.server, kept.usage()[0]) == (old, 1)
-    assert kept.get("/p", 1) is not None
-    kept.close()
+    lives.begin().end()
+    assert (lives.looks, lives.rebuilds) == (0, 1)
 
 
 @pytest.mark.parametrize("jump_s", [59.0, 7200.0, -7200.0])
-def test_store_is_set_aside_after_two_segfaults_within_a_minute(lives: Lives, jump_s: float) -> None:
+def test_index_is_rebuilt_after_two_segfaults_within_a_minute(lives: Lives, jump_s: float) -> None:
     """Whatever the wall clock says of them."""
     lives.die(lives.begin(), fault_at=10_000.0)
     lives.die(lives.begin(), fault_at=10_000.0 + jump_s)
-    assert lives.aside == []
+    assert lives.rebuilds == 0
     life = lives.begin()
-    assert "twice" in life.set_aside
-    assert lives.aside == ["1"]
+    assert "twice" in life.rebuilt
+    assert lives.rebuilds == 1
     lives.die(life, fault_at=10_061.0)
     lives.begin().end()
-    assert lives.aside == ["1"], "the empty one has a life of its own"
+    assert lives.rebuilds == 1, "the new index has a life of its own"
 
 
 def test_segfault_seen_by_two_startups_counts_once(lives: Lives) -> None:
@@ -153,7 +134,7 @@ def test_segfault_seen_by_two_startups_counts_once(lives: Lives) -> None:
     lives.die(lives.begin(), fault_at=1000.0)
     lives.die(lives.begin(), fault_at=1000.0)
     lives.begin().end()
-    assert lives.aside == []
+    assert lives.rebuilds == 0
 
 
 @pytest.mark.parametrize("between", ["a kill", "time", "a clean stop"])
@@ -170,7 +151,7 @@ def test_store_is_kept_if_segfaults_are_far_apart_or_not_consecutive(lives: Live
     # The wall clock may have been put back meanwhile.
     lives.die(life, fault_at=1010.0 if between != "time" else 990.0)
     lives.begin().end()
-    assert lives.aside == []
+    assert lives.rebuilds == 0
 
 
 def test_interval_between_segfaults_ignores_the_wall_clock(lives: Lives) -> None:
@@ -179,7 +160,7 @@ def test_interval_between_segfaults_ignores_the_wall_clock(lives: Lives) -> None
     life.tick(time.monotonic() + FAULTS_WITHIN_S - 5.0)
     lives.die(life, fault_at=5000.0)
     lives.begin().end()
-    assert lives.aside == ["1"], "it was not a minute yet"
+    assert lives.rebuilds == 1, "it was not a minute yet"
 
 
 def test_failure_to_clear_the_crash_record_is_only_logged(
@@ -202,72 +183,7 @@ def test_inconclusive_check_fails_startup_but_keeps_the_store(lives: Lives) -> N
             lives.begin()
     lives.walked = GOOD
     lives.begin().end()
-    assert lives.aside == []
-
-
-def test_page_files_without_a_record_store_are_not_deleted(lives: Lives) -> None:
-    life = lives.begin()
-    store = LmdbPageStore(lives.path, quota_bytes=1 << 30, lock=life.lock)
-    put(store, "/p", 1, INLINE_MAX_BYTES + 1)
-    name = page_file(store, "/p", 1).name
-    store.close()
-    life.end()
-    (lives.path / "store.mdb").unlink()
-    lives.begin().end()
-    assert [each.name for each in (lives.path / "aside" / "1" / "pages").glob("*/*")] == [name]
-
-
-@pytest.mark.slow
-def test_interrupted_set_aside_is_completed_at_the_next_startup(
-    lives: Lives, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    replace = os.replace
-    for crash_after in range(20):
-        lives.walked = GOOD
-        life = lives.begin()
-        store = LmdbPageStore(lives.path, quota_bytes=1 << 30, lock=life.lock)
-        put(store, "/p", 1, INLINE_MAX_BYTES + 1)
-        store.close()
-        lives.die(life)
-        lives.walked = CheckResult("broken")
-        done = 0
-
-        def crashing(old: object, new: object, limit: int = crash_after) -> None:
-            nonlocal done
-            if done == limit:
-                raise KeyboardInterrupt
-            done += 1
-            replace(old, new)  # type: ignore[call-overload]
-
-        monkeypatch.setattr(os, "replace", crashing)
-        try:
-            life = lives.begin()
-            monkeypatch.undo()
-            life.end()
-            crashed = False
-        except KeyboardInterrupt:
-            crashed = True
-        monkeypatch.undo()
-        lives.begin().end()
-        newest = lives.path / "aside" / max(lives.aside, key=int)
-        kept = LmdbPageStore(newest, quota_bytes=1 << 30)
-        assert kept.get("/p", 1) is not None, f"after {crash_after} renames"
-        kept.close()
-        lives.walked = GOOD
-        lives.begin().end()
-        if not crashed:
-            return
-    raise AssertionError("it was never finished")
-
-
-def test_stores_set_aside_are_bounded(lives: Lives) -> None:
-    lives.walked = CheckResult("broken")
-    for number in range(ASIDE_MAX):
-        lives.die(lives.begin())
-        assert len(lives.aside) == number
-    lives.die(lives.begin())
-    with pytest.raises(Refused, match="move them away"):
-        lives.begin()
+    assert lives.rebuilds == 0
 
 
 def test_lifecycle_refuses_the_directory_of_a_balancer(lives: Lives) -> None:
@@ -293,16 +209,6 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "store"
 
 
-def change(path: Path, table: str, key: bytes, value: bytes | None) -> None:
-    with lmdb.open(str(path / "store.mdb"), subdir=False, map_size=1 << 30, max_dbs=8) as environment:
-        handle = environment.open_db(table.encode(), create=False)
-        with environment.begin(write=True, db=handle) as txn:
-            if value is None:
-                assert txn.delete(key)
-            else:
-                txn.put(key, value)
-
-
 def test_a_good_store_passes(path: Path) -> None:
     walked = walk(path, 5.0)
     assert (walked.fault, walked.damaged) == ("", [])
@@ -326,12 +232,12 @@ KEY = record_key("/small/3", 1)
 @pytest.mark.parametrize(
     ("spoil_it", "says"),
     [
-        (lambda path: change(path, "records", KEY, b"junk"), "ValidationError"),
+        (lambda path: change(path, "records", KEY, b"junk"), "invalid"),
         (lambda path: change(path, "records", KEY, None), "do not match its counters"),
         (lambda path: change(path, "places", inline_key(KEY), None), "records without content"),
-        (lambda path: change(path, "meta", b"state", b"\x00"), "Error"),
+        (lambda path: change(path, "meta", b"state", b"\x00"), "checksum"),
         (lambda path: change(path, "meta", b"identity", None), "identity is missing"),
-        (lambda path: (path / "store.mdb").write_bytes(b"x" * 40_000), "Error"),
+        (lambda path: (path / "store.mdb").write_bytes(b"x" * 40_000), "header"),
     ],
     ids=["a record", "a record less", "bytes less", "state", "identity", "everything"],
 )
@@ -371,8 +277,9 @@ def test_check_stops_at_its_time_limit_without_a_fault(path: Path) -> None:
     assert walked.is_partial
 
 
-def test_a_store_of_another_format_is_not_set_aside(path: Path) -> None:
+def test_a_store_of_another_format_is_not_rebuilt(path: Path) -> None:
     change(path, "meta", b"format", b"9")
+    change(path, "meta", b"read-since", b"4.2.0")
     with pytest.raises(Refused, match="format 9"):
         walk(path, 5.0)
 

@@ -177,6 +177,7 @@ def test_files_that_an_unchecked_index_lacks_are_kept(opener: Opener) -> None:
     orphan = page_file(opener(), "/orphan", 3)
     orphan.touch()
     store = opener(told=False, is_checked=False)
+    store._checkpoint()
     assert store.rest() is None
     assert orphan.exists()
     store.is_checked = True

@@ -177,7 +177,7 @@ def test_opening_deletes_leftovers(opener: Opener) -> None:
     for leftover in (beside.with_name(file_name("/held", 2)), beside.with_name("junk"), elsewhere):
         leftover.write_bytes(b"left over")
     store = opener()
-    assert page_file_names(store.path) == {file_name("/held", 1)}
+    assert page_file_names(store.path) == {file_name("/held", 1), "junk"}
     assert os.listdir(store.path / "staging") == []
     assert store.get("/held", 1) == content("/held", 1, INLINE + 1)
     assert store.damaged == []

@@ -9,6 +9,7 @@ import pytest
 from dws.protocol.limits import MIB
 from dws.stores.pages import segments
 from dws.stores.pages.segments import FramePosition, Segments, unpack_extent
+from tests.stores.pages import spoil_byte
 
 START = FramePosition()
 
@@ -101,16 +102,28 @@ def test_small_frames_are_written_into_preallocated_space(path: Path) -> None:
     made.close()
 
 
-def test_damaged_frame_before_valid_frames_raises_without_truncating(
+def test_damaged_frame_before_valid_frames_is_skipped_without_truncating(
     three: tuple[Segments, list[bytes]],
 ) -> None:
     made, _ = three
     content = bytearray(made.path(0).read_bytes())
-    content[60] ^= 1
+    content[15] ^= 1
     made.path(0).write_bytes(content)
-    with pytest.raises(ValueError, match="is damaged at byte 0"):
-        opened(made.directory)
-    assert made.path(0).read_bytes() == content
+    again, texts = opened(made.directory)
+    assert (texts, again.damaged, again.end) == ([b"text 2", b"text 3"], {0}, made.end)
+
+
+def test_search_for_the_next_frame_ignores_frames_in_page_content(path: Path) -> None:
+    made, _ = opened(path)
+    append(made, b"first")
+    start = made.end.offset
+    head = segments._HEAD.pack(b"dws5", 2, 0, 6) + bytes(16)
+    forged = head + segments._metadata_digest(0, start + segments._FRONT_BYTES, head, b"forged") + b"forged"
+    append(made, b"second", forged, made.path(0).read_bytes()[:start])
+    append(made, b"third")
+    made.close()
+    spoil_byte(made.path(0), start)
+    assert opened(path)[1] == [b"first", b"third"]
 
 
 def test_externally_truncated_segment_loses_pages_but_appends_continue(

@@ -1,18 +1,23 @@
 """Compaction of segments, the append-only files that hold small pages, to reclaim deleted pages' space.
 
 A segment without live pages is simply deleted. Once garbage exceeds WASTE_SHARE, live pages are copied out of
-the segments with the most garbage, in steps whose size the caller chooses. Pages that the older store format
-2 keeps inside LMDB are moved to segments too.
+the segments with the most garbage, in steps whose size the caller chooses. A large page's metadata moves in
+the same way. Compaction also empties damaged segments, and migrates the pages of earlier formats.
 """
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final
 
+from dws.protocol.limits import INLINE_MAX_BYTES
+from dws.protocol.messages import Record
 from dws.stores.pages import segments
-from dws.stores.pages.page_index import Edits, LiveBytes
-from dws.stores.pages.page_log import UNREADABLE_FRAME, FrameMetadata, PageLocation, pages_in
-from dws.stores.pages.segments import Draft, Segments, unpack_extent
+from dws.stores.pages.page_index import Edits, LiveBytes, needs_second_copy
+from dws.stores.pages.page_log import UNREADABLE_FRAME, FrameMetadata, pages_in
+from dws.stores.pages.page_tables import PageRows, has_digest, inline_key, record_key_of
+from dws.stores.pages.segment_scan import read_content
+from dws.stores.pages.segments import NO_SEGMENT, Draft, Segments, unpack_extent
+from dws.stores.repairs import report_repair
 
 _log = logging.getLogger("dws.store")
 
@@ -26,15 +31,21 @@ class Compactor:
     """Reclaims disk space by moving live pages out of segment files that contain deleted pages. Only the
     methods `waste` and `bytes_to_move` may be called outside the writer thread."""
 
-    def __init__(self, of: Segments, live: LiveBytes, *, has_inline: bool) -> None:
+    def __init__(
+        self, of: Segments, live: LiveBytes, all_keys: Callable[[], Iterator[bytes]],
+        note_damage: Callable[[Record], None],
+    ) -> None:  # fmt: skip
         self._segments = of
         self._live = live
-        # True if LMDB may still hold page content, as it did in store format 2.
-        self._has_inline = has_inline
-        # The key at which the scan of pages inside LMDB continues.
-        self._inline_after = b""
+        self._all_keys = all_keys
+        self._note_damage = note_damage
         self._victim = 0
-        self._left: Iterator[PageLocation] | None = None
+        self._left: Iterator[bytes] | None = None
+        self._is_scanning_index = False
+        self._lost = 0  # the pages of the victim that cannot be moved
+        self._finished: list[tuple[int, int]] = []  # this transaction's victims, with their lost pages
+        self.has_room = False
+        """True if the disk has room for rewriting a segment without garbage."""
         # Segments that cannot be emptied because part of them is unreadable.
         self.stuck: set[int] = set()
         self.required: set[int] = set()
@@ -49,9 +60,7 @@ class Compactor:
         return None if self._left is None else self._live.by_segment.get(self._victim, 0)
 
     def is_wanted(self, *, all_waste: bool = False) -> bool:
-        return (
-            self._has_inline or self._left is not None or self._choose(None, all_waste=all_waste) is not None
-        )
+        return self._left is not None or self._choose(None, all_waste=all_waste) is not None
 
     def ends_in_waste(self) -> bool:
         """Return True if deleted pages waste enough of the newest segment (data file) to compact it."""
@@ -63,7 +72,21 @@ class Compactor:
         """Restart the search for pages to compact. Call this after a compacting transaction was aborted."""
         self._left = None
         self.required.clear()
-        self._inline_after = b""
+        self._finished.clear()
+
+    def committed(self) -> None:
+        """Conclude the segments that the last transaction has finished."""
+        log = self._segments
+        while self._finished:
+            segment, lost = self._finished.pop()
+            if segment == NO_SEGMENT:
+                log.outdated.discard(segment)
+            elif segment in log.damaged:
+                log.outdated.add(segment)
+                log.damaged.discard(segment)
+                text = f"segment {segment:08x} was damaged, and its metadata was restored from the index"
+                gone = f"this server's copies of the pages that were hit ({lost:,}); see `dws doctor`"
+                report_repair(log.directory.parent, text, gone if lost else "")
 
     def move(
         self, edits: Edits, draft: Draft, entry: FrameMetadata, bytes_max: int, *, all_waste: bool = False
@@ -76,47 +99,63 @@ class Compactor:
                 victim = self._choose(edits, all_waste=all_waste)
                 if victim is None:
                     break
-                self._victim, self._left = victim, self._pages(victim)
-            located = next(self._left, None)
-            if located is None:
+                self._victim, self._left = victim, self._keys_in(victim)
+                self._is_scanning_index, self._lost = False, 0
+            is_needed = self._victim == NO_SEGMENT or edits.live_in(self._victim)
+            if is_needed and (key := next(self._left, None)) is not None:
+                left_bytes -= _SCAN_COST_BYTES + self._move_page(edits, draft, entry, key)
+            elif is_needed and not self._is_scanning_index:
+                # Only the index knows the pages whose frames are damaged.
+                self._left, self._is_scanning_index, self._lost = self._all_keys(), True, 0
+            else:
                 if edits.live_in(self._victim):
                     self.stuck.add(self._victim)
                 self.required.discard(self._victim)
+                self._finished.append((self._victim, self._lost))
                 self._left = None
-                continue
-            left_bytes -= _SCAN_COST_BYTES
-            if (
-                edits.get("places", located.key) == located.extent
-                and (data := self._read(located.extent)) is not None
-            ):
-                self._put(edits, draft, entry, located.key, data)
-                left_bytes -= len(data)
-        if self._has_inline and left_bytes > 0:
-            self._move_inline(edits, draft, entry, left_bytes)
 
-    def _move_inline(self, edits: Edits, draft: Draft, entry: FrameMetadata, left_bytes: int) -> None:
-        cursor = edits.txn.cursor(db=edits.tables.inline)
-        more = cursor.set_range(self._inline_after)
-        while more and left_bytes > 0:
-            key = cursor.key()
-            if edits.get("inline", key) is not None:
-                data = cursor.value()
-                self._put(edits, draft, entry, key, data)
-                left_bytes -= len(data)
-            left_bytes -= _SCAN_COST_BYTES
-            self._inline_after = key + b"\0"
-            more = cursor.next()
-        self._has_inline = more
+    def _move_page(self, edits: Edits, draft: Draft, entry: FrameMetadata, key: bytes) -> int:
+        """Move a page if it is in the victim. Return the number of bytes copied."""
+        rows = edits.rows(key)
+        if rows is None or (unpack_extent(rows.place)[0] if rows.place else NO_SEGMENT) != self._victim:
+            return 0
+        before_bytes = draft.data_bytes + edits.copied_bytes
+        if not self.rewrite(edits, draft, entry, key, rows):
+            self._lost += 1
+            self._note_damage(rows.record)
+        return draft.data_bytes + edits.copied_bytes - before_bytes + len(rows.digests)
 
-    def _put(self, edits: Edits, draft: Draft, entry: FrameMetadata, key: bytes, data: bytes) -> None:
-        edits.move(key, draft.add(data))
-        entry.moved.append((key, len(data)))
+    def rewrite(self, edits: Edits, draft: Draft, entry: FrameMetadata, key: bytes, rows: PageRows) -> bool:
+        """Write a page into the commit being built. Return False if its content is lost."""
+        record = rows.record
+        copy = edits.second_copy(key, record) if rows.place else None
+        if not 0 < record.size <= INLINE_MAX_BYTES:
+            data: bytes | None = b""
+        elif rows.place:
+            data = self._read(rows) if copy is None else copy
+        else:
+            data = (edits.get("inline", inline_key(key)) or b"")[: record.size].ljust(record.size)
+        if data is None:
+            return False
+        edits.move(key, rows, draft.add(data))
+        entry.kept.append((rows.encoded, rows.digests))
+        if copy is None and needs_second_copy(record) and self.has_room:
+            if record.size > INLINE_MAX_BYTES:
+                data = read_content(self._segments.directory.parent, record, b"")
+            edits.keep_second_copy(key, record, data)
+        return True
 
     def _choose(self, edits: Edits | None, *, all_waste: bool) -> int | None:
         """Return the segment (data file) with the highest share of deleted data, or None if compaction is not
         worthwhile. Skip segments that have no live pages left after the pending changes in `edits`."""
         if self.required:
             return min(self.required)
+        log = self._segments
+        if self.has_room and (log.damaged or log.outdated):
+            skipped = {log.end.segment, *self.stuck, *dict(self._finished)}
+            for segment in (*sorted(log.damaged - skipped), *sorted(log.outdated - skipped)):
+                if segment == NO_SEGMENT or segment in self._live.by_segment:
+                    return segment
         if self.waste() <= (0 if all_waste else self._segments.bytes * WASTE_SHARE + segments.SEGMENT_BYTES):
             return None
         sizes, last = self._segments.sizes, self._segments.end.segment
@@ -128,18 +167,18 @@ class Compactor:
         share, victim = min(shares, default=(1.0, 0))
         return victim if share < 1 - WASTE_SHARE / 2 else None
 
-    def _pages(self, segment: int) -> Iterator[PageLocation]:
+    def _keys_in(self, segment: int) -> Iterator[bytes]:
         try:
             for frame in self._segments.frames(segment):
-                yield from pages_in(frame)
+                yield from (record_key_of(page.key) for page in pages_in(frame))
         except UNREADABLE_FRAME as error:
-            _log.error("cannot compact %s: %s", self._segments.path(segment), error)
+            _log.error("cannot read %s: %s", self._segments.path(segment), error)
 
-    def _read(self, extent: bytes) -> bytes | None:
-        """Return a page's content, or None if it cannot be read completely and so cannot be moved."""
+    def _read(self, rows: PageRows) -> bytes | None:
+        """Return a small page's content, or None if it is damaged."""
         try:
-            segment, offset, size = unpack_extent(extent)
-            data = self._segments.read(segment, offset, size)
+            data = self._segments.read_unmapped(*unpack_extent(rows.place))
         except OSError:
             return None
-        return data if len(data) == size else None
+        is_suspect = self._victim in self._segments.damaged or len(data) != rows.record.size
+        return None if is_suspect and not has_digest(data, rows.record) else data

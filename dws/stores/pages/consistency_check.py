@@ -1,15 +1,15 @@
-"""The consistency check of a page store after an unclean shutdown.
+"""The consistency check of a page store's index, at each start and while the server runs.
 
 It runs in a child process, because a damaged index can crash its reader (a truncated file causes SIGBUS).
 Within a time limit, it checks in this order that:
 
   1. the index opens, has a known format, and can replay the commits made since it was last saved
-  2. every page's metadata is readable, and the totals match the store's counters
-  3. every large page's files have the right size, and the files shared by small pages are long enough
+  2. every page's metadata matches its checksum, and the totals match the store's counters
+  3. every large page's files have the right size
   4. the most recently written pages match their digests (newest first, up to LAST_BYTES and LAST_PAGES)
 
-A failure in step 1 or 2 makes the whole store unusable. Steps 3 and 4 report individual damaged pages. The
-background corruption scan covers anything that the time limit cuts off.
+After a failure in step 1 or 2, the index must be rebuilt. Steps 3 and 4 report individual damaged pages. The
+time limit does not apply before a migration, which would copy the damage of an index into the segments.
 
 The check can also run beside the web server. It then skips the replay, and writes nothing.
 """
@@ -18,12 +18,16 @@ import errno
 import json
 import os
 import signal
+import struct
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Callable, Iterator
 from contextlib import closing
+from functools import partial
 from itertools import islice
+from math import inf
 from pathlib import Path
 from typing import Final
 
@@ -34,24 +38,38 @@ from msgspec import Struct
 import dws
 from dws.errors import DwsError, Refused
 from dws.protocol.limits import CHUNK_BYTES, INLINE_MAX_BYTES, MANIFEST_BUCKETS, MIB
-from dws.protocol.messages import Record, decode_change, decode_record
-from dws.protocol.names import MASK_64, bucket_of, record_hash
+from dws.protocol.messages import Record, decode_change
+from dws.protocol.names import MASK_64, record_hash
 from dws.stores.interface import GOOD, UNREADABLE, WRONG, Part
 from dws.stores.pages.page_files import PageFiles
+from dws.stores.pages.page_index import occupied_bytes
 from dws.stores.pages.page_layout import has_size
-from dws.stores.pages.page_reader import PageReader
+from dws.stores.pages.page_reader import RESOURCE_ERRORS, PageReader
 from dws.stores.pages.page_tables import (
+    IndexCheckpoint,
+    IndexDamaged,
+    PageRows,
     PageTables,
     StoreState,
-    decode_identity,
+    change_key,
+    decode_head,
     decode_state,
     find_tables,
+    has_digest,
+    inline_key,
     open_tables,
     page_key_of,
-    record_key,
+    read_rows,
+    verified,
 )
-from dws.stores.pages.recovery import resume, write_checkpoint
-from dws.stores.pages.segments import SegmentReader, Segments, sizes_in, unpack_extent
+from dws.stores.pages.recovery import read_meta, resume, write_checkpoint
+from dws.stores.pages.segments import (
+    NO_SEGMENT,
+    SegmentReader,
+    Segments,
+    sizes_in,
+    unpack_extent,
+)
 from dws.stores.preallocation import is_out_of_space
 from dws.stores.store_directory import RESERVE_NAME, SEGMENTS_NAME, STORE_NAME
 from patterns.zeromq.lifeline import tie
@@ -63,15 +81,19 @@ LAST_PAGES: Final = 10_000
 DAMAGED_MAX: Final = 1000
 #: Signals that mean a process crashed, rather than being killed by another process.
 FAULT_SIGNALS: Final = (signal.SIGSEGV, signal.SIGBUS, signal.SIGILL, signal.SIGFPE, signal.SIGABRT)
-#: A child that overruns its time limit by this much is assumed to hang on the disk.
-_HANGS_S: Final = 60.0
+#: A child that makes no progress for this long is assumed to hang on the disk.
+_HANGS_S: Final = 60
+_UNRELATED_ERRORS: Final = (errno.EACCES, errno.EPERM, errno.EROFS, *RESOURCE_ERRORS)
+#: The block size, the flags and the last used block in a header of LMDB, and the flags that dws's files have.
+_LMDB_HEADER: Final = struct.Struct("=40xIH90xQ")
+_LMDB_FLAGS: Final = 0x4008
 _IN_USE: Final = "--in-use"
 #: The clock is read after this many index entries.
 _STEP_ENTRIES: Final = 100
 
 
 class CheckResult(Struct):
-    """The result of a consistency check. `fault` is set if the store is unusable, and `refused` if its format
+    """The result of a consistency check. `fault` is set if the index is damaged, and `refused` if its format
     needs another release or its disk is full. `damaged` lists individual pages as (name, version)."""
 
     fault: str = ""
@@ -100,17 +122,16 @@ def walk(path: Path, within_s: float, *, is_in_use: bool = False) -> CheckResult
             pass_fds=[read],
             start_new_session=True,
             env=os.environ | {"PYTHONPATH": str(Path(dws.__file__).resolve().parent.parent)},
-            timeout=within_s + _HANGS_S,
             check=False,
         )
-    except subprocess.TimeoutExpired:
-        raise CheckFailed(f"{path}: consistency check timed out in {within_s + _HANGS_S:g} s") from None
     finally:
         os.close(read)
         os.close(lifeline)
     code = child.returncode
     if -code in FAULT_SIGNALS:
         return CheckResult(f"the consistency check crashed with {signal.Signals(-code).name}")
+    if code == -signal.SIGALRM:
+        raise CheckFailed(f"{path}: the consistency check made no progress for {_HANGS_S} s")
     if code:
         raise CheckFailed(f"{path}: consistency check exited with status {code}; the store was not modified")
     result = msgspec.json.decode(child.stdout, type=CheckResult)
@@ -119,7 +140,9 @@ def walk(path: Path, within_s: float, *, is_in_use: bool = False) -> CheckResult
     return result
 
 
-def look(path: Path, within_s: float, *, is_in_use: bool = False) -> CheckResult:
+def look(
+    path: Path, within_s: float, *, is_in_use: bool = False, on_progress: Callable[[], object] = lambda: None
+) -> CheckResult:
     """Run the consistency check in this process, which a damaged store may crash. Raises Refused if the
     store's format is unknown."""
     try:
@@ -127,11 +150,14 @@ def look(path: Path, within_s: float, *, is_in_use: bool = False) -> CheckResult
             if _was_never_used(path):
                 return CheckResult(text="the store was never used")
             _replay(path)
-        return _Checker(path, within_s, is_in_use=is_in_use).walk()
-    except (lmdb.Error, msgspec.DecodeError, ValueError) as error:
-        if is_out_of_space(error, path):
+        with closing(_Checker(path, within_s, on_progress, is_in_use=is_in_use)) as checker:
+            return checker.walk()
+    except (lmdb.Error, msgspec.DecodeError, ValueError, OverflowError, struct.error) as error:
+        if any(os.strerror(each) in str(error) for each in _UNRELATED_ERRORS):
+            return CheckResult(refused=f"cannot check {path}: {error}")
+        if is_out_of_space(error, path) and not isinstance(error, lmdb.MapFullError):
             return CheckResult(refused=f"{path}: the disk is too full to update the index; free some space")
-        return CheckResult(f"{type(error).__name__}: {error}")
+        return CheckResult(str(error) or type(error).__name__)
     except OSError as error:
         # Only EIO indicates a damaged store. Other errors, such as ENOMEM, are unrelated to it.
         if error.errno != errno.EIO:
@@ -139,7 +165,22 @@ def look(path: Path, within_s: float, *, is_in_use: bool = False) -> CheckResult
         return CheckResult(f"disk read error: {error}")
 
 
+def _check_headers(index: Path) -> None:
+    """Raise IndexDamaged for the faults of LMDB's two headers that would look like a lack of resources."""
+    if not index.exists():
+        raise IndexDamaged("the file is missing")
+    with index.open("rb") as file:
+        block_bytes = 0
+        for _ in range(2):
+            header = os.pread(file.fileno(), _LMDB_HEADER.size, block_bytes)
+            block_bytes, flags, last_block = _LMDB_HEADER.unpack(header.ljust(_LMDB_HEADER.size, b"\0"))
+            # LMDB does not write blocks that are freed at once, so the file may be somewhat shorter.
+            if not block_bytes or flags & ~_LMDB_FLAGS or last_block * block_bytes > 2 * index.stat().st_size:
+                raise IndexDamaged("the file is truncated, or its header is invalid")
+
+
 def _open(path: Path, *, readonly: bool, is_in_use: bool = False) -> lmdb.Environment:
+    _check_headers(path / STORE_NAME)
     # The caller's directory lock excludes other writers, so LMDB's lock is needed only if the caller writes.
     return lmdb.open(
         str(path / STORE_NAME), map_size=1 << 40, subdir=False, readonly=readonly, create=False,
@@ -153,12 +194,12 @@ def _replay(path: Path) -> None:
         tables = open_tables(environment)
         with closing(Segments(path / SEGMENTS_NAME, path / RESERVE_NAME)) as segments:
             known = resume(environment, tables, segments)
-            write_checkpoint(environment, tables, known, segments.end)
+            write_checkpoint(environment, tables, known, segments)
 
 
 def _was_never_used(path: Path) -> bool:
     """Return True if the store is empty because a process was killed while creating it."""
-    if any((path / SEGMENTS_NAME).glob("*")):
+    if sizes_in(path / SEGMENTS_NAME):
         return False
     if not (path / STORE_NAME).stat().st_size:
         return True
@@ -167,7 +208,10 @@ def _was_never_used(path: Path) -> bool:
 
 
 class _Checker:
-    def __init__(self, path: Path, within_s: float, *, is_in_use: bool) -> None:
+    def __init__(
+        self, path: Path, within_s: float, on_progress: Callable[[], object], *, is_in_use: bool
+    ) -> None:
+        self._on_progress = on_progress
         self._within_s = within_s
         self._until = time.monotonic() + within_s
         self._is_in_use = is_in_use
@@ -177,62 +221,85 @@ class _Checker:
         self._files = PageFiles(path / "pages", make=False)
         segments = SegmentReader(path / SEGMENTS_NAME)
         self._reader = PageReader(self._environment, self._tables, self._files, segments)
-        self._segments = segments.directory
-        self._size_bytes = (path / STORE_NAME).stat().st_size
+        self._live: Counter[int] = Counter()
+        self._size_bytes = 0
         self._damaged: dict[tuple[str, int], None] = {}
         self._seen = 0
         self._files_seen = 0
         self._checked = 0
 
+    def close(self) -> None:
+        self._reader.close()
+
     def walk(self) -> CheckResult:
-        with self._environment.begin(db=self._tables.meta) as txn:
-            state = self._state(txn)
-            fault = self._walk_records(txn, state)
-        if not fault:
-            self._touch_all()
-            self._check_extents()
-            self._check_last()
+        for bucket in range(MANIFEST_BUCKETS):
+            # A long transaction would keep a running server from reusing the index's free blocks.
+            with self._environment.begin() as txn:
+                meta = read_meta(txn, self._tables)
+                state, head = decode_state(meta[b"state"]), decode_head(meta[b"log"])
+                if NO_SEGMENT in head.outdated:
+                    self._until = inf
+                self._check_bucket(txn, bucket, state, head)
+            if self._is_partial:
+                break
+        totals = self._seen, self._size_bytes, dict(self._live)
+        if not (self._is_partial or self._is_in_use) and totals != (state.pages, state.bytes, head.live):
+            raise IndexDamaged("the store's records do not match its counters")
+        self._check_logs()
+        self._check_last()
         text = f"{self._seen:,} of {state.pages:,} records read, {self._files_seen:,} files found, "
         text += f"{self._checked:,} of the latest pages verified"
         if self._is_partial:
             text += "; stopped at the time limit"
         if self._damaged:
             text += f"; {len(self._damaged):,} pages are damaged"
-        return CheckResult(fault, list(self._damaged), text, is_partial=self._is_partial)
+        return CheckResult("", list(self._damaged), text, is_partial=self._is_partial)
 
-    def _state(self, txn: "lmdb.Transaction[bytes]") -> StoreState:
-        identity, state = txn.get(b"identity"), txn.get(b"state")
-        if identity is not None:
-            decode_identity(identity)
-        elif state is not None:
-            raise ValueError("the store's server identity is missing")
-        return StoreState() if state is None else decode_state(state)
+    def _check_bucket(
+        self, txn: "lmdb.Transaction[bytes]", bucket: int, state: StoreState, head: IndexCheckpoint
+    ) -> None:
+        def get(table: str, key: bytes) -> bytes | None:
+            return txn.get(key, db=getattr(self._tables, table))
 
-    def _walk_records(self, txn: "lmdb.Transaction[bytes]", state: StoreState) -> str:
-        """Check the index's page records. Return an error message or ""."""
-        sums = [0] * MANIFEST_BUCKETS
-        size_bytes = large = 0
-        for key, raw in txn.cursor(db=self._tables.records):
-            record = decode_record(raw)
-            if record_key(record.name, record.version) != key:
-                return f"the record of {record.name!r} is stored under the wrong key"
-            sums[bucket_of(record.version)] += record_hash(page_key_of(key), record.version)
-            size_bytes += record.size
+        total, previous, cursor = 0, bucket.to_bytes(), txn.cursor(db=self._tables.records)
+        for key in cursor.iternext(values=False) if cursor.set_range(previous) else ():
+            if key[:1] > bucket.to_bytes():
+                break
+            if key <= previous or (rows := read_rows(get, key)) is None:
+                raise IndexDamaged("the keys are out of order")
+            record, previous = rows.record, key
+            total += record_hash(page_key_of(key), record.version)
+            self._size_bytes += record.size
             self._seen += 1
+            self._check_place(rows, get("inline", inline_key(key)), head)
             if record.size > INLINE_MAX_BYTES:
-                large += 1
                 self._check_file(key, record)
             # A large page may have thousands of files.
             if (record.size > INLINE_MAX_BYTES or not self._seen % _STEP_ENTRIES) and self._is_late():
-                return ""
-        small = txn.stat(self._tables.inline)["entries"] + txn.stat(self._tables.places)["entries"]
-        lists = txn.stat(self._tables.lists)["entries"]
-        counters = (self._seen, size_bytes, [each & MASK_64 for each in sums])
-        if counters != (state.pages, state.bytes, list(state.sums)):
-            return "the store's records do not match its counters"
-        if (small, lists) != (self._seen - large, large):
-            return "the index has records without content, or content without a record"
-        return ""
+                return
+        if total & MASK_64 != state.sums[bucket]:
+            raise IndexDamaged("the store's records do not match its counters")
+
+    def _check_place(self, rows: PageRows, copy: bytes | None, head: IndexCheckpoint) -> None:
+        if not rows.place and NO_SEGMENT in head.outdated:
+            return
+        if not rows.place or (segment := unpack_extent(rows.place)[0]) not in head.live:
+            raise IndexDamaged("the index has records without content")
+        if copy is not None and not has_digest(copy, rows.record):
+            raise IndexDamaged(f"the second copy of {rows.record.name!r} does not match its digest")
+        self._live[segment] += occupied_bytes(rows)
+
+    def _check_logs(self) -> None:
+        with self._environment.begin() as txn:
+            for key, row in txn.cursor(db=self._tables.tombstones):
+                verified(row, key)
+                if self._is_late():
+                    return
+            for key, row in txn.cursor(db=self._tables.changes):
+                if change_key(decode_change(row).number) != key:
+                    raise IndexDamaged("a change is stored under the wrong number")
+                if self._is_late():
+                    return
 
     def _check_file(self, key: bytes, record: Record) -> None:
         try:
@@ -242,33 +309,6 @@ class _Checker:
         self._files_seen += is_whole
         if not is_whole:
             self._note(record)
-
-    def _touch_all(self) -> None:
-        """If the index file looks truncated, read the pages stored in it. Reading past the end of a mapped
-        file causes SIGBUS, which should kill this disposable checker process, not the web server later."""
-        info, page_bytes = self._environment.info(), self._environment.stat()["psize"]
-        if self._size_bytes >= (info["last_pgno"] + 1) * page_bytes:
-            return
-        with self._environment.begin(buffers=True) as txn:
-            for number, value in enumerate(txn.cursor(db=self._tables.inline).iternext(keys=False)):
-                _ = bytes(value[:1]) + bytes(value[-1:])
-                if not number % _STEP_ENTRIES and self._is_late():
-                    return
-
-    def _check_extents(self) -> None:
-        """Mark small pages as damaged if the segment file that holds them is missing or too short."""
-        with self._environment.begin() as txn:
-            sizes = sizes_in(self._segments)  # listed after the transaction began, because segments grow
-            for number, (key, extent) in enumerate(txn.cursor(db=self._tables.places)):
-                segment, offset, size = unpack_extent(extent)
-                if offset + size > sizes.get(segment, -1):
-                    raw = txn.get(
-                        bucket_of(int.from_bytes(key[:8])).to_bytes() + key, db=self._tables.records
-                    )
-                    if raw is not None:
-                        self._note(decode_record(raw))
-                if not number % _STEP_ENTRIES and self._is_late():
-                    return
 
     def _check_last(self) -> None:
         left_bytes = LAST_BYTES
@@ -296,6 +336,7 @@ class _Checker:
             self._damaged[record.name, record.version] = None
 
     def _is_late(self) -> bool:
+        self._on_progress()
         is_late = time.monotonic() > self._until
         self._is_partial |= is_late
         return is_late
@@ -304,8 +345,10 @@ class _Checker:
 def main(arguments: list[str]) -> int:
     path, within_s, lifeline, *options = arguments
     tie(int(lifeline))
+    postpone_alarm = partial(signal.alarm, _HANGS_S)
+    postpone_alarm()
     try:
-        result = look(Path(path), float(within_s), is_in_use=_IN_USE in options)
+        result = look(Path(path), float(within_s), is_in_use=_IN_USE in options, on_progress=postpone_alarm)
     except Refused as refused:
         result = CheckResult(refused=str(refused))
     print(json.dumps(msgspec.to_builtins(result)))

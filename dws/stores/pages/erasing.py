@@ -13,6 +13,7 @@ from msgspec import Struct
 
 from dws.errors import BadRequest
 from dws.protocol.erasure import covers
+from dws.protocol.limits import INLINE_MAX_BYTES
 from dws.protocol.messages import MalformedMessage, Wiped, encode
 from dws.stores.interface import EraseStep, OpResult
 from dws.stores.pages.page_log import UNREADABLE_FRAME, PageLocation, pages_in
@@ -102,7 +103,7 @@ class Eraser:
         try:
             for frame in self._segments.frames(segment, offset):
                 pages = list(pages_in(frame))
-                if any(self._must_go(target, page) for page in pages):
+                if frame.offset != offset or any(self._must_go(target, page) for page in pages):
                     return rewriting
                 offset, examined = frame.end.offset, examined + 1 + len(pages)
                 if examined >= _STEP_PAGES:
@@ -112,6 +113,8 @@ class Eraser:
         return rewriting if offset < self._segments.sizes[segment] else self._leave(segment)
 
     def _must_go(self, target: str, page: PageLocation) -> bool:
+        if page.record and page.record.size > INLINE_MAX_BYTES:
+            return False
         return (page.name is None or covers(target, page.name)) and not self._is_stored(page.key)
 
     def _leave(self, segment: int, *remains: str) -> Wiped:
@@ -119,6 +122,6 @@ class Eraser:
         if older := [each for each in self._segments.sizes if each < segment]:
             return Wiped(encode(_Searching(max(older))), remains=list(remains))
         sync_directory(self._segments.directory)
-        if any(self._aside.glob("*")):
+        if any(self._aside.glob("[0-9]*/")):
             remains += (f"{self._aside} holds damaged stores; delete them once `dws doctor` is healthy",)
         return Wiped(b"", remains=list(remains))

@@ -31,6 +31,6 @@ def release_spare_inodes(store: Path) -> bool:
     """Give the spare inodes back if the file system is short of them. Return True if it is."""
     is_short = lacks_inodes(os.statvfs(store), _SPARE_COUNT)
     if is_short:
-        for file in (store / _SPARE_NAME).glob("*"):
-            file.unlink()
+        for number in range(_SPARE_COUNT):
+            (store / _SPARE_NAME / str(number)).unlink(missing_ok=True)
     return is_short

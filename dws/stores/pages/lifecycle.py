@@ -1,37 +1,33 @@
-"""Unclean shutdown detection for a web server's store: serve it, check it first, or move it aside.
+"""Decides at a web server's start whether to serve its store, to check it first, or to rebuild its index.
 
-    life.json         exists while a server runs, and remains if the server is killed
+    life.json         exists while a server runs, and remains if the server is killed or fails
     faults.log        the traceback that Python wrote when the process crashed
-    aside/<number>/   stores that were moved aside, with the reason; never deleted automatically
 
-A server that was killed, however often, runs a consistency check and continues. A crash (SIGSEGV, SIGBUS,
-SIGILL, SIGFPE or SIGABRT) is most likely caused by reading a damaged store. The store is therefore moved
-aside if the consistency check crashes, or if the server crashes twice in a row, the second time within a
-minute of starting. The running server measures that minute itself and then forgets the earlier crash, so
-wall-clock jumps have no effect.
+Every start runs a consistency check. A stop, a kill or a power loss says nothing against the store, so the
+check is then brief, and the full check runs while the server serves.
 
-A kill or a power loss says nothing against the store, so only a brief check delays that start, and the full
-check runs while the server serves. After a crash or an error, the full check comes first.
-
-After a store is moved aside, the server starts empty and its pages are copied back from the other servers. No
-page is deleted anywhere as a result.
+A crash (SIGSEGV, SIGBUS, SIGILL, SIGFPE or SIGABRT) is most likely caused by reading a damaged index. The
+index is rebuilt if the check or the last run found it damaged, if the check crashes, or if the server crashes
+twice in a row, the second time within a minute of starting. The running server measures that minute itself
+and then forgets the earlier crash, so wall-clock jumps have no effect.
 """
 
 import faulthandler
 import json
 import logging
 import os
-import shutil
 import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import IO, Any, Final
 
-from dws.errors import Refused
 from dws.stores.atomic_files import overwrite, retire, write_atomic
 from dws.stores.mounts import refuse_unmounted
 from dws.stores.pages.consistency_check import CheckResult
 from dws.stores.pages.inodes import release_spare_inodes
+from dws.stores.pages.page_files import FILE_NAME
+from dws.stores.pages.rebuild import DAMAGED_INDEX, rebuild_index
+from dws.stores.pages.segments import sizes_in
 from dws.stores.store_directory import (
     ASIDE_NAME,
     CATALOG_NAME,
@@ -48,37 +44,30 @@ _log = logging.getLogger("dws.store")
 
 #: A second consecutive crash within this time after startup is blamed on the store.
 FAULTS_WITHIN_S: Final = 60.0
-#: With this many stores moved aside in one directory, the server refuses to start until an operator acts.
-ASIDE_MAX: Final = 16
 _MARKER: Final = "life.json"
 _FAULTS: Final = "faults.log"
-_REASON: Final = "reason.json"
-_UNFINISHED: Final = ".part"
-#: A store's files, in the order in which they are moved. The index goes last, because the next open would
-#: delete page files that have no index.
-_STORE: Final = ("staging", "pages", "quarantine", SEGMENTS_NAME, f"{STORE_NAME}-lock", STORE_NAME)
 #: The maximum number of characters of a crash traceback to log.
 _TRACEBACK_MAX_CHARS: Final = 2000
 
-#: A function that checks a store's consistency after an unclean shutdown.
+#: A function that checks a store's consistency.
 Walk = Callable[[Path], CheckResult]
 
 
 class StoreLifecycle:
     """Crash detection and recovery for a web server's data directory, from process start to shutdown.
 
-    1. The constructor locks the directory, checks how the last process ended, and may move the store aside.
+    1. The constructor locks the directory, checks how the last process ended, and may rebuild the index.
     2. Call `enable_fault_log()` and open the store with `lock`. `lost` lists the pages found damaged.
     3. Call `tick(now)` periodically, with the monotonic time.
     4. Call `end()` after a clean shutdown, otherwise `unlock()`.
     """
 
     def __init__(self, path: Path, walk: Walk, brief_walk: Walk | None = None) -> None:
-        """Lock the data directory and check the store if the last shutdown was unclean. Raises OSError,
-        SyncFailed, or Refused (in use, not mounted, unknown format, or too many damaged stores kept)."""
+        """Lock the data directory, and check and repair the store. Raises OSError, SyncFailed, or Refused (in
+        use, not mounted, unknown format, or no space for a repair)."""
         self.path = path
-        self.set_aside = ""
-        """Why the store was moved to `aside/` as damaged during this startup, or an empty string."""
+        self.rebuilt = ""
+        """Why the index was rebuilt during this startup, or an empty string."""
         self.lost: list[tuple[str, int]] = []
         self.needs_full_check = False
         """True if the brief check did not cover the store, so that the caller must run the full one."""
@@ -98,35 +87,33 @@ class StoreLifecycle:
             raise
 
     def _begin(self, walk: Walk, brief_walk: Walk | None) -> None:
-        self._finish_setting_aside()
+        self._undo_setting_aside()
         last = self._previous_run()
         died_at = self._previous_crash() if last is not None else None
-        before = _earlier_crash(last or {})
-        if not (self.path / STORE_NAME).exists():
-            if any((self.path / "pages").glob("*/*")) or any((self.path / SEGMENTS_NAME).glob("*")):
-                self._set_aside("page files exist, but their index is missing")
-        elif last is not None:
-            # A run killed just after recording a crash leaves that crash's log behind. Count it only once.
-            again = died_at is not None and before is not None and died_at != before
-            how = "was killed or failed" if died_at is None else "crashed with a fatal signal"
-            if brief_walk is not None and died_at is None and not last.get("failed"):
-                self.needs_full_check = self._check_after_unclean_stop(how, again, brief_walk)
-            else:
-                self._check_after_unclean_stop(how, again, walk)
-        self._earlier_crash = None if self.set_aside else died_at
+        self.rebuilt = self._known_damage(last or {}, died_at)
+        if not self.rebuilt and (self.path / STORE_NAME).exists():
+            has_failed = died_at is not None or (last or {}).get("failed")
+            result = (walk if has_failed or brief_walk is None else brief_walk)(self.path)
+            self.rebuilt, self.lost, self.needs_full_check = result.fault, result.damaged, result.is_partial
+            if last is not None:
+                how = "was killed or failed" if died_at is None else "crashed with a fatal signal"
+                _log.warning("the previous run %s; consistency check: %s", how, result.fault or result.text)
+        if self.rebuilt:
+            rebuild_index(self.path, self.rebuilt)
+        self._earlier_crash = None if self.rebuilt else died_at
         self._began = time.monotonic()
         # The last run's files are reused, because a full disk may not allow new ones.
         (write_atomic if last is None else overwrite)(self.path / _MARKER, self._marker().encode())
         (self.path / _FAULTS).write_bytes(b"")
 
-    def _marker(self, *, failed: bool = False) -> str:
+    def _marker(self, *, failed: bool = False, damage: str = "") -> str:
         content = {"pid": os.getpid(), "began": time.time(), "fault_before": self._earlier_crash}
-        return json.dumps(content | {"failed": failed}) + "\n"
+        return json.dumps(content | {"failed": failed, "damage": damage}) + "\n"
 
-    def record_failure(self) -> None:
-        """Make the next start run the full check first, because this run ends with an error."""
+    def record_failure(self, damage: str = "") -> None:
+        """Make the next start check the store for longer, or rebuild the index if its `damage` is known."""
         try:
-            overwrite(self.path / _MARKER, self._marker(failed=True).encode())
+            overwrite(self.path / _MARKER, self._marker(failed=True, damage=damage).encode())
         except (OSError, SyncFailed) as error:
             _log.warning("cannot record the failure in %s: %s", self.path / _MARKER, error)
 
@@ -150,21 +137,17 @@ class StoreLifecycle:
         self._faults_file = open(self.path / _FAULTS, "wb")  # noqa: SIM115
         faulthandler.enable(self._faults_file)
 
-    def _check_after_unclean_stop(self, how: str, again: bool, walk: Walk) -> bool:
-        """Check the store and move it aside if it is unusable. Return True if a part remains unchecked."""
-        if again:
-            within = f"the second time within {FAULTS_WITHIN_S:.0f} s of its start"
-            self._set_aside(f"the server crashed twice with a fatal signal, {within}")
-            return False
-        began = time.monotonic()
-        result = walk(self.path)
-        took_s = time.monotonic() - began
-        if result.fault:
-            self._set_aside(f"after the server {how}: {result.fault}")
-            return False
-        self.lost = result.damaged
-        _log.warning("the previous run %s; consistency check: %s, in %.2f s", how, result.text, took_s)
-        return result.is_partial
+    def _known_damage(self, last: dict[str, object], died_at: float | None) -> str:
+        """Return why the index must be rebuilt without a check, or an empty string."""
+        if (self.path / DAMAGED_INDEX).exists():
+            return "an earlier rebuild was interrupted"
+        if not (self.path / STORE_NAME).exists():
+            has_files = any(FILE_NAME.fullmatch(each.name) for each in (self.path / "pages").glob("*/*"))
+            return "the file is missing" if has_files or sizes_in(self.path / SEGMENTS_NAME) else ""
+        # A run killed just after recording a crash leaves that crash's log behind. Count it only once.
+        if died_at is not None and _earlier_crash(last) not in (None, died_at):
+            return f"the server crashed twice, the second time within {FAULTS_WITHIN_S:.0f} s of its start"
+        return str(last.get("damage", ""))
 
     def end(self) -> None:
         """Record a clean shutdown and unlock the directory. The store must be closed already."""
@@ -173,8 +156,7 @@ class StoreLifecycle:
         self.unlock()
 
     def unlock(self) -> None:
-        """Unlock the data directory without recording a clean shutdown, so the next startup checks the store
-        unless `end` was called before."""
+        """Unlock the data directory without recording a clean shutdown."""
         if self._faults_file is not None:
             faulthandler.disable()
             self._faults_file.close()
@@ -204,45 +186,12 @@ class StoreLifecycle:
         _log.error("the previous run crashed with a fatal signal:\n%s", text.rstrip())
         return log.st_mtime
 
-    def _set_aside(self, reason: str) -> None:
-        directory = self.path / ASIDE_NAME
-        make_directory(directory)
-        names = [each.name.removesuffix(_UNFINISHED) for each in directory.iterdir()]
-        numbers = [int(each) for each in names if each.isdecimal()]
-        if len(numbers) >= ASIDE_MAX:
-            raise Refused(
-                f"{self.path}: {reason}; cannot move the store aside: {directory} already holds {ASIDE_MAX} "
-                "damaged stores. Find the cause (memory, disk or a bug), then move them away and restart"
-            )
-        target = directory / f"{max(numbers, default=0) + 1}{_UNFINISHED}"
-        make_directory(target)
-        content = {"reason": reason, "set_aside": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())}
-        write_atomic(target / _REASON, json.dumps(content, indent=2) + "\n")
-        self._move_into(target)
-        self.set_aside = reason
-        _log.error(
-            "%s: the damaged store was set aside in %s; starting empty: %s. Its pages are copied back from "
-            "the other servers; delete the old store once `dws status` shows nothing missing",
-            self.path, target.with_suffix(""), reason,
-        )  # fmt: skip
-
-    def _finish_setting_aside(self) -> None:
-        """Finish moving a damaged store to `aside/` if the server was killed while doing so."""
-        for target in (self.path / ASIDE_NAME).glob(f"*{_UNFINISHED}"):
-            if (target / _REASON).exists():
-                self._move_into(target)
-            else:
-                # Nothing was moved yet, so this run makes the decision again.
-                shutil.rmtree(target)
-
-    def _move_into(self, target: Path) -> None:
-        for name in _STORE:
-            if (self.path / name).exists():
-                os.replace(self.path / name, target / name)
-        sync_directory(target)
-        sync_directory(self.path)
-        os.replace(target, target.with_suffix(""))
-        sync_directory(target.parent)
+    def _undo_setting_aside(self) -> None:
+        """Reunite a store that an earlier release was moving to `aside/` when it was killed."""
+        for name in ("pages", "quarantine", SEGMENTS_NAME, STORE_NAME):
+            for moved in (self.path / ASIDE_NAME).glob(f"[0-9]*.part/{name}"):
+                if not (self.path / name).exists():
+                    moved.rename(self.path / name)
 
 
 def _earlier_crash(last: dict[str, Any]) -> float | None:

@@ -17,7 +17,7 @@ from dws.stores.pages.page_layout import FileSlice, delete, files_of, slices_of
 from dws.stores.store_directory import make_directory, sync_directory
 
 OPEN_FILES_MAX: Final = 64  # others are reopened on demand
-_FILE_NAME: Final = re.compile(r"(?P<page>[0-9a-f]{32})-(?P<version>[0-9a-f]{16})")
+FILE_NAME: Final = re.compile(r"(?P<page>[0-9a-f]{32})-(?P<version>[0-9a-f]{16})")
 
 
 def file_name(key: bytes) -> str:
@@ -50,8 +50,6 @@ class PageFiles:
         self._fanout = [directory / f"{number:02x}" for number in range(256)]
         self._lock = threading.Lock()
         self._open: OrderedDict[tuple[bytes, str], _Open] = OrderedDict()  # by page and file name
-        self.found_fragments = False
-        """True if `reconcile` has kept a page that consists of fragments."""
         if not make:
             return
         make_directory(directory)
@@ -64,21 +62,15 @@ class PageFiles:
     def path(self, key: bytes) -> Path:
         return self._fanout[key[0]] / file_name(key)
 
-    def reconcile(self, number: int, held: set[bytes]) -> set[bytes]:
-        """Compare one page directory with the keys in the index (`held`) after a crash. Delete the files that
-        are not in the index, and return the keys whose files are missing."""
-        missing = {file_name(key): key for key in held}
-        for entry in os.scandir(self._fanout[number]):
-            if missing.pop(entry.name, None) is None:
-                delete(Path(entry.path))
-            elif entry.is_dir():
-                self.found_fragments = True
-        return set(missing.values())
+    def keys_in(self, number: int) -> set[bytes]:
+        """Return the keys of the pages in one page directory. Files with other names are ignored."""
+        names = map(FILE_NAME.fullmatch, os.listdir(self._fanout[number]))
+        return {bytes([number]) + bytes.fromhex(each["version"] + each["page"]) for each in names if each}
 
     def add(self, key: bytes, staged: Path) -> None:
         """Rename a synced upload file to its final path. The rename is durable only after `sync_names`."""
         path = self.path(key)
-        delete(path)  # an orphan that `reconcile` has not reached yet
+        delete(path)  # an orphan that a crash has left
         staged.rename(path)
 
     def undo_add(self, key: bytes, staged: Path) -> None:
@@ -124,7 +116,7 @@ class PageFiles:
             with os.scandir(directory) as entries:
                 names = [entry.name for entry in entries if not shared.isdisjoint(_inodes(entry))]
             for name in names:
-                if name != path.name and (parts := _FILE_NAME.fullmatch(name)):
+                if name != path.name and (parts := FILE_NAME.fullmatch(name)):
                     yield bytes([number]) + bytes.fromhex(parts["version"] + parts["page"])
 
     def close(self) -> None:

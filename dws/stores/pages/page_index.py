@@ -13,11 +13,23 @@ from typing import Final, NamedTuple
 
 import lmdb
 
-from dws.protocol.limits import INLINE_MAX_BYTES, MIB
-from dws.protocol.messages import Record, decode_record
-from dws.protocol.names import MASK_64, bucket_of, record_hash
-from dws.stores.pages.page_tables import PageTables, StoreState, change_key, inline_key, page_key_of
-from dws.stores.pages.segments import unpack_extent
+from dws.protocol.limits import GET_MAX_BYTES, INLINE_MAX_BYTES, MIB
+from dws.protocol.messages import Record
+from dws.protocol.names import MASK_64, MULTIPART_PARTS, RESERVED_PREFIX, bucket_of, record_hash
+from dws.protocol.releases import METADATA_TYPE, is_blob, is_state
+from dws.stores.pages.page_tables import (
+    IndexDamaged,
+    PageRows,
+    PageTables,
+    StoreState,
+    change_key,
+    has_digest,
+    inline_key,
+    page_key_of,
+    read_rows,
+    with_checksum,
+)
+from dws.stores.pages.segments import EXTENT_BYTES, POSITION_BYTES, pack_extent, unpack_extent
 
 #: The number of changes kept for reports. A balancer that is further behind compares buckets instead.
 LOG_MAX_CHANGES: Final = 1024
@@ -25,17 +37,38 @@ LOG_MAX_CHANGES: Final = 1024
 _TRIM_CHANGES: Final = 64
 # A change of 1,000 pages with the longest names takes 1.4 MiB, so the log also needs a size limit.
 LOG_MAX_BYTES: Final = 64 * MIB
-#: The approximate size of one page's metadata in a frame.
+#: The approximate size of one page's metadata in a legacy frame.
 METADATA_BYTES: Final = 200
+#: What a moved page adds to a frame besides its content, its record and its chunk digests.
+_OVERHEAD_BYTES: Final = 48
+#: The names of all of dws's own pages contain this.
+OWN_MARK: Final = RESERVED_PREFIX.rstrip("/")
 
 #: Updated values by key. None marks a deleted key.
 Layer = dict[bytes, bytes | None]
 
 
+def needs_second_copy(record: Record) -> bool:
+    """Return True for dws's own pages, whose loss would cost a whole site or the cluster's configuration."""
+    name = record.name
+    if OWN_MARK not in name or record.size > GET_MAX_BYTES or name.startswith(MULTIPART_PARTS):
+        return False
+    is_manifest = is_blob(name) and record.content_type == METADATA_TYPE
+    return is_manifest or is_state(name) or name.startswith(RESERVED_PREFIX)
+
+
+def occupied_bytes(rows: PageRows) -> int:
+    """Return the bytes that a page with a place counts for in its segment."""
+    size = unpack_extent(rows.place)[2]
+    if len(rows.place) == EXTENT_BYTES:
+        return size + METADATA_BYTES
+    return size + len(rows.encoded) + len(rows.digests) + _OVERHEAD_BYTES
+
+
 class PendingIndex:
     """Page index updates that are in memory but not yet written to LMDB, with one dict per LMDB table."""
 
-    __slots__ = ("changes", "inline", "lists", "places", "records")
+    __slots__ = ("changes", "homes", "inline", "lists", "places", "records", "tombstones")
 
     def __init__(self) -> None:
         self.records: Layer = {}
@@ -43,6 +76,8 @@ class PendingIndex:
         self.inline: Layer = {}
         self.lists: Layer = {}
         self.changes: Layer = {}
+        self.homes: Layer = {}
+        self.tombstones: Layer = {}
 
 
 class LiveBytes:
@@ -95,6 +130,9 @@ class Edits:
         self._sums = list(state.sums)
         self.freed_bytes = 0
         """The bytes in segment files that this transaction left unused, by deleting or moving pages."""
+        self.copied_bytes = 0  # of the second copies that this transaction added
+        self.vacated: list[bytes] = []
+        """A tombstone for each place that this transaction left unused."""
 
     def get(self, table: str, key: bytes) -> bytes | None:
         for layers in (self._mine, self._pending):
@@ -104,9 +142,28 @@ class Edits:
         found: bytes | None = self.txn.get(key, db=getattr(self.tables, table))
         return found
 
-    def record(self, key: bytes) -> Record | None:
-        raw = self.get("records", key)
-        return None if raw is None else decode_record(raw)
+    def rows(self, key: bytes) -> PageRows | None:
+        """Return a page's verified rows, or None if the page does not exist. Raises IndexDamaged."""
+        rows = read_rows(self.get, key)
+        if rows and rows.place and not self.live_in(unpack_extent(rows.place)[0]):
+            raise IndexDamaged(f"the place of {rows.record.name!r} is in an unused segment")
+        return rows
+
+    def second_copy(self, key: bytes, record: Record) -> bytes | None:
+        """Return a page's content from the index, if it is there and intact."""
+        data = self.get("inline", inline_key(key)) if needs_second_copy(record) else None
+        return data if data is not None and has_digest(data, record) else None
+
+    def keep_second_copy(self, key: bytes, record: Record, data: bytes | memoryview | None) -> None:
+        if data is not None and has_digest(data, record):
+            self._mine.inline[inline_key(key)] = bytes(data)
+            self.copied_bytes += len(data)
+
+    def keep_tombstones(self, segment: int, offset: int, tombstones: bytes) -> None:
+        """Copy the tombstones of the frame at this position, so that they can outlive its segment."""
+        if tombstones:
+            key = pack_extent(segment, offset, 0)
+            self._mine.tombstones[key] = with_checksum(tombstones, key)
 
     def live_in(self, segment: int) -> int:
         return self._live.by_segment.get(segment, 0) + self._growth.get(segment, 0)
@@ -126,32 +183,40 @@ class Edits:
         found.update(key for key, _ in self.txn.cursor(db=self.tables.records).getmulti(written))
         return found
 
-    def add(self, key: bytes, record: Record, encoded: bytes, location: bytes) -> None:
-        """Add a page to the index."""
+    def add(self, key: bytes, record: Record, encoded: bytes, extent: bytes, digests: bytes = b"") -> None:
+        """Add a page to the index. A large page has an empty extent, and may have chunk digests."""
         self._mine.records[key] = encoded
         if record.size > INLINE_MAX_BYTES:
-            self._mine.lists[key] = location  # the chunk digests of a large page
-        else:
-            self._set_extent(inline_key(key), location)  # the segment, offset and size of a small page
+            self._mine.lists[key] = digests
+        self._occupy(key, record, encoded + digests, extent)
         self._count(key, record, 1)
 
     def drop(self, key: bytes) -> Record | None:
         """Delete a page and return its record, or None if it does not exist."""
-        record = self.record(key)
-        if record is None:
+        if (rows := self.rows(key)) is None:
             return None
+        record = rows.record
         self._mine.records[key] = None
         if record.size > INLINE_MAX_BYTES:
-            self._mine.lists[key] = None
+            self._mine.lists[key] = self._mine.homes[inline_key(key)] = None
         else:
-            self._clear_extent(inline_key(key))
+            self._mine.places[inline_key(key)] = None
+        if OWN_MARK in record.name:
+            self._mine.inline[inline_key(key)] = None
+        self._vacate(key, rows)
         self._count(key, record, -1)
         return record
 
-    def move(self, key: bytes, extent: bytes) -> None:
-        """Record that compaction moved a small page's content to `extent` (segment file, offset, size)."""
-        self._clear_extent(key)
-        self._set_extent(key, extent)
+    def move(self, key: bytes, rows: PageRows, extent: bytes) -> None:
+        """Record that compaction moved a page to `extent` (segment file, offset, size)."""
+        self._vacate(key, rows)
+        self._occupy(key, rows.record, rows.encoded + rows.digests, extent)
+
+    def skip_to(self, number: int) -> None:
+        """Continue after change `number`. If changes are missing, empty the log, which must have no gaps."""
+        if number != self.number:
+            self._mine.changes |= dict.fromkeys(map(change_key, range(self._oldest, self.number + 1)))
+            self.number, self._oldest, self._log_bytes, self._log_sizes = number, number + 1, 0, []
 
     def log(self, encoded: bytes) -> None:
         """Append an encoded entry to the store's log of added and deleted pages."""
@@ -160,20 +225,20 @@ class Edits:
         self._log_bytes += len(encoded)
         self._log_sizes.append(len(encoded))
 
-    def _set_extent(self, key: bytes, extent: bytes) -> None:
+    def _occupy(self, key: bytes, record: Record, metadata: bytes, extent: bytes) -> None:
         segment, _, size = unpack_extent(extent)
-        self._mine.places[key] = extent
-        self._growth[segment] = self._growth.get(segment, 0) + METADATA_BYTES + size
+        layer = self._mine.homes if record.size > INLINE_MAX_BYTES else self._mine.places
+        layer[inline_key(key)] = with_checksum(extent, key + metadata)
+        self._growth[segment] = self._growth.get(segment, 0) + size + len(metadata) + _OVERHEAD_BYTES
 
-    def _clear_extent(self, key: bytes) -> None:
-        extent = self.get("places", key)
-        if extent is None:
-            self._mine.inline[key] = None
+    def _vacate(self, key: bytes, rows: PageRows) -> None:
+        if not rows.place:
+            self._mine.inline[inline_key(key)] = None
             return
-        segment, _, size = unpack_extent(extent)
-        self._mine.places[key] = None
-        self._growth[segment] = self._growth.get(segment, 0) - METADATA_BYTES - size
+        segment, _, size = unpack_extent(rows.place)
+        self._growth[segment] = self._growth.get(segment, 0) - occupied_bytes(rows)
         self.freed_bytes += size
+        self.vacated.append(rows.place[:POSITION_BYTES] + inline_key(key))
 
     def _count(self, key: bytes, record: Record, sign: int) -> None:
         bucket = bucket_of(record.version)
@@ -190,6 +255,8 @@ class Edits:
         # The order matters to lock-free readers: a record must be visible only while its content is.
         pending.records.update({key: None for key, value in mine.records.items() if value is None})
         pending.places.update(mine.places)
+        pending.homes.update(mine.homes)
+        pending.tombstones.update(mine.tombstones)
         pending.inline.update(mine.inline)
         pending.lists.update(mine.lists)
         pending.changes.update(mine.changes)

@@ -23,9 +23,21 @@ from dws.protocol.messages import Change, Dropped, Record, decode_change, decode
 from dws.stores.interface import GOOD, NOT_THERE, UNREADABLE, WRONG, Part
 from dws.stores.pages.disk_reads import DirectReadCheck, DiskProbe, DiskReads, evict_from_cache
 from dws.stores.pages.page_files import PageFiles
-from dws.stores.pages.page_index import Layer, PendingIndex
+from dws.stores.pages.page_index import OWN_MARK, Layer, PendingIndex
 from dws.stores.pages.page_layout import FileSlice, has_size, read_range
-from dws.stores.pages.page_tables import PageTables, change_key, find_tables, inline_key, record_key
+from dws.stores.pages.page_tables import (
+    IndexDamaged,
+    PageRows,
+    PageTables,
+    change_key,
+    check_key,
+    decoded,
+    find_tables,
+    has_digest,
+    inline_key,
+    read_rows,
+    record_key,
+)
 from dws.stores.pages.segments import SegmentReader, unpack_extent
 from dws.stores.store_directory import SEGMENTS_NAME, STORE_NAME
 
@@ -42,11 +54,6 @@ RESOURCE_ERRORS: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOMEM})
 _RESOURCE_LOG_S: Final = 10.0
 
 _DIGEST_BYTES: Final = 32
-
-
-def _has_digest(data: bytes | memoryview, record: Record) -> bool:
-    """Return True if `data`, a whole page, has the size and digest in its record."""
-    return len(data) == record.size and blake3(data).digest() == record.digest
 
 
 def _chunk_range(record: Record, chunk: int) -> tuple[int, int]:
@@ -68,10 +75,10 @@ class PageChecks:
         path = self._segments.path(segment)
         # Tiny pages share disk blocks. Only a read of its own can show that a page is corrupt.
         shared = None if part.doubted else self._disk.already_read(path, offset, size)
-        if shared is not None and _has_digest(shared, record):
+        if shared is not None and has_digest(shared, record):
             return True
         data = self._disk.read(path, offset, size)
-        if not _has_digest(data, record):
+        if not has_digest(data, record):
             return False
         if part.doubted and self._segments.read(segment, offset, size) != data:
             self._segments.forget(segment)
@@ -116,6 +123,9 @@ class PageReader:
         self, environment: lmdb.Environment, tables: PageTables, files: PageFiles, segments: SegmentReader
     ) -> None:
         self.damaged: list[Dropped] = []
+        self.is_index_doubted = False
+        """True if a read found a page missing from the index, or its rows inconsistent. A concurrent deletion
+        looks the same, so only a consistency check can tell. Whoever starts that check resets this."""
         self._environment = environment
         self._tables = tables
         self._pending = PendingIndex()
@@ -148,6 +158,9 @@ class PageReader:
             for name, version in pages:
                 key = record_key(name, version)
                 small = inline_key(key)
+                if OWN_MARK in name and (data := self._second_copy(key, pending, txn)) is not None:
+                    yield data
+                    continue
                 extent = extents[small] if small in extents else txn.get(small, db=table)
                 if extent is not None:
                     yield read(key, extent)
@@ -164,13 +177,26 @@ class PageReader:
         found: bytes | None = txn.get(key, db=getattr(self._tables, table))
         return found
 
+    def _rows(self, key: bytes, pending: PendingIndex, txn: "lmdb.Transaction[bytes]") -> PageRows | None:
+        try:
+            return read_rows(lambda table, row: self._get(table, row, pending, txn), key)
+        except IndexDamaged:
+            self.is_index_doubted = True
+            return None
+
+    def _second_copy(self, key: bytes, pending: PendingIndex, txn: "lmdb.Transaction[bytes]") -> bytes | None:
+        data = self._get("inline", inline_key(key), pending, txn)
+        if data is None or (rows := self._rows(key, pending, txn)) is None:
+            return None
+        return data if has_digest(data, rows.record) else None
+
     def _get_file(
         self, name: str, key: bytes, pending: PendingIndex, txn: "lmdb.Transaction[bytes]"
     ) -> bytes | None:
-        raw = self._get("records", key, pending, txn)
-        if raw is None:
+        if (rows := self._rows(key, pending, txn)) is None:
+            self.is_index_doubted = True
             return None
-        record = decode_record(raw)
+        record = rows.record
         if record.size <= INLINE_MAX_BYTES:
             return None  # a small page that is being stored or deleted right now
         if record.size > GET_MAX_BYTES:
@@ -181,6 +207,7 @@ class PageReader:
         """Return up to `length` bytes of a page from `offset`, or None if the page is not stored here."""
         found = self.look(name, version)
         if found is None:
+            self.is_index_doubted = True
             return None
         record, data = found
         if record.size > INLINE_MAX_BYTES:
@@ -194,21 +221,21 @@ class PageReader:
         """Return the page's concatenated chunk digests (b"" for one chunk), or None if it is not stored."""
         key, pending = record_key(name, version), self._pending
         with self._environment.begin() as txn:
-            digests = self._get("lists", key, pending, txn)
-            if digests is None and self._get("records", key, pending, txn) is not None:
-                return b""
-        return digests
+            rows = self._rows(key, pending, txn)
+        return None if rows is None else rows.digests
 
     def look(self, name: str, version: int) -> tuple[Record, bytes | None] | None:
         """Return a page's metadata and, if the page is small, its unverified content. None if not stored."""
         key, pending = record_key(name, version), self._pending
         with self._environment.begin() as txn:
-            raw = self._get("records", key, pending, txn)
-            extent = self._get("places", inline_key(key), pending, txn)
-            data = None if extent is not None else self._get("inline", inline_key(key), pending, txn)
-        if raw is None:
-            return None
-        return decode_record(raw), data if extent is None else self._read_extent(key, extent)
+            if (rows := self._rows(key, pending, txn)) is None:
+                return None
+            if rows.record.size > INLINE_MAX_BYTES:
+                return rows.record, None
+            if not rows.place:
+                return rows.record, self._get("inline", inline_key(key), pending, txn)
+            data = self._second_copy(key, pending, txn) if OWN_MARK in name else None
+        return rows.record, self._read_extent(key, rows.place) if data is None else data
 
     def file_slices(self, record: Record, start: int, end: int) -> Iterator[FileSlice]:
         """Lazily yield the file slices that hold a byte range of a large page. Raises OSError."""
@@ -232,7 +259,8 @@ class PageReader:
 
     def check_readers(self) -> None:
         """Free the LMDB reader slots of killed processes, which would keep freed space from being reused."""
-        self._environment.reader_check()
+        if self._environment.reader_check():
+            self.is_index_doubted = True  # a damaged index may have crashed the process
 
     # -- manifests and the change log ---------------------------------------------------
 
@@ -248,7 +276,7 @@ class PageReader:
                 if len(records) == limit:
                     return records, last[1:]
                 last = key
-                records.append(decode_record(raw))
+                records.append(check_key(key, decoded(decode_record, raw)))
         return records, b""
 
     def changes(self, since: int, limit: int) -> list[Change] | None:
@@ -269,13 +297,22 @@ class PageReader:
                     break
                 if found and size > CHANGES_MAX_BYTES:
                     break
-                found.append(decode_change(encoded))
+                found.append(decoded(decode_change, encoded))
         return found or None
 
-    def _large_page_keys(self, bucket: int) -> set[bytes]:
-        first, pending = bytes((bucket,)), self._pending
-        with self._environment.begin() as txn:
-            return {key for key, _ in self._walk("lists", first, first + _LAST, pending, txn)}
+    def _items(self, table: str, prefix: bytes = b"", step: int = 1000) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the items of a table whose keys have this prefix, without keeping a transaction open."""
+        first = prefix or b"\0"
+        while True:
+            pending = self._pending
+            with self._environment.begin() as txn:
+                items = list(islice(self._walk(table, first, prefix + _LAST, pending, txn), step))
+            if not items:
+                return
+            if items[-1][0] < first:
+                raise IndexDamaged("the keys are out of order")
+            yield from items
+            first = items[-1][0] + b"\0"
 
     def _walk(
         self, table: str, first: bytes, last: bytes, pending: PendingIndex, txn: "lmdb.Transaction[bytes]"
@@ -345,20 +382,18 @@ class PageReader:
     def _check_part(self, part: Part, checks: PageChecks) -> int:
         key, pending = record_key(part.name, part.version), self._pending
         with self._environment.begin() as txn:
-            raw = self._get("records", key, pending, txn)
-            extent = self._get("places", inline_key(key), pending, txn)
+            rows = self._rows(key, pending, txn)
             data = self._get("inline", inline_key(key), pending, txn)
-            digests = self._get("lists", key, pending, txn)
-        if raw is None:
+        if rows is None:
             return NOT_THERE
-        record = decode_record(raw)
+        record, extent = rows.record, rows.place or None
         try:
             if record.size > INLINE_MAX_BYTES:
-                is_intact = digests is not None and checks.large(key, record, digests, part)
+                is_intact = checks.large(key, record, rows.digests, part)
             elif extent is not None:
                 is_intact = checks.small(record, extent, part)
             else:
-                is_intact = _has_digest(data or b"", record)
+                is_intact = has_digest(data or b"", record)
         except FileNotFoundError:
             if extent is not None and self._extent(key) not in (None, extent):
                 return self._check_part(part, checks)  # compaction moved the page
@@ -391,8 +426,8 @@ class PageReader:
     def _record(self, key: bytes) -> Record | None:
         pending = self._pending
         with self._environment.begin() as txn:
-            raw = self._get("records", key, pending, txn)
-        return None if raw is None else decode_record(raw)
+            rows = self._rows(key, pending, txn)
+        return None if rows is None else rows.record
 
     def _extent(self, key: bytes) -> bytes | None:
         """Return the packed (segment file, offset, size) of a small page, or None if there is none."""

@@ -9,7 +9,7 @@ import errno
 import logging
 import os
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from itertools import islice
@@ -21,9 +21,11 @@ import msgspec
 from msgspec.structs import replace
 
 from dws.errors import Refused
+from dws.primitives.grouping import grouped
 from dws.protocol.control import is_control_record
 from dws.protocol.limits import CHUNK_BYTES, GIB, KIB, MANIFEST_BUCKETS, MIB, PAGE_MAX_BYTES
 from dws.protocol.messages import Span
+from dws.protocol.names import MASK_64, record_hash
 from dws.stores.interface import (
     GOOD,
     DiscardStaged,
@@ -46,13 +48,15 @@ from dws.stores.pages.erasing import Eraser
 from dws.stores.pages.inodes import inodes_of, lacks_inodes
 from dws.stores.pages.page_files import PageFiles
 from dws.stores.pages.page_index import Edits, IndexCounters, LiveBytes, PendingIndex
+from dws.stores.pages.page_layout import FileSlice
+from dws.stores.pages.page_log import split_tombstones
 from dws.stores.pages.page_reader import RESOURCE_ERRORS, PageReader
-from dws.stores.pages.page_tables import open_tables, record_key, set_format
+from dws.stores.pages.page_tables import IndexDamaged, open_tables, page_key_of, record_key, verified
 from dws.stores.pages.page_transaction import FreeSpace, PageTransaction, StoreParts, full
 from dws.stores.pages.quarantine import Quarantine
 from dws.stores.pages.recovery import RecoveredState, resume, write_checkpoint
 from dws.stores.pages.refused_writes import RefusedWrites
-from dws.stores.pages.segments import SEGMENT_BYTES, Segments
+from dws.stores.pages.segments import SEGMENT_BYTES, Segments, unpack_extent
 from dws.stores.pages.staged_files import Gap, StagedFiles
 from dws.stores.preallocation import Preallocation, is_out_of_space
 from dws.stores.store_directory import (
@@ -62,6 +66,7 @@ from dws.stores.store_directory import (
     STORE_NAME,
     DirectoryLock,
     ReadOnly,
+    if_space,
     make_directory,
     open_environment,
     refuse_foreign,
@@ -97,6 +102,8 @@ _INODES_RESERVE: Final = 16
 _LINKS_MAX: Final = 500
 #: A step that compares large pages' files with the index begins no further directory after this many files.
 _RECONCILED_FILES: Final = 2_000
+#: The most tombstones that one frame takes over from a deleted segment.
+_CARRIED_MAX: Final = 8_192
 
 #: The space that the index holds for a full disk.
 _PREALLOCATION_MIN_BYTES: Final = 4 * MIB
@@ -178,6 +185,7 @@ class LmdbPageStore(PageReader):
         self.identity: Identity
         self._counters: IndexCounters
         self._live: LiveBytes
+        self._checksum: bytes  # of the last checkpoint
         self._scrubbed: bytes
         self._failure: BaseException | None = None
         self._clock = clock
@@ -193,6 +201,7 @@ class LmdbPageStore(PageReader):
         self.is_checked = is_checked
         """False while a consistency check is pending. Files that the index lacks are kept until then."""
         self._reconciled = 0  # the number of page directories that were compared with the index
+        self._pinned: set[int] = set()  # segments without pages that mostly hold tombstones still in use
         make_directory(path)
         with ExitStack() as undo:
             self._lock = DirectoryLock(path) if lock is None else None
@@ -207,17 +216,17 @@ class LmdbPageStore(PageReader):
             undo.callback(segments.close)
             super().__init__(environment, open_tables(environment), PageFiles(path / "pages"), segments)
             self._segment_log = segments
-            set_store_format = partial(set_format, environment, self._tables)
-            self._staged = StagedFiles(path / "staging", partial(set_store_format, has_fragments=True))
+            self._frame_scrub = segments.scrub()
+            self._staged = StagedFiles(path / "staging")
             self.quarantine = Quarantine(path / "quarantine", set_aside_bytes)
             reserve = ControlReserve(path / RESERVE_NAME, segments)
             self._preallocation = Preallocation(
                 environment, _PREALLOCATION_MIN_BYTES, _PREALLOCATION_MAX_BYTES
             )
             self._recover(random_bytes)
-            with environment.begin() as txn:
-                has_inline = txn.stat(self._tables.inline)["entries"] > 0
-            compactor = Compactor(segments, self._live, has_inline=has_inline)
+            compactor = Compactor(
+                segments, self._live, lambda: (key for key, _ in self._items("records")), self.note_damage
+            )
             self._parts = StoreParts(
                 segments, compactor, self._files, self._staged, self.quarantine, self.check,
                 self._report_links, reserve,
@@ -225,20 +234,22 @@ class LmdbPageStore(PageReader):
             self._eraser = Eraser(
                 path, segments, self.quarantine, self._has_small_page, self._rewrite, self._reconcile_files
             )
-            if is_checked and self._reconcile_files():
-                set_store_format(has_fragments=self._files.found_fragments or self.quarantine.has_fragments())
+            self._carry(b"")
+            if is_checked:
+                self._reconcile_files()
             sync_directory(path)
             undo.pop_all()
 
     def close(self) -> None:
         """Close the store and unlock its directory. Call this after the other threads have stopped."""
-        if self._failure is None:
-            self._checkpoint()
-            self._failure = Refused("the store is closed")
-        self._staged.close()
-        super().close()
-        if self._lock is not None:
-            self._lock.close()
+        with ExitStack() as cleanup:
+            if self._lock is not None:
+                cleanup.callback(self._lock.close)
+            cleanup.callback(super().close)
+            cleanup.callback(self._staged.close)
+            if self._failure is None:
+                self._failure = Refused("the store is closed")
+                self._checkpoint()
 
     @property
     def number(self) -> int:
@@ -272,6 +283,14 @@ class LmdbPageStore(PageReader):
         """Return the saved position of the background corruption scan."""
         return self._scrubbed
 
+    def scrub_frames(self, count: int) -> None:
+        """Verify the metadata of the next `count` frames. Checker thread only."""
+        try:
+            if len(list(islice(self._frame_scrub, count))) < count:
+                self._frame_scrub = self._segment_log.scrub()
+        except OSError as error:
+            _log.warning("%s: cannot verify the segments now: %s", self.path, error)
+
     # -- writing -----------------------------------------------------------------------
 
     def commit(self, ops: Sequence[PageStoreOp]) -> list[OpResult]:
@@ -295,6 +314,7 @@ class LmdbPageStore(PageReader):
             return None
         with self._stop_on_failure():
             free = self._disk_free()
+            self._prepare_rewrites(free)
             is_short = free < self._parts.compactor.waste()
             is_large = self._segment_log.end.offset > _MOVED_IDLE_BYTES
             if is_short and is_large and self._can_move(free) and self._parts.compactor.ends_in_waste():
@@ -310,6 +330,22 @@ class LmdbPageStore(PageReader):
                 self._checkpoint()
                 return _IDLE_S if self._index_error or self._reconciled < MANIFEST_BUCKETS else None
             return wait_s
+
+    def _prepare_rewrites(self, free_bytes: int) -> None:
+        """Let compaction reach the damaged and outdated segments, if the disk has room for that."""
+        log = self._segment_log
+        self._parts.compactor.has_room = has_room = free_bytes > _MOVED_FOR_SPACE_BYTES
+        if has_room and (log.end.segment in log.damaged or log.end.segment in log.outdated):
+            log.rotate()
+
+    def _edits(self, held: "lmdb.Transaction[bytes]") -> Edits:
+        self._check_index_is_current(held)
+        return Edits(self._tables, held, self._pending, self._counters, self._live)
+
+    def _check_index_is_current(self, txn: "lmdb.Transaction[bytes]") -> None:
+        """Raise IndexDamaged if a damaged header or lock file has sent LMDB back to an earlier state."""
+        if txn.get(b"checksum", db=self._tables.meta) != self._checksum:
+            raise IndexDamaged("the index has lost its last checkpoint")
 
     @contextmanager
     def _stop_on_failure(self) -> Iterator[None]:
@@ -351,10 +387,11 @@ class LmdbPageStore(PageReader):
         """Run the operations in one transaction, or one by one if there is no space for all of them."""
         space = self._make_space_for(ops) if ops else self._free_space()
         self._parts.reserve.refill(*space)
+        self._prepare_rewrites(space.disk)
         before_bytes = self._counters.state.bytes
         # This transaction only reads. It lets fault drills stall a commit by holding LMDB's write lock.
         with self._environment.begin(write=True) as held:
-            edits = Edits(self._tables, held, self._pending, self._counters, self._live)
+            edits = self._edits(held)
             rotate = all_waste and self._parts.compactor.ends_in_waste()
             txn = PageTransaction(self._parts, edits, self.identity, space, rotate=rotate)
             try:
@@ -393,11 +430,58 @@ class LmdbPageStore(PageReader):
 
     def _checkpoint(self) -> None:
         """Write pending index updates to LMDB, then delete the segment files that hold only deleted pages."""
+        if not self._write_index():
+            return
+        log = self._segment_log
+        unused = log.sizes.keys() - self._live.by_segment.keys() - {log.end.segment}
+        if [each for each in sorted(unused - (self._pinned - log.damaged)) if self._retire(each)]:
+            self._pinned.clear()
+            self._write_index()
+        self._preallocation.refill()
+
+    def _retire(self, segment: int) -> bool:
+        """Delete a segment without pages, and keep the tombstones that other segments need. Return False if
+        that would free too little space."""
+        log = self._segment_log
+        rows = partial(self._items, "tombstones", segment.to_bytes(4), 16)
+
+        def needed() -> Iterator[bytes]:
+            tombstones = (each for key, row in rows() for each in split_tombstones(verified(row, key)))
+            return (each for each in tombstones if unpack_extent(each)[0] in log.sizes)
+
+        def carry() -> bool:
+            is_carried = all(self._carry(b"".join(some)) for some in grouped(needed(), _CARRIED_MAX))
+            return is_carried and (log.end.offset > 0 or self._carry(b""))
+
+        if segment not in log.damaged | log.outdated and sum(map(len, needed())) > SEGMENT_BYTES // 2:
+            self._pinned.add(segment)
+            return False
+        is_carried = carry()
+        log.remove(segment)
+        if not is_carried:
+            carry()  # if the disk is still full, a rebuild of the index may find some garbage again
+        self._pending.tombstones.update({key: None for key, _ in rows()})
+        return True
+
+    def _carry(self, tombstones: bytes) -> bool:
+        """Append a frame with the identity and these tombstones. Return False if the disk is full."""
+        with if_space(), self._environment.begin() as held:
+            edits = self._edits(held)
+            txn = PageTransaction(self._parts, edits, self.identity, FreeSpace(0, 0), rotate=False)
+            txn.commit(tombstones)
+            self._counters = edits.merge()
+            return True
+        return False
+
+    def _write_index(self) -> bool:
+        """Write the pending index updates to LMDB. Return False if there is no space for them."""
+        with self._environment.begin() as txn:
+            self._check_index_is_current(txn)
         self._written_at = self._clock()
         end = self._segment_log.end
         known = RecoveredState(self._counters, self._live, self._pending, self.identity, self._scrubbed)
         try:
-            write_checkpoint(self._environment, self._tables, known, end)
+            self._checksum = write_checkpoint(self._environment, self._tables, known, self._segment_log)
         except Exception as error:
             if not is_out_of_space(error, self.path):
                 raise
@@ -405,13 +489,10 @@ class LmdbPageStore(PageReader):
             if not self._index_error:
                 _log.error("%s: not enough space to grow the index: %s", self.path, error)
             self._index_error = str(error)
-            return
+            return False
         self._index_error = ""
         self._pending, self._written_end = PendingIndex(), end
-        for segment in [each for each in self._segment_log.sizes if each not in self._live.by_segment]:
-            if segment != end.segment:
-                self._segment_log.remove(segment)
-        self._preallocation.refill()
+        return True
 
     def _refuse(self, op: Recorded, reason: str) -> OpResult:
         self._refusals.refused(_bytes_of(op), is_unforeseen=True)
@@ -457,6 +538,11 @@ class LmdbPageStore(PageReader):
         of the range, or nothing, was appended. Raises OSError."""
         slices = self._files.slices(record_key(origin.name, origin.version), origin.start, origin.end)
         return all(self._staged.share(handle, each) for each in slices)
+
+    def stage_files(self, handle: int, slices: Iterable[FileSlice]) -> None:
+        """Stage a large page of another store through hard links. Writer thread only. Raises OSError."""
+        for each in slices:
+            self._staged.share(handle, each)
 
     def _link(self, op: LinkStaged) -> OpResult:
         record = self.record(op.part.name, op.part.version)
@@ -511,11 +597,14 @@ class LmdbPageStore(PageReader):
             self._transact([], _MOVED_ERASING_BYTES)
             if segment in compactor.required:
                 return ""
+        if segment not in live:
+            self._segment_log.outdated.add(segment)  # its tombstones must not keep it
+            self._pinned.discard(segment)
         self._checkpoint()
         if segment not in self._segment_log.sizes:
             return ""
         if segment in compactor.stuck:
-            return "it is damaged; drain the server and delete its data directory"
+            return "it has damaged pages; erase again after the scrubber has quarantined them"
         return no_space
 
     # -- free space ----------------------------------------------------------------------
@@ -566,8 +655,8 @@ class LmdbPageStore(PageReader):
         self.identity = replace(last, incarnation=starts << 32 | int.from_bytes(random_bytes(4)))
         self._counters, self._live, self._scrubbed = known.counters, known.live, known.cursor
         self._written_end = self._segment_log.end
-        write_checkpoint(
-            self._environment, self._tables, known._replace(identity=self.identity), self._written_end
+        self._checksum = write_checkpoint(
+            self._environment, self._tables, known._replace(identity=self.identity), self._segment_log
         )
 
     def _reconcile_while_idle(self) -> float | None:
@@ -587,12 +676,24 @@ class LmdbPageStore(PageReader):
         """
         files = 0
         while self._reconciled < MANIFEST_BUCKETS and files < _RECONCILED_FILES:
-            held = self._large_page_keys(self._reconciled)
-            for record in filter(None, map(self._record, self._files.reconcile(self._reconciled, held))):
+            held = {key for key, _ in self._items("lists", self._reconciled.to_bytes())}
+            found = self._files.keys_in(self._reconciled)
+            if orphans := found - held:
+                self._delete_orphans(self._reconciled, orphans)
+            for record in filter(None, map(self._record, held - found)):
                 self.note_damage(record)
             files += len(held)
             self._reconciled += 1
         return self._reconciled == MANIFEST_BUCKETS
+
+    def _delete_orphans(self, bucket: int, orphans: set[bytes]) -> None:
+        """Delete page files, if the checksum of their bucket proves that the store has no such pages."""
+        keys = (key for key, _ in self._items("records", bucket.to_bytes()) if key not in orphans)
+        total = sum(record_hash(page_key_of(key), int.from_bytes(key[1:9])) for key in keys)
+        if total & MASK_64 != self._counters.state.sums[bucket]:
+            raise IndexDamaged("the store's records do not match its counters")
+        for key in orphans:
+            self._files.remove(key)
 
 
 def _free_bytes(disk: os.statvfs_result) -> int:

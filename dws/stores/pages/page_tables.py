@@ -2,15 +2,21 @@
 
 | database | key | value |
 | --- | --- | --- |
-| meta | `format`, `identity`, `state` | format number (3 or 4); Identity; StoreState (counters) |
+| meta | `format`, `identity`, `state` | format number; Identity; StoreState (counters) |
 | meta | `read-since` | the oldest dws version that can read this format |
 | meta | `place` | the position of the background corruption scan |
 | meta | `log` | IndexCheckpoint: the segment position at which recovery starts |
+| meta | `checksum` | a checksum of `identity`, `state`, `place` and `log` |
 | records | record key: bucket (1 byte), version (8, big endian), page key (16) | Record (page metadata) |
-| places | version, page key | the extent (segment, offset, size) of a page up to INLINE_MAX_BYTES |
-| inline | version, page key | a small page's content, in format 2, until it is moved to a segment |
+| places | version, page key | the *place* of a page up to INLINE_MAX_BYTES |
+| homes | version, page key | the place of a larger page: an empty extent in the frame that describes it |
+| inline | version, page key | a second copy of dws's own pages; in format 2, the content of all small pages |
+| tombstones | a frame's position | the frame's tombstones (see page_log.py), and their checksum |
 | lists | record key | concatenated chunk digests of a larger page, empty if it is one chunk |
 | changes | change number (8 bytes, big endian) | Change: pages that were added or deleted |
+
+A place is an extent (segment, offset, size), followed by a checksum of the page's key, extent, record and
+chunk digests. Formats 2 to 4 had no checksums and no homes; a page gets them when compaction moves it.
 
 Records are stored apart from content, so scanning records never reads a page. `lists` has an entry for every
 page with its own files, so files can be checked at startup without scanning all records. All pages of a batch
@@ -18,28 +24,55 @@ share a version and therefore a bucket. Keys begin with these, so storing or dro
 neighbouring B-tree leaves instead of one leaf per page.
 """
 
+from collections.abc import Callable
 from functools import lru_cache
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
+from zlib import crc32
 
 import lmdb
 import msgspec
+from blake3 import blake3
 from msgspec import Struct
 
 from dws.errors import Refused
-from dws.protocol.limits import MANIFEST_BUCKETS
+from dws.protocol.limits import INLINE_MAX_BYTES, MANIFEST_BUCKETS
+from dws.protocol.messages import MalformedMessage, Record, decode_record
 from dws.protocol.names import bucket_of, page_key
 from dws.stores.interface import Identity
+from dws.stores.pages.segments import EXTENT_BYTES
 from dws.stores.store_directory import READ_SINCE, wrong_format
 
-FORMAT: Final = b"3"
+FORMAT: Final = b"5"
 #: Older formats that are upgraded when the store is opened.
-EARLIER: Final = frozenset({b"2"})
-FORMAT_SINCE: Final = b"0.1.0"
-#: The format of a store that may hold directories of fragments, which older releases would take for damage.
-FRAGMENTS_FORMAT: Final = b"4"
-_FRAGMENTS_SINCE: Final = b"0.2.0"
+EARLIER: Final = frozenset({b"2", b"3", b"4"})
+FORMAT_SINCE: Final = b"0.7.0"
+_EARLIER_SINCE: Final = (b"0.1.0", b"0.2.0")
+CHECKSUM_BYTES: Final = 4
 #: The size of the LRU cache of record keys: 4 MiB with typical names, 67 MiB with the longest names.
 _KEYS_MAX: Final = 16_384
+
+_Value = TypeVar("_Value")
+
+
+class IndexDamaged(ValueError):
+    """The index contradicts itself, and must be rebuilt from the segments."""
+
+
+#: What using a damaged index can raise. Other errors of LMDB are about space, memory or permissions.
+INDEX_DAMAGE: Final = (
+    IndexDamaged, lmdb.CorruptedError, lmdb.PageNotFoundError, lmdb.InvalidError, lmdb.VersionMismatchError,
+    lmdb.IncompatibleError, lmdb.BadTxnError, lmdb.BadValsizeError, lmdb.BadRslotError, lmdb.CursorFullError,
+    lmdb.PageFullError, lmdb.KeyExistsError, lmdb.NotFoundError, lmdb.MapResizedError,
+)  # fmt: skip
+
+
+class PageRows(NamedTuple):
+    """What the index has about one page. `place` is empty if the page is in no segment yet."""
+
+    record: Record
+    encoded: bytes
+    place: bytes
+    digests: bytes
 
 
 class StoreState(Struct, frozen=True, array_like=True):
@@ -54,12 +87,16 @@ class StoreState(Struct, frozen=True, array_like=True):
 
 class IndexCheckpoint(Struct, frozen=True, array_like=True):
     """The position in the segment files up to which the LMDB index is current. `live` has the bytes that
-    undeleted pages occupy in each segment."""
+    undeleted pages occupy in each segment. The fields after it are those of `Segments`."""
 
     segment: int = 0
     offset: int = 0
     number: int = 0
     live: dict[int, int] = {}
+    sizes: dict[int, int] = {}
+    salt: bytes = b""
+    damaged: set[int] = set()
+    outdated: set[int] = set()
 
 
 class PageTables(NamedTuple):
@@ -71,6 +108,8 @@ class PageTables(NamedTuple):
     inline: Any
     lists: Any
     changes: Any
+    homes: "lmdb._Database"
+    tombstones: "lmdb._Database"
 
 
 def open_tables(environment: lmdb.Environment) -> PageTables:
@@ -79,21 +118,12 @@ def open_tables(environment: lmdb.Environment) -> PageTables:
         meta = environment.open_db(b"meta", txn=txn)
         if txn.get(b"format", db=meta) is not None:
             _check_format(environment, txn, meta)
-        if txn.get(b"format", db=meta) != FRAGMENTS_FORMAT:
-            _put_format(txn, meta, has_fragments=False)
         return PageTables(*(environment.open_db(name.encode(), txn=txn) for name in PageTables._fields))
 
 
-def set_format(environment: lmdb.Environment, tables: PageTables, *, has_fragments: bool) -> None:
-    """Durably record whether the store may hold fragments, which locks out older releases."""
-    with environment.begin(write=True) as txn:
-        if has_fragments != (txn.get(b"format", db=tables.meta) == FRAGMENTS_FORMAT):
-            _put_format(txn, tables.meta, has_fragments=has_fragments)
-
-
-def _put_format(txn: "lmdb.Transaction[bytes]", meta: "lmdb._Database", *, has_fragments: bool) -> None:
-    txn.put(b"format", FRAGMENTS_FORMAT if has_fragments else FORMAT, db=meta)
-    txn.put(READ_SINCE, _FRAGMENTS_SINCE if has_fragments else FORMAT_SINCE, db=meta)
+def format_rows() -> dict[bytes, bytes]:
+    """Return the rows of `meta` that lock out older releases."""
+    return {b"format": FORMAT, READ_SINCE: FORMAT_SINCE}
 
 
 def find_tables(environment: lmdb.Environment) -> PageTables:
@@ -112,9 +142,11 @@ def _check_format(environment: lmdb.Environment, txn: "lmdb.Transaction[bytes]",
     """Raise Refused if the store's format is unknown. Call this before opening tables, which vary by format.
     """
     found = txn.get(b"format", b"", db=meta)
-    if found not in (FORMAT, FRAGMENTS_FORMAT, *EARLIER):
+    if found not in (FORMAT, *EARLIER):
         found_text, since = found.decode("ascii", "replace"), txn.get(READ_SINCE, db=meta)
-        raise wrong_format(environment.path(), "page store", found_text, FRAGMENTS_FORMAT.decode(), since)
+        if not found or since in (FORMAT_SINCE, *_EARLIER_SINCE):
+            raise IndexDamaged(f"the format number {found_text!r} is invalid")
+        raise wrong_format(environment.path(), "page store", found_text, FORMAT.decode(), since)
 
 
 @lru_cache(_KEYS_MAX)
@@ -126,6 +158,60 @@ def record_key(name: str, version: int) -> bytes:
 def inline_key(key: bytes) -> bytes:
     """Convert the index key of a small page's metadata to the index key of its content."""
     return key[1:]
+
+
+def record_key_of(key: bytes) -> bytes:
+    """Convert the index key of a page's content to the index key of its metadata."""
+    return bucket_of(int.from_bytes(key[:8])).to_bytes() + key
+
+
+def with_checksum(value: bytes, context: bytes) -> bytes:
+    """Return `value`, followed by a checksum of it and `context`."""
+    return value + crc32(value + context).to_bytes(CHECKSUM_BYTES)
+
+
+def verified(row: bytes, context: bytes) -> bytes:
+    """Return the value in a result of `with_checksum`. Raises IndexDamaged."""
+    if row != with_checksum(value := row[:-CHECKSUM_BYTES], context):
+        raise IndexDamaged("an entry does not match its checksum")
+    return value
+
+
+def decoded(decode: Callable[[bytes], _Value], row: bytes) -> _Value:
+    """Decode a row of the index. Raises IndexDamaged."""
+    try:
+        return decode(row)
+    except MalformedMessage as error:
+        raise IndexDamaged(f"an entry is invalid: {error}") from error
+
+
+def check_key(key: bytes, record: Record) -> Record:
+    """Return a record if its name and its version match its key. Raises IndexDamaged."""
+    if inline_key(key) != record.version.to_bytes(8) + page_key(record.name):
+        raise IndexDamaged(f"the record of {record.name!r} is stored under the wrong key")
+    return record
+
+
+def read_rows(get: Callable[[str, bytes], bytes | None], key: bytes) -> PageRows | None:
+    """Read and verify a page's rows with `get(table, key)`. Raises IndexDamaged."""
+    if (encoded := get("records", key)) is None:
+        return None
+    record = decoded(decode_record, encoded)
+    is_large = record.size > INLINE_MAX_BYTES
+    place = get("homes" if is_large else "places", inline_key(key)) or b""
+    digests = get("lists", key) if is_large else b""
+    if digests is None or not (place or is_large or get("inline", inline_key(key)) is not None):
+        raise IndexDamaged("the index has records without content")
+    if len(place) not in (0, EXTENT_BYTES):
+        verified(place, key + encoded + digests)
+    elif check_key(key, record).list_digest != blake3(digests).digest() and digests:
+        raise IndexDamaged(f"the chunk digests of {record.name!r} do not match its record")
+    return PageRows(record, encoded, place, digests)
+
+
+def has_digest(data: bytes | memoryview, record: Record) -> bool:
+    """Return True if `data`, a whole page, has the size and digest in its record."""
+    return len(data) == record.size and blake3(data).digest() == record.digest
 
 
 def page_key_of(key: bytes) -> bytes:

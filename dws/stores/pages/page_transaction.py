@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from dws.protocol.limits import CHUNK_BYTES, INLINE_MAX_BYTES, KIB
 from dws.protocol.messages import Change, Dropped, Record, encode
+from dws.stores.atomic_files import write_atomic
 from dws.stores.interface import (
     UNREADABLE,
     WRONG,
@@ -32,12 +33,13 @@ from dws.stores.interface import (
 from dws.stores.pages.compaction import Compactor
 from dws.stores.pages.control_reserve import ControlReserve
 from dws.stores.pages.page_files import PageFiles
-from dws.stores.pages.page_index import Edits
+from dws.stores.pages.page_index import OWN_MARK, Edits, needs_second_copy
 from dws.stores.pages.page_log import FrameMetadata, encode_entry
 from dws.stores.pages.page_tables import encode_identity, inline_key, record_key
 from dws.stores.pages.quarantine import Quarantine
 from dws.stores.pages.segments import Segments, unpack_extent
 from dws.stores.pages.staged_files import StagedFiles
+from dws.stores.repairs import report_repair
 from dws.stores.store_directory import sync_directory
 
 _DIGEST_BYTES: Final = 32
@@ -83,6 +85,7 @@ class PageTransaction:
         self._consumed: set[int] = set()  # handles of the staged files that this transaction uses up
         self._added: dict[bytes, int] = {}  # record key → staged handle, for each added file
         self._removed: list[bytes] = []  # record keys whose files are to be deleted
+        self._restored: dict[bytes, str] = {}  # the names of the pages that their second copy has repaired
 
     def apply(self, operation: StoreBatch | DropRecords | Remember | SetAside | KeepCursor) -> OpResult:
         """Apply one operation and return its result, which may be a rejection. Raises lmdb.Error, OSError or
@@ -109,19 +112,32 @@ class PageTransaction:
         """Add up to about `bytes_max` bytes of compaction work to this transaction."""
         self._parts.compactor.move(self._edits, self._draft, self._entry, bytes_max, all_waste=all_waste)
 
-    def commit(self) -> FrameMetadata | None:
+    def commit(self, carried: bytes | None = None) -> FrameMetadata | None:
         """Make the transaction durable and return a description of its changes, or None if there are none.
-        After lmdb.Error, OSError or SyncFailed, the caller must roll it back."""
+        After lmdb.Error, OSError or SyncFailed, the caller must roll it back.
+
+        Args:
+            carried: If not None, a frame with the identity and these tombstones is written in any case.
+        """
         if self._added:
             self._parts.files.sync_names(self._added)
             sync_directory(self._parts.staged.directory)
-        if self.identity != self._before:
-            self._entry.identity = encode_identity(self.identity)
-        entry = self._entry
-        if not (entry.changes or entry.moved or entry.identity or entry.cursor is not None):
+        entry, edits, segments = self._entry, self._edits, self._parts.segments
+        for key in self._restored:
+            if rows := edits.rows(key):
+                self._parts.compactor.rewrite(edits, self._draft, entry, key, rows)
+        is_vital = not (entry.changes or entry.kept or carried) and entry.cursor is None
+        needs_identity = self.identity != self._before or carried is not None
+        if is_vital and not needs_identity:
             return None
-        is_vital = not (entry.changes or entry.moved) and entry.cursor is None
-        self._parts.segments.append(self._draft, encode_entry(entry), is_vital=is_vital)
+        segment, offset, _ = self._draft.at
+        if needs_identity or not offset:
+            entry.identity = encode_identity(self.identity)
+        elsewhere = [each for each in edits.vacated if unpack_extent(each)[0] != segment]
+        entry.tombstones = b"".join(elsewhere) + (carried or b"")
+        entry.number, entry.is_migrated = edits.number, not segments.outdated
+        edits.keep_tombstones(segment, offset, entry.tombstones)
+        segments.append(self._draft, encode_entry(entry), is_vital=is_vital)
         return entry
 
     @property
@@ -136,6 +152,10 @@ class PageTransaction:
             self._parts.staged.discard(handle, moved=handle in moved)
         for key in self._removed:
             self._parts.files.remove(key)
+        self._parts.compactor.committed()
+        for name in self._restored.values():
+            text = f"{name} was damaged, and was restored from its second copy in the index"
+            report_repair(self._parts.files.directory.parent, text)
 
     def abandon(self) -> None:
         """Roll back, moving added files back to their upload paths. Use only if nothing was committed."""
@@ -187,11 +207,18 @@ class PageTransaction:
         for page in operation.pages:
             found = self._parts.check([Part(page.name, page.version, page.chunk, 1, True)])[0]
             key = record_key(page.name, page.version)
-            record = self._edits.record(key)
-            if record is None or found not in (WRONG, UNREADABLE):
+            rows = self._edits.rows(key)
+            if rows is None or found not in (WRONG, UNREADABLE):
                 continue
+            record = rows.record
             if record.size > INLINE_MAX_BYTES:
                 self._parts.report_links(key)
+            if (copy := self._edits.second_copy(key, record)) is not None:
+                if record.size > INLINE_MAX_BYTES:
+                    self._parts.files.remove(key)
+                    write_atomic(self._parts.files.path(key), copy)
+                self._restored[key] = record.name
+                continue
             self._quarantine(key, record, page)
             self._delete(key)
             gone.append(Dropped(page.name, page.version))
@@ -209,7 +236,7 @@ class PageTransaction:
         if extent is None:
             return self._edits.get("inline", key)
         try:
-            return self._parts.segments.read(*unpack_extent(extent))
+            return self._parts.segments.read_unmapped(*unpack_extent(extent))
         except OSError:
             return None
 
@@ -273,14 +300,18 @@ class PageTransaction:
     def _write_pages(self, blobs: dict[bytes, Blob]) -> None:
         for key, blob in blobs.items():
             record = blob.record
+            data: bytes | memoryview = b""
             if record.size > INLINE_MAX_BYTES:
-                location = blob.digest_list
-                self._entry.lists.append(location)
+                self._entry.lists.append(blob.digest_list)
                 self._add_file(key, blob.staged)
             else:
                 data = self._parts.staged.read(blob.staged) if blob.data is None else blob.data
-                location = self._draft.add(data)
-            self._edits.add(key, record, encode(record), location)
+            self._edits.add(key, record, encode(record), self._draft.add(data), blob.digest_list)
+            # On a full disk, the index needs its reserved space for deletions.
+            if OWN_MARK in record.name and needs_second_copy(record) and self._disk_free > 0:
+                if record.size > INLINE_MAX_BYTES:
+                    data = self._parts.files.read(key, 0, record.size)
+                self._edits.keep_second_copy(key, record, data)
 
     def _add_file(self, key: bytes, handle: int) -> None:
         staged = self._parts.staged

@@ -22,7 +22,7 @@ import msgspec
 from dws.protocol.messages import Dropped, MalformedMessage, Record
 from dws.protocol.names import format_version
 from dws.stores.interface import Damaged
-from dws.stores.pages.page_files import file_name
+from dws.stores.pages.page_files import FILE_NAME, file_name
 from dws.stores.pages.page_layout import delete, files_of
 from dws.stores.pages.page_tables import record_key
 from dws.stores.store_directory import make_directory, sync_directory, sync_file
@@ -48,16 +48,12 @@ class Quarantine:
         make_directory(directory)
         found = []
         for entry in os.scandir(directory):
-            if entry.name.endswith(".json"):
+            if entry.name.endswith(".json") and FILE_NAME.fullmatch(entry.name.removesuffix(".json")):
                 page = directory / (entry.name.removesuffix(".json") + ".page")
                 size = _size_of(page) if page.exists() else 0
                 found.append((entry.stat().st_mtime_ns, entry.name.removesuffix(".json"), size))
         for _, stem, size in sorted(found):
             self._note(stem, size)
-
-    def has_fragments(self) -> bool:
-        """Return True if a quarantined page is a directory of fragments."""
-        return any(page.is_dir() for page in self.directory.glob("*.page"))
 
     def keep(self, stem: str, record: Record, page: Damaged, bytes_left: bytes | Path | None) -> None:
         """Durably quarantine a page's remaining content, given as bytes or as a path to move. Raises OSError
@@ -91,7 +87,7 @@ class Quarantine:
     def entries(self, after: str, limit: int) -> dict[str, Dropped | None]:
         """Return up to `limit` pages whose content is here, by the stems of their files that follow `after`.
         A page is None if its details are missing or damaged."""
-        files = os.listdir(self.directory)
+        files = filter(FILE_NAME.match, os.listdir(self.directory))
         stems = sorted(name.removesuffix(".page") for name in files if name.endswith(".page"))
         return {stem: self._page_of(stem) for stem in [each for each in stems if each > after][:limit]}
 

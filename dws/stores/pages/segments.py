@@ -4,10 +4,15 @@
 
 | frame field | bytes |
 | --- | --- |
-| `dwsF`, consecutive frame number, data length, metadata length | 4, 8, 4, 4 |
-| BLAKE3 of the fields above, the data and the metadata | 16 |
+| `dws5`, consecutive frame number, data length, metadata length | 4, 8, 4, 4 |
+| the store's salt, BLAKE3 of the data | 8, 8 |
+| BLAKE3 of the frame's position, the fields above and the metadata | 8 |
 | data: page content | |
 | metadata (see page_log.py) | |
+
+After a damaged frame, a reader searches for the next one. Page content cannot pass for a frame: a copy of a
+real frame has the wrong position, and clients do not know the random salt. The *legacy* frames of formats 3
+and 4 begin with `dwsF`, and have one digest of 16 bytes in place of the salt and the two digests.
 
 Zeros may follow the last frame. They preallocate space, because syncing a write within a file takes half as
 long as syncing a write that extends it.
@@ -19,13 +24,16 @@ On a full disk, the store's reserve file becomes the active segment. Until there
 zeros after the last frame are the only space for deletions, so neither a stop nor a recovery truncates them.
 """
 
+import errno
 import mmap
 import os
+import random
+import re
 import struct
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import BinaryIO, Final, NamedTuple
 
 from blake3 import blake3
 
@@ -53,15 +61,21 @@ _PIECES_MAX: Final = 1024
 #: The block size for reading ahead. Neighbouring pages share a block, and Linux may cut larger requests.
 _ADVICE_BYTES: Final = 64 * KIB
 
-_MAGIC: Final = b"dwsF"
+_MAGIC: Final = b"dws5"
+_LEGACY_MAGIC: Final = b"dwsF"
 _HEAD: Final = struct.Struct(">4sQII")
-_DIGEST_BYTES: Final = 16
-_FRONT_BYTES: Final = _HEAD.size + _DIGEST_BYTES
+_FIELD_BYTES: Final = 8
+_FRONT_BYTES: Final = _HEAD.size + 3 * _FIELD_BYTES
+_LEGACY_DIGEST_BYTES: Final = 16
+_SALT: Final = slice(_HEAD.size, _HEAD.size + _FIELD_BYTES)
 _EXTENT: Final = struct.Struct(">III")
+_NAME: Final = re.compile(r"[0-9a-f]{8}")
 
-
-#: A wildcard for the frame number.
-_ANY: Final = -1
+EXTENT_BYTES: Final = _EXTENT.size
+#: An extent begins with its segment and its offset. These bytes sort in the order of writing.
+POSITION_BYTES: Final = 8
+#: The segment number of the pages that only an index of format 2 to 4 describes.
+NO_SEGMENT: Final = -1
 
 
 class FramePosition(NamedTuple):
@@ -78,6 +92,15 @@ class Frame(NamedTuple):
     data: FramePosition
     metadata: bytes
     end: FramePosition
+    front: bytes = b""  # the fields before the data
+
+    @property
+    def offset(self) -> int:
+        return self.data.offset - len(self.front)
+
+    @property
+    def is_legacy(self) -> bool:
+        return self.front.startswith(_LEGACY_MAGIC)
 
 
 class Draft:
@@ -101,7 +124,7 @@ def pack_extent(segment: int, offset: int, size: int) -> bytes:
 
 
 #: Decode an extent into (segment, offset, size).
-unpack_extent: Final[Callable[[bytes], tuple[int, int, int]]] = _EXTENT.unpack
+unpack_extent: Final[Callable[[bytes], tuple[int, int, int]]] = _EXTENT.unpack_from
 
 
 class _Open:
@@ -122,7 +145,12 @@ class _Open:
 
 def sizes_in(directory: Path) -> dict[int, int]:
     """Return the size in bytes of each segment file in the directory, by file number."""
-    return {int(entry.name, 16): entry.stat().st_size for entry in os.scandir(directory)}
+    sizes = {}
+    for path in directory.iterdir() if directory.exists() else ():
+        if _NAME.fullmatch(path.name) and path.is_file():
+            with suppress(FileNotFoundError):  # a running server has compacted the segment
+                sizes[int(path.name, 16)] = path.stat().st_size
+    return sizes
 
 
 class SegmentReader:
@@ -130,6 +158,7 @@ class SegmentReader:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
+        self.salt = b""
         self._open: dict[int, _Open] = {}
 
     def path(self, segment: int) -> Path:
@@ -144,6 +173,11 @@ class SegmentReader:
         if end > found.size + MIB:
             self._open.pop(segment, None)  # the segment has grown: remap it on the next read
         return os.pread(found.descriptor, size, offset)
+
+    def read_unmapped(self, segment: int, offset: int, size: int) -> bytes:
+        """Read like `read`, but without the map, which kills the process if the file was truncated."""
+        file = self._opened(segment)
+        return os.pread(file.descriptor, size, offset)
 
     def preload(self, extents: Iterable[tuple[int, int, int]]) -> None:
         """Load (segment, offset, size) ranges into the page cache, all in parallel. Raises OSError."""
@@ -173,6 +207,42 @@ class SegmentReader:
     def close(self) -> None:
         self._open.clear()
 
+    def frames(self, segment: int, offset: int = 0) -> Iterator[Frame]:
+        """Yield a segment's frames, except those with damaged metadata. Legacy frames are not verified."""
+        with suppress(FileNotFoundError), self.path(segment).open("rb", buffering=0) as file:
+            while frame := _read_frame(file, segment, offset) or self._search(file, segment, offset):
+                self._learn_salt(frame)
+                yield frame
+                offset = frame.end.offset
+
+    def is_whole(self, frame: Frame) -> bool:
+        """Return True if a frame's data matches its digest."""
+        segment, start, _ = frame.data
+        end = frame.end.offset - (0 if frame.is_legacy else len(frame.metadata))
+        hashed = blake3(frame.front[: _HEAD.size] if frame.is_legacy else b"")
+        with self.path(segment).open("rb", buffering=0) as file:
+            for offset in range(start, end, MIB):
+                hashed.update(os.pread(file.fileno(), min(MIB, end - offset), offset))
+        expected = frame.front[_HEAD.size :] if frame.is_legacy else frame.front[_SALT.stop : -_FIELD_BYTES]
+        return hashed.digest(len(expected)) == expected
+
+    def _learn_salt(self, frame: Frame | None) -> None:
+        if not self.salt and frame and not frame.is_legacy:
+            self.salt = frame.front[_SALT]
+
+    def _search(self, file: BinaryIO, segment: int, offset: int) -> Frame | None:
+        """Return the first valid frame after `offset`."""
+        while block := os.pread(file.fileno(), MIB + _FRONT_BYTES, offset):
+            for other in sizes_in(self.directory) if not self.salt and _MAGIC in block else ():
+                with self.path(other).open("rb", buffering=0) as other_file:
+                    self._learn_salt(_read_frame(other_file, other, 0))
+            for match in re.finditer(_MAGIC, block):
+                has_salt = block.startswith(self.salt, match.start() + _SALT.start)
+                if has_salt and (frame := _read_frame(file, segment, offset + match.start())):
+                    return frame
+            offset += MIB
+        return None
+
     def _opened(self, segment: int) -> _Open:
         found = self._open.get(segment)
         if found is None:
@@ -199,6 +269,10 @@ class Segments(SegmentReader):
         self.sizes = sizes_in(directory)
         self.bytes = sum(self.sizes.values())
         self.end = FramePosition()
+        self.damaged: set[int] = set()
+        """The segments that have lost frames. Compaction empties them, with the help of the index."""
+        self.outdated: set[int] = set()
+        """The other segments to empty: those with legacy frames, and those whose damage was reported."""
         # The active segment, which is opened on the first append.
         self._path = directory
         self._descriptor = -1
@@ -225,6 +299,12 @@ class Segments(SegmentReader):
 
     def draft(self, *, rotate: bool = False) -> Draft:
         """Start building the next commit. With `rotate`, it goes to a new segment even if it would fit."""
+        if self._descriptor >= 0:
+            status = os.fstat(self._descriptor)
+            if not status.st_nlink or status.st_size < self.end.offset:
+                self.damaged.add(self.end.segment)
+                self._close_segment()
+                rotate = True
         if rotate or self.end.offset >= SEGMENT_BYTES:
             self.rotate()
         return Draft(self.end)
@@ -235,7 +315,13 @@ class Segments(SegmentReader):
             self._close_segment()
             with suppress(FileNotFoundError):  # reads report the pages of a lost segment
                 os.truncate(self.path(self.end.segment), self.end.offset)
-            self.end = FramePosition(self.end.segment + 1, 0, self.end.number)
+            self._begin_segment()
+
+    def _begin_segment(self) -> None:
+        segment = self.end.segment + 1
+        while self.path(segment).exists():
+            segment += 1
+        self.end = FramePosition(segment, 0, self.end.number)
 
     def append(self, draft: Draft, metadata: bytes, *, is_vital: bool = False) -> None:
         """Durably append a commit to the segment file. On SyncFailed or OSError, the partial write is
@@ -243,10 +329,11 @@ class Segments(SegmentReader):
         assert draft.at == self.end
         segment, offset, number = self.end
         head = _HEAD.pack(_MAGIC, number, draft.data_bytes, len(metadata))
-        hashed = blake3(head)
+        hashed = blake3()
         for piece in draft.pieces:
             hashed.update(piece)
-        pieces = [head, hashed.update(metadata).digest(_DIGEST_BYTES), *draft.pieces, metadata]
+        head += self.salt + hashed.digest(_FIELD_BYTES)
+        pieces = [head + _metadata_digest(segment, offset, head, metadata), *draft.pieces, metadata]
         if self._descriptor < 0:
             self._path = self.path(segment)
             self._descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o644)
@@ -275,6 +362,8 @@ class Segments(SegmentReader):
         assert segment != self.end.segment
         self.path(segment).unlink(missing_ok=True)
         self.bytes -= self.sizes.pop(segment)
+        self.damaged.discard(segment)
+        self.outdated.discard(segment)
         self._open.pop(segment, None)
 
     def _extend(self, size_bytes: int) -> None:
@@ -290,84 +379,83 @@ class Segments(SegmentReader):
 
     # -- recovery and scanning ----------------------------------------------------------------
 
-    def resume(self, position: FramePosition) -> Iterator[Frame]:
-        """Yield each valid commit from `position` on, then truncate any incomplete write after the last one.
-        Raises ValueError if a damaged commit is followed by valid ones."""
-        while True:
-            frame = self._frame(position, checked=True)
-            if frame is None:
-                following = FramePosition(position.segment + 1, 0, position.number)
-                if (frame := self._frame(following, checked=True)) is None:
-                    break
+    def resume(self, position: FramePosition, *, truncate: bool = True) -> Iterator[Frame]:
+        """Yield each valid commit from `position` on, and note the segments in which some are missing.
+
+        Afterwards, remove an incomplete write at the end. Without `truncate`, treat it as damage instead.
+        """
+        for frame in self._committed(position):
+            segment = frame.data.segment
+            if segment != position.segment:
+                self._check_end(position)
+            if frame.offset != (position.offset if segment == position.segment else 0):
+                self.damaged.add(segment)
+            self.damaged.update(filter(self.sizes.__contains__, range(position.segment + 1, segment)))
+            if frame.is_legacy:
+                self.outdated.add(segment)
             yield frame
             position = frame.end
-        self._check_no_gap(position)
-        self._truncate_log(position)
-
-    def frames(self, segment: int, offset: int = 0) -> Iterator[Frame]:
-        """Yield the commits (frames) stored in a segment file, without verifying their checksums."""
-        position = FramePosition(segment, offset, _ANY)
-        while frame := self._frame(position, checked=False):
-            yield frame
-            position = frame.end
-
-    def _frame(self, at: FramePosition, *, checked: bool) -> Frame | None:
-        """Return the commit stored at this file position, or None if it is absent or incomplete."""
-        segment, offset, number = at
-        try:
-            descriptor = self._opened(segment).descriptor
-        except FileNotFoundError:
-            return None
-        front = os.pread(descriptor, _FRONT_BYTES, offset)
-        if len(front) < _FRONT_BYTES:
-            return None
-        magic, its_number, data_bytes, metadata_bytes = _HEAD.unpack_from(front)
-        if magic != _MAGIC or number not in (its_number, _ANY):
-            return None
-        start = offset + _FRONT_BYTES
-        metadata = os.pread(descriptor, metadata_bytes, start + data_bytes)
-        if len(metadata) < metadata_bytes:
-            return None
-        if checked:
-            hashed = blake3(front[: _HEAD.size])
-            for at_byte in range(0, data_bytes, MIB):
-                hashed.update(os.pread(descriptor, min(MIB, data_bytes - at_byte), start + at_byte))
-            if hashed.update(metadata).digest(_DIGEST_BYTES) != front[_HEAD.size :]:
-                return None
-        end = FramePosition(segment, start + data_bytes + metadata_bytes, its_number + 1)
-        return Frame(FramePosition(segment, start, its_number), metadata, end)
-
-    def _check_no_gap(self, end: FramePosition) -> None:
-        """Raise ValueError if the segment files hold a valid commit after the broken one at `end`. A crash
-        can break only the last commit, so that means disk corruption."""
-        last = (end, FramePosition(end.segment + 1, 0, end.number))
-        later = [FramePosition(segment, 0, _ANY) for segment in self.sizes if segment > end.segment + 1]
-        for at in (*filter(None, map(self._next_position, last)), *later):
-            if self._frame(at, checked=True):
-                raise ValueError(f"{self.path(end.segment)} is damaged at byte {end.offset:,}")
-
-    def _next_position(self, at: FramePosition) -> FramePosition | None:
-        """Return where the commit at `at` ends according to its header, or None if it has no header."""
-        if self.sizes.get(at.segment, 0) <= at.offset:
-            return None
-        head = os.pread(self._opened(at.segment).descriptor, _HEAD.size, at.offset)
-        if len(head) < _HEAD.size or not head.startswith(_MAGIC):
-            return None
-        _, _, data_bytes, metadata_bytes = _HEAD.unpack(head)
-        return FramePosition(at.segment, at.offset + _FRONT_BYTES + data_bytes + metadata_bytes, _ANY)
-
-    def _truncate_log(self, end: FramePosition) -> None:
-        for segment in [segment for segment in self.sizes if segment > end.segment]:
-            self.path(segment).unlink()
+        self.salt = self.salt or os.urandom(_FIELD_BYTES)
+        self.end = position
+        for segment in [each for each in self.sizes if each > position.segment]:
             self.bytes -= self.sizes.pop(segment)
-        self.end = end
-        size = self.sizes.get(end.segment, 0)
-        if size < end.offset:
-            # The file was truncated externally. Start a new segment, so that reads of the lost range fail
-            # instead of returning new data.
-            self.end = FramePosition(end.segment + 1, 0, end.number)
+            if truncate and segment == position.segment + 1:  # a crash cannot have left the others
+                self.path(segment).unlink()
+        size = self.sizes.get(position.segment, 0)
+        if size < position.offset or not (truncate or self._check_end(position)):
+            # Reads of a lost range must fail instead of returning new data.
+            self._begin_segment()
         elif size:
-            self._truncate(end, size)
+            self._truncate(position, size)
+
+    def expect(self, sizes: dict[int, int], active: int) -> None:
+        """Note the segments that are missing, or shorter than at the checkpoint that ended in `active`."""
+        for segment, size in sizes.items():
+            if is_short := self.sizes.get(segment, 0) < size:
+                self.damaged |= {segment} - self.outdated
+            if is_short or segment < active:  # a power loss may have left preallocated zeros
+                self.sizes[segment] = size
+        self.bytes = sum(self.sizes.values())
+
+    def scrub(self) -> Iterator[None]:
+        """Verify the metadata of all frames, one in each step, and note the damaged segments."""
+        # In a fixed order, a server that restarts often would never reach the last segments.
+        sizes = list(self.sizes.items())
+        for segment, size in random.sample(sizes, len(sizes)):
+            offset = 0
+            try:
+                for frame in self.frames(segment):
+                    if frame.offset != offset or (offset := frame.end.offset) >= size:
+                        break
+                    yield
+            except OSError as error:
+                if error.errno != errno.EIO:
+                    raise
+            if offset < size and segment in self.sizes and segment not in self.outdated:
+                self.damaged.add(segment)
+            yield
+
+    def _committed(self, start: FramePosition) -> Iterator[Frame]:
+        """Yield the frames from `start` on. Only the last frame can be incomplete, so damaged data in another
+        frame costs only the pages that were hit."""
+        last = None
+        for segment in sorted(each for each in self.sizes if each >= start.segment):
+            for frame in self.frames(segment, start.offset if segment == start.segment else 0):
+                if not frame.is_legacy or self.is_whole(frame):
+                    if last:
+                        yield last
+                    last = frame
+        if last and self.is_whole(last):
+            yield last
+
+    def _check_end(self, end: FramePosition) -> bool:
+        """Return True if only zeros follow a segment's last valid frame. Otherwise note the damage."""
+        rest = range(end.offset, self.sizes.get(end.segment, 0), MIB)
+        is_clean = not any(self.read_unmapped(end.segment, offset, MIB).strip(b"\0") for offset in rest)
+        self._open.pop(end.segment, None)
+        if not is_clean:
+            self.damaged.add(end.segment)
+        return is_clean
 
     def _truncate(self, end: FramePosition, size: int) -> None:
         """Clear a data file after its last valid commit, and sync it in case its writer was killed."""
@@ -380,6 +468,27 @@ class Segments(SegmentReader):
             os.close(descriptor)
         self.bytes -= size - end.offset
         self.sizes[end.segment] = end.offset
+
+
+def _metadata_digest(segment: int, offset: int, head: bytes, metadata: bytes) -> bytes:
+    return blake3(pack_extent(segment, offset, 0) + head).update(metadata).digest(_FIELD_BYTES)
+
+
+def _read_frame(file: BinaryIO, segment: int, offset: int) -> Frame | None:
+    """Return the frame at this position, or None if there is none or its metadata is damaged."""
+    front = os.pread(file.fileno(), _FRONT_BYTES, offset)
+    if len(front) < _HEAD.size or not front.startswith((_MAGIC, _LEGACY_MAGIC)):
+        return None
+    magic, number, data_bytes, metadata_bytes = _HEAD.unpack_from(front)
+    start = offset + (_FRONT_BYTES if magic == _MAGIC else _HEAD.size + _LEGACY_DIGEST_BYTES)
+    end = FramePosition(segment, start + data_bytes + metadata_bytes, number + 1)
+    if end.offset > os.fstat(file.fileno()).st_size:
+        return None
+    metadata = os.pread(file.fileno(), metadata_bytes, start + data_bytes)
+    head, digest = front[:-_FIELD_BYTES], front[-_FIELD_BYTES:]
+    if magic == _MAGIC and digest != _metadata_digest(segment, offset, head, metadata):
+        return None
+    return Frame(FramePosition(segment, start, number), metadata, end, front[: start - offset])
 
 
 def _zero(descriptor: int, start: int, end: int) -> bool:

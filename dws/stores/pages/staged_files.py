@@ -9,7 +9,6 @@ written to.
 
 import os
 from collections import OrderedDict
-from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
@@ -62,20 +61,16 @@ class _Staged:
 class StagedFiles:
     """The staged pages of a store. Writer thread only."""
 
-    def __init__(self, directory: Path, before_fragments: Callable[[], None] = lambda: None) -> None:
-        """Create the staging directory, or delete what a previous run left in it.
-
-        Args:
-            before_fragments: Called before a directory of fragments is created.
-        """
+    def __init__(self, directory: Path) -> None:
+        """Create the staging directory, or delete what a previous run left in it."""
         self.directory = directory
         self.bytes = 0  # of all staged pages
-        self._before_fragments = before_fragments
         self._files: dict[int, _Staged] = {}
         self._open: OrderedDict[int, _Staged] = OrderedDict()
         make_directory(directory)
         for entry in directory.iterdir():
-            delete(entry)
+            if entry.name.removesuffix(".fragments").isdecimal():
+                delete(entry)
 
     def size(self, handle: int) -> int | None:
         """Return the size of a staged page, or None if it does not exist."""
@@ -186,7 +181,6 @@ class StagedFiles:
         if staged.size == staged.last_start:
             file.unlink()  # the first write to it failed
         elif file == staged.path:
-            self._before_fragments()
             directory = file.with_suffix(".fragments")
             directory.mkdir()
             try:

@@ -178,10 +178,9 @@ def test_corrupt_repair_source_is_detected_and_quarantined(cluster: Make) -> Non
 # The whole store
 
 
-def aside(running: NodeCluster, server: str) -> list[str]:
-    """Why stores were set aside, the first in front."""
-    found = sorted((running.data(server) / "aside").glob("[0-9]*/reason.json"))
-    return [json.loads(path.read_text("utf-8"))["reason"] for path in found]
+def rebuilds(running: NodeCluster, server: str) -> list[str]:
+    """Return the log lines that say why the server has rebuilt its index."""
+    return [line for line in running.log(server).splitlines() if "rebuilding the index" in line]
 
 
 def many_pages(count: int) -> dict[str, bytes]:
@@ -189,7 +188,7 @@ def many_pages(count: int) -> dict[str, bytes]:
     return PAGES | {f"/many/{number}": rng.randbytes(6000) for number in range(count)}
 
 
-def test_truncated_store_is_set_aside_and_its_pages_are_repaired(cluster: Make) -> None:
+def test_truncated_index_is_rebuilt(cluster: Make) -> None:
     running = cluster(webservers=3, down_dead_s=1.5, dead_s=3, **HASTY)
     pages = many_pages(200)
     running.admin.put(pages)
@@ -198,12 +197,10 @@ def test_truncated_store_is_set_aside_and_its_pages_are_repaired(cluster: Make) 
     code = until(running.nodes[server].exit_code, f"{server} fell over its store")
     assert code in (-signal.SIGBUS, -signal.SIGSEGV, 1), code
     running.start(server)
-    assert len(aside(running, server)) == 1
-    assert "set aside" in running.log(server)
+    assert len(rebuilds(running, server)) == 1
     running.wait_alive(server)
     wait_two_good_copies(running, pages)
     check_all(running, pages)
-    assert (running.data(server) / "aside" / "1" / "pages").is_dir()
 
 
 def test_a_server_that_is_stopped_and_killed_again_and_again_keeps_its_store(cluster: Make) -> None:
@@ -219,7 +216,7 @@ def test_a_server_that_is_stopped_and_killed_again_and_again_keeps_its_store(clu
     for _ in range(3):
         running.kill("web-1")
         running.start("web-1")
-    assert aside(running, "web-1") == []
+    assert rebuilds(running, "web-1") == []
     assert running.identity("web-1").server == before
     assert running.log("web-1").count("the previous run was killed or failed") == 3
     running.wait_alive("web-1")
@@ -237,12 +234,12 @@ def test_damage_that_the_background_check_finds_stops_the_server(cluster: Make) 
         store._pending.records[record_key("/0", 100)] = None
     running.start("web-1")
     assert until(running.nodes["web-1"].exit_code, "the check has ended")
-    assert "may be damaged: the store's records do not match" in running.log("web-1")
+    assert "is damaged: the store's records do not match" in running.log("web-1")
     running.start("web-1")
-    assert len(aside(running, "web-1")) == 1
+    assert len(rebuilds(running, "web-1")) == 1
 
 
-def test_store_is_set_aside_after_two_segmentation_faults(cluster: Make) -> None:
+def test_index_is_rebuilt_after_two_segmentation_faults(cluster: Make) -> None:
     running = cluster(webservers=3, down_dead_s=1.5, dead_s=3, **HASTY)
     running.admin.put(PAGES)
     server = running.holders("/large.bin")[0]
@@ -251,9 +248,9 @@ def test_store_is_set_aside_after_two_segmentation_faults(cluster: Make) -> None
         running.nodes[server].signal(signal.SIGSEGV)
         assert until(running.nodes[server].exit_code, "it died") == -signal.SIGSEGV
         running.start(server)
-        assert len(aside(running, server)) == deaths - 1
-    assert running.identity(server).server != before
-    assert "twice" in aside(running, server)[0]
+        assert len(rebuilds(running, server)) == deaths - 1
+    assert running.identity(server).server == before
+    assert "twice" in rebuilds(running, server)[0]
     running.wait_alive(server)
     wait_two_good_copies(running)
     check_all(running)
@@ -267,7 +264,7 @@ def test_file_lost_during_downtime_quarantines_only_its_page(cluster: Make) -> N
     lost.unlink()
     running.start("web-1")
     until(lambda: set(set_aside(running, "web-1")) == {"/large.bin"}, "set aside")
-    assert aside(running, "web-1") == []
+    assert rebuilds(running, "web-1") == []
     wait_two_good_copies(running)
 
 
