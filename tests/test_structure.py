@@ -62,8 +62,8 @@ PURE_IN_SHELLS = (
 #: From the bottom to the top. Those of one floor know nothing of each other.
 ROOMS = (
     ("stores", "tenancy"), ("access",),
-    ("client", "balancer", "webserver", "doctor.rules", "auth", "runtime"),
-    ("stores.catalog", "stores.pages", "recording", "settings", "sdk", "web.server"), ("bulk",), ("sdk.client",),
+    ("client", "balancer", "webserver", "doctor.rules", "auth", "runtime"), ("stores.pages",),
+    ("stores.catalog", "recording", "settings", "sdk", "web.server"), ("bulk",), ("sdk.client",),
     ("sim", "nodes", "deploy", "supervisor", "web.certificates"),
     ("web.base", "apps", "host"),
     ("web.sites", "web.s3", "backup"), ("doctor", "backup.importing"), ("web.console", "filesystem"),

@@ -20,7 +20,7 @@ from dws.stores.pages.lifecycle import StoreLifecycle, Walk
 from dws.stores.pages.page_store import LmdbPageStore
 from dws.stores.pages.page_tables import IndexDamaged, inline_key, record_key
 from dws.stores.pages.segment_scan import read_content, stored_pages
-from tests.stores.earlier_stores import ARCHIVES, WITH_FRAGMENTS, unpack
+from tests.stores.earlier_stores import ARCHIVES, PAGES, SELF_DESCRIBING, WITH_FRAGMENTS, unpack
 from tests.stores.interruptions import failing
 from tests.stores.pages import (
     CLUSTER,
@@ -219,3 +219,11 @@ def test_released_store_ends_up_described_by_its_segments(
         assert pages and settle(store).items() >= pages.items()
         assert not store._segment_log.outdated
     assert described(path).items() >= pages.items()
+
+
+def test_stored_sample_of_format_5_opens_and_describes_its_pages(tmp_path: Path) -> None:
+    unpack(SELF_DESCRIBING, tmp_path)
+    pages = described(tmp_path / "web-1")
+    assert {name: data for (name, _), data in sorted(pages.items())}.items() >= PAGES.items()
+    with closing(LmdbPageStore(tmp_path / "web-1", quota_bytes=QUOTA, clock=count().__next__)) as store:
+        assert settle(store) == pages

@@ -465,13 +465,13 @@ class LmdbPageStore(PageReader):
 
     def _carry(self, tombstones: bytes) -> bool:
         """Append a frame with the identity and these tombstones. Return False if the disk is full."""
+        before = self._counters
         with if_space(), self._environment.begin() as held:
             edits = self._edits(held)
             txn = PageTransaction(self._parts, edits, self.identity, FreeSpace(0, 0), rotate=False)
             txn.commit(tombstones)
             self._counters = edits.merge()
-            return True
-        return False
+        return self._counters is not before
 
     def _write_index(self) -> bool:
         """Write the pending index updates to LMDB. Return False if there is no space for them."""

@@ -28,7 +28,7 @@ from dws.stores.pages.page_files import PageFiles
 from dws.stores.pages.page_store import LmdbPageStore
 from dws.stores.pages.page_tables import open_tables
 from dws.stores.pages.recovery import resume, write_checkpoint
-from dws.stores.pages.segment_scan import StoredPage, identity_in, read_content, readable_pages
+from dws.stores.pages.segment_scan import StoredPage, identity_in, page_count_in, read_content, readable_pages
 from dws.stores.pages.segments import Segments, sizes_in
 from dws.stores.preallocation import is_out_of_space
 from dws.stores.repairs import report_repair
@@ -131,12 +131,13 @@ def _take_back(store: LmdbPageStore, old: Path) -> None:
     if theirs.cluster not in (b"", store.identity.cluster):
         raise Refused(f"they belong to another cluster, {theirs.cluster.hex()}")
     _log.warning("taking back the pages in %s", old)
-    before = store.usage().pages
-    missing = (it for it in readable_pages(old) if store.record(it.record.name, it.record.version) is None)
-    for pages in grouped(missing, _BATCH_PAGES):
+    before, lost = store.usage().pages, page_count_in(old / STORE_NAME)
+    for pages in grouped(readable_pages(old), _BATCH_PAGES):
+        lost -= len(pages)
         if not (found or store.identity.cluster):
             raise Refused("this server has not joined its cluster yet")
-        blobs = [_blob(store, old, handle, page) for handle, page in enumerate(pages)]
+        missing = (it for it in pages if store.record(it.record.name, it.record.version) is None)
+        blobs = [_blob(store, old, handle, page) for handle, page in enumerate(missing)]
         [result] = store.commit([StoreBatch(blobs, store.identity.incarnation, store.identity.start_epoch)])
         if result.code:
             raise Refused(result.text)
@@ -145,7 +146,7 @@ def _take_back(store: LmdbPageStore, old: Path) -> None:
         store.path,
         f"the damaged store in {old} was read, and {store.usage().pages - before:,} missing pages were taken "
         "back. Delete that directory once `dws doctor` reports no missing files",
-        "only the files that `dws doctor` reports as missing, if any",
+        f"this server's copies of the pages that were hit ({lost:,})" if lost > 0 else "",
     )
 
 

@@ -5,12 +5,12 @@ import logging
 import mmap
 import os
 import struct
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from itertools import groupby
 from operator import attrgetter
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 from blake3 import blake3
 
@@ -24,6 +24,7 @@ from dws.stores.pages.page_log import PageLocation, statements_in
 from dws.stores.pages.page_tables import (
     CHECKSUM_BYTES,
     decode_identity,
+    decode_state,
     has_digest,
     inline_key,
     record_key,
@@ -43,6 +44,8 @@ _OVERFLOWS: Final = 1
 _PLACE_KEY_BYTES: Final = 24
 #: The location of content within the index file: its offset.
 _IN_INDEX: Final = struct.Struct(">Q")
+
+_Value = TypeVar("_Value")
 
 
 class StoredPage(NamedTuple):
@@ -117,13 +120,20 @@ def readable_pages(store: Path, *, scratch: Path | None = None) -> Iterator[Stor
 
 def identity_in(index: Path) -> Identity | None:
     """Return the newest identity in the remains of an index file."""
-    newest = None
+    found = _values_in(index, b"identity", decode_identity)
+    return max(found, key=attrgetter("incarnation", "start_epoch", "decision"), default=None)
+
+
+def page_count_in(index: Path) -> int:
+    """Return the newest count of pages in the remains of an index file, or 0."""
+    return max(((it.number, it.pages) for it in _values_in(index, b"state", decode_state)), default=(0, 0))[1]
+
+
+def _values_in(index: Path, wanted: bytes, decode: Callable[[bytes], _Value]) -> Iterator[_Value]:
     for key, value, _ in _index_rows(index):
-        if key == b"identity":
+        if key == wanted:
             with suppress(*MalformedMessage):
-                found = decode_identity(value)
-                newest = max(found, newest or found, key=attrgetter("incarnation", "start_epoch", "decision"))
-    return newest
+                yield decode(value)
 
 
 def _find(store: Path, record: Record, extents: list[bytes]) -> StoredPage | None:
