@@ -59,6 +59,7 @@ _SECTIONS: Final = {
             "Create the recovery key of encrypted backups, and print it once.",
         ),
         "restore": ("backups.restore", "Restore pages from a backup."),
+        "salvage": ("backups.salvage", "Copy the files out of a stopped host's data directory."),
     },
     "Setup": {
         "setup": ("setup.command", "Set up this host as a server, with keys, settings and systemd services."),
@@ -130,7 +131,7 @@ class Program(LazyGroup):
 @click.group(
     cls=Program,
     sections=_SECTIONS,
-    linux_only=("setup", "config", "cluster", "serve", "sim"),
+    linux_only=("setup", "config", "cluster", "serve", "sim", "salvage"),
     invoke_without_command=True,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
     epilog=f"""\b

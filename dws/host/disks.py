@@ -130,6 +130,12 @@ def listed_ports(directory: HostDirectory) -> dict[str, int]:
     return {entry.label.name: entry.port for entry in listed.disks} if listed else {}
 
 
+def listed_paths(directory: HostDirectory) -> dict[Path, bool]:
+    """Return the path of each of this host's disks, and True if the disk is there. This writes nothing."""
+    entries = listed.disks if (listed := _load_list(directory)) else []
+    return {directory.path / it.path: _has_label(directory.path / it.path, it.label) for it in entries}
+
+
 def default_ports(host_name: str, base_port: int) -> Iterator[tuple[str, int]]:
     """Yield the names and ports that a host gives to the web servers of new disks, in order."""
     for number, port in enumerate(range(base_port + DISKS_OFFSET, PORT_MAX, 2), 1):

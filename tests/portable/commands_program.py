@@ -14,6 +14,7 @@ from dws.backup.archive import writable
 from dws.cli.program import program
 
 CONTENT = b"line\r\nline\n\x1a" + bytes(range(256))
+LINUX_ONLY = "setup", "config", "cluster", "serve", "sim", "salvage", "host run", "host ready", "host recover"
 
 
 def dws(line, *more, code=0):
@@ -37,7 +38,7 @@ def read(folder):
 def check_help(group, line=""):
     for name in group.commands:
         words = f"{line} {name}".strip()
-        if words in ("setup", "config", "cluster", "serve", "sim", "host run", "host ready", "host recover"):
+        if words in LINUX_ONLY:
             assert f"`dws {words}` needs Linux" in dws(words, code=1)
         else:
             assert "Usage:" in dws(f"{words} --help")

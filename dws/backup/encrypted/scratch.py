@@ -27,7 +27,7 @@ def scratch_database() -> Iterator[sqlite3.Connection]:
         yield database
     except sqlite3.OperationalError as error:
         remedy = "set TMPDIR to a writable directory with 1.5 KB of free space per page"
-        raise DwsError(f"cannot write the backup's temporary index: {error}; {remedy}") from error
+        raise DwsError(f"cannot write the temporary index: {error}; {remedy}") from error
     finally:
         with _lookups:
             database.close()

@@ -55,7 +55,7 @@ class CatalogReader:
             self._load()
             with self._reading() as source:
                 # After a checkpoint, the writer may have overwritten the journal before it was read.
-                if not self._has_journal or _header_of(source).fields.decision <= self.decision:
+                if not self._has_journal or header_of(source).fields.decision <= self.decision:
                     return
         raise Unavailable(f"the catalog in {directory} changes too quickly to be read")
 
@@ -67,7 +67,7 @@ class CatalogReader:
         with self._reading() as source:
             if isinstance(source, LmdbRows):
                 source.verify_header()
-            header = _header_of(source)
+            header = header_of(source)
             self.head = header.head()
             if not self.head.cluster:
                 raise Unavailable(f"the catalog in {self._directory} is empty")
@@ -76,7 +76,7 @@ class CatalogReader:
             ]
             self.decision = max([self.head.decision, *(it.number for it in journaled)])
             rows = (
-                _excerpt(source, source.setting_names(), journaled)
+                excerpt(source, source.setting_names(), journaled)
                 if isinstance(source, EarlierCatalog)
                 else source
             )
@@ -90,7 +90,7 @@ class CatalogReader:
         """Return the pages among `names`, each with the Unix time at which it was restored, or 0."""
         names = list(names)
         with self._reading() as source:
-            tables = Tables(_excerpt(source, names, []) if isinstance(source, EarlierCatalog) else source)
+            tables = Tables(excerpt(source, names, []) if isinstance(source, EarlierCatalog) else source)
             if stored_totals(tables).decision < self._replayed_decision:
                 tables.changes = self._replayed_rows
             pages = CurrentPages(tables)
@@ -114,14 +114,14 @@ class CatalogReader:
             raise Unavailable(f"cannot read the catalog in {self._directory}: {error}") from error
 
 
-def _header_of(source: LmdbRows | EarlierCatalog) -> Header:
+def header_of(source: LmdbRows | EarlierCatalog) -> Header:
     if isinstance(source, LmdbRows):
         return Header(Overlay(source))
     source.copy_head(header := Header(Overlay(MemoryRows())))
     return header
 
 
-def _excerpt(source: EarlierCatalog, names: Iterable[str], decisions: list[Decision]) -> Rows:
+def excerpt(source: EarlierCatalog, names: Iterable[str], decisions: list[Decision]) -> Rows:
     """Convert some pages of a catalog that is not migrated yet, and the entries that `decisions` change."""
     versions = defaultdict(set, {name: set[int]() for name in names})
     for name, version in decision_footprint(decisions).pages:

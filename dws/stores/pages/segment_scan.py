@@ -57,14 +57,19 @@ class StoredPage(NamedTuple):
     def slices(self, store: Path) -> Iterator[FileSlice]:
         """Yield the file slices with the page's unverified content, in order. Raises OSError."""
         record = self.record
-        if record.size > INLINE_MAX_BYTES:
-            yield from slices_of(page_path(store, record_key(record.name, record.version)), 0, record.size)
-        elif len(self.location) == _IN_INDEX.size:
-            (offset,) = _IN_INDEX.unpack(self.location)
-            yield FileSlice(store / STORE_NAME, offset, offset + record.size)
-        else:
-            segment, offset, _ = unpack_extent(self.location)
-            yield FileSlice(SegmentReader(store / SEGMENTS_NAME).path(segment), offset, offset + record.size)
+        return slices_at(store, record_key(record.name, record.version), record.size, self.location)
+
+
+def slices_at(store: Path, key: bytes, size: int, location: bytes) -> Iterator[FileSlice]:
+    """Yield the file slices of the page with this record key. Raises OSError."""
+    if size > INLINE_MAX_BYTES:
+        yield from slices_of(page_path(store, key), 0, size)
+    elif len(location) == _IN_INDEX.size:
+        (offset,) = _IN_INDEX.unpack(location)
+        yield FileSlice(store / STORE_NAME, offset, offset + size)
+    else:
+        segment, offset, _ = unpack_extent(location)
+        yield FileSlice(SegmentReader(store / SEGMENTS_NAME).path(segment), offset, offset + size)
 
 
 @contextmanager

@@ -1,0 +1,121 @@
+"""Reads a catalog of any format in a child process, because LMDB can crash or spin on a damaged file."""
+
+import resource
+import signal
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing
+from dataclasses import dataclass
+from functools import cache
+from itertools import chain, islice
+from pathlib import Path
+from typing import Final
+
+import lmdb
+import msgspec
+
+from dws.balancer.metadata.footprint import decision_footprint
+from dws.errors import IntegrityError
+from dws.protocol.limits import MIB
+from dws.protocol.messages import Horizon, Record, decode_record
+from dws.protocol.names import page_key
+from dws.runtime.isolation import ChildExited, IsolatedProcess
+from dws.stores.catalog.catalog_file import DATABASES, FORMAT, ROWS, stored_format
+from dws.stores.catalog.catalog_reader import excerpt, header_of
+from dws.stores.catalog.earlier_formats import EarlierCatalog
+from dws.stores.catalog.lmdb_rows import LmdbRows
+from dws.stores.catalog.replay import journaled_groups, replayed
+from dws.stores.interface import CatalogEntry, RememberedBatch
+
+#: The CPU time without progress that ends the child. A slow disk does not count towards it.
+_SPIN_S: Final = 10.0
+_BATCH_ITEMS: Final = 500
+
+
+@dataclass(frozen=True)
+class Head:
+    """A catalog's cluster and last decision. `horizon` has the writes that the catalog knows nothing of."""
+
+    cluster: bytes
+    decision: int
+    horizon: Horizon
+    is_replica: bool
+
+
+def read_catalog(file: Path, directory: Path, add: Callable[[Record], None]) -> Head:
+    """Call `add` for each current page, after the journal in `directory`. Raises IntegrityError."""
+    if not file.is_file():
+        raise IntegrityError("the file is missing")
+    file.open("rb").close()  # A lack of permission must not pass for damage.
+    with closing(IsolatedProcess()) as child:
+        try:
+            # A cycle in the tree can yield more rows than the file and its journal have bytes.
+            for _ in range((file.stat().st_size + MIB) // _BATCH_ITEMS):
+                for item in child.call(_next_items, file, directory, _SPIN_S):
+                    if isinstance(item, Head):
+                        return item
+                    add(item)
+        except ChildExited as error:
+            raise IntegrityError(str(error)) from error
+    raise IntegrityError("its rows never end")
+
+
+def _next_items(file: Path, directory: Path, spin_s: float) -> list[Record | Head]:
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    signal.setitimer(signal.ITIMER_PROF, spin_s)
+    try:
+        return list(filter(None, islice(_items(file, directory), _BATCH_ITEMS)))
+    except PermissionError:
+        raise
+    except Exception as error:  # Damaged data can raise anything.
+        raise IntegrityError(str(error) or repr(error)) from None
+
+
+@cache
+def _items(file: Path, directory: Path) -> Iterator[Record | Head | None]:
+    """Yield the current pages and then the head. None only shows that the reader makes progress."""
+    environment = lmdb.open(str(file), map_size=0, subdir=False, readonly=True, lock=False, max_dbs=DATABASES)
+    source = (
+        LmdbRows(environment.begin(db=environment.open_db(ROWS, create=False)))
+        if stored_format(environment) == FORMAT
+        else _CheckedEarlierCatalog(environment)
+    )
+    fields = (header := header_of(source)).fields
+    journaled = [it for group in journaled_groups(directory, fields) for it in group.decisions]
+    entries: Iterable[CatalogEntry]
+    if isinstance(source, LmdbRows):
+        entries, outcomes = replayed(source, journaled=journaled).entries(), header.outcomes()
+    else:
+        changed = {name for name, _ in decision_footprint(journaled).pages}
+        entries = chain(
+            replayed(excerpt(source, [], journaled), journaled=journaled).entries(),
+            (it for it in source.checked_entries() if not (isinstance(it, Record) and it.name in changed)),
+        )
+        outcomes = source.outcomes()
+    horizon = fields.horizon or Horizon(0, [])
+    newest, uncommitted = horizon.newest, set(horizon.uncommitted)
+    for each in chain((it if isinstance(it, Record) else it.revision for it in entries), outcomes, journaled):
+        newest = max(newest, each.version)
+        uncommitted.discard(each.version)
+        yield each if isinstance(each, Record) else None
+    if isinstance(source, LmdbRows):
+        yield from (None for _ in source.verified())
+    decision = max([fields.decision, *(it.number for it in journaled)])
+    is_replica = bool(fields.horizon or fields.position)
+    yield Head(fields.cluster, decision, Horizon(newest, sorted(uncommitted)), is_replica)
+
+
+class _CheckedEarlierCatalog(EarlierCatalog):
+    def checked_entries(self) -> Iterator[CatalogEntry]:
+        """Yield the entries. They have no checksums, but a damaged name no longer matches its key."""
+        left = self.row_count("pages")
+        for entry in self.entries():
+            if isinstance(entry, Record):
+                if (raw := self._get("pages", page_key(entry.name))) is None or decode_record(raw) != entry:
+                    continue
+                left -= 1
+            yield entry
+        if left or "pages" not in self._databases:
+            raise IntegrityError("records are damaged or missing")
+
+    def outcomes(self) -> Iterator[RememberedBatch]:
+        return (msgspec.msgpack.decode(raw, type=RememberedBatch) for _, raw in self._rows("batches"))

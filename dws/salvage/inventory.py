@@ -1,0 +1,169 @@
+"""The current pages of a data directory and the locations of their content, in a temporary database."""
+
+import os
+import sqlite3
+from collections.abc import Iterator
+from functools import partial
+from itertools import groupby, starmap
+from operator import attrgetter
+from pathlib import Path
+from typing import Final
+
+import lmdb
+from blake3 import blake3
+
+from dws.errors import DwsError, IntegrityError
+from dws.protocol.limits import INLINE_MAX_BYTES, MIB
+from dws.protocol.messages import Record
+from dws.protocol.namespace import Kind, kind_of
+from dws.salvage.catalogs import Head, read_catalog
+from dws.salvage.folder import OWN, File, Folder
+from dws.salvage.sources import Sources
+from dws.stores.catalog.archive import Archive
+from dws.stores.catalog.repair import restore_archive
+from dws.stores.pages.page_files import page_path
+from dws.stores.pages.page_layout import read_range
+from dws.stores.pages.page_reader import RESOURCE_ERRORS
+from dws.stores.pages.page_tables import inline_key, record_key, record_key_of
+from dws.stores.pages.segment_scan import all_statements, identity_in, slices_at
+from dws.stores.pages.segments import EXTENT_BYTES, unpack_extent
+from dws.stores.store_directory import ASIDE_NAME, CATALOG_NAME, STORE_NAME
+
+#: The origin of the highest versions in the page stores. Each catalog has a higher number.
+_STORES: Final = 0
+_SCHEMA: Final = """
+    CREATE TABLE pages (origin, name, key, size, digest, modified, PRIMARY KEY (origin, name)) WITHOUT ROWID;
+    CREATE TABLE places (key, store, extent, PRIMARY KEY (key, store, extent)) WITHOUT ROWID;
+    CREATE TABLE unnamed (key PRIMARY KEY, size)"""
+_ADD: Final = """INSERT INTO pages VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT (origin, name) DO UPDATE
+    SET (key, size, digest, modified) = (excluded.key, excluded.size, excluded.digest, excluded.modified)
+    WHERE excluded.key > key"""
+_FILES: Final = "SELECT name, key, size, digest, modified FROM pages WHERE origin = ?"
+
+
+class Inventory:
+    """The pages of the newest usable catalog. Without one, the highest known version of each page."""
+
+    def __init__(self, sources: Sources, folder: Folder, database: sqlite3.Connection) -> None:
+        self._stores, self._folder, self._execute = sources.stores, folder, database.execute
+        database.executescript(_SCHEMA)
+        for number, store in enumerate(self._stores):
+            self._read_store(number, store)
+        self._identities = [it for store in self._stores if (it := identity_in(store / STORE_NAME))]
+        heads = {}
+        for origin, directory in enumerate(sources.catalogs, _STORES + 1):
+            try:
+                heads[origin] = self._read_catalog(origin, directory)
+            except IntegrityError as error:
+                folder.note("uncertain", f"the catalog in {directory} is unusable: {error}")
+        self._origin = max(heads, key=lambda it: heads[it].decision, default=_STORES)
+        self._head = head = heads.get(self._origin)
+        if head is None:
+            folder.note(
+                "uncertain", "there is no usable catalog, so each file has the highest version found."
+                " Removed files, undone changes and failed uploads may appear, and losses go unnoticed",
+            )  # fmt: skip
+        elif any(it.cluster == head.cluster and it.decision > head.decision for it in self._identities):
+            folder.note("uncertain", "the catalog lacks the latest changes, so removed files may appear")
+        for store in self._stores:
+            if head and store.parent.name == ASIDE_NAME:
+                folder.note(
+                    "note", f"to also get files that the catalog no longer lists, salvage {store} itself"
+                )
+
+    def _read_store(self, number: int, store: Path) -> None:
+        self._folder.reporter.begin(f"read {store.name}")
+        for key, group in groupby(all_statements(store, self._folder.scratch), attrgetter("key")):
+            *_, last = statements = list(group)
+            # A deleted copy may still be intact, and be the only one of a file that has moved elsewhere.
+            for extent in {it.extent for it in statements if it.extent and not it.is_deleted}:
+                self._execute("INSERT INTO places VALUES (?, ?, ?)", (key, number, extent))
+            if last.is_deleted:
+                continue
+            if record := next((it.record for it in reversed(statements) if it.record), None):
+                self._add(_STORES, record)
+            elif len(last.extent) == EXTENT_BYTES:
+                self._execute("REPLACE INTO unnamed VALUES (?, ?)", (key, unpack_extent(last.extent)[2]))
+
+    def _read_catalog(self, origin: int, directory: Path) -> Head:
+        self._folder.reporter.begin("read the catalog")
+        try:
+            head = read_catalog(directory / CATALOG_NAME, directory, partial(self._add, origin))
+        except IntegrityError as error:
+            # What was read names files that the stores may lack, or may hold without a name.
+            for file in self._execute(_FILES, (origin,)):
+                self._execute(_ADD, (_STORES, *file))
+            self._execute("DELETE FROM pages WHERE origin = ?", (origin,))
+            if not Archive(directory).snapshot.exists():
+                raise
+            self._folder.note("note", f"using the archive of the catalog in {directory}: {error}")
+            try:
+                restore_archive(directory, restored := self._folder.scratch / f"catalog-{origin}")
+            except lmdb.Error as failure:
+                raise DwsError(f"cannot write {restored}: {failure}; check the free space") from failure
+            head = read_catalog(restored, directory, partial(self._add, origin))
+        # A balancer that starts without its catalog creates an empty one.
+        if head.cluster not in {it.cluster for it in self._identities} and not self._has_content(origin):
+            raise IntegrityError("it is empty, or belongs to another cluster")
+        return head
+
+    def _has_content(self, origin: int) -> bool:
+        return any(self._execute(f"{_FILES} AND key IN (SELECT key FROM places) LIMIT 1", (origin,)))
+
+    def _add(self, origin: int, record: Record) -> None:
+        key = inline_key(record_key(record.name, record.version))
+        self._execute(_ADD, (origin, record.name, key, record.size, record.digest, record.modified))
+        self._folder.reporter.advance()
+
+    def files(self) -> Iterator[File]:
+        return starmap(File, self._execute(_FILES, (self._origin,)))
+
+    def find(self, name: str) -> File | None:
+        return next(starmap(File, self._execute(f"{_FILES} AND name = ?", (self._origin, name))), None)
+
+    def may_lack(self, name: str) -> bool:
+        """Return True if this page is not here, and no catalog says that it does not exist."""
+        return self._head is None and self.find(name) is None
+
+    def unlisted(self) -> Iterator[File]:
+        """Yield the uploads that are newer than the catalog, or without a catalog, the nameless content."""
+        if self._head is None:
+            yield from self._unnamed()
+            return
+        for file in starmap(File, self._execute(_FILES, (_STORES,))):
+            is_newer = self._head.horizon.is_undecided(int.from_bytes(file.key[:8]))
+            if is_newer and kind_of(file.name, file.size) in (Kind.FILE, Kind.RELEASE):
+                self._folder.note("unconfirmed", f"an upload of {file.name} goes to {OWN}/unconfirmed")
+                yield file._replace(name=f"/{OWN}/unconfirmed{file.name}")
+        if self._folder.counts["unconfirmed"] and (self._head.is_replica or not self._identities):
+            self._folder.note("uncertain", "the unconfirmed uploads may have succeeded")
+
+    def _unnamed(self) -> Iterator[File]:
+        for key, size in self._execute("SELECT * FROM unnamed WHERE key NOT IN (SELECT key FROM pages)"):
+            file = File(f"/{OWN}/unnamed/{key.hex()}", key, min(size, INLINE_MAX_BYTES), b"", 0)
+            if content := b"".join(next(self.copies(file))):
+                self._folder.note("unnamed", f"{file.name[1:]} has lost its name, and cannot be verified")
+                yield file._replace(digest=blake3(content).digest())
+
+    def copies(self, file: File) -> Iterator[Iterator[bytes]]:
+        """Yield the unverified content of each copy of a file, in pieces."""
+        if file.size <= INLINE_MAX_BYTES:
+            query = "SELECT store, extent FROM places WHERE key = ? ORDER BY length(extent) DESC, extent DESC"
+            for number, extent in self._execute(query, (file.key,)):
+                yield _pieces(self._stores[number], file, extent)
+        elif file.key:
+            holders = (it for it in self._stores if os.path.exists(page_path(it, record_key_of(file.key))))
+            yield from (_pieces(store, file, b"") for store in holders)
+
+
+def _pieces(store: Path, file: File, extent: bytes) -> Iterator[bytes]:
+    try:
+        for path, start, end in slices_at(store, record_key_of(file.key), file.size, extent):
+            for offset in range(start, end, MIB):
+                yield (piece := read_range(path, offset, min(end, offset + MIB)))
+                if not piece:
+                    return
+    except OSError as error:
+        # After any other error, the copy fails its checksum and is reported as damaged.
+        if isinstance(error, PermissionError) or error.errno in RESOURCE_ERRORS:
+            raise
