@@ -6,6 +6,8 @@ Its interface is:
     balancer.wake_at()                       the latest time for the next Tick
     reply = balancer.locate(request, now)    a direct call, so lookups allocate no events or effects
     balancer.check()                         asserts the invariants
+
+After DamagedCatalog, the state machine must not be used again.
 """
 
 from collections import Counter
@@ -16,12 +18,14 @@ from random import Random
 from typing import Any, Final
 
 from dws import __version__
+from dws.balancer.core.catalog_checks import CatalogChecks
 from dws.balancer.core.clock import Clock
 from dws.balancer.core.commit_queue import CommitQueue
 from dws.balancer.core.effects import Connect, Disconnect, Persist
 from dws.balancer.core.events import (
     Answered,
     Beaten,
+    CatalogChecked,
     ClientAsked,
     CopiesChanged,
     Event,
@@ -34,6 +38,7 @@ from dws.balancer.core.events import (
 )
 from dws.balancer.core.jobs import JobDispatcher
 from dws.balancer.core.versions import VersionCounter
+from dws.balancer.ha.comparison import SumComparison
 from dws.balancer.history.background import BackgroundWriter
 from dws.balancer.history.leftovers import EndedUploads, OldReleases
 from dws.balancer.history.lifecycle import Lifecycle
@@ -50,7 +55,6 @@ from dws.balancer.members.rejected_hellos import RejectedHellos
 from dws.balancer.members.server import Server
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.listing import Listings
-from dws.balancer.metadata.tables import DamagedCatalog
 from dws.balancer.recovery.closure import Closure
 from dws.balancer.recovery.late_servers import LateServers, Merging
 from dws.balancer.replication.erasure import Erasures, WipeStep
@@ -173,6 +177,8 @@ class Balancer:
         self.dispatcher = JobDispatcher(head, config)
         self.sync = AntiEntropy(self.catalog, config)
         self.decisions = CommitQueue(head)
+        self.comparison = SumComparison(head.decision, self.catalog.totals.entries_sum)
+        self.checks = checks = CatalogChecks(self.comparison.is_confirmed)
         self.leases = Leases(head, config.lease_s, self.counters)
         self.inherits_leases = head.epoch > 1 and config.lease_s > 0
         """True if clients may still hold cache leases that the balancer granted before it restarted."""
@@ -189,7 +195,7 @@ class Balancer:
         self.expiry = Expiry(self.catalog, writer(), self.clock, now)
         self.purging = Purging(self.catalog, writer(), self.clock)
         self.lifecycle = Lifecycle(self.catalog, writer(), self.clock)
-        self.ended_uploads = EndedUploads(self.catalog, writer())
+        self.ended_uploads = EndedUploads(self.catalog, writer(), checks)
         self.old_releases = OldReleases(self.catalog, writer(), self.clock)
         self.removals = RemovalPruning(self.catalog, self.members, writer())
         self.history_limit = HistoryLimit(self.catalog, self.members, self.loads, now)
@@ -199,9 +205,11 @@ class Balancer:
             StateGuard(self.catalog, self.decisions, self.clock, self.losses), versions, head, config,
             outcome_of,
         )  # fmt: skip
-        self.garbage = GarbageCollector(self.catalog, self.dispatcher, head, config, self.batches.is_open)
+        self.garbage = GarbageCollector(
+            self.catalog, self.dispatcher, head, config, self.batches.is_open, self.batches.has_failed, checks
+        )
         self.repair = Repair(*parts, placement, self.decisions, config, now)
-        self.erasures = Erasures(self.catalog, self.members, self.garbage, self.repair.copying_to)
+        self.erasures = Erasures(self.catalog, self.members, self.garbage, self.repair.copying_to, checks)
         replicas = self.repair.replicas
         self.hot = HotPageTracker(self.catalog, self.members, self.loads, self.repair, config, now)
         self.separation = MisplacedReplicas(self.catalog, self.members, self.repair, now)
@@ -245,6 +253,7 @@ class Balancer:
             Answered: lambda event, now: self._dispatch_reply(event.tag, event.message, now),
             Unanswered: lambda event, now: self._dispatch_reply(event.tag, None, now),
             Persisted: self._persisted,
+            CatalogChecked: lambda event, now: checks.passed(),
             LinkUp: self._link_up,
             LinkDown: self._link_down,
             Tick: self._tick,
@@ -267,17 +276,6 @@ class Balancer:
         return sum(each.liveness == ALIVE and each.incarnation > 0 for each in self.members.by_id.values())
 
     def _client_asked(self, event: ClientAsked, now: float) -> Effects:
-        try:
-            return self._serve(event, now)
-        except DamagedCatalog as error:
-            # Only a request that has changed nothing yet can fail on its own.
-            message, opened = event.message, {batch.id for batch in self.batches.uncommitted}
-            is_new_write = isinstance(message, Reserve | Remove | Revise) and message.batch not in opened
-            if is_new_write or isinstance(message, Stat | Usage | Why | Status):
-                return [Answer(event.token, Error.of(error))]
-            raise
-
-    def _serve(self, event: ClientAsked, now: float) -> Effects:
         token, message = event.token, event.message
         if self.members.behind is not None and not isinstance(message, Status | NodeStats):
             return [Answer(token, self.members.behind)]
@@ -529,6 +527,7 @@ class Balancer:
         effects: Effects = []
         while (number := self.leases.due(now)) is not None:
             effects += self.decisions.persisted(number, now)
+            self.comparison.applied(number, self.catalog.totals.entries_sum)
             effects += self.batches.decided(number, now)
         return effects
 
@@ -581,7 +580,7 @@ class Balancer:
         effects += self.surplus.tick(now)
         effects += self.rebalancer.tick(now)
         self.catalog.tidy()
-        return effects + self.health.probes(now)
+        return effects + self.checks.poll() + self.comparison.warnings() + self.health.probes(now)
 
     def _changed(self, changed: list[Server], now: float) -> Effects:
         """Apply possible state changes of web servers to connections, health checks, lookups and writes."""

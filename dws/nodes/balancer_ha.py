@@ -198,6 +198,7 @@ class _Incarnation:
         self._election = LeaderElection(
             me, store.position, head.cluster, head.epoch, is_new, random.Random(), lease_clock()
         )
+        self._election.comparison = self._standby.comparison
         self._etcd = Etcd.parse(self._settings.peers)
         self._log = SharedLog(
             context, store, self._election, self._etcd, used,
@@ -228,6 +229,7 @@ class _Incarnation:
     def _lead(self) -> None:
         head = self._store.head
         machine, recorder = make_balancer(self._settings, self._store, self._working)
+        self._election.comparison = machine.comparison
         machine.counted_elsewhere = self._node.counters
         machine.standing = self._log.status
         machine.etcd_members = lambda: self._etcd_watch.members

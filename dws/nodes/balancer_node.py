@@ -22,6 +22,7 @@ from dws.balancer.core.effects import (
     CheckCatalog,
     Connect,
     Disconnect,
+    HurryCheck,
     Persist,
     Push,
     Rebuilt,
@@ -293,6 +294,7 @@ class BalancerNode:
         schedule = CheckSchedule(self._settings.config, time.monotonic(), is_checked=is_checked)
         self._scrubber = CatalogScrubber(store.path, schedule, upkeep)
         self._perform_by[CheckCatalog] = lambda _: schedule.request()
+        self._perform_by[HurryCheck] = lambda _: schedule.hurry()
 
     def direct(self, directives: Directives) -> None:
         """Apply what the directives say about the other hosts."""

@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from dws.balancer.core.effects import Rebuilt
 from dws.balancer.ha.log import CLUSTER, LOG, decode_entry, decode_log_identity, next_step
+from dws.balancer.metadata.tables import DamagedCatalog
 from dws.balancer.rebuild import Rebuild
 from dws.protocol.names import format_version
 from dws.sim.environment.buckets import buckets_for
@@ -204,7 +205,21 @@ class Cluster:
 
     def run(self, seconds: float, until: Callable[[], bool] | None = None) -> bool:
         """Advance virtual time by `seconds`. Stop early and return True as soon as `until()` is true."""
-        return self.clock.run(self.clock.now + seconds, until)
+        end = self.clock.now + seconds
+        while True:
+            try:
+                return self.clock.run(end, until)
+            except DamagedCatalog as error:
+                if not self.damage_found(str(error)):
+                    raise
+
+    def damage_found(self, why: str) -> bool:
+        """Restart the balancer whose catalog is damaged on a repaired one. Return False if there is none."""
+        node = next((it for it in self.balancers if it.is_damaged), None)
+        if node is not None:
+            self.process_ended(node, why)
+            node.repair_catalog()
+        return node is not None
 
     def at(self, delay_s: float, action: Callable[..., None], *args: Any) -> None:
         """Schedule an action after a virtual delay. It runs even if nodes crash in the meantime."""

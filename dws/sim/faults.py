@@ -8,6 +8,7 @@ from collections.abc import Callable
 from random import Random
 from typing import Final
 
+from dws.balancer.metadata.layout import PAGES, position_of
 from dws.sim.cluster import Cluster
 from dws.sim.environment.disks import CatalogDisk
 from dws.sim.environment.observer import PUT, REMOVE, REVISE
@@ -15,6 +16,7 @@ from dws.sim.environment.options import (
     ABANDON,
     BREAK,
     CATALOG_FULL,
+    CATALOG_ROT,
     CLOCK,
     CRASH,
     CUT,
@@ -29,6 +31,7 @@ from dws.sim.environment.options import (
     ROT,
     SLOW,
 )
+from dws.sim.environment.saved_tables import DamagedRows
 from dws.sim.environment.shared_catalog_disk import SharedCatalogDisk
 from dws.sim.environment.shared_store import HOST
 from dws.sim.environment.wall_clock import YEAR_S
@@ -50,6 +53,8 @@ _SLOW_FACTOR: Final = 50.0
 _OLD_CATALOG_S: Final = 4.0
 #: The interval between catalog backups. The old-catalog fault restores one of them.
 _BACKUP_S: Final = 2.0
+#: Only this page's records vanish, because a client would get NotFound for it until the damage is found.
+_UNUSED_PAGE: Final = "/unused"
 
 
 class Faults:
@@ -79,6 +84,7 @@ class Faults:
             ROT: self._rot,
             LOSE_DISK: self._lose_disk,
             OLD_CATALOG: self._old_catalog,
+            CATALOG_ROT: self._catalog_rot,
             ETCD: self._etcd,
             PAIR: self._pair,
             CLOCK: self._clock,
@@ -91,12 +97,15 @@ class Faults:
             self._next_trouble()
         if OLD_CATALOG in self._world.options.faults:
             self._back_up()
+        if CATALOG_ROT in self._world.options.faults and _UNUSED_PAGE not in self._world.truth:
+            self._workload.put_once(_UNUSED_PAGE)
 
     def stop(self) -> None:
         """Stop injecting faults, and undo the active network and disk faults."""
         self._activate(False)
         world = self._world
         world.network.heal_all()
+        world.damage_found("the scrubber has found damage in the catalog")
         self._catalog_has_room()
         self._etcd_is_well()
         for node in world.nodes:
@@ -265,7 +274,7 @@ class Faults:
     def _catalog(self) -> CatalogDisk:
         """Return the simulated disk of a randomly chosen balancer."""
         node = self._rng.choice(self._world.balancers) if self._world.shared else self._world.balancer
-        return node.disk if isinstance(node, PeerNode) else self._world.catalog
+        return node.catalog_disk
 
     def _etcd(self) -> bool:
         world = self._world
@@ -346,6 +355,21 @@ class Faults:
         server.disk.rot(name, version)
         return True
 
+    def _catalog_rot(self) -> bool:
+        """Damage one balancer's catalog, and restart that balancer so that no cache hides the damage."""
+        world, rng = self._world, self._rng
+        node = rng.choice([world.balancer, *world.balancers])
+        rows = node.catalog_disk.rows
+        if not rows.values or self.is_catalog_old or any(it.is_damaged for it in world.balancers):
+            return False
+        ends = PAGES + _UNUSED_PAGE.encode(), position_of(_UNUSED_PAGE, world.truth.get(_UNUSED_PAGE, 0))
+        keys = sorted(rows.values)
+        vanished = [key for key in keys if key.endswith(ends) and rng.random() < 0.5]
+        self._note(f"{node.name} restarts with {'vanished records' if vanished else 'a damaged record'}")
+        world.kill(node, rng.choice(_DOWNTIME_S))
+        node.catalog_disk.rows = DamagedRows(rows, [] if vanished else [rng.choice(keys)], vanished)
+        return True
+
     def _lose_disk(self) -> bool:
         if self.lost_disks or self.is_catalog_old:
             return False
@@ -356,7 +380,7 @@ class Faults:
         return True
 
     def _back_up(self) -> None:
-        if self.active and not self.is_catalog_old:
+        if self.active and not self.is_catalog_old and not self._world.balancer.is_damaged:
             self._backups.append(self._world.catalog.backup())
         if self.active:
             self._world.at(_BACKUP_S, self._back_up)
@@ -367,6 +391,8 @@ class Faults:
         Clients are down meanwhile, because the balancer serves the old catalog until a server rejects it.
         """
         world = self._world
+        if any(it.is_damaged for it in world.balancers):
+            return False
         if world.shared is not None:
             return self._old_catalog_in_ha_mode()
         if self.is_catalog_old or not world.balancer.up:

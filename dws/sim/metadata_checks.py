@@ -43,11 +43,11 @@ class MetadataChecks:
 
     @property
     def balancer(self) -> Balancer | None:
-        """The leader's state machine, to be checked. None if no balancer leads or its catalog is outdated."""
+        """The leader's state machine, to be checked. None if no balancer leads or its catalog is wrong."""
         node = self._world.balancer
         if not node.leads or self._world.faults.is_catalog_old or not isinstance(node.machine, Balancer):
             return None
-        return node.machine
+        return None if node.is_damaged else node.machine
 
     def decided(self, decision: Decision) -> None:
         """Remember which pages a durable commit put or removed, for checking the balancer's catalog later."""

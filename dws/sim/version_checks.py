@@ -97,6 +97,8 @@ class VersionChecks:
         self._compare(node, node.disk if isinstance(node, PeerNode) else self._world.catalog)
 
     def _compare(self, node: SimBalancerNode, disk: CatalogDisk) -> None:
+        if node.is_damaged:
+            return
         machine = node.machine
         # A leader shows a durable change only after the caching gateways have confirmed it.
         if isinstance(machine, Rebuild) or (

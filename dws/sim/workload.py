@@ -105,6 +105,13 @@ class Workload:
         for client in [*self._world.clients, *self._world.gateways]:
             self.start_client(client)
 
+    def put_once(self, name: str) -> None:
+        """Start a put of a page that no other call uses."""
+        client = self._world.clients[0]
+        call = self._new(client, PUT, [name])
+        call.pages = {name: name.encode()}
+        self._run(client, call, self.put(client, call))
+
     def start_client(self, client: ClientNode) -> None:
         """Start the workload of a client that has just started."""
         self.schedule_next(client)

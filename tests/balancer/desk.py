@@ -13,10 +13,11 @@ from blake3 import blake3
 from msgspec import Struct
 
 from dws.balancer.balancer import Balancer
-from dws.balancer.core.effects import Ask, Connect, Disconnect, Persist, Push
+from dws.balancer.core.effects import Ask, CheckCatalog, Connect, Disconnect, Persist, Push
 from dws.balancer.core.events import (
     Answered,
     Beaten,
+    CatalogChecked,
     ClientAsked,
     LinkDown,
     LinkUp,
@@ -207,6 +208,8 @@ class Desk:
         self._owed: list[tuple[float, Ask]] = []  # what the silent were asked, and until when
         self._token = 0
         self.is_admin = True
+        self.is_checking = False
+        self.passes_checks = True
         for name in names:
             self.join(name)
 
@@ -256,6 +259,13 @@ class Desk:
                     self.beat(figure)
             self.happen(Tick(self.now + self.wall_offset_s))
             self.answer_asks()
+            if self.is_checking and self.passes_checks:
+                self.pass_check()
+
+    def pass_check(self) -> None:
+        assert self.is_checking
+        self.is_checking = False
+        self.happen(CatalogChecked())
 
     def _lay_out(self, effect: Any) -> None:
         match effect:
@@ -268,6 +278,9 @@ class Desk:
                 _, _, _, _, _, incarnation, number = HEADER.unpack_from(frame)
                 job = messages.decode_job(frame[HEADER_BYTES:])
                 self.jobs.append(Job(server, incarnation, number, job))
+            case CheckCatalog():
+                assert not self.is_checking
+                self.is_checking = True
             case Ask():
                 self.asks.append(effect)
             case Connect(server):

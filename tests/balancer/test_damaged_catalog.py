@@ -1,4 +1,4 @@
-"""A damaged row of the catalog causes an error, and never a wrong answer or a deletion."""
+"""A damaged row of the catalog stops the balancer, and never causes a wrong answer or a deletion."""
 
 from copy import copy, deepcopy
 
@@ -7,7 +7,7 @@ import pytest
 from dws.balancer.metadata import layout
 from dws.balancer.metadata.tables import DamagedCatalog
 from dws.protocol.messages import Action, Error, List, Locate, Stat, Step, Usage, Versions, View, Why
-from dws.tenancy.records import ENABLED
+from dws.tenancy.records import ENABLED, bucket_page
 from tests.balancer.catalogs import WatchedRows
 from tests.balancer.desk import HASTY, page, record
 from tests.balancer.history.bucket_desk import HOUR_S, BucketDesk
@@ -36,11 +36,14 @@ class Scene:
         return bucket
 
 
-def is_damage(answer):
-    return isinstance(answer, Error) and (answer.code, "damaged" in answer.text) == ("unavailable", True)
+def outcome_of(action, *arguments):
+    try:
+        return action(*arguments)
+    except DamagedCatalog:
+        return DamagedCatalog
 
 
-def test_a_read_gets_the_right_answer_or_an_error_whichever_row_is_damaged():
+def test_a_read_gets_the_right_answer_or_stops_the_balancer_whichever_row_is_damaged():
     scene = Scene()
     requests = [
         Locate([NAME]), Locate([NAME], versions=scene.versions[:1]), Stat([NAME]), Why(NAME), Usage(["b"]),
@@ -48,9 +51,9 @@ def test_a_read_gets_the_right_answer_or_an_error_whichever_row_is_damaged():
     ]  # fmt: skip
     for request in requests:
         right = scene.start().desk.get(request)
-        answers = [scene.start(key).desk.get(request) for key in scene.rows.values]
-        assert any(map(is_damage, answers)), request
-        assert all(answer == right or is_damage(answer) for answer in answers), request
+        answers = [outcome_of(scene.start(key).desk.get, request) for key in scene.rows.values]
+        assert DamagedCatalog in answers, request
+        assert all(answer in (right, DamagedCatalog) for answer in answers), request
 
 
 def put(bucket, versions):
@@ -74,18 +77,18 @@ WRITES = {
 
 
 @pytest.mark.parametrize("write", WRITES)
-def test_a_write_that_meets_a_damaged_row_fails_before_it_is_decided(write):
-    scene, failures = Scene(), 0
+def test_a_write_succeeds_or_stops_the_balancer_whichever_row_is_damaged(write):
+    scene = Scene()
     right = WRITES[write](scene.start(), scene.versions)
-    for key in scene.rows.values:
-        balancer = (bucket := scene.start(key)).desk.balancer
-        before = balancer.decisions.handed
-        if is_damage(answer := WRITES[write](bucket, scene.versions)):
-            assert balancer.decisions.handed == before and not balancer.batches.uncommitted
-            failures += 1
-        else:
-            assert answer == right
-    assert failures
+    answers = [outcome_of(WRITES[write], scene.start(key), scene.versions) for key in scene.rows.values]
+    assert DamagedCatalog in answers and all(answer in (right, DamagedCatalog) for answer in answers)
+
+
+def test_a_catalog_does_not_open_if_a_bucket_record_has_vanished():
+    rows = Scene().rows
+    rows.write({layout.PAGES + bucket_page("b").encode(): None})
+    with pytest.raises(DamagedCatalog, match="configuration record"):
+        rows.open()
 
 
 @pytest.mark.parametrize(("table", "index"), [(layout.PAGES, 2), (layout.RANKS, 0), (layout.HISTORY, 0)])

@@ -46,7 +46,7 @@ PLAIN = {
 }  # fmt: skip
 HISTORY = {"history": True, "rebuild": False, "faults": (), "think_s": 0.1, "late_s": 0.0, "large": 0.0}
 
-#: The bugs, by the invariant or the result of a run that must report them.
+#: The bugs, by the invariant or the result of a run that must report them. A slash adds a label.
 PLANTED = {
     "copies": Planted(
         description="A batch commits with a single replica.",
@@ -80,6 +80,14 @@ PLANTED = {
         old="self._requeue_overdue(now)",
         new="pass",
         scenario="lossy",
+    ),
+    "last-copy/catalog": Planted(
+        description="A version whose catalog records have vanished is deleted without a check.",
+        module="dws/balancer/replication/garbage.py",
+        old=" and self._checks.has_passed(self.check_for(number, stray))",
+        new="",
+        options={"faults": ("catalog-rot",), "fault_s": 1.0, "seconds": 8.0, "late_s": 0.0},
+        first_seed=6,
     ),
     "drop-open": Planted(
         description="The pages of an open batch are collected as garbage.",
@@ -226,7 +234,7 @@ def main(check: str) -> None:
         result = run(seed, options, prepare=scenario.prepare)
         if result.kind != OK:
             print(f"seed {seed}: {result.kind}: {result.text}")
-            assert (result.rule or result.kind) == check, "another check found the bug first"
+            assert (result.rule or result.kind) == check.partition("/")[0], "another check found the bug first"
             assert run(seed, options, prepare=scenario.prepare) == result, "the replay differs"
             return
     sys.exit(f"{SEEDS_MAX} seeds did not find this bug: {planted.description}")

@@ -52,6 +52,10 @@ class CheckCatalog(Effect):
     """
 
 
+class HurryCheck(Effect):
+    """Begin the scan of the pending `CheckCatalog` now, if it is still delayed."""
+
+
 class Rebuilt(Effect):
     """Write the catalog that was rebuilt from the web servers' page lists, then start the balancer on it.
 

@@ -23,6 +23,7 @@ from msgspec import Struct
 
 from dws import __version__
 from dws.balancer.core.effects import ApplyEntries, Compact, EndRun, Lead, Transact
+from dws.balancer.ha.comparison import SumComparison
 from dws.balancer.ha.followers import AWAY_S, Followers
 from dws.balancer.ha.log import (
     ALIVE,
@@ -135,7 +136,7 @@ class LeaseRenewal(Purpose, frozen=True):
 
 
 class StatusUpdate(Purpose, frozen=True):
-    """Identifies the etcd request in which a standby balancer publishes its status for the leader."""
+    """Identifies the etcd request in which a balancer publishes its status for the others."""
 
 
 class Housekeeping(Purpose, frozen=True):
@@ -178,6 +179,10 @@ class LeaderElection:
         """The number of web servers whose heartbeats arrive. The caller of `poll` keeps it up to date."""
         self.is_preparing = False
         """True while this follower lacks many locations. The caller of `poll` keeps it up to date too."""
+        self.comparison: SumComparison | None = None
+        """The sums of the standby or leader. The caller sets it whenever it creates one of those."""
+        self._follows_log = False
+        """True once etcd has confirmed the catalog's position. Only then are its sums comparable."""
         self._heard_servers_at = now
         self._me = me
         self._status_key = status_key(me.endpoint)
@@ -268,13 +273,13 @@ class LeaderElection:
         self._poll_at = min(self._poll_at, now)
 
     def _should_publish(self) -> bool:
-        return self.state == FOLLOWING and self._identity is not None and not self._is_publishing
+        return self._identity is not None and not self._is_publishing
 
     def _should_renew(self) -> bool:
         return self.state == LEADING or self._renew_at < self._claims_until
 
     def answered(self, tag: Purpose, answer: Transacted, now: float) -> Effects:
-        """Handle etcd's response to a transaction that this balancer sent."""
+        """Handle etcd's response to a transaction that this balancer sent. May raise DamagedCatalog."""
         if self.state == LEFT:
             return []
         if isinstance(tag, LeaderPoll | Takeover | LeaseRenewal):
@@ -293,7 +298,7 @@ class LeaderElection:
                 effects = self._writer.answered(tag.number, answer, now)
                 return self._deposed() if effects is None else effects
             case StatusUpdate():
-                self._statuses = answer.found[0]
+                self._read_statuses(answer.found[0], now)
                 self._is_publishing = False
                 return []
             case Housekeeping():
@@ -537,6 +542,8 @@ class LeaderElection:
             return [found]
         if not found.is_known:
             self._poll_at = self._check_at = now
+        elif tag.checks or found.steps:
+            self._follows_log = True
         if not found.steps:
             return []
         self._has_all = False
@@ -630,9 +637,14 @@ class LeaderElection:
         self._unanswered_since = None
         self._serves_until = max(self._serves_until, tag.at + ANSWERS_S)
         self._error = ""
-        self._statuses = answer.found[0]
+        self._read_statuses(answer.found[0], now)
         self._followers.read([item for item in answer.found[0] if item.key != self._status_key], now)
         return []
+
+    def _read_statuses(self, statuses: Sequence[Item], now: float) -> None:
+        self._statuses = statuses
+        if self.comparison is not None and self._follows_log:
+            self.comparison.compare([item for item in statuses if item.key != self._status_key], now)
 
     def _deposed(self) -> Effects:
         return self._leave("another balancer has become the leader")
@@ -658,7 +670,10 @@ class LeaderElection:
         me = self._me
         # A leader before 0.7.0 ignores `is_preparing`, but reports a follower that is far behind.
         number = 0 if self.is_preparing else self._position.number
-        return FollowerStatus(me.id, me.name, me.endpoint, number, self.hears, __version__, self.is_preparing)
+        entries = self.comparison.latest if self.comparison is not None and self._follows_log else None
+        return FollowerStatus(
+            me.id, me.name, me.endpoint, number, self.hears, __version__, self.is_preparing, entries
+        )
 
     def _ask(self, transaction: Transaction, tag: Purpose, now: float) -> Transact:
         self._in_flight += 1

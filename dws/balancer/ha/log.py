@@ -7,7 +7,7 @@
 | `alive` | rewritten at each lease renewal; GONE after the leader has resigned |
 | `end` | the number of the last entry, as 16 hexadecimal digits |
 | `log/NUMBER` | one log entry; numbers have 16 hexadecimal digits and no gaps |
-| `balancer/ENDPOINT` | FollowerStatus: the progress that a balancer last reported as a follower |
+| `balancer/ENDPOINT` | FollowerStatus: the progress that a balancer last reported |
 
 An entry is appended only if `end` still holds the previous number. Checking that the entry's key is absent
 would not be enough: after the log is trimmed, a long-delayed request would pass that check.
@@ -54,8 +54,15 @@ class Leader(Struct, array_like=True, frozen=True):
     endpoint: str
 
 
+class EntriesSum(Struct, array_like=True, frozen=True):
+    """The sum of the checksums of a catalog's entries after a decision."""
+
+    decision: int
+    total: int
+
+
 class FollowerStatus(Struct, array_like=True, frozen=True):
-    """The progress that a follower balancer publishes in etcd. `id` changes at each restart."""
+    """The progress that a balancer publishes in etcd. `id` changes at each restart."""
 
     id: bytes
     name: str
@@ -64,6 +71,7 @@ class FollowerStatus(Struct, array_like=True, frozen=True):
     hears: int = 0  # the number of web servers whose heartbeats it receives
     dws_version: str = ""
     is_preparing: bool = False  # it migrates or copies its catalog, or reads the page lists
+    entries: EntriesSum | None = None
 
 
 decode_log_identity = msgspec.msgpack.Decoder(LogIdentity).decode

@@ -20,6 +20,7 @@ from dws.balancer.core.events import (
     Tick,
     Unanswered,
 )
+from dws.balancer.ha.comparison import SumComparison
 from dws.balancer.members.anti_entropy import AntiEntropy, Catching, Reading, Summing
 from dws.balancer.members.server import Server
 from dws.balancer.metadata.catalog import Catalog
@@ -36,7 +37,7 @@ _TIMEOUT_S: Final = 2.0
 _HEARD_S: Final = 1.0
 #: The page list of a server that has been silent for this long is no longer waited for.
 _SILENT_S: Final = 10.0
-#: A new leader reads this many records of the page lists in about the time that a failover takes.
+#: An estimate, not a measurement, of how many records of the page lists can be read during a failover.
 _UNREAD_MAX: Final = 50_000
 
 
@@ -53,6 +54,7 @@ class Standby:
     def __init__(self, head: CatalogHead, catalog: Catalog, config: Config, now: float) -> None:
         self.counters: Counter[str] = Counter()
         self.catalog = catalog
+        self.comparison = SumComparison(head.decision, catalog.totals.entries_sum)
         self._sync = AntiEntropy(self.catalog, config)
         self._by_id: dict[bytes, Server] = {}
         self._by_number: dict[int, Server] = {}
@@ -96,7 +98,10 @@ class Standby:
         return sum(now - at < _HEARD_S for at in self._heard_at.values())
 
     def is_preparing(self, now: float) -> bool:
-        """Return True if many locations are still unknown, as after a migration, so lookups would wait."""
+        """Return True if this standby has yet to read a large part of the web servers' page lists.
+
+        This happens after a migration. As the leader, it would not know which servers hold those pages.
+        """
         counts = {number: inventory.count for number, inventory in self.catalog.inventories.items()}
         if heard := [number for number, at in self._heard_at.items() if now - at < _SILENT_S]:
             return sum(max(0, self._reported_pages[it] - counts[it]) for it in heard) > _UNREAD_MAX
@@ -107,6 +112,7 @@ class Standby:
 
     def _follow(self, decision: Decision, now: float) -> Effects:
         self.catalog.apply(decision, self.catalog.inventories, now)
+        self.comparison.applied(decision.number, self.catalog.totals.entries_sum)
         if decision.server is not None:
             self._know(decision.server)
         forgotten = self._by_number.pop(decision.forget, None)

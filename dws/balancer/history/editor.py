@@ -90,7 +90,8 @@ class PageEditor:
         self._edited: dict[int, Revision | None] = {}
         """The new revisions by version. None stands for a purged one."""
         self._searched: Revision | None = None
-        """The listed history down to this revision has only delete markers and edited versions."""
+        """The oldest revision that the search for a listed version has skipped. The next search starts after
+        it. Only delete markers and versions in `_edited` are skipped."""
 
     def put(self, lock: ObjectLock | None) -> None:
         """Make the write's new version current."""

@@ -9,6 +9,7 @@ from itertools import groupby, islice
 from math import inf
 from typing import Final
 
+from dws.balancer.core.catalog_checks import CatalogChecks
 from dws.balancer.core.clock import Clock
 from dws.balancer.history.background import NAMES_PER_STEP, BackgroundWriter
 from dws.balancer.metadata.catalog import Catalog
@@ -33,15 +34,17 @@ class EndedUploads:
     """Removes the parts that a gateway left when it died while it aborted or completed their upload.
 
     Two searches in a row must find that the upload has ended, because a restore may store the parts first.
+    If the upload's page is merely absent, the catalog must also pass a check.
     """
 
-    def __init__(self, catalog: Catalog, writer: BackgroundWriter) -> None:
+    def __init__(self, catalog: Catalog, writer: BackgroundWriter, checks: CatalogChecks) -> None:
         self._catalog = catalog
+        self._checks = checks
         self._writer = writer
         self._due = -inf
         self._after = ""
-        self._ended: set[str] = set()
-        self._ended_before: set[str] = set()
+        self._ended: dict[str, int] = {}  # upload → the check that its parts wait for, or 0
+        self._ended_before: dict[str, int] = {}
 
     def tick(self, now: float) -> Effects:
         catalog = self._catalog
@@ -52,13 +55,16 @@ class EndedUploads:
         removes: list[str] = []
         for upload, its_parts in groupby(parts, upload_of):
             if self._has_ended(upload):
+                check = self._ended_before.get(upload, 0)
+                if not check and upload not in catalog.current:
+                    check = self._checks.request()
                 if len(self._ended) < _ENDED_MAX:
-                    self._ended.add(upload)
-                if upload in self._ended_before:
+                    self._ended[upload] = check
+                if upload in self._ended_before and self._checks.has_passed(check):
                     removes += filter(catalog.visible, (upload, *its_parts))
         self._after = parts[-1] if has_more else ""
         if not has_more:
-            self._due, self._ended_before, self._ended = now + _UPLOADS_PAUSE_S, self._ended, set()
+            self._due, self._ended_before, self._ended = now + _UPLOADS_PAUSE_S, self._ended, {}
         return self._writer.submit(list(filter(self._writer.is_free, removes)), (), [], now)
 
     def _has_ended(self, upload: str) -> bool:

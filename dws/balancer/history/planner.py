@@ -15,7 +15,7 @@ from dws.balancer.core.commit_queue import CommitQueue
 from dws.balancer.history.deploy_claims import unreleased_files
 from dws.balancer.history.editor import Moment, PageEditor, check_lockable
 from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.damage_checks import check_kept_versions
+from dws.balancer.metadata.tables import DamagedCatalog
 from dws.errors import DwsError, OverBound
 from dws.protocol.extras import with_tags
 from dws.protocol.messages import Action, Error, ObjectLock, PutPage, Revision, Step, encode
@@ -83,7 +83,8 @@ class HistoryPlanner:
         try:
             self._plan_writes(decision, pages, moment)
             self._plan_steps(decision, steps, moment)
-            check_kept_versions(self._catalog, decision)
+        except DamagedCatalog:
+            raise
         except DwsError as error:
             return Error.of(error)
         if (

@@ -18,6 +18,7 @@ from dws.balancer.metadata.current_pages import CurrentPages
 from dws.balancer.metadata.entries import (
     Entry,
     PageEntry,
+    entry_checksum,
     entry_of,
     is_kept,
     kept_key,
@@ -83,6 +84,9 @@ class Catalog:
         self.totals = totals = stored_totals(tables)
         self.current = CurrentPages(tables)
         self.tenants = Tenants(tables, totals, self.records_below(CONFIG_PREFIX))
+        if totals.config_checksum not in (None, self.tenants.checksum):
+            # Without its record, a bucket would lose its protection and its history.
+            raise DamagedCatalog("the catalog is damaged: a configuration record is missing")
         self.reservations = {name for name, _ in self.current.scan(RESERVATIONS_PREFIX)}
         self.history = HistoryIndex(tables, totals, self.tenants)
         self.expiries = ExpiryIndex(tables)
@@ -243,7 +247,7 @@ class Catalog:
             self._keep(name, kept, position, holders)
         else:
             for server in holders:
-                self.inventories[server].strays.add(name, position, now)
+                self.inventories[server].strays.add(name, position, now, check=0)
 
     def _keep(self, name: str, entry: Entry, position: bytes, holders: tuple[int, ...]) -> None:
         self.history.add(name, entry, position)
@@ -255,6 +259,7 @@ class Catalog:
         for entry, count in ((old, -1), (new, 1)):
             if entry is not None:
                 self.tenants.count_current(name, entry, count)
+                self.totals.entries_sum += count * entry_checksum(name, entry)
                 self.totals.revisions += count if entry.stored_revision else 0
         if old and old.expires:
             self.expiries.remove(name)
@@ -306,7 +311,8 @@ class Catalog:
         elif (entry := self.current.get(name)) and entry.version == revision.version:
             if entry.stored_revision is not revision:
                 self.totals.revisions += entry.stored_revision is None
-                self.current.put(name, replace(entry, stored_revision=revision))
+                self.current.put(name, revised := replace(entry, stored_revision=revision))
+                self.totals.entries_sum += entry_checksum(name, revised) - entry_checksum(name, entry)
 
     def _take_kept(self, name: str, version: int) -> Entry:
         if (entry := self.history.take(name, version)) is None:
@@ -361,6 +367,7 @@ class Catalog:
         """Put the counters into the tables, which then describe the whole catalog."""
         self.groups.flush()
         self.tenants.folders.flush()
+        self.totals.config_checksum = self.tenants.checksum
         self.tables.put(TOTALS, encode(self.totals))
         for server, inventory in self.inventories.items():
             key, value = INVENTORIES + number_key(server), encode(inventory.to_save())

@@ -19,6 +19,7 @@ _COUNTERS = (
     "kept_bytes",
     "revisions",
     "inherited",
+    "entries_sum",
 )
 
 

@@ -6,12 +6,13 @@ NUL character and the version. Web servers know nothing of these keys.
 
 import re
 from typing import Final
+from zlib import crc32
 
 import msgspec
 from msgspec import Struct
 from msgspec.structs import astuple, replace
 
-from dws.protocol.messages import Record, Revision
+from dws.protocol.messages import Record, Revision, encode
 
 _KEPT: Final = "\0"
 _KEPT_KEY: Final = re.compile(r"[^\0]*\0([0-9a-f]+)")
@@ -90,6 +91,19 @@ def entry_of(record: Record, revision: Revision | None) -> Entry:
         record.version, record.batch, record.size, record.digest, record.list_digest, record.content_type,
         record.modified, record.format, record.copies, record.expires, record.packed_extra, revision,
     )  # fmt: skip
+
+
+def entry_checksum(name: str, entry: Entry) -> int:
+    """Return a checksum of a version's identity, content, metadata and lock.
+
+    Balancers of different releases compare sums of these, so the result must never change. The stored row
+    would not do, because its bytes change with every new field.
+    """
+    lock = entry.stored_revision and entry.stored_revision.lock
+    return crc32(encode((
+        name, entry.version, entry.size, entry.digest, entry.content_type, entry.expires, entry.packed_extra,
+        lock and (lock.mode, float(lock.retain_until), lock.legal_hold),
+    )))  # fmt: skip
 
 
 def with_holders(entry: Entry, holders: tuple[int, ...]) -> PageEntry:

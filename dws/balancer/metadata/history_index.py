@@ -9,7 +9,7 @@ from struct import Struct as Layout
 from typing import Final
 
 from dws.balancer.metadata.current_pages import name_range
-from dws.balancer.metadata.entries import Entry, decode_entry
+from dws.balancer.metadata.entries import Entry, decode_entry, entry_checksum
 from dws.balancer.metadata.layout import (
     DROPPED,
     HISTORY,
@@ -83,6 +83,7 @@ class HistoryIndex:
         for row_key, value in rows:
             self._tables.put(row_key, value if count > 0 else None)
         self._totals.revisions += count
+        self._totals.entries_sum += count * entry_checksum(name, entry)
         self._tenants.count_past(folder, key, entry, count)
 
     def get(self, name: str, version: int) -> Entry | None:

@@ -49,13 +49,17 @@ class SavedInventory(Struct, array_like=True):
 
 
 class Stray(NamedTuple):
+    """A stray. `check` is the number of the catalog check that its deletion waits for. It is 0 if a decision
+    removed the version, and None if no check has been requested in this run."""
+
     copy: StoredVersion
     found_at: float
     position: bytes
+    check: int | None
 
 
 decode_inventory = msgspec.msgpack.Decoder(SavedInventory).decode
-_decode_stray = msgspec.msgpack.Decoder(tuple[str, int, float]).decode
+_decode_stray = msgspec.msgpack.Decoder(tuple[str, int, float, int | None]).decode
 
 
 class Strays(Mapping[StoredVersion, float]):
@@ -88,9 +92,14 @@ class Strays(Mapping[StoredVersion, float]):
             yield self._stray(key, raw)
 
     def _stray(self, key: bytes, raw: bytes) -> Stray:
-        name, run, found_at = _decode_stray(raw)
-        found_at = found_at if run == self._run.number else self._run.began_at
-        return Stray((name, version_in(key)), found_at, key[-POSITION_BYTES:])
+        name, run, found_at, check = _decode_stray(raw)
+        if run != self._run.number:
+            found_at, check = self._run.began_at, 0 if check == 0 else None
+        return Stray((name, version_in(key)), found_at, key[-POSITION_BYTES:], check)
+
+    def set_check(self, stray: Stray, check: int) -> None:
+        row = encode((stray.copy[0], self._run.number, stray.found_at, check))
+        self._tables.put(self._prefix + stray.position, row)
 
     def config_names(self) -> Iterator[str]:
         """Yield the names of the strays that are configuration records."""
@@ -99,10 +108,10 @@ class Strays(Mapping[StoredVersion, float]):
     def has(self, position: bytes) -> bool:
         return self._count > 0 and self._tables.get(self._prefix + position) is not None
 
-    def add(self, name: str, position: bytes, now: float) -> None:
+    def add(self, name: str, position: bytes, now: float, check: int | None = None) -> None:
         """Add a version that is not a stray yet."""
         self._count += 1
-        self._tables.put(self._prefix + position, encode((name, self._run.number, now)))
+        self._tables.put(self._prefix + position, encode((name, self._run.number, now, check)))
         if name.startswith(CONFIG_PREFIX):
             self._tables.put(self._config_prefix + position, name.encode())
 

@@ -16,11 +16,10 @@ from typing import Final
 
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.current_pages import SITE_STATE
-from dws.balancer.metadata.tables import DamagedCatalog
 from dws.balancer.metadata.version_listing import list_versions
 from dws.protocol.effects import Answer, Effects
 from dws.protocol.limits import LIST_MAX_ENTRIES
-from dws.protocol.messages import Error, List, Listing, Record, VersionList, Versions
+from dws.protocol.messages import List, Listing, Record, VersionList, Versions
 from dws.protocol.names import UNLISTED_PREFIXES
 
 #: The names that a request with a suffix examines. This takes about as long as a full reply.
@@ -65,10 +64,7 @@ class Listings:
         return []
 
     def _advance(self, token: int, steps: _Steps, now: float) -> Effects:
-        try:
-            reply = next(steps)
-        except DamagedCatalog as error:
-            return [Answer(token, Error.of(error))]
+        reply = next(steps)
         return self._enqueue(token, steps, now) if reply is None else [Answer(token, reply)]
 
     def step(self, now: float) -> Effects:

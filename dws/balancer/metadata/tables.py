@@ -155,6 +155,11 @@ class Tables(Overlay):
     def is_frozen(self) -> bool:
         return self.below is not self._stored
 
+    @property
+    def is_full(self) -> bool:
+        """True if work that can wait should change no more rows until the pending checkpoint is written."""
+        return self.is_frozen and self.size_bytes >= OVERLAY_BYTES
+
     def freeze(self) -> Changes:
         """Return the changes for a checkpoint. Call `written` once the stored rows show them."""
         assert not self.is_frozen, "only one checkpoint can be in progress"

@@ -26,6 +26,8 @@ class Totals(Struct):
         inherited: The `inherited_version` by which each bucket's kept versions are counted, unless it is 0.
         recounts: For each bucket whose inherited versions are being counted, the last HISTORY key examined.
         abandoned: The inventories of forgotten servers, whose strays have yet to be deleted from the tables.
+        entries_sum: The sum of `entry_checksum` over the tables PAGES and HISTORY.
+        config_checksum: The checksum of the configuration records at the last checkpoint.
     """
 
     decision: int = 0
@@ -43,6 +45,8 @@ class Totals(Struct):
     inherited: dict[str, int] = {}
     recounts: dict[str, bytes] = {}
     abandoned: list[int] = []
+    entries_sum: int = 0
+    config_checksum: int | None = None
 
     def next_number(self) -> int:
         self.last_number += 1

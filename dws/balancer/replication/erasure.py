@@ -12,6 +12,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from dws.balancer.core.catalog_checks import CatalogChecks
 from dws.balancer.core.effects import Ask
 from dws.balancer.members.membership import Members
 from dws.balancer.members.server import Server
@@ -36,6 +37,7 @@ _SPARED: Final = (
     "it keeps versions that a rebuilt or restored catalog lacks, which may be the only copies; erase again in"
     " a few minutes, and if they are still there, drain the server and delete its data directory"
 )
+_UNCONFIRMED: Final = "no other balancer confirms the catalog; it may differ, or they may need an upgrade"
 
 
 class WipeStep(Purpose, frozen=True):
@@ -56,6 +58,7 @@ class _Work(Struct):
     dropping: list[StoredVersion] = []
     after: bytes = b""
     unwanted: list[Dropped] = []
+    check: int = 0  # the catalog check that `dropping` and `unwanted` wait for
     asked: WipeStep | None = None
     error: str = ""
     remains: list[str] = []
@@ -76,12 +79,13 @@ class Erasures:
 
     def __init__(
         self, catalog: Catalog, members: Members, garbage: GarbageCollector,
-        copying_to: Callable[[int], Iterable[StoredVersion]],
+        copying_to: Callable[[int], Iterable[StoredVersion]], checks: CatalogChecks,
     ) -> None:  # fmt: skip
         self._catalog = catalog
         self._members = members
         self._garbage = garbage
         self._copying_to = copying_to
+        self._checks = checks
         self._running: dict[bytes, _Erasure] = {}
         self._serial = 0
 
@@ -128,7 +132,10 @@ class Erasures:
         work.note(*answer.remains)
         work.unwanted = [it for it in answer.quarantined if self._may_go(work, it.name, it.version)]
         work.after, work.progress_at, work.is_done = answer.after, now, not answer.after
-        return [] if work.is_done else self._ask(work)
+        if work.unwanted:
+            # The catalog does not track quarantined versions, so it only knows that these are absent.
+            work.check = self._checks.request()
+        return [] if work.is_done or work.unwanted else self._ask(work)
 
     def _advance(self, work: _Work, decision: int, now: float) -> Effects:
         obstacles = _obstacles(work.server)
@@ -137,6 +144,11 @@ class Erasures:
             obstacles = [f"no progress for {_PATIENCE_S:.0f} s ({why}); run `dws doctor`, then erase again"]
         if obstacles:
             work.remains, work.is_done = obstacles + work.remains, True
+        elif not self._checks.has_passed(work.check):
+            if self._checks.is_confirmed():
+                work.progress_at = now  # the check of a large catalog takes minutes
+            work.error = "" if self._checks.is_confirmed() else _UNCONFIRMED
+            return self._checks.hurry()
         elif work.server.live and work.asked is None and self._drop_garbage(work, decision, now):
             return self._ask(work)
         return []
@@ -154,10 +166,12 @@ class Erasures:
                 work.progress_at = now
                 if self._may_go(work, *stray.copy):
                     work.dropping.append(stray.copy)
+                    work.check = max(work.check, self._garbage.check_for(number, stray))
                 if len(work.dropping) == BATCH_MAX_PAGES:
                     break
             work.position = next((stray.position for stray in remaining), None)
-        self._garbage.drop(number, work.dropping, decision)
+        if self._checks.has_passed(work.check):
+            self._garbage.drop(number, work.dropping, decision)
         return work.position is None and not work.dropping
 
     def _may_go(self, work: _Work, name: str, version: int) -> bool:

@@ -1,5 +1,9 @@
 """Garbage collection: deletes strays, the page versions that a web server stores but the catalog lacks.
 
+Deleting needs a positive reason: a decision that removed the version, or an upload that is known to have
+failed. Any other version may be missing because the catalog is damaged. It stays until the whole catalog has
+passed a check that began after the version was found missing.
+
 A stray is kept while its upload may still commit, while it is younger than the `garbage_s` setting, or if it
 was written after this copy of the catalog was made, by a later run of the balancer. After --rebuild, a server
 that the rebuild did not read also keeps its strays from before, because one may be the only trace of a page.
@@ -13,11 +17,12 @@ from math import inf
 
 from msgspec import Struct
 
+from dws.balancer.core.catalog_checks import CatalogChecks
 from dws.balancer.core.jobs import JobDispatcher
 from dws.balancer.members.server import Server
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.footprint import Footprint
-from dws.balancer.metadata.inventory import StoredVersion
+from dws.balancer.metadata.inventory import StoredVersion, Stray
 from dws.protocol.config import Config
 from dws.protocol.limits import BATCH_MAX_PAGES, REBUILD_EPOCH_STEP
 from dws.protocol.messages import Dropped
@@ -49,6 +54,8 @@ class GarbageCollector:
         head: CatalogHead,
         config: Config,
         is_open: Callable[[int], bool],
+        has_failed: Callable[[int], bool],
+        checks: CatalogChecks,
     ) -> None:
         self._catalog = catalog
         self._dispatcher = dispatcher
@@ -56,6 +63,8 @@ class GarbageCollector:
         self._config = config
         # Tests whether the upload with this version may still commit.
         self._is_open = is_open
+        self._has_failed = has_failed
+        self._checks = checks
         self._serial = 0
         self._dropping: dict[int, dict[int, list[StoredVersion]]] = {}  # by server and serial
         self._passes: dict[int, _Pass] = {}  # by server
@@ -67,7 +76,7 @@ class GarbageCollector:
         """Send a job to delete one web server's garbage. The server's page list must be in sync."""
         number = server.number
         this = self._passes.setdefault(number, _Pass())
-        if self._is_busy(number) or now < this.due_at:
+        if self._is_busy(number) or now < this.due_at or self._catalog.tables.is_full:
             return
         catalog, found_by = self._catalog, now - self._config.garbage_s
         remaining = catalog.inventories[number].strays.scan(this.position)
@@ -79,7 +88,7 @@ class GarbageCollector:
         for stray in catalog.paced(unexamined):
             if self.is_spared(server, *stray.copy):
                 this.spared += 1
-            elif not self.is_wanted(*stray.copy):
+            elif not self.is_wanted(*stray.copy) and self._checks.has_passed(self.check_for(number, stray)):
                 due.append(stray.copy)
                 if len(due) == BATCH_MAX_PAGES:
                     break
@@ -89,6 +98,15 @@ class GarbageCollector:
             self._passes[number] = _Pass(now + min(left * _PAUSE_PER_STRAY_S, self._config.garbage_s))
             self.spared[number] = this.spared
         self.drop(number, due, decision)
+
+    def check_for(self, number: int, stray: Stray) -> int:
+        """Return the check that must pass before an unwanted stray is deleted from a server, or else 0."""
+        if stray.check is not None:
+            return stray.check
+        if self._has_failed(stray.copy[1]):
+            return 0
+        self._catalog.inventories[number].strays.set_check(stray, check := self._checks.request())
+        return check
 
     def drop(self, number: int, due: list[StoredVersion], decision: int) -> None:
         """Send a job to delete this garbage, unless the web server is still busy with the previous one."""

@@ -29,7 +29,6 @@ from dws.balancer.core.versions import VersionCounter
 from dws.balancer.history.planner import HistoryPlanner
 from dws.balancer.members.membership import Members
 from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.damage_checks import check_pages
 from dws.balancer.requests.batch import (
     CONFLICT,
     DECIDING,
@@ -126,6 +125,7 @@ class Batches:
         # page → record in the latest pending change of its expiry time
         self._renewing: dict[str, Record] = {}
         self._refused: OrderedDict[bytes, Outcome] = OrderedDict()
+        self._failed_versions: set[int] = set()  # of the outcomes in `_refused`
         self._effects: Effects = []
 
     def reserve(self, token: int, request: Reserve, is_from_admin: bool, now: float) -> Effects:
@@ -382,7 +382,6 @@ class Batches:
         return self._batches.values()
 
     def _open(self, batch: Batch, now: float) -> None:
-        check_pages(self._catalog, [*batch.changes, *batch.conditions])
         batch.opened = self._decisions.handed
         if batch.alive < 0:
             batch.alive = batch.opened
@@ -595,6 +594,10 @@ class Batches:
             state, batch.version, stored, batch.copies, lost, batch.text, batch.names, asked, copying
         )
 
+    def has_failed(self, version: int) -> bool:
+        """Return True if this balancer remembers that the upload with this version ended without a commit."""
+        return version in self._failed_versions
+
     def knows(self, batch_id: bytes) -> bool:
         """Return True if a write is in progress or has an outcome."""
         return batch_id in self._batches or self._ended(batch_id) is not None
@@ -616,8 +619,9 @@ class Batches:
 
     def _remember(self, batch_id: bytes, outcome: Outcome) -> None:
         self._refused[batch_id] = replace(outcome, names=outcome.names[:_REFUSED_NAMES])
+        self._failed_versions.add(outcome.version)
         if len(self._refused) > _REFUSED_MAX:
-            self._refused.popitem(last=False)
+            self._failed_versions.discard(self._refused.popitem(last=False)[1].version)
 
     def _notify(self, batch: Batch) -> None:
         """Reply to the clients that long-poll an upload's progress, if it has gained replicas since their

@@ -18,7 +18,6 @@ from dws.balancer.members.membership import Members
 from dws.balancer.members.policy import POLICIES, REASONS, gather
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.entries import Entry
-from dws.balancer.metadata.tables import DamagedCatalog
 from dws.protocol.config import Config
 from dws.protocol.limits import CHOICES_MAX, PRIVATE_MAX
 from dws.protocol.messages import DEAD, Error, Later, Locate, Located, Mark, RecentChoice
@@ -76,11 +75,8 @@ class Lookup:
         Return an error if the catalog is or may be outdated."""
         if self._members.behind is not None:
             return self._members.behind
-        try:
-            entries, subgroup_of = self._entries(request), self._catalog.groups.subgroup_of
-            subgroups = [subgroup_of(name, entry.version) if entry else None for name, entry in entries]
-        except DamagedCatalog as error:
-            return Error.of(error)
+        entries, subgroup_of = self._entries(request), self._catalog.groups.subgroup_of
+        subgroups = [subgroup_of(name, entry.version) if entry else None for name, entry in entries]
         loads, far_s, per_page_s = self._loads.download, self._loads.far_s, self._loads.per_page_s
         live_of, policy, rng = self._live_of, self._policy, self._rng
         avoid = self._complaints(request.avoid, now) if request.avoid else None

@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterator
 from dws.balancer.core.clock import Clock
 from dws.balancer.core.commit_queue import CommitQueue
 from dws.balancer.metadata.catalog import Catalog
+from dws.balancer.metadata.tables import DamagedCatalog
 from dws.balancer.requests.batch import Batch
 from dws.balancer.requests.losses import Losses
 from dws.errors import DwsError, NotAllowed
@@ -42,6 +43,8 @@ class StateGuard:
                 check_key_ids(keys, self._tenants.config.keys)
             for name in self._removed_buckets(batch):
                 self._check_removable(name)
+        except DamagedCatalog:
+            raise
         except DwsError as refusal:
             return Error.of(refusal)
         return None

@@ -16,6 +16,7 @@ CRASH, PAUSE, ABANDON = "crash", "pause", "abandon"
 BREAK, CUT, CUT_ONE_WAY = "break", "cut", "cut-one-way"
 FULL, CATALOG_FULL, SLOW, FSYNC = "full", "catalog-full", "slow", "fsync"
 ROT, LOSE_DISK, OLD_CATALOG = "rot", "lose-disk", "old-catalog"
+CATALOG_ROT = "catalog-rot"
 ETCD, PAIR, CLOCK = "etcd", "pair", "clock"
 
 #: Fault name → description for the help text.
@@ -34,6 +35,7 @@ FAULTS: Final = {
     LOSE_DISK: "a web server is killed and restarts with an empty disk, as a new server",
     OLD_CATALOG: "the balancer restarts on an outdated catalog backup, then on the current catalog;"
     " with several balancers, one keeps the backup",
+    CATALOG_ROT: "a balancer restarts on a catalog with records that fail their checksums or have vanished",
     PAIR: "two web servers cannot reach each other, but all other nodes can reach both",
     ETCD: "with several balancers: one cannot reach etcd, or etcd loses its quorum or is full",
 }
@@ -43,13 +45,14 @@ ALL_FAULTS: Final = FAULTS | HISTORY_FAULTS
 #: A cluster is only guaranteed to survive one of these faults at a time, so a seed selects at most one.
 _DAMAGE: Final = (ROT, LOSE_DISK, OLD_CATALOG)
 
-_COMMON: Final = [fault for fault in FAULTS if fault not in (*_DAMAGE, ETCD, PAIR)]
+_COMMON: Final = [fault for fault in FAULTS if fault not in (*_DAMAGE, ETCD, PAIR, CATALOG_ROT)]
 
 #: This fraction of seeds has high-latency or low-bandwidth hosts. `--far` and `--line` override the values.
 _SLOW_LINKS_SHARE: Final = 0.25
 _FAR_S: Final = (0.0, 0.02, 0.15)
 _LINK_BYTES_S: Final = (64e3, 1e6, 20e6, 100e6)
 _PAIR_SHARE: Final = 0.15
+_CATALOG_ROT_SHARE: Final = 0.15
 _HOT_SHARE: Final = 0.25
 _APPS_SHARE: Final = 0.1
 _HOLDERS_SHARE: Final = 0.2
@@ -238,6 +241,8 @@ def drawn(seed: int, **overrides: Any) -> Options:
         values["faults"] += (ETCD, ETCD)
     if Random(f"pair {seed}").random() < _PAIR_SHARE:
         values["faults"] += (PAIR,)
+    if OLD_CATALOG not in damage and Random(f"catalog rot {seed}").random() < _CATALOG_ROT_SHARE:
+        values["faults"] += (CATALOG_ROT,)
     if overrides.get("history"):
         history = Random(f"history faults {seed}")
         values["faults"] += (CLOCK, CLOCK) if history.random() < _CLOCK_SHARE else ()

@@ -1,11 +1,12 @@
 """A simulated balancer's checkpoints. At a start, their locations may be old, wrong or missing."""
 
+from collections.abc import Collection
 from random import Random
 from typing import Final
 
 from dws.balancer.metadata.catalog import Catalog, Checkpoint
 from dws.balancer.metadata.entries import name_in
-from dws.balancer.metadata.tables import Tables
+from dws.balancer.metadata.tables import DamagedCatalog, MemoryRows, Row, Tables
 from dws.sim.environment.disks import CatalogDisk
 
 _DAMAGES: Final = ("", "", "wrong", "missing")
@@ -13,6 +14,23 @@ _DAMAGES: Final = ("", "", "wrong", "missing")
 _STEP_SHARE: Final = 0.3
 #: The share of its questions to which a scan is told that the disk has been too slow.
 _SLOW_SHARE: Final = 0.1
+
+
+class DamagedRows(MemoryRows):
+    """A copy of `snapshot` in which some rows fail their checksums, and others have silently vanished."""
+
+    def __init__(self, snapshot: MemoryRows, failing: Collection[bytes], vanished: Collection[bytes]) -> None:
+        super().__init__(row for row in snapshot.values.items() if row[0] not in vanished)
+        self.snapshot = snapshot
+        self._failing = failing
+
+    def get(self, key: bytes) -> bytes | None:
+        if key in self._failing:
+            raise DamagedCatalog("a record of the catalog has failed its checksum")
+        return super().get(key)
+
+    def read(self, start: bytes, end: bytes, limit: int) -> list[Row]:
+        return [row for row in super().read(start, end, limit) if self.get(row[0]) is not None]
 
 
 class SavedTables:

@@ -5,8 +5,18 @@ from random import Random
 from typing import Any, NamedTuple
 
 from dws.balancer.balancer import Balancer
-from dws.balancer.core.effects import Ask, Connect, Disconnect, Persist, Push, Rebuilt
+from dws.balancer.core.effects import (
+    Ask,
+    CheckCatalog,
+    Connect,
+    Disconnect,
+    HurryCheck,
+    Persist,
+    Push,
+    Rebuilt,
+)
 from dws.balancer.core.events import (
+    CatalogChecked,
     ClientAsked,
     LinkDown,
     LinkUp,
@@ -17,6 +27,7 @@ from dws.balancer.core.events import (
 )
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.consistency import check_catalog
+from dws.balancer.metadata.tables import DamagedCatalog
 from dws.balancer.rebuild import Rebuild
 from dws.balancer.request_router import Forward, Machine, RequestRouter, SendReply
 from dws.errors import Full
@@ -24,7 +35,7 @@ from dws.protocol import messages
 from dws.protocol.effects import Answer, Log
 from dws.protocol.messages import Located, Outcome, encode
 from dws.sim.environment.disks import CatalogDisk
-from dws.sim.environment.saved_tables import SavedTables
+from dws.sim.environment.saved_tables import DamagedRows, SavedTables
 from dws.sim.environment.wall_clock import WallClock
 from dws.sim.processes.nodes import (
     BALANCER_HOST,
@@ -46,6 +57,7 @@ from patterns.sim.network import PUSH, SUB, Frames, Socket
 _QUEUE_DECISIONS = 100_000
 _BATCH_DECISIONS = 1_000
 _BEATS_HWM = 10_000
+_CHECK_S = 0.3
 
 
 class _Link(NamedTuple):
@@ -78,6 +90,8 @@ class SimBalancerNode(Node):
             Push: self._do_push,
             Ask: self._do_ask,
             Persist: self._do_persist,
+            CheckCatalog: lambda effect: self.host.after(_CHECK_S, self._check_catalog),
+            HurryCheck: lambda effect: None,
             Connect: self._do_connect,
             Disconnect: lambda effect: self._unlink(effect.server),
             Rebuilt: self._do_rebuilt,
@@ -94,6 +108,26 @@ class SimBalancerNode(Node):
     def leads(self) -> bool:
         """True if this node is running and is the cluster's leader."""
         return self.up and isinstance(self.machine, Balancer)
+
+    @property
+    def catalog_disk(self) -> CatalogDisk:
+        return self.world.catalog
+
+    @property
+    def is_damaged(self) -> bool:
+        """True until damage to the catalog is found. No invariant check may read that catalog meanwhile."""
+        return isinstance(self.catalog_disk.rows, DamagedRows)
+
+    def repair_catalog(self) -> None:
+        """Put the snapshot of a damaged catalog back. The next start applies the decisions since."""
+        disk = self.catalog_disk
+        assert isinstance(disk.rows, DamagedRows)
+        disk.rows = disk.rows.snapshot
+
+    def _check_catalog(self) -> None:
+        if self.is_damaged:
+            raise DamagedCatalog("the catalog has failed a full check")
+        self.handle(CatalogChecked())
 
     def begin(self) -> None:
         world = self.world
@@ -172,7 +206,8 @@ class SimBalancerNode(Node):
             self.world.knows(self._last_durable_decision())
         for effect in effects:
             perform[type(effect)](effect)
-        self.world.touched(self.machine)
+        if not self.is_damaged:
+            self.world.touched(self.machine)
 
     def _last_durable_decision(self) -> int:
         return self.machine.decisions.durable if isinstance(self.machine, Balancer) else 0
@@ -181,7 +216,7 @@ class SimBalancerNode(Node):
         """Run the state machines' self-checks, and assert that no malformed message was received."""
         malformed = [name for name in self.machine.counters if name.startswith("malformed")]
         assert not malformed, f"{self.name} has counted {malformed}"
-        if not isinstance(self.machine, Rebuild):
+        if not isinstance(self.machine, Rebuild) and not self.is_damaged:
             self.machine.check()
             check_catalog(self.machine.catalog)
 

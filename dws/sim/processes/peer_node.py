@@ -42,6 +42,17 @@ class PeerNode(SimBalancerNode):
         """True if this balancer became the leader and no other balancer has taken over since."""
         return self.up and isinstance(self.machine, Balancer) and self.epoch == self.world.catalog.epoch
 
+    @property
+    def catalog_disk(self) -> SharedCatalogDisk:
+        return self.disk
+
+    def repair_catalog(self) -> None:
+        """Start without a catalog, unless other faults have left no balancer from which to copy one."""
+        if any(it is not self and isinstance(it, PeerNode) and it.has_all for it in self.world.balancers):
+            self.disk.take(SharedCatalogDisk(self.disk.rng))
+        else:
+            super().repair_catalog()
+
     def begin(self) -> None:
         world, disk = self.world, self.disk
         head = disk.head
@@ -53,6 +64,7 @@ class PeerNode(SimBalancerNode):
         self.election = LeaderElection(
             me, disk.position, head.cluster, head.epoch, not head.epoch, rng, self.now, PACE
         )
+        self.election.comparison = self.machine.comparison
         self.front.log_refusal = lambda: self.election.refusal(self.now)
         self.front.peers = self.election.endpoints
         self.front.grant = lambda lease_s: self.election.grant(lease_s, self.now)
@@ -134,6 +146,7 @@ class PeerNode(SimBalancerNode):
         self.machine = Balancer(
             disk.head, catalog, disk.outcome, disk.knows_start, world.config, rng, self.now
         )
+        self.election.comparison = self.machine.comparison
         self.front.take(self.machine)
         self.front.forget_balancer = lambda name: self.election.forget(name, self.now)
         world.note(self.name, "", f"becomes the leader in epoch {self.epoch}")
@@ -155,7 +168,8 @@ class PeerNode(SimBalancerNode):
     def _begin_on_copy(self) -> None:
         """Restart this simulated balancer, after copying the leader's catalog if a leader is available."""
         world, leader = self.world, self.world.balancer
-        if leader is not self and isinstance(leader, PeerNode) and leader.up and not leader.host.paused:
+        can_send = leader is not self and leader.up and not leader.host.paused
+        if can_send and isinstance(leader, PeerNode) and not leader.is_damaged:
             self.disk.take(leader.disk)
         world.kill(self, _RESTART_S)
 

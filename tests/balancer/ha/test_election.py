@@ -163,6 +163,16 @@ def test_balancers_with_empty_catalogs_create_one_cluster_after_a_delay() -> Non
     assert [lab[name].epoch for name in "ab"] == [1, 1]
 
 
+def test_balancer_that_has_lost_its_catalog_does_not_take_over() -> None:
+    lab = Lab("a", "b")
+    lab["b"].cluster, lab["b"].epoch = CLUSTER_ID, 5
+    lab["b"].begin()
+    lab.led_by("b")["b"].is_up = False
+    lab["a"].begin()
+    lab.run(5.0)
+    assert not lab["a"].led and lab["a"].left is not None and lab["a"].left.copy
+
+
 def test_balancer_with_a_catalog_leads_at_once_and_its_peer_needs_a_copy() -> None:
     lab = Lab("a", "b", pace=LogSettings(found_after_s=9.0))
     lab["b"].cluster, lab["b"].epoch = CLUSTER_ID, 5

@@ -69,6 +69,17 @@ def test_versioned_bucket_keeps_old_releases_for_its_history_period(
     assert stored(bucket) == {TWO, STATE, "/b/file"}
 
 
+def test_parts_of_an_absent_upload_wait_for_a_check_of_the_catalog() -> None:
+    bucket = BucketDesk()
+    put(bucket, part := f"{MULTIPART_PARTS}b/absent/00001")
+    for passes in (False, True):
+        assert bucket.desk.version(part)
+        bucket.desk.passes_checks = passes
+        for _ in range(3):
+            bucket.skip(16)
+    assert not bucket.desk.version(part)
+
+
 def test_parts_of_aborted_and_completed_uploads_are_removed() -> None:
     bucket = BucketDesk()
     parts = {it: f"{MULTIPART_PARTS}b/{it}/00001" for it in ("aborted", "completed", "running", "restored")}

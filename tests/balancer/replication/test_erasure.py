@@ -61,6 +61,31 @@ def test_only_the_garbage_of_the_target_is_deleted_at_once(desk: ErasingDesk) ->
     assert [it.unwanted for it in desk.wipes if it.after] == [[Dropped(*old)]] * 2
 
 
+@pytest.mark.parametrize("is_quarantined", [False, True])
+def test_erasure_of_an_absent_version_waits_for_a_long_check(desk: ErasingDesk, is_quarantined: bool) -> None:
+    desk.passes_checks, absent, figure = False, ("/a/x", make_version(1, 77)), desk.figures["web-1"]
+    if is_quarantined:
+        desk.quarantined = [Dropped(*absent)]
+    else:
+        desk.store_on(figure, record(*absent))
+    for _ in range(2):
+        desk.ask(Erase(bytes(16), "/a"))
+        desk.wait(20)
+    assert not desk.take_drops() and not any(it.unwanted for it in desk.wipes)
+    desk.passes_checks = True
+    assert desk.erase() == {} and not figure.held
+    assert any(it.unwanted for it in desk.wipes) == is_quarantined
+
+
+def test_erasure_keeps_an_absent_version_if_no_other_balancer_agrees(desk: ErasingDesk) -> None:
+    desk.balancer.checks.is_confirmed = lambda: False
+    desk.store_on(desk.figures["web-1"], record("/a/x", make_version(1, 77)))
+    for _ in range(2):
+        desk.ask(Erase(bytes(16), "/a"))
+        desk.wait(20)
+    assert "no other balancer confirms" in desk.erase()["web-1"] and desk.figures["web-1"].held
+
+
 def test_erasure_reports_dead_and_outdated_servers(desk: ErasingDesk) -> None:
     desk.level -= 1
     desk.join("web-3")

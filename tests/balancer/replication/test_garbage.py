@@ -13,6 +13,7 @@ from dws.protocol.limits import BATCH_MAX_PAGES, COUNTER_BITS, REBUILD_EPOCH_STE
 from dws.protocol.messages import Drop, Record, Stat
 from dws.protocol.names import make_version
 from dws.sim.environment.disks import CatalogDisk
+from tests.balancer.catalogs import WatchedRows
 from tests.balancer.desk import HASTY, Desk, Figure, page, record
 
 MINUTE = HASTY.garbage_s
@@ -31,6 +32,7 @@ def test_superseded_version_is_dropped_after_the_grace_period(desk: Desk) -> Non
 
 
 def test_removed_and_abandoned_records_are_dropped_after_the_grace_period(desk: Desk) -> None:
+    desk.passes_checks = False
     removed = desk.put(1, "/a", on=("web-1", "web-2"))
     desk.remove(2, "/a")
     desk.fsync()
@@ -44,6 +46,31 @@ def test_removed_and_abandoned_records_are_dropped_after_the_grace_period(desk: 
         "web-2": [("/a", removed)],
         "web-3": [("/b", abandoned.version)],
     }
+    assert not desk.is_checking
+
+
+def test_absent_version_waits_for_a_check_that_began_after_it_was_found_missing(desk: Desk) -> None:
+    desk.passes_checks, version = False, make_version(1, 77)
+    for server in ("web-1", "web-2"):
+        desk.store_on(desk.figures[server], record(f"/{server}", version))
+        desk.wait(MINUTE + 0.5)
+    assert not desk.take_drops()
+    for server in ("web-1", "web-2"):
+        desk.pass_check()
+        desk.wait(0.3)
+        assert desk.take_drops() == {server: [(f"/{server}", version)]}
+    assert not desk.is_checking
+
+
+def test_restart_keeps_the_reason_of_a_removal_and_repeats_a_pending_check(desk: Desk) -> None:
+    desk.passes_checks = False
+    desk.store_on(desk.figures["web-2"], record("/absent", make_version(1, 77)))
+    desk.wait(MINUTE + 0.5)
+    old = superseded(desk)
+    desk = desk.restarted(rows=WatchedRows(desk.balancer.catalog))
+    desk.passes_checks = False
+    desk.wait(MINUTE + 0.5)
+    assert desk.take_drops() == {"web-1": [("/a", old)]} and desk.is_checking
 
 
 def test_a_record_of_an_open_batch_is_spared_however_long_it_takes(desk: Desk) -> None:
@@ -176,9 +203,8 @@ def test_superseded_versions_are_dropped_after_a_rebuild() -> None:
     new = desk.put(1, "/a", b"new", on=("web-1",))
     newer = desk.put(2, "/a", b"newer", on=("web-1",))
     assert newer > new > 1 << COUNTER_BITS
-    desk.wait(MINUTE + 1)
-    (dropped,) = desk.take_drops().values()
-    assert set(dropped) == {("/a", make_version(7, 4)), ("/a", make_version(7, 5)), ("/a", new)}
+    desk.work(MINUTE + 1)
+    assert set(desk.figures["web-1"].held) == {("/a", newer)}
 
 
 def test_bounded_sweep_finds_garbage_behind_many_retained_records(monkeypatch: pytest.MonkeyPatch) -> None:
