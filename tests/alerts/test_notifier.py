@@ -74,6 +74,10 @@ def test_heartbeat_waits_while_a_problem_is_too_new_for_an_alert(notifier):
     assert not due(notifier, [BEAT], "", 0, pending={("a", "cluster")})
 
 
+def test_heartbeat_continues_after_a_complete_repair(notifier):
+    assert due(notifier, [BEAT], "", 0, pending={("damage-repaired", "h")})
+
+
 def test_problem_that_has_just_gone_is_not_called_ongoing_but_is_resolved_later(notifier):
     send(notifier, HOOK, "a", 0)
     assert due(notifier, [HOOK], "ab", 1, fading={("a", "beat")})["hook"].ongoing == ()

@@ -207,6 +207,12 @@ def test_certificates_survive_a_rotation_a_restart_without_balancer_and_a_restor
     until(lambda: visit(address, SHOP, root=authority.root).status == 200, "the site is back")
     site.cluster.kill("gateway-1")
 
+    saved = site.directory / "gateway-1" / "certificates.json"
+    saved.write_bytes(saved.read_bytes().replace(b"BEGIN", b"BEGIO"))
+    site.cluster.start("gateway-1")
+    assert secure_visit(address, SHOP, authority.root).serial == serial
+    site.cluster.kill("gateway-1")
+
     with running_site(tmp_path / "same-keys", site.cluster.keys) as restored:
         assert restored.dws("restore", tmp_path / "backup").exit_code == 0
         assert secure_visit(restored.gateway(1, *flags), SHOP, authority.root).serial == serial
