@@ -26,6 +26,9 @@ class Sources:
         self.catalogs = [
             it for it in self.directories if _has(it, CATALOG_NAME) or it == host.balancer.resolve()
         ]
+        for disk in disks:
+            if not any(it.is_relative_to(disk.resolve()) for it in self.stores):
+                raise ConfigError(f"--disk {disk} has no stored files; pass the directory with {STORE_NAME}")
         if not self.stores:
             raise ConfigError(f"{data} has no stored files; pass a data directory, such as /var/lib/dws")
 

@@ -193,13 +193,14 @@ def test_unfit_names_are_saved_inside_the_folder_and_replace_nothing(data, out, 
 
 
 def test_unsuitable_directories_are_refused(data, out, tmp_path):
-    def refusal(source: Path, target: Path) -> str:
-        return run_dws("salvage", source, "-o", target, check=False).stderr
+    def refusal(source: Path, target: Path, *flags: object) -> str:
+        return run_dws("salvage", source, "-o", target, *flags, check=False).stderr
 
     write(data, {"/a": b"a"})
     (tmp_path / "link").symlink_to(data)
     assert "overlaps" in refusal(data, tmp_path / "link/out") and "overlaps" in refusal(data, tmp_path)
     assert "no stored files" in refusal(data / "balancer", out)
+    assert "no stored files" in refusal(data, out, "--disk", tmp_path / "mistyped")
     with closing(LmdbCatalogStore(data / "balancer")):
         assert "dws is running" in refusal(data, out) and not out.exists()
     (out / "mine").mkdir(parents=True)

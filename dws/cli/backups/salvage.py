@@ -10,7 +10,7 @@ from dws.cli.local_path import LocalPath
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, json_option, pass_session
 
-_SOURCE: Final = LocalPath(path_type=Path, exists=True, file_okay=False)
+_DIRECTORY: Final = LocalPath(path_type=Path, file_okay=False)
 _FINDINGS: Final = ("missing", "renamed", "hidden", "unconfirmed", "unnamed")
 
 
@@ -21,13 +21,13 @@ Examples:
   dws salvage /mnt/old/var/lib/dws --disk /mnt/old-disk2 -o /srv/rescued
 """
 )
-@click.argument("source", metavar="DATA_DIRECTORY", type=_SOURCE)
+@click.argument("source", metavar="DATA_DIRECTORY", type=_DIRECTORY)
 @click.option(
-    "-o", "--output", "to", metavar="FOLDER", required=True, type=LocalPath(path_type=Path, file_okay=False),
+    "-o", "--output", "to", metavar="FOLDER", required=True, type=_DIRECTORY,
     help="A new or empty folder, or that of an earlier salvage.",
 )  # fmt: skip
 @click.option(
-    "--disk", "disks", metavar="DIR", multiple=True, type=_SOURCE,
+    "--disk", "disks", metavar="DIR", multiple=True, type=_DIRECTORY,
     help="A disk of the host that is now mounted elsewhere. Can be repeated.",
 )  # fmt: skip
 @json_option
