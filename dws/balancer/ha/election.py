@@ -42,6 +42,7 @@ from dws.balancer.ha.log import (
     end_at,
     key_of,
     number_of,
+    sealed,
     status_key,
 )
 from dws.balancer.ha.log_reader import LOST_LOG_REMEDY, LogRead, LogReader
@@ -593,7 +594,7 @@ class LeaderElection:
                 raise OverflowError(f"too many leader elections: epoch {epoch} exceeds {EPOCH_BITS} bits")
             nonce = self._rng.getrandbits(63)
             leader_value = encode(Leader(self._me.id, epoch, nonce, self._me.name, self._me.endpoint))
-            start = encode(LogEntry(self._position.digest, self._cluster, epoch, nonce, []))
+            start = sealed(LogEntry(self._position.digest, self._cluster, epoch, nonce, []))
             # Keep the time of the first attempt: a request without a response may have succeeded then.
             self._proposal = _Proposal(self._position, epoch, nonce, leader_value, start, now)
         return self._proposal

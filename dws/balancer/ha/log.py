@@ -16,11 +16,14 @@ would not be enough: after the log is trimmed, a long-delayed request would pass
 from collections import deque
 from collections.abc import Iterable
 from typing import Final
+from zlib import crc32
 
 import msgspec
 from blake3 import blake3
 from msgspec import Struct
+from msgspec.structs import astuple
 
+from dws.protocol.messages import MalformedMessage, encode
 from dws.stores.interface import LogEntry, LogStep, Position
 from dws.stores.shared_log import Item
 
@@ -36,6 +39,8 @@ BALANCERS: Final = ("balancer/", "balancer0")
 #: The maximum number of log entries, however small they are. Older entries are trimmed.
 ENTRIES_MAX: Final = 50_000
 _DIGEST_BYTES: Final = 16
+#: The first byte of an entry from before 0.7.0, which is an array of five fields without a checksum.
+_UNSEALED: Final = b"\x95"
 
 
 class LogIdentity(Struct, array_like=True, frozen=True):
@@ -78,6 +83,22 @@ decode_log_identity = msgspec.msgpack.Decoder(LogIdentity).decode
 decode_leader = msgspec.msgpack.Decoder(Leader).decode
 decode_follower_status = msgspec.msgpack.Decoder(FollowerStatus).decode
 decode_entry = msgspec.msgpack.Decoder(LogEntry).decode
+
+
+def sealed(entry: LogEntry) -> bytes:
+    """Encode an entry, with its CRC-32 as a further field. etcd does not notice a damaged value."""
+    body = encode((*astuple(entry), bytes(4)))[:-4]
+    return body + crc32(body).to_bytes(4)
+
+
+def unsealed(value: bytes) -> LogEntry | None:
+    """Decode an entry, or return None if it is damaged."""
+    if not value.startswith(_UNSEALED) and crc32(value[:-4]).to_bytes(4) != value[-4:]:
+        return None
+    try:
+        return decode_entry(value)
+    except MalformedMessage:
+        return None
 
 
 def end_at(number: int) -> bytes:

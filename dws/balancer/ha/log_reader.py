@@ -13,11 +13,11 @@ from dws.balancer.ha.log import (
     CLUSTER,
     LOG,
     LogIdentity,
-    decode_entry,
     digest_of,
     key_of,
     next_step,
     number_of,
+    unsealed,
 )
 from dws.protocol.effects import Purpose
 from dws.protocol.messages import encode
@@ -96,8 +96,10 @@ def _other_position(position: Position, items: list[Item]) -> EndRun | None:
             f"restored from a backup. {LOST_LOG_REMEDY}",
             error=True,
         )
-    if number_of(items[0]) == position.number and digest_of(items.pop(0).value) != position.digest:
-        return _other_entry(position.number)
+    if number_of(items[0]) == position.number:
+        # A damaged entry says nothing about this catalog. The next entry has the digest too.
+        if digest_of(value := items.pop(0).value) != position.digest and unsealed(value) is not None:
+            return _other_entry(position.number)
     return None
 
 
@@ -106,7 +108,8 @@ def _follow(position: Position, items: list[Item]) -> ReadResult | EndRun:
     for item in items:
         if number_of(item) != position.number + 1:
             return EndRun("this catalog is older than the oldest log entry: copying a newer one", copy=True)
-        entry = decode_entry(item.value)
+        if (entry := unsealed(item.value)) is None:
+            return EndRun(f"log entry {number_of(item)} in etcd is damaged: copying the catalog", copy=True)
         if entry.previous != position.digest:
             return _other_entry(position.number)
         steps.append(next_step(position, entry, item.value))

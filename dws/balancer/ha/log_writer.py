@@ -13,7 +13,7 @@ from typing import Final
 from msgspec import Struct
 
 from dws.balancer.core.effects import ApplyEntries, Transact
-from dws.balancer.ha.log import END, LEADER, end_at, key_of, next_step
+from dws.balancer.ha.log import END, LEADER, end_at, key_of, next_step, sealed
 from dws.protocol.effects import Effects, Purpose
 from dws.protocol.messages import encode
 from dws.stores.interface import Decision, LogEntry, LogStep, Position
@@ -104,7 +104,7 @@ class LogWriter:
             size_bytes += decision_bytes
         start = self._start
         entry = LogEntry(self._position.digest, start.cluster, start.epoch, start.nonce, decisions)
-        value = encode(entry)
+        value = sealed(entry)
         return _Group(next_step(self._position, entry, value), value)
 
     def answered(self, number: int, answer: Transacted, now: float) -> Effects | None:

@@ -18,12 +18,22 @@ from dws.balancer.ha.election import (
     LogSettings,
 )
 from dws.balancer.ha.followers import AWAY_S
-from dws.balancer.ha.log import ALIVE, CLUSTER, LEADER, LOG, FollowerStatus, decode_entry
+from dws.balancer.ha.log import (
+    ALIVE,
+    CLUSTER,
+    LEADER,
+    LOG,
+    FollowerStatus,
+    decode_entry,
+    key_of,
+    sealed,
+    unsealed,
+)
 from dws.balancer.ha.log_writer import AHEAD_MAX
 from dws.protocol.effects import Effects, Log
-from dws.protocol.messages import Error
+from dws.protocol.messages import Error, encode
 from dws.sim.environment.shared_store import Items
-from dws.stores.interface import Decision, LogStep, Position
+from dws.stores.interface import Decision, LogEntry, LogStep, Position
 from dws.stores.shared_log import Delete, Put, ReadRange, Transacted, Transaction
 
 STEP_S = 0.05
@@ -417,6 +427,27 @@ def test_log_that_diverges_from_the_catalog_is_refused() -> None:
     lab["b"].position = Position(lab["b"].position.log, lab["b"].position.number, b"another entry   ")
     left = restart(lab, "b")
     assert left.error and "differs from the entry in this catalog" in left.text
+
+
+def test_every_flipped_bit_of_a_log_entry_is_noticed() -> None:
+    value = sealed(entry := LogEntry(b"p", CLUSTER_ID, 1, 2, [decision(1)]))
+    assert unsealed(value) == unsealed(encode(entry)) == entry
+    for bit in range(8 * len(value)):
+        assert unsealed((int.from_bytes(value) ^ 1 << bit).to_bytes(len(value))) is None
+
+
+def test_only_a_follower_that_needs_a_damaged_log_entry_copies_the_catalog() -> None:
+    lab = Lab("a", "b", "c").led_by("a")
+    lab["c"].is_up = False
+    lab["a"].decide(1)
+    lab.run(0.5)
+    answer = lab.store.transact(Transaction(then=(ReadRange(key_of(2)),)))
+    assert answer is not None
+    lab.store.transact(Transaction(then=(Put(key_of(2), answer.found[0][0].value.replace(b"/1", b"/3")),)))
+    lab["c"].is_up = True
+    lab.run(6.0)
+    assert lab["b"].left is None
+    assert not lab["c"].decided and lab["c"].left is not None and lab["c"].left.copy
 
 
 def test_the_log_of_another_cluster_is_refused() -> None:
