@@ -32,6 +32,7 @@ from dws.runtime.processes import STANDARD_OUTPUT, Backoff, NodeProcess
 from dws.sdk.client import Client, connect
 from dws.sdk.inputs.file_scan import PlannedFile, scan_tree
 from dws.stores.atomic_files import retire, write_atomic
+from dws.stores.catalog.findings import finding
 from dws.stores.etcd import NO_PEERS
 from dws.stores.store_directory import CATALOG_NAME
 from dws.supervisor import balancer_catalogs, etcd_members
@@ -106,6 +107,8 @@ class Supervisor:
         self._say = say or (lambda line: None)
         self._lock_file: IO[str] | None = None
         self._nodes = NodeGroup(self._say, restarts=options.restart, address=self._address)
+        self._repairing: set[str] = set()
+        """The balancers that exited during startup with a damaged catalog. One restart may repair it."""
         # Protects the node processes: the watcher thread starts and reaps them while callers kill and stop.
         self._nodes_lock = threading.RLock()
         self._watcher: threading.Thread | None = None
@@ -326,7 +329,9 @@ class Supervisor:
         interrupts.check()
         for node in self._nodes:
             code = node.exit_code()
-            if code is not None and (code >= 0 or not self.options.restart):
+            if code and self.options.restart and node.name not in self._repairing and finding(node.data):
+                self._repairing.add(node.name)
+            elif code is not None and (code >= 0 or not self.options.restart):
                 raise DwsError(_failure(node, f"did not start: {exit_text(code)}"))
             self._nodes.tend(node, code)
 

@@ -5,6 +5,7 @@ import shutil
 import signal
 import socket
 import time
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -14,9 +15,12 @@ from dws import __version__
 from dws.errors import ConfigError, TryAgain
 from dws.protocol.messages import Ping
 from dws.runtime.processes import Backoff, NodeProcess
+from dws.stores.catalog.replay import replayed
+from dws.stores.catalog.shared_catalog_store import REPLACED_NAME, SharedLmdbCatalogStore
 from dws.supervisor import etcd_members
 from dws.supervisor.options import BALANCERS_APART, ClusterOptions
 from dws.supervisor.supervisor import Supervisor
+from tests.balancer.catalogs import hide
 from tests.launcher.wire import Wire
 from tests.ports import free_ports
 from tests.waiting import until
@@ -64,6 +68,29 @@ def test_cluster_keeps_its_pages_when_the_balancer_count_changes(
         cluster.kill("balancer")
         until(lambda: client.status().balancers[0].name != "balancer", "another one to lead")
         assert client.get("/5") == b"5"
+
+
+@pytest.mark.slow
+@needs_etcd
+def test_catalog_that_differs_despite_valid_checksums_is_replaced(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(etcd_members, "_free_ports", free_ports)
+    with Supervisor(options(tmp_path, 1)) as cluster, cluster.client(timeout_s=60.0) as client:
+        client.put({"/one": b"1"})
+    with Supervisor(three := options(tmp_path, 3)) as cluster:
+        cluster.wait_until_alive(60.0)
+    with closing(SharedLmdbCatalogStore(directory := tmp_path / "balancer")) as store:
+        with store.file.rows() as rows:
+            assert hide(catalog := replayed(rows), "/one", 0.0)
+            checkpoint = catalog.checkpoint()
+        store.awaits_checkpoints = True
+        store.write_checkpoint(checkpoint)
+    assert not (directory / REPLACED_NAME).exists()
+
+    with Supervisor(three) as cluster, cluster.client(timeout_s=60.0) as client:
+        until((directory / REPLACED_NAME).exists, "the catalog to be replaced")
+        assert client.get("/one") == b"1"
 
 
 def test_balancer_that_has_never_reached_etcd_replies_try_again(tmp_path: Path) -> None:
