@@ -141,6 +141,8 @@ def test_head_request_ignores_the_range_header() -> None:
         (sent(if_modified_since=DATE), 304),
         (sent(if_modified_since=AFTER), 304),
         (sent(if_modified_since=BEFORE), 200),
+        (sent(if_modified_since="Fri, 01 Jan 2100 00:00:00 GMT"), 200),
+        (sent(if_unmodified_since="Fri, 01 Jan 2100 00:00:00 GMT"), 200),
         # If-None-Match makes If-Modified-Since meaningless, either way
         (sent(if_none_match='"x"', if_modified_since=DATE), 200),
         (sent(if_none_match=TAG, if_modified_since=BEFORE), 304),

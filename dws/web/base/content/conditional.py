@@ -1,4 +1,4 @@
-"""Page representations, response headers, conditional requests and ranges (RFC 9110), as pure functions."""
+"""Page representations, response headers, conditional requests and ranges (RFC 9110), without I/O."""
 
 import codecs
 import re
@@ -6,6 +6,7 @@ from collections.abc import Collection, Mapping, Sequence
 from datetime import UTC, datetime
 from email.utils import formatdate
 from functools import lru_cache
+from time import time
 from typing import Final
 from zlib import crc32
 
@@ -14,6 +15,7 @@ from msgspec.structs import replace
 from werkzeug.datastructures import ETags
 from werkzeug.http import parse_date, parse_etags
 
+from dws.primitives.stored_times import is_misdated
 from dws.protocol.messages import Record
 from dws.sdk.inputs.content_types import is_text
 from dws.sdk.inputs.guessed_types import page_type
@@ -173,7 +175,10 @@ def _is_modified_since(rep: Representation, value: bytes) -> bool | None:
     if rep.modified is not None and field == http_date(rep.modified):
         return False  # clients usually send back Last-Modified unchanged
     modified, since = _modified(rep), parse_http_date(field)
-    return None if modified is None or since is None else modified > since
+    if modified is None or since is None:
+        return None
+    # A misdated value is later than every change, so it cannot show that the client's copy is current.
+    return None if modified <= since and is_misdated(since.timestamp(), time()) else modified > since
 
 
 def etag_matches_page(field: str, digest: str, *, weakly: bool) -> bool:
