@@ -12,6 +12,7 @@ from dws.backup.ancestry.standing import Standing, describe_dispute
 from dws.backup.archive import writable
 from dws.backup.base.manifest import Dispute, Position, Takeover
 from dws.backup.base.retention import Retention
+from dws.backup.create import _cautious_time
 from dws.protocol.limits import EXTRA_MAX_BYTES
 
 DAY_S = 86_400
@@ -113,3 +114,13 @@ def test_dispute_ends_after_a_week_of_backups_without_a_refusal(tmp_path, days, 
         name = archive.finish(*archive.write_manifest("ours", iter(())))
         archive.set_dispute(Dispute(name, time.time() - days * DAY_S, "h1", 3))
         assert bool(describe_dispute(archive)) == is_in_doubt
+
+
+@pytest.mark.parametrize(("days", "is_spared"), [(29, True), (31, False), (2000, True)])
+def test_clock_that_jumps_ahead_does_not_end_the_sparing(tmp_path, monkeypatch, days, is_spared):
+    with writable(tmp_path) as archive:
+        name, now = archive.finish(*archive.write_manifest("ours", iter(()))), time.time()
+        standing = Standing("target", takeover=Takeover(name, now))
+        monkeypatch.setattr(time, "time", lambda: now + days * DAY_S)
+        keep = standing.sparing(Retention(last=1), _cautious_time(archive))
+    assert (name in keep.kept([name, "newer"])) == is_spared

@@ -54,7 +54,7 @@ def test_a_full_store_is_pruned_without_a_lock_unless_a_writer_is_running(monkey
         raise StoreFull("full")
 
     store, key = MemoryStore(), KEY.write_key()
-    store.now = time.time() + 3600
+    store.now = time.time() + 86_400
     for data in (b"1", b"2"):
         back_up(store, {"/a": data})
     with writing(store, key):

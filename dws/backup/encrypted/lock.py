@@ -118,10 +118,11 @@ class WriterLock:
     def _rival(self) -> str:
         """Delete the abandoned locks. Return a description of another live holder, or ""."""
         locks = {it.name: it.modified for it in self._store.list(LOCKS) if is_object(it.name)}
+        has_store_time = self.name in locks  # this host's own clock may be behind the store's
         if (now := locks.pop(self.name, time.time() if self._only_prunes else None)) is None:
             return "the store does not list this process's lock"
         for name, modified in locks.items():
-            if now - modified < STALE_S and not is_misdated(modified, now):
+            if now - modified < STALE_S and not (has_store_time and is_misdated(modified, now)):
                 try:
                     holder = self._metadata.get(name, Holder)
                 except IntegrityError:
