@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from dws.auth.keys import ClientKey, ClusterKeys, RotatingKey, Secret
 from dws.errors import ConfigError, NotAllowed
-from dws.primitives.key_refusals import KeyRefusals, Reason
+from dws.primitives.key_refusals import MISDATED, KeyRefusals, Reason
 from dws.protocol.messages import Error
 from dws.protocol.roles import ADMIN, ALLOWED, NODE, ROLES, TAKES, admin_only_change
 from patterns.zeromq.curve import KeyPair, Secure, listen
@@ -47,6 +47,7 @@ class Keyring:
         self._allowed: dict[str, frozenset[type[Any]]] = {}
         self._suppressed: dict[str, float] = {}
         self.refusals = KeyRefusals(time.monotonic)
+        self.rotation_counters: dict[str, int] = {}
         self.key = RotatingKey(self._node_key)
         """The key with which this node connects to other nodes."""
         self._update_roles()
@@ -154,6 +155,7 @@ class Keyring:
         _log.info("%s has changed; reloaded the keys", self._path)
 
     def _update_roles(self) -> None:
+        self.rotation_counters[MISDATED] = int(self._keys.is_rotation_misdated(self._now()))
         valid = self._keys.valid(self._now())
         if valid != self._valid:
             self._roles = roles = self._keys.roles(self._now())

@@ -25,6 +25,7 @@ from blake3 import blake3
 from zmq.utils import z85
 
 from dws.errors import ConfigError, Refused
+from dws.primitives.stored_times import is_misdated
 from dws.protocol.roles import ADMIN, CLIENT_ROLES, NODE, ROLES
 from dws.stores.atomic_files import write_atomic
 from dws.stores.checked_files import TEXT, SourceFile
@@ -139,6 +140,13 @@ class ClusterKeys:
         new = Secret(urandom(_SECRET_BYTES), now + overlap / 2)
         before = (replace(secret, until=min(secret.until, now + overlap)) for secret in self.valid(now))
         return type(self)(self.identity, (new, *before))
+
+    def is_rotation_misdated(self, now: datetime) -> bool:
+        """Return True if an old secret is still valid because the last rotation lies in the future."""
+        # The new secret comes into use halfway between the rotation and the end of the previous secret.
+        middle = self.secrets[0].used_from.timestamp()
+        ends = (it.until.timestamp() for it in self.secrets[1:2])
+        return any(middle <= end and is_misdated(2 * middle - end, now.timestamp()) for end in ends)
 
     def valid(self, now: datetime) -> list[Secret]:
         return [secret for secret in self.secrets if now < secret.until]

@@ -9,7 +9,7 @@ from typing import Final
 import zmq
 
 from dws.auth.keyring import keyring_of
-from dws.primitives.key_refusals import GROUP, Reason
+from dws.primitives.key_refusals import GROUP, ROTATION_GROUP, Reason
 from dws.protocol.addresses import is_loopback
 from patterns.zeromq.curve import Secure
 from patterns.zeromq.handshake import ForeignKeyMonitor
@@ -33,8 +33,9 @@ class SocketSecurity:
 
     @property
     def counters(self) -> dict[str, Mapping[str, int]]:
-        """The counts of connections that failed authentication, as a group for the node's metrics."""
-        return {GROUP: self.keyring.refusals} if self.keyring is not None else {}
+        """The failed authentications and the state of the key rotation, as groups for the node's metrics."""
+        keyring = self.keyring
+        return {GROUP: keyring.refusals, ROTATION_GROUP: keyring.rotation_counters} if keyring else {}
 
     @property
     def connecting(self) -> Secure | None:

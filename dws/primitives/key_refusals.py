@@ -10,6 +10,9 @@ from typing import Final
 
 #: The name under which a node adds these counts to its counters.
 GROUP: Final = "refused key:"
+#: The group and name of a counter that is 1 if a node's key file has a rotation that lies in the future.
+ROTATION_GROUP: Final = "key rotation"
+MISDATED: Final = "misdated"
 #: A count is dropped this long after its last refusal. A refused peer retries several times a second.
 RECENT_S: Final = 5.0
 #: The maximum number of counts. A new count evicts the one whose last refusal is oldest.

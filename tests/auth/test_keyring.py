@@ -11,6 +11,7 @@ import pytest
 from dws.auth.keyring import ALL, NODES, Keyring
 from dws.auth.keys import ClusterKeys
 from dws.errors import ConfigError
+from dws.primitives.key_refusals import MISDATED
 from dws.protocol.messages import Drain, Error, Fetch, Status, Sums, Unstage
 from dws.protocol.roles import CLIENT_ROLES, NODE
 
@@ -145,3 +146,15 @@ def test_refusals_are_counted_by_reason_and_address(
         f"expired client key from {HERE}": 1,
         f"unknown key from {HERE}": 1,
     }
+
+
+@pytest.mark.parametrize("overlap", [0 * DAY, DAY, 366 * DAY])
+def test_misdated_rotation_is_reported_until_the_next_one(
+    tmp_path: Path, keys: ClusterKeys, clock: Clock, overlap: timedelta
+) -> None:
+    keyring = Keyring(tmp_path / "keys", clock)
+    for days_ahead in (0, 2000, 0):
+        keyring.replace(keyring.keys.rotated(NOW + days_ahead * DAY, overlap))
+        keyring.refresh()
+        assert keyring.rotation_counters == {MISDATED: bool(days_ahead)}
+    assert len(keyring.keys.valid(NOW + overlap)) == 1

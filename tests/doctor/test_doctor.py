@@ -497,6 +497,10 @@ def test_repeatedly_refused_keys_are_reported(counter: str, count: int, level: s
     assert found(status(), s2=ServerProbe(counters=counters)) == expected
 
 
+def test_misdated_key_rotation_is_a_problem() -> None:
+    assert found(status(counters={"key rotation misdated": 1})) == [("problem", "key-rotation", "cluster")]
+
+
 def test_the_address_is_not_blamed_while_node_keys_are_refused() -> None:
     absent = [server(number, "dead", incarnation=0) for number in (1, 2)]
     told = status(*absent, counters={"refused key: expired node key from 192.0.2.1": 9})

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from dws.doctor.rules.findings import Finding, Observations, notice, problem
-from dws.primitives.key_refusals import Reason, refusals_in
+from dws.primitives.key_refusals import MISDATED, ROTATION_GROUP, Reason, refusals_in
 
 #: Fewer refusals in a row are normal: a node may try its previous key once before it switches.
 REFUSALS_MIN: Final = 3
@@ -37,7 +37,10 @@ _EXPLANATIONS: Final = {
 
 
 def key_findings(seen: Observations) -> Iterator[Finding]:
-    """Yield a finding for each reason why the balancer or web servers keep rejecting a peer's key."""
+    """Yield a finding for a misdated rotation, and for each reason why nodes keep rejecting a peer's key."""
+    if seen.later.counters.get(f"{ROTATION_GROUP} {MISDATED}"):
+        text = "the last key rotation is dated in the future, so the old keys stay valid"
+        yield problem("key-rotation", "cluster", text, "check the hosts' clocks, then run `dws keys rotate`")
     nodes: dict[Reason, set[str]] = defaultdict(set)
     addresses: dict[Reason, set[str]] = defaultdict(set)
     for node, reason, address in _repeated_refusals(seen):
