@@ -8,6 +8,8 @@ from typing import Final
 
 #: The clocks of two hosts may differ by this much. A smaller error causes a delay of at most its own size.
 CLOCK_SKEW_S: Final = 3600.0
+#: A larger jump ahead is more likely a wrong clock than a downtime.
+DOWNTIME_MAX_S: Final = 180 * 86_400
 
 
 def is_misdated(at: float, now: float, period_s: float = 0.0) -> bool:

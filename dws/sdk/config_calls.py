@@ -14,7 +14,6 @@ from msgspec.structs import replace
 
 from dws.access.visibility import Visibility, published_at, visibility
 from dws.errors import BadName, BadRequest, ConfigError, Conflict, ErrorReason, NotConfigured, Refused
-from dws.primitives.stored_times import is_misdated
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import ABSENT, ANY, FolderUsage, Versions, View
 from dws.protocol.names import AUDIT_PREFIX, IMPORT_LEDGERS, KEY_USE_PREFIX, S3_BUCKETS, checked_site
@@ -239,9 +238,6 @@ class ConfigCalls(ClientCalls):
             await self._change(root, version, by, audit.BUCKET_REMOVAL_ACTION, name)
             return info
         bucket = before.get(name) or Bucket(name)
-        # A removal ends only the grants that were issued before its time.
-        if is_misdated(bucket.created_at, now) and (await self.status()).clock:
-            raise Refused(f"cannot remove the bucket {name!r} while the clock is behind; see `dws doctor`")
         removed = replace(bucket.with_visibility(False if bucket.public is False else None), removed_at=now)
         removed = bucket_history.after_removal(removed, before, now)
         changes: list[tuple[Setting, int]] = [(removed if by_owner else removed.retired(), version)]

@@ -13,6 +13,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from dws.primitives.stored_times import DOWNTIME_MAX_S
 from dws.stores.interface import SavedTime
 
 #: Two times agree if they differ by at most this much.
@@ -28,6 +29,8 @@ _HOLD_SHARE: Final = 0.1
 #: All running web servers send a heartbeat within this time of each other.
 _WITNESS_S: Final = 10.0
 _ABANDONED_MAX: Final = 16
+#: A client's clock may be off by this much, which covers every wrong time zone.
+_CLIENT_SKEW_S: Final = 2 * 86_400
 
 
 class _Offsets(Struct):
@@ -161,6 +164,11 @@ class Clock:
         earliest = now + min(offsets.trusted_s, self._median_s if self._is_disputed else offsets.shown_s)
         latest = now + max(offsets.later_s, offsets.trusted_s)
         return earliest if self.is_checked else min(earliest, self._saved.trusted), latest
+
+    def is_plausible(self, at: float, now: float) -> bool:
+        """Return False if the Unix time `at` is too far from the present to date an irreversible change."""
+        trusted, (_, latest) = now + self._offsets.trusted_s, self.bounds(now)
+        return trusted - _CLIENT_SKEW_S <= at <= min(latest + _CLIENT_SKEW_S, trusted + DOWNTIME_MAX_S)
 
     def corrected(self, future: float) -> float:
         """Return the latest true time at which a clock that was ahead can have shown the time `future`."""

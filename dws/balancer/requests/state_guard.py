@@ -13,7 +13,8 @@ from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.tables import DamagedCatalog
 from dws.balancer.requests.batch import Batch
 from dws.balancer.requests.losses import Losses
-from dws.errors import DwsError, NotAllowed
+from dws.errors import DwsError, NotAllowed, Refused
+from dws.primitives.stored_times import CLOCK_SKEW_S
 from dws.protocol.extras import unpack_extra
 from dws.protocol.messages import Action, Error, ObjectLock
 from dws.protocol.names import AUDIT_PREFIX, MULTIPART_PARTS
@@ -43,6 +44,9 @@ class StateGuard:
                 check_key_ids(keys, self._tenants.config.keys)
             for name in self._removed_buckets(batch):
                 self._check_removable(name)
+            if self._clock.is_checked:
+                self._check_default_locks(batch, now)
+                self._check_removal_times(batch, now)
         except DamagedCatalog:
             raise
         except DwsError as refusal:
@@ -72,6 +76,25 @@ class StateGuard:
             if bucket and (reason := lock_refusal(bucket, lock, self._clock.wall(now))):
                 raise NotAllowed(f"permission denied: cannot lock {name:.300} with the write role: {reason}")
 
+    def _check_default_locks(self, batch: Batch, now: float) -> None:
+        """Refuse to start a default retention that may end years late, because nothing can shorten it."""
+        if self._clock.is_plausible(self._clock.bounds(now)[1], now):
+            return
+        for name, page in batch.pages.items():
+            default = self._tenants.policy_of(folder_of(name)).object_lock
+            if default and default.mode and not (page.lock and page.lock.mode):
+                raise Refused(f"cannot date the default lock of {name:.300}: {self._clock.warning(now)}")
+
+    def _check_removal_times(self, batch: Batch, now: float) -> None:
+        """Refuse a bucket's removal with a wrong time, because that time decides which grants end."""
+        for page, extra in _extras_below(BUCKETS, batch):
+            bucket = bucket_in(page.removeprefix(BUCKETS), extra)
+            if (at := bucket.removed_at) and _is_removal(batch) and not self._clock.is_plausible(at, now):
+                error_s = at - self._clock.wall(now)
+                cause = f"the client's clock is off by {error_s:+,.0f} s"
+                cause = self._clock.warning(now) if abs(error_s) < CLOCK_SKEW_S else cause
+                raise Refused(f"cannot remove the bucket {bucket.name!r} until the clocks are right: {cause}")
+
     def _removed_buckets(self, batch: Batch) -> Iterator[str]:
         """Yield the buckets that a batch removes. Restoring the record of an earlier removal removes none."""
         for page, extra in _extras_below(BUCKETS, batch):
@@ -79,8 +102,7 @@ class StateGuard:
             if (stored := self._tenants.buckets.get(bucket.name)) is not None:
                 is_new = stored.removed_at != bucket.removed_at
             else:
-                actions = (entry.get("action") for _, entry in _extras_below(AUDIT_PREFIX, batch))
-                is_new = BUCKET_REMOVAL_ACTION in actions
+                is_new = _is_removal(batch)
             if bucket.removed_at and is_new:
                 yield bucket.name
 
@@ -101,6 +123,10 @@ def _limited_locks(batch: Batch) -> Iterator[tuple[str, ObjectLock]]:
     if not batch.is_from_admin:
         yield from ((page.name, page.lock) for page in batch.pages.values() if page.lock)
         yield from ((step.name, step.lock) for step in batch.steps if step.action is Action.RETAIN)
+
+
+def _is_removal(batch: Batch) -> bool:
+    return any(it.get("action") == BUCKET_REMOVAL_ACTION for _, it in _extras_below(AUDIT_PREFIX, batch))
 
 
 def _keys_in(batch: Batch) -> list[AccessKey]:

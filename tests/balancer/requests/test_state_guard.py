@@ -156,3 +156,30 @@ def test_record_of_an_earlier_removal_can_be_restored_and_changed_in_a_folder_wi
     assert Write(bucket, removed, action="restore").finish() == OK
     assert Write(bucket, replace(removed, public=False)).finish() == OK
     assert "not empty" in Write(bucket, replace(removed, removed_at=6.0)).finish()
+
+
+@pytest.mark.parametrize(
+    ("cluster_days", "client_days", "result"),
+    [
+        (0, -1.1, OK), (0, 1.1, OK), (0.1, -1, OK), (90, 90, OK), (365, 0, OK), (-365, 0, OK),
+        (0, -3, "client's clock is off by -"), (0, 3, "client's clock is off by +"),
+        (365, 365, "jumped ahead"), (-365, -365, "jumped back"),
+    ],
+)  # fmt: skip
+def test_bucket_removal_tolerates_skew_and_downtime_but_no_wrong_date(
+    cluster_days: float, client_days: float, result: str
+) -> None:
+    bucket = BucketDesk()
+    removed = Bucket("b", removed_at=bucket.wall + client_days * 24 * HOUR_S)
+    bucket.restart(cluster_days * 24 * HOUR_S)
+    assert result in Write(bucket, removed, action="bucket rm").finish()
+
+
+def test_default_lock_is_refused_only_while_the_clock_is_far_ahead() -> None:
+    bucket = BucketDesk(versioning=ENABLED, object_lock=LockSettings(COMPLIANCE, HOUR_S))
+    bucket.restart(YEAR_S)
+    assert "clock_hold_s=0" in Write(bucket, A).finish()
+    assert Write(bucket, "/other/a").finish() == OK
+    for jump_s in (-YEAR_S, YEAR_S / 4):
+        bucket.restart(jump_s)
+        assert Write(bucket, A).finish() == OK
