@@ -20,7 +20,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from msgspec.structs import replace
 
 from dws.errors import IntegrityError, OverBound, Refused
-from dws.primitives.stored_times import credible
+from dws.primitives.stored_times import DOWNTIME_MAX_S, credible, is_misdated
 from dws.protocol.limits import MIB
 from dws.protocol.names import LOCKS, RELEASES_FOLDER
 
@@ -323,7 +323,11 @@ class SiteState(Struct, frozen=True):
         # Previews are counted separately, so that they never push out a release needed for a rollback.
         previews = [each for each in self.releases if not (each.shown_at or each.preview_name)][-self.keep :]
         previews += [each for each in self.releases if each.preview_name and not each.shown_at]
-        retired = [replace(each, is_retired=True) for each in self.in_grace(now) if each not in shown]
+        # If the time has jumped since the previous deploy, a grace period must have ended by both clocks.
+        recent = (each.made_at for each in self.releases[-2:])
+        times = [now, *(at for at in recent if is_misdated(at, now) or is_misdated(now, at, DOWNTIME_MAX_S))]
+        in_grace = {each.number: each for at in times for each in self.in_grace(at)}
+        retired = [replace(each, is_retired=True) for each in in_grace.values() if each not in shown]
         staying = sorted(shown + previews + retired[:RETIRED_MAX], key=lambda each: each.number)
         return replace(self, releases=tuple(staying))
 

@@ -1,9 +1,13 @@
 """The rule for times that a wrong clock has stored, and the decisions that follow it."""
 
+import asyncio
+from datetime import UTC, datetime
 from random import Random
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from dws.errors import ConfigError
 from dws.primitives.stored_times import CLOCK_SKEW_S, credible
 from dws.protocol.messages import TRAFFIC_ROWS_MAX, TrafficQuery
 from dws.protocol.releases import Release, SiteState
@@ -12,8 +16,10 @@ from dws.tenancy.history import HistoryPolicy
 from dws.tenancy.orders import CLAIM_S, Order
 from dws.tenancy.preview_budget import NAMES_PER_WEEK, WEEK_S, PreviewBudget
 from dws.tenancy.records import HostCertificate
+from dws.web.base.auth import timestamps
 from dws.web.certificates.issuance import Applicant, Issuance, OrderFailed, needs_order
 from dws.web.certificates.renewal import REVIEW_RETRY_S, ReviewSchedule
+from dws.web.server import server
 from dws.webserver.traffic_history import TrafficHistory
 
 NOW, YEARS_S = 1_800_000_000, 5 * 365 * 86_400
@@ -99,3 +105,39 @@ def test_request_with_a_wrong_clock_does_not_erase_the_traffic_history(error_s):
         history.add("/shop/", 1, 0)
     history.now = NOW
     assert history.answer(TrafficQuery("/shop/", [])).totals[0][1] >= TRAFFIC_ROWS_MAX - 1
+
+
+@pytest.mark.parametrize("error_s", [YEARS_S, -YEARS_S])
+def test_deploy_with_a_wrong_clock_prunes_no_release_in_its_grace_period(error_s):
+    state = SiteState(keep=1)
+    for at in (NOW, NOW + 1, NOW + error_s, NOW + 2):
+        state = state.deployed(Release(0, b"%d" % at, str(at), at), at)
+    assert state.release(1) in state.in_grace(NOW + 3)
+    later = NOW + WEEK_S
+    assert [it.number for it in state.deployed(Release(0, b"z", "z", later), later).releases] == [4, 5]
+
+
+def test_rejected_certificate_files_are_read_again_although_they_have_not_changed(monkeypatch):
+    monkeypatch.setattr(server, "time", clock := Mock())
+    files, used, expiry = Mock(), [], datetime(9000, 1, 1, tzinfo=UTC)
+    files.load.side_effect = [("old", expiry), ConfigError("not valid yet"), ("new", expiry)]
+    reloader = server._CertificateReloader(files, [], used.append, Mock())
+    files.stamp.return_value = "renewed"
+    for now, context in ((0, "old"), (599, "old"), (600, "new"), (WEEK_S, "new")):
+        clock.monotonic.return_value = now
+        reloader.tick()
+        assert used[-1] == context
+
+
+def test_misdated_use_of_a_key_does_not_stop_later_uses_from_being_recorded(monkeypatch):
+    monkeypatch.setattr(timestamps, "time", clock := Mock())
+    stamps = timestamps.Timestamps(client := AsyncMock())
+
+    async def use_key():
+        for elapsed_s, wall in ((0, NOW + YEARS_S), (1, NOW + 1), (600, NOW + 600)):
+            clock.monotonic.return_value, clock.time.return_value = elapsed_s, wall
+            stamps.touch("key", "a use")
+            await asyncio.sleep(0)
+
+    asyncio.run(use_key())
+    assert [it.kwargs["modified"]["key"] for it in client.put.call_args_list] == [NOW + YEARS_S, NOW + 600]
