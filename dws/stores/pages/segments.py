@@ -300,8 +300,9 @@ class Segments(SegmentReader):
     def draft(self, *, rotate: bool = False) -> Draft:
         """Start building the next commit. With `rotate`, it goes to a new segment even if it would fit."""
         if self._descriptor >= 0:
-            status = os.fstat(self._descriptor)
-            if not status.st_nlink or status.st_size < self.end.offset:
+            # After a stat, Linux updates the file's time with the next write, which slows its sync.
+            is_short = os.lseek(self._descriptor, 0, os.SEEK_END) < self.end.offset
+            if is_short or not os.access(self._path, os.F_OK):
                 self.damaged.add(self.end.segment)
                 self._close_segment()
                 rotate = True
