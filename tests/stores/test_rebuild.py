@@ -19,7 +19,7 @@ from dws.stores.pages.consistency_check import look, walk
 from dws.stores.pages.lifecycle import StoreLifecycle, Walk
 from dws.stores.pages.page_store import LmdbPageStore
 from dws.stores.pages.page_tables import IndexDamaged, inline_key, record_key
-from dws.stores.pages.segment_scan import read_content, stored_pages
+from dws.stores.pages.segment_scan import StoredPage, _sorted_statements, read_content
 from tests.stores.earlier_stores import ARCHIVES, PAGES, SELF_DESCRIBING, WITH_FRAGMENTS, unpack
 from tests.stores.interruptions import failing
 from tests.stores.pages import (
@@ -61,6 +61,12 @@ def settle(store: LmdbPageStore) -> Pages:
         store.commit([SetAside([Damaged(it.name, it.version, 0, "") for it in whole_manifest(store, 100)])])
         assert any(store.rest() is None for _ in range(1000))
     return {(it.name, it.version): store.get(it.name, it.version) for it in whole_manifest(store, 100)}
+
+
+def stored_pages(path: Path) -> list[StoredPage]:
+    """Return the undeleted pages that the segments alone describe."""
+    last = {it.key: it for it in _sorted_statements(path, None)}
+    return [StoredPage(it.record, it.extent) for it in last.values() if it.record]
 
 
 def described(path: Path) -> Pages:

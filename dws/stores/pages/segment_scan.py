@@ -92,16 +92,6 @@ def read_content(store: Path, record: Record, location: bytes) -> bytes | None:
     return data if has_digest(data, record) else None
 
 
-def stored_pages(store: Path, *, scratch: Path | None = None) -> Iterator[StoredPage]:
-    """Yield the undeleted pages that the segments describe, in key order. Sorts on disk, in `scratch`."""
-    for _, group in groupby(_sorted_statements(store, scratch), attrgetter("key")):
-        statements = list(group)
-        last = statements[-1]
-        described = next((each for each in reversed(statements) if each.record), last)
-        if (record := described.record) and not last.is_deleted:
-            yield StoredPage(record, described.digests if record.size > INLINE_MAX_BYTES else last.extent)
-
-
 def all_statements(store: Path, scratch: Path | None = None) -> Sorter[PageLocation]:
     """Return what the frames and the remains of the index say, by page and from the oldest to the newest."""
     statements = _sorted_statements(store, scratch)
