@@ -1,4 +1,4 @@
-"""The output folder of a salvage. Only verified files appear in it, and none replaces an existing file."""
+"""The output folder of a salvage. A file appears once its digest matches, and replaces no other file."""
 
 import errno
 import os
@@ -62,7 +62,7 @@ class Folder:
                         if name != file.name:
                             return None
                         continue  # An earlier run may have saved it under a substitute.
-                    self._part.rename(self._path_of(name, makes_parents=True))
+                    os.rename(self._part, self._path_of(name, makes_parents=True))
                 elif not _holds(path, file):
                     reason = "another file has that name"
                     continue

@@ -21,7 +21,7 @@ from dws.salvage.folder import OWN, File, Folder
 from dws.salvage.sources import Sources
 from dws.stores.catalog.archive import Archive
 from dws.stores.catalog.repair import restore_archive
-from dws.stores.pages.page_files import page_path
+from dws.stores.pages.page_files import FILE_NAME, page_path
 from dws.stores.pages.page_layout import read_range
 from dws.stores.pages.page_reader import RESOURCE_ERRORS
 from dws.stores.pages.page_tables import inline_key, record_key, record_key_of
@@ -108,7 +108,7 @@ class Inventory:
         return head
 
     def _has_content(self, origin: int) -> bool:
-        return any(self._execute(f"{_FILES} AND key IN (SELECT key FROM places) LIMIT 1", (origin,)))
+        return any(any(self.copies(File(*row))) for row in self._execute(_FILES, (origin,)))
 
     def _add(self, origin: int, record: Record) -> None:
         key = inline_key(record_key(record.name, record.version))
@@ -144,6 +144,12 @@ class Inventory:
             if content := b"".join(next(self.copies(file))):
                 self._folder.note("unnamed", f"{file.name[1:]} has lost its name, and cannot be verified")
                 yield file._replace(digest=blake3(content).digest())
+        self._execute("CREATE INDEX named_keys ON pages (key)")
+        for path in (it for store in self._stores for part in store.glob("pages/*") for it in part.glob("*")):
+            if parts := FILE_NAME.fullmatch(path.name):
+                query = "SELECT 1 FROM pages WHERE key = :key UNION SELECT 1 FROM places WHERE key = :key"
+                if not any(self._execute(query, {"key": bytes.fromhex(parts["version"] + parts["page"])})):
+                    self._folder.note("unnamed", f"{path} holds a large file without a name; copy it by hand")
 
     def copies(self, file: File) -> Iterator[Iterator[bytes]]:
         """Yield the unverified content of each copy of a file, in pieces."""

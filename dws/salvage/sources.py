@@ -21,7 +21,7 @@ class Sources:
         nodes = [data, *inner, *disks, *_listed_disks(host, warn)]
         aside = [it for node in nodes for it in sorted(node.glob(f"{ASIDE_NAME}/*"))]
         self.directories = list(dict.fromkeys(map(Path.resolve, [*nodes, *aside])))
-        self.stores = [it for it in self.directories if _has(it, STORE_NAME, SEGMENTS_NAME)]
+        self.stores = [it for it in self.directories if _has(it, STORE_NAME, SEGMENTS_NAME, "pages/00")]
         # A balancer that has lost its catalog file may still have the archive.
         self.catalogs = [
             it for it in self.directories if _has(it, CATALOG_NAME) or it == host.balancer.resolve()

@@ -106,6 +106,14 @@ def test_bare_web_server_yields_an_uncertain_result(data, out):
     assert files_in(out)[name] == content
 
 
+def test_large_files_that_no_index_names_are_found_or_reported(data, out):
+    earlier.unpack(earlier.ARCHIVES[0], data)
+    for index in data.glob("*/store.mdb"):
+        index.unlink()
+    assert salvage(data / "web-1", out)["unnamed"] == 2
+    assert salvage(data, out)["missing"] and files_in(out).keys() == {"/in-a-file.txt", "/in-chunks.txt"}
+
+
 @pytest.mark.parametrize("fault", ["truncated", "overwritten", "bit"])
 def test_damaged_lmdb_files_cost_no_file(fault, data, out, seed):
     earlier.unpack(earlier.WITH_HISTORY, data)
