@@ -37,7 +37,7 @@ SHELLS = (
     "patterns.zeromq", "patterns.easy", "patterns.demos", "patterns.bench",
     "dws.stores", "dws.settings", "dws.auth", "dws.runtime", "dws.sdk", "dws.web", "dws.nodes", "dws.deploy",
     "dws.supervisor", "dws.apps", "dws.filesystem", "dws.backup", "dws.host", "dws.cli", "dws.bulk",
-    "dws.doctor", "dws.compatibility", "dws.salvage",
+    "dws.doctor", "dws.compatibility",
 )  # fmt: skip
 #: What lies in a shell's room and is pure: what the machines know of disks, and the machine of the job queue.
 PURE_IN_SHELLS = (
@@ -66,8 +66,8 @@ ROOMS = (
     ("stores.catalog", "recording", "settings", "sdk", "web.server"), ("bulk",), ("sdk.client",),
     ("sim", "nodes", "deploy", "supervisor", "web.certificates"),
     ("web.base", "apps", "host"),
-    ("web.sites", "web.s3", "backup"), ("doctor", "backup.importing", "salvage"),
-    ("web.console", "filesystem"), ("web.gateway",), ("cli",), ("compatibility",),
+    ("web.sites", "web.s3", "backup"), ("doctor", "backup.importing"), ("web.console", "filesystem"),
+    ("web.gateway",), ("cli",), ("compatibility",),
 )  # fmt: skip
 #: The clients join the calls of `sdk` and of `bulk`, so they are a layer above both.
 CLIENTS = dict.fromkeys(("dws.sdk.client", "dws.sdk.async_client", "dws.sdk.all_calls"), "dws.sdk.client")

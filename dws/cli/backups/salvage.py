@@ -41,7 +41,7 @@ def salvage(session: Session, /, source: Path, to: Path, disks: tuple[Path, ...]
     The exit code is 1 if files are missing or the result is uncertain. A report in FOLDER/_dws has the
     details. To add missing files, salvage another host into the same folder.
     """
-    from dws.salvage.export import salvage_files  # imported late, so that `--help` does not load msgspec
+    from dws.backup.salvage.export import salvage_files  # imported late, to keep msgspec out of `--help`
 
     with ProgressBar("find the stores") as bar:
         folder = salvage_files(source, disks, to, bar)

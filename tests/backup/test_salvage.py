@@ -11,9 +11,9 @@ import pytest
 from blake3 import blake3
 from msgspec.structs import replace
 
+from dws.backup.salvage import catalogs
 from dws.cli import exits
 from dws.protocol import releases
-from dws.salvage import catalogs
 from dws.stores.catalog import freshness
 from dws.stores.catalog.catalog_reader import CatalogReader
 from dws.stores.catalog.catalog_store import LmdbCatalogStore

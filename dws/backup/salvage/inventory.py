@@ -12,13 +12,13 @@ from typing import Final
 import lmdb
 from blake3 import blake3
 
+from dws.backup.salvage.catalogs import Head, read_catalog
+from dws.backup.salvage.folder import OWN, File, Folder
+from dws.backup.salvage.sources import Sources
 from dws.errors import DwsError, IntegrityError
 from dws.protocol.limits import INLINE_MAX_BYTES, MIB
 from dws.protocol.messages import Record
 from dws.protocol.namespace import Kind, kind_of
-from dws.salvage.catalogs import Head, read_catalog
-from dws.salvage.folder import OWN, File, Folder
-from dws.salvage.sources import Sources
 from dws.stores.catalog.archive import Archive
 from dws.stores.catalog.repair import restore_archive
 from dws.stores.pages.page_files import FILE_NAME, page_path

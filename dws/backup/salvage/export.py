@@ -8,6 +8,9 @@ from pathlib import Path
 from dws.access.basic_auth import states_above
 from dws.backup.base.reporter import Reporter
 from dws.backup.encrypted.scratch import scratch_database
+from dws.backup.salvage.folder import OWN, File, Folder, opened_folder
+from dws.backup.salvage.inventory import Inventory
+from dws.backup.salvage.sources import Sources
 from dws.errors import IntegrityError, Refused
 from dws.protocol.names import site_of
 from dws.protocol.namespace import OBJECTS, Kind, kind_of
@@ -20,9 +23,6 @@ from dws.protocol.releases import (
     read_state,
     state_name,
 )
-from dws.salvage.folder import OWN, File, Folder, opened_folder
-from dws.salvage.inventory import Inventory
-from dws.salvage.sources import Sources
 
 
 def salvage_files(data: Path, disks: Sequence[Path], target: Path, reporter: Reporter) -> Folder:
