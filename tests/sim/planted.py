@@ -109,6 +109,7 @@ PLANTED = {
         old="and _pair(one, other) in self.blocked",
         new="and False",
         scenario="torn",
+        first_seed=11,
     ),
     "stale-job": Planted(
         description="A web server accepts a job twice or out of order.",
@@ -234,7 +235,7 @@ def main(check: str) -> None:
         result = run(seed, options, prepare=scenario.prepare)
         if result.kind != OK:
             print(f"seed {seed}: {result.kind}: {result.text}")
-            assert (result.rule or result.kind) == check.partition("/")[0], "another check found the bug first"
+            assert (result.rule or result.kind) == check.split("/")[0], "another check found the bug first"
             assert run(seed, options, prepare=scenario.prepare) == result, "the replay differs"
             return
     sys.exit(f"{SEEDS_MAX} seeds did not find this bug: {planted.description}")

@@ -82,7 +82,8 @@ def test_catalog_that_differs_despite_valid_checksums_is_replaced(
         cluster.wait_until_alive(60.0)
     with closing(SharedLmdbCatalogStore(directory := tmp_path / "balancer")) as store:
         with store.file.rows() as rows:
-            assert hide(catalog := replayed(rows), "/one", 0.0)
+            catalog = replayed(rows)
+            assert hide(catalog, "/one", 0.0)
             checkpoint = catalog.checkpoint()
         store.awaits_checkpoints = True
         store.write_checkpoint(checkpoint)
