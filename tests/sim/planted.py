@@ -219,7 +219,7 @@ class _Finder(importlib.abc.MetaPathFinder):
 
 def main(check: str) -> None:
     """Plant a bug, and assert that the first failing seed fails `check` and is reproducible."""
-    planted = PLANTED[check]
+    planted, rule = PLANTED[check], check.partition("/")[0]
     sys.meta_path.insert(0, _Finder(planted))
     gc.set_threshold(20_000)  # as in `dws sim fuzz`
 
@@ -235,7 +235,7 @@ def main(check: str) -> None:
         result = run(seed, options, prepare=scenario.prepare)
         if result.kind != OK:
             print(f"seed {seed}: {result.kind}: {result.text}")
-            assert (result.rule or result.kind) == check.split("/")[0], "another check found the bug first"
+            assert (result.rule or result.kind) == rule, "another check found the bug first"
             assert run(seed, options, prepare=scenario.prepare) == result, "the replay differs"
             return
     sys.exit(f"{SEEDS_MAX} seeds did not find this bug: {planted.description}")
