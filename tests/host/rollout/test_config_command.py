@@ -144,7 +144,7 @@ def test_gateway_is_replaced_without_a_failed_visit(hosts: HostCluster, tmp_path
 @pytest.mark.release
 def test_lone_host_serves_while_its_balancer_and_web_server_restart(hosts: HostCluster) -> None:
     publish_site(host := hosts.new().start())
-    for change in ("repair_after_s=600", "scrub_every_s=2d", "period_s=40 hostname=new.test"):
+    for change in ("repair_after_s=600", "walk_s=6", "period_s=40 hostname=new.test"):
         with visitors(host):
             config(host, "set", *change.split())
 

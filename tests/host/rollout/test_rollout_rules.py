@@ -163,7 +163,8 @@ def test_private_prefix_survives_a_fallback_and_is_reported_where_it_is_missing(
     ("key", "roles"),
     [
         (KEY, ["balancer"]),
-        ("config.scrub_every_s", ["webserver"]),
+        ("config.walk_s", ["webserver"]),
+        ("config.scrub_every_s", ["balancer", "webserver"]),
         ("config.period_s", ["balancer", "webserver"]),
         ("serve.hostname", ["gateway"]),
         ("config.last_known_s", []),
