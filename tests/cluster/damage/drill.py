@@ -16,14 +16,14 @@ import sys
 import tempfile
 import time
 import traceback
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
 from random import Random
 
 from tests.cluster.damage.checks import Checks
 from tests.cluster.damage.contents import Contents
-from tests.cluster.damage.faults import FAULTS, draw_file, inject, kind_of
+from tests.cluster.damage.faults import FAULTS, blocks_in_use, draw_file, inject, kind_of
 from tests.cluster.troubles.visitors import Findings, Visitors
 from tests.launcher.hosts import HostCluster
 from tests.waiting import WITHIN_S, until
@@ -53,16 +53,24 @@ class Stage(HostCluster):
         self.contents.fill()
 
 
+def original_of(file: Path) -> Path | None:
+    """Return the file of which this one is the second copy. Only its loss shows that the copy works again."""
+    if file.parent.name == "archive":
+        return file.parent.with_name("catalog.mdb")
+    return file.with_suffix("") if file.suffix == ".copy" else None
+
+
 class Round:
     """One fault, from the writes before it until the cluster is whole again."""
 
-    def __init__(self, stage: Stage, options: argparse.Namespace, number: int) -> None:
+    def __init__(self, stage: Stage, number: int, options: argparse.Namespace) -> None:
         self._stage, self._options, self._number = stage, options, number
         self._host = stage.hosts[self._rng("host").choice(options.host or range(1, options.hosts + 1)) - 1]
         self._state = self._rng("state").choice(options.state)
         self._fault = self._rng("fault").choice(options.fault)
         self._kind, self._step = options.file, "before the fault"
         self._description = "no such file"
+        self._original: Path | None = None
         self.checks = Checks(stage, stage.contents, options.patience)
 
     def run(self) -> bool:
@@ -110,6 +118,7 @@ class Round:
         except FileNotFoundError:
             return False
         self._kind = kind_of(file, directory)
+        self._original = None if checks.stray else original_of(file)
         checks.healthy = checks.find_copies()
         hit = {it.version for it in before - checks.healthy}
         checks.destroyed = hit if self._options.hosts == 1 else set()
@@ -121,10 +130,13 @@ class Round:
     def _recover(self) -> None:
         host, first, checks = self._host, self._stage.hosts[0], self.checks
         self._step = "after the fault"
+        damaged = self._original and self._read_kind()
         if self._state != "running":
             host.start(wait=False)
         # Either readers or the scrubber meet the damage first.
         self._rng("finder").choice((checks.wait_until_all_hold, checks.wait_until_repaired))()
+        if self._original:
+            until(lambda: self._read_kind() != damaged, "the second copy is renewed", self._options.patience)
         time.sleep(_SCRUB_AND_GARBAGE_S)
         self._step = "after a scrub and a write"
         self._stage.contents.add_file()
@@ -135,12 +147,18 @@ class Round:
             checks.wait_for_last_known_state(host)
             first.start(wait=False)
             checks.wait_until_all_hold()
-        if self._state == "running":
+        if self._state == "running" or self._original:
             state = self._rng("restart").choice(STATES[1:])
             self._step = f"after the host was {state} and restarted"
             self._switch_off(state)
+            if self._original:
+                self._step += f" without {self._original.name}"
+                self._original.unlink()
             host.start(wait=False)
             checks.wait_until_all_hold()
+
+    def _read_kind(self) -> list[list[tuple[int, bytes]]]:
+        return [list(blocks_in_use(it)) for it in sorted(self._host.directory.path.glob(self._kind))]
 
     def _switch_off(self, state: str) -> None:
         if state == "killed":
@@ -184,19 +202,25 @@ def new_stage(directory: Path, hosts: int) -> Iterator[Stage]:
         yield stage
 
 
-def main() -> int:
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the hosts are stopped too
-    options = parse(sys.argv[1:])
-    waiting, failures = list(range(options.first, options.first + options.rounds)), 0
+def play(directory: Path, hosts: int, rounds: Iterable[tuple[int, argparse.Namespace]]) -> int:
+    """Play rounds, each given by its number and options, and return how many failed."""
+    waiting, failures = list(rounds), 0
     while waiting:
-        with new_stage(options.directory, options.hosts) as stage:
+        with new_stage(directory, hosts) as stage:
             for _ in waiting[:_ROUNDS_PER_CLUSTER]:
-                played = Round(stage, options, waiting.pop(0))
+                played = Round(stage, *waiting.pop(0))
                 has_passed = played.run()
                 if not has_passed or played.checks.destroyed:
                     break  # the next fault must meet a whole cluster
         if has_passed:
             shutil.rmtree(stage.directory)
         failures += not has_passed
+    return failures
+
+
+def main() -> int:
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the hosts are stopped too
+    options = parse(sys.argv[1:])
+    failures = play(options.directory, options.hosts, enumerate([options] * options.rounds, options.first))
     print(f"{options.rounds - failures} of {options.rounds} rounds held")
     return 1 if failures else 0
