@@ -181,9 +181,10 @@ class Checks:
                 raise AssertionError(f"the locked {version} could be deleted")
 
     def _keys(self, _client: dws.Client) -> None:
-        for host in self._cluster.hosts:
-            address = host.s3.removeprefix("http://")
-            for key in self._contents.revoked:
-                assert key._replace(address=address)("GET /vault").status != 200, "a revoked key works"
+        addresses = [host.s3.removeprefix("http://") for host in self._cluster.hosts]
+        revoked = [key._replace(address=it) for key in self._contents.revoked for it in addresses]
+        with ThreadPoolExecutor(_THREADS) as pool:
+            assert 200 not in pool.map(lambda key: key("GET /vault").status, revoked), "a revoked key works"
+        for address in addresses:
             response = self._contents.valid_key._replace(address=address)("GET /vault")
             expect(response.status == 200, f"a valid key is refused: {response.body!r}")

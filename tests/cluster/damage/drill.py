@@ -23,6 +23,7 @@ from random import Random
 
 from tests.cluster.damage.checks import Checks
 from tests.cluster.damage.contents import Contents
+from tests.cluster.damage.copies import copies_hit
 from tests.cluster.damage.faults import FAULTS, blocks_in_use, draw_file, inject, kind_of
 from tests.cluster.troubles.visitors import Findings, Visitors
 from tests.launcher.hosts import HostCluster
@@ -53,7 +54,7 @@ class Stage(HostCluster):
         self.contents.fill()
 
 
-def original_of(file: Path) -> Path | None:
+def first_copy_of(file: Path) -> Path | None:
     """Return the file of which this one is the second copy. Only its loss shows that the copy works again."""
     if file.parent.name == "archive":
         return file.parent.with_name("catalog.mdb")
@@ -70,7 +71,7 @@ class Round:
         self._fault = self._rng("fault").choice(options.fault)
         self._kind, self._step = options.file, "before the fault"
         self._description = "no such file"
-        self._original: Path | None = None
+        self._first_copy: Path | None = None
         self.checks = Checks(stage, stage.contents, options.patience)
 
     def run(self) -> bool:
@@ -113,29 +114,30 @@ class Round:
         if not (file := draw_file(directory, self._options.file, self._fault, self._rng("file"))):
             return False
         try:
-            shutil.copyfile(file, self._stage.directory / "file-before-the-fault")
-            detail, checks.stray = inject(file, self._fault, self._rng("place"))
+            original = file.read_bytes()
+            damage = inject(file, self._fault, self._rng("place"))
         except FileNotFoundError:
             return False
+        (self._stage.directory / "file-before-the-fault").write_bytes(original)
         self._kind = kind_of(file, directory)
-        self._original = None if checks.stray else original_of(file)
-        checks.healthy = checks.find_copies()
-        hit = {it.version for it in before - checks.healthy}
-        checks.destroyed = hit if self._options.hosts == 1 else set()
+        self._first_copy = None if damage.stray else first_copy_of(file)
+        hit = copies_hit(before, self._stage.contents.parts, file, original, damage)
+        checks.healthy, checks.stray = before - hit, damage.stray
+        checks.destroyed = {it.version for it in hit if self._options.hosts == 1}
         self._description = (
-            f"{file.relative_to(directory)} at {time.strftime('%T')} ({detail}; {len(hit)} hit)"
+            f"{file.relative_to(directory)} at {time.strftime('%T')} ({damage.description}; {len(hit)} hit)"
         )
         return True
 
     def _recover(self) -> None:
         host, first, checks = self._host, self._stage.hosts[0], self.checks
         self._step = "after the fault"
-        damaged = self._original and self._read_kind()
+        damaged = self._first_copy and self._read_kind()
         if self._state != "running":
             host.start(wait=False)
         # Either readers or the scrubber meet the damage first.
         self._rng("finder").choice((checks.wait_until_all_hold, checks.wait_until_repaired))()
-        if self._original:
+        if self._first_copy:
             until(lambda: self._read_kind() != damaged, "the second copy is renewed", self._options.patience)
         time.sleep(_SCRUB_AND_GARBAGE_S)
         self._step = "after a scrub and a write"
@@ -147,13 +149,13 @@ class Round:
             checks.wait_for_last_known_state(host)
             first.start(wait=False)
             checks.wait_until_all_hold()
-        if self._state == "running" or self._original:
+        if self._state == "running" or self._first_copy:
             state = self._rng("restart").choice(STATES[1:])
             self._step = f"after the host was {state} and restarted"
             self._switch_off(state)
-            if self._original:
-                self._step += f" without {self._original.name}"
-                self._original.unlink()
+            if self._first_copy:
+                self._step += f" without {self._first_copy.name}"
+                self._first_copy.unlink()
             host.start(wait=False)
             checks.wait_until_all_hold()
 

@@ -2,6 +2,7 @@
 
 import os
 import re
+import sys
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import suppress
@@ -22,8 +23,16 @@ _ZEROS = bytes(BLOCK_BYTES)
 
 
 class Damage(NamedTuple):
+    """What a fault did: the byte ranges that it `changed`, or the file that it added."""
+
     description: str
+    changed: list[range]
     stray: Path | None = None
+
+    def hits(self, content: bytes, original: bytes) -> bool:
+        """Return True if the fault changed the place where the `original` file had this content."""
+        at = original.rfind(content)
+        return at >= 0 and any(at < it.stop and it.start < at + len(content) for it in self.changed)
 
 
 def files_in(directory: Path) -> list[Path]:
@@ -63,11 +72,11 @@ def inject(file: Path, fault: str, rng: Random) -> Damage:
     """Damage a file in place, so that a process that has it open sees the damage too."""
     if fault == "delete":
         file.unlink()
-        return Damage("deleted")
+        return Damage("deleted", [range(sys.maxsize)])
     if fault == "stray":
         stray = file.with_name(rng.choice(_STRAY_NAMES).format(file.name))
         stray.write_bytes(file.read_bytes()[: rng.choice((0, 100, None))])
-        return Damage(f"added {stray.name}", stray)
+        return Damage(f"added {stray.name}", [], stray)
     if len(blocks := dict(blocks_in_use(file))) < FAULTS[fault]:
         raise FileNotFoundError(f"{file} was replaced after it was drawn")
     # The ends of a file are drawn more often, because they hold its header and its latest writes.
@@ -77,7 +86,7 @@ def inject(file: Path, fault: str, rng: Random) -> Damage:
     if fault == "truncate":
         size_bytes = rng.choice((0, start, *rng.choices(offsets, k=2)))
         os.truncate(file, size_bytes)
-        return Damage(f"cut to {size_bytes} bytes")
+        return Damage(f"cut to {size_bytes} bytes", [range(size_bytes, sys.maxsize)])
     if fault == "flip":
         flipped = rng.choices(offsets, k=rng.choice((1, 1, 3)))
         writes = {at: bytes([block[at - start] ^ 1 << rng.randrange(8)]) for at in flipped}
@@ -91,4 +100,5 @@ def inject(file: Path, fault: str, rng: Random) -> Damage:
         for at, data in writes.items():
             os.pwrite(opened.fileno(), data, at)
     os.utime(file, ns=(times.st_atime_ns, times.st_mtime_ns))  # a failing disk does not announce its changes
-    return Damage(f"at byte {', '.join(map(str, writes))}")
+    changed = [range(at, at + len(data)) for at, data in writes.items()]
+    return Damage(f"at byte {', '.join(map(str, writes))}", changed)

@@ -8,7 +8,7 @@ import pytest
 
 from tests.cluster.damage.checks import Checks
 from tests.cluster.damage.contents import Version
-from tests.cluster.damage.copies import copies_in
+from tests.cluster.damage.copies import copies_hit, copies_in
 from tests.cluster.damage.drill import new_stage, parse, play
 from tests.cluster.damage.faults import BLOCK_BYTES, draw_file, inject
 from tests.cluster.troubles.visitors import USER
@@ -65,14 +65,15 @@ def test_drill_notices_each_broken_guarantee(tmp_path: Path) -> None:
                 checks.wait_until_all_hold()
 
 
-@pytest.mark.parametrize(("fault", "hit"), [("zero", 1), ("swap", 2), ("delete", 3), ("stray", 0)])
-def test_faults_hit_bytes_in_use_and_the_search_notices(
-    tmp_path: Path, seed: int, fault: str, hit: int
-) -> None:
+@pytest.mark.parametrize(
+    ("fault", "hit"), [("flip", 1), ("zero", 1), ("swap", 2), ("delete", 3), ("stray", 0)]
+)
+def test_drill_knows_whose_content_a_fault_hit(tmp_path: Path, seed: int, fault: str, hit: int) -> None:
     rng = Random(seed)
     parts = {Version("/file", number): [rng.randbytes(BLOCK_BYTES)] for number in range(3)}
     (tmp_path / "segments").mkdir()
-    (tmp_path / "segments/0").write_bytes(b"".join(part for [part] in parts.values()) + bytes(1 << 20))
+    original = b"".join(part for [part] in parts.values()) + bytes(1 << 20)
+    (file := tmp_path / "segments/0").write_bytes(original)
     before = copies_in(tmp_path, parts)
     damage = inject(draw_file(tmp_path, "*", fault, rng), fault, rng)
-    assert len(before - copies_in(tmp_path, parts, damage.stray)) == hit
+    assert len(copies_hit(before, parts, file, original, damage)) == hit
