@@ -167,9 +167,10 @@ def test_old_catalog_without_the_newer_fields_is_readable(tmp_path):
         assert (store.head.servers, store.head.last_number) == ([KnownServer(4, b"s" * 16, "web-4")], 4)
 
 
-def test_damaged_record_is_reported_with_a_remedy(tmp_path):
-    write_hashed(tmp_path, [], {("pages", page_key("/a")): b"\xc1"})
-    with pytest.raises(DamagedCatalog, match="Move this file away"):
+@pytest.mark.parametrize("raw", [b"\xc1", encode(record("/c"))], ids=["malformed", "renamed"])
+def test_damaged_record_is_not_migrated(tmp_path, raw):
+    write_hashed(tmp_path, [], {("pages", page_key("/a")): raw})
+    with pytest.raises(DamagedCatalog, match="damaged"):
         LmdbCatalogStore(tmp_path)
 
 

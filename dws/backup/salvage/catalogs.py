@@ -11,20 +11,18 @@ from pathlib import Path
 from typing import Final
 
 import lmdb
-import msgspec
 
 from dws.balancer.metadata.footprint import decision_footprint
 from dws.errors import IntegrityError
 from dws.protocol.limits import MIB
-from dws.protocol.messages import Horizon, Record, decode_record
-from dws.protocol.names import page_key
+from dws.protocol.messages import Horizon, Record
 from dws.runtime.isolation import ChildExited, IsolatedProcess
 from dws.stores.catalog.catalog_file import DATABASES, FORMAT, ROWS, stored_format
 from dws.stores.catalog.catalog_reader import excerpt, header_of
 from dws.stores.catalog.earlier_formats import EarlierCatalog
 from dws.stores.catalog.lmdb_rows import LmdbRows
 from dws.stores.catalog.replay import journaled_groups, replayed
-from dws.stores.interface import CatalogEntry, RememberedBatch
+from dws.stores.interface import CatalogEntry
 
 #: The CPU time without progress that ends the child. A slow disk does not count towards it.
 _SPIN_S: Final = 10.0
@@ -77,7 +75,7 @@ def _items(file: Path, directory: Path) -> Iterator[Record | Head | None]:
     source = (
         LmdbRows(environment.begin(db=environment.open_db(ROWS, create=False)))
         if stored_format(environment) == FORMAT
-        else _CheckedEarlierCatalog(environment)
+        else EarlierCatalog(environment)
     )
     fields = (header := header_of(source)).fields
     journaled = [it for group in journaled_groups(directory, fields) for it in group.decisions]
@@ -88,9 +86,9 @@ def _items(file: Path, directory: Path) -> Iterator[Record | Head | None]:
         changed = {name for name, _ in decision_footprint(journaled).pages}
         entries = chain(
             replayed(excerpt(source, [], journaled), journaled=journaled).entries(),
-            (it for it in source.checked_entries() if not (isinstance(it, Record) and it.name in changed)),
+            (it for it in source.entries() if not (isinstance(it, Record) and it.name in changed)),
         )
-        outcomes = source.outcomes()
+        outcomes = (it for _, it in source.outcomes())
     horizon = fields.horizon or Horizon(0, [])
     newest, uncommitted = horizon.newest, set(horizon.uncommitted)
     for each in chain((it if isinstance(it, Record) else it.revision for it in entries), outcomes, journaled):
@@ -102,20 +100,3 @@ def _items(file: Path, directory: Path) -> Iterator[Record | Head | None]:
     decision = max([fields.decision, *(it.number for it in journaled)])
     is_replica = bool(fields.horizon or fields.position)
     yield Head(fields.cluster, decision, Horizon(newest, sorted(uncommitted)), is_replica)
-
-
-class _CheckedEarlierCatalog(EarlierCatalog):
-    def checked_entries(self) -> Iterator[CatalogEntry]:
-        """Yield the entries. They have no checksums, but a damaged name no longer matches its key."""
-        left = self.row_count("pages")
-        for entry in self.entries():
-            if isinstance(entry, Record):
-                if (raw := self._get("pages", page_key(entry.name))) is None or decode_record(raw) != entry:
-                    continue
-                left -= 1
-            yield entry
-        if left or "pages" not in self._databases:
-            raise IntegrityError("records are damaged or missing")
-
-    def outcomes(self) -> Iterator[RememberedBatch]:
-        return (msgspec.msgpack.decode(raw, type=RememberedBatch) for _, raw in self._rows("batches"))

@@ -21,7 +21,7 @@ import msgspec
 from msgspec.structs import replace
 
 from dws.balancer.metadata.layout import number_key
-from dws.balancer.metadata.tables import Row
+from dws.balancer.metadata.tables import DamagedCatalog, Row
 from dws.protocol.messages import Horizon, Revision, decode_record
 from dws.protocol.names import CONFIG_PREFIX, RESERVATIONS_PREFIX, RESERVED_PREFIX, page_key
 from dws.stores.catalog.header import Header, HeaderFields
@@ -90,11 +90,17 @@ class EarlierCatalog:
 
     def copy_header(self, header: Header) -> None:
         self.copy_head(header)
-        for batch, raw in self._rows("batches"):
-            header.put_outcome(batch, msgspec.msgpack.decode(raw, type=RememberedBatch))
+        for batch, outcome in self.outcomes():
+            header.put_outcome(batch, outcome)
 
     def entries(self) -> Iterator[CatalogEntry]:
-        yield from (decode_record(raw) for _, raw in self._rows("pages"))
+        """Yield the entries. Raise DamagedCatalog at the end if a page's record is damaged or missing."""
+        left = self.row_count("pages")
+        for key, raw in self._rows("pages"):
+            # The records have no checksums, but a damaged name no longer matches its key.
+            if page_key((current := decode_record(raw)).name) == key:
+                left -= 1
+                yield current
         record = None
         for key, raw in self._rows("history"):
             if key.endswith(b"k"):
@@ -102,6 +108,12 @@ class EarlierCatalog:
             else:
                 yield StoredRevision(*_decode_revision(raw), record)
                 record = None
+        if left or "pages" not in self._databases:
+            raise DamagedCatalog("records of the catalog are damaged or missing")
+
+    def outcomes(self) -> Iterator[tuple[bytes, RememberedBatch]]:
+        for batch, raw in self._rows("batches"):
+            yield batch, msgspec.msgpack.decode(raw, type=RememberedBatch)
 
     def entries_of(self, name: str, versions: set[int]) -> Iterator[CatalogEntry]:
         """Yield the current version of a page, and the history of that version and of `versions`."""

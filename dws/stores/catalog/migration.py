@@ -57,10 +57,7 @@ def migrate(directory: Path, map_bytes: int) -> None:
             entries, count = _if_they_fit(directory, old), old.row_count("pages", "history")
             build_catalog(new_file, map_bytes, entries, old.copy_header, "migrating the catalog", count)
         except msgspec.DecodeError as error:
-            raise DamagedCatalog(
-                f"cannot migrate {directory / CATALOG_NAME}, because a record is damaged: {error}. Move this"
-                " file away. Unless the cluster has other balancers, then start this one once with --rebuild"
-            ) from error
+            raise DamagedCatalog(f"a record of the catalog is damaged: {error}") from error
         except (OSError, lmdb.Error) as error:
             if is_out_of_space(error, directory):
                 raise _no_space(directory, f"ran out of space ({error})") from error
