@@ -55,6 +55,9 @@ from dws.web.sites.endpoint import HttpEndpointProcess
 from dws.web.sites.gateway import GatewaySettings
 from patterns.address import Address
 
+#: The number of damaged stores that releases before 0.7.0 would set aside.
+ASIDE_MAX = 16
+
 
 def address_towards(endpoints: str) -> str:
     return _address_towards(endpoints)

@@ -210,7 +210,8 @@ def _serve(settings: WebServerSettings, host: str, lifecycle: StoreLifecycle) ->
     try:
         take_back(store)
         node = WebServerNode(settings, store, host, lifecycle)
-        node.server.counters["indexes rebuilt"] += bool(lifecycle.rebuilt)
+        # Monitoring scripts know the count of damaged stores by this name.
+        node.server.counters["stores set aside"] += bool(lifecycle.rebuilt)
         with closing(node):
             node.run()
     finally:
