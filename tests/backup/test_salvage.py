@@ -215,6 +215,15 @@ def test_unsuitable_directories_are_refused(data, out, tmp_path):
     assert "is not empty" in refusal(data, out)
 
 
+def test_second_host_names_the_content_that_the_first_one_had(tmp_path, out):
+    pages = deployed("/www", {"/index.html": b"home"})
+    content = {name for name, it in pages.items() if it == b"home"}
+    write(tmp_path / "one", pages, elsewhere=pages.keys() - content)
+    write(tmp_path / "two", pages, elsewhere=content)
+    assert not salvage(tmp_path / "one", out)["complete"]
+    assert salvage(tmp_path / "two", out)["complete"] and files_in(out) == {"/www/index.html": b"home"}
+
+
 @pytest.mark.slow
 def test_two_killed_hosts_yield_all_files(tmp_path, out):
     files = {f"/shop/{number}": os.urandom(30_000 * number) for number in range(12)}

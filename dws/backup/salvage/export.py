@@ -34,6 +34,10 @@ def salvage_files(data: Path, disks: Sequence[Path], target: Path, reporter: Rep
     return folder
 
 
+def _unnamed(site: str, file: File) -> str:
+    return f"/{OWN}/unnamed{site}/{file.digest.hex()}"
+
+
 class _Export:
     def __init__(self, inventory: Inventory, folder: Folder, database: sqlite3.Connection) -> None:
         self._inventory, self._folder, self._execute = inventory, folder, database.execute
@@ -54,12 +58,18 @@ class _Export:
             file = File(*row)
             if kind_of(file.name, file.size) is Kind.FOLDER:
                 folder.add_directory(file.name.rpartition("/")[0])
-            elif folder.save(file, self._inventory.copies(file), is_unfit=is_folder):
+            elif folder.save(file, self._copies(file), is_unfit=is_folder):
                 folder.counts.update(files=1, bytes=file.size)
             else:
                 is_here = any(self._inventory.copies(file))
                 folder.note("missing", f"{file.name} is {'damaged' if is_here else 'not on these disks'}")
             folder.reporter.advance(1, file.size)
+
+    def _copies(self, file: File) -> Iterator[Iterator[bytes]]:
+        yield from self._inventory.copies(file)
+        # The salvage of another host may have found a site's content, but not its names.
+        for state in self._deployed:
+            yield from self._folder.saved_copies(_unnamed(site_of(state), file))
 
     def _wanted(self) -> Iterator[File]:
         states = [it for it in self._inventory.files() if is_state(it.name)]
@@ -71,7 +81,7 @@ class _Export:
             if (kind := kind_of(file.name, file.size)) in OBJECTS:
                 yield self._placed(file) if kind is Kind.FILE else file
             elif is_blob(file.name) and self._lacks_names(site_of(file.name)):
-                yield file._replace(name=f"/{OWN}/unnamed{site_of(file.name)}/{file.digest.hex()}")
+                yield file._replace(name=_unnamed(site_of(file.name), file))
         yield from self._inventory.unlisted()
 
     def _lacks_names(self, site: str) -> bool:
@@ -115,6 +125,6 @@ class _Export:
     def _metadata(self, file: File) -> bytes:
         """Read a site's state or manifest. It stays in the folder, because the next host may lack it."""
         kept = file._replace(name=f"/{OWN}/manifests/{file.digest.hex()}")
-        if path := self._folder.save(kept, self._inventory.copies(file)):
+        if path := self._folder.save(kept, self._copies(file)):
             return path.read_bytes()
         raise IntegrityError("their list is damaged, or is not on these disks")

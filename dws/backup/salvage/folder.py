@@ -8,6 +8,7 @@ import stat
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import closing, contextmanager
+from functools import partial
 from itertools import count
 from pathlib import Path
 from typing import Final, NamedTuple, TextIO
@@ -75,6 +76,12 @@ class Folder:
                 self.note("renamed", f"{file.name} is saved as {name[1:]} ({reason})")
             break
         return path
+
+    def saved_copies(self, name: str) -> Iterator[Iterator[bytes]]:
+        """Yield the unverified content that an earlier run has saved under a name, if there is any."""
+        if os.path.isfile(path := f"{self.path}{name}"):
+            with open(path, "rb") as saved:
+                yield iter(partial(saved.read, MIB), b"")
 
     def add_directory(self, name: str) -> None:
         try:
