@@ -13,7 +13,7 @@ import pytest
 
 from dws.errors import Refused
 from dws.protocol.names import ROSTER_PAGE
-from dws.stores.interface import Damaged, Remember, SetAside
+from dws.stores.interface import Blob, Damaged, Remember, SetAside
 from dws.stores.pages import page_store, rebuild, recovery, segments
 from dws.stores.pages.consistency_check import look, walk
 from dws.stores.pages.lifecycle import StoreLifecycle, Walk
@@ -31,8 +31,10 @@ from tests.stores.pages import (
     content,
     dropping,
     put,
+    record_of,
     spoil,
     spoil_byte,
+    storing,
     verify,
     whole_manifest,
 )
@@ -233,3 +235,21 @@ def test_stored_sample_of_format_5_opens_and_describes_its_pages(tmp_path: Path)
     assert {name: data for (name, _), data in sorted(pages.items())}.items() >= PAGES.items()
     with closing(LmdbPageStore(tmp_path / "web-1", quota_bytes=QUOTA, clock=count().__next__)) as store:
         assert settle(store) == pages
+
+
+@pytest.mark.parametrize("hit", ["front", "metadata", "content", "end"])
+def test_damage_to_the_last_frame_of_a_killed_server_costs_only_what_was_hit(path: Path, hit: str) -> None:
+    stored = {(name, 1): content(name, 1, 100) for name in ("/one", "/two")}
+    with closing(LmdbPageStore(path, quota_bytes=QUOTA, clock=lambda: 0.0)) as store:
+        store.commit([Remember(CLUSTER, EPOCH, 5, 0)])
+        store.commit([storing(store, *(Blob(record_of(*key, 100), data) for key, data in stored.items()))])
+        killed = Path(shutil.copytree(path, path.with_name("killed")))
+    data = (file := max(killed.glob("segments/*"))).read_bytes()
+    if hit == "end":
+        file.write_bytes(data[: data.index(stored.pop(("/two", 1))) + 50])
+    elif hit == "content":
+        spoil_byte(file, data.index(stored.pop(("/two", 1))))
+    else:
+        spoil_byte(file, data.rindex(b"dws5" if hit == "front" else b"/one"))
+    with started(killed) as store:
+        assert settle(store) == stored

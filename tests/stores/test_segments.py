@@ -8,6 +8,7 @@ import pytest
 
 from dws.protocol.limits import MIB
 from dws.stores.pages import segments
+from dws.stores.pages.recent_frames import RECENT_NAME
 from dws.stores.pages.segments import FramePosition, Segments, unpack_extent
 from tests.stores.pages import spoil_byte
 
@@ -21,6 +22,8 @@ def path(tmp_path: Path) -> Path:
 
 def opened(path: Path, position: FramePosition = START) -> tuple[Segments, list[bytes]]:
     """Read on from there; and what the frames say."""
+    # An incomplete write has no note, and a power failure can take those of the others.
+    (path.parent / RECENT_NAME).unlink(missing_ok=True)
     found = Segments(path)
     return found, [frame.metadata for frame in found.resume(position)]
 

@@ -128,4 +128,5 @@ def write_checkpoint(
         meta[b"identity"] = encode_identity(known.identity)
     meta[b"checksum"] = _checksum(meta)
     write_index(environment, tables, known.pending, meta | format_rows())
+    segments.recent.rewind()
     return meta[b"checksum"]

@@ -39,6 +39,7 @@ from blake3 import blake3
 
 from dws.protocol.limits import KIB, MIB
 from dws.stores.pages.disk_reads import evict_from_cache
+from dws.stores.pages.recent_frames import RecentFrames
 from dws.stores.store_directory import (
     SyncFailed,
     allocate,
@@ -269,6 +270,7 @@ class Segments(SegmentReader):
         self.sizes = sizes_in(directory)
         self.bytes = sum(self.sizes.values())
         self.end = FramePosition()
+        self.recent = RecentFrames(directory.parent)
         self.damaged: set[int] = set()
         """The segments that have lost frames. Compaction empties them, with the help of the index."""
         self.outdated: set[int] = set()
@@ -282,6 +284,7 @@ class Segments(SegmentReader):
         if self._descriptor >= 0 and not self.is_on_reserve:
             os.ftruncate(self._descriptor, self.end.offset)
         self._close_segment()
+        self.recent.rewind()
         super().close()
 
     def use_reserve(self) -> bool:
@@ -334,7 +337,8 @@ class Segments(SegmentReader):
         for piece in draft.pieces:
             hashed.update(piece)
         head += self.salt + hashed.digest(_FIELD_BYTES)
-        pieces = [head + _metadata_digest(segment, offset, head, metadata), *draft.pieces, metadata]
+        front = head + _metadata_digest(segment, offset, head, metadata)
+        pieces = [front, *draft.pieces, metadata]
         if self._descriptor < 0:
             self._path = self.path(segment)
             self._descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o644)
@@ -357,6 +361,7 @@ class Segments(SegmentReader):
         self.sizes[segment] = end
         self.bytes += end - offset
         self.end = FramePosition(segment, end, number + 1)
+        self.recent.add(segment, offset, front + metadata)
 
     def remove(self, segment: int) -> None:
         """Delete a segment file whose pages were all deleted or moved. Reads in progress still complete."""
@@ -439,15 +444,35 @@ class Segments(SegmentReader):
     def _committed(self, start: FramePosition) -> Iterator[Frame]:
         """Yield the frames from `start` on. Only the last frame can be incomplete, so damaged data in another
         frame costs only the pages that were hit."""
-        last = None
+        last, complete = None, set(self._restore_recent(start))
         for segment in sorted(each for each in self.sizes if each >= start.segment):
             for frame in self.frames(segment, start.offset if segment == start.segment else 0):
                 if not frame.is_legacy or self.is_whole(frame):
                     if last:
                         yield last
                     last = frame
-        if last and self.is_whole(last):
+        if last and (last.front in complete or self.is_whole(last)):
             yield last
+
+    def _restore_recent(self, start: FramePosition) -> Iterator[bytes]:
+        """Rewrite the damaged metadata of the noted frames from `start` on, and yield each frame's front."""
+        found_sizes = dict(self.sizes)
+        for segment, offset, description in self.recent:
+            front, metadata = description[:_FRONT_BYTES], description[_FRONT_BYTES:]
+            if (segment, offset) < start[:2] or offset >= found_sizes.get(segment, 0):
+                continue
+            if front[-_FIELD_BYTES:] != _metadata_digest(segment, offset, front[:-_FIELD_BYTES], metadata):
+                continue
+            with self.path(segment).open("r+b", buffering=0) as file:
+                if _read_frame(file, segment, offset) is None:
+                    _, _, data_bytes, _ = _HEAD.unpack_from(front)
+                    _write(file.fileno(), [front], offset)
+                    end = _write(file.fileno(), [metadata], offset + _FRONT_BYTES + data_bytes)
+                    sync_file(file.fileno(), self.path(segment))
+                    self.bytes += max(0, end - self.sizes[segment])
+                    self.sizes[segment] = max(end, self.sizes[segment])
+                    self.damaged.add(segment)  # compaction checks the content, and reports the repair
+            yield front
 
     def _check_end(self, end: FramePosition) -> bool:
         """Return True if only zeros follow a segment's last valid frame. Otherwise note the damage."""

@@ -1,0 +1,52 @@
+"""A second copy of the metadata of the frames that a page store's index does not have yet.
+
+Without it, recovery would take a damaged last frame for an incomplete write, and drop all of its pages. A
+frame is noted after its fsync, so a note also proves that the frame was complete. The file is not synced.
+"""
+
+import os
+import struct
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from dws.protocol.limits import MIB
+from dws.stores.checked_files import content_of
+from dws.stores.store_directory import if_space
+
+RECENT_NAME: Final = "recent-frames"
+#: A note begins with the frame's segment and offset, and the length of its fields and metadata.
+_NOTE: Final = struct.Struct(">III")
+#: The index is updated long before this, unless the disk is full.
+_MAX_BYTES: Final = 16 * MIB
+
+
+class RecentFrames:
+    """The notes in a store's directory. Only the writer thread may use this."""
+
+    def __init__(self, store: Path) -> None:
+        self._path = store / RECENT_NAME
+        self._descriptor = -1
+        self._end = 0
+
+    def add(self, segment: int, offset: int, description: bytes) -> None:
+        if self._end < _MAX_BYTES:
+            with if_space():
+                if self._descriptor < 0:
+                    self._descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o644)
+                note = _NOTE.pack(segment, offset, len(description)) + description
+                self._end += os.pwrite(self._descriptor, note, self._end)
+
+    def rewind(self) -> None:
+        """Close the file. The next note overwrites the first one."""
+        if self._descriptor >= 0:
+            os.close(self._descriptor)
+        self._descriptor, self._end = -1, 0
+
+    def __iter__(self) -> Iterator[tuple[int, int, bytes]]:
+        """Yield the arguments of each `add`. The caller must verify them, and skip those of older frames."""
+        content, at = content_of(self._path) or b"", 0
+        while at + _NOTE.size <= len(content):
+            segment, offset, length = _NOTE.unpack_from(content, at)
+            at += _NOTE.size + length
+            yield segment, offset, content[at - length : at]
