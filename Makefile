@@ -31,7 +31,8 @@ CLIENT  = patterns/easy $(filter-out %/lifeline.py,$(wildcard patterns/zeromq/*.
           $(filter-out %/courier.py %/sender.py,$(wildcard dws/doctor/*.py dws/doctor/*/*.py)) \
           $(addprefix dws/stores/,atomic_files.py memory_file.py store_directory.py) \
           $(addprefix dws/cli/,*.py backups deploys diagnostics files logins tenancy versions) \
-          $(patsubst %,dws/cli/%.py,hosts/invite hosts/ls hosts/remove nodes/keys nodes/maintenance nodes/rebalance)
+          $(patsubst %,dws/cli/%.py,hosts/invite hosts/ls hosts/remove nodes/keys nodes/maintenance nodes/rebalance) \
+          --exclude dws/backup/salvage
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
