@@ -59,14 +59,17 @@ def last_ran_alone(data: Path) -> bool:
     are outdated."""
     if not SharedLmdbCatalogStore.exists(data / FIRST):
         return False
+    if _has_archive(data):
+        return True
     try:
         with closing(IsolatedProcess()) as child:
-            return _has_archive(data) or not child.call(_follows_log, data / FIRST)
+            return not child.call(_follows_log, data / FIRST)
     except (DwsError, lmdb.Error) as error:
         if not (reason := damage_in(error)):
             raise
         record_finding(data / FIRST, reason)
-        return False
+        # The other balancers' catalogs, if there are any, can repair this one.
+        return len(_catalogs(data)) == 1
 
 
 def _has_archive(data: Path) -> bool:
