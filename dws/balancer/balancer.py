@@ -233,6 +233,7 @@ class Balancer:
         )  # fmt: skip
         self.locate = self.lookup.locate
         self.closure = Closure(self.catalog, head.rebuild_state)
+        self.batches.needs_new_version = self.closure.needs_new_version
         if self.closure.is_closed:
             self.lookup.set_private(["/"])
         self.late = LateServers(

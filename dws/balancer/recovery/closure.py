@@ -21,8 +21,8 @@ from dws.tenancy.records import ROOT, bucket_in, bucket_named_by, bucket_page
 CLOSED: Final = (
     "all pages are private and read-only, because the catalog was rebuilt without the current settings of"
     " some buckets or passwords. Start the missing web servers. If they are gone for good, bring back these"
-    " settings with `dws restore DIR /_dws/config` or `dws bucket set NAME --private`, and then decide for"
-    " all other folders with `dws bucket set / --private` or `--public`"
+    " settings with `dws restore DIR /_dws/config`, or with `dws bucket set NAME --private` and"
+    " `dws password set`. Then decide for all other folders with `dws bucket set / --private` or `--public`"
 )
 _STAMP_BYTES: Final = 16
 _WRITES: Final = (Reserve, Remove, Revise, Erase)
@@ -52,6 +52,10 @@ class Closure:
         if self.state is None or self._catalog.tenants.buckets.get(ROOT, DEFAULTS).public is None:
             return False
         return self._catalog.pages[bucket_page(ROOT)].version >= self.state.first_version
+
+    def needs_new_version(self, name: str) -> bool:
+        """Return True if a page must be stored even if it is unchanged, because that opens the cluster."""
+        return self.is_closed and name == bucket_page(ROOT)
 
     def note(self, decision: Decision) -> None:
         """Take account of a catalog update that is being written."""

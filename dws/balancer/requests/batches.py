@@ -127,6 +127,7 @@ class Batches:
         self._refused: OrderedDict[bytes, Outcome] = OrderedDict()
         self._failed_versions: set[int] = set()  # of the outcomes in `_refused`
         self._effects: Effects = []
+        self.needs_new_version: Callable[[str], bool] = lambda name: False
 
     def reserve(self, token: int, request: Reserve, is_from_admin: bool, now: float) -> Effects:
         return self._collect(Answer(token, self._reserve(request, is_from_admin, now)))
@@ -150,6 +151,7 @@ class Batches:
             return Error(Conflict.code, text, names=failing)
         is_held = self._placement.has_already
         skip = [index for index, page in enumerate(request.pages) if is_held(page, copies)]
+        skip = [index for index in skip if not self.needs_new_version(request.pages[index].name)]
         for index in skip:
             name = request.pages[index].name
             conditions[name] = self._catalog.pages[name].version

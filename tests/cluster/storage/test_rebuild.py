@@ -94,6 +94,8 @@ def test_interrupted_rebuild_leaves_the_catalog_unchanged(cluster: Make) -> None
 def test_admin_opens_a_cluster_whose_bucket_record_is_lost_for_good(cluster: Make) -> None:
     running = cluster(webservers=2, garbage_s=0.3, rebuild_quiet_s=0.5)
     with running.client() as client:
+        # Confirming this unchanged setting must open the cluster too.
+        client.set_bucket("/", public=True)
         running.kill("web-2")
         until(lambda: running.servers()["web-2"].state == "dead", "web-2 to be dead")
         client.create_bucket("vault")
