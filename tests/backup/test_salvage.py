@@ -213,6 +213,8 @@ def test_unsuitable_directories_are_refused(data, out, tmp_path):
         assert "dws is running" in refusal(data, out) and not out.exists()
     (out / "mine").mkdir(parents=True)
     assert "is not empty" in refusal(data, out)
+    (data / "roster.json").touch()
+    assert "only a part" in refusal(data / "webserver", out)
 
 
 def test_second_host_names_the_content_that_the_first_one_had(tmp_path, out):

@@ -16,6 +16,8 @@ class Sources:
     """The directories to read. `data` is that of a host, of a local cluster, or of one web server."""
 
     def __init__(self, data: Path, disks: Sequence[Path], warn: Callable[[str], None]) -> None:
+        if (around := HostDirectory(data.resolve().parent)).has_roster():
+            raise ConfigError(f"{data} is only a part of a host's data directory; salvage {around.path}")
         host = HostDirectory(data)
         inner = [it for it in sorted(data.iterdir()) if it.is_dir() and it.name != "lost+found"]
         nodes = [data, *inner, *disks, *_listed_disks(host, warn)]
