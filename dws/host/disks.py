@@ -312,7 +312,7 @@ def label_file(disk: Path) -> SourceFile:
 
 
 def _has_store(path: Path) -> bool:
-    """Return True if the directory has a store, even a damaged one, which its web server would set aside."""
+    """Return True if the directory has a store, even a damaged one, which its web server would repair."""
     return any((path / name).exists() for name in (STORE_NAME, SEGMENTS_NAME, ASIDE_NAME))
 
 

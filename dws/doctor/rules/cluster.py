@@ -105,7 +105,7 @@ def _servers(seen: Observations) -> Iterator[Finding]:
         if not (probe and probe.rejects_key and server.state in (DEAD, JOINING)):
             yield from _state(server, is_name_reused, seen)
         yield from server_space_findings(server, status, probe)
-        yield from _server_health(server)
+        yield from _server_health(server, is_alone=len(status.servers) == 1)
         # Without a leader, the probe cannot look up the server's endpoint, so its failure means nothing.
         if probe and not probe.rejects_key and not (seen.status.log or status.log):
             yield from _endpoints(server, probe, before.get(server.number), seen.balancer)
@@ -265,12 +265,14 @@ def _draining(server: ServerStatus, status: ClusterStatus) -> Finding:
     return notice("drained", name, "is drained and safe to stop", step)
 
 
-def _server_health(server: ServerStatus) -> Iterator[Finding]:
+def _server_health(server: ServerStatus, *, is_alone: bool) -> Iterator[Finding]:
     if server.damaged and server.state != DEAD:  # the last report of a dead server never ages
         text = f"{server.damaged:,} damaged records were quarantined since it started"
-        step = f"check the disk, and if more appear: dws node drain {shlex.quote(server.name)}"
+        step = "replace it" if is_alone else f"dws node drain {shlex.quote(server.name)}"
+        step = f"check the disk, and if more appear: {step}"
+        outcome = "`dws lost ls` lists them" if is_alone else "they are repaired from other copies"
         if server.damaged_age_s < _DAMAGED_S:
-            yield problem("damaged", server.name, text, f"they are repaired from other copies; {step}")
+            yield problem("damaged", server.name, text, f"{outcome}; {step}")
         else:
             yield notice("damaged-earlier", server.name, f"{text}, but none in the last hour", step)
     if server.note and server.state in (ALIVE, DRAINING):

@@ -86,11 +86,14 @@ def _replay_all(path: Path) -> bool:
         known = resume(environment, tables, segments, is_rebuild=True)
         identity = known.identity or identity_in(path / DAMAGED_INDEX) or Identity(os.urandom(16), 0)
         identity = replace(identity, incarnation=identity.incarnation + (_SKIPPED_STARTS << 32))
+        # The new index cannot restore the lost frames. `take_back` reports what they have cost.
+        damaged, segments.damaged = segments.damaged, set()
+        segments.outdated |= damaged
         write_checkpoint(environment, tables, known._replace(identity=identity), segments)
         with environment.begin(db=tables.records) as txn:
             keys = (key for bucket in range(MANIFEST_BUCKETS) for key in files.keys_in(bucket))
             has_unknown = not all(map(txn.get, keys)) or sizes_in(segments.directory) != segments.sizes
-        return known.is_migrated and not segments.damaged and not has_unknown
+        return known.is_migrated and not damaged and not has_unknown
 
 
 def _keep_aside(path: Path) -> None:
@@ -132,6 +135,7 @@ def _take_back(store: LmdbPageStore, old: Path) -> None:
         raise Refused(f"they belong to another cluster, {theirs.cluster.hex()}")
     _log.warning("taking back the pages in %s", old)
     before, lost = store.usage().pages, page_count_in(old / STORE_NAME)
+    is_counted = lost > 0
     for pages in grouped(readable_pages(old), _BATCH_PAGES):
         lost -= len(pages)
         if not (found or store.identity.cluster):
@@ -142,11 +146,12 @@ def _take_back(store: LmdbPageStore, old: Path) -> None:
         if result.code:
             raise Refused(result.text)
     write_atomic(old / _TAKEN_BACK, "")
+    gone = f"this server's copies of the pages that were hit ({lost:,})" if lost > 0 else ""
     report_repair(
         store.path,
         f"the damaged store in {old} was read, and {store.usage().pages - before:,} missing pages were taken "
-        "back. Delete that directory once `dws doctor` reports no missing files",
-        f"this server's copies of the pages that were hit ({lost:,})" if lost > 0 else "",
+        "back. If `dws lost ls` lists files, try `dws salvage` before you delete that directory",
+        gone if is_counted else "possibly some of this server's copies, because their index is unreadable",
     )
 
 
