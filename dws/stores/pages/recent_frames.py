@@ -4,6 +4,7 @@ Without it, recovery would take a damaged last frame for an incomplete write, an
 frame is noted after its fsync, so a note also proves that the frame was complete. The file is not synced.
 """
 
+import logging
 import os
 import struct
 from collections.abc import Iterator
@@ -12,7 +13,8 @@ from typing import Final
 
 from dws.protocol.limits import MIB
 from dws.stores.checked_files import content_of
-from dws.stores.store_directory import if_space
+
+_log = logging.getLogger("dws.store")
 
 RECENT_NAME: Final = "recent-frames"
 #: A note begins with the frame's segment and offset, and the length of its fields and metadata.
@@ -30,18 +32,26 @@ class RecentFrames:
         self._end = 0
 
     def add(self, segment: int, offset: int, description: bytes) -> None:
-        if self._end < _MAX_BYTES:
-            with if_space():
-                if self._descriptor < 0:
-                    self._descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o644)
+        """Note a frame if possible. The frame is durable, so its commit must not fail any more."""
+        try:
+            if self._descriptor < 0:
+                self._descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o644)
+            if self._end < _MAX_BYTES:
                 note = _NOTE.pack(segment, offset, len(description)) + description
                 self._end += os.pwrite(self._descriptor, note, self._end)
+        except OSError as error:
+            _log.debug("cannot write %s: %s", self._path, error)
 
     def rewind(self) -> None:
-        """Close the file. The next note overwrites the first one."""
+        """Let the next note overwrite the first one, or begin a new file if this one was deleted."""
+        self._end = 0
+        if self._descriptor >= 0 and not os.fstat(self._descriptor).st_nlink:
+            self.close()
+
+    def close(self) -> None:
         if self._descriptor >= 0:
             os.close(self._descriptor)
-        self._descriptor, self._end = -1, 0
+            self._descriptor = -1
 
     def __iter__(self) -> Iterator[tuple[int, int, bytes]]:
         """Yield the arguments of each `add`. The caller must verify them, and skip those of older frames."""

@@ -284,7 +284,7 @@ class Segments(SegmentReader):
         if self._descriptor >= 0 and not self.is_on_reserve:
             os.ftruncate(self._descriptor, self.end.offset)
         self._close_segment()
-        self.recent.rewind()
+        self.recent.close()
         super().close()
 
     def use_reserve(self) -> bool:
