@@ -23,7 +23,8 @@ def identity(host: Host) -> object:
     """Return what a conversion must keep."""
     status = json.loads(host.run("dws status --json"))
     servers = [(it["number"], it["name"], it["endpoint"]) for it in status["servers"]]
-    return status["cluster"], status["copies"], servers, host.run("cat /etc/dws/keys; dws get /page -o -")
+    keys = host.run("grep -v '^# dws-checksum ' /etc/dws/keys")
+    return status["cluster"], status["copies"], servers, keys, host.run("dws get /page -o -")
 
 
 def listeners(host: Host) -> set[str]:
