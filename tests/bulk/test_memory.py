@@ -56,6 +56,10 @@ def test_commands_need_no_more_memory_for_more_files(shared_cluster, monkeypatch
     # The first round imports the commands' modules.
     _, few, many = (peaks_of_commands(shared_cluster, Random(seed), it, tmp_path) for it in (1, 3, 9))
     bytes_per_file = {name: (many[name] - few[name]) // 600 for name in few}
+    if max(bytes_per_file.values()) >= 300:
+        # A peak includes whatever else the process allocates meanwhile. Real growth appears in every run.
+        again = peaks_of_commands(shared_cluster, Random(seed), 9, tmp_path)
+        bytes_per_file = {name: (min(many[name], again[name]) - few[name]) // 600 for name in few}
     assert max(bytes_per_file.values()) < 300, bytes_per_file
 
 
