@@ -82,7 +82,7 @@ class Backups(ABC):
         return []
 
     def time_of(self, backup: str) -> datetime:
-        """Return what the clock showed when a backup was made. Its name may be later, to keep the order."""
+        """Return a backup's creation time. After a wrong clock, the time in its name can be later."""
         try:
             made_at = self.end(backup).made_at
         except (IntegrityError, DamagedManifest):

@@ -97,7 +97,7 @@ def _other_position(position: Position, items: list[Item]) -> EndRun | None:
             error=True,
         )
     if number_of(items[0]) == position.number:
-        # A damaged entry says nothing about this catalog. The next entry has the digest too.
+        # Skip the comparison if the entry is damaged. `_follow` checks the same digest in the next entry.
         if digest_of(value := items.pop(0).value) != position.digest and unsealed(value) is not None:
             return _other_entry(position.number)
     return None

@@ -24,7 +24,7 @@ _AFTER_FULL_S: Final = 600.0
 
 
 class ArchiveUpkeep:
-    """One thread at a time may use this."""
+    """Checks and renews a store's archive. One thread at a time may use it."""
 
     def __init__(self, store: LmdbCatalogStore) -> None:
         self._store = store
@@ -35,7 +35,7 @@ class ArchiveUpkeep:
         """True if the last snapshot was interrupted after the log had moved on to a new file."""
 
     def needs_snapshot(self, now: float) -> bool:
-        """This does no I/O."""
+        """Return True if a new snapshot is due. This does no I/O."""
         if now < self._retry_at or self._store.is_short:
             return False
         if (at := self._store.archived) is None or self._is_begun or not self._snapshot_bytes:

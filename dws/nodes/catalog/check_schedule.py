@@ -14,7 +14,7 @@ _AFTER_START_S: Final = 60.0
 
 
 class CheckSchedule:
-    """One check runs at a time. `is_checked` is True if the start has included a full check."""
+    """A schedule of one check at a time. `is_checked` is True if the start included a full check."""
 
     def __init__(self, config: Config, now: float, *, is_checked: bool) -> None:
         self._every_s = config.scrub_every_s if config.scrub_bytes_s else inf

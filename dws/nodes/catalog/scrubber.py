@@ -1,6 +1,6 @@
 """Checks a catalog in the background, and keeps a single balancer's archive intact and short.
 
-The scan runs in a child process. In a thread, it would take the interpreter from the event loop.
+The scan runs in a child process. In a thread, it would compete with the event loop for the GIL.
 """
 
 import logging

@@ -1,4 +1,4 @@
-"""Checks a starting balancer's catalog, and replaces a damaged one. It stays until its successor is ready."""
+"""Checks a starting balancer's catalog, and replaces a damaged one once an intact copy is ready."""
 
 import logging
 from collections.abc import Callable
@@ -19,7 +19,7 @@ _log = logging.getLogger("dws.balancer")
 
 
 def repair_if_damaged(directory: Path, copy_from_leader: Callable[[], bool] | None = None) -> None:
-    """Raises Refused if no exact repair is possible. `copy_from_leader` returns False if there is none."""
+    """Repair a damaged catalog, or raise Refused. `copy_from_leader` returns False without a leader."""
     with closing(DirectoryLock(directory)):
         if not (reason := finding(directory) or _check(directory)):
             clear_findings(directory)

@@ -93,7 +93,7 @@ def read_content(store: Path, record: Record, location: bytes) -> bytes | None:
 
 
 def all_statements(store: Path, scratch: Path | None = None) -> Sorter[PageLocation]:
-    """Return what the frames and the remains of the index say, by page and from the oldest to the newest."""
+    """Return the page locations and deletions found in the segments and the index, by page, oldest first."""
     statements = _sorted_statements(store, scratch)
     statements.extend(_index_statements(store / STORE_NAME))
     return statements

@@ -303,7 +303,7 @@ class Segments(SegmentReader):
     def draft(self, *, rotate: bool = False) -> Draft:
         """Start building the next commit. With `rotate`, it goes to a new segment even if it would fit."""
         if self._descriptor >= 0:
-            # After a stat, Linux updates the file's time with the next write, which slows its sync.
+            # Avoid fstat: it makes Linux update the mtime on the next write, which slows the fsync.
             is_short = os.lseek(self._descriptor, 0, os.SEEK_END) < self.end.offset
             if is_short or not os.access(self._path, os.F_OK):
                 self.damaged.add(self.end.segment)
