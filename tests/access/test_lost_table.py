@@ -1,8 +1,9 @@
 """A host loses its disk. Who can accept the losses, and what stays protected until doctor is green."""
 
 import json
-import shutil
+from contextlib import suppress
 
+import psutil
 import pytest
 
 from dws.protocol.messages import ALIVE, DEAD
@@ -15,14 +16,15 @@ from tests.waiting import until
 pytestmark = pytest.mark.slow
 
 
-def lose_disk(cluster):
+def lose_disk(cluster, lost):
     def states():
         return [it.state for it in cluster.admin.status().servers]
 
     process = cluster.hosts[0].nodes()["webserver"]
     process.suspend()
-    shutil.rmtree(cluster.data("webserver"))
-    process.kill()
+    cluster.data("webserver").rename(lost)
+    with suppress(psutil.NoSuchProcess):  # the agent also stops a web server whose disk is gone
+        process.kill()
     until(lambda: states() == [DEAD], "the web server to count as dead")
     assert "may have copies" in cluster.command("lost", "accept", "-y", check=False).stderr
     cluster.command("node", "forget", cluster.admin.status().servers[0].name, "--force")
@@ -51,7 +53,7 @@ def test_only_an_admin_accepts_losses_and_doctor_turns_green(tmp_path):
         admin.create_bucket("team")
         admin.put({"/shop/new": b"new", "/team/_headers": b"/*\n  Basic-Auth: ann:secret\n"})
         settings = admin.bucket("team").settings
-        lose_disk(cluster)
+        lose_disk(cluster, tmp_path / "lost")
         cluster.command("restore", tmp_path / "backups")
         [problem] = document("doctor")["problems"]
         assert problem["text"].endswith(": /shop/new, /team/_headers")
