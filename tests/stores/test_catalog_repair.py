@@ -198,3 +198,18 @@ def test_rows_of_swapped_blocks_do_not_count_as_missing(tmp_path):
         for read in (lambda: rows.get(b"p/0300"), lambda: rows.get(b"p/0700"), lambda: list(rows.verified())):
             with pytest.raises(DamagedCatalog):
                 read()
+
+
+@pytest.mark.parametrize("limit", [1, 7, 100, 1000])
+@pytest.mark.parametrize("source", [b"value 0010", b"value 0600", b"value 0900"])
+def test_misplaced_block_does_not_shorten_a_listing(tmp_path, source, limit):
+    file = tmp_path / "catalog.mdb"
+    write_catalog(((b"p/%04d" % it, b"value %04d" % it) for it in range(1000)), file)
+    content = bytearray(file.read_bytes())
+    target, origin = (content.index(it) // 4096 * 4096 for it in (b"value 0300", source))
+    content[target : target + 4096] = content[origin : origin + 4096]
+    file.write_bytes(content)
+    start = b"p/"
+    with all_rows(tmp_path) as (_, rows), pytest.raises(DamagedCatalog):
+        while found := rows.read(start, b"p/0750", limit):
+            start = found[-1][0] + b"\0"

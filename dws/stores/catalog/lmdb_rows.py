@@ -18,7 +18,7 @@ import lmdb
 import msgspec
 from blake3 import blake3
 
-from dws.balancer.metadata.layout import HEADER, HISTORY, PAGES, SERVERS, TOTALS, UNAPPLIED
+from dws.balancer.metadata.layout import HEADER, HISTORY, LISTED, PAGES, SERVERS, TOTALS, UNAPPLIED
 from dws.balancer.metadata.tables import Changes, DamagedCatalog, Row, scan
 from dws.protocol.messages import encode
 
@@ -30,7 +30,7 @@ _LINKED: Final = b"\xff"
 _END: Final = b"\xff" * 2_048
 #: The CRC-32 of any data that ends with its own CRC-32.
 _INTACT: Final = 0x2144DF1C
-_ENTRY_TABLES: Final = PAGES + HISTORY + _LINKED
+_ENTRY_TABLES: Final = PAGES + HISTORY + LISTED + _LINKED
 _BATCH_ROWS: Final = 256
 #: The key is not shown, because a client that may not list that name could receive the message.
 _BAD_CHECKSUM: Final = "a record has failed its checksum"
@@ -79,47 +79,52 @@ class LmdbRows:
     def use(self, txn: "lmdb.Transaction[bytes]") -> None:
         """Continue with another transaction."""
         self.txn = txn
-        self._cursor = txn.cursor()
+        # A cursor searches its current block first, so `_cursor` cannot check a block that it has entered.
+        self._cursor, self._forward, self._backward = txn.cursor(), txn.cursor(), txn.cursor()
         self._gaps: dict[int, tuple[bytes, bytes]] = {}
         """For each table, the last two neighbours that were checked. New names tend to share such a gap."""
-        self._misses: dict[int, tuple[bytes, bytes]] = {}
-        """The same for `get`, whose check is stricter."""
 
     def get(self, key: bytes) -> bytes | None:
         if len(key) > _PIECE_BYTES:
             key = _path(key)[-1]
-        if (gap := self._misses.get(key[0])) and gap[0] < key < gap[1]:
+        if (gap := self._gaps.get(key[0])) and gap[0] < key < gap[1]:
             return None
         if (sealed := self.txn.get(key)) is None:
-            if self._seek(key) and self._gaps[key[0]][1] == key:
+            if self._seek(key) == key:
                 _raise_damaged("its index does not lead to a record that exists")
-            if key[0] in _ENTRY_TABLES:
-                self._check_gap(*self._gaps[key[0]])
-            self._misses[key[0]] = self._gaps[key[0]]
             return None
         return _opened(key, sealed)
 
-    def _seek(self, key: bytes) -> bool:
-        """Check the rows on both sides of a key. Move the cursor to the later one, or return False."""
+    def _seek(self, key: bytes) -> bytes:
+        """Check the rows on both sides of a key. Move the cursor to the later, and return its key or _END."""
         cursor, before, after = self._cursor, b"", _END
         if cursor.prev() if cursor.set_range(key) else cursor.last():
             before, sealed = cursor.item()
             _opened(before, sealed)
-        if has_next := cursor.next() if before else cursor.first():
+        if cursor.next() if before else cursor.first():
             after, sealed = cursor.item()
             _opened(after, sealed)
         if not before < key <= after:
             _raise_damaged(_OUT_OF_ORDER)
+        if key[0] in _ENTRY_TABLES:
+            self._check_neighbours(before, after)
         self._gaps[key[0]] = before, after
-        return has_next
+        return after
 
-    def _check_gap(self, before: bytes, after: bytes) -> None:
-        """Search for both neighbours anew. Those in a misplaced block are intact, but belong elsewhere."""
-        for key, neighbour, step in ((before, after, lmdb.Cursor.next), (after, before, lmdb.Cursor.prev)):
-            if key and key is not _END:
-                is_found = (cursor := self.txn.cursor()).set_key(key)
-                if not is_found or (cursor.key() != neighbour if step(cursor) else b"" < neighbour < _END):
-                    _raise_damaged(_OUT_OF_ORDER)
+    def _check_neighbours(self, before: bytes, after: bytes) -> None:
+        """Search for both rows anew. Those of a misplaced block are intact, but a search ends elsewhere."""
+        forward, backward = self._forward, self._backward
+        if before and not (forward.set_key(before) and (forward.key() if forward.next() else _END) == after):
+            _raise_damaged(_OUT_OF_ORDER)
+        if after is not _END:
+            if not (backward.set_key(after) and (backward.key() if backward.prev() else b"") == before):
+                _raise_damaged(_OUT_OF_ORDER)
+
+    def _check_distance(self, first: bytes, last: bytes, distance: int) -> None:
+        """Check that a scan has not ended in a misplaced block, by walking back from a new search."""
+        is_found = self._backward.set_key(last)
+        if not is_found or next(islice(self._backward.iterprev(values=False), distance, None), b"") != first:
+            _raise_damaged(_OUT_OF_ORDER)
 
     def read(self, start: bytes, end: bytes, limit: int) -> list[Row]:
         gap = self._gaps.get(start[0])
@@ -132,18 +137,22 @@ class LmdbRows:
         found: list[Row] = []
         first = space + (start[:_PIECE_BYTES] + b"\0" if len(start) > _PIECE_BYTES else start)
         stored_end, skipped, previous = space + end, len(space), b""
-        while len(found) < limit and self._seek(first):
+        while len(found) < limit and (lowest := self._seek(first)) is not _END:
+            distance, is_link = -1, False
             for stored_key, sealed in islice(self._cursor, limit - len(found)):
+                distance += 1
                 if crc32(sealed, crc32(stored_key)) != _INTACT:
                     _raise_damaged(_BAD_CHECKSUM)
                 if stored_key <= previous:
                     _raise_damaged(_OUT_OF_ORDER)
                 if (previous := stored_key) >= stored_end:
-                    return found
-                if len(key := stored_key[skipped:]) > _PIECE_BYTES:
+                    break
+                if is_link := len(key := stored_key[skipped:]) > _PIECE_BYTES:
                     break
                 found.append((key, sealed[:-4]))
-            else:
+            if distance and first[0] in _ENTRY_TABLES:
+                self._check_distance(lowest, stored_key, distance)
+            if not is_link:
                 return found
             head, first = key[:-1], stored_key + b"\0"
             rest_start = start[_PIECE_BYTES:] if start.startswith(head) else b""
@@ -169,7 +178,6 @@ class LmdbRows:
             sums[key[0]] += checksum if old is None else checksum - _checksum(key, old[:-4])
         self.txn.put(_SUMS, _sealed(_SUMS, encode(dict(sums))))
         self._gaps.clear()
-        self._misses.clear()
 
     def _write_long(self, key: bytes, value: bytes | None) -> bytes | None:
         *links, leaf = _path(key)
