@@ -4,11 +4,27 @@ from copy import copy, deepcopy
 
 import pytest
 
+from dws.access.basic_auth import PASSWORD_FILES
 from dws.balancer.metadata import layout
+from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.tables import DamagedCatalog
-from dws.protocol.messages import Action, Error, List, Locate, Stat, Step, Usage, Versions, View, Why
-from dws.tenancy.records import ENABLED, bucket_page
-from tests.balancer.catalogs import WatchedRows
+from dws.protocol.messages import (
+    Action,
+    Error,
+    List,
+    Locate,
+    ObjectLock,
+    Stat,
+    Step,
+    Usage,
+    Versions,
+    View,
+    Why,
+)
+from dws.protocol.names import RESERVATIONS_PREFIX
+from dws.protocol.releases import state_name
+from dws.tenancy.records import ENABLED, LockSettings, bucket_page
+from tests.balancer.catalogs import WatchedRows, show
 from tests.balancer.desk import HASTY, page, record
 from tests.balancer.history.bucket_desk import HOUR_S, BucketDesk
 
@@ -101,3 +117,50 @@ def test_garbage_collection_does_not_take_a_damaged_row_for_a_missing_one(table,
     with pytest.raises(DamagedCatalog) as raised:
         desk.wait(HASTY.garbage_s + 1)
     assert any(it.name == "sweep" for it in raised.traceback) and "web-3" not in desk.take_drops()
+
+
+def restart_with_outdated(bucket, table, old):
+    """Restart the balancer with one table as it was in the checkpoint `old`, as after a lost write."""
+    rows = WatchedRows(bucket.desk.balancer.catalog)
+    rows.write({key: old.values.get(key) for key in rows.values | old.values if key.startswith(table)})
+    bucket.restart(rows=rows)
+
+
+@pytest.mark.parametrize("suffix", [*PASSWORD_FILES, "/_redirects", state_name("")])
+def test_an_outdated_block_does_not_hide_a_rule_file(suffix):
+    catalog, name = Catalog(), f"/site{suffix}"
+    show(catalog, record(name, 1), (), 0.0)
+    rows = WatchedRows(catalog)
+    assert rows.open().visible(name)
+    rows.write({layout.PAGES + name.encode(): None})
+    with pytest.raises(DamagedCatalog):
+        rows.open().visible(name)
+
+
+def test_a_catalog_does_not_open_if_the_marker_of_an_app_has_vanished():
+    rows = WatchedRows(Catalog([record(name := f"{RESERVATIONS_PREFIX}shop", 1)]))
+    rows.write({layout.PAGES + name.encode(): None})
+    with pytest.raises(DamagedCatalog):
+        rows.open()
+
+
+@pytest.mark.parametrize("action", [lambda it: it.desk.get(Locate([NAME])), lambda it: it.put(NAME)])
+def test_an_outdated_block_does_not_make_a_kept_version_current(action):
+    bucket = BucketDesk(versioning=ENABLED)
+    bucket.put(NAME)
+    old = WatchedRows(bucket.desk.balancer.catalog)
+    bucket.put(NAME)
+    restart_with_outdated(bucket, layout.PAGES, old)
+    with pytest.raises(DamagedCatalog):
+        action(bucket)
+
+
+@pytest.mark.parametrize(("table", "index"), [(layout.HISTORY, 0), (layout.PAGES, 1)])
+def test_an_outdated_block_does_not_lift_a_legal_hold(table, index):
+    bucket = BucketDesk(versioning=ENABLED, object_lock=LockSettings())
+    version = [bucket.put(NAME), bucket.put(NAME)][index]
+    old = WatchedRows(bucket.desk.balancer.catalog)
+    bucket.revise(Step(Action.HOLD, NAME, version, lock=ObjectLock(legal_hold=True)))
+    restart_with_outdated(bucket, table, old)
+    with pytest.raises(DamagedCatalog):
+        bucket.revise(Step(Action.DELETE, NAME, version))

@@ -306,7 +306,8 @@ class PageEditor:
 
     def _find(self, version: int) -> Revision | None:
         if version == NULL_VERSION:
-            return next((each for each in self._listed(NULLS) if each.is_null), None)
+            # Only a search by version verifies that the entry and its lock are up to date.
+            return next((self._find(each.version) for each in self._listed(NULLS) if each.is_null), None)
         if self._current is not None and version in (0, self._current.version):
             return self._current
         return self._edited[version] if version in self._edited else self._past(version)

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple, TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from dws.balancer.metadata.confirmations import OUTDATED_ENTRY, check_confirmation, confirmed_reservations
 from dws.balancer.metadata.current_pages import CurrentPages
 from dws.balancer.metadata.entries import (
     Entry,
@@ -31,7 +32,7 @@ from dws.balancer.metadata.footprint import Footprint
 from dws.balancer.metadata.history_index import HistoryIndex
 from dws.balancer.metadata.inventory import Inventory, Run, SavedInventory, decode_inventory
 from dws.balancer.metadata.layout import CONFIG_STRAYS, INVENTORIES, STRAYS, TOTALS, number_key, position_of
-from dws.balancer.metadata.placement_groups import GroupKey, PlacementGroups
+from dws.balancer.metadata.placement_groups import GroupKey, MemberKind, PlacementGroups
 from dws.balancer.metadata.tables import (
     Changes,
     DamagedCatalog,
@@ -88,6 +89,8 @@ class Catalog:
             # Without its record, a bucket would lose its protection and its history.
             raise DamagedCatalog("the catalog is damaged: a configuration record is missing")
         self.reservations = {name for name, _ in self.current.scan(RESERVATIONS_PREFIX)}
+        if self.reservations != confirmed_reservations(tables):
+            raise DamagedCatalog(OUTDATED_ENTRY)
         self.history = HistoryIndex(tables, totals, self.tenants)
         self.expiries = ExpiryIndex(tables)
         self.groups = PlacementGroups(tables, totals)
@@ -115,6 +118,14 @@ class Catalog:
         if (entry := self.current.get(name)) is not None and entry.version == version:
             return name
         return key if self.entry(key := kept_key(name, version)) else None
+
+    def check_current(self, name: str, *, may_be_locked: bool) -> None:
+        """Raise DamagedCatalog if other tables show that a page's current entry is outdated."""
+        entry = self.current.get(name)
+        if entry and self.groups.subgroup_of(name, entry.version).kind is MemberKind.KEPT:
+            raise DamagedCatalog(OUTDATED_ENTRY)
+        if may_be_locked:
+            check_confirmation(self.tables, name, entry)
 
     def visible(self, name: str) -> tuple[int, bytes] | None:
         """Return a page's (version, digest), or None if it does not exist."""
@@ -255,7 +266,7 @@ class Catalog:
 
     def _replace(self, name: str, old: Entry | None, new: Entry | None) -> None:
         """Change the current entry of a page, with the totals and indexes that depend on it."""
-        self.current.put(name, new)
+        self.current.put(name, old, new)
         for entry, count in ((old, -1), (new, 1)):
             if entry is not None:
                 self.tenants.count_current(name, entry, count)
@@ -311,7 +322,7 @@ class Catalog:
         elif (entry := self.current.get(name)) and entry.version == revision.version:
             if entry.stored_revision is not revision:
                 self.totals.revisions += entry.stored_revision is None
-                self.current.put(name, revised := replace(entry, stored_revision=revision))
+                self.current.put(name, entry, revised := replace(entry, stored_revision=revision))
                 self.totals.entries_sum += entry_checksum(name, revised) - entry_checksum(name, entry)
 
     def _take_kept(self, name: str, version: int) -> Entry:

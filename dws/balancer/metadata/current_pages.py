@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from typing import Final
 
+from dws.balancer.metadata.confirmations import RULE_SUFFIXES, check_confirmation, update_confirmation
 from dws.balancer.metadata.entries import Entry, decode_entry, decode_record_fields
 from dws.balancer.metadata.layout import PAGES, SITES
 from dws.balancer.metadata.tables import Tables, scan
@@ -29,7 +30,10 @@ class _Cache(dict[str, Entry | None]):
 
     def __missing__(self, name: str) -> Entry | None:
         raw = self._tables.get(PAGES + name.encode())
-        return self.keep(name, decode_entry(raw) if raw else None, raw)
+        entry = decode_entry(raw) if raw else None
+        if name.endswith(RULE_SUFFIXES):
+            check_confirmation(self._tables, name, entry)
+        return self.keep(name, entry, raw)
 
     def keep(self, name: str, entry: Entry | None, raw: bytes | None) -> Entry | None:
         self._size_bytes += _OBJECTS_BYTES + len(name) + len(raw or b"")
@@ -50,8 +54,9 @@ class CurrentPages:
     def __contains__(self, name: str) -> bool:
         return self.get(name) is not None
 
-    def put(self, name: str, entry: Entry | None) -> None:
-        """Set the entry of a page, or remove it if `entry` is None."""
+    def put(self, name: str, old: Entry | None, entry: Entry | None) -> None:
+        """Replace the entry `old` of a page. None stands for a page that does not exist."""
+        update_confirmation(self._tables, name, old, entry)
         raw = None if entry is None else encode(entry)
         self._tables.put(PAGES + name.encode(), raw)
         self._cache.keep(name, entry, raw)

@@ -7,9 +7,11 @@ from typing import NamedTuple
 from dws.balancer.metadata.entries import decode_entry
 from dws.balancer.metadata.expiry_index import expiring_key
 from dws.balancer.metadata.layout import (
+    CONFIRMATIONS,
     HISTORY,
     LISTED,
     PAGES,
+    RANK_BYTES,
     RANKS,
     STRAYS,
     VERSIONS,
@@ -46,10 +48,12 @@ class Footprint(NamedTuple):
             self._read_location(rows, name, entry.version)
             if entry.expires:
                 rows.get(expiring_key(name))
+            if entry.stored_revision and entry.stored_revision.lock:
+                rows.get(CONFIRMATIONS + name.encode())
         if Use.PAST in self.use:
             rank = (rows.get(RANKS + position_of(name, version)) if version > 0 else None) or b""
             for table in (HISTORY, LISTED):
-                rows.get(history_prefix(table, name) + rank)
+                rows.get(history_prefix(table, name) + rank[:RANK_BYTES])
         if version > 0:
             self._read_location(rows, name, version)
 

@@ -8,6 +8,7 @@ from itertools import islice
 from struct import Struct as Layout
 from typing import Final
 
+from dws.balancer.metadata.confirmations import OUTDATED_ENTRY
 from dws.balancer.metadata.current_pages import name_range
 from dws.balancer.metadata.entries import Entry, decode_entry, entry_checksum
 from dws.balancer.metadata.layout import (
@@ -15,6 +16,7 @@ from dws.balancer.metadata.layout import (
     HISTORY,
     LISTED,
     NULLS,
+    RANK_BYTES,
     RANKS,
     history_prefix,
     position_of,
@@ -45,7 +47,7 @@ def rank_of(revision: Revision) -> bytes:
 
 
 def _name_in(key: bytes) -> str:
-    return key[1 : -_RANK.size - 1].decode()
+    return key[1 : -RANK_BYTES - 1].decode()
 
 
 class HistoryIndex:
@@ -72,9 +74,9 @@ class HistoryIndex:
 
     def _write(self, name: str, entry: Entry, position: bytes, count: int) -> None:
         revision, folder = entry.revision, folder_of(name)
-        rank = rank_of(revision)
+        rank, checksum = rank_of(revision), entry_checksum(name, entry)
         key = history_prefix(HISTORY, name) + rank
-        rows: list[Row] = [(key, encode(entry)), (RANKS + position, rank)]
+        rows: list[Row] = [(key, encode(entry)), (RANKS + position, rank + checksum.to_bytes(4))]
         if revision.is_listed:
             rows += [(table + key[1:], b"") for table in ((LISTED, NULLS) if revision.is_null else (LISTED,))]
         else:
@@ -83,14 +85,18 @@ class HistoryIndex:
         for row_key, value in rows:
             self._tables.put(row_key, value if count > 0 else None)
         self._totals.revisions += count
-        self._totals.entries_sum += count * entry_checksum(name, entry)
+        self._totals.entries_sum += count * checksum
         self._tenants.count_past(folder, key, entry, count)
 
     def get(self, name: str, version: int) -> Entry | None:
         if not (0 < version <= MASK_64 and self._tenants.has_history(name)):
             return None
-        rank = self._tables.get(RANKS + position_of(name, version))
-        return None if rank is None else self._indexed(name, rank)
+        if (row := self._tables.get(RANKS + position_of(name, version))) is None:
+            return None
+        entry = self._indexed(name, row[:RANK_BYTES])
+        if entry_checksum(name, entry).to_bytes(4) != row[RANK_BYTES:]:
+            raise DamagedCatalog(OUTDATED_ENTRY)
+        return entry
 
     def _indexed(self, name: str, rank: bytes) -> Entry:
         if (raw := self._tables.get(history_prefix(HISTORY, name) + rank)) is None:
@@ -107,7 +113,7 @@ class HistoryIndex:
         if self._tenants.has_history(name):
             start = rank_of(after) + b"\0" if after else b""
             for key, raw in scan(self._tables, history_prefix(table, name), start):
-                yield decode_entry(raw) if table == HISTORY else self._indexed(name, key[-_RANK.size :])
+                yield decode_entry(raw) if table == HISTORY else self._indexed(name, key[-RANK_BYTES:])
 
     def names(self, prefix: str, after: str, table: bytes = HISTORY) -> Iterator[str]:
         """Yield the sorted names in HISTORY or LISTED that start with `prefix` and follow `after`."""

@@ -14,13 +14,14 @@ PAGES: Final = b"p"  # name → Entry of the current version
 HISTORY: Final = b"h"  # name, NUL, rank → Entry of a kept version or a delete marker
 
 # Indexes and totals of the entries.
-RANKS: Final = b"r"  # position → rank
+RANKS: Final = b"r"  # position → rank, and the checksum of the entry
 LISTED: Final = b"l"  # name, NUL, rank → nothing, for the history that S3 lists
 NULLS: Final = b"n"  # the same, for the listed revisions whose S3 version id is `null`
 DROPPED: Final = b"d"  # top-level folder, NUL, start of the history period, position → name
 EXPIRING: Final = b"e"  # 1 for a deploy lock or else 0, page key → name and due time
 DUE: Final = b"f"  # due time, page key → name
 SITES: Final = b"a"  # name → nothing, for the current pages that hold the state of a site
+CONFIRMATIONS: Final = b"k"  # name → the checksum of a current entry that protects something
 FOLDERS: Final = b"u"  # top-level folder → FolderTotals
 TOTALS: Final = b"t"  # nothing → Totals
 
@@ -44,6 +45,7 @@ UNAPPLIED: Final = b"U"  # decision number, part number → part of a Decision t
 _VERSION: Final = Layout(">BQ")
 _TIME: Final = Layout(">d")
 POSITION_BYTES: Final = _VERSION.size + 16
+RANK_BYTES: Final = 16
 
 
 def number_key(number: int) -> bytes:
