@@ -41,6 +41,7 @@ class Settings:
 
     def __init__(self, records: Iterable[Record] = ()) -> None:
         self.buckets: dict[str, Bucket] = {}
+        self.buckets_with_quota: set[str] = set()
         self.checksum = 0
         """The checksum of all configuration records, by which gateways notice a change."""
         self.config = ConfigIndex()
@@ -57,6 +58,8 @@ class Settings:
         if isinstance(bucket := setting, Bucket):
             self.buckets[bucket.name] = bucket
             self._policies.clear()
+            if bucket.quota_bytes:
+                self.buckets_with_quota.add(bucket.name)
             if (policy := history_of({bucket.name: bucket}, bucket.name)).is_tracked:
                 self.tracked[bucket.name] = policy
 
@@ -65,6 +68,7 @@ class Settings:
         self.config.remove(name)
         if (bucket := bucket_named_by(name)) is not None:
             del self.buckets[bucket]
+            self.buckets_with_quota.discard(bucket)
             self._policies.clear()
             self.tracked.pop(bucket, None)
 

@@ -30,8 +30,6 @@ class Quotas:
 
     def check_upload(self, batch: Batch) -> Error | None:
         """Return an error if a new batch does not fit. Otherwise note its growth, for `claim`."""
-        if not self._tenants.buckets:
-            return None
         # A stream of unknown size needs at least one byte.
         batch.growth = self._growth((page.name, abs(page.size)) for page in batch.pages.values())
         return self._refusal(batch, batch.growth, self._uploading, self._committing)
@@ -49,10 +47,7 @@ class Quotas:
 
     def commit(self, batch: Batch) -> Error | None:
         """Return an error if a fully uploaded batch does not fit. Otherwise count it as being committed."""
-        if not self._tenants.buckets:
-            growth: Counter[str] = Counter()
-        else:
-            growth = self._growth((record.name, record.size) for record in batch.records.values())
+        growth = self._growth((record.name, record.size) for record in batch.records.values())
         if refusal := self._refusal(batch, growth, self._committing):
             return refusal
         self.release(batch)
@@ -70,6 +65,8 @@ class Quotas:
     def _growth(self, pages: Iterable[tuple[str, int]]) -> Counter[str]:
         """Return by how much these pages would enlarge each top-level folder that has a quota."""
         growth: Counter[str] = Counter()
+        if not self._tenants.buckets_with_quota:
+            return growth
         for name, size_bytes in pages:
             if (folder := charged_folder(name)) is not None and quota_of(self._tenants.buckets, folder):
                 # A pending change of the page may already have been credited with its old size.
