@@ -73,7 +73,7 @@ def last_ran_alone(data: Path) -> bool:
 
 
 def _has_archive(data: Path) -> bool:
-    """Only a single balancer keeps an archive."""
+    """Return True if the first balancer has an archive, which it keeps only while it runs alone."""
     return Archive(data / FIRST).snapshot.exists()
 
 

@@ -2,7 +2,7 @@
 
 This finds wrong entries with valid checksums, such as those that were damaged before a migration. Being the
 leader proves nothing: a catalog counts as damaged only if most of the running balancers agree on another sum.
-A balancer is therefore given up only while at least two others can go on.
+A balancer therefore stops for a repair only while at least two others keep running.
 """
 
 from collections import Counter, deque
@@ -26,7 +26,7 @@ class _Peer(Struct):
 
     Attributes:
         sample: A sum that it has published, which waits until this balancer reaches the same decision.
-        difference: Its sum less this balancer's, if known. Equal catalogs have equal differences.
+        difference: Its sum minus this balancer's, if known. Equal catalogs have equal differences.
     """
 
     id: bytes

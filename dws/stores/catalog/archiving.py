@@ -1,4 +1,7 @@
-"""Keeps the archive in step with an open catalog. Writes matter more, so a full disk ends the archive."""
+"""Appends an open catalog's decisions to its archive.
+
+On a full disk, the archive is deleted, so that the catalog can still accept writes.
+"""
 
 import logging
 import os

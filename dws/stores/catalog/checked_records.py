@@ -44,7 +44,7 @@ def read_checked(path: Path, key: bytes, after: int, offset: int = 0) -> Iterato
         for number in count(after + 1):
             head = file.read(_HEAD_BYTES)
             length, start = int.from_bytes(head[_DIGEST_BYTES:]), file.tell()
-            # A damaged length must not take the memory, so a long payload is verified before it is loaded.
+            # A damaged length could exhaust the memory, so a long payload is verified before it is loaded.
             if length > _PIECE_BYTES:
                 if head != _head(key, number, _pieces(file, length)):
                     return

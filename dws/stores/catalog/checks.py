@@ -73,7 +73,7 @@ def check_catalog(directory: Path, *, renews_archive: bool = False) -> None:
 
 
 def _has_space(environment: lmdb.Environment, began_bytes: int) -> bool:
-    """LMDB reuses no blocks during a scan. Return False if the scan must end, so that writes still fit."""
+    """Return False if a scan must end to leave space for writes. LMDB reuses no blocks during a scan."""
     grown_bytes = used_bytes(environment) - began_bytes
     return grown_bytes <= MIB + free_disk_bytes(Path(environment.path()))
 
@@ -83,7 +83,7 @@ def renew_snapshot(directory: Path, rows: LmdbRows, is_wanted: Callable[[], bool
     archive = Archive(directory)
     try:
         write_snapshot(rows, archive.new_snapshot, is_wanted)
-        # A full disk may have ended the archive meanwhile.
+        # The archive may have been deleted meanwhile, because the disk was full.
         if position := Header(Overlay(rows)).fields.archive:
             archive.adopt_snapshot(position)
     finally:

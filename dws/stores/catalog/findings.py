@@ -39,7 +39,8 @@ def damage_in(error: BaseException | None) -> str:
 
 
 def _is_wrong_version(error: BaseException) -> bool:
-    """py-lmdb has no class for this error. All releases write the same version of LMDB's format."""
+    """Return True if LMDB rejects its own format version, which is the same in all releases of dws."""
+    # py-lmdb has no class for this error.
     return isinstance(error, lmdb.Error) and "LMDB data format" in str(error)
 
 
