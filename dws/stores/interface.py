@@ -321,6 +321,7 @@ class Decision(Struct):
     adopted: list[Record] = []  # kept versions that a rebuild missed; `history` has their revisions
     reopens: bool = False  # ends the wait for `RebuildState.awaited_stamp`
     time: SavedTime | None = None  # replaces the time in the catalog's header
+    timers: dict[int, float] = {}  # an expiry time in `puts` from a doubted clock → the time to live
 
     def page_changes(self) -> Iterator[tuple[str, PageChange]]:
         """Yield each change of a page's history, with the page's name."""

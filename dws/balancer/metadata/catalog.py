@@ -92,7 +92,7 @@ class Catalog:
         if self.reservations != confirmed_reservations(tables):
             raise DamagedCatalog(OUTDATED_ENTRY)
         self.history = HistoryIndex(tables, totals, self.tenants)
-        self.expiries = ExpiryIndex(tables)
+        self.expiries = ExpiryIndex(tables, totals)
         self.groups = PlacementGroups(tables, totals)
         self.pages: Mapping[str, PageEntry] = _Pages(self)
         self.is_slow: Callable[[], bool] = lambda: False
@@ -201,6 +201,8 @@ class Catalog:
         claimants = [it for it in sorted(holders) if it in self.inventories and self.inventories[it].strays]
         for record in decision.puts:
             self._put(record, changes.get(record.name), claimants, now)
+            if record.expires in decision.timers:
+                self.expiries.start_timer(record.name, record.expires, decision.timers[record.expires], now)
         absent = [name for name in decision.removes if not self._remove(name, changes.get(name), now)]
         for record in decision.adopted:
             entry = entry_of(record, _revision_in(changes[record.name], record.version))
@@ -272,10 +274,12 @@ class Catalog:
                 self.tenants.count_current(name, entry, count)
                 self.totals.entries_sum += count * entry_checksum(name, entry)
                 self.totals.revisions += count if entry.stored_revision else 0
-        if old and old.expires:
-            self.expiries.remove(name)
-        if new and new.expires:
-            self.expiries.add(name, new.expires)
+        # A change of the tags or of the revision must not cancel the page's timer.
+        if not (old and new and (old.version, old.expires) == (new.version, new.expires)):
+            if old and old.expires:
+                self.expiries.remove(name)
+            if new and new.expires:
+                self.expiries.add(name, new.expires)
         if name.startswith(RESERVED_PREFIX):
             self._index_internal(name, old, new)
 

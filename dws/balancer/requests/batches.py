@@ -424,10 +424,7 @@ class Batches:
             else:
                 self._end(batch, "condition fails")
             return
-        expires = 0
-        if batch.keep_s:
-            names = [*batch.pages, *(page.name for page in batch.skipped)]
-            expires = self._expiry.expiry_after(batch.keep_s, names, now)
+        expires = self._expiry.expiry_after(batch.keep_s, now) if batch.keep_s else 0
         batch.renewed = self._renewed(batch, expires)
         if batch.renewed and not batch.pages and not batch.is_awaited:
             # Wait for the client's poll. Its first request must change nothing: it may arrive after it quit.
@@ -475,7 +472,8 @@ class Batches:
             if (record.copies, record.expires) != (batch.copies_asked, end):
                 batch.records[name] = replace(record, copies=batch.copies_asked, expires=end)
         puts = [*batch.records.values(), *batch.renewed.values()]
-        return Decision(0, batch.id, batch.version, puts, list(batch.removes), memory_s)
+        timers = self._expiry.timers(batch.keep_s, batch.records, now)
+        return Decision(0, batch.id, batch.version, puts, list(batch.removes), memory_s, timers=timers)
 
     def _submit(self, batch: Batch, decision: Decision) -> None:
         """Start committing the batch to the catalog."""

@@ -4,11 +4,10 @@ A page does not expire while a write to it is pending, since that may set a new 
 guard stays until the pages that it protects are gone. Nothing expires while the catalog may be outdated.
 
 Expiry times are checked against the clock's earlier reading. A time to live that begins while the clock is
-doubted is also measured with the monotonic clock, so it ends on time whichever reading is right.
+doubted also gets a timer in the catalog, so it ends on time whichever reading is right.
 """
 
 from collections.abc import Collection, Iterable
-from heapq import heappop, heappush
 from math import ceil
 from typing import Final
 
@@ -25,9 +24,6 @@ from dws.protocol.temporary_pages import AUDIT_KEEP_S
 
 #: A running deploy renews its locks much more often than this.
 _LOCK_MAX_S: Final = 60.0
-#: With this many timers, a new time to live depends on the clock alone.
-_TIMERS_MAX: Final = 100_000
-_RETRY_S: Final = 0.05
 #: A guard that is still needed is examined again after a tenth of its delay so far, within these limits.
 _GUARD_PAUSE_MIN_S: Final = 1.0
 _GUARD_PAUSE_MAX_S: Final = 600.0
@@ -39,29 +35,32 @@ class Expiry:
         self._writer = writer
         self._clock = clock
         self._claims = ExpiredClaims(catalog, writer.is_free)
-        self._timers: list[tuple[float, str, int]] = []
-        """A heap of (monotonic time, page name, the expiry time that the page must still have)."""
-        # The previous balancer's timers are lost, and its clock may have been ahead.
-        for name in catalog.expiries.locks():
-            heappush(self._timers, (now + _LOCK_MAX_S, name, catalog.expiry_of(name)))
+        catalog.expiries.resume_timers(now)
+        # The previous balancer may have trusted a clock that was ahead.
+        for name in list(catalog.expiries.locks()):
+            catalog.expiries.start_timer(name, catalog.expiry_of(name), _LOCK_MAX_S, now)
 
     @property
     def knows_time(self) -> bool:
         return self._clock.is_set
 
-    def expiry_after(self, keep_s: float, names: Iterable[str], now: float) -> int:
-        """Start the time to live of some pages, and return its end as Unix time. The time must be known."""
+    def expiry_after(self, keep_s: float, now: float) -> int:
+        """Return the Unix time at which a time to live ends that starts now. The time must be known."""
+        return min(TIME_MAX, ceil(self._clock.bounds(now)[1] + keep_s))
+
+    def timers(self, keep_s: float, names: Iterable[str], now: float) -> dict[int, float]:
+        """Return `Decision.timers` for a write of these pages. A trusted clock needs no timers."""
         earliest, latest = self._clock.bounds(now)
-        expires = min(TIME_MAX, ceil(latest + keep_s))
-        if earliest != latest and len(self._timers) < _TIMERS_MAX:
-            for name in names:
-                heappush(self._timers, (now + expires - latest, name, expires))
-        return expires
+        if earliest == latest or not self.knows_time:
+            return {}
+        periods_s = {keep_s, *(AUDIT_KEEP_S for name in names if name.startswith(AUDIT_PREFIX))}
+        ends = {self.expiry_after(it, now): it for it in periods_s if it}
+        return {end: max(period_s, end - latest) for end, period_s in ends.items()}
 
     def checked(self, name: str, expires: int, now: float) -> int:
-        """Return a new page's expiry time. A writer's slow clock must not erase its own audit entry."""
+        """Return a new page's expiry time, corrected if a slow clock made an audit entry expire at once."""
         if name.startswith(AUDIT_PREFIX) and self.knows_time and expires <= self._clock.bounds(now)[1]:
-            return self.expiry_after(AUDIT_KEEP_S, [name], now)
+            return self.expiry_after(AUDIT_KEEP_S, now)
         return expires
 
     def tick(self, writes: Collection[Write], now: float) -> Effects:
@@ -74,7 +73,8 @@ class Expiry:
     def _removable(self, writes: Collection[Write], now: float) -> list[str]:
         expiries, limit = self._catalog.expiries, self._writer.pages_max
         earliest, _ = self._clock.bounds(now)
-        self._end_timers(earliest, now)
+        for name in self._catalog.paced(expiries.ended_timers(now, limit)):
+            expiries.reschedule(name, earliest)
         names, guards = [], 0
         due = filter(self._writer.is_free, expiries.due(earliest, limit))
         for name, _ in self._catalog.warm([(name, 0) for name in due]):
@@ -88,14 +88,3 @@ class Expiry:
             else:
                 names.append(name)
         return self._claims.with_files(names, limit)
-
-    def _end_timers(self, earliest: float, now: float) -> None:
-        expiries = self._catalog.expiries
-        for _ in self._catalog.paced(range(self._writer.pages_max)):
-            if not self._timers or self._timers[0][0] > now:
-                break
-            _, name, expires = heappop(self._timers)
-            if not self._writer.is_free(name):
-                heappush(self._timers, (now + _RETRY_S, name, expires))
-            elif self._catalog.expiry_of(name) == expires:
-                expiries.reschedule(name, earliest)

@@ -4,11 +4,13 @@ import pytest
 from msgspec.structs import replace
 
 from dws.balancer.core.clock import SAVE_S, Clock
+from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.consistency import check_catalog
 from dws.protocol.messages import ABSENT, Action, ObjectLock, Status, Step, View
 from dws.protocol.temporary_pages import AUDIT_KEEP_S
-from dws.stores.interface import SavedTime
+from dws.stores.interface import Decision, SavedTime
 from dws.tenancy.records import ENABLED, LifecycleRule, LockSettings
+from tests.balancer.catalogs import WatchedRows
 from tests.balancer.desk import page, record
 from tests.balancer.history.bucket_desk import HOUR_S, YEAR_S, BucketDesk
 
@@ -116,6 +118,29 @@ def test_short_expiries_work_while_the_clock_is_doubted(error_s: float) -> None:
     bucket.restart(-error_s)
     bucket.skip(60)
     assert not bucket.desk.version(LOCK)
+
+
+@pytest.mark.parametrize("correction_s", [0, -YEAR_S])
+def test_time_to_live_that_began_with_a_doubted_clock_survives_restarts(correction_s: float) -> None:
+    bucket, rewritten = BucketDesk(), "/b/rewritten"
+    bucket.restart(YEAR_S)
+    for name in (A, rewritten):
+        bucket.put(name, keep_s=10 * HOUR_S)
+    for jump_s in (correction_s, 0, 0):
+        bucket.restart(jump_s, WatchedRows(bucket.desk.balancer.catalog))
+        bucket.skip(3 * HOUR_S)
+    bucket.put(rewritten, keep_s=DAY_S)
+    assert bucket.desk.version(A)
+    bucket.skip(HOUR_S)
+    assert not bucket.desk.version(A) and bucket.desk.version(rewritten)
+
+
+def test_follower_keeps_a_timer_through_a_change_of_tags_and_runs_it_when_it_leads() -> None:
+    catalog, puts = Catalog(), [replace(record(A, 1), expires=int(THEN))]
+    catalog.apply(Decision(1, bytes(16), 1, puts, [], 0.0, timers={int(THEN): 10.0}), (), 100)
+    catalog.apply(Decision(2, bytes(16), 2, puts, [], 0.0), (), 200)
+    catalog.expiries.resume_timers(500)
+    assert [catalog.expiries.ended_timers(now, 1) for now in (509, 510)] == [[], [A]]
 
 
 @pytest.mark.parametrize("restarts", [False, True])
