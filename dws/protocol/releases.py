@@ -10,6 +10,7 @@ name: "/index.html". Times are seconds since 1970.
 """
 
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from itertools import pairwise
 from typing import Annotated, Final, Self, TypeVar
 from urllib.parse import quote
 from zlib import crc32
@@ -323,13 +324,23 @@ class SiteState(Struct, frozen=True):
         # Previews are counted separately, so that they never push out a release needed for a rollback.
         previews = [each for each in self.releases if not (each.shown_at or each.preview_name)][-self.keep :]
         previews += [each for each in self.releases if each.preview_name and not each.shown_at]
-        # If the time has jumped since the previous deploy, a grace period must have ended by both clocks.
-        recent = (each.made_at for each in self.releases[-2:])
-        times = [now, *(at for at in recent if is_misdated(at, now) or is_misdated(now, at, DOWNTIME_MAX_S))]
-        in_grace = {each.number: each for at in times for each in self.in_grace(at)}
+        in_grace = {each.number: each for at in self._clock_readings(now) for each in self.in_grace(at)}
         retired = [replace(each, is_retired=True) for each in in_grace.values() if each not in shown]
         staying = sorted(shown + previews + retired[:RETIRED_MAX], key=lambda each: each.number)
         return replace(self, releases=tuple(staying))
+
+    def _clock_readings(self, now: float) -> list[float]:
+        """Return `now`, and for each clock jump between deploys, the time that it would be without that jump.
+
+        Any of these times may be the right one, so a grace period must have ended by all of them.
+        """
+        readings, elapsed_s = [now], 0.0
+        for after, before in pairwise([now, *(each.made_at for each in reversed(self.releases))]):
+            if is_misdated(before, after) or is_misdated(after, before, DOWNTIME_MAX_S):
+                readings.append(before + elapsed_s)
+            else:
+                elapsed_s += after - before
+        return readings
 
     def kept_release(self, number: int) -> Release:
         release = self.release(number)

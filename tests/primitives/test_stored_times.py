@@ -108,13 +108,13 @@ def test_request_with_a_wrong_clock_does_not_erase_the_traffic_history(error_s):
 
 
 @pytest.mark.parametrize("error_s", [YEARS_S, -YEARS_S])
-def test_deploy_with_a_wrong_clock_prunes_no_release_in_its_grace_period(error_s):
+def test_deploys_with_a_wrong_clock_prune_no_release_in_its_grace_period(error_s):
     state = SiteState(keep=1)
-    for at in (NOW, NOW + 1, NOW + error_s, NOW + 2):
+    for at in (NOW, NOW + 1, NOW + error_s, NOW + error_s + 1, NOW + 2 * error_s, NOW + 2):
         state = state.deployed(Release(0, b"%d" % at, str(at), at), at)
     assert state.release(1) in state.in_grace(NOW + 3)
     later = NOW + WEEK_S
-    assert [it.number for it in state.deployed(Release(0, b"z", "z", later), later).releases] == [4, 5]
+    assert [it.number for it in state.deployed(Release(0, b"z", "z", later), later).releases] == [6, 7]
 
 
 def test_rejected_certificate_files_are_read_again_although_they_have_not_changed(monkeypatch):
