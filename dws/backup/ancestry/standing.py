@@ -16,6 +16,7 @@ from dws.backup.base.manifest import CONTENT_KINDS, Dispute, Takeover
 from dws.backup.base.reporter import Reporter
 from dws.backup.base.retention import Retention
 from dws.errors import Conflict, DwsError, IntegrityError
+from dws.primitives.stored_times import DOWNTIME_MAX_S, is_misdated
 from dws.protocol.temporary_pages import is_temporary
 from dws.runtime.spill import difference
 from dws.sdk.client import Client
@@ -77,6 +78,8 @@ def standing_of(client: Client, archive: Backups) -> Standing:
     verdict = judge(*read_lineage(client), newest)
     if verdict is not Verdict.CONTINUES:
         takeover = Takeover(archive.chosen(), time.time())
+    elif takeover and _must_restart(takeover.at, SPARED_DAYS, archive):
+        takeover = replace(takeover, at=time.time())
     return Standing(archive.location, verdict, newest, takeover)
 
 
@@ -90,11 +93,30 @@ def admit(client: Client, archive: BackupWriter, reporter: Reporter, command: st
     if standing.newest and not standing.verdict.may_write:
         try:
             if pages := _count_unsaved(client, archive, standing.newest):
-                archive.set_dispute(Dispute(standing.newest.backup, time.time(), socket.gethostname(), pages))
+                # This host's clock may be behind, which must not shorten the dispute.
+                at = max(time.time(), archive.time_of(standing.newest.backup).timestamp())
+                archive.set_dispute(Dispute(standing.newest.backup, at, socket.gethostname(), pages))
         except (DwsError, OSError) as error:
             reporter.warn(f"a recovery will not know that this cluster was refused: {error}")
     standing.check(command)
+    try:
+        dispute = archive.dispute() if standing.newest else None
+        if dispute and _must_restart(dispute.at, _DISPUTED_DAYS, archive):
+            archive.set_dispute(replace(dispute, at=time.time()))
+    except (DwsError, OSError) as error:
+        reporter.warn(f"cannot check the date of the target's note about a refused cluster: {error}")
     return standing
+
+
+def _must_restart(began_at: float, days: int, archive: Backups) -> bool:
+    """Return True if a period must start again, because the clock has jumped far before its end.
+
+    Both directions have the same limit. If a wrong clock restarts a period, its correction therefore restarts
+    the period again, and does not end it early.
+    """
+    now, last = time.time(), archive.time_of(archive.chosen()).timestamp()
+    has_jumped = is_misdated(began_at, now, DOWNTIME_MAX_S) or is_misdated(now, last, DOWNTIME_MAX_S)
+    return has_jumped and last < began_at + days * _DAY_S
 
 
 def describe_dispute(archive: Backups) -> str:

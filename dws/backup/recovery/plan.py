@@ -1,5 +1,6 @@
 """The part of a recovery that precedes the start of the nodes. Only `RecoveryPlan.found` writes anything."""
 
+import time
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -19,6 +20,7 @@ from dws.host.recovery_record import RecoveryRecord, recovery_of
 from dws.host.roster import Roster
 from dws.host.roster_store import signed_roster
 from dws.host.shared_settings import COPIES, PRIVATE
+from dws.primitives.stored_times import is_misdated
 from dws.settings.declarations import as_text
 from dws.stores.store_directory import make_directory
 from dws.tenancy.records import CERTIFICATES, KEYS
@@ -132,7 +134,17 @@ def _cluster_keys(saved_text: str, key_file: Path) -> ClusterKeys | None:
         return own or saved
     if own.identity.public != saved.identity.public:
         raise WrongCluster(f"{key_file} belongs to another cluster than the backup; move it away")
-    return max(own, saved, key=lambda keys: keys.secrets[0].used_from)
+    # A rotation keeps the previous secret, which shows the order without any clock.
+    for older, newer in ((own, saved), (saved, own)):
+        if any(it.value == older.secrets[0].value for it in newer.secrets[1:]):
+            return newer
+    return max(own, saved, key=_rotation_order)
+
+
+def _rotation_order(keys: ClusterKeys) -> tuple[float, float]:
+    """Return a sort key for a key file. A misdated secret only breaks ties, unless all are misdated."""
+    times = [it.used_from.timestamp() for it in keys.secrets]
+    return max((it for it in times if not is_misdated(it, time.time())), default=min(times)), times[0]
 
 
 def _shared_settings(roster_page: bytes, keys: ClusterKeys | None) -> dict[str, str]:
