@@ -12,6 +12,7 @@ from dws.host.agent.output import FailureLog
 from dws.host.directory import HostDirectory
 from dws.host.disks import label_file
 from dws.host.report import RepairReport
+from dws.primitives.stored_times import credible
 from dws.stores.checked_files import SourceFile, evict
 from dws.stores.repairs import recorded_repairs, report_repair
 
@@ -45,12 +46,11 @@ class Scrubber:
 
     def repairs(self, nodes: Sequence[Path]) -> tuple[RepairReport, ...]:
         """Return the recent repairs of the host and of the nodes with these directories, newest first."""
-        own, found = self._directory, []
+        own, found, now = self._directory, [], time.time()
         for path in {own.path, own.balancer, own.catalog_copy, *nodes}:
             with self._failures[path].attempt():
                 for it in recorded_repairs(path):
-                    # With abs(), a clock that was far ahead cannot keep a repair recent.
-                    age_s = abs(time.time() - it.at)
+                    age_s = max(0.0, now - credible(it.at, now, _REPORTED_S))
                     found.append(RepairReport(str(path), it.repaired, it.lost, age_s))
         return tuple(sorted((it for it in found if it.age_s < _REPORTED_S), key=lambda it: it.age_s))
 

@@ -43,6 +43,16 @@ def scrub(directory: HostDirectory) -> list[str]:
     return [it.repaired for it in scrubber.repairs([])]
 
 
+@pytest.mark.parametrize(("days", "ages_s"), [(1, [86_400]), (31, []), (-1, [0]), (-2000, [])])
+def test_repair_is_reported_unless_it_is_old_or_misdated(
+    directory: HostDirectory, days: int, ages_s: list[int]
+) -> None:
+    with patch("time.time", NOW.timestamp):
+        report_repair(directory.path, "a file")
+    with patch("time.time", (NOW + timedelta(days)).timestamp):
+        assert [it.age_s for it in Scrubber(directory).repairs([])] == ages_s
+
+
 def flipped(content: bytes, at: int, bit: int = 0) -> bytes:
     return content[:at] + bytes([content[at] ^ 1 << bit]) + content[at + 1 :]
 
