@@ -170,7 +170,7 @@ def back_up(
 
 
 def _cautious_time(archive: BackupWriter) -> float:
-    """Return the Unix time, or that of the newest backup if the clock may have jumped ahead since."""
+    """Return the current time, or the newest backup's time if the clock may have jumped ahead since then."""
     now = time.time()
     last = archive.time_of(archive.chosen()).timestamp() if archive.backups() else now
     return last if is_misdated(now, last, PAUSE_MAX_S) else now

@@ -1,7 +1,8 @@
-"""The rule for stored Unix times, which a clock that was wrong may have produced.
+"""The rule for stored Unix times that may come from a wrong clock.
 
-A time is *misdated* if it lies further in the future than a right clock could have put it. Nothing waits for
-a misdated time. The reader's clock may be the wrong one, so never use this rule to end a protection.
+A time is *misdated* if it is further in the future than a correct clock could have produced. Schedules and
+delays ignore such a time. The clock that reads the time may itself be the wrong one, so never use this rule
+to delete or unlock anything early.
 """
 
 from typing import Final
@@ -18,5 +19,5 @@ def is_misdated(at: float, now: float, period_s: float = 0.0) -> bool:
 
 
 def credible(at: float, now: float, period_s: float = 0.0) -> float:
-    """Return `at`, or 0 if it is misdated."""
+    """Return `at`, or 0 (the distant past) if it is misdated."""
     return 0.0 if is_misdated(at, now, period_s) else at

@@ -76,7 +76,7 @@ class Order(Struct, frozen=True, omit_defaults=True):
     def redated(self, seen_at: float) -> "Order":
         """Return this order as if a misdated claim or failure had happened at `seen_at`.
 
-        Its delays keep their length, or gateways whose clocks disagree would retry without any pause.
+        The backoff keeps its length. Otherwise, gateways whose clocks disagree would retry without a pause.
         """
         order = replace(self, placed_at=credible(self.placed_at, seen_at))
         if is_misdated(self.claimed_until, seen_at, CLAIM_S):

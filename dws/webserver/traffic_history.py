@@ -50,7 +50,7 @@ class _Series:
     def merged(self, now: int) -> "_Series":
         """Return the last month's rows, with one row per day for those outside the last 24 hours."""
         merged, span = _Series(), self.span(now)
-        # If the month has only the row that was just added, the clock may be wrong. Only one row goes then.
+        # If only the newest row lies in the last month, the clock may be wrong, so drop just the first row.
         for at, requests, size_bytes in self.rows(span if span.stop - span.start > 1 else slice(1, None)):
             merged.add(at, requests, size_bytes, INTERVAL_S if now - DAY_S < at <= now else DAY_S)
         return merged

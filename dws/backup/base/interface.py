@@ -82,7 +82,7 @@ class Backups(ABC):
         return []
 
     def time_of(self, backup: str) -> datetime:
-        """Return a backup's creation time. After a wrong clock, the time in its name can be later."""
+        """Return a backup's creation time. Its name shows a later time if it follows a misdated backup."""
         try:
             made_at = self.end(backup).made_at
         except (IntegrityError, DamagedManifest):

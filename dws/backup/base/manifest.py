@@ -102,7 +102,7 @@ class BackupFooter(Struct):
             an older version of the restore must not publish.
         position: The state of the cluster at the end of the backup, or None before dws 0.6.0.
         takeover: The target's latest takeover, if it has had one.
-        made_at: The Unix time of a backup whose name is misdated, or else 0.
+        made_at: The Unix time of the backup if its name shows a time in the future, or else 0.
     """
 
     pages: int

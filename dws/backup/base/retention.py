@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from dws.primitives.stored_times import is_misdated
 
-#: A longer pause before the newest backup may be a clock that has jumped ahead.
+#: If the gap before the newest backup is longer than this, the clock may have jumped ahead.
 PAUSE_MAX_S: Final = 62 * 86_400
 
 
@@ -37,12 +37,12 @@ class Retention(Struct, frozen=True):
         for count, period in ((self.daily, "%Y-%m-%d"), (self.weekly, "%G-%V"), (self.monthly, "%Y-%m")):
             if count:
                 newest = {at.strftime(period): name for name, at in times.items()}
-                # A period that a wrong clock has made up must not displace a real one.
+                # Keep an extra backup for each clock jump, so that a misdated backup displaces no other.
                 kept.update(sorted(newest.values())[-count - min(jumps, count) :])
         return kept
 
 
 def _count_jumps(times: list[float]) -> int:
-    """Return how often the clock was set back between backups, plus one if it may be ahead at the last."""
+    """Return the number of backward clock jumps between backups, plus one if the last gap is very long."""
     may_be_ahead = len(times) > 1 and is_misdated(times[-1], times[-2], PAUSE_MAX_S)
     return sum(is_misdated(earlier, later) for earlier, later in pairwise(times)) + may_be_ahead

@@ -77,7 +77,7 @@ class StateGuard:
                 raise NotAllowed(f"permission denied: cannot lock {name:.300} with the write role: {reason}")
 
     def _check_default_locks(self, batch: Batch, now: float) -> None:
-        """Refuse to start a default retention that may end years late, because nothing can shorten it."""
+        """Refuse a default Object Lock while the clock may be far ahead, because its end date is final."""
         if self._clock.is_plausible(self._clock.bounds(now)[1], now):
             return
         for name, page in batch.pages.items():

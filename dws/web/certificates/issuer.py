@@ -84,7 +84,7 @@ class Issuer:
         self._rng = Random()
         self._running: dict[str, asyncio.Task[None]] = {}
         self._seen_at: dict[Order, float] = {}
-        """The monotonic time at which each due order was first read in its present state."""
+        """The monotonic time at which each order was first read. A misdated backoff counts from then."""
 
     def stop(self) -> None:
         for task in self._running.values():

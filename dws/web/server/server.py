@@ -61,7 +61,7 @@ _GRACE_TICK_S: Final = 0.02
 _LAST_REQUEST_S: Final = 2.0
 #: A bulk worker has the same grace period, and then flushes its access log.
 _BULK_FLUSH_S: Final = 3.0
-#: Rejected certificate files are read again after this long, because the clock may have been wrong.
+#: The retry interval for rejected certificate files. A wrong clock can make a valid certificate look expired.
 _RELOAD_RETRY_S: Final = 600.0
 #: The garbage collection threshold, in net allocations. Requests form no cycles, so few runs are needed.
 _COLLECT_EVERY: Final = 20_000

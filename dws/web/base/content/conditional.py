@@ -177,7 +177,7 @@ def _is_modified_since(rep: Representation, value: bytes) -> bool | None:
     modified, since = _modified(rep), parse_http_date(field)
     if modified is None or since is None:
         return None
-    # A misdated value is later than every change, so it cannot show that the client's copy is current.
+    # Ignore a date in the future. Otherwise, the client would get 304 even after the page has changed.
     return None if modified <= since and is_misdated(since.timestamp(), time()) else modified > since
 
 
