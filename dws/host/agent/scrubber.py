@@ -14,7 +14,9 @@ from dws.host.disks import label_file
 from dws.host.report import RepairReport
 from dws.primitives.stored_times import credible
 from dws.stores.checked_files import SourceFile, evict
+from dws.stores.lmdb_mutexes import MutexWatch
 from dws.stores.repairs import recorded_repairs, report_repair
+from dws.stores.store_directory import CATALOG_NAME, STORE_NAME
 
 #: How often the sources are read from the disk instead of the page cache.
 _FROM_DISK_S: Final = 600.0
@@ -28,6 +30,7 @@ class Scrubber:
         self._directory = directory
         self._failures = defaultdict[Path, FailureLog](lambda: FailureLog("check a file of this host"))
         self._evict_at = 0.0
+        self._mutexes = MutexWatch()
 
     def scrub(self, disks: Sequence[Path] = ()) -> None:
         """Repair the sources, and give those of older releases a checksum and a copy."""
@@ -43,6 +46,15 @@ class Scrubber:
                     file.remove_copy()
                 elif repaired := file.scrub():
                     report_repair(file.path.parent, repaired)
+
+    def release_damaged_mutexes(self, disks: Sequence[Path]) -> None:
+        """Repair LMDB's lock files of the catalogs, and of the page stores in these directories."""
+        catalogs = (it / CATALOG_NAME for it in (self._directory.balancer, self._directory.catalog_copy))
+        for store in (*catalogs, *(it / STORE_NAME for it in disks)):
+            lock_file = store.with_name(f"{store.name}-lock")
+            with self._failures[lock_file].attempt():
+                if self._mutexes.release_damaged(lock_file):
+                    report_repair(store.parent, f"a mutex in {lock_file.name} was damaged, and was released")
 
     def repairs(self, nodes: Sequence[Path]) -> tuple[RepairReport, ...]:
         """Return the recent repairs of the host and of the nodes with these directories, newest first."""
