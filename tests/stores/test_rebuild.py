@@ -203,6 +203,31 @@ def test_stray_files_are_left_alone(path: Path, pages: Pages) -> None:
     assert {stray.read_text() for stray in strays} == {"mine"}
 
 
+@pytest.mark.parametrize(
+    ("origin", "is_rebuilt"), [("text", False), ("text", True), ("copy", False), ("another store", False)]
+)
+def test_stray_files_with_the_names_of_segments_are_left_alone(
+    path: Path, pages: Pages, origin: str, is_rebuilt: bool
+) -> None:
+    last, strays = max(path.glob("segments/*")), {}
+    for number in set(range(int(last.name, 16) + 3)) - segments.sizes_in(last.parent).keys():
+        with closing(segments.Segments(path.with_name("other") / "segments")) as other:
+            other.salt, other.end = b"its salt", segments.FramePosition(number)
+            other.append(other.draft(), b"metadata")
+        source = last if origin == "copy" else other.path(number)
+        strays[last.with_name(f"{number:08x}")] = b"mine" if origin == "text" else source.read_bytes()
+    assert min(strays) < last
+    for stray, data in strays.items():
+        stray.write_bytes(data)
+    if is_rebuilt:
+        (path / "store.mdb").unlink()
+    for _ in range(2):
+        with started(path) as store:
+            store._segment_log.outdated.update(store._segment_log.sizes)
+            assert settle(store) == pages
+    assert {stray: stray.read_bytes() for stray in strays} == strays
+
+
 @pytest.mark.parametrize("archive", [*ARCHIVES, WITH_FRAGMENTS], ids=lambda archive: archive.stem)
 @pytest.mark.parametrize("event", ["kills", "damage", "set aside"])
 def test_released_store_ends_up_described_by_its_segments(

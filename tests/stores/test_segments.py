@@ -85,6 +85,24 @@ def test_truncated_last_frame_is_discarded_on_open(path: Path) -> None:
     made.close()
 
 
+def test_interrupted_first_write_of_a_segment_is_deleted_but_stray_files_are_not(path: Path) -> None:
+    path.mkdir()
+    strays = [path / "00000000", path / "00000002"]
+    for stray in strays:
+        stray.write_text("mine")
+    made, _ = opened(path)
+    append(made, b"first")
+    made.rotate()
+    append(made, b"second", b"page" * 200)
+    made.close()
+    content = made.path(3).read_bytes()
+    for left in (b"", content[:3], content[:-1], bytes(512) + content[512:]):
+        made.path(3).write_bytes(left)
+        again, texts = opened(path)
+        assert (texts, again.damaged, made.path(3).exists()) == ([b"first"], set(), False)
+    assert {stray.read_text() for stray in strays} == {"mine"}
+
+
 def test_small_frames_are_written_into_preallocated_space(path: Path) -> None:
     made, _ = opened(path)
     sizes = set()

@@ -89,7 +89,7 @@ def resume(
     counters = IndexCounters(state, oldest or state.number + 1)
     known = RecoveredState(counters, LiveBytes(head.live), PendingIndex(), identity, meta.get(b"place", b""))
     read, pending_bytes = partial(read_content, segments.directory.parent), 0
-    for frame in segments.resume(start, truncate=not is_rebuild):
+    for frame in segments.resume(start, truncate=not is_rebuild, indexed=head.live | head.sizes):
         with environment.begin() as txn:
             edits = Edits(tables, txn, known.pending, known.counters, known.live)
             entry = replay_frame(frame, edits, read)

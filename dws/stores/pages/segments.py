@@ -32,6 +32,7 @@ import re
 import struct
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from itertools import count, takewhile
 from pathlib import Path
 from typing import BinaryIO, Final, NamedTuple
 
@@ -61,6 +62,8 @@ _LAST_RESORT_BYTES: Final = 128 * KIB
 _PIECES_MAX: Final = 1024
 #: The block size for reading ahead. Neighbouring pages share a block, and Linux may cut larger requests.
 _ADVICE_BYTES: Final = 64 * KIB
+#: A power loss may leave any sector of a write unwritten.
+_SECTOR_BYTES: Final = 512
 
 _MAGIC: Final = b"dws5"
 _LEGACY_MAGIC: Final = b"dwsF"
@@ -385,12 +388,19 @@ class Segments(SegmentReader):
 
     # -- recovery and scanning ----------------------------------------------------------------
 
-    def resume(self, position: FramePosition, *, truncate: bool = True) -> Iterator[Frame]:
+    def resume(
+        self, position: FramePosition, *, truncate: bool = True, indexed: Iterable[int] = ()
+    ) -> Iterator[Frame]:
         """Yield each valid commit from `position` on, and note the segments in which some are missing.
 
         Afterwards, remove an incomplete write at the end. Without `truncate`, treat it as damage instead.
+        `indexed` has the segments that the index lists. Other files count only if this store wrote them.
         """
-        for frame in self._committed(position):
+        complete = set(self._restore_recent(position))
+        strays = self._strays_among(self.sizes.keys() - indexed, position)
+        self.bytes -= sum(map(self.sizes.pop, strays))
+        self.outdated -= strays
+        for frame in self._committed(position, complete):
             segment = frame.data.segment
             if segment != position.segment:
                 self._check_end(position)
@@ -405,10 +415,12 @@ class Segments(SegmentReader):
         self.end = position
         for segment in [each for each in self.sizes if each > position.segment]:
             self.bytes -= self.sizes.pop(segment)
-            if truncate and segment == position.segment + 1:  # a crash cannot have left the others
-                self.path(segment).unlink()
+        if truncate:
+            self._delete_unfinished_segment()
         size = self.sizes.get(position.segment, 0)
-        if size < position.offset or not (truncate or self._check_end(position)):
+        if position.segment in strays:
+            self._begin_segment()
+        elif size < position.offset or not (truncate or self._check_end(position)):
             # Reads of a lost range must fail instead of returning new data.
             self._begin_segment()
         elif size:
@@ -441,10 +453,36 @@ class Segments(SegmentReader):
                 self.damaged.add(segment)
             yield
 
-    def _committed(self, start: FramePosition) -> Iterator[Frame]:
-        """Yield the frames from `start` on. Only the last frame can be incomplete, so damaged data in another
-        frame costs only the pages that were hit."""
-        last, complete = None, set(self._restore_recent(start))
+    def _strays_among(self, unlisted: set[int], start: FramePosition) -> set[int]:
+        """Return the files that are named like segments, but have no frame of this store."""
+        salt = self.salt  # empty in a rebuild, which therefore accepts the frames of any store
+
+        def is_own(segment: int) -> bool:
+            if segment == start.segment and (start.offset or self._may_begin_with(segment, start.number)):
+                return True
+            return any(it.is_legacy or it.front.startswith(salt, _SALT.start) for it in self.frames(segment))
+
+        return {each for each in sorted(unlisted) if not is_own(each)}
+
+    def _may_begin_with(self, segment: int, number: int) -> bool:
+        """Return True if a file begins with the frame of this number, or with what a crash leaves of it."""
+        with self.path(segment).open("rb") as file:
+            written = file.read(_SECTOR_BYTES).rstrip(b"\0")
+        expected = (magic + number.to_bytes(_FIELD_BYTES) for magic in (_MAGIC, _LEGACY_MAGIC))
+        return any(each.startswith(written[: len(each)]) for each in expected)
+
+    def _delete_unfinished_segment(self) -> None:
+        """Delete a new segment whose first write was interrupted. It took the first number that was free."""
+        for segment in takewhile(lambda each: self.path(each).exists(), count(self.end.segment + 1)):
+            if self.path(segment).is_file() and self._may_begin_with(segment, self.end.number):
+                self.path(segment).unlink()
+
+    def _committed(self, start: FramePosition, complete: set[bytes]) -> Iterator[Frame]:
+        """Yield the frames from `start` on. `complete` has the headers of frames that are known to be synced.
+
+        Only the last frame can be incomplete, so damaged data in another one costs only the affected pages.
+        """
+        last = None
         for segment in sorted(each for each in self.sizes if each >= start.segment):
             for frame in self.frames(segment, start.offset if segment == start.segment else 0):
                 if not frame.is_legacy or self.is_whole(frame):
