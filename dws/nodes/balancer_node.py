@@ -40,7 +40,6 @@ from dws.balancer.ha.standby import Standby
 from dws.balancer.request_router import CLIENTS, SERVERS, Forward, Machine, RequestRouter, SendReply
 from dws.nodes.bad_frames import refuse
 from dws.nodes.catalog.archive_upkeep import ArchiveUpkeep
-from dws.nodes.catalog.check_schedule import CheckSchedule
 from dws.nodes.catalog.event_gate import Message
 from dws.nodes.catalog.scrubber import CatalogScrubber
 from dws.nodes.catalog.working_catalog import WorkingCatalog
@@ -64,6 +63,7 @@ from dws.runtime.endpoints import (
 )
 from dws.stores.catalog.catalog_store import LmdbCatalogStore
 from dws.stores.catalog.checks import is_small
+from dws.stores.check_schedule import CheckSchedule
 from dws.stores.interface import CatalogStore
 from patterns.address import Address
 from patterns.request_reply import Replier, Requester

@@ -455,9 +455,9 @@ class WebServerNode:
         self._settings = settings
         self._store = store
         self._lifecycle = lifecycle
-        self._check = BackgroundCheck(settings.data, time.monotonic())
-        self._check.is_wanted = lifecycle.needs_full_check
-        self._scrub_rounds = 0
+        self._check = BackgroundCheck(settings.data, settings.config, time.monotonic())
+        if lifecycle.needs_full_check:
+            self._check.schedule.request()
         self._heap = HeapTrimmer()
         for balancer in endpoints_of(settings.balancer):
             with_offset(balancer, BEATS_OFFSET)  # raises if this is not a valid balancer endpoint
@@ -571,15 +571,13 @@ class WebServerNode:
         return EndpointProcess(endpoint, lambda url: self._handle(HttpUp(url)), on_end=self._on_http_end)
 
     def _on_http_end(self) -> None:
-        self._check.is_wanted = True  # a damaged index may have crashed the process
+        self._check.schedule.request()  # a damaged index may have crashed the process
 
     def _watch_index(self, now: float) -> None:
         self._store.check_readers()
         if self._store.is_index_doubted:
-            self._store.is_index_doubted, self._check.is_wanted = False, True
-        if (rounds := self.server.scrub_rounds) != self._scrub_rounds:
-            self._scrub_rounds = rounds
-            self._check.scrubbed(now, self._settings.config.scrub_every_s)
+            self._store.is_index_doubted = False
+            self._check.schedule.request()
         if (checked := self._check.poll(now)) is not None:
             self._store.is_checked = True
             self._handle(Doubted(checked.damaged))

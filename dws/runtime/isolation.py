@@ -28,6 +28,8 @@ from patterns.zeromq.lifeline import tie
 FAULT_SIGNALS: Final = (signal.SIGSEGV, signal.SIGBUS, signal.SIGILL, signal.SIGFPE, signal.SIGABRT)
 
 _LENGTH_BYTES: Final = 4
+#: A child that stops reporting progress for this long is assumed to hang on the disk.
+_HANGS_S: Final = 60
 
 _Arguments = ParamSpec("_Arguments")
 _Result = TypeVar("_Result")
@@ -93,6 +95,8 @@ class IsolatedProcess:
             self.kill()
             if -(code := self._child.wait()) in FAULT_SIGNALS:
                 raise ChildCrashed(f"its reader crashed with {signal.Signals(-code).name}") from None
+            if code == -signal.SIGALRM:
+                raise ChildExited(f"the child process made no progress for {_HANGS_S} s") from None
             raise ChildExited(f"the child process exited with status {code}") from None
         if reply.failure is not None:
             raise _exception_of(reply.failure)
@@ -106,6 +110,11 @@ class IsolatedProcess:
         # Closing the pipes flushes a request that a dead child did not take.
         with suppress(BrokenPipeError), self._child:
             self.kill()
+
+
+def report_progress() -> None:
+    """Have the kernel end this child process unless it calls this function again within a minute."""
+    signal.alarm(_HANGS_S)
 
 
 def serve_calls(lifeline: int, log_level: str) -> None:

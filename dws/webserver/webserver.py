@@ -162,11 +162,6 @@ class WebServer:
         effects = self._handlers[type(event)](event, now)
         return effects + self._registration.push_changes(now)
 
-    @property
-    def scrub_rounds(self) -> int:
-        """The number of times that the scrubber has verified all pages since the process started."""
-        return self._integrity.scrubber.rounds
-
     def wake_at(self) -> float:
         return min(
             self._beat_at, self._registration.wake_at(), self._integrity.wake_at(), self._assemblies.wake_at()

@@ -7,12 +7,12 @@ import pytest
 
 from dws.balancer.metadata.tables import DamagedCatalog
 from dws.nodes.catalog.archive_upkeep import ArchiveUpkeep
-from dws.nodes.catalog.check_schedule import CheckSchedule
 from dws.nodes.catalog.scrubber import CatalogScrubber
 from dws.protocol.config import Config
 from dws.stores.catalog.archive import Archive
 from dws.stores.catalog.catalog_store import LmdbCatalogStore
 from dws.stores.catalog.checks import archive_problem
+from dws.stores.check_schedule import CheckSchedule
 from tests.stores.decisions import decision, record
 from tests.waiting import until
 

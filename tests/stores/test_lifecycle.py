@@ -11,21 +11,25 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from itertools import count
 from pathlib import Path
 from textwrap import dedent
+from unittest.mock import Mock
 
 import lmdb
 import pytest
 
 from dws.errors import Refused
+from dws.protocol.config import Config
 from dws.protocol.limits import CHUNK_BYTES, INLINE_MAX_BYTES
-from dws.stores.pages import consistency_check
+from dws.stores.pages import background_check, consistency_check
 from dws.stores.pages.consistency_check import CheckFailed, CheckResult, look, walk
 from dws.stores.pages.lifecycle import FAULTS_WITHIN_S, StoreLifecycle
 from dws.stores.pages.page_store import LmdbPageStore
 from dws.stores.pages.page_tables import inline_key, record_key
 from tests.stores.interruptions import failing
 from tests.stores.pages import blob, change, page_file, put, spoil, storing
+from tests.waiting import until
 
 GOOD = CheckResult(text="all is well")
 
@@ -327,6 +331,13 @@ def test_full_check_delays_the_start_unless_the_server_was_killed(lives: Lives, 
     life = StoreLifecycle(lives.path, lives.look, lambda path: CheckResult(is_partial=True))
     life.end()
     assert (lives.looks, life.needs_full_check) == ((0, True) if ending == "kill" else (1, False))
+
+
+def test_requested_check_is_repeated_until_it_finishes(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(background_check, "walk", Mock(side_effect=[CheckFailed("killed"), CheckResult()]))
+    check, clock = background_check.BackgroundCheck(path, Config(scrub_bytes_s=0), 0), count(step=3600)
+    check.schedule.request()
+    until(lambda: check.poll(next(clock)), "the second check has finished")
 
 
 def test_check_of_an_open_store_writes_nothing(store: LmdbPageStore) -> None:

@@ -13,12 +13,12 @@ import lmdb
 
 from dws.errors import DwsError
 from dws.nodes.catalog.archive_upkeep import ArchiveUpkeep
-from dws.nodes.catalog.check_schedule import CheckSchedule
 from dws.runtime.background import in_background
 from dws.runtime.isolation import IsolatedProcess
 from dws.runtime.scheduling import give_way
 from dws.stores.catalog.checks import archive_problem, check_catalog
 from dws.stores.catalog.findings import damage_in
+from dws.stores.check_schedule import CheckSchedule
 
 _log = logging.getLogger("dws.balancer")
 

@@ -17,15 +17,12 @@ The check can also run beside the web server. It then skips the replay, and writ
 import errno
 import json
 import os
-import signal
 import struct
-import subprocess
 import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import closing
-from functools import partial
 from itertools import islice
 from math import inf
 from pathlib import Path
@@ -35,11 +32,11 @@ import lmdb
 import msgspec
 from msgspec import Struct
 
-import dws
 from dws.errors import DwsError, Refused
 from dws.protocol.limits import CHUNK_BYTES, INLINE_MAX_BYTES, MANIFEST_BUCKETS, MIB
 from dws.protocol.messages import Record, decode_change
 from dws.protocol.names import MASK_64, record_hash
+from dws.runtime.isolation import ChildCrashed, IsolatedProcess, report_progress
 from dws.stores.interface import GOOD, UNREADABLE, WRONG, Part
 from dws.stores.pages.page_files import PageFiles
 from dws.stores.pages.page_index import occupied_bytes
@@ -79,15 +76,10 @@ LAST_BYTES: Final = 64 * MIB
 LAST_PAGES: Final = 10_000
 #: The maximum number of damaged pages to report. The scrubber finds the rest.
 DAMAGED_MAX: Final = 1000
-#: Signals that mean a process crashed, rather than being killed by another process.
-FAULT_SIGNALS: Final = (signal.SIGSEGV, signal.SIGBUS, signal.SIGILL, signal.SIGFPE, signal.SIGABRT)
-#: A child that makes no progress for this long is assumed to hang on the disk.
-_HANGS_S: Final = 60
 _UNRELATED_ERRORS: Final = (errno.EACCES, errno.EPERM, errno.EROFS, *RESOURCE_ERRORS)
 #: The block size, the flags and the last used block in a header of LMDB, and the flags that dws's files have.
 _LMDB_HEADER: Final = struct.Struct("=40xIH90xQ")
 _LMDB_FLAGS: Final = 0x4008
-_IN_USE: Final = "--in-use"
 #: The clock is read after this many index entries.
 _STEP_ENTRIES: Final = 100
 
@@ -111,33 +103,24 @@ def walk(path: Path, within_s: float, *, is_in_use: bool = False) -> CheckResult
     """Run a consistency check (like fsck) of the page store at `path`, in a child process. The caller must
     hold the directory's lock, and pass `is_in_use` if it has the store open. Raises CheckFailed, or Refused
     if the store's format is unknown."""
-    read, lifeline = os.pipe()
-    options = [_IN_USE] if is_in_use else []
     try:
-        # Without -u, a warning that a full disk keeps out of the log would change the exit status.
-        child = subprocess.run(
-            [sys.executable, "-P", "-u", "-m", __name__, str(path), str(within_s), str(read), *options],
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            pass_fds=[read],
-            start_new_session=True,
-            env=os.environ | {"PYTHONPATH": str(Path(dws.__file__).resolve().parent.parent)},
-            check=False,
-        )
-    finally:
-        os.close(read)
-        os.close(lifeline)
-    code = child.returncode
-    if -code in FAULT_SIGNALS:
-        return CheckResult(f"the consistency check crashed with {signal.Signals(-code).name}")
-    if code == -signal.SIGALRM:
-        raise CheckFailed(f"{path}: the consistency check made no progress for {_HANGS_S} s")
-    if code:
-        raise CheckFailed(f"{path}: consistency check exited with status {code}; the store was not modified")
-    result = msgspec.json.decode(child.stdout, type=CheckResult)
+        with closing(IsolatedProcess()) as child:
+            result = child.call(_look_in_child, path, within_s, is_in_use=is_in_use)
+    except ChildCrashed as crash:
+        return CheckResult(str(crash))
+    except Exception as error:
+        raise CheckFailed(f"{path}: the consistency check did not finish: {error}") from error
     if result.refused:
         raise Refused(result.refused)
     return result
+
+
+def _look_in_child(path: Path, within_s: float, *, is_in_use: bool = False) -> CheckResult:
+    report_progress()
+    try:
+        return look(path, within_s, is_in_use=is_in_use, on_progress=report_progress)
+    except Refused as refused:
+        return CheckResult(refused=str(refused))
 
 
 def look(
@@ -343,15 +326,10 @@ class _Checker:
 
 
 def main(arguments: list[str]) -> int:
-    path, within_s, lifeline, *options = arguments
+    """Print the result of a check as JSON. Earlier releases run this module as their child process."""
+    path, within_s, lifeline = arguments
     tie(int(lifeline))
-    postpone_alarm = partial(signal.alarm, _HANGS_S)
-    postpone_alarm()
-    try:
-        result = look(Path(path), float(within_s), is_in_use=_IN_USE in options, on_progress=postpone_alarm)
-    except Refused as refused:
-        result = CheckResult(refused=str(refused))
-    print(json.dumps(msgspec.to_builtins(result)))
+    print(json.dumps(msgspec.to_builtins(_look_in_child(Path(path), float(within_s)))))
     return 0
 
 

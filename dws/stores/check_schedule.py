@@ -1,4 +1,4 @@
-"""Decides when the next full check of a catalog begins. It does no I/O."""
+"""Decides when the next full check of a catalog or of a page store's index begins. It does no I/O."""
 
 from math import inf
 from typing import Final
@@ -39,7 +39,7 @@ class CheckSchedule:
         return True
 
     def ended(self, now: float, took_s: float, *, has_passed: bool) -> bool:
-        """Return True if the check has fulfilled the request. One that could not finish is repeated."""
+        """Return True if the check has fulfilled the request. An unfinished check is repeated."""
         self._rested_at = now + min(max(_PAUSE_FACTOR * took_s, _PAUSE_MIN_S), _PAUSE_MAX_S)
         if has_passed:
             self._scrub_at = now + self._every_s
