@@ -110,9 +110,9 @@ _FETCH_S = 0.05
 _CPU_INTERVAL_S = 0.2
 #: After this long, a disk thread is watched for progress within its current operation.
 _SLOW_OPERATION_S = 0.2
-#: The time limit for the consistency check that delays the start of a server that has not failed.
+#: The time limit for the consistency check at startup, unless the previous run failed or crashed.
 _BRIEF_CHECK_S = 0.1
-#: The frames that are verified with each disk probe. The scrubber verifies one more for each page.
+#: The number of frames verified with each disk probe. The scrubber verifies one more for each page.
 _PROBED_FRAMES = 64
 
 

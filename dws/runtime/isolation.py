@@ -107,7 +107,7 @@ class IsolatedProcess:
 
     def close(self) -> None:
         os.close(self._lifeline)
-        # Closing the pipes flushes a request that a dead child did not take.
+        # Closing the pipe flushes any unsent request, which fails if the child is dead.
         with suppress(BrokenPipeError), self._child:
             self.kill()
 
@@ -146,7 +146,7 @@ def _failure_of(error: BaseException) -> _Failure:
 def _exception_of(failure: _Failure) -> Exception:
     error: Exception = OSError(failure.errno, failure.text)
     if failure.kind:
-        # Constructors differ in their arguments.
+        # Skip __init__, because its arguments differ from one exception class to another.
         kind = resolve_name(failure.kind)
         error = kind.__new__(kind, failure.text)
     error.__cause__ = _exception_of(failure.cause) if failure.cause else None

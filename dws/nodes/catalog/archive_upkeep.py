@@ -18,7 +18,7 @@ _log = logging.getLogger("dws.balancer")
 
 #: The log may grow to the size of the snapshot, or to this size. That bounds the time of a repair.
 _LOG_MIN_BYTES: Final = 16 * MIB
-#: A snapshot leaves this much of the disk to the pages.
+#: A snapshot is written only if this much disk space remains free for pages.
 _LEFT_FREE_BYTES: Final = 64 * MIB
 _AFTER_FULL_S: Final = 600.0
 
@@ -43,7 +43,7 @@ class ArchiveUpkeep:
         return at.offset > max(self._snapshot_bytes, _LOG_MIN_BYTES)
 
     def maintain_now(self) -> None:
-        """Do the work in this thread, so that a small catalog has an archive before its first write."""
+        """Run `maintain` in this thread, so that a small catalog has an archive before its first write."""
 
         def write_snapshot() -> None:
             with self._store.file.rows() as rows:

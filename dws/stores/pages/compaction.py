@@ -39,7 +39,7 @@ class Compactor:
         self._live = live
         self._all_keys = all_keys
         self._note_damage = note_damage
-        self._victim = 0
+        self._victim = 0  # the segment that is being emptied
         self._left: Iterator[bytes] | None = None
         self._is_scanning_index = False
         self._lost = 0  # the pages of the victim that cannot be moved
@@ -75,7 +75,7 @@ class Compactor:
         self._finished.clear()
 
     def committed(self) -> None:
-        """Conclude the segments that the last transaction has finished."""
+        """Record that the last transaction's compaction is durable, and report the repaired segments."""
         log = self._segments
         while self._finished:
             segment, lost = self._finished.pop()

@@ -149,7 +149,7 @@ def look(
 
 
 def _check_headers(index: Path) -> None:
-    """Raise IndexDamaged for the faults of LMDB's two headers that would look like a lack of resources."""
+    """Raise IndexDamaged for damage to LMDB's headers that LMDB would report as a lack of resources."""
     if not index.exists():
         raise IndexDamaged("the file is missing")
     with index.open("rb") as file:

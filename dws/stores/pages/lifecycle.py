@@ -3,7 +3,7 @@
     life.json         exists while a server runs, and remains if the server is killed or fails
     faults.log        the traceback that Python wrote when the process crashed
 
-Every start runs a consistency check. A stop, a kill or a power loss says nothing against the store, so the
+Every start runs a consistency check. A stop, a kill or a power loss does not indicate damage, so the
 check is then brief, and the full check runs while the server serves.
 
 A crash (SIGSEGV, SIGBUS, SIGILL, SIGFPE or SIGABRT) is most likely caused by reading a damaged index. The
@@ -187,7 +187,7 @@ class StoreLifecycle:
         return log.st_mtime
 
     def _undo_setting_aside(self) -> None:
-        """Reunite a store that an earlier release was moving to `aside/` when it was killed."""
+        """Move files back from `aside/` if an earlier release was killed while it moved the store there."""
         for name in ("pages", "quarantine", SEGMENTS_NAME, STORE_NAME):
             for moved in (self.path / ASIDE_NAME).glob(f"[0-9]*.part/{name}"):
                 if not (self.path / name).exists():

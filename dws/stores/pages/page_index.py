@@ -39,7 +39,7 @@ _TRIM_CHANGES: Final = 64
 LOG_MAX_BYTES: Final = 64 * MIB
 #: The approximate size of one page's metadata in a legacy frame.
 METADATA_BYTES: Final = 200
-#: What a moved page adds to a frame besides its content, its record and its chunk digests.
+#: The overhead of a moved page in a frame, beyond its content, its record and its chunk digests.
 _OVERHEAD_BYTES: Final = 48
 #: The names of all of dws's own pages contain this.
 OWN_MARK: Final = RESERVED_PREFIX.rstrip("/")
@@ -58,7 +58,7 @@ def needs_second_copy(record: Record) -> bool:
 
 
 def occupied_bytes(rows: PageRows) -> int:
-    """Return the bytes that a page with a place counts for in its segment."""
+    """Return the bytes that a page's content and metadata occupy in its segment."""
     size = unpack_extent(rows.place)[2]
     if len(rows.place) == EXTENT_BYTES:
         return size + METADATA_BYTES
@@ -132,7 +132,7 @@ class Edits:
         """The bytes in segment files that this transaction left unused, by deleting or moving pages."""
         self.copied_bytes = 0  # of the second copies that this transaction added
         self.vacated: list[bytes] = []
-        """A tombstone for each place that this transaction left unused."""
+        """A tombstone for the old location of each page that this transaction deleted or moved."""
 
     def get(self, table: str, key: bytes) -> bytes | None:
         for layers in (self._mine, self._pending):

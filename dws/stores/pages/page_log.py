@@ -38,12 +38,12 @@ class FrameMetadata(Struct, array_like=True):
 
 encode_entry = msgspec.msgpack.encode
 _decode = msgspec.msgpack.Decoder(FrameMetadata).decode
-#: What reading the pages of a damaged frame can raise.
+#: The exceptions that reading the pages of a damaged frame can raise.
 UNREADABLE_FRAME: Final = (OSError, *MalformedMessage)
 
 
 class PageLocation(NamedTuple):
-    """A frame's statement that a page is at `extent`, or that it is no longer there or anywhere before."""
+    """A page's location. With `is_deleted`, the page's copies at or before `extent` are obsolete."""
 
     key: bytes
     extent: bytes
@@ -57,7 +57,7 @@ class PageLocation(NamedTuple):
 
 
 def statements_in(frame: Frame) -> Iterator[PageLocation]:
-    """Yield what one commit says about pages, in order."""
+    """Yield the page locations and deletions that one commit records, in order."""
     entry = _decode(frame.metadata)
     return _statements(frame, entry, [decode_change(raw) for raw in entry.changes])
 

@@ -102,7 +102,7 @@ _INODES_RESERVE: Final = 16
 _LINKS_MAX: Final = 500
 #: A step that compares large pages' files with the index begins no further directory after this many files.
 _RECONCILED_FILES: Final = 2_000
-#: The most tombstones that one frame takes over from a deleted segment.
+#: The maximum number of tombstones that are copied into one frame when their segment is deleted.
 _CARRIED_MAX: Final = 8_192
 
 #: The space that the index holds for a full disk.
@@ -459,7 +459,7 @@ class LmdbPageStore(PageReader):
         is_carried = carry()
         log.remove(segment)
         if not is_carried:
-            carry()  # if the disk is still full, a rebuild of the index may find some garbage again
+            carry()  # if the disk is still full, a rebuilt index may list some deleted pages
         self._pending.tombstones.update({key: None for key, _ in rows()})
         return True
 
@@ -598,7 +598,7 @@ class LmdbPageStore(PageReader):
             if segment in compactor.required:
                 return ""
         if segment not in live:
-            self._segment_log.outdated.add(segment)  # its tombstones must not keep it
+            self._segment_log.outdated.add(segment)  # delete it however many tombstones it has
             self._pinned.discard(segment)
         self._checkpoint()
         if segment not in self._segment_log.sizes:

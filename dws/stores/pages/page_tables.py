@@ -58,7 +58,7 @@ class IndexDamaged(ValueError):
     """The index contradicts itself, and must be rebuilt from the segments."""
 
 
-#: What using a damaged index can raise. Other errors of LMDB are about space, memory or permissions.
+#: The exceptions that mean a damaged index. LMDB's other errors are about space, memory or permissions.
 INDEX_DAMAGE: Final = (
     IndexDamaged, lmdb.CorruptedError, lmdb.PageNotFoundError, lmdb.InvalidError, lmdb.VersionMismatchError,
     lmdb.IncompatibleError, lmdb.BadTxnError, lmdb.BadValsizeError, lmdb.BadRslotError, lmdb.CursorFullError,
@@ -67,7 +67,7 @@ INDEX_DAMAGE: Final = (
 
 
 class PageRows(NamedTuple):
-    """What the index has about one page. `place` is empty if the page is in no segment yet."""
+    """The index's rows for one page. `place` is empty if the page is in no segment yet."""
 
     record: Record
     encoded: bytes
@@ -122,7 +122,7 @@ def open_tables(environment: lmdb.Environment) -> PageTables:
 
 
 def format_rows() -> dict[bytes, bytes]:
-    """Return the rows of `meta` that lock out older releases."""
+    """Return the rows of `meta` that name the format, so that older releases refuse the store."""
     return {b"format": FORMAT, READ_SINCE: FORMAT_SINCE}
 
 
@@ -171,7 +171,7 @@ def with_checksum(value: bytes, context: bytes) -> bytes:
 
 
 def verified(row: bytes, context: bytes) -> bytes:
-    """Return the value in a result of `with_checksum`. Raises IndexDamaged."""
+    """Verify and remove the checksum that `with_checksum` added. Raises IndexDamaged."""
     if row != with_checksum(value := row[:-CHECKSUM_BYTES], context):
         raise IndexDamaged("an entry does not match its checksum")
     return value

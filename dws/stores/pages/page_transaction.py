@@ -85,7 +85,7 @@ class PageTransaction:
         self._consumed: set[int] = set()  # handles of the staged files that this transaction uses up
         self._added: dict[bytes, int] = {}  # record key → staged handle, for each added file
         self._removed: list[bytes] = []  # record keys whose files are to be deleted
-        self._restored: dict[bytes, str] = {}  # the names of the pages that their second copy has repaired
+        self._restored: dict[bytes, str] = {}  # the names of the pages restored from their second copy
 
     def apply(self, operation: StoreBatch | DropRecords | Remember | SetAside | KeepCursor) -> OpResult:
         """Apply one operation and return its result, which may be a rejection. Raises lmdb.Error, OSError or

@@ -86,7 +86,7 @@ def _replay_all(path: Path) -> bool:
         known = resume(environment, tables, segments, is_rebuild=True)
         identity = known.identity or identity_in(path / DAMAGED_INDEX) or Identity(os.urandom(16), 0)
         identity = replace(identity, incarnation=identity.incarnation + (_SKIPPED_STARTS << 32))
-        # The new index cannot restore the lost frames. `take_back` reports what they have cost.
+        # The new index cannot restore the lost frames. `take_back` reports the lost pages.
         damaged, segments.damaged = segments.damaged, set()
         segments.outdated |= damaged
         write_checkpoint(environment, tables, known._replace(identity=identity), segments)

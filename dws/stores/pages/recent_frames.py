@@ -1,7 +1,8 @@
 """A second copy of the metadata of the frames that a page store's index does not have yet.
 
 Without it, recovery would take a damaged last frame for an incomplete write, and drop all of its pages. A
-frame is noted after its fsync, so a note also proves that the frame was complete. The file is not synced.
+frame's copy, called a note, is written after the frame's fsync, so it also proves that the frame was
+complete. The file of notes is not synced.
 """
 
 import logging
@@ -19,7 +20,7 @@ _log = logging.getLogger("dws.store")
 RECENT_NAME: Final = "recent-frames"
 #: A note begins with the frame's segment and offset, and the length of its fields and metadata.
 _NOTE: Final = struct.Struct(">III")
-#: The index is updated long before this, unless the disk is full.
+#: The size limit. Each update of the index rewinds the file, so only a full disk lets it grow this large.
 _MAX_BYTES: Final = 16 * MIB
 
 
@@ -32,7 +33,7 @@ class RecentFrames:
         self._end = 0
 
     def add(self, segment: int, offset: int, description: bytes) -> None:
-        """Note a frame if possible. The frame is durable, so its commit must not fail any more."""
+        """Save a frame's header and metadata. Errors are only logged, because the commit has succeeded."""
         try:
             if self._descriptor < 0:
                 self._descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o644)

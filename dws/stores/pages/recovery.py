@@ -34,7 +34,7 @@ from dws.stores.pages.page_tables import (
 from dws.stores.pages.segment_scan import read_content
 from dws.stores.pages.segments import NO_SEGMENT, FramePosition, Segments
 
-#: A replay writes to LMDB after this much metadata and this many bytes of second copies together.
+#: A rebuild writes to LMDB whenever it holds this many bytes of metadata and page content in memory.
 _REPLAYED_BYTES: Final = 2 * MIB
 _CHECKED_KEYS: Final = (b"state", b"identity", b"log", b"place")
 
@@ -47,7 +47,7 @@ class RecoveredState(NamedTuple):
     pending: PendingIndex  # the index updates that are not in LMDB yet
     identity: Identity | None  # None in a new store
     cursor: bytes  # the scrubber's position
-    is_migrated: bool = False  # as in the last frame that was replayed
+    is_migrated: bool = False  # the last replayed frame says that the segments describe all pages
 
 
 def read_meta(txn: "lmdb.Transaction[bytes]", tables: PageTables) -> dict[bytes, bytes]:

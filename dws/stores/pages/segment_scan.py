@@ -100,9 +100,9 @@ def all_statements(store: Path, scratch: Path | None = None) -> Sorter[PageLocat
 
 
 def readable_pages(store: Path, *, scratch: Path | None = None) -> Iterator[StoredPage]:
-    """Yield the intact pages that the segments or the remains of the index describe, in key order.
+    """Yield the intact pages that the segments or the damaged index describe, in key order.
 
-    This is for stores whose segments lack metadata. It may yield a page whose deletion they lack too.
+    This is for stores whose segments lack metadata. If a deletion was lost, the deleted page is yielded.
     """
     for _, group in groupby(all_statements(store, scratch), attrgetter("key")):
         newest_first = list(group)[::-1]
@@ -114,13 +114,13 @@ def readable_pages(store: Path, *, scratch: Path | None = None) -> Iterator[Stor
 
 
 def identity_in(index: Path) -> Identity | None:
-    """Return the newest identity in the remains of an index file."""
+    """Return the newest identity that can be found in a damaged index file."""
     found = _values_in(index, b"identity", decode_identity)
     return max(found, key=attrgetter("incarnation", "start_epoch", "decision"), default=None)
 
 
 def page_count_in(index: Path) -> int:
-    """Return the newest count of pages in the remains of an index file, or 0."""
+    """Return the newest count of pages that can be found in a damaged index file, or 0."""
     return max(((it.number, it.pages) for it in _values_in(index, b"state", decode_state)), default=(0, 0))[1]
 
 
@@ -153,7 +153,7 @@ def _order(page: PageLocation) -> bytes:
 
 
 def _sorted_statements(store: Path, scratch: Path | None) -> Sorter[PageLocation]:
-    """Return the statements of all frames by page. The last statement about a page is the valid one."""
+    """Return the locations and deletions in all frames, sorted by page. A page's last entry is current."""
     statements = Sorter(list[PageLocation], _order, directory=scratch)
     segments = SegmentReader(store / SEGMENTS_NAME)
     for segment in sorted(sizes_in(segments.directory)):
@@ -168,7 +168,7 @@ def _sorted_statements(store: Path, scratch: Path | None) -> Sorter[PageLocation
 
 def _index_statements(index: Path) -> Iterator[PageLocation]:
     for key, value, offset in _index_rows(index):
-        if len(key) == _PLACE_KEY_BYTES:  # a place or content; the page's digest will tell
+        if len(key) == _PLACE_KEY_BYTES:  # the value is an extent or content, so both are tried
             yield PageLocation(key, _IN_INDEX.pack(offset))
             if len(value) in (EXTENT_BYTES, EXTENT_BYTES + CHECKSUM_BYTES):
                 yield PageLocation(key, value[:EXTENT_BYTES])

@@ -10,7 +10,7 @@
 | data: page content | |
 | metadata (see page_log.py) | |
 
-After a damaged frame, a reader searches for the next one. Page content cannot pass for a frame: a copy of a
+After a damaged frame, a reader searches for the next one. Page content is never taken for one: a copy of a
 real frame has the wrong position, and clients do not know the random salt. The *legacy* frames of formats 3
 and 4 begin with `dwsF`, and have one digest of 16 bytes in place of the salt and the two digests.
 
@@ -96,7 +96,7 @@ class Frame(NamedTuple):
     data: FramePosition
     metadata: bytes
     end: FramePosition
-    front: bytes = b""  # the fields before the data
+    front: bytes = b""  # the header: all fields before the data
 
     @property
     def offset(self) -> int:
@@ -277,7 +277,7 @@ class Segments(SegmentReader):
         self.damaged: set[int] = set()
         """The segments that have lost frames. Compaction empties them, with the help of the index."""
         self.outdated: set[int] = set()
-        """The other segments to empty: those with legacy frames, and those whose damage was reported."""
+        """Segments to compact without a report: they have legacy frames, or damage that was reported."""
         # The active segment, which is opened on the first append.
         self._path = directory
         self._descriptor = -1
@@ -427,7 +427,10 @@ class Segments(SegmentReader):
             self._truncate(position, size)
 
     def expect(self, sizes: dict[int, int], active: int) -> None:
-        """Note the segments that are missing, or shorter than at the checkpoint that ended in `active`."""
+        """Mark segments as damaged if they are missing or shorter than at the last checkpoint.
+
+        `sizes` has their sizes at that checkpoint, and `active` is the segment that was being written.
+        """
         for segment, size in sizes.items():
             if is_short := self.sizes.get(segment, 0) < size:
                 self.damaged |= {segment} - self.outdated
@@ -493,7 +496,7 @@ class Segments(SegmentReader):
             yield last
 
     def _restore_recent(self, start: FramePosition) -> Iterator[bytes]:
-        """Rewrite the damaged metadata of the noted frames from `start` on, and yield each frame's front."""
+        """Repair the frames from `start` on with their copies in `recent-frames`, and yield the headers."""
         found_sizes = dict(self.sizes)
         for segment, offset, description in self.recent:
             front, metadata = description[:_FRONT_BYTES], description[_FRONT_BYTES:]
