@@ -21,7 +21,6 @@ from msgspec import Raw, Struct
 
 from dws.errors import DwsError
 from dws.runtime.log_format import log_to
-from dws.runtime.processes import node_environment
 from patterns.zeromq.lifeline import tie
 
 #: Signals that mean a process crashed, rather than being killed by another process.
@@ -66,6 +65,9 @@ class IsolatedProcess:
     """A child that ends when this process does. One thread at a time may call it, and any may kill it."""
 
     def __init__(self) -> None:
+        # Imported here, because loading ZeroMQ would slow down the start of every child.
+        from dws.runtime.processes import node_environment
+
         theirs, self._lifeline = os.pipe()
         level = logging.getLevelName(logging.getLogger().getEffectiveLevel())
         program = f"from {__name__} import serve_calls; serve_calls({theirs}, {level!r})"
