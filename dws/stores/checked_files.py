@@ -184,8 +184,8 @@ def content_of(path: Path) -> bytes | None:
         return b""
 
 
-def evict(path: Path) -> None:
-    """Drop a file from the page cache, if it exists, so that the next read shows what the disk holds."""
+def evict_from_cache(path: Path) -> None:
+    """Evict a file, if it exists, from the page cache, except for dirty or mapped parts. Raises OSError."""
     if sys.platform == "linux":
         with suppress(FileNotFoundError), path.open("rb") as file:
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)

@@ -13,7 +13,7 @@ from dws.host.directory import HostDirectory
 from dws.host.disks import label_file
 from dws.host.report import RepairReport
 from dws.primitives.stored_times import credible
-from dws.stores.checked_files import SourceFile, evict
+from dws.stores.checked_files import SourceFile, evict_from_cache
 from dws.stores.lmdb_mutexes import MutexWatch
 from dws.stores.repairs import recorded_repairs, report_repair
 from dws.stores.store_directory import CATALOG_NAME, STORE_NAME
@@ -40,8 +40,8 @@ class Scrubber:
         for file in (key_source(self._directory.keys), *documents, *map(label_file, disks)):
             with self._failures[file.path].attempt():
                 if is_eviction_due:
-                    evict(file.path)
-                    evict(file.copy)
+                    evict_from_cache(file.path)
+                    evict_from_cache(file.copy)
                 if file.path == self._directory.keys and _is_managed_elsewhere(file.path):
                     file.remove_copy()
                 elif repaired := file.scrub():

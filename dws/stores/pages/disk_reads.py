@@ -11,6 +11,8 @@ import os
 from pathlib import Path
 from typing import Final, Self
 
+from dws.stores.checked_files import evict_from_cache as evict_from_cache  # noqa: PLC0414 (a released name)
+
 _log = logging.getLogger("dws.store")
 
 #: The offset, length and buffer address of a direct read must be multiples of the disk's block size.
@@ -110,15 +112,6 @@ class DiskReads:
         if length:
             self._direct_check.after(path, before)
         return length
-
-
-def evict_from_cache(path: Path) -> None:
-    """Evict a file from the kernel's page cache, except for dirty or mapped parts. Raises OSError."""
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
-    finally:
-        os.close(descriptor)
 
 
 class DiskProbe:

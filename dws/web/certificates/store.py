@@ -22,7 +22,7 @@ from dws.auth.tls_pair import TlsPair
 from dws.errors import ConfigError, DwsError, IntegrityError, NotFound, Unavailable
 from dws.sdk.async_client import AsyncClient
 from dws.stores.atomic_files import write_atomic
-from dws.stores.checked_files import JSON, content_of, evict
+from dws.stores.checked_files import JSON, content_of, evict_from_cache
 from dws.stores.repairs import report_repair
 from dws.stores.store_directory import make_directory
 from dws.tenancy.certificates import certificate_for, usable_certificates
@@ -150,7 +150,7 @@ def _read(file: Path) -> _Copy:
 
 def _scrub(file: Path, copy: _Copy) -> None:
     """Write the file again unless it is intact. A start without a balancer depends on it."""
-    evict(file)
+    evict_from_cache(file)
     content = content_of(file) or b""
     if (content or copy.certificates) and not JSON.verified(file, content):
         if _write(file, copy) and JSON.is_damaged(file, content):
