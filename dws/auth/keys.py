@@ -10,6 +10,7 @@ A client key holds the cluster's public key and one role's secret key. Other rol
 
 import binascii
 import os
+import shlex
 import stat
 import sys
 from base64 import urlsafe_b64decode, urlsafe_b64encode
@@ -200,13 +201,13 @@ class ClusterKeys:
     @classmethod
     def load_or_make(cls, path: Path) -> Self:
         """Load the cluster key file, first creating it with new keys if it does not exist."""
-        if not (path.exists() or _host_source(path)):
+        if not (_host_source(path) or path).exists():
             cls.new(datetime.now(UTC)).save(path)
         return cls.load(path)
 
     def save(self, path: Path) -> None:
         """Write the key file durably, with access for its owner only. A symbolic link is followed."""
-        if source := _host_source(path):
+        if (source := _host_source(path)) and source.copy.exists():
             source.write(self.text().encode())
         else:
             write_atomic(path.resolve(), self.text(), mode=0o600, keep_owner=True)
@@ -214,6 +215,11 @@ class ClusterKeys:
     def fingerprint(self) -> str:
         """Return a digest of the key file that reveals no secret."""
         return _derived(self.text().encode(), "fingerprint").hex()[:16]
+
+    def summary(self) -> str:
+        """Return a description by which an operator can tell key files apart. It reveals no secret."""
+        used_from = self.secrets[0].used_from
+        return f"fingerprint {self.fingerprint()}, in use from {used_from:%Y-%m-%d %H:%M} UTC"
 
     def text(self) -> str:
         """Return the text of the key file."""
@@ -228,14 +234,20 @@ class ClusterKeys:
 
 def key_source(path: Path) -> SourceFile:
     """Return a host's key file, to which the host adds a checksum and a second copy."""
-    return SourceFile(path, TEXT, _edited_keys)
+    remedy = (
+        "Copy the key file from another host or from a backup (`dws setup` keeps one in"
+        " /etc/dws/keys.saved). As a last resort on a single host, stop dws, delete the file, and run"
+        f" `dws keys init {shlex.quote(str(path))}` as the user that runs dws. The stored files stay, but you"
+        " must set up access keys, client keys, certificates, alerts and backups again"
+    )
+    return SourceFile(path, TEXT, _edited_keys, remedy)
 
 
 def _host_source(path: Path) -> SourceFile | None:
-    """Return the key file with its copy, unless it is outside a host, where an operator made any copy."""
+    """Return a host's key file, or None for any other key file, whose NAME.copy would be the operator's."""
     real = Path(os.path.realpath(path))
     is_of_host = real.name == "keys" and SourceFile(real.with_name("host.json")).exists()
-    return key_source(real) if is_of_host and os.path.exists(key_source(real).copy) else None
+    return key_source(real) if is_of_host else None
 
 
 def _edited_keys(path: Path, content: bytes, copy: bytes) -> bytes | None:
@@ -246,10 +258,12 @@ def _edited_keys(path: Path, content: bytes, copy: bytes) -> bytes | None:
     text = content.decode("utf-8-sig", "replace")
     try:
         keys = ClusterKeys.parse(text, str(path))
-    except ConfigError:
-        if not copy or text.startswith(_HEADING.partition(".")[0]):
-            raise
+    except ConfigError as error:
+        if text.startswith(_HEADING.partition(".")[0]):
+            raise ConfigError(f"{error}. {key_source(path).remedy}") from None
         return None
+    if not copy and key_source(path).copy.exists() and TEXT.is_damaged(path, content):
+        return None  # both files are damaged, and a secret with a flipped bit still parses
     differences = sum(a != b for a, b in zip(content, copy, strict=False))
     is_edit = len(content) > len(copy) or differences > _FLIPPED_BYTES_MAX
     if not (is_edit or _ends_old_secrets(keys, ClusterKeys.parse(copy.decode(), str(path)))):
@@ -277,6 +291,8 @@ def _secret_text(path: Path, source: SourceFile | None = None) -> str:
     try:
         if source and not path.exists():
             path = source.copy
+            if not path.exists():
+                raise ConfigError(f"cannot read the keys in {source.path}: it is missing. {source.remedy}")
         if sys.platform != "win32" and _is_exposed(path):
             raise ConfigError(
                 f"{path} is accessible to other users; mount it with mode 0440 if it is a container's secret,"

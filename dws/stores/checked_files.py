@@ -71,11 +71,16 @@ class SourceFile(NamedTuple):
     Attributes:
         edited: Judges content without a correct checksum, given the intact copy or b"". It returns the text
             to adopt if an operator or an older release wrote the content, and None if it is damaged.
+        remedy: What the operator should do if neither file is intact.
     """
 
     path: Path
     syntax: Syntax = JSON
     edited: Callable[[Path, bytes, bytes], bytes | None] = _edited_json
+    remedy: str = (
+        "Restore it from a backup of this machine, or save the stored files with `dws salvage` and set this"
+        " host up again"
+    )
 
     @property
     def copy(self) -> Path:
@@ -143,10 +148,7 @@ class SourceFile(NamedTuple):
         if content and (body := self.edited(self.path, content, copy if copy and saved else b"")):
             return body, False
         if saved is None and (content, copy) != (None, None):
-            raise Refused(
-                f"{self.path} is damaged, and has no intact second copy. Restore it from a backup of this"
-                " machine, or save the stored files with `dws salvage` and set this host up again"
-            )
+            raise Refused(f"{self.path} is damaged, and has no intact second copy. {self.remedy}")
         return saved, True
 
     def _restore(self, content: bytes) -> str:

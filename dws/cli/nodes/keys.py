@@ -48,10 +48,13 @@ def init(session: Session, /, file: Path | None) -> None:
             f"{path} already exists; use `dws keys rotate` to replace a cluster's keys. If the file itself"
             " was stolen, create its replacement under another name"
         )
-    ClusterKeys.new(datetime.now(UTC)).save(path)
+    new = ClusterKeys.new(datetime.now(UTC))
+    new.save(path)
     output.say(f"wrote {path}. Copy it to every host, and pass it to the nodes with --keys, DWS_KEYS or")
     output.say(f'a line in dws.toml: keys = "{path.absolute()}"')
-    output.say("If it replaces a stolen key file, backups stop until you run")
+    output.say(f"The new keys have the {new.summary()}.")
+    output.say("If you copy the file over a host's key file, delete keys.copy in that host's data directory.")
+    output.say("If it replaces a stolen or lost key file, backups stop until you run")
     output.say("`dws backup-key --existing --replace`, and then `dws backup-schedule set` again.")
 
 

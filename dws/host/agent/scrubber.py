@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from dws.auth.keys import key_source
+from dws.auth.keys import ClusterKeys, key_source
 from dws.host.agent.output import FailureLog
 from dws.host.directory import HostDirectory
 from dws.host.disks import label_file
@@ -45,6 +45,11 @@ class Scrubber:
                 if file.path == self._directory.keys and _is_managed_elsewhere(file.path):
                     file.remove_copy()
                 elif repaired := file.scrub():
+                    if file.path == self._directory.keys:
+                        repaired += (
+                            f"; the keys have the {ClusterKeys.load(file.path).summary()}. If you have"
+                            " installed a newer key file, install it again"
+                        )
                     report_repair(file.path.parent, repaired)
 
     def release_damaged_mutexes(self, disks: Sequence[Path]) -> None:

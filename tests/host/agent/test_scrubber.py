@@ -125,6 +125,25 @@ def test_incomplete_new_key_file_does_not_bring_back_the_old_keys(directory: Hos
         ClusterKeys.load(directory.keys)
 
 
+@pytest.mark.parametrize("fault", ["emptied", "overwritten", "flipped", "deleted"])
+def test_loss_of_both_key_files_names_the_remedy(directory: HostDirectory, fault: str) -> None:
+    for file in (directory.keys, key_source(directory.keys).copy):
+        contents = {"overwritten": b"\xff", "flipped": file.read_bytes().replace(b"9999-", b"9998-")}
+        file.write_bytes(contents.get(fault, b""))
+        if fault == "deleted":
+            file.unlink()
+    assert not scrub(directory)
+    with pytest.raises(ConfigError, match=f"another host.*dws keys init {directory.keys}"):
+        ClusterKeys.load(directory.keys)
+
+
+def test_saved_keys_replace_the_copy_and_their_repair_identifies_them(directory: HostDirectory) -> None:
+    (link := directory.path / "link").symlink_to(directory.keys)
+    (new := ClusterKeys.new(NOW)).save(link)
+    directory.keys.unlink()
+    assert f"{new.fingerprint()}, in use from 2030-06-06" in scrub(directory)[0]
+
+
 def test_linked_key_file_is_left_alone(directory: HostDirectory) -> None:
     ClusterKeys.new(NOW).save(secret := directory.path / "secret")
     directory.keys.unlink()
