@@ -30,6 +30,7 @@ from dws.protocol.names import format_version
 from dws.protocol.page_reading import PageReading, WrongBytes
 from patterns.line import LATE_S, Share
 
+COPIES_LOST: Final = "its copies were damaged, or were on a server that has left the cluster"
 _FETCH_PAGES: Final = 500
 #: The timeout of a corruption report. The read does not wait for the reply.
 _REPORT_TIMEOUT_S: Final = 1.0
@@ -429,7 +430,7 @@ def not_found(names: list[str]) -> NotFound:
 
 
 def no_live_copy(name: str, later: Later) -> Unavailable:
-    where = f"; last seen on {later.last}" if later.last else ""
+    where = f"; last seen on {later.last}" if later.last else f"; {COPIES_LOST}"
     return Unavailable(f"{name}: no live server has a copy{where}")
 
 

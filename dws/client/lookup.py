@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
-from dws.client.download import Page
+from dws.client.download import COPIES_LOST, Page
 from dws.errors import Unavailable
 from dws.protocol.messages import Later, Located, Mark, Record
 
@@ -45,8 +45,8 @@ class LocatedPage(Page, gc=False):
             return
         if self.later is not None and self.later.retry_s:
             raise NotInSync(self.later.retry_s)
-        last = (self.later.last if self.later is not None else "") or "a server that has left the cluster"
-        raise Unavailable(f"no live server holds this page; it was last on {last}")
+        why = f"it was last on {self.later.last}" if self.later and self.later.last else COPIES_LOST
+        raise Unavailable(f"no live server holds this page; {why}")
 
 
 class Lookup(Struct, gc=False):

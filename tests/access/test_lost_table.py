@@ -1,11 +1,13 @@
-"""A host loses its disk. Who can accept the losses, and what stays protected until doctor is green."""
+"""A host loses data. Who can accept the losses, and what stays protected until doctor is green."""
 
 import json
+import os
 from contextlib import suppress
 
 import psutil
 import pytest
 
+from dws.deploy.site import Site
 from dws.protocol.messages import ALIVE, DEAD
 from dws.protocol.names import ROSTER_PAGE
 from dws.protocol.roles import CLIENT_ROLES
@@ -69,3 +71,29 @@ def test_only_an_admin_accepts_losses_and_doctor_turns_green(tmp_path):
         assert admin.get("/shop/saved") == b"saved" and admin.bucket("team").settings == settings
         entries = {(it["action"], it["target"]) for it in document("audit")}
         assert {("bucket create", "team"), ("history purge", "/team/_headers")} <= entries
+
+
+def test_damage_to_the_only_copy_is_explained_and_a_deploy_repairs_the_site(tmp_path):
+    (source := tmp_path / "site").mkdir()
+    for name, text in {"index.html": "soon damaged", "same.html": "soon damaged", "ok.html": "ok"}.items():
+        (source / name).write_text(text)
+    with launch(tmp_path / "cluster", disks=1, copies=1) as cluster:
+        (site := Site(cluster.admin, "/www")).deploy(source)
+        for segment in (cluster.data("webserver") / "segments").iterdir():
+            with segment.open("r+b") as file:
+                if (offset := file.read().find(b"soon damaged")) >= 0:
+                    os.pwrite(file.fileno(), b"!", offset)
+        blob = site.files()[0].page
+        error = cluster.command("get", blob, check=False).stderr
+        assert "damaged" in error and "dws lost ls" in error
+        listed = cluster.command("lost", "ls")
+        assert listed.stdout.split()[-1] == blob and "again:\n  /www/index.html\n" in listed.stderr
+        [row] = json.loads(cluster.command("lost", "ls", "--json").stdout)
+        assert (row["site"], row["files"]) == ("/www/", ["/www/index.html", "/www/same.html"])
+        site.deploy(source)
+        assert cluster.admin.get(blob) == b"soon damaged"
+
+        address = cluster.hosts[0].directory.balancers_file.read_text().strip()
+        cluster.hosts[0].kill()
+        error = cluster.hosts[0].command("doctor", "-b", address, "--timeout", "0.2s", check=False).stderr
+        assert "the host does not answer" in error and "`dws host ls`" in error and "journalctl" in error

@@ -12,7 +12,7 @@ from dws.doctor.host_findings import problems_of_hosts
 from dws.doctor.reports import Answer, DoctorReport
 from dws.doctor.rules.findings import Finding
 from dws.errors import DwsError, TimedOut, Unreachable
-from dws.host.directory import HostDirectory
+from dws.host.directory import HostDirectory, directory_of_keys
 from dws.host.overview.observe import observe_agents
 from dws.protocol.messages import to_plain
 from dws.protocol.urls import DOCTOR_REPORT
@@ -55,10 +55,15 @@ def _check_directly(session: Session) -> DoctorReport:
         with ProgressBar("doctor"):
             return DoctorReport.of(*diagnose(session, session.settings.get("sites")))
     except (Unreachable, TimedOut):
+        if session.keys and (directory := directory_of_keys(session.keys)):
+            _show_host_problems(directory)
         if session.host_of_keys:
-            _show_host_problems(session.host_of_keys)
             output.warn("no balancer leads; `dws host ls` shows which hosts and nodes are down")
             output.say("if no balancer can return, see `dws host recover --help` before you remove a host")
+        output.say(
+            "to see why a balancer is down, run `dws host ls` on its host, and read the log of `dws host run`"
+            " there (`journalctl -u dws`)"
+        )
         raise
 
 
