@@ -253,7 +253,7 @@ def _host_source(path: Path) -> SourceFile | None:
 def _edited_keys(path: Path, content: bytes, copy: bytes) -> bytes | None:
     """Return the text of a key file that was changed on purpose, or None if the file is damaged.
 
-    Raises ConfigError for an invalid new file, because the copy may hold the stolen keys that it replaces.
+    An incomplete new key file raises ConfigError. Falling back to the copy could bring back stolen keys.
     """
     text = content.decode("utf-8-sig", "replace")
     try:
@@ -272,7 +272,7 @@ def _edited_keys(path: Path, content: bytes, copy: bytes) -> bytes | None:
 
 
 def _ends_old_secrets(new: ClusterKeys, old: ClusterKeys) -> bool:
-    """Return True if the only change is that old secrets are gone or end sooner. That is never undone."""
+    """Return True if the only change removes old secrets or shortens their validity (a revocation)."""
     ends = {(it.value, it.used_from): it.until for it in old.secrets}
     is_shortened = all((end := ends.get((it.value, it.used_from))) and it.until <= end for it in new.secrets)
     return new != old and is_shortened and (new.identity, new.secrets[0]) == (old.identity, old.secrets[0])

@@ -8,7 +8,7 @@ from dws.host.report import RepairReport
 
 REPAIRED: Final = "damage-repaired"
 LOSS: Final = "damage-loss"
-#: A repair is an alert for this long, so that it is sent once and never as a reminder.
+#: How long a repair raises an alert. The alert ends before the first daily reminder would be sent.
 _NEW_S: Final = 3600.0
 _LISTED_MAX: Final = 3
 
@@ -18,12 +18,12 @@ def repair_findings(host_name: str, repairs: Sequence[RepairReport]) -> Iterator
     check = f"if damage recurs, check the disk and the memory of {host_name}: `journalctl -k`"
     new = [it for it in repairs if it.age_s < _NEW_S]
     if losses := [it for it in new if it.lost]:
-        remedy = f"restore what was lost from a backup (this problem ends after an hour); {check}"
+        remedy = f"restore what was lost from a backup (this becomes a notice after an hour); {check}"
         yield problem(LOSS, host_name, f"could not repair all damage: {_listed(losses)}", remedy)
     if complete := [it for it in new if not it.lost]:
         yield notice(REPAIRED, host_name, f"repaired damage without a loss: {_listed(complete)}", check)
     if earlier := sorted((it for it in repairs if it not in new), key=lambda it: not it.lost):
-        yield notice("earlier-damage", host_name, f"had damage within a month: {_listed(earlier)}", check)
+        yield notice("earlier-damage", host_name, f"had damage in the last month: {_listed(earlier)}", check)
 
 
 def _listed(repairs: Sequence[RepairReport]) -> str:

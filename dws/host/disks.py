@@ -42,7 +42,7 @@ FORMAT: Final = 2
 FORMAT_SINCE: Final = "0.7.0"
 
 _LABEL_NAME: Final = "disk.json"
-#: What an otherwise empty disk may hold. Writing or repairing a label leaves all but the first behind.
+#: A disk still counts as empty if the names of all its files start with one of these prefixes.
 _HARMLESS: Final = ("lost+found", f"{_LABEL_NAME}.", REPAIRS_NAME)
 
 
@@ -131,7 +131,7 @@ def listed_ports(directory: HostDirectory) -> dict[str, int]:
 
 
 def listed_paths(directory: HostDirectory) -> dict[Path, bool]:
-    """Return the path of each of this host's disks, and True if the disk is there. This writes nothing."""
+    """Map the path of each of this host's disks to whether the disk is mounted. This writes nothing."""
     entries = listed.disks if (listed := _load_list(directory)) else []
     return {directory.path / it.path: _has_label(directory.path / it.path, it.label) for it in entries}
 

@@ -1,7 +1,7 @@
-"""Small text files with a checksum and, if nothing else has their content, a second copy in NAME.copy.
+"""Small text files with a checksum. A file that cannot be regenerated also has a second copy, NAME.copy.
 
-The checksum is a JSON member or a comment at the start, so readers that do not know it ignore it. The copy
-counts only while the file is missing or damaged. A write returns only when no older copy is left.
+The checksum is a JSON member or a comment at the start, which older releases ignore. The copy is used
+only if the file is missing or damaged. Every write updates or removes the copy, so it is never outdated.
 """
 
 import errno
@@ -29,7 +29,10 @@ _LOCK_POLL_S: Final = 0.01
 
 
 class Syntax(NamedTuple):
-    """Where a kind of file has its checksum: between `opening` and `closing`, in place of `replaced`."""
+    """The way in which a file format embeds its checksum.
+
+    The file starts with `opening`, the checksum and `closing`. They replace the content's prefix `replaced`.
+    """
 
     opening: bytes
     closing: bytes
@@ -45,7 +48,7 @@ class Syntax(NamedTuple):
         return body if self.with_checksum(path, body) == content else None
 
     def is_damaged(self, path: Path, content: bytes) -> bool:
-        """Return True if the content has a wrong checksum, or the remains of one."""
+        """Return True if the content starts with something like a checksum, but fails verification."""
         matches = sum(a == b for a, b in zip(self.opening, content, strict=False))
         return 2 * matches > len(self.opening) and self.verified(path, content) is None
 
@@ -55,13 +58,14 @@ TEXT: Final = Syntax(b"# dws-checksum ", b" (delete this line if you edit the fi
 
 
 def _edited_json(path: Path, content: bytes, copy: bytes) -> bytes | None:
+    """Return JSON content that was written without a checksum, or None if the content is damaged."""
     try:
         document = json.loads(content.decode())
     except ValueError:
         return None
     if not (isinstance(document, dict) and document) or JSON.is_damaged(path, content):
         return None
-    # Without the member that follows the copy's checksum, this is the content of some other file.
+    # A document that lacks the copy's first real key is another file's content, written here by a fault.
     return content.lstrip() if not copy or list(json.loads(copy))[1] in document else None
 
 
@@ -69,8 +73,8 @@ class SourceFile(NamedTuple):
     """A file with a checksum and a second copy. Several processes may use it. Methods raise OSError.
 
     Attributes:
-        edited: Judges content without a correct checksum, given the intact copy or b"". It returns the text
-            to adopt if an operator or an older release wrote the content, and None if it is damaged.
+        edited: Tells an edit from damage when the checksum is missing or wrong. It gets the path, the
+            content and the intact copy (or b""), and returns the text to use, or None for damage.
         remedy: What the operator should do if neither file is intact.
     """
 
@@ -129,7 +133,7 @@ class SourceFile(NamedTuple):
                     write_atomic(self.path, content, like=self.path)
             self._write_copy(content)
         if copy is not None and self.syntax.verified(self.path, copy) is None:
-            return f"{self.copy.name} was damaged, and {self.path.name} replaces it"
+            return f"{self.copy.name} was damaged, and was restored from {self.path.name}"
         return ""
 
     def _is_whole(self) -> bool:
@@ -139,7 +143,7 @@ class SourceFile(NamedTuple):
         return self.path.stat().st_mode == self.copy.stat().st_mode
 
     def _examine(self) -> tuple[bytes | None, bool]:
-        """Return the content that counts, and True if only the copy has it."""
+        """Return the valid content, and True if it had to be read from the copy."""
         content = content_of(self.path)
         if content and (body := self.syntax.verified(self.path, content)):
             return body, False
@@ -157,11 +161,11 @@ class SourceFile(NamedTuple):
         text = f"{self.path.name} was {fault}, and was restored from {self.copy.name}"
         with if_space():
             write_atomic(self.path, content, like=self.copy)
-            if found:  # it may hold an operator's edit
+            if found:  # keep the rejected content, which may be an operator's edit
                 write_atomic(kept := self.copy.with_suffix(".damaged"), found, like=self.copy)
                 text += f"; {kept.name} has the rejected content"
         if content_of(self.path) != content:
-            self.copy.replace(self.path)  # this needs no space
+            self.copy.replace(self.path)  # a rename also works on a full disk
             sync_directory(self.path.parent)
         return text
 
@@ -197,7 +201,7 @@ def evict_from_cache(path: Path) -> None:
 def locked(directory: Path) -> Iterator[None]:
     """Exclude other writers of a directory's small files. This needs no space on the disk.
 
-    Any user who can read the directory can hold its lock, so the block also runs when the wait times out.
+    After a timeout, continue without the lock. Otherwise any user who can read the directory could block dws.
     """
     descriptor, deadline = os.open(directory, os.O_RDONLY), time.monotonic() + _LOCK_WAIT_S
     try:

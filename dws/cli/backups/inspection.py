@@ -64,7 +64,8 @@ def list_backups(session: Session, archive: BackupReader) -> int:
         output.say("backups do not include history, except for older versions that are locked")
         for name, end in backups.items():
             if end.made_at:
-                output.say(f"backup {name} was made, by its clock, at {output.time_text(end.made_at)} UTC")
+                made_at = output.time_text(end.made_at)
+                output.say(f"backup {name} was made when the clock showed {made_at} UTC, despite its name")
             if end.unreadable:
                 output.warn(f"backup {name} lacks {output.counted(end.unreadable, 'unreadable version')}")
     return exits.OK if len(backups) == len(names) else exits.CONFLICT

@@ -24,7 +24,7 @@ Examples:
 @click.argument("source", metavar="DATA_DIRECTORY", type=_DIRECTORY)
 @click.option(
     "-o", "--output", "to", metavar="FOLDER", required=True, type=_DIRECTORY,
-    help="A new or empty folder, or that of an earlier salvage.",
+    help="A new or empty folder, or the output folder of an earlier salvage.",
 )  # fmt: skip
 @click.option(
     "--disk", "disks", metavar="DIR", multiple=True, type=_DIRECTORY,

@@ -369,9 +369,9 @@ def _print_settings(session: Session, client: "Client", name: str, shows_site: b
         output.say(f"site: {_SITE_TEXTS[settings_of(info).is_site]}")
     if not info.public and settings_of(info).public:
         if client.status().closed or client.bucket(name).public:
-            output.warn("it becomes public as soon as the rebuilt cluster opens; check `dws password ls`")
+            output.warn("the bucket becomes public when the rebuilt cluster opens; check `dws password ls`")
         else:
-            output.warn("it stays private until you remove it from the balancer's `private` setting")
+            output.warn("the bucket stays private until you remove it from the balancer's `private` setting")
     if 0 < info.quota_bytes < info.size_bytes:
         output.warn(f"it already holds {output.bytes_text(info.size_bytes)}, so it accepts nothing new")
     if not info.public and not session.cluster_has_keys:

@@ -24,7 +24,7 @@ _OTHERS: Final = "others"
 _TEXT_MAX_CHARS: Final = 1_000
 #: How long an alert must be absent while some checks are skipped, one of which may have raised it.
 _UNCHECKED_S: Final = 600.0
-#: The notices that announce an outage, each with the problem that replaces it if nobody acts.
+#: The notices that are sent as alerts, each with the problem that it can turn into.
 _WARNINGS: Final = {
     REPAIRED: LOSS,
     "disk-low": "disk-full",

@@ -107,7 +107,7 @@ class Agent:
         self._rewriting = FailureLog("check the files that the nodes read")
         self._founding = FailureLog("make the new cluster private", _FOUNDING_S)
         self._adopted = saved
-        #: False while some of the nodes' files are ahead of `roster`. The scrubber must not revert those.
+        #: False while the nodes' files may be newer than `self.roster`, so that `_scrub` leaves them alone.
         self._are_files_current = True
         self.roster = self._rollout.in_effect(saved)
         """The saved roster, with the shared settings that are in effect on this host."""

@@ -12,7 +12,7 @@ from dws.stores.check_schedule import CheckSchedule
 
 
 class CopyProcess:
-    """An open copy and its scrubber. Damage raises an error that `damage_in` recognizes."""
+    """An open copy of the catalog, with its scrubber. Use `damage_in` to tell damage from other errors."""
 
     def __init__(self, path: Path, config: Config) -> None:
         self._path = path

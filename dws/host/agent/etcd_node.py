@@ -96,7 +96,8 @@ class SeatMonitor:
         if seat.id == damaged_seat:
             text = "its data differs from that of the other members"
             obstacle = self._obstacle(seat.id, CRASHES_MIN)
-            return SeatState("" if obstacle else seat.id, f"{text}; {obstacle or 'they will replace it'}")
+            outcome = obstacle or "the other hosts will replace this member"
+            return SeatState("" if obstacle else seat.id, f"{text}; {outcome}")
         if self._awaits_space or (node and node.crash and not node.is_running()):
             self._awaits_space = free_disk_bytes(self._directory.etcd) < _RESTART_FREE_BYTES
             if self._awaits_space:

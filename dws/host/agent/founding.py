@@ -29,8 +29,8 @@ def check_unused(directory: HostDirectory) -> None:
     if directory.balancers_file.exists():
         raise Refused(
             f"{directory.roster_file} is missing, and so is its second copy. Restore it from a backup of this"
-            " machine or, if the cluster has other hosts, copy it from one. Otherwise, `dws salvage` saves"
-            " the stored files"
+            " machine or, if the cluster has other hosts, copy it from one. Otherwise, get the stored files"
+            " out with `dws salvage`, and set this host up again"
         )
     if directory.identity():
         return

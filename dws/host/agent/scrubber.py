@@ -18,13 +18,14 @@ from dws.stores.lmdb_mutexes import MutexWatch
 from dws.stores.repairs import recorded_repairs, report_repair
 from dws.stores.store_directory import CATALOG_NAME, STORE_NAME
 
-#: How often the sources are read from the disk instead of the page cache.
+#: How often the files are read from the disk instead of the page cache.
 _FROM_DISK_S: Final = 600.0
+#: How long `dws doctor` shows a repair.
 _REPORTED_S: Final = 30 * 86_400.0
 
 
 class Scrubber:
-    """The scrubber of a locked host directory. It logs its failures, and one does not stop the rest."""
+    """Checks the files in a host directory that the caller has locked. A failed check is only logged."""
 
     def __init__(self, directory: HostDirectory) -> None:
         self._directory = directory
@@ -33,7 +34,7 @@ class Scrubber:
         self._mutexes = MutexWatch()
 
     def scrub(self, disks: Sequence[Path] = ()) -> None:
-        """Repair the sources, and give those of older releases a checksum and a copy."""
+        """Repair each file from its second copy. Add a checksum and a copy to files of older releases."""
         if is_eviction_due := time.monotonic() >= self._evict_at:
             self._evict_at = time.monotonic() + _FROM_DISK_S
         documents = map(SourceFile, self._directory.documents)

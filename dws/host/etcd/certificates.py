@@ -20,7 +20,7 @@ _ISSUE_TIMEOUT_S: Final = 120.0
 
 
 def ensure_certificates(directory: HostDirectory, etcd_id: str, address: str) -> Tls:
-    """Return the host's TLS files. Write them unless they are intact and fit this etcd, address and keys."""
+    """Return the host's TLS files. Reissue them if damaged, or made for another etcd, address or key."""
     tls = Tls(directory.etcd / "authority.pem", directory.etcd / "host.pem")
     files = tls.authority, tls.pair
     identity = ClusterKeys.load(directory.keys).identity

@@ -11,7 +11,7 @@ from patterns.address import Address
 
 _PAGE_KEYS: Final = 12
 _BYTES_PER_S: Final = 20_000
-#: In a range, this stands for the first key and also for the end.
+#: In an etcd range request, this value means "no limit", both as the start and as the end.
 _ANY_KEY: Final = b"\0"
 
 
@@ -27,7 +27,7 @@ class _Page(Struct, frozen=True):
 
 
 class Comparison:
-    """Each call compares the first keys, which decide elections, and the next part of the log."""
+    """An incremental comparison. Each step covers the election keys and the next part of the log."""
 
     def __init__(self) -> None:
         self._cursor = _ANY_KEY
