@@ -90,7 +90,7 @@ def test_damage_to_the_only_copy_is_explained_and_a_deploy_repairs_the_site(tmp_
         assert listed.stdout.split()[-1] == blob and "again:\n  /www/index.html\n" in listed.stderr
         [row] = json.loads(cluster.command("lost", "ls", "--json").stdout)
         assert (row["site"], row["files"]) == ("/www/", ["/www/index.html", "/www/same.html"])
-        site.deploy(source)
+        assert "stored again" in cluster.command("deploy", source, "--to", "/www").stdout
         assert cluster.admin.get(blob) == b"soon damaged"
 
         address = cluster.hosts[0].directory.balancers_file.read_text().strip()

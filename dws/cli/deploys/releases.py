@@ -229,6 +229,8 @@ def _report(
         return output.say(output.printable(f"run `{command}` to activate it"))
     if result.is_new:
         output.data(f"{title} is active{_in_place_of(previous)}: {size}")
+    elif result.sent_files:
+        output.data(f"{title} is active, and its missing content was stored again: {size}")
     else:
         output.data(f"{title} is active, and has these files already")
     for url in urls.live():
