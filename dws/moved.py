@@ -423,6 +423,7 @@ MOVED_NAMES = {
     "dws.sim.fuzz": {"count_good_copies": _ADAPTED},
     "dws.stores.backup_archive": {"BackupLock": "dws.backup.base.manifest"},
     "dws.stores.interface": {"MapWrite": "dws.compatibility.replica_map.entries"},
+    "dws.stores.pages.disk_reads": {"evict_from_cache": "dws.stores.checked_files"},
     "dws.stores.pages.lifecycle": {"ASIDE_MAX": _ADAPTED},
     "dws.stores.pages.page_tables": {"set_format": _ADAPTED},
     "dws.supervisor.options": {"check_free_port": _ADAPTED, "check_http_port": f"{_ADAPTED}:check_free_port"},

@@ -236,7 +236,8 @@ def key_source(path: Path) -> SourceFile:
     """Return a host's key file, to which the host adds a checksum and a second copy."""
     remedy = (
         "Copy the key file from another host or from a backup (`dws setup` keeps one in"
-        " /etc/dws/keys.saved). As a last resort on a single host, stop dws, delete the file, and run"
+        " /etc/dws/keys.saved). If that copy predates a rotation, run `dws keys rotate` again, because it"
+        " accepts the old keys. As a last resort on a single host, stop dws, delete the file, and run"
         f" `dws keys init {shlex.quote(str(path))}` as the user that runs dws. The stored files stay, but you"
         " must set up access keys, client keys, certificates, alerts and backups again"
     )

@@ -8,7 +8,8 @@ import zmq
 
 from dws.nodes.read_ahead import ReadAhead
 from dws.protocol.messages import Fetch, Manifest
-from dws.stores.pages.disk_reads import evict_from_cache, read_from_disks
+from dws.stores.checked_files import evict_from_cache
+from dws.stores.pages.disk_reads import read_from_disks
 from dws.stores.pages.page_store import LmdbPageStore
 from dws.webserver.events import PeerAsked
 from tests.stores.pages import INLINE, QUOTA, blob, storing

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from dws.protocol.limits import CHUNK_BYTES, MIB
+from dws.stores.checked_files import evict_from_cache
 from dws.stores.interface import GOOD, WRONG, Damaged, Part, SetAside
 from dws.stores.pages import disk_reads
 from dws.stores.pages.disk_reads import DirectReadCheck, DiskReads
@@ -113,7 +114,7 @@ def test_check_of_a_suspect_page_evicts_corrupt_cached_bytes(disk: Disk, size: i
         sync(path)  # what is yet to be written stays in memory, and would be written over the change
     disk.change(data)
     for path in files:
-        disk_reads.evict_from_cache(path)
+        evict_from_cache(path)
     disk.store = LmdbPageStore(disk.store.path, quota_bytes=QUOTA)
     assert disk.store.get("/page", 1) != data
     disk.change(data)

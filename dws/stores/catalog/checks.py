@@ -19,7 +19,7 @@ from dws.stores.catalog.catalog_file import FORMAT, ROWS, open_for_reading, prel
 from dws.stores.catalog.header import Header
 from dws.stores.catalog.lmdb_rows import LmdbRows
 from dws.stores.catalog.snapshot import read_snapshot, write_snapshot
-from dws.stores.pages.disk_reads import evict_from_cache
+from dws.stores.checked_files import evict_from_cache
 from dws.stores.preallocation import used_bytes
 from dws.stores.store_directory import CATALOG_NAME, free_disk_bytes
 

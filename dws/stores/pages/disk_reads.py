@@ -11,8 +11,6 @@ import os
 from pathlib import Path
 from typing import Final, Self
 
-from dws.stores.checked_files import evict_from_cache as evict_from_cache  # noqa: PLC0414 (a released name)
-
 _log = logging.getLogger("dws.store")
 
 #: The offset, length and buffer address of a direct read must be multiples of the disk's block size.

@@ -20,8 +20,9 @@ from blake3 import blake3
 from dws.errors import OverBound, Refused
 from dws.protocol.limits import CHUNK_BYTES, FETCH_MAX_BYTES, GET_MAX_BYTES, INLINE_MAX_BYTES, KIB
 from dws.protocol.messages import Change, Dropped, Record, decode_change, decode_record
+from dws.stores.checked_files import evict_from_cache
 from dws.stores.interface import GOOD, NOT_THERE, UNREADABLE, WRONG, Part
-from dws.stores.pages.disk_reads import DirectReadCheck, DiskProbe, DiskReads, evict_from_cache
+from dws.stores.pages.disk_reads import DirectReadCheck, DiskProbe, DiskReads
 from dws.stores.pages.page_files import PageFiles
 from dws.stores.pages.page_index import OWN_MARK, Layer, PendingIndex
 from dws.stores.pages.page_layout import FileSlice, has_size, read_range

@@ -39,7 +39,7 @@ from typing import BinaryIO, Final, NamedTuple
 from blake3 import blake3
 
 from dws.protocol.limits import KIB, MIB
-from dws.stores.pages.disk_reads import evict_from_cache
+from dws.stores.checked_files import evict_from_cache
 from dws.stores.pages.recent_frames import RecentFrames
 from dws.stores.store_directory import (
     SyncFailed,
