@@ -40,6 +40,10 @@ _BACKOFF_MAX_S: Final = 1.0
 NOT_IN_SYNC: Final = "the servers that may store the page are not in sync with the balancer yet"
 
 
+class NoLiveCopy(Unavailable):
+    """The balancer knows that no live server stores a page. Other pages may still be readable."""
+
+
 class Replaced(Unavailable):
     """The page version that a caller wanted has been replaced or removed since the caller looked it up."""
 
@@ -431,7 +435,7 @@ def not_found(names: list[str]) -> NotFound:
 
 def no_live_copy(name: str, later: Later) -> Unavailable:
     where = f"; last seen on {later.last}" if later.last else f"; {COPIES_LOST}"
-    return Unavailable(f"{name}: no live server has a copy{where}")
+    return NoLiveCopy(f"{name}: no live server has a copy{where}")
 
 
 def report_corruption(server: int, pages: list[Page]) -> list[Send]:

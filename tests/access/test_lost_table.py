@@ -59,6 +59,9 @@ def test_only_an_admin_accepts_losses_and_doctor_turns_green(tmp_path):
         cluster.command("restore", tmp_path / "backups")
         [problem] = document("doctor")["problems"]
         assert problem["text"].endswith(": /shop/new, /team/_headers")
+        download = cluster.command("get", "-r", "/shop", "-o", tmp_path / "got", check=False)
+        assert download.exit_code == 4 and "skipped /shop/new" in download.stderr
+        assert {it.name: it.read_bytes() for it in (tmp_path / "got").iterdir()} == {"saved": b"saved"}
 
         assert_table("lost_commands.txt", list(command_rows(cluster)))
         assert [it["target"] for it in document("audit") if it["action"] == "lost accept"] == ["/shop/"]

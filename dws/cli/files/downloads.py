@@ -6,8 +6,9 @@ Files appear atomically: each is written under a temporary name, and renamed onc
 import os
 import secrets
 import sys
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from io import BufferedIOBase
 from itertools import groupby
 from operator import attrgetter
@@ -21,7 +22,7 @@ from dws.cli.files.pages import pages_within
 from dws.cli.local_path import PATH_TEXT
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_options, pass_session
-from dws.errors import NotFound
+from dws.errors import DwsError, IntegrityError, NotFound
 from dws.protocol.limits import KIB
 from dws.protocol.names import format_version
 from dws.runtime.spill import Sorter, SpilledList
@@ -86,7 +87,8 @@ def get(
 
     Each page is read from the least loaded server that stores it. By default, the file is named after the
     last segment of the page name. An existing file is replaced atomically, after the download is complete and
-    its checksum is verified. With -r, files get the modification time of their pages.
+    its checksum is verified. With -r, files get the modification time of their pages. If a page is lost or
+    damaged, the others are still downloaded, and then the command fails.
 
     If some pages cannot be saved as files, they are listed and nothing is written. This happens if a name is
     too long or not allowed on this system, if the file system takes /a and /A for one file, or if both /a and
@@ -119,7 +121,7 @@ def get(
                 plan = _checked_plan(Path(to or "."), pages, skip_unfit, bar)
             count, total = sum(1 for _ in plan.wanted()), sum(max(0, it.size) for it in plan.wanted())
             bar.begin("get", count, total)
-            missing = _write_all(client, plan, bar)
+            missing = _write_all(client, plan, count, bar)
     if recursive:
         for name in missing:
             output.warn(f"{output.printable(name)} was removed during the download")
@@ -177,23 +179,40 @@ def _checked_plan(directory: Path, pages: Iterable[PageFile], skip_unfit: bool, 
     return _Plan(directory, pages, unfit)
 
 
-def _write_all(client: "Client", plan: _Plan, bar: ProgressBar) -> list[str]:
-    """Download the pages to their files, and return the names of the pages that do not exist."""
+def _write_all(client: "Client", plan: _Plan, count: int, bar: ProgressBar) -> list[str]:
+    """Download the `count` pages to their files, and return the names of the pages that do not exist.
+
+    A lost or damaged page raises its error only after the other pages are written.
+    """
+    from dws.client.download import NoLiveCopy  # imported late, to keep msgspec out of `--help`
+
     missing: list[str] = []
+    failures = Counter[type[DwsError]]()
     for group in grouped_by_size(plan.wanted()):
+        contents: dict[str, bytes] = {}
         # A batch can only read current versions.
-        if len(group) > 1 and not group[0].version and (pages := get_batch(client, group, bar)):
-            for page in group:
+        if len(group) > 1 and not group[0].version:
+            with suppress(NoLiveCopy, IntegrityError):  # the single downloads find and report the page
+                contents = get_batch(client, group, bar)
+        for page in group:
+            try:
                 with atomic_file(plan.directory / page.path, page.modified) as file:
-                    file.write(pages[page.name])
-        else:
-            for page in group:
-                try:
-                    with atomic_file(plan.directory / page.path, page.modified) as file:
+                    if contents:
+                        file.write(contents[page.name])
+                    else:
                         client.download(page.name, file, on_progress=bar, version=page.version)
-                except NotFound:
-                    missing.append(page.name)
+            except NotFound:
+                missing.append(page.name)
+            except (NoLiveCopy, IntegrityError) as error:
+                if count == 1:
+                    raise
+                failures[NoLiveCopy if isinstance(error, NoLiveCopy) else IntegrityError] += 1
+                bar.warn(f"skipped {page.name}: {str(error).removeprefix(f'{page.name}: ')}")
         bar.advance(len(group), sum(max(0, page.size) for page in group))
+    if failures:
+        output.report_missing(missing)
+        first_kind, written = next(iter(failures)), count - failures.total() - len(missing)
+        raise first_kind(f"wrote {written:,} of {count:,} pages; {failures.total():,} could not be read")
     return missing
 
 
