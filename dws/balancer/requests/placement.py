@@ -518,6 +518,9 @@ class Placement:
         if sum(server.liveness != DEAD and not server.draining for server in servers) >= copies:
             text = f"only {len(alive)} of the {copies} servers needed for {copies} copies are in sync"
             return Error(TryAgain.code, text, _RETRY_S)
+        if copies == 1:
+            text = "no web server accepts writes. Start one, or see `journalctl -u dws` for why it is down"
+            return Error(TooFewServers.code, text)
         text = f"{copies} copies need {copies} live servers, there are {len(alive)}. "
         return Error(TooFewServers.code, text + "Start more web servers, or ask for fewer copies")
 

@@ -267,10 +267,11 @@ def _draining(server: ServerStatus, status: ClusterStatus) -> Finding:
 
 def _server_health(server: ServerStatus, *, is_alone: bool) -> Iterator[Finding]:
     if server.damaged and server.state != DEAD:  # the last report of a dead server never ages
-        text = f"{server.damaged:,} damaged records were quarantined since it started"
+        text = f"has quarantined damaged copies since it started ({server.damaged:,})"
         step = "replace the disk" if is_alone else f"dws node drain {shlex.quote(server.name)}"
         step = f"check the disk, and if more appear: {step}"
-        outcome = "`dws lost ls` lists them" if is_alone else "they are repaired from other copies"
+        outcome = "`dws lost ls` lists any lost files" if is_alone else "they are repaired from other copies"
+        outcome += " (this becomes a notice after an hour)"
         if server.damaged_age_s < _DAMAGED_S:
             yield problem("damaged", server.name, text, f"{outcome}; {step}")
         else:

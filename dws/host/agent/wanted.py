@@ -20,6 +20,7 @@ from dws.host.roster import Host, HostState, Roster
 from dws.host.shared_settings import ACME_CA, config_pairs, gateway_values, is_read_by
 from dws.protocol.addresses import is_wildcard
 from dws.settings.declarations import flags_for, uses_cluster_certificates
+from dws.stores.catalog.catalog_rebuild import REBUILD_COST
 from dws.supervisor.node_group import BALANCER, CONSOLE, ETCD, GATEWAY, S3, WEBSERVER
 
 _DASHBOARD_PORT: Final = 8080
@@ -127,7 +128,8 @@ def _balancer(situation: Situation) -> Iterator[WantedNode]:
     if situation.has_lost_catalog and len(balancer_endpoints(situation.roster, situation.options)) == 1:
         problem = (
             f"the catalog in {directory.balancer} is missing: mount its disk. If it is lost, stop this host"
-            f" and start it once with `dws host run --data {directory.path} --rebuild`"
+            f" and start it once with `dws host run --data {directory.path} --rebuild` and its usual options."
+            f" {REBUILD_COST}"
         )
     values = situation.options.nodes[BALANCER] | _addresses(situation) | {"port": host.port, "peers": None}
     arguments = _arguments(situation, BALANCER, host.name, directory.balancer, values)

@@ -9,6 +9,7 @@ import lmdb
 
 from dws.errors import DwsError, Refused
 from dws.stores.catalog import freshness
+from dws.stores.catalog.catalog_rebuild import REBUILD_COST
 from dws.stores.catalog.checks import check_at_start
 from dws.stores.catalog.findings import clear_findings, damage_in, finding, record_finding
 from dws.stores.catalog.repair import repair_from_archive, repair_from_rows
@@ -39,7 +40,8 @@ def repair_if_damaged(directory: Path, copy_from_leader: Callable[[], bool] | No
             else "If the cluster has a second host, run `dws host recover` there. Otherwise start once with"
             " --rebuild"
         )
-        raise Refused(f"the catalog in {directory} is damaged, and no intact copy is available. {remedy}")
+        text = f"the catalog in {directory} is damaged, and no intact copy is available"
+        raise Refused(f"{text}. {remedy}. {REBUILD_COST}")
     report_repair(directory, f"the catalog was restored from {source} ({reason})")
 
 
