@@ -18,6 +18,7 @@ class ErrorReason(StrEnum):
     QUOTA = "quota"
     OLD_NODE = "old-node"
     OLD_CLIENT = "old-client"
+    NO_LIVE_COPY = "no-live-copy"
 
 
 class DwsError(Exception):

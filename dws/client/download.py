@@ -13,7 +13,7 @@ from msgspec import Struct
 
 from dws.client.locations import HOLDERS, VERSION, LookupStart, PageLocation
 from dws.client.operation import Directory, Operation, Send, timed_out
-from dws.errors import BadRequest, DwsError, IntegrityError, NotFound, Unavailable
+from dws.errors import BadRequest, DwsError, ErrorReason, IntegrityError, NotFound, Unavailable
 from dws.protocol.limits import CHUNK_BYTES
 from dws.protocol.messages import (
     NO_ROOM,
@@ -38,10 +38,6 @@ _REPORT_TIMEOUT_S: Final = 1.0
 _BACKOFF_S: Final = 0.05
 _BACKOFF_MAX_S: Final = 1.0
 NOT_IN_SYNC: Final = "the servers that may store the page are not in sync with the balancer yet"
-
-
-class NoLiveCopy(Unavailable):
-    """The balancer knows that no live server stores a page. Other pages may still be readable."""
 
 
 class Replaced(Unavailable):
@@ -435,7 +431,7 @@ def not_found(names: list[str]) -> NotFound:
 
 def no_live_copy(name: str, later: Later) -> Unavailable:
     where = f"; last seen on {later.last}" if later.last else f"; {COPIES_LOST}"
-    return NoLiveCopy(f"{name}: no live server has a copy{where}")
+    return Unavailable(f"{name}: no live server has a copy{where}", reason=ErrorReason.NO_LIVE_COPY)
 
 
 def report_corruption(server: int, pages: list[Page]) -> list[Send]:

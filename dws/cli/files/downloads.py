@@ -8,7 +8,7 @@ import secrets
 import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, nullcontext
 from io import BufferedIOBase
 from itertools import groupby
 from operator import attrgetter
@@ -22,7 +22,7 @@ from dws.cli.files.pages import pages_within
 from dws.cli.local_path import PATH_TEXT
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_options, pass_session
-from dws.errors import DwsError, IntegrityError, NotFound
+from dws.errors import DwsError, ErrorReason, IntegrityError, NotFound, Unavailable
 from dws.protocol.limits import KIB
 from dws.protocol.names import format_version
 from dws.runtime.spill import Sorter, SpilledList
@@ -184,16 +184,10 @@ def _write_all(client: "Client", plan: _Plan, count: int, bar: ProgressBar) -> l
 
     A lost or damaged page raises its error only after the other pages are written.
     """
-    from dws.client.download import NoLiveCopy  # imported late, to keep msgspec out of `--help`
-
     missing: list[str] = []
     failures = Counter[type[DwsError]]()
     for group in grouped_by_size(plan.wanted()):
-        contents: dict[str, bytes] = {}
-        # A batch can only read current versions.
-        if len(group) > 1 and not group[0].version:
-            with suppress(NoLiveCopy, IntegrityError):  # the single downloads find and report the page
-                contents = get_batch(client, group, bar)
+        contents = _read_batch(client, group, bar)
         for page in group:
             try:
                 with atomic_file(plan.directory / page.path, page.modified) as file:
@@ -203,10 +197,10 @@ def _write_all(client: "Client", plan: _Plan, count: int, bar: ProgressBar) -> l
                         client.download(page.name, file, on_progress=bar, version=page.version)
             except NotFound:
                 missing.append(page.name)
-            except (NoLiveCopy, IntegrityError) as error:
-                if count == 1:
+            except DwsError as error:
+                if count == 1 or not _affects_one_page(error):
                     raise
-                failures[NoLiveCopy if isinstance(error, NoLiveCopy) else IntegrityError] += 1
+                failures[Unavailable if isinstance(error, Unavailable) else IntegrityError] += 1
                 bar.warn(f"skipped {page.name}: {str(error).removeprefix(f'{page.name}: ')}")
         bar.advance(len(group), sum(max(0, page.size) for page in group))
     if failures:
@@ -214,6 +208,22 @@ def _write_all(client: "Client", plan: _Plan, count: int, bar: ProgressBar) -> l
         first_kind, written = next(iter(failures)), count - failures.total() - len(missing)
         raise first_kind(f"wrote {written:,} of {count:,} pages; {failures.total():,} could not be read")
     return missing
+
+
+def _read_batch(client: "Client", group: Sequence[PageFile], bar: ProgressBar) -> dict[str, bytes]:
+    """Return the content of small pages, or {} if they must be downloaded one by one."""
+    try:
+        # A batch can only read current versions.
+        return get_batch(client, group, bar) if len(group) > 1 and not group[0].version else {}
+    except DwsError as error:
+        if not _affects_one_page(error):
+            raise
+        return {}
+
+
+def _affects_one_page(error: DwsError) -> bool:
+    """Return False for errors such as a timeout, which every further page would have to wait for again."""
+    return isinstance(error, IntegrityError) or error.reason == ErrorReason.NO_LIVE_COPY
 
 
 @contextmanager
