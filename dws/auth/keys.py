@@ -245,7 +245,7 @@ def key_source(path: Path) -> SourceFile:
 
 
 def _host_source(path: Path) -> SourceFile | None:
-    """Return a host's key file, or None for any other key file, whose NAME.copy would be the operator's."""
+    """Return the key file with its second copy, or None if it is not in a host's data directory."""
     real = Path(os.path.realpath(path))
     is_of_host = real.name == "keys" and SourceFile(real.with_name("host.json")).exists()
     return key_source(real) if is_of_host else None

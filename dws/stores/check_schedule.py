@@ -39,7 +39,7 @@ class CheckSchedule:
         return True
 
     def ended(self, now: float, took_s: float, *, has_passed: bool) -> bool:
-        """Return True if the check has fulfilled the request. An unfinished check is repeated."""
+        """Record the end of a check. Return True if it passed, and `request` had asked for it."""
         self._rested_at = now + min(max(_PAUSE_FACTOR * took_s, _PAUSE_MIN_S), _PAUSE_MAX_S)
         if has_passed:
             self._scrub_at = now + self._every_s

@@ -109,7 +109,7 @@ def admit(client: Client, archive: BackupWriter, reporter: Reporter, command: st
 
 
 def _must_restart(began_at: float, days: int, archive: Backups) -> bool:
-    """Return True if a period must start again, because the clock has jumped far before its end.
+    """Return True if a period must start again, because the clock made a large jump during it.
 
     Both directions have the same limit. If a wrong clock restarts a period, its correction therefore restarts
     the period again, and does not end it early.

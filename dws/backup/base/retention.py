@@ -37,7 +37,7 @@ class Retention(Struct, frozen=True):
         for count, period in ((self.daily, "%Y-%m-%d"), (self.weekly, "%G-%V"), (self.monthly, "%Y-%m")):
             if count:
                 newest = {at.strftime(period): name for name, at in times.items()}
-                # Keep an extra backup for each clock jump, so that a misdated backup displaces no other.
+                # A backup with a wrong date takes up a slot, so keep an extra one for each clock jump.
                 kept.update(sorted(newest.values())[-count - min(jumps, count) :])
         return kept
 

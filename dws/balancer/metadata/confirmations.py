@@ -2,7 +2,7 @@
 
 After a lost or misdirected write, a disk block can hold an earlier version of its rows, with valid checksums.
 A full check finds that, but too late for a password or a lock. The *confirmation* of such an entry is its
-checksum in another table, and therefore in another block.
+checksum in another table. The two rows are in different blocks, unless the catalog has very few pages.
 """
 
 from typing import Final
@@ -13,7 +13,7 @@ from dws.balancer.metadata.tables import DamagedCatalog, Rows, Tables, scan
 from dws.protocol.names import RESERVATIONS_PREFIX
 from dws.protocol.releases import state_name
 
-#: This list is part of the catalog's format: with a further name, existing catalogs would count as damaged.
+#: This list is part of the catalog's format: adding a suffix would make existing catalogs look damaged.
 RULE_SUFFIXES: Final = ("/_headers", "/_redirects", "/netlify.toml", state_name(""))
 OUTDATED_ENTRY: Final = "the catalog is damaged: an entry is outdated or missing"
 
@@ -25,7 +25,7 @@ def update_confirmation(tables: Tables, name: str, old: Entry | None, new: Entry
 
 
 def check_confirmation(rows: Rows, name: str, entry: Entry | None) -> None:
-    """Raise DamagedCatalog if a page's entry, or its lack of one, differs from what was last recorded."""
+    """Raise DamagedCatalog unless `entry` (None for a missing page) matches its stored confirmation."""
     if rows.get(CONFIRMATIONS + name.encode()) != _confirmation_of(name, entry):
         raise DamagedCatalog(OUTDATED_ENTRY)
 

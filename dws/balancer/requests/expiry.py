@@ -45,7 +45,7 @@ class Expiry:
         return self._clock.is_set
 
     def expiry_after(self, keep_s: float, now: float) -> int:
-        """Return the Unix time at which a time to live ends that starts now. The time must be known."""
+        """Return the Unix time that is `keep_s` from now. `knows_time` must be True."""
         return min(TIME_MAX, ceil(self._clock.bounds(now)[1] + keep_s))
 
     def timers(self, keep_s: float, names: Iterable[str], now: float) -> dict[int, float]:

@@ -222,7 +222,7 @@ def _read_batch(client: "Client", group: Sequence[PageFile], bar: ProgressBar) -
 
 
 def _affects_one_page(error: DwsError) -> bool:
-    """Return False for errors such as a timeout, which every further page would have to wait for again."""
+    """Return True for a lost or damaged page. Other errors, such as timeouts, would recur for every page."""
     return isinstance(error, IntegrityError) or error.reason == ErrorReason.NO_LIVE_COPY
 
 

@@ -20,7 +20,10 @@ _log = logging.getLogger("dws.balancer")
 
 
 def repair_if_damaged(directory: Path, copy_from_leader: Callable[[], bool] | None = None) -> None:
-    """Repair a damaged catalog, or raise Refused. `copy_from_leader` returns False without a leader."""
+    """Repair a damaged catalog, or raise Refused.
+
+    `copy_from_leader` downloads the leader's catalog, and returns False if no other balancer leads.
+    """
     with closing(DirectoryLock(directory)):
         if not (reason := finding(directory) or _check(directory)):
             clear_findings(directory)

@@ -112,7 +112,10 @@ class LmdbRows:
         return after
 
     def _check_neighbours(self, before: bytes, after: bytes) -> None:
-        """Search for both rows anew. Those of a misplaced block are intact, but a search ends elsewhere."""
+        """Raise DamagedCatalog unless a new search for each row finds the other row beside it.
+
+        This detects a misplaced block, whose rows still have valid checksums.
+        """
         forward, backward = self._forward, self._backward
         if before and not (forward.set_key(before) and (forward.key() if forward.next() else _END) == after):
             _raise_damaged(_OUT_OF_ORDER)

@@ -475,7 +475,7 @@ class Segments(SegmentReader):
         return any(each.startswith(written[: len(each)]) for each in expected)
 
     def _delete_unfinished_segment(self) -> None:
-        """Delete a new segment whose first write was interrupted. It took the first number that was free."""
+        """Delete a new segment whose first write was interrupted. Stray files may precede its number."""
         for segment in takewhile(lambda each: self.path(each).exists(), count(self.end.segment + 1)):
             if self.path(segment).is_file() and self._may_begin_with(segment, self.end.number):
                 self.path(segment).unlink()
