@@ -2,19 +2,28 @@
 
 Messages, stores and the catalog hold the metadata as a msgpack map sorted by key. Equal metadata therefore
 has equal bytes, and its size limit is a simple length check. Empty metadata is encoded as zero bytes.
+
+The map can also hold a *former id*: the S3 version id that a restored or imported version had at its source.
+That id is not user metadata, so a copy of the metadata does not include it.
 """
 
+import re
 from collections.abc import Mapping
 from typing import Final
 from urllib.parse import parse_qsl
+from zlib import crc32
 
 import msgspec
 
 from dws.errors import BadRequest, OverBound
-from dws.protocol.limits import EXTRA_MAX_BYTES
+from dws.protocol.limits import EXTRA_MAX_BYTES, VERSION_ID_MAX
 
 #: The key of a version's S3 tags, which are the only metadata that can change without a new version.
 TAGS: Final = "x-amz-tagging"
+FORMER_ID: Final = "dws-former-id"
+_FORMER_ID_BYTES: Final = FORMER_ID.encode()
+#: A version id must be safe in an HTTP header and in XML.
+_VERSION_ID: Final = re.compile(f"[!-~]{{1,{VERSION_ID_MAX}}}")
 
 _encode = msgspec.msgpack.Encoder(order="sorted").encode
 _decode = msgspec.msgpack.Decoder(dict[str, str]).decode
@@ -39,6 +48,40 @@ def pack_extra(pairs: object) -> bytes:
 
 def unpack_extra(packed: bytes) -> dict[str, str]:
     return _decode(packed) if packed else {}
+
+
+def user_metadata(packed: bytes) -> dict[str, str]:
+    """Return the decoded metadata without the former id."""
+    pairs = unpack_extra(packed)
+    pairs.pop(FORMER_ID, None)
+    return pairs
+
+
+def is_version_id(text: str) -> bool:
+    return _VERSION_ID.fullmatch(text) is not None
+
+
+def with_former_id(pairs: Mapping[str, str], name: str, version_id: str) -> dict[str, str]:
+    """Return the metadata with which a new version of the page `name` answers to `version_id`.
+
+    The result lacks the key FORMER_ID if the id is empty or invalid, or the metadata has no room for it.
+    """
+    extended = {FORMER_ID: _name_check(name) + version_id, **pairs}
+    is_possible = is_version_id(version_id) and len(_encode(extended)) <= EXTRA_MAX_BYTES
+    return extended if is_possible else dict(pairs)
+
+
+def former_id_in(packed: bytes, name: str) -> str:
+    """Return the former id in the encoded metadata of a version of the page `name`, or ""."""
+    if _FORMER_ID_BYTES not in packed:
+        return ""
+    value, check = unpack_extra(packed).get(FORMER_ID, ""), _name_check(name)
+    return version_id if value.startswith(check) and is_version_id(version_id := value[len(check) :]) else ""
+
+
+def _name_check(name: str) -> str:
+    # Clients before 0.7.0 copy a former id to other pages, where it must not count.
+    return f"{crc32(name.encode()):08x}:"
 
 
 def tags_in(packed: bytes) -> tuple[tuple[str, str], ...]:

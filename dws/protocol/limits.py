@@ -16,6 +16,8 @@ CONTENT_TYPE_MAX: Final = 255
 TEXT_MAX: Final = 1024
 # The encoded size of a page's user metadata. At this size, 1,000 records with long names fit in one frame.
 EXTRA_MAX_BYTES: Final = 4 * KIB
+# The length of a version id, as in S3.
+VERSION_ID_MAX: Final = 1024
 
 # A batch is committed as one transaction on each server. It is large enough to share one fsync among a
 # thousand pages, and small enough to hold in memory.

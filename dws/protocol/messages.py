@@ -14,7 +14,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from dws.errors import DwsError, from_code
-from dws.protocol.extras import unpack_extra
+from dws.protocol.extras import former_id_in, user_metadata
 from dws.protocol.limits import (
     APPS_MAX,
     ASSEMBLE_MAX_PARTS,
@@ -48,6 +48,7 @@ from dws.protocol.limits import (
     TIME_MAX,
     UPLOADS_MAX,
     VERIFY_MAX_RECORDS,
+    VERSION_ID_MAX,
     VISITS_MAX_PAGES,
 )
 from patterns import heartbeat
@@ -161,7 +162,12 @@ class Record(_Message):
     @property
     def extra(self) -> dict[str, str]:
         """The user metadata (key-value pairs) that was stored with the page."""
-        return unpack_extra(self.packed_extra)
+        return user_metadata(self.packed_extra)
+
+    @property
+    def former_id(self) -> str:
+        """The S3 version id that this version had before it was restored or imported, or ""."""
+        return former_id_in(self.packed_extra, self.name)
 
 
 class ObjectLock(_Value, frozen=True):
@@ -596,6 +602,7 @@ class Versions(_Message, tag="versions"):
         after_version: If not 0, continue with the versions of the page `after` that follow this one.
         exact: True if `prefix` is the name of the only page to list.
         version: With `exact`, return only this version. 0 returns all.
+        version_id: With `exact`, return only the version with this S3 id. Ignored before 0.7.0.
     """
 
     prefix: Annotated[str, Meta(max_length=NAME_MAX_BYTES)]
@@ -607,6 +614,7 @@ class Versions(_Message, tag="versions"):
     at: Time = 0.0
     exact: bool = False
     version: VersionOrNull = 0
+    version_id: Annotated[str, Meta(max_length=VERSION_ID_MAX)] = ""
 
 
 class PageVersion(_Message):
@@ -615,6 +623,7 @@ class PageVersion(_Message):
     Attributes:
         current: The page's current version, or 0 if the page does not exist.
         is_latest: True for the newest entry that S3 lists for the page.
+        former_id: The record's former id, unless another version of the page answers to that id.
     """
 
     name: Name
@@ -622,6 +631,7 @@ class PageVersion(_Message):
     record: Record | None
     current: Version
     is_latest: bool
+    former_id: Annotated[str, Meta(max_length=VERSION_ID_MAX)] = ""
 
     @property
     def version(self) -> int:
