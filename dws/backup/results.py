@@ -80,5 +80,6 @@ def _with_outcome(run: RunResult, outcome: BackupResult | str) -> RunResult:
         return replace(run, error=outcome or "the cause is unknown")
     return replace(
         run, name=outcome.name, pages=outcome.end.pages, size_bytes=outcome.end.bytes,
-        new_bytes=outcome.new_bytes, error="; ".join(outcome.problems),
+        new_bytes=outcome.new_bytes, error="; ".join(outcome.problems), one_moment=outcome.end.one_moment,
+        omitted_versions=outcome.end.omitted_versions,
     )  # fmt: skip

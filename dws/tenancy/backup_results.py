@@ -19,11 +19,16 @@ SCHEDULED_RESULTS_PAGE: Final = f"{BACKUP_PREFIX}results/scheduled"
 MANUAL_RESULTS_PAGE: Final = f"{BACKUP_PREFIX}results/manual"
 LINEAGE_PAGE: Final = f"{BACKUP_PREFIX}lineage"
 
+NOT_ONE_MOMENT: Final = (
+    "pages kept changing during the backup, so it is not a snapshot of one moment, and its files may not"
+    " fit together; a snapshot needs dws 0.7.0 on every host"
+)
+
 _DOCUMENT: Final = "json"
 #: With these limits, two runs fit in a page's user metadata even if JSON escapes every character.
 _TARGET_MAX_BYTES: Final = 300
 _HOST_MAX_BYTES: Final = 64
-_ERROR_MAX_BYTES: Final = 900
+_ERROR_MAX_BYTES: Final = 850
 
 
 class RunResult(Struct, frozen=True):
@@ -32,6 +37,8 @@ class RunResult(Struct, frozen=True):
     Attributes:
         name: The name of the new backup, or "" if the run ended without one.
         error: Why the run failed, or "" if it succeeded. It can name any customer's pages.
+        one_moment: Whether the backup is a consistent snapshot, or None if that was not recorded.
+        omitted_versions: The number of older versions that the backup leaves out, if that was recorded.
     """
 
     started_at: float
@@ -43,6 +50,8 @@ class RunResult(Struct, frozen=True):
     size_bytes: int = 0
     new_bytes: int = 0
     error: str = ""
+    one_moment: bool | None = None
+    omitted_versions: int | None = None
 
 
 class LockState(StrEnum):

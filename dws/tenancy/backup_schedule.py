@@ -71,10 +71,12 @@ class BackupSchedule(Struct, frozen=True):
     keep_monthly: int
     set_at: float
     cluster: bytes
+    with_versions: bool = False
 
     def __str__(self) -> str:
         kept = f"{self.keep_daily} daily, {self.keep_weekly} weekly and {self.keep_monthly} monthly"
-        return f"every day at {self.at}, keeping {kept} backups"
+        versions = " with older S3 versions" if self.with_versions else ""
+        return f"every day at {self.at}, keeping {kept} backups{versions}"
 
 
 class RunOptions(Struct, frozen=True):
@@ -96,6 +98,8 @@ class Run(Struct, frozen=True):
         error: Why the run failed, or "".
         is_final: True if another attempt would have the same result.
         is_interrupted: True if the run ended because its balancer died or stopped leading.
+        one_moment: Whether the backup is a consistent snapshot, or None if that was not recorded.
+        omitted_versions: The number of older versions that the backup leaves out, if that was recorded.
     """
 
     schedule_version: int
@@ -110,6 +114,8 @@ class Run(Struct, frozen=True):
     error: str = ""
     is_final: bool = False
     is_interrupted: bool = False
+    one_moment: bool | None = None
+    omitted_versions: int | None = None
 
     def __post_init__(self) -> None:
         if not (0 <= self.started_at < 1e11 and self.attempt >= 1):

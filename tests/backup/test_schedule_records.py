@@ -3,6 +3,7 @@
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -79,3 +80,15 @@ def test_schedule_is_refused_while_a_balancer_is_too_old(peers, named):
     balancers = [BalancerStatus(name, "", "following", dws_version=it) for name, it in peers.items()]
     with pytest.raises(Refused, match=f"first upgrade {named}$"):
         check_balancers(SimpleNamespace(balancers=balancers, dws_version=peers.get("a", "0.4.0")))
+
+
+def test_older_release_cannot_run_a_schedule_with_versions():
+    with pytest.raises(Refused, match=r"older versions need dws 0\.7\.0"):
+        check_balancers(SimpleNamespace(balancers=[], dws_version="0.6.0"), with_versions=True)
+    schedule = replace(SCHEDULE, with_versions=True)
+    content = seal_access(schedule, ACCESS, None)
+    assert unseal_access(schedule, content, None) == ACCESS
+    # Older releases decode the content as JSON.
+    assert msgspec.json.decode(seal_access(SCHEDULE, ACCESS, None))
+    with pytest.raises(msgspec.DecodeError):
+        msgspec.json.decode(content)

@@ -149,3 +149,9 @@ def test_bucket_report_outlasts_a_failed_run_but_not_a_change_of_the_target():
 )
 def test_backups_are_not_reported_by_an_old_balancer_or_without_etcd(version, log, expected):
     assert can_report_backups(replace(STATUS, dws_version=version, log=log)) is expected
+
+
+def test_backup_that_is_not_one_moment_is_reported_but_has_not_failed():
+    health = health_at(4, scheduled(replace(good(3), one_moment=False)))
+    assert health.state == "ok" and "not a snapshot of one moment" in health.text
+    assert [it.code for it in backup_findings(health)] == ["backup-not-one-moment"]

@@ -51,9 +51,13 @@ def require_schedule(state: ScheduleState) -> BackupSchedule:
     return state.schedule
 
 
-def check_balancers(status: ClusterStatus, *, for_takeover: bool = False) -> None:
-    """Raise Refused if a balancer that leads, or may lead later, would ignore a schedule or a takeover."""
+def check_balancers(
+    status: ClusterStatus, *, for_takeover: bool = False, with_versions: bool = False
+) -> None:
+    """Raise Refused if a balancer that leads, or may lead later, would ignore a schedule or an option."""
     feature, minor = ("takeovers", 6) if for_takeover else ("scheduled backups", 5)
+    if with_versions:
+        feature, minor = "scheduled backups of older versions", 7
     versions = {it.name: it.dws_version for it in status.balancers} or {"the balancer": status.dws_version}
     if old := [name for name, version in versions.items() if not is_at_least(version, (0, minor))]:
         raise Refused(

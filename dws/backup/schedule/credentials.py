@@ -6,6 +6,7 @@ the hosts to another address, nor shorten the retention. A cluster without keys 
 """
 
 import shlex
+from typing import Final
 
 import msgspec
 from blake3 import blake3
@@ -17,10 +18,13 @@ from dws.backup.stores.s3_access import S3Access
 from dws.errors import ConfigError
 from dws.tenancy.backup_schedule import BackupSchedule
 
+#: A release before 0.7.0 would ignore `with_versions`. This prefix makes its backups fail instead.
+_WITH_VERSIONS: Final = b"with-versions "
+
 
 def seal_access(schedule: BackupSchedule, access: S3Access, keys: ClusterKeys | None) -> bytes:
     """Return the content of a schedule's page."""
-    document = msgspec.json.encode((schedule, access))
+    document = _WITH_VERSIONS * schedule.with_versions + msgspec.json.encode((schedule, access))
     return bytes(_box(keys).encrypt(document)) if keys else document
 
 
@@ -31,7 +35,7 @@ def unseal_access(schedule: BackupSchedule, content: bytes, keys: ClusterKeys | 
         f" run `dws backup-schedule set {shlex.quote(schedule.target)}` again"
     )
     try:
-        document = _box(keys).decrypt(content) if keys else content
+        document = (_box(keys).decrypt(content) if keys else content).removeprefix(_WITH_VERSIONS)
         sealed_for, access = msgspec.json.decode(document, type=tuple[BackupSchedule, S3Access])
     except (CryptoError, ValueError, msgspec.DecodeError):
         raise refusal from None

@@ -101,7 +101,7 @@ def _back_up(
     previous = last_scheduled_backup(client, schedule.target, schedule.cluster)
     result = back_up(
         client, writer, reporter, keep=keep, force_prune=force_prune, verify=options.verify,
-        previous=previous, command="dws backup-schedule run",
+        previous=previous, command="dws backup-schedule run", with_versions=schedule.with_versions,
     )  # fmt: skip
     # Nobody reads this run's warnings, so a mass deletion is a failure even if nothing was due for pruning.
     return replace(result, is_prune_refused=True) if result.loss and not force_prune else result

@@ -1,7 +1,4 @@
-"""The process that carries out one task of the leading balancer's backup scheduler.
-
-It writes to the cluster only before and after the backup, so it never spoils its own snapshot.
-"""
+"""The process that carries out one task of the leading balancer's backup scheduler."""
 
 import logging
 import os
@@ -24,6 +21,7 @@ from dws.errors import Conflict, DwsError
 from dws.nodes.backup_launcher import WorkerSettings
 from dws.sdk.audited import RecordWrite, write_status
 from dws.sdk.client import Client, Progress
+from dws.tenancy.backup_results import NOT_ONE_MOMENT
 from dws.tenancy.backup_schedule import RUN_PAGE, BackupSchedule, Run, extra_of
 
 _log = logging.getLogger("dws.backup")
@@ -105,6 +103,7 @@ def _ended(run: Run, outcome: BackupResult | str) -> Run:
     run = replace(run, ended_at=time.time())
     if isinstance(outcome, str):
         return replace(run, error=outcome)
+    run = replace(run, one_moment=outcome.end.one_moment, omitted_versions=outcome.end.omitted_versions)
     # Unreadable pages may come back with their server, and the store may recover. The rest needs an operator.
     is_final = bool(outcome.missing) or not (outcome.end.unreadable or outcome.failed_checks)
     return replace(run, backup=outcome.name, error="; ".join(outcome.problems), is_final=is_final)
@@ -113,6 +112,8 @@ def _ended(run: Run, outcome: BackupResult | str) -> Run:
 def _record_end(client: Client, run: Run, version: int, outcome: BackupResult | str) -> None:
     if run.backup:
         _log.info("stored the backup %s", run.backup)
+    if run.one_moment is False:
+        _log.warning("%s", NOT_ONE_MOMENT)
     if run.error:
         _log.error("the scheduled backup failed: %s", run.error)
     target = _schedule_of(client, run, version).target

@@ -26,6 +26,7 @@ from dws.cli.session import Session, client_command
 from dws.doctor.rules.backup_bucket import bucket_warnings
 from dws.errors import DwsError, Unreachable
 from dws.sdk.client import Client
+from dws.tenancy.backup_results import NOT_ONE_MOMENT
 
 if TYPE_CHECKING:
     from dws.backup.encrypted.keys import WriteKey
@@ -46,6 +47,7 @@ Examples:
 @click.option(
     "--encrypt", is_flag=True, help="Encrypt the backups in a new directory. S3 is always encrypted."
 )
+@click.option("--with-versions", is_flag=True, help="Also back up the older versions of versioned buckets.")
 @_count_option("--keep", help="Keep the newest N backups. Backups that no --keep option keeps are deleted.")
 @_count_option("--keep-daily", help="Keep the newest backup of each of N days.")
 @_count_option("--keep-weekly", help="Keep the newest backup of each of N weeks.")
@@ -62,7 +64,7 @@ Examples:
 def backup(
     session: Session, /, target: Target, encrypt: bool, keep: int | None, keep_daily: int | None,
     keep_weekly: int | None, keep_monthly: int | None, force_prune: bool, prune_only: bool, verify: bool,
-    take_over: bool, yes: bool,
+    take_over: bool, yes: bool, with_versions: bool = False,
 ) -> int:  # fmt: skip
     """Back up every page of a running cluster.
 
@@ -71,8 +73,8 @@ def backup(
     backup every day, use `dws backup-schedule`.
 
     The backup includes buckets, access keys (with encrypted secrets), domains and the audit log. It has
-    each page's Object Lock, and the older versions that are still locked. It does not include the rest of the
-    buckets' history, and says how many versions it leaves out.
+    each page's Object Lock, and the older versions that are still locked. --with-versions adds all versions
+    that S3 clients can list. The command says how many versions of the buckets' history it leaves out.
 
     Backups are incremental: content that TARGET already has is not downloaded again. `dws restore` restores
     pages with their modification times and content types. An interrupted backup does not affect earlier
@@ -118,7 +120,7 @@ def backup(
             with ProgressBar("backup") as bar:
                 result = back_up(
                     client, archive, bar, keep=retention, force_prune=force_prune, verify=verify,
-                    command=command,
+                    command=command, with_versions=with_versions,
                 )  # fmt: skip
         except (DwsError, OSError) as error:
             # A backup that is already running records its own result.
@@ -186,7 +188,7 @@ def _report(session: Session, archive: BackupWriter, result: BackupResult) -> No
             output.data(f"deleted {output.counted(result.deleted, 'older backup')}")
         output.data(history_text(end))
     if not end.one_moment:
-        output.warn("pages kept changing during the backup, so it may contain only part of a multi-page put")
+        output.warn(NOT_ONE_MOMENT)
     for problem in (*result.problems, *bucket_warnings(result.bucket, has_pruned=bool(result.deleted))):
         output.warn(output.printable(problem))
 
@@ -202,7 +204,10 @@ def history_json(end: BackupFooter) -> dict[str, int | None]:
 def history_text(end: BackupFooter) -> str:
     """Return a sentence that says how much of the cluster's history a backup has."""
     text = "the backup does not include history"
-    if end.locked_versions:
+    if end.history:
+        older = output.counted(end.locked_versions, "older S3 version")
+        text = f"the backup includes {older} ({output.bytes_text(end.locked_bytes)}), but no other history"
+    elif end.locked_versions:
         locked = output.counted(end.locked_versions, "locked older version")
         text += f", except for {locked} ({output.bytes_text(end.locked_bytes)})"
     if end.omitted_versions is None:

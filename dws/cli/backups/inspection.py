@@ -60,9 +60,11 @@ def list_backups(session: Session, archive: BackupReader) -> int:
             )
             for name, end in backups.items()
         ]  # fmt: skip
-        output.data(output.table(["backup", ">pages", ">bytes", ">locked versions", ">left out"], rows))
-        output.say("backups do not include history, except for older versions that are locked")
+        output.data(output.table(["backup", ">pages", ">bytes", ">older versions", ">left out"], rows))
+        output.say("backups do not include history, except for locked versions and those of --with-versions")
         for name, end in backups.items():
+            if not end.one_moment:
+                output.say(f"backup {name} is not a snapshot of one moment")
             if end.made_at:
                 made_at = output.time_text(end.made_at)
                 output.say(f"backup {name} was made when the clock showed {made_at} UTC, despite its name")

@@ -22,6 +22,7 @@ from dws.cli.session import Decorator, Session, client_command
 from dws.doctor.rules.backup_bucket import bucket_lines
 from dws.errors import ConfigError
 from dws.sdk.client import Client
+from dws.tenancy.backup_results import NOT_ONE_MOMENT
 from dws.tenancy.backup_schedule import BackupSchedule, DailyTime, Run, RunOptions
 
 _DEFAULT: Final = BackupSchedule(
@@ -68,6 +69,11 @@ Examples:
 @_keep_option("--keep-daily", "days", _DEFAULT.keep_daily, least=1)
 @_keep_option("--keep-weekly", "weeks", _DEFAULT.keep_weekly)
 @_keep_option("--keep-monthly", "months", _DEFAULT.keep_monthly)
+@click.option(
+    "--with-versions/--without-versions",
+    default=None,
+    help="Also back up the older versions of versioned buckets.  [default: without]",
+)
 @takeover_options
 @client_command
 def set_schedule(session: Session, /, target: str, take_over: bool, yes: bool, **options: Any) -> int:
@@ -88,6 +94,7 @@ def set_schedule(session: Session, /, target: str, take_over: bool, yes: bool, *
         control.check_balancers(status, for_takeover=take_over)
         before = control.read_state(client, status.cluster).schedule or _DEFAULT
         schedule = replace(before, target=str(location), set_at=time.time(), cluster=status.cluster, **given)
+        control.check_balancers(status, with_versions=schedule.with_versions)
         sealed_access = checked_access(client, schedule, access, keys)
         standing = standing_in_target(client, schedule, access, keys)
         if not take_over:
@@ -194,13 +201,18 @@ def _location(target: str) -> S3Location:
 
 
 def _schedule_text(schedule: BackupSchedule) -> str:
-    return output.printable(f"the cluster backs up to {schedule.target} {schedule}")
+    text = output.printable(f"the cluster backs up to {schedule.target} {schedule}")
+    if schedule.with_versions:
+        return f"{text}\nthe backups leave out the history that S3 clients cannot list"
+    omitted = "history, and older S3 versions that are not locked; `set --with-versions` adds those versions"
+    return f"{text}\nthe backups leave out {omitted}"
 
 
 def _schedule_json(schedule: BackupSchedule) -> dict[str, object]:
     return {
         "target": schedule.target, "at": str(schedule.at), "keep_daily": schedule.keep_daily,
         "keep_weekly": schedule.keep_weekly, "keep_monthly": schedule.keep_monthly,
+        "with_versions": schedule.with_versions,
     }  # fmt: skip
 
 
@@ -210,15 +222,19 @@ def _run_text(run: Run) -> str:
     elif run.backup:
         took = output.duration_text(max(0.0, run.ended_at - run.started_at))
         text = f"{run.host} stored the backup {run.backup} in {took}"
+        if run.omitted_versions:
+            text += f", leaving out {output.counted(run.omitted_versions, 'older version')}"
     else:
         text = f"the backup failed on {run.host} at {output.time_text(run.ended_at)} UTC"
     if run.attempt > 1:
         text += f" (attempt {run.attempt})"
-    return output.printable(f"{text}{', but' if run.backup else ':'} {run.error}" if run.error else text)
+    faults = "; ".join(filter(None, (run.error, NOT_ONE_MOMENT if run.one_moment is False else "")))
+    return output.printable(f"{text}{', but' if run.backup else ':'} {faults}" if faults else text)
 
 
 def _run_json(run: Run) -> dict[str, object]:
     return {
         "host": run.host, "attempt": run.attempt, "started_at": run.started_at,
         "ended_at": run.ended_at or None, "backup": run.backup or None, "error": run.error or None,
+        "one_moment": run.one_moment, "omitted_versions": run.omitted_versions,
     }  # fmt: skip

@@ -16,6 +16,7 @@ from dws.primitives.units import period_text
 from dws.protocol.messages import ClusterStatus, PageStat
 from dws.tenancy.backup_results import (
     MANUAL_RESULTS_PAGE,
+    NOT_ONE_MOMENT,
     SCHEDULED_RESULTS_PAGE,
     BucketReport,
     LatestResults,
@@ -92,6 +93,8 @@ def backup_findings(health: BackupHealth) -> Iterator[Finding]:
     level = notice
     match health.state:
         case BackupState.OK:
+            if health.last and health.last.one_moment is False:
+                yield notice("backup-not-one-moment", "cluster", health.text, "upgrade, and back up again")
             return
         case BackupState.OVERDUE:
             level, remedy = problem, "read the leading balancer's log, and try `dws backup-schedule run`"
@@ -155,6 +158,8 @@ def _results_text(noun: str, last: RunResult, last_good: RunResult | None, now: 
     result = f"failed on {last.host}" if last.error else "succeeded"
     text = f"the last {noun}, to {last.target}, {result} {_duration_text(now - last.finished_at)} ago"
     yield f"{text}: {last.error.rstrip('.')}" if last.error else text
+    if last.one_moment is False:
+        yield NOT_ONE_MOMENT
     if last_good is None:
         yield f"no {noun} has succeeded yet"
     elif last.error:

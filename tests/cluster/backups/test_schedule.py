@@ -68,14 +68,15 @@ def test_schedule_records_a_crash_and_keeps_the_guard_against_mass_deletion(clus
     with running.client() as client:
         client.put(pages)
         with store_lock(client, target):
-            dws("backup-schedule", "set", target, "--at", FAR_TIME, "--keep-monthly", "24")
+            dws("backup-schedule", "set", target, "--at", FAR_TIME, "--keep-monthly", "24", "--with-versions")
             await_run(client)
             [worker] = psutil.Process(running.nodes["balancer"].pid).children()
             worker.kill()
             await_run(client, lambda run: run.ended_at)
             assert "killed by signal 9" in dws("status")
-        assert "24 monthly" in dws("backup-schedule", "set", target)
+        assert "24 monthly backups with older S3 versions" in dws("backup-schedule", "set", target)
         good = await_run(client, lambda run: run.backup)
+        assert good.one_moment and json.loads(dws("restore", target, "--list", "--json"))[-1]["history"]
 
         client.remove(list(pages))
         assert "--force-prune" in dws("backup-schedule", "run", code=5)
@@ -108,7 +109,7 @@ def test_another_host_finishes_the_backup_of_a_dead_one(tmp_path, target, monkey
         with first.client(timeout_s=120) as client:
             client.put({"/page": b"content"})
             with store_lock(client, target, ClusterKeys.load(key_file)):
-                dws("backup-schedule", "set", target, "--at", FAR_TIME)
+                assert "--with-versions" in dws("backup-schedule", "set", target, "--at", FAR_TIME)
                 victim = await_run(client).host
                 by_name[victim].kill()
             run = await_run(client, lambda run: run.backup)

@@ -42,6 +42,7 @@ function lastBackup({backup}) {
     details([
       ["Last success", good ? date(good.finished_at) : "never"],
       good && ["Contents", `${many(good.pages, "page", "pages")}, ${bytes(good.size_bytes)}`],
+      good?.omitted_versions ? ["Left out", many(good.omitted_versions, "older version", "older versions")] : null,
       ["Next backup", backup.is_scheduled ? `due on ${date(backup.due_at)}` : "not scheduled"],
     ]),
   ];
