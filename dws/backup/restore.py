@@ -17,6 +17,7 @@ from dws.access.exposure import Stage
 from dws.backup.base.buffers import in_batches, own_buffers
 from dws.backup.base.manifest import CONTENT_KINDS, BackupEntry
 from dws.backup.missing_blobs import IncompleteSite, check_backup, check_site, missing_in_cluster
+from dws.backup.restore_checksums import Content, WrongChecksum, corrected, verified
 from dws.backup.restore_config import ConfigRestore
 from dws.backup.restore_locks import LockRestore
 from dws.backup.restore_plan import Outcome, PlannedRestore, RestoreJob
@@ -28,7 +29,7 @@ from dws.bulk.record import BulkChange
 from dws.client.batching.spreading import SplitBudget
 from dws.errors import Conflict, DwsError, IntegrityError, SourceChanged
 from dws.primitives.grouping import grouped
-from dws.protocol.extras import TAGS
+from dws.protocol.extras import FORMER_ID, TAGS, with_former_id
 from dws.protocol.limits import BATCH_MAX_PAGES, CHUNK_BYTES
 from dws.protocol.messages import ABSENT, Record, Span
 from dws.protocol.names import MULTIPART_UPLOADS, epoch_of, site_of
@@ -67,6 +68,7 @@ class Restore(Plan[_Batch]):
         self._job = job
         self._client = job.client
         job.archive.select(job.backup)
+        self._end = job.archive.end(job.backup)
         self.config = ConfigRestore(job)
         self._locks = LockRestore(job, self.config, self._upload)
         self._splits = SplitBudget()
@@ -78,6 +80,8 @@ class Restore(Plan[_Batch]):
         """The number of pages left with an expiry, copy count, type or tags that differ from the backup."""
         self.fewer_copies = 0
         """The number of restored pages that want more copies than the cluster has servers for."""
+        self.corrected = 0
+        """The number of restored versions whose S3 checksums were wrong in the backup."""
         self._postponed: list[SavedPage] = []
         """The guards that must not be overwritten before the pages that they protect now."""
         self._waiting = SpilledList(list[SavedPage])
@@ -85,7 +89,7 @@ class Restore(Plan[_Batch]):
 
     def run(self) -> Generator[PlannedRestore, None, None]:
         """Restore the wanted pages and the configuration, and yield the outcome for each version."""
-        job, end = self._job, self._job.archive.end(self._job.backup)
+        job, end = self._job, self._end
         for site in check_backup(job.archive, job.backup, job.is_wanted):
             self._note_incomplete(site, f"backup {job.backup}")
         job.archive.on_read = lambda lines: None  # from here on, progress is counted in pages
@@ -127,7 +131,7 @@ class Restore(Plan[_Batch]):
                 yield [_Batch([page])]
         for _, pages in groupby(self._waiting, lambda it: _stage_of(it.name)):
             self.config.guards.begin_stage()
-            yield map(_Batch, in_batches(pages, lambda it: it.newest))
+            yield _batched(pages)
         yield _reported(self.config.after_pages())
 
     def _batches(self, stage: Iterable[BackupEntry]) -> Iterator[_Batch]:
@@ -139,7 +143,7 @@ class Restore(Plan[_Batch]):
                 yield from _reported(PlannedRestore(entry, Outcome.FOREIGN) for entry in alike)
             else:
                 pages = self._without_postponed(saved_pages(alike, time.time()))
-                yield from map(_Batch, in_batches(pages, lambda page: page.newest))
+                yield from _batched(pages)
 
     def _without_postponed(self, pages: Iterable[SavedPage]) -> Iterator[SavedPage]:
         for page in pages:
@@ -167,6 +171,7 @@ class Restore(Plan[_Batch]):
         """Add a committed batch to the totals and the progress, and return its outcomes."""
         for page in batch.outcomes if batch.pages else ():
             self.config.guards.note(page)
+            self.corrected += page.is_corrected and page.action == Outcome.STORE
             self.other_settings += page.has_other_settings and page.action == Outcome.SAME
             self.fewer_copies += page.entry.copies > self._job.copies_max and page.action == Outcome.STORE
         for saved in batch.pages:
@@ -275,6 +280,9 @@ class Restore(Plan[_Batch]):
             return {}
         try:
             return self._put_sources(pages, sources, plan[0].entry.copies, atomic)
+        except WrongChecksum:
+            plan[0].is_corrected = True
+            return self._put(plan, atomic)
         except IntegrityError as error:
             # A stream is verified while it is uploaded, and is the only page of its put.
             if not isinstance(sources.get(plan[0].entry.name), SizedStream):
@@ -285,7 +293,7 @@ class Restore(Plan[_Batch]):
     def _put_sources(
         self, pages: dict[str, PlannedRestore], sources: dict[str, Source], copies: int, atomic: bool
     ) -> dict[str, int]:
-        lockable = (name for name in pages if self.config.object_lock(name) is not None)
+        lockable = (it for it in pages if not pages[it].entry.is_current or self.config.object_lock(it))
         stored = self._client.put(
             sources,
             copies=min(copies, self._job.copies_max) or None,
@@ -293,7 +301,7 @@ class Restore(Plan[_Batch]):
             content_types={name: page.entry.content_type for name, page in pages.items()},
             modified={name: page.entry.modified for name, page in pages.items()},
             expires={name: _expiry(page.entry) for name, page in pages.items()},
-            extras={name: page.entry.extra for name, page in pages.items()},
+            extras={name: self._extra(page.entry) for name, page in pages.items()},
             locks={name: initial_lock(pages[name].entry) for name in lockable},
             timeout_s=_PUT_TIMEOUT_S if self._job.timeout_s is None else self._job.timeout_s,
             atomic=atomic,
@@ -302,6 +310,17 @@ class Restore(Plan[_Batch]):
             if page.state:
                 self._job.reporter.say(f"release {page.state.shown} of {site_of(name)}/ is active")
         return dict.fromkeys(pages, stored.version) if atomic else {}
+
+    def _extra(self, entry: BackupEntry) -> dict[str, str]:
+        """Return the metadata to upload. With S3 versioning, it makes the version answer to its old id."""
+        if not self.config.has_versioning(entry.name):
+            return entry.extra
+        if not self._job.can_restore_versions:
+            self._job.warn_once("restored versions get new ids, because the balancer is older than dws 0.7.0")
+            return entry.extra
+        if FORMER_ID not in (extra := with_former_id(entry.extra, entry.name, entry.version_id)):
+            self.warn(f"version {entry.version_id} of {entry.name} gets a new id, as its metadata is full")
+        return extra
 
     def _sources(self, plan: Sequence[PlannedRestore]) -> Iterator[tuple[str, Source]]:
         """Yield the name and content of each page to upload. If the backup's copy of a page is corrupt, give
@@ -335,6 +354,19 @@ class Restore(Plan[_Batch]):
         if is_state(entry.name):
             saved = read_state(content := self._job.archive.read(entry.digest))
             return pack_state(saved.without_versions()) if saved.replaced_version else content
+        if not page.is_corrected:
+            try:
+                return verified(entry, self._content(entry, fetched), is_suspect=not self._end.one_moment)
+            except WrongChecksum:
+                page.is_corrected = True
+        page.entry = corrected(entry, self._content(entry, fetched))
+        self.warn(
+            f"{entry.name}: corrected the S3 checksum and ETag, which the backup had from another version;"
+            " its other metadata may also be that version's"
+        )
+        return self._content(entry, fetched)
+
+    def _content(self, entry: BackupEntry, fetched: dict[str, bytes]) -> Content:
         if entry.digest in fetched:
             return fetched[entry.digest]
         archive = self._job.archive
@@ -353,6 +385,10 @@ def _stage_of(name: str) -> int:
     stage = usual_stage(name, is_removal=False)
     # `app.js.gz` may count as outdated if its version is older than that of `app.js`.
     return stage + 1 if stage is Stage.NEW_PAGES and uncompressed(name) != name else stage
+
+
+def _batched(pages: Iterable[SavedPage]) -> Iterator[_Batch]:
+    return map(_Batch, in_batches(pages, lambda page: page.newest, lambda page: len(page.entries)))
 
 
 def _reported(outcomes: Iterable[PlannedRestore]) -> Iterator[_Batch]:

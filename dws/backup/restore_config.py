@@ -234,6 +234,11 @@ class ConfigRestore:
         bucket = self._buckets.get(folder_of(name))
         return bucket.object_lock if bucket and bucket.object_lock and can_have_history(name) else None
 
+    def has_versioning(self, name: str) -> bool:
+        """Return True if S3 versioning, enabled or suspended, applies to a page after `before_pages`."""
+        bucket = self._buckets.get(folder_of(name))
+        return bool(bucket and bucket.versioning and can_have_history(name))
+
     def refuses_lock(self, entry: BackupEntry) -> bool:
         """Return True, with a warning, if a bucket's limits forbid this client to set a version's lock."""
         bucket = None if self._job.is_admin else self._buckets.get(folder_of(entry.name))

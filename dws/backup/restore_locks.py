@@ -1,4 +1,4 @@
-"""The part of a restore that restores Object Locks, and the older versions that they protect.
+"""The part of a restore that restores older versions and Object Locks.
 
 For each batch of pages, `prepare` runs before the current versions are uploaded, and `finish` runs after
 that. Both start from what the cluster has, so an interrupted or repeated restore adds no version twice.
@@ -120,22 +120,42 @@ class LockRestore:
         self._revise(steps)
 
     def _admit(self, page: SavedPage, prepared: Prepared) -> None:
-        """Pass on a page's current version, and refuse the versions that its bucket could not lock."""
-        is_lockable = self._config.object_lock(page.name) is not None
+        """Pass on a page's current version, and refuse the versions that its bucket could not keep."""
+        is_compared = self._is_compared(page)
+        refusal = None
         for entry in page.entries:
-            if entry.is_current and (is_lockable or not saved_lock(entry).protects(time.time())):
+            if entry.is_current and (is_compared or not saved_lock(entry).protects(time.time())):
                 prepared.currents.append(entry)
-            elif not is_lockable:
-                prepared.outcomes.append(PlannedRestore(entry, Outcome.UNLOCKABLE))
-                bucket = folder_of(entry.name)
-                self._job.warn_once(
-                    f"the locked versions of the bucket {bucket!r} are not restored, because it has no Object"
-                    f" Lock here; restore with the admin role, or run `dws bucket set {bucket} --object-lock`"
-                )
+            elif not is_compared and (refusal := refusal or self._refusal(page)):
+                action, reason = refusal
+                prepared.outcomes.append(PlannedRestore(entry, action))
+                self._job.warn_once(reason)
+
+    def _is_compared(self, page: SavedPage) -> bool:
+        """Return True if a page is restored version by version."""
+        if self._config.object_lock(page.name) is not None:
+            return True
+        return not page.entries[0].is_current and self._refusal(page) is None
+
+    def _refusal(self, page: SavedPage) -> tuple[Outcome, str] | None:
+        """Return the outcome and warning if a bucket without Object Lock cannot take a page's versions."""
+        bucket = folder_of(page.name)
+        text = f"versions of the bucket {bucket!r} are not restored, because"
+        remedy = f"restore with the admin role, or run `dws bucket set {bucket}"
+        if any(saved_lock(entry) != NO_LOCK for entry in page.entries):
+            reason = f"it has no Object Lock here; {remedy} --object-lock`"
+            return Outcome.UNLOCKABLE, f"the locked {text} {reason}"
+        if not self._job.can_restore_versions:
+            reason = "the balancer is older than dws 0.7.0; upgrade it"
+        elif not self._config.has_versioning(page.name):
+            reason = f"it has no S3 versioning here; {remedy} --versioning enabled`"
+        else:
+            return None
+        return Outcome.UNVERSIONED, f"the older {text} {reason}, and then restore with --overwrite"
 
     def _compare(self, pages: Sequence[SavedPage]) -> list[Comparison]:
-        """Compare the pages whose bucket has Object Lock with their versions in the cluster."""
-        pages = [page for page in pages if self._config.object_lock(page.name) is not None]
+        """Compare the pages that have older versions or Object Lock with their versions in the cluster."""
+        pages = list(filter(self._is_compared, pages))
         by_bucket = defaultdict(list)
         for page in pages:
             by_bucket[folder_of(page.name)].append(page.name)

@@ -12,6 +12,7 @@ from dws.auth.keys import ClientKey
 from dws.backup.base.interface import BackupReader
 from dws.backup.base.manifest import BackupEntry
 from dws.backup.base.reporter import Reporter
+from dws.primitives.versions import is_at_least
 from dws.protocol.limits import REBUILD_EPOCH_STEP
 from dws.protocol.messages import ABSENT, DEAD, ClusterStatus
 from dws.protocol.names import is_below
@@ -42,6 +43,8 @@ class Outcome(StrEnum):
     WEAKER = "weaker"
     #: The version is locked in the backup, and its bucket in the cluster has no Object Lock or limits it.
     UNLOCKABLE = "unlockable"
+    #: The version is an older one, and its bucket in the cluster has no S3 versioning, or the cluster is old.
+    UNVERSIONED = "unversioned"
     #: The page had been removed at the time of the backup, and a rebuild brought its locked version back.
     REMOVE = "remove"
     #: The page, access key or domain belongs to another bucket than the cluster's bucket of that name.
@@ -51,7 +54,7 @@ class Outcome(StrEnum):
 #: The outcomes that make a restore incomplete.
 LEFT_OUT: Final = {
     Outcome.DIFFERS, Outcome.DAMAGED, Outcome.REFUSED, Outcome.WITHHELD, Outcome.WEAKER, Outcome.UNLOCKABLE,
-    Outcome.FOREIGN,
+    Outcome.UNVERSIONED, Outcome.FOREIGN,
 }  # fmt: skip
 
 
@@ -94,6 +97,11 @@ class RestoreJob:
         return self.client.status()
 
     @cached_property
+    def can_restore_versions(self) -> bool:
+        """True if the cluster accepts former version ids, and older versions without Object Lock."""
+        return is_at_least(self.status.dws_version, (0, 7))
+
+    @cached_property
     def copies_max(self) -> int:
         """The most copies that a restored page gets: one on each usable server, or the cluster's default."""
         usable = sum(server.state != DEAD and not server.draining for server in self.status.servers)
@@ -113,6 +121,7 @@ class PlannedRestore(Struct):
         version: The version that the page must have in the cluster to be replaced.
         state: Only for a page that holds a site's release list: the list to store instead of the backup's.
         has_other_settings: The cluster has the same content with another expiry, copy count, type or tags.
+        is_corrected: The backup has wrong S3 checksums, so the version is stored with computed ones.
     """
 
     entry: BackupEntry
@@ -120,3 +129,4 @@ class PlannedRestore(Struct):
     version: int = ABSENT
     state: SiteState | None = None
     has_other_settings: bool = False
+    is_corrected: bool = False

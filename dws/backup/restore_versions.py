@@ -1,4 +1,4 @@
-"""Compares one page of a backup with its versions in a bucket that has Object Lock. This module does no I/O.
+"""Compares one page of a backup with its versions in a bucket with S3 versioning. This module does no I/O.
 
 A restore can add an older version only by making it current for a moment. It stores such a version with the
 PENDING retention, and sets the real one after the page has its final state. A later restore thus recognizes
@@ -14,15 +14,16 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.backup.base.manifest import BackupEntry
+from dws.backup.restore_checksums import without_checksums
 from dws.protocol.messages import ABSENT, COMPLIANCE, GOVERNANCE, ObjectLock, PageVersion, Record
-from dws.protocol.names import parse_version
+from dws.protocol.names import format_version
 from dws.protocol.releases import is_state
+from dws.tenancy.history import PENDING
 
 NO_LOCK: Final = ObjectLock()
-#: Two retention periods that ended in 1970. They protect nothing, so the write role can replace them, and
-#: they keep a bucket's default retention off a new version. The first stands for no retention at all.
+#: A retention that stands for none at all. Like PENDING, it protects nothing, so the write role can replace
+#: it, and it keeps a bucket's default retention off a new version.
 UNRETAINED: Final = ObjectLock(GOVERNANCE, 1.0)
-PENDING: Final = ObjectLock(GOVERNANCE, 2.0)
 
 
 class SavedPage(Struct, frozen=True):
@@ -53,7 +54,10 @@ def saved_pages(entries: Iterable[BackupEntry], now: float) -> Iterator[SavedPag
 
 
 def is_same(record: Record, entry: BackupEntry) -> bool:
-    return record.digest.hex() == entry.digest and record.extra == entry.extra
+    """Return True if the content and user metadata are equal, apart from corrected checksums."""
+    if record.digest.hex() != entry.digest:
+        return False
+    return record.extra == entry.extra or _identity(record, entry.digest) == _identity(entry, entry.digest)
 
 
 def saved_lock(entry: BackupEntry) -> ObjectLock:
@@ -115,11 +119,11 @@ class Comparison:
 def _matches(entries: Sequence[BackupEntry], listed: Sequence[PageVersion]) -> list[PageVersion | None]:
     """Pair versions that have the same content, user metadata and modification time.
 
-    Version numbers differ between clusters, so they only help, like locks, to tell such versions apart.
+    Restores before dws 0.7.0 changed version ids, so ids only help, like locks, to tell such versions apart.
     """
     matches: list[PageVersion | None] = [None] * len(entries)
     free = {page.version: page for page in reversed(listed)}
-    hints: list[Callable[[int, ObjectLock], Hashable]] = [
+    hints: list[Callable[[str, ObjectLock], Hashable]] = [
         lambda version, lock: (version, lock), lambda _, lock: lock, lambda version, _: version,
         lambda *_: None,
     ]  # fmt: skip
@@ -128,20 +132,23 @@ def _matches(entries: Sequence[BackupEntry], listed: Sequence[PageVersion]) -> l
         for page in free.values():
             if (record := page.record) is not None:
                 identity = _identity(record, record.digest.hex())
+                version_id = record.former_id or format_version(page.version)
                 # A pending version has only its place in the order, and never stands for the current one.
-                key = None if is_pending(page) else hint(page.version, _real(lock_of(page)))
+                key = None if is_pending(page) else hint(version_id, _real(lock_of(page)))
                 alike[identity, key].append(page)
-        for index, entry in enumerate(entries):
+        # The current entry chooses first, or an identical older entry could take its version.
+        for index, entry in sorted(enumerate(entries), key=lambda it: not it[1].is_current):
             identity = _identity(entry, entry.digest)
-            pages = alike.get((identity, hint(parse_version(entry.version), saved_lock(entry))))
-            if matches[index] is None and pages and not (entry.is_current and is_pending(pages[0])):
-                matches[index] = free.pop(pages.popleft().version)
+            pages = alike.get((identity, hint(entry.version_id, saved_lock(entry))))
+            if matches[index] is None and pages and not (entry.is_current and is_pending(pages[-1])):
+                matches[index] = free.pop((pages.pop() if entry.is_current else pages.popleft()).version)
     return matches
 
 
 def _identity(version: Record | BackupEntry, digest: str) -> Hashable:
+    extra = frozenset(without_checksums(version.extra).items())
     # A restore takes the version numbers out of a site's state, which changes its digest.
-    return "" if is_state(version.name) else digest, frozenset(version.extra.items()), version.modified
+    return "" if is_state(version.name) else digest, extra, version.modified
 
 
 def _real(lock: ObjectLock) -> ObjectLock:

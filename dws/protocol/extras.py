@@ -20,6 +20,8 @@ from dws.protocol.limits import EXTRA_MAX_BYTES, VERSION_ID_MAX
 
 #: The key of a version's S3 tags, which are the only metadata that can change without a new version.
 TAGS: Final = "x-amz-tagging"
+#: The key under which `dws import` records the source of a version.
+IMPORT_STAMP: Final = "import"
 FORMER_ID: Final = "dws-former-id"
 _FORMER_ID_BYTES: Final = FORMER_ID.encode()
 #: A version id must be safe in an HTTP header and in XML.

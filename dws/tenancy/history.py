@@ -10,6 +10,7 @@ from msgspec import Struct
 from dws.errors import Refused
 from dws.primitives.stored_times import credible
 from dws.primitives.units import parse_history
+from dws.protocol.messages import GOVERNANCE, ObjectLock
 from dws.protocol.names import RELEASES_FOLDER
 from dws.protocol.namespace import kind_of
 from dws.tenancy.lifecycle import covers_name
@@ -17,6 +18,9 @@ from dws.tenancy.records import ENABLED, FOREVER, ROOT, Bucket, LifecycleRule, L
 
 #: The history of a new bucket, unless the setting `default_history` has another.
 DEFAULT_HISTORY_S: Final = 7 * 86_400
+#: The retention with which a restore marks an older version until its page is complete. It ended in 1970 and
+#: protects nothing, so every bucket with S3 versioning accepts it.
+PENDING: Final = ObjectLock(GOVERNANCE, 2.0)
 
 _NO_SETTINGS: Final = Bucket(ROOT)
 

@@ -11,6 +11,7 @@ from dws.runtime.memory_budget import budget_for, own_budget
 
 #: Larger content is split into chunks of this size, and is restored as a stream. No block is larger.
 CHUNK_MAX_BYTES: Final = 4 * MIB
+_BATCH_MAX_VERSIONS: Final = 2 * BATCH_MAX_PAGES
 
 _Item = TypeVar("_Item")
 
@@ -57,10 +58,14 @@ def own_buffers() -> Buffers:
     return buffers_for(budget.backup_bytes)
 
 
-def in_batches(items: Iterable[_Item], entry_of: Callable[[_Item], BackupEntry]) -> Iterator[list[_Item]]:
+def in_batches(
+    items: Iterable[_Item],
+    entry_of: Callable[[_Item], BackupEntry],
+    count_versions: Callable[[_Item], int] = lambda item: 1,
+) -> Iterator[list[_Item]]:
     """Split pages into batches that fit in memory and in one put, which has one copy count."""
     batch: list[_Item] = []
-    group_bytes, total_bytes, metadata_bytes = own_buffers().group_bytes, 0, 0
+    group_bytes, total_bytes, metadata_bytes, versions = own_buffers().group_bytes, 0, 0, 0
     for item in items:
         entry = entry_of(item)
         # A stream counts as too large for any batch, so that it is alone in its put.
@@ -68,9 +73,11 @@ def in_batches(items: Iterable[_Item], entry_of: Callable[[_Item], BackupEntry])
         record_bytes = len(entry.name.encode()) + len(pack_extra(entry.extra))
         total_bytes, metadata_bytes = total_bytes + size_bytes, metadata_bytes + record_bytes
         is_full = total_bytes > group_bytes or metadata_bytes > BATCH_METADATA_MAX_BYTES
+        is_full |= versions >= _BATCH_MAX_VERSIONS
         if batch and (is_full or len(batch) == BATCH_MAX_PAGES or entry_of(batch[0]).copies != entry.copies):
             yield batch
-            batch, total_bytes, metadata_bytes = [], size_bytes, record_bytes
+            batch, total_bytes, metadata_bytes, versions = [], size_bytes, record_bytes, 0
         batch.append(item)
+        versions += count_versions(item)
     if batch:
         yield batch

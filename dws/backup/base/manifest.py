@@ -42,7 +42,8 @@ class BackupLock(Struct, omit_defaults=True):
 
 class BackupEntry(Struct, omit_defaults=True):
     """One version of a page in a backup manifest. `version` is formatted as in `dws stat`. `copies` is the
-    requested replica count (0: the cluster default). `expires` is a Unix time (0: never)."""
+    requested replica count (0: the cluster default). `expires` is a Unix time (0: never). `former_id` is the
+    version's S3 id if that differs from `version`."""
 
     name: str
     version: str
@@ -55,6 +56,11 @@ class BackupEntry(Struct, omit_defaults=True):
     extra: dict[str, str] = {}
     lock: BackupLock | None = None
     is_current: bool = True
+    former_id: str = ""
+
+    @property
+    def version_id(self) -> str:
+        return self.former_id or self.version
 
     def has_expired(self, now: float) -> bool:
         return 0 < self.expires <= now
@@ -94,8 +100,8 @@ class BackupFooter(Struct):
 
     Attributes:
         one_moment: True if the backup is a consistent snapshot of the cluster.
-        history: Whether the backup includes the buckets' history. No backup does.
-        locked_versions: The number of older versions that it has all the same, because they were locked.
+        history: True if the backup includes the older versions in buckets with S3 versioning.
+        locked_versions: The number of older versions that it has. Without `history`, all were locked.
         omitted_versions: The number of the cluster's other older versions, or None if it was not recorded.
         unreadable: The number of listed versions whose content the cluster could not provide.
         private: The prefixes of the balancer's `private` setting, and then those with site passwords, which

@@ -27,7 +27,7 @@ from dws.protocol.limits import PERIODS_MAX, TIME_MAX
 from dws.protocol.messages import NULL_VERSION, LivePeriod, ObjectLock, Revision
 from dws.protocol.names import format_version
 from dws.stores.interface import PageChange
-from dws.tenancy.history import HistoryPolicy, removed_during_upload
+from dws.tenancy.history import PENDING, HistoryPolicy, removed_during_upload
 from dws.tenancy.records import ENABLED
 
 _NO_LOCK: Final = ObjectLock()
@@ -54,9 +54,9 @@ class Moment(Struct, frozen=True):
     bypass_governance: bool = False
 
 
-def check_lockable(name: str, policy: HistoryPolicy) -> None:
-    """Raise Refused unless the bucket of the page `name` has Object Lock."""
-    if policy.object_lock is None:
+def check_lockable(name: str, policy: HistoryPolicy, lock: ObjectLock | None = None) -> None:
+    """Raise Refused unless the bucket of the page `name` has Object Lock, or `lock` does not need that."""
+    if policy.object_lock is None and not (lock == PENDING and policy.versioning):
         advice = "turn it on with `dws bucket set NAME --object-lock`"
         raise Refused(f"cannot lock {name}: its bucket does not have Object Lock; {advice}")
 
@@ -99,13 +99,15 @@ class PageEditor:
         if policy.is_inherited(moment.version):
             raise removed_during_upload(self._name)
         if lock is not None:
-            check_lockable(self._name, policy)
+            check_lockable(self._name, policy, lock)
         default = policy.object_lock
         if default is not None and default.mode and not (lock and lock.mode):
             retain_until = min(float(TIME_MAX), default.retain_until(moment.latest))
             lock = replace(lock or _NO_LOCK, mode=default.mode, retain_until=retain_until)
-        self._end_current(was_removed=False, for_null=policy.versioning != ENABLED)
-        self._current = self._new_revision(lock=lock)
+        # The older versions from a backup must not replace each other while versioning is suspended.
+        is_null = policy.versioning != ENABLED and lock != PENDING
+        self._end_current(was_removed=False, for_null=is_null)
+        self._current = replace(self._new_revision(lock=lock), is_null=is_null)
         if policy.is_tracked or self._name in self._history or any(self._edited.values()):
             self._edited[moment.version] = self._current
 
@@ -174,6 +176,9 @@ class PageEditor:
 
     def retain(self, version: int, wanted: ObjectLock) -> None:
         """Set a version's retention period. One that is in force can only be extended."""
+        if wanted == _NO_LOCK and (marked := self._find(version)) and marked.lock == PENDING:
+            self._set_lock(marked, _NO_LOCK)
+            return
         revision, moment = self._lockable(version), self._moment
         lock = revision.lock or _NO_LOCK
         is_extension = wanted.mode == lock.mode and wanted.retain_until >= lock.retain_until

@@ -58,7 +58,7 @@ class HistoryPlanner:
         try:
             for page in pages:
                 if page.lock is not None:
-                    check_lockable(page.name, self._catalog.tenants.policy_of_page(page.name))
+                    check_lockable(page.name, self._catalog.tenants.policy_of_page(page.name), page.lock)
         except DwsError as error:
             return Error.of(error)
         return None

@@ -26,6 +26,7 @@ from dws.protocol.messages import ALIVE, DEAD, Error, PutPage, Record, ServerRef
 from dws.protocol.names import MULTIPART_UPLOADS
 from dws.protocol.places import nearness
 from dws.protocol.temporary_pages import upload_of
+from dws.tenancy.history import PENDING
 
 _RETRY_S: Final = 0.1
 #: The retry delay while a new cluster waits for its web servers.
@@ -153,6 +154,8 @@ class Placement:
             return False
         if (entry.copies or self._members.copies) < copies:
             return False
+        if (revision := self._catalog.revision_of(page.name)) and revision.lock == PENDING:
+            return False  # A restore is about to replace or remove this version.
         return sum(self._members.by_number[number].live for number in entry.holders) >= copies
 
     def direct_backups(self, batch: Batch, now: float) -> list[ServerRef]:

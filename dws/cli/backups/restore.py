@@ -72,9 +72,9 @@ def restore(
     releases. Pages with unchanged content also get back their expiry, number of copies, content type and
     tags, which can be lost when the balancer is started with --rebuild.
 
-    A backup does not include history, except for older versions that were locked. Each version is restored
-    with its own lock, and only into a bucket with Object Lock. With --overwrite, versions that the cluster
-    already has get their locks back too. No lock is weakened.
+    The older versions in a backup are restored only into a bucket with S3 versioning, and locked versions
+    only into a bucket with Object Lock. With --overwrite, versions that the cluster already has get their
+    locks back too. No lock is weakened.
 
     Missing buckets, access keys, domains and audit entries are restored too, which requires the admin key.
     Existing ones are never replaced, even with --overwrite. A PREFIX restores only its bucket's settings with
@@ -181,7 +181,7 @@ def _plan_line(page: PlannedRestore) -> str:
 def _report(session: Session, backup: str, end: BackupFooter, counts: Counter[str], done: Restore) -> None:
     if session.json:
         totals = {"stored" if it == Outcome.STORE else it: counts[it] for it in (*Outcome, _OLDER)}
-        totals["fewer_copies"] = done.fewer_copies
+        totals |= {"fewer_copies": done.fewer_copies, "corrected_checksums": done.corrected}
         names = {"incomplete_sites": sorted(done.incomplete), "unusable_keys": done.config.unusable_keys}
         output.emit_json({"backup": backup, **totals, **names, **history_json(end)})
     else:
@@ -191,7 +191,7 @@ def _report(session: Session, backup: str, end: BackupFooter, counts: Counter[st
 
 
 def _stored_text(counts: Counter[str]) -> str:
-    older = f" and {output.counted(counts[_OLDER], 'locked older version')}" if counts[_OLDER] else ""
+    older = f" and {output.counted(counts[_OLDER], 'older version')}" if counts[_OLDER] else ""
     return output.pages_text(counts[Outcome.STORE]) + older
 
 
@@ -209,6 +209,7 @@ def _rest(counts: Counter[str]) -> str:
         Outcome.LOCK: "locked as in the backup",
         Outcome.WEAKER: "left with a weaker lock than in the backup",
         Outcome.UNLOCKABLE: "skipped because their bucket has no Object Lock or limits it",
+        Outcome.UNVERSIONED: "skipped because their bucket cannot take older versions",
         Outcome.REMOVE: "removed again because a rebuild had brought them back",
     }
     return "".join(f"; {counts[action]:,} {text}" for action, text in texts.items() if counts[action])

@@ -6,7 +6,8 @@ Locked versions cannot be wiped, so each test uses its own bucket in a source an
 import json
 import time
 from collections.abc import Callable, Iterator
-from itertools import count
+from io import BytesIO
+from itertools import count, repeat
 from pathlib import Path
 from typing import Any
 
@@ -17,9 +18,12 @@ from dws.backup.locked_versions import listed_versions
 from dws.errors import Refused, TimedOut
 from dws.protocol.limits import MIB
 from dws.protocol.messages import COMPLIANCE, GOVERNANCE, ObjectLock
+from dws.protocol.names import format_version
 from dws.protocol.roles import WRITE
 from dws.sdk.client import Client
-from dws.tenancy.records import LifecycleRule, LockSettings, bucket_page
+from dws.sdk.inputs.sources import SizedStream
+from dws.tenancy.history import PENDING
+from dws.tenancy.records import ENABLED, SUSPENDED, LifecycleRule, LockSettings, bucket_page
 from tests.cluster.actions import RELAXED, rebuild_catalog
 from tests.cluster.backups.test_config_backup import dws, dws_json
 from tests.launcher.launch import NodeCluster, launch
@@ -102,8 +106,18 @@ def restore(cluster: NodeCluster, *arguments: str | Path, code: int = 0, **role:
     return {
         key: value
         for key, value in report.items()
-        if value and isinstance(value, int) and not key.startswith(("locked_", "omitted_"))
+        if value and isinstance(value, int) and not key.startswith(("locked_", "omitted_", "history"))
     }
+
+
+def interrupting(call: Callable[..., object], writes: Iterator[int], last: int) -> Callable[..., object]:
+    def write(*arguments: Any, **options: Any) -> object:
+        result = call(*arguments, **options)
+        if next(writes) == last:
+            raise TimedOut("interrupted")
+        return result
+
+    return write
 
 
 def test_backup_reports_omitted_and_locked_older_versions(
@@ -162,15 +176,6 @@ def test_a_restore_can_be_interrupted_after_any_write(
     source: NodeCluster, target: NodeCluster, old: Client, new: Client, tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch, is_live: bool,
 ) -> None:  # fmt: skip
-    def interrupting(call: Callable[..., object], writes: Iterator[int], last: int) -> Callable[..., object]:
-        def write(*arguments: Any, **options: Any) -> object:
-            result = call(*arguments, **options)
-            if next(writes) == last:
-                raise TimedOut("interrupted")
-            return result
-
-        return write
-
     live = (b"written since the backup", None)
     for last in count():
         bucket, writes = f"cut-{int(is_live)}-{last}", count()
@@ -323,3 +328,65 @@ def test_only_an_admin_restores_locks_beyond_the_limits_of_a_bucket(
     restore(target, tmp_path, "/limited", "--overwrite")
     restored = versions_in(new, "limited")
     assert all(version in restored[name] for name in SAVED for version in SAVED[name])
+
+
+UNLOCKED: Versions = {key: [it and (it[0], None) for it in versions] for key, versions in WRITTEN.items()}
+
+
+def fill_versioned(client: Client, bucket: str) -> None:
+    client.create_bucket(bucket)
+    client.set_bucket(bucket, versioning=ENABLED)
+    for key, versions in UNLOCKED.items():
+        name = f"/{bucket}/{key}"
+        for version in versions:
+            if version is None:
+                client.remove([name])
+            else:
+                # A stream is stored even if the page has the same content.
+                client.put({name: SizedStream(BytesIO(version[0]), -1)}, modified={name: 5.0})
+
+
+def ids_in(client: Client, bucket: str) -> list[str]:
+    records = (it.record for it in listed_versions(client, f"/{bucket}/") if it.record)
+    return [it.former_id or format_version(it.version) for it in records]
+
+
+@pytest.mark.parametrize("versioning", [ENABLED, SUSPENDED])
+def test_older_versions_keep_their_order_and_ids_although_each_write_is_interrupted(
+    source: NodeCluster, target: NodeCluster, old: Client, new: Client, tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch, versioning: str,
+) -> None:  # fmt: skip
+    fill_versioned(old, bucket := versioning)
+    old.set_bucket(bucket, versioning=versioning)
+    assert "older S3 versions" in dws(source, "backup", tmp_path, "--with-versions").stdout
+    for method in ("put", "revise"):
+        monkeypatch.setattr(Client, method, interrupting(getattr(Client, method), repeat(0), 0))
+    runs = next(it for it in range(20) if dws(target, "restore", tmp_path, f"/{bucket}").exit_code == 0)
+    assert runs > 4 and versions_in(new, bucket) == UNLOCKED
+    assert ids_in(new, bucket) == ids_in(old, bucket)
+    for cluster in (source, target):
+        assert restore(cluster, tmp_path, f"/{bucket}", "--overwrite") == {"same": 11}
+
+
+def test_a_bucket_without_versioning_gets_older_versions_only_after_it_is_turned_on(
+    source: NodeCluster, target: NodeCluster, old: Client, new: Client, tmp_path: Path
+) -> None:
+    fill_versioned(old, "flat")
+    dws(source, "backup", tmp_path, "--with-versions")
+    new.create_bucket("flat")
+    new.put({"/flat/own": b"own"})
+    arguments = (tmp_path, "/flat", "--merge-bucket", "flat")
+    assert restore(target, *arguments, code=5) == {"kept": 1, "stored": 3, "unversioned": 7}
+    new.set_bucket("flat", versioning=ENABLED)
+    restore(target, *arguments, "--overwrite", role=WRITE)
+    assert versions_in(new, "flat") == UNLOCKED | {"own": [(b"own", None)]}
+
+
+def test_a_put_of_the_same_content_replaces_a_version_of_an_unfinished_restore(new: Client) -> None:
+    new.create_bucket("busy")
+    new.set_bucket("busy", versioning=ENABLED)
+    with pytest.raises(Refused, match="does not have Object Lock"):
+        new.put({"/busy/a": b"a"}, locks={"/busy/a": SOFT})
+    new.put({"/busy/a": b"a"}, locks={"/busy/a": PENDING})
+    new.put({"/busy/a": b"a"})
+    assert versions_in(new, "busy") == {"a": [(b"a", PENDING), (b"a", None)]}

@@ -13,6 +13,7 @@ from dws.backup.key_record import install_key, load_write_key
 from dws.backup.targets import open_reader
 from dws.errors import Unavailable
 from dws.protocol.names import BACKUP_KEY_PAGE, BACKUP_PREFIX
+from tests.backup.test_restore_checksums import crc
 from tests.cluster.backups.test_config_backup import names, wipe
 
 pytestmark = pytest.mark.slow
@@ -145,3 +146,16 @@ def test_a_page_that_is_replaced_during_its_download_is_saved_in_its_new_version
     wipe(client)
     dws("restore saved", DWS_BACKUP_KEY=key)
     assert client.get("/large") == b"new"
+
+
+@pytest.mark.parametrize("option", ["", "--encrypt"])
+def test_restore_corrects_the_checksum_of_another_version_once(dws, client, option):
+    pages = {"/mixed/small": b"small", "/mixed/large": bytes(5 << 20)}
+    client.put(pages, extras=dict.fromkeys(pages, crc(b"another version")))
+    key = {"DWS_BACKUP_KEY": dws("backup-key").stdout}
+    dws(f"backup saved {option}")
+    wipe(client)
+    assert dws("restore saved /mixed", **key).stderr.count("corrected the S3 checksum") == 2
+    assert [it.record.extra for it in client.stat(list(pages))] == list(map(crc, pages.values()))
+    assert client.get_many(list(pages)) == pages
+    assert "2 unchanged" in dws("restore saved /mixed --overwrite", **key).stdout
