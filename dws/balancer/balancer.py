@@ -187,7 +187,7 @@ class Balancer:
         self.placement = placement = Placement(*parts, rng)
         self.clock = Clock(head.time, self.catalog.last_known_time(), config.clock_hold_s, now)
         versions, history = (
-            VersionCounter(head.epoch),
+            VersionCounter(head.epoch, head.nonce),
             HistoryPlanner(self.catalog, self.decisions, self.clock),
         )
         writer = partial(BackgroundWriter, self.catalog, self.members, self.decisions, history, versions)

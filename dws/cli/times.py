@@ -3,6 +3,7 @@
 If a parser is an option's `type`, click turns its ValueError into a usage error that names the option.
 """
 
+import re
 import time
 from collections.abc import Callable
 from typing import Final
@@ -15,6 +16,7 @@ from dws.protocol.limits import KEEP_MAX_S
 from dws.protocol.names import parse_version
 
 EXAMPLES: Final = "such as 10m or '2026-12-24 18:00'"
+_NUMBERED: Final = re.compile(r"[0-9]+\.[0-9]+")
 _MONTH_S: Final = 28 * 86_400
 
 
@@ -53,9 +55,16 @@ def moment(text: str) -> float:
     return parse_moment(text, time.time())
 
 
-def version(_context: click.Context, _parameter: click.Parameter, text: str | None) -> int:
-    """Parse a page version, such as 3.17. This is a click callback, so that a missing option becomes 0."""
-    try:
-        return 0 if text is None else parse_version(text.strip())
-    except ValueError as error:
-        raise click.BadParameter(str(error)) from None
+def version(_context: click.Context, _parameter: click.Parameter, text: str | None) -> str:
+    """Check a version number, such as 3.17, or an S3 version id. A missing option becomes ""."""
+    from dws.protocol.extras import is_version_id
+
+    if text is None:
+        return ""
+    text = text.strip()
+    if _NUMBERED.fullmatch(text) or not is_version_id(text):
+        try:
+            parse_version(text)
+        except ValueError as error:
+            raise click.BadParameter(str(error)) from None
+    return text

@@ -73,6 +73,10 @@ def with_former_id(pairs: Mapping[str, str], name: str, version_id: str) -> dict
     return extended if is_possible else dict(pairs)
 
 
+def without_former_id(packed: bytes) -> bytes:
+    return pack_extra(user_metadata(packed)) if _FORMER_ID_BYTES in packed else packed
+
+
 def former_id_in(packed: bytes, name: str) -> str:
     """Return the former id in the encoded metadata of a version of the page `name`, or ""."""
     if _FORMER_ID_BYTES not in packed:

@@ -18,6 +18,7 @@ from dws.protocol.messages import (
     Versions,
     View,
 )
+from dws.protocol.version_ids import own_version
 from dws.sdk.calls import ClientCalls, IsWanted, IsWantedGuard
 from dws.sdk.inputs.arguments import check_page_name, check_version, checked_lock, checked_time
 from dws.sdk.paging import versions_of
@@ -95,6 +96,16 @@ class VersionCalls(ClientCalls):
     async def set_legal_hold(self, name: str, on: bool, *, version: int = 0) -> None:
         """Protect a version until further notice, or release it. Releasing needs the admin role."""
         await self.revise([Step(Action.HOLD, name, version, lock=ObjectLock(legal_hold=bool(on)))])
+
+
+async def find_by_id(
+    client: ClientCalls, name: str, version_id: str, view: View = View.ALL
+) -> PageVersion | None:
+    """Return the version of a page that has this S3 id as its own or its former id, or None."""
+    check_page_name(name)
+    # A balancer before 0.7.0 reads only the number.
+    request = Versions(name, view, 1, exact=True, version=own_version(version_id), version_id=version_id)
+    return next(iter((await versions_of(client, request).next()).versions), None)
 
 
 def _check_version_or_null(version: int) -> None:

@@ -9,6 +9,7 @@ from click.testing import Result
 import dws
 from dws.client.results import Progress
 from dws.errors import BadRequest
+from dws.protocol.extras import with_former_id
 from dws.protocol.names import format_version
 from dws.tenancy.records import LifecycleRule
 from tests.cli.fake_client import FakeClient, Run, on_a_terminal, tree
@@ -238,3 +239,18 @@ def test_rm_works_with_a_balancer_without_history_support(
     monkeypatch.setattr(client, "history_policy", refuse)
     result = run("rm", "/a")
     assert (result.exit_code, result.stdout, result.stderr) == (0, "removed 1 page\n", "")
+
+
+def test_commands_accept_a_former_id_and_moves_do_not_pass_it_on(sh: Shell, real: dws.Client) -> None:
+    sh("bucket create former")
+    real.put({"/former/a": b"old"}, extras={"/former/a": with_former_id({}, "/former/a", "old-id")})
+    sh("mv /former/a /former/b")
+    sh("mv /former/b /former/a")
+    assert "old-id" not in sh("stat /former/a").stdout
+    sh("undo /former/a --version old-id -y")
+    assert "old-id" in sh("stat /former/a").stdout
+    real.put({"/former/a": b"new"})
+    assert sh("get /former/a -o - --version old-id").stdout == "old"
+    sh("history /former/ --purge --version unknown -y", 3)
+    sh("history /former/a --purge --version old-id -y")
+    sh("get /former/a --version old-id", 3)

@@ -15,6 +15,7 @@ import pytest
 
 from dws.errors import Conflict
 from dws.primitives.years import years_after
+from dws.protocol.extras import with_former_id
 from dws.protocol.limits import MIB
 from dws.protocol.names import format_version
 from dws.tenancy.records import LifecycleRule, LockSettings
@@ -126,7 +127,7 @@ def test_delete_marker_hides_the_object_until_the_marker_is_deleted(s3: Api) -> 
             marker,
         )
     assert code(s3.copy_object, Key="b", CopySource=f"{s3.bucket}/a?versionId={marker}") == "InvalidRequest"
-    assert code(s3.read, "a", VersionId="x") == code(s3.delete_object, Key="a", VersionId="x") == INVALID
+    assert code(s3.read, "a", VersionId="x y") == code(s3.delete_object, Key="a", VersionId="x y") == INVALID
     assert code(s3.delete_bucket) == "BucketNotEmpty"
     assert s3.delete_object(Key="a", VersionId=marker)["DeleteMarker"]
     assert {s3.read("a") + s3.read("a", VersionId=second) for _ in range(10)} == {b"22"}
@@ -237,7 +238,7 @@ def test_deleting_many_reports_each_locked_version(locked: Api) -> None:
         {"Key": key, "VersionId": locked.put(key, **(GOVERNED if key in "be" else {}))} for key in "abcde"
     ]
     result = locked.delete_objects(
-        Delete={"Objects": [*objects, {"Key": "b"}, {"Key": "f", "VersionId": "?"}]}
+        Delete={"Objects": [*objects, {"Key": "b"}, {"Key": "f", "VersionId": "x y"}]}
     )
     errors = [(it["Key"], it["Code"]) for it in result["Errors"]]
     assert errors == [("b", "AccessDenied"), ("e", "AccessDenied"), ("f", INVALID)]
@@ -428,3 +429,26 @@ def test_key_cannot_take_over_an_admins_bucket_by_recreating_it(cluster, clients
     s3.create_bucket()
     s3.put_bucket_versioning(VersioningConfiguration=ENABLED)
     assert code(s3.set_default) == "AccessDenied"
+
+
+@pytest.mark.parametrize("old", ["1.7", "01.7", "3/L4kqtJl+rmSp&<=", "null"])
+def test_version_answers_to_its_former_id(cluster: Cluster, locked: Api, admin: Api, old: str) -> None:
+    name, at = f"/{locked.bucket}/a", {"Key": "a", "VersionId": old}
+    first = locked.put("a", b"first")
+    cluster.admin.put({name: b"old"}, extras={name: with_former_id({}, name, old)})
+    assert locked.head_object(Key="a")["VersionId"] == old
+    copied = locked.copy_object(Key="a", CopySource={"Bucket": locked.bucket, **at})
+    assert copied["CopySourceVersionId"] == old
+    tags = {"TagSet": [{"Key": "k", "Value": "v"}]}
+    assert locked.put_object_tagging(**at, Tagging=tags)["VersionId"] == old
+    locked.put_object_legal_hold(**at, LegalHold={"Status": "ON"})
+    assert code(locked.delete_object, **at) == "AccessDenied"
+    got = locked.get_object(**at)
+    assert (got["Body"].read(), got["VersionId"], got["TagCount"]) == (b"old", old, 1)
+    assert locked.versions() == [copied["VersionId"], old, first]
+    assert locked.list_object_versions(MaxKeys=2)["NextVersionIdMarker"] == old
+    rest = locked.list_object_versions(KeyMarker="a", VersionIdMarker=old)["Versions"]
+    assert [it["VersionId"] for it in rest] == [first]
+    admin.put_object_legal_hold(**at, LegalHold={"Status": "OFF"})
+    assert locked.delete_objects(Delete={"Objects": [at]})["Deleted"] == [at]
+    assert code(locked.get_object, **at) == "NoSuchVersion"

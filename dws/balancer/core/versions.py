@@ -5,11 +5,16 @@ from dws.protocol.names import make_version
 
 
 class VersionCounter:
-    """Assigns increasing versions. `epoch` differs for each run of a balancer, so none is assigned twice."""
+    """Assigns increasing versions. `epoch` differs for each run of a balancer, so none is assigned twice.
 
-    def __init__(self, epoch: int) -> None:
+    A cluster that is recovered from a backup repeats the epochs of the lost one, and cannot know which
+    versions that one assigned. Each run therefore starts at a point that its random 63-bit `nonce` selects,
+    in the lower half of the counter's range.
+    """
+
+    def __init__(self, epoch: int, nonce: int = 0) -> None:
         self._epoch = epoch
-        self._counter = 0
+        self._counter = nonce >> (64 - COUNTER_BITS)
 
     @property
     def newest(self) -> int:

@@ -16,8 +16,9 @@ from dws.balancer.history.deploy_claims import unreleased_files
 from dws.balancer.history.editor import Moment, PageEditor, check_lockable
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.tables import DamagedCatalog
+from dws.balancer.metadata.version_ids import claims_taken_id
 from dws.errors import DwsError, OverBound
-from dws.protocol.extras import with_tags
+from dws.protocol.extras import with_tags, without_former_id
 from dws.protocol.messages import Action, Error, ObjectLock, PutPage, Revision, Step, encode
 from dws.stores.interface import Decision, PageChange
 from dws.tenancy.history import NO_HISTORY, HistoryPolicy
@@ -106,6 +107,8 @@ class HistoryPlanner:
             ):
                 continue
             self._catalog.check_current(name, may_be_locked=policy.object_lock is not None)
+            if is_put and claims_taken_id(self._catalog, record := decision.puts[index]):
+                decision.puts[index] = replace(record, packed_extra=without_former_id(record.packed_extra))
             policy = NO_HISTORY if name in unreleased else policy
             current, lock = self._catalog.revision_of(name), pages[name].lock if is_put else None
             # Only suspended versioning, and a history that has been turned off, depend on past versions.

@@ -35,7 +35,7 @@ def _check_indexes(catalog: Catalog, fresh: Catalog) -> None:
     for each in (catalog, fresh):
         each.tenants.folders.flush()
     compared = [layout.PAGES, layout.HISTORY, layout.RANKS, layout.LISTED, layout.NULLS, layout.DROPPED]
-    compared += [layout.SITES, layout.CONFIRMATIONS]
+    compared += [layout.SITES, layout.CONFIRMATIONS, layout.FORMER_IDS]
     for table in compared if catalog.totals.recounts else [*compared, layout.FOLDERS]:
         assert list(scan(catalog.tables, table)) == list(scan(fresh.tables, table)), table
     assert (

@@ -18,7 +18,9 @@ from dws.balancer.metadata.layout import (
     NULLS,
     RANK_BYTES,
     RANKS,
+    former_id_prefix,
     history_prefix,
+    number_key,
     position_of,
     time_key,
     version_in,
@@ -26,6 +28,7 @@ from dws.balancer.metadata.layout import (
 from dws.balancer.metadata.tables import DamagedCatalog, Row, Tables, end_of, scan
 from dws.balancer.metadata.tenants import Tenants
 from dws.balancer.metadata.totals import Totals
+from dws.protocol.extras import former_id_in
 from dws.protocol.messages import Revision, encode
 from dws.protocol.names import MASK_64
 from dws.tenancy.history import folder_of
@@ -82,6 +85,8 @@ class HistoryIndex:
         else:
             queue = history_prefix(DROPPED, folder)
             rows.append((queue + time_key(revision.dropped_at) + position, name.encode()))
+        if former_id := former_id_in(entry.packed_extra, name):
+            rows.append((former_id_prefix(name, former_id) + number_key(entry.version), rank))
         for row_key, value in rows:
             self._tables.put(row_key, value if count > 0 else None)
         self._totals.revisions += count
@@ -97,6 +102,12 @@ class HistoryIndex:
         if entry_checksum(name, entry).to_bytes(4) != row[RANK_BYTES:]:
             raise DamagedCatalog(OUTDATED_ENTRY)
         return entry
+
+    def with_former_id(self, name: str, former_id: str) -> Iterator[Entry]:
+        """Yield the kept versions of a page that have this former id, in the order of their numbers."""
+        if self._tenants.has_history(name):
+            for _, rank in scan(self._tables, former_id_prefix(name, former_id)):
+                yield self._indexed(name, rank)
 
     def _indexed(self, name: str, rank: bytes) -> Entry:
         if (raw := self._tables.get(history_prefix(HISTORY, name) + rank)) is None:

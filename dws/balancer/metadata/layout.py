@@ -17,6 +17,7 @@ HISTORY: Final = b"h"  # name, NUL, rank → Entry of a kept version or a delete
 RANKS: Final = b"r"  # position → rank, and the checksum of the entry
 LISTED: Final = b"l"  # name, NUL, rank → nothing, for the history that S3 lists
 NULLS: Final = b"n"  # the same, for the listed revisions whose S3 version id is `null`
+FORMER_IDS: Final = b"o"  # hash of name and former id, version → rank
 DROPPED: Final = b"d"  # top-level folder, NUL, start of the history period, position → name
 EXPIRING: Final = b"e"  # 1 for a deploy lock or else 0, page key → name, due time and end of the timer
 DUE: Final = b"f"  # due time, page key → name
@@ -70,6 +71,10 @@ def position_of(name: str, version: int) -> bytes:
 def version_in(key: bytes) -> int:
     """Return the version of a key that ends with a position."""
     return int.from_bytes(key[-24:-16])
+
+
+def former_id_prefix(name: str, former_id: str) -> bytes:
+    return FORMER_IDS + page_key(f"{name}\0{former_id}")
 
 
 def history_prefix(table: bytes, name: str) -> bytes:

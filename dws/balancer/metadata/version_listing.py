@@ -9,8 +9,9 @@ from typing import Final, NamedTuple
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.current_pages import AFTER_FOLDER
 from dws.balancer.metadata.entries import Entry
-from dws.balancer.metadata.layout import HISTORY, LISTED, NULLS
-from dws.protocol.messages import NULL_VERSION, PageVersion, Revision, VersionList, Versions, View
+from dws.balancer.metadata.layout import HISTORY, LISTED
+from dws.balancer.metadata.version_ids import find_by_id, find_by_number, is_named, shown_former_id
+from dws.protocol.messages import PageVersion, Revision, VersionList, Versions, View
 from dws.protocol.names import RESERVED_PREFIX
 
 #: The most names that one request examines, and the most versions per step. Lookups wait for that long.
@@ -144,7 +145,8 @@ class _Lister:
             record = None if (revision := entry.revision).is_marker else entry.record(name)
             is_latest = latest is not None and entry.version == latest.version
             current = page.current.version if page.current else 0
-            reply.versions.append(PageVersion(name, revision, record, current, is_latest))
+            former_id = shown_former_id(self._catalog, name, page.current, entry)
+            reply.versions.append(PageVersion(name, revision, record, current, is_latest, former_id))
             reply.after, reply.after_version = name, entry.version
         reply.after, reply.after_version = name, 0
 
@@ -154,6 +156,10 @@ class _Lister:
         """Return a page's entries that the request asks for, newest first, and whether it is forgotten."""
         request, is_forgotten = self._request, False
         wanted = request.version if request.exact else 0
+        if request.exact and request.version_id:
+            if (named := find_by_id(self._catalog, page.name, page.current, request.version_id)) is None:
+                return [], False
+            wanted = named.version
         if request.view in (View.AT, View.CHANGED):
             only, is_forgotten = yield from self._at_time(page)
         elif wanted:
@@ -162,7 +168,7 @@ class _Lister:
             # If that version is gone, the page starts again: a client that deletes what it lists misses none.
             after = self._find(page, after_version) if after_version else None
             return (yield from self._filter(page, after, limit)), False
-        if only is None or _is_named(only, after_version) or (wanted and not _is_named(only, wanted)):
+        if only is None or is_named(only, after_version) or (wanted and not is_named(only, wanted)):
             return [], is_forgotten
         return [only], is_forgotten
 
@@ -200,14 +206,7 @@ class _Lister:
 
     def _find(self, page: _Page, version: int) -> Entry | None:
         """Return one version of a page, if the requested view has it."""
-        entry, history = page.current, self._catalog.history
-        if entry is None or not _is_named(entry, version):
-            is_null = version == NULL_VERSION
-            entry = (
-                next(history.newest_first(page.name, NULLS), None)
-                if is_null
-                else history.get(page.name, version)
-            )
+        entry = find_by_number(self._catalog, page.name, page.current, version)
         return entry if entry is not None and self._is_in_view(page.name, entry) else None
 
     def _is_in_view(self, name: str, entry: Entry) -> bool:
@@ -225,8 +224,3 @@ def _was_deleted_since(revision: Revision, at: float) -> bool:
     """Return True if a version was noncurrent at a time, and has left S3's list since."""
     stored_at = (revision.earlier[0] if revision.earlier else revision).since
     return stored_at <= at < revision.dropped_at and not revision.was_current_at(at)
-
-
-def _is_named(entry: Entry, version: int) -> bool:
-    revision = entry.revision
-    return revision.is_null and revision.is_listed if version == NULL_VERSION else entry.version == version

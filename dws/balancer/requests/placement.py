@@ -21,6 +21,7 @@ from dws.balancer.requests.batch import Batch
 from dws.balancer.requests.control_allowance import ControlAllowance
 from dws.errors import Full, TooFewServers, TryAgain, space_remedy
 from dws.protocol.capacity import Capacity
+from dws.protocol.extras import without_former_id
 from dws.protocol.limits import CONTROL_LEVEL, REFUSAL_MEMORY_S
 from dws.protocol.messages import ALIVE, DEAD, Error, PutPage, Record, ServerRef
 from dws.protocol.names import MULTIPART_UPLOADS
@@ -150,7 +151,8 @@ class Placement:
         if not page.digest or page.digest != digest or page.lock is not None:
             return False
         entry = self._catalog.pages[page.name]
-        if page.content_type != entry.content_type or page.packed_extra != entry.packed_extra:
+        same_extras = entry.packed_extra, without_former_id(entry.packed_extra)
+        if page.content_type != entry.content_type or page.packed_extra not in same_extras:
             return False
         if (entry.copies or self._members.copies) < copies:
             return False

@@ -70,7 +70,7 @@ def ls(session: Session, /, target: str) -> None:
         return
     for kind, version, size_bytes, name, _, _ in rows:
         output.data(
-            output.printable(f"{kind:15}  {version:>10}  {output.bytes_text(size_bytes):>10}  {name}")
+            output.printable(f"{kind:15}  {version:>14}  {output.bytes_text(size_bytes):>10}  {name}")
         )
     for site, group in groupby((it for it in rows if it.site), lambda it: it.site):
         _explain_site(site, group)

@@ -24,9 +24,9 @@ from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_options, pass_session
 from dws.errors import DwsError, ErrorReason, IntegrityError, NotFound, Unavailable
 from dws.protocol.limits import KIB
-from dws.protocol.names import format_version
 from dws.runtime.spill import Sorter, SpilledList
 from dws.sdk.batching import get_batch, grouped_by_size
+from dws.sdk.version_calls import find_by_id
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client
@@ -81,7 +81,7 @@ Examples:
 @pass_session
 def get(
     session: Session, /, names: tuple[str, ...], recursive: bool, to: str | None, skip_unfit: bool,
-    at: float | None, version: int,
+    at: float | None, version: str,
 ) -> int:  # fmt: skip
     """Download pages to files or to standard output.
 
@@ -113,8 +113,8 @@ def get(
             return _to_stdout(client, [(name, versions[name]) for name in names])
         with ProgressBar("find the pages") as bar:
             if len(versions) == 1 and to and not to.endswith(("/", os.sep)) and not Path(to).is_dir():
-                [(name, version)] = versions.items()
-                plan = _Plan(Path(), [PageFile(name, -1, to, version=version)], set())
+                [(name, number)] = versions.items()
+                plan = _Plan(Path(), [PageFile(name, -1, to, version=number)], set())
             else:
                 pages = _tree(client, names, at, bar) if recursive else _files(versions)
                 bar.begin("check the paths", trees.PASSES * len(pages), unit="check")
@@ -131,11 +131,13 @@ def get(
     return output.report_missing(missing)
 
 
-def _version_of(client: "Client", name: str, at: float | None, version: int) -> int:
+def _version_of(client: "Client", name: str, at: float | None, version: str) -> int:
     """Return the version that --at or --version selects, or 0 for the current one. Raises NotFound."""
-    if version and client.find_version(name, version) is None:
-        raise NotFound(f"there is no version {format_version(version)} of {name}")
-    return version if at is None else client.version_at(name, at).version
+    if not version:
+        return 0 if at is None else client.version_at(name, at).version
+    if (found := client._complete(find_by_id, name, version)) is None:
+        raise NotFound(f"there is no version {version} of {name}")
+    return found.version
 
 
 def _check_target(names: Sequence[str], recursive: bool, to: str | None) -> None:

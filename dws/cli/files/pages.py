@@ -41,7 +41,7 @@ def record_json(record: "Record") -> dict[str, Any]:
         "modified": record.modified,
         "expires": record.expires or None,
         "extra": record.extra,
-    }
+    } | ({"former_id": record.former_id} if record.former_id else {})
 
 
 def pages_within(
@@ -109,7 +109,7 @@ def _long_line(record: "Record") -> str:
     when, version = output.time_text(record.modified), format_version(record.version)
     kind, name = output.printable(record.content_type), output.printable(record.name)
     expires = f"  (expires {output.time_text(record.expires)})" if record.expires else ""
-    return f"{record.size:>14,}  {when:<19}  {version:>10}  {kind:<24}  {name}{expires}"
+    return f"{record.size:>14,}  {when:<19}  {version:>14}  {kind:<24}  {name}{expires}"
 
 
 @click.command(
@@ -192,10 +192,11 @@ def _stat_text(page: "PageStat") -> str:
     record = page.record
     holders = ", ".join(map(_holder_text, page.holders)) or "none known"
     expires = f"  expires   {output.time_text(record.expires)}\n" if record.expires else ""
+    former_id = f" (S3 version id {record.former_id})" if record.former_id else ""
     extra = "".join(f"  extra     {output.printable(': '.join(pair))}\n" for pair in record.extra.items())
     return (
         f"{output.printable(record.name)}\n"
-        f"  version   {format_version(record.version)}\n"
+        f"  version   {format_version(record.version)}{former_id}\n"
         f"  size      {record.size:,} bytes\n"
         f"  digest    {record.digest.hex()}\n"
         f"  type      {output.printable(record.content_type)}\n"

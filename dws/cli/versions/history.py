@@ -78,7 +78,7 @@ Examples:
 @prompts.dry_run_option
 @client_command
 def history(
-    session: Session, /, name: str, limit: int | None, summary: bool, purge: bool, version: int,
+    session: Session, /, name: str, limit: int | None, summary: bool, purge: bool, version: str,
     bypass_governance: bool, erase: bool, yes: bool, dry_run: bool,
 ) -> int:  # fmt: skip
     """List the versions and removals of a page or folder, or purge them.

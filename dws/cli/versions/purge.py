@@ -9,12 +9,14 @@ from dws.cli.history_text import first_lines, lock_json, lock_text
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session
 from dws.errors import Conflict, NotFound
-from dws.protocol.messages import GOVERNANCE, PageVersion
-from dws.protocol.names import format_version
+from dws.protocol.messages import GOVERNANCE, NULL_VERSION, PageVersion
+from dws.protocol.names import format_version, name_error
 from dws.protocol.namespace import RELEASES, kind_of
+from dws.protocol.version_ids import UNISSUED, own_version
 from dws.runtime.spill import difference
 from dws.sdk.erase_calls import EraseReport, run_erase
 from dws.sdk.history_calls import PurgeReport, run_purge
+from dws.sdk.version_calls import find_by_id
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client
@@ -26,7 +28,7 @@ _NOT_ERASED: Final = (
 
 
 def purge_versions(
-    session: Session, name: str, version: int, bypass_governance: bool, *, yes: bool, dry_run: bool,
+    session: Session, name: str, version: str, bypass_governance: bool, *, yes: bool, dry_run: bool,
     erase: bool,
 ) -> int:  # fmt: skip
     """Show, confirm and purge the kept versions of a page or folder. Return the exit code."""
@@ -34,9 +36,10 @@ def purge_versions(
     if asks:
         prompts.require_terminal("history --purge")
     with session.client() as client:
+        number = _number_of(client, name, version) if version else 0
         run = run_erase if erase else run_purge
         purge: Callable[..., PurgeReport] = partial(
-            client._complete, run, name, version=version, bypass_governance=bypass_governance
+            client._complete, run, name, version=number, bypass_governance=bypass_governance
         )
         with exits.looking_in_history(), ProgressBar("find the versions"):
             result = purge(dry_run=True)
@@ -73,6 +76,14 @@ def purge_versions(
     return exits.FAILED if result.locked else exits.OK
 
 
+def _number_of(client: "Client", name: str, version_id: str) -> int:
+    """Return the number of the version with this id. The pages of a folder can share a number."""
+    found = None if name_error(name) else client._complete(find_by_id, name, version_id)
+    if (number := found.version if found else own_version(version_id)) in (UNISSUED, NULL_VERSION):
+        raise NotFound(f"no such version of {name}: {version_id}")
+    return number
+
+
 def _ids(versions: Collection[PageVersion]) -> Iterator[str]:
     return (f"{each.name} {each.version}" for each in versions)
 
@@ -87,7 +98,7 @@ def _amount(versions: Collection[PageVersion]) -> str:
 
 def _preview(versions: Collection[PageVersion]) -> list[str]:
     lines = (
-        f"{format_version(it.version):>10}  {output.bytes_text(_size(it)):>10}  {it.name}" for it in versions
+        f"{format_version(it.version):>14}  {output.bytes_text(_size(it)):>10}  {it.name}" for it in versions
     )
     return first_lines(lines, len(versions))
 

@@ -19,6 +19,7 @@ from dws.cli.session import Session, client_command
 from dws.protocol.names import format_version, site_of
 from dws.protocol.namespace import RELEASES, check_changeable, is_releases_folder, kind_of
 from dws.protocol.releases import is_state
+from dws.sdk.version_calls import find_by_id
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client
@@ -48,7 +49,7 @@ Examples:
 @prompts.dry_run_option
 @client_command
 def undo(
-    session: Session, /, prefix: str, to: float | None, version: int, allow_public: bool, yes: bool,
+    session: Session, /, prefix: str, to: float | None, version: str, allow_public: bool, yes: bool,
     dry_run: bool,
 ) -> int:  # fmt: skip
     """Bring a page or folder back to an earlier time.
@@ -154,16 +155,17 @@ def _apply(
 
 
 def _to_version(
-    session: Session, client: "Client", name: str, version: int, allow_public: bool, *, yes: bool,
+    session: Session, client: "Client", name: str, version_id: str, allow_public: bool, *, yes: bool,
     dry_run: bool,
 ) -> int:  # fmt: skip
-    found, asks = client.find_version(name, version), not (yes or dry_run)
-    wanted = f"version {format_version(version)} of {name}"
+    found, asks = client._complete(find_by_id, name, version_id), not (yes or dry_run)
+    wanted = f"version {version_id} of {name}"
     if found is None or found.record is None:
         raise exits.NotInHistory(f"there is no {wanted}")
     document: dict[str, object] = {"to": None, "skipped": []}
     if found.revision.is_current:
         return _finish(session, document, [], dry_run, f"nothing to undo: {wanted} is the current one")
+    version = found.version
     client.restore_version(name, version, dry_run=True, allow_public=allow_public)
     change = UndoChange(name, version, found.current, found.record.size)
     old = format_version(found.current)

@@ -27,7 +27,9 @@ from dws.stores.interface import CatalogEntry, StoredRevision
 _log = logging.getLogger("dws.balancer")
 
 #: The tables that are not in the order of the names, and that loading an entry does not read.
-_SORTED_LATER: Final = (layout.MEMBERS, layout.RANKS, layout.DROPPED, layout.EXPIRING, layout.DUE)
+_SORTED_LATER: Final = (
+    layout.MEMBERS, layout.RANKS, layout.FORMER_IDS, layout.DROPPED, layout.EXPIRING, layout.DUE,
+)  # fmt: skip
 #: VERSIONS is not in that order either. Its rows are counted from the members after sorting.
 _WRITTEN_LATER: Final = (*_SORTED_LATER, layout.VERSIONS)
 _SHORT_NAME_BYTES: Final = 255

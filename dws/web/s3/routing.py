@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 from dws.access.principal import Action
 from dws.protocol.temporary_pages import IGNORED_ACL_KEEP_S
+from dws.protocol.version_ids import NULL_ID
 from dws.web.base.auth.timestamps import Timestamps
 from dws.web.s3.auth.permissions import NOT_SIGNED
 from dws.web.s3.auth.rights import needed_right
@@ -47,7 +48,6 @@ from dws.web.s3.wire.metadata import OVERRIDES
 from dws.web.s3.wire.names import check_bucket
 from dws.web.s3.wire.targets import Target
 from dws.web.s3.wire.upload_checks import OBJECT_SIZE
-from dws.web.s3.wire.version_ids import NULL_ID
 from dws.web.server.exchange import Exchange
 from dws.web.server.headers import READS
 

@@ -62,7 +62,8 @@ class ObjectCache:
         record = await self._link.lookups.record(page)
         # Expiry counts from the upload time in the revision. The record may have the file's own date.
         needs_revision = is_versioned or (rules and expiry_of(rules, Candidate.of(record), time.time()))
-        fields = fields_of(record, await self._revision(page) if needs_revision else None, bucket)
+        revision, former_id = await self._revision(page) if needs_revision else (None, "")
+        fields = fields_of(record, revision, bucket, former_id)
         size_bytes = _ENTRY_BYTES + 2 * (getsizeof(name) + len(record.packed_extra))
         size_bytes += _FIELD_BYTES * len(fields)
         cached = CachedObject(page, record, fields, lookup, rules)
@@ -70,18 +71,20 @@ class ObjectCache:
             self._objects.put(name, cached, size_bytes)
         return cached
 
-    async def _revision(self, page: LocatedPage) -> Revision:
+    async def _revision(self, page: LocatedPage) -> tuple[Revision, str]:
         found = await self._link.client.find_version(page.name, page.version, View.LISTED)
         if found is None:
             raise replaced(page.name)
-        return found.revision
+        return found.revision, found.former_id
 
     def forget(self, name: str) -> None:
         """Drop an object's entry, because the version that it describes could not be read."""
         self._objects.drop(name)
 
 
-def fields_of(record: Record, revision: Revision | None, bucket: Bucket) -> dict[str, str]:
+def fields_of(
+    record: Record, revision: Revision | None, bucket: Bucket, former_id: str = ""
+) -> dict[str, str]:
     """Return the headers of a response with a whole object. Versioning and expiry need `revision`."""
     fields = stored_metadata(record).pairs | {
         "etag": f'"{etag_of(record)}"',
@@ -97,5 +100,5 @@ def fields_of(record: Record, revision: Revision | None, bucket: Bucket) -> dict
     if revision and revision.is_current:
         fields |= expiration_header(bucket.lifecycle, Candidate.of(record), age_start(revision, time.time()))
     if revision and bucket.versioning:
-        fields |= {VERSION_ID: id_of(revision)} | lock_headers(revision.lock)
+        fields |= {VERSION_ID: id_of(revision, former_id)} | lock_headers(revision.lock)
     return fields

@@ -60,7 +60,7 @@ class S3Request:
         return self.permissions.settings_of(self.bucket)
 
     @property
-    def version(self) -> int:
+    def version(self) -> int | str:
         """The version that the `versionId` parameter names, or LATEST. Raises S3Error if it is invalid."""
         return parse_id(self.query.get("versionId"))
 

@@ -15,6 +15,7 @@ from dws.protocol.extras import pack_extra
 from dws.protocol.messages import ANY, NULL_VERSION, ObjectLock, PageVersion, Record, Revision, Step, View
 from dws.sdk.paging import pages_of
 from dws.sdk.transfers import Source
+from dws.sdk.version_calls import find_by_id
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.lifecycle import Candidate
 from dws.tenancy.records import ENABLED, Bucket
@@ -43,6 +44,7 @@ class StoredObject(NamedTuple):
 
     record: Record
     revision: Revision | None = None
+    former_id: str = ""
 
     @property
     def lock(self) -> ObjectLock:
@@ -50,7 +52,7 @@ class StoredObject(NamedTuple):
 
     @property
     def version_headers(self) -> list[tuple[str, str]]:
-        return [(VERSION_ID, id_of(self.revision))] if self.revision else []
+        return [(VERSION_ID, id_of(self.revision, self.former_id))] if self.revision else []
 
 
 class Written(NamedTuple):
@@ -133,18 +135,20 @@ class Storage:
         [stat] = await self.client.stat([name])
         return None if stat is None else stat.record
 
-    async def listed_version(self, name: str, version: int) -> PageVersion | None:
+    async def listed_version(self, name: str, version: int | str) -> PageVersion | None:
         """Return a version or delete marker that S3 clients can see, or None."""
-        return await self.client.find_version(name, version, View.LISTED)
+        if version == LATEST:
+            return await self.client.find_version(name, view=View.LISTED)
+        return await find_by_id(self.client, name, format_id(version), View.LISTED)
 
-    async def require_object(self, bucket: Bucket, key: str, version: int = LATEST) -> StoredObject:
+    async def require_object(self, bucket: Bucket, key: str, version: int | str = LATEST) -> StoredObject:
         """Return a version of an object. Raises S3Error if it is missing, or is a delete marker."""
         name = name_of(bucket.name, key)
         if bucket.versioning:
             if (found := await self.listed_version(name, version)) is not None:
                 if found.record is None:
                     raise _marker_error(key, found.revision, is_named=version != LATEST)
-                return StoredObject(found.record, found.revision)
+                return StoredObject(found.record, found.revision, found.former_id)
         elif version in (LATEST, NULL_VERSION):
             if (record := await self.record(name)) is not None:
                 return StoredObject(record)

@@ -122,9 +122,9 @@ async def source_of(storage: Storage, request: S3Request) -> CopySource:
     check_bucket(bucket)
     key = normalize_key(key)
     request.permissions.check(Action.READ, bucket, key)
-    version = parse_id(unquote(version_id))
+    settings, version = request.permissions.settings_of(bucket), parse_id(unquote(version_id))
     try:
-        record, revision = await storage.require_object(request.permissions.settings_of(bucket), key, version)
+        record, revision, former_id = await storage.require_object(settings, key, version)
     except S3Error as error:
         # The headers of a delete marker would seem to describe the destination.
         code = "InvalidRequest" if error.code == "MethodNotAllowed" else error.code
@@ -132,7 +132,7 @@ async def source_of(storage: Storage, request: S3Request) -> CopySource:
     check_source(request.headers, record)
     if revision is None:
         return CopySource(record, [], False)
-    return CopySource(record, [(f"{COPY_SOURCE}-version-id", id_of(revision))], version != LATEST)
+    return CopySource(record, [(f"{COPY_SOURCE}-version-id", id_of(revision, former_id))], version != LATEST)
 
 
 def whole(record: Record) -> Span:

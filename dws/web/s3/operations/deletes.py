@@ -104,7 +104,7 @@ async def _prepare(storage: Storage, request: S3Request, deletion: _Deletion) ->
         deletion.error = error
 
 
-async def _prepare_version(storage: Storage, deletion: _Deletion, name: str, version: int) -> None:
+async def _prepare_version(storage: Storage, deletion: _Deletion, name: str, version: int | str) -> None:
     found = await storage.listed_version(name, version)
     if deletion.condition != UNCONDITIONAL:
         version_to_replace(found.record if found else None, deletion.condition)

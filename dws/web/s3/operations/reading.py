@@ -90,10 +90,11 @@ class ObjectReader:
         fields = {it: value for it, value in found.fields.items() if not it.startswith(_NOT_FOR_ANONYMOUS)}
         await self._respond(request, found.record, fields, found.page)
 
-    async def _read_version(self, request: S3Request, version: int) -> None:
+    async def _read_version(self, request: S3Request, version: int | str) -> None:
         """Send a version that may not be current. The balancer confirms each time that S3 still lists it."""
-        record, revision = await self._storage.require_object(request.settings, request.key, version)
-        await self._respond(request, record, fields_of(record, revision, request.settings), None)
+        settings = request.settings
+        record, revision, former_id = await self._storage.require_object(settings, request.key, version)
+        await self._respond(request, record, fields_of(record, revision, settings, former_id), None)
 
     async def _respond(
         self, request: S3Request, record: Record, whole: dict[str, str], page: LocatedPage | None

@@ -4,7 +4,9 @@ from typing import Final
 
 from dws.protocol.limits import LIST_MAX_ENTRIES, NAME_MAX_BYTES
 from dws.protocol.messages import PageVersion, Revision, Versions, View
+from dws.protocol.names import name_error
 from dws.protocol.namespace import OBJECTS
+from dws.protocol.version_ids import UNISSUED
 from dws.sdk.paging import versions_of
 from dws.web.s3.context.request import S3Request
 from dws.web.s3.context.responses import OWNER, respond_xml
@@ -34,11 +36,12 @@ _Entry = PageVersion | str
 async def list_versions(storage: Storage, request: S3Request) -> None:
     query, bucket, encode = request.query, request.bucket, key_encoder(request.query)
     marker, id_marker = query.get("key-marker", ""), query.get("version-id-marker", "")
-    after_version = parse_id(id_marker)
+    after_id = parse_id(id_marker)
     if id_marker and not marker:
         raise S3Error("InvalidArgument", "version-id-marker requires a key-marker")
     if request.settings.versioning:
         wanted = requested_range(request, marker)
+        after_version = await _marked_version(storage, wanted.after, after_id)
         entries, is_truncated = await _versions(storage, bucket, wanted, after_version)
     else:
         entries, is_truncated = await _null_versions(storage, request, marker)
@@ -47,12 +50,20 @@ async def list_versions(storage: Storage, request: S3Request) -> None:
         last = entries[-1]
         markers += fields(
             NextKeyMarker=encode(key_of(bucket, _name(last))),
-            NextVersionIdMarker=None if isinstance(last, str) else id_of(last.revision),
+            NextVersionIdMarker=None if isinstance(last, str) else id_of(last.revision, last.former_id),
         )
     keyed = [(encode(key_of(bucket, _name(it))), it) for it in entries]
     versions = [_version_xml(request, key, it) for key, it in keyed if not isinstance(it, str)]
     folders = [folder_xml(key) for key, it in keyed if isinstance(it, str)]
     respond_xml(request, "ListVersionsResult", markers, head_xml(request, is_truncated), *versions, *folders)
+
+
+async def _marked_version(storage: Storage, name: str, marker: int | str) -> int:
+    """Return the number of the version after which a listing continues."""
+    if marker == LATEST:
+        return LATEST
+    found = None if name_error(name) else await storage.listed_version(name, marker)
+    return found.version if found else UNISSUED
 
 
 async def _null_versions(storage: Storage, request: S3Request, marker: str) -> tuple[list[_Entry], bool]:
@@ -112,7 +123,7 @@ def _name(entry: _Entry) -> str:
 
 
 def _version_xml(request: S3Request, key: str, entry: PageVersion) -> str:
-    details = fields(VersionId=id_of(entry.revision), IsLatest=entry.is_latest) + OWNER
+    details = fields(VersionId=id_of(entry.revision, entry.former_id), IsLatest=entry.is_latest) + OWNER
     if entry.record is None:
         return element("DeleteMarker", fields(Key=key, LastModified=timestamp(entry.revision.since)), details)
     return object_xml("Version", key, entry.record, details + metadata_xml(request, entry.record))
