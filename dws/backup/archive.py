@@ -11,7 +11,7 @@
 - Identical content is stored once across all backups.
 - Only one process may write at a time. Others fail immediately.
 - Manifests are plain text, so they work with `less`, `grep`, `diff` and `jq`.
-- A page's locked older versions precede its current version, oldest first.
+- A page's older versions precede its current version, oldest first.
 """
 
 import os
@@ -40,7 +40,7 @@ from dws.stores.store_directory import make_private
 from patterns.zeromq.portable import lock_file, sync_path
 
 FORMAT: Final = 1
-#: The format of a backup that has locks. Older releases refuse it, because they would restore without them.
+#: The format of a backup with locks or older versions. Releases that would restore those wrongly refuse it.
 LOCKS_FORMAT: Final = 2
 #: The format of a backup that lacks a guard's content. Older releases would restore its pages unprotected.
 LOST_GUARD_FORMAT: Final = 3
@@ -236,7 +236,7 @@ class WritableArchive(Archive, BackupWriter):
             for entry in entries:
                 file.write(encode(entry) + b"\n")
                 end.count(entry)
-                if entry.lock is not None:
+                if entry.lock is not None or not entry.is_current:
                     head.dws_backup = max(head.dws_backup, LOCKS_FORMAT)
                 if guarded_prefix(entry.name) and not self.has(entry.digest):
                     head.dws_backup = LOST_GUARD_FORMAT

@@ -5,7 +5,8 @@ pages is not accepted, so later runs are still compared with the good backup, no
 """
 
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from itertools import islice
 
 from dws.backup.ancestry.standing import describe_dispute
 from dws.backup.base.interface import Backups
@@ -32,7 +33,10 @@ def baseline_for(archive: Backups, backup: str) -> str | None:
 
 def describe_loss(archive: Backups, baseline: str, backup: str) -> str:
     """Return a message if `backup` lacks more than half of the pages of `baseline`, else an empty string."""
-    lost, total = count_lost(archive.entries(baseline), archive.entries(backup), time.time())
+    now, enough = time.time(), 2 * archive.dropped_max(baseline, backup)
+    if sum(1 for _ in islice(_compared(archive.entries(baseline), now), enough)) == enough:
+        return ""  # at most half of the pages can be lost, so the exact number does not matter
+    lost, total = count_lost(archive.entries(baseline), archive.entries(backup), now)
     if 2 * lost <= total:
         return ""
     return f"backup {backup} lacks {lost:,} of the {total:,} pages of backup {baseline}"
@@ -65,10 +69,14 @@ def count_lost(old: Iterable[BackupEntry], new: Iterable[BackupEntry], now: floa
     """
     names = spilled_set(entry.name for entry in new)
     lost = total = 0
-    for entry in old:
-        if entry.has_expired(now) or is_temporary(entry.name) or kind_of(entry.name) not in CONTENT_KINDS:
-            continue
+    for entry in _compared(old, now):
         site, folder, _ = entry.name.partition(RELEASES_FOLDER)
         total += 1
         lost += entry.name not in names and not (folder and state_name(site) in names)
     return lost, total
+
+
+def _compared(entries: Iterable[BackupEntry], now: float) -> Iterator[BackupEntry]:
+    for entry in entries:
+        if not (entry.has_expired(now) or is_temporary(entry.name)) and kind_of(entry.name) in CONTENT_KINDS:
+            yield entry

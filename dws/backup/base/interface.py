@@ -1,6 +1,7 @@
 """The operations on the backups in one place, and the rules that plain and encrypted backups share."""
 
 from abc import ABC, abstractmethod
+from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator
 from datetime import UTC, datetime, time, timedelta
 from pathlib import Path
@@ -106,6 +107,20 @@ class Backups(ABC):
     def entries(self, backup: str) -> Iterator[BackupEntry]:
         """Yield the current pages of a backup. Raises DwsError if its manifest is damaged or incomplete."""
         return (entry for entry in self.versions(backup) if entry.is_current)
+
+    def dropped_max(self, old: str, new: str) -> int:
+        """Return a quick upper bound of the number of pages that backup `old` has and backup `new` lacks.
+
+        Pages that are out of name order may be counted in error. Raises DwsError if a manifest is damaged.
+        """
+        names = (entry.name for entry in self.entries(new))
+        name, dropped = next(names, None), 0
+        for entry in self.entries(old):
+            while name is not None and name < entry.name:
+                name = next(names, None)
+            dropped += name != entry.name
+        deque(names, 0)  # the rest of the manifest may be damaged
+        return dropped
 
 
 class BackupReader(Backups):

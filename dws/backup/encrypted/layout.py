@@ -56,7 +56,7 @@ def is_leftover(name: str) -> bool:
     return name.endswith(".new") and is_object(name.removesuffix(".new"))
 
 
-class Block(Struct, array_like=True, frozen=True):
+class Block(Struct, array_like=True, frozen=True, gc=False):
     """A range of a pack that is compressed and encrypted as one."""
 
     pack: str
@@ -64,7 +64,7 @@ class Block(Struct, array_like=True, frozen=True):
     length: int
 
 
-class Chunk(Struct, array_like=True, frozen=True):
+class Chunk(Struct, array_like=True, frozen=True, gc=False):
     """A page's content or a part of it, as a range of a decrypted block."""
 
     digest: str
@@ -73,7 +73,7 @@ class Chunk(Struct, array_like=True, frozen=True):
     size_bytes: int
 
 
-class Line(Struct, array_like=True):
+class Line(Struct, array_like=True, gc=False):
     """A manifest entry with the location of its content, or None if the cluster could not read that."""
 
     entry: BackupEntry

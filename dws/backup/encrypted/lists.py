@@ -38,6 +38,18 @@ def reusable_lists(snapshot: Snapshot) -> set[str]:
     return {name for name in used if used[name] >= max(_REUSED_MIN_LINES, snapshot.lists[name].lines / 2)}
 
 
+def count_unshared(old: list[Run], new: list[Run]) -> int:
+    """Return the number of lines in the `old` runs that are in none of the `new` runs."""
+    masks: Counter[str] = Counter()  # one bit for each line of a list
+    for run in new:
+        masks[run.list_name] |= _mask(run)
+    return sum((_mask(run) & ~masks[run.list_name]).bit_count() for run in old)
+
+
+def _mask(run: Run) -> int:
+    return ((1 << run.count) - 1) << run.first
+
+
 class ListWriter:
     """Writes one manifest. After `flush`, `runs` and `lists` describe it for its snapshot."""
 
@@ -57,28 +69,36 @@ class ListWriter:
         self._folders: set[str] = set()
         self._size_bytes = 0
 
-    def offer(self, name: str, info: ListInfo, lines: Iterable[Line]) -> None:
-        """Let the manifest refer to the lines of a stored list."""
+    def offer(self, name: str, info: ListInfo, lines: Iterable[Line] = ()) -> None:
+        """Let the manifest refer to a stored list. If its `lines` are given, `append` recognizes them."""
         self._offered[name] = info
         for number, line in enumerate(lines):
             self._positions[_hash(msgspec.json.encode(line))] = name, number
 
+    def refer_to(self, run: Run) -> bool:
+        """Append stored lines. Return False if their list was not offered, or there are too many runs."""
+        if len(self.runs) >= _RUNS_MAX or run.list_name not in self._offered:
+            return False
+        self.lists[run.list_name] = self._offered[run.list_name]
+        self._add_run(run.list_name, run.first, run.count)
+        return True
+
     def append(self, line: Line) -> None:
         encoded = msgspec.json.encode(line)
-        if len(self.runs) < _RUNS_MAX and (position := self._positions.get(_hash(encoded))):
-            name, number = position
-            self.lists[name] = self._offered[name]
+        if (position := self._positions.get(_hash(encoded))) and self.refer_to(Run(*position, 1)):
+            return
+        self._add_run(self._name, len(self._lines), 1)
+        self._lines.append(msgspec.Raw(encoded))
+        self._folders.add(folder_of(line.entry.name))
+        self._size_bytes += len(encoded)
+        if self._size_bytes >= _LIST_BYTES:
+            self._end_list()
+
+    def _add_run(self, name: str, first: int, count: int) -> None:
+        if self.runs and (last := self.runs[-1]).list_name == name and last.first + last.count == first:
+            last.count += count
         else:
-            name, number = self._name, len(self._lines)
-            self._lines.append(msgspec.Raw(encoded))
-            self._folders.add(folder_of(line.entry.name))
-            self._size_bytes += len(encoded)
-            if self._size_bytes >= _LIST_BYTES:
-                self._end_list()
-        if self.runs and (last := self.runs[-1]).list_name == name and last.first + last.count == number:
-            last.count += 1
-        else:
-            self.runs.append(Run(name, number, 1))
+            self.runs.append(Run(name, first, count))
 
     def flush(self) -> None:
         if self._lines:

@@ -5,6 +5,8 @@ from collections.abc import Iterable, Iterator, Set
 from concurrent.futures import Executor
 from functools import lru_cache, partial
 
+from msgspec import Raw
+
 from dws.backup.base.interface import Backups
 from dws.backup.base.manifest import BackupEntry, BackupFooter, Dispute
 from dws.backup.encrypted.layout import (
@@ -14,9 +16,11 @@ from dws.backup.encrypted.layout import (
     SNAPSHOTS,
     Chunk,
     Line,
+    Run,
     Snapshot,
     is_object,
 )
+from dws.backup.encrypted.lists import count_unshared
 from dws.backup.encrypted.metadata import MetadataStore
 from dws.backup.encrypted.parallel import run_ahead
 from dws.backup.encrypted.scratch import Rows, Table
@@ -84,6 +88,11 @@ class EncryptedBackups(Backups):
         if self.end(backup).unreadable:
             yield from (line.entry for line in self._lines(backup) if line.chunks is None)
 
+    def dropped_max(self, old: str, new: str) -> int:
+        for backup in (new, old):
+            next(self._lines(backup), None)  # this raises an error if any list is damaged
+        return count_unshared(self._snapshot(old).runs, self._snapshot(new).runs)
+
     def _lines(self, backup: str) -> Iterator[Line]:
         snapshot, folders = self._snapshot(backup), self._folders
         wanted = {
@@ -93,19 +102,21 @@ class EncryptedBackups(Backups):
             raise error
         for run in snapshot.runs:
             if run.list_name in wanted:
-                lines = self._rows.read(self._first_rows[run.list_name] + run.first, run.count)
+                lines = self._read_run(run)
                 yield from (it for it in lines if folders is None or folder_of(it.entry.name) in folders)
                 self.on_read(run.count)
+
+    def _read_run(self, run: Run) -> Iterator[Line]:
+        return self._rows.read(self._first_rows[run.list_name] + run.first, run.count)
 
     def _download_lists(self, names: Iterable[str]) -> Iterator[tuple[str, IntegrityError]]:
         """Download the lists that are not downloaded yet, and yield those that are missing or damaged."""
         new = [name for name in names if name not in self._first_rows]
-        for name, download in run_ahead(self._pool, partial(self._metadata.get, kind=list[Line]), new, 3):
+        for name, download in run_ahead(self._pool, partial(self._metadata.get, kind=list[Raw]), new, 3):
             try:
                 lines = download.result()
             except IntegrityError as error:
                 yield name, error
                 continue
             self._first_rows[name] = self._rows.count
-            for line in lines:
-                self._rows.append(line)
+            self._rows.extend_encoded(lines)

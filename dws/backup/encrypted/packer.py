@@ -1,5 +1,6 @@
 """Gathers new content into packs, so that many small pages take one request to the store."""
 
+from collections.abc import Callable
 from concurrent.futures import Executor
 from functools import partial
 from io import BytesIO
@@ -32,16 +33,22 @@ _BLOCK_MAX_CONTENTS: Final = _PACK_MAX_CONTENTS // 4
 class Packer:
     """Encrypts and uploads the content that `contents` lacks, and enters its location there.
 
+    `locate_earlier` returns the location of further content that needs no upload.
+
     Attributes:
         packs: The packs that have been uploaded. After `flush`, they hold all added content.
         new_bytes: The size of the added content that was not stored before.
     """
 
-    def __init__(self, metadata: MetadataStore, contents: Table[list[Chunk]], pool: Executor) -> None:
+    def __init__(
+        self, metadata: MetadataStore, contents: Table[list[Chunk]], pool: Executor,
+        locate_earlier: Callable[[str], list[Chunk] | None] = lambda digest: None,
+    ) -> None:  # fmt: skip
         self.packs: dict[str, PackInfo] = {}
         self.new_bytes = 0
         self._metadata = metadata
         self._contents = contents
+        self._locate_earlier = locate_earlier
         self._buffers = own_buffers()
         self._uploads = Uploads(pool, self._buffers.transfers)
         self._compress = zstandard.ZstdCompressor(level=1).compress
@@ -56,7 +63,11 @@ class Packer:
         self._journal = JournalEntry(new_name(PACKS), PackInfo(0, "", 0), {})
 
     def has(self, digest: str) -> bool:
-        return digest in self._small or digest in self._contents
+        return digest in self._small or self._locate_earlier(digest) is not None or digest in self._contents
+
+    def locate(self, digest: str) -> list[Chunk] | None:
+        # Unchanged lines keep the earlier location, and readers expect one location for each digest.
+        return self._locate_earlier(digest) or self._contents.get(digest)
 
     def add_small(self, digest: str, data: bytes) -> None:
         """Add content of less than SHARED_BLOCK_BYTES."""
@@ -69,7 +80,7 @@ class Packer:
     def add_chunk(self, data: bytes) -> list[Chunk]:
         """Add up to CHUNK_MAX_BYTES in a block of their own, and return their location."""
         digest = blake3(data).hexdigest()
-        if (chunks := self._contents.get(digest)) is None:
+        if (chunks := self.locate(digest)) is None:
             chunks = [Chunk(digest, self._add_block(data), 0, len(data))]
             self.record(digest, chunks)
         return chunks

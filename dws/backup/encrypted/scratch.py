@@ -2,8 +2,9 @@
 
 import sqlite3
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from operator import itemgetter
 from typing import Generic, TypeVar
 
 import msgspec
@@ -63,18 +64,26 @@ class Rows(Generic[_Value]):
 
     def __init__(self, database: sqlite3.Connection, name: str, kind: type[_Value]) -> None:
         self._execute = database.execute
+        self._execute_many = database.executemany
         self._name = name
-        self._decode = msgspec.msgpack.Decoder(kind).decode
+        self._decode = msgspec.json.Decoder(kind).decode
         self.count = 0
         self._execute(f"CREATE TABLE {name} (number INTEGER PRIMARY KEY, value BLOB)")
 
     def append(self, value: _Value) -> None:
-        self._execute(f"INSERT INTO {self._name} VALUES (?, ?)", (self.count, msgspec.msgpack.encode(value)))
+        self._execute(f"INSERT INTO {self._name} VALUES (?, ?)", (self.count, msgspec.json.encode(value)))
         self.count += 1
+
+    def extend_encoded(self, values: Sequence[msgspec.Raw]) -> None:
+        """Append values that are already encoded as JSON."""
+        # sqlite3 binds a bytearray without looking for an adapter, unlike other buffers.
+        rows = enumerate(map(bytearray, values), self.count)
+        self._execute_many(f"INSERT INTO {self._name} VALUES (?, ?)", rows)
+        self.count += len(values)
 
     def read(self, first: int, count: int) -> Iterator[_Value]:
         query = f"SELECT value FROM {self._name} WHERE number >= ? ORDER BY number LIMIT ?"
-        return (self._decode(value) for (value,) in self._execute(query, (first, count)))
+        return map(self._decode, map(itemgetter(0), self._execute(query, (first, count))))
 
     def clear(self) -> None:
         self._execute(f"DELETE FROM {self._name}")

@@ -2,7 +2,6 @@
 
 import random
 import sqlite3
-from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Executor
 from functools import partial
@@ -37,15 +36,16 @@ from dws.backup.encrypted.lock import WriterLock
 from dws.backup.encrypted.manifests import EncryptedBackups
 from dws.backup.encrypted.metadata import MetadataStore
 from dws.backup.encrypted.object_lock import extend_locks
+from dws.backup.encrypted.pack_usage import PackUsage
 from dws.backup.encrypted.packer import ContentStream, Packer
 from dws.backup.encrypted.parallel import run_ahead
+from dws.backup.encrypted.previous import PreviousManifest
 from dws.backup.encrypted.scratch import Rows
 from dws.backup.stores.interface import StoreFull
 from dws.client.download import Page
 from dws.errors import IntegrityError
 from dws.protocol.limits import MIB
 from dws.protocol.names import name_error
-from dws.runtime.spill import Sorter
 from dws.sdk.client import Client
 
 #: Content is uploaded again if less than this share of its pack is in use, so that the pack can be deleted.
@@ -71,9 +71,12 @@ class EncryptedWriter(EncryptedBackups, BackupWriter):
         self._lock = lock
         self._folder = f"{self.location.removeprefix('s3:/')}/"
         """The folder of the objects, if the store is a dws cluster."""
-        self._packer = Packer(metadata, self._contents, pool)
+        self._previous = PreviousManifest(database, self._read_run)
+        self._packer = Packer(metadata, self._contents, pool, self._previous.locate)
         self._lists = ListWriter(metadata, database, pool)
-        self._draft = Rows(database, "draft", BackupEntry)
+        self._draft = Rows(database, "draft", tuple[int, int, BackupEntry | None])
+        """The new manifest. Each row is a range of the previous manifest, and a new entry that follows it."""
+        self._usage = PackUsage(database)
         self._reusable: dict[str, PackInfo] = {}
         self._bad_packs: set[str] = set()
         self._roster = b""
@@ -109,7 +112,13 @@ class EncryptedWriter(EncryptedBackups, BackupWriter):
         }
         reporter.begin("read the last backup", unit="line")
         for snapshot in snapshots:
-            self._reuse(snapshot, reporter)
+            with self.checks.attempt("reading the last backup"):
+                for name, error in self._download_lists(snapshot.lists):
+                    self._note_damage(name, error, reporter)
+            if snapshot is snapshots[-1]:
+                self._load_previous(snapshot, reporter)
+            else:
+                self._reuse(snapshot, reporter)
         with self.checks.attempt("resuming the interrupted backup"):
             self._resume(reporter, verify)
 
@@ -152,11 +161,15 @@ class EncryptedWriter(EncryptedBackups, BackupWriter):
             cause = "truncated" if size_bytes < info.size_bytes else "altered"
             raise IntegrityError(f"{self.location}/{pack} is damaged: it is {cause}")
 
+    def _load_previous(self, snapshot: Snapshot, reporter: Reporter) -> None:
+        """Prepare the comparison with the newest backup, without its damaged lists."""
+        runs = [run for run in snapshot.runs if run.list_name in self._first_rows]
+        self._previous.load(runs, set(self._reusable), self._reuse_content, reporter.advance)
+        for name in reusable_lists(snapshot):
+            self._lists.offer(name, snapshot.lists[name])
+
     def _reuse(self, snapshot: Snapshot, reporter: Reporter) -> None:
-        """Make the content and the manifest lines of a backup available to the new one."""
-        with self.checks.attempt("reading the last backup"):
-            for name, error in self._download_lists(snapshot.lists):
-                self._note_damage(name, error, reporter)
+        """Make the content and the manifest lines of an older backup available to the new one."""
         reusable = reusable_lists(snapshot)
         for name, info in snapshot.lists.items():
             if name in self._first_rows:
@@ -231,9 +244,21 @@ class EncryptedWriter(EncryptedBackups, BackupWriter):
     ) -> tuple[BackupHeader, BackupFooter]:
         end = BackupFooter(0, 0, False)
         self._draft.clear()
+        self._usage.clear()
+        start = stop = 0
         for entry in entries:
-            self._draft.append(entry)
             end.count(entry)
+            if found := self._previous.match(entry):
+                position, _, chunks = found
+                self._usage.add(chunks)
+                if position != stop:
+                    self._draft.append((start, stop, None))
+                    start = position
+                stop = position + 1
+            else:
+                self._draft.append((start, stop, entry))
+                start = stop
+        self._draft.append((start, stop, None))
         return BackupHeader(FORMAT, cluster), end
 
     def finish(self, head: BackupHeader, end: BackupFooter) -> str:
@@ -257,18 +282,18 @@ class EncryptedWriter(EncryptedBackups, BackupWriter):
 
     def _write_lists(self) -> dict[str, PackInfo]:
         """Upload the new lines of the draft, and return the packs that its lines refer to."""
-        used_bytes: Counter[str] = Counter()
-        used_chunks = Sorter(list[tuple[str, str, int]], tuple)
-        for entry in self._draft.read(0, self._draft.count):
-            chunks = self._contents.get(entry.digest)
-            self._lists.append(Line(entry, chunks))
-            for chunk in chunks or ():
-                used_chunks.add((chunk.block.pack, chunk.digest, chunk.size_bytes))
+        for start, stop, entry in self._draft.read(0, self._draft.count):
+            for run in self._previous.runs_between(start, stop):
+                if not self._lists.refer_to(run):
+                    for line in self._read_run(run):
+                        self._lists.append(line)
+            if entry is not None:
+                chunks = self._packer.locate(entry.digest)
+                self._lists.append(Line(entry, chunks))
+                self._usage.add(chunks or [])
         self._lists.flush()
-        for pack, _, size_bytes in used_chunks.distinct():
-            used_bytes[pack] += size_bytes
         known = self._reusable | self._packer.packs
-        return {name: replace(known[name], used_bytes=used) for name, used in used_bytes.items()}
+        return {name: replace(known[name], used_bytes=used) for name, used in self._usage.used_bytes()}
 
     def _check_uploads(self, snapshot: Snapshot) -> None:
         """Read back the new lists and one new pack, and check that the store has all that a backup needs."""
