@@ -14,6 +14,7 @@ from dws.bulk.executor import execute
 from dws.bulk.moves.rules import Move, Option
 from dws.bulk.moves.survey import plan_move
 from dws.protocol.limits import MIB
+from dws.protocol.messages import Action, Step
 from dws.protocol.names import reservation_name
 from dws.protocol.namespace import OBJECTS
 from dws.sdk.client import calls_of
@@ -227,6 +228,27 @@ def test_concurrent_write_is_neither_lost_nor_exposed(shop, writes, path):
     with pytest.raises(dws.Conflict):
         shop.move_with(lambda number: number == writes and shop.put({path: b"newer"}))
     assert shop.files()[path] == b"newer" and shop.visit(path).status == 401
+
+
+@pytest.mark.parametrize("change", ["tags", "expiry"])
+@pytest.mark.parametrize(("path", "has_arrived"), [("pay", False), ("_headers", False), ("pay", True)])
+def test_tags_and_expiry_that_change_during_a_move_are_not_lost(shop, change, path, has_arrived):
+    old, new, content = f"{shop.folder}a/{path}", f"{shop.folder}b/{path}", PROTECTED[f"a/{path}"]
+    shop.put(PROTECTED)
+    shop.admin.put(dict.fromkeys([old, new] if has_arrived else [old], content), keep_s=9999)
+    calls = calls_of(shop.admin)._sibling(ConfigCalls)
+    move = Move(f"{shop.folder}a/", f"{shop.folder}b/", [Option.MERGE])
+    plan = complete(plan_move(calls, move, on_file=print))
+    if change == "tags":
+        shop.admin.revise([Step(Action.TAG, old, tags="keep=yes")])
+    else:
+        assert shop.admin.put({old: content}).skipped
+    [changed] = shop.admin.list(old)
+    with pytest.raises(dws.Conflict, match="changed during the move"):
+        complete(execute(calls, plan))
+    assert shop.mv("a", "b", "--merge").exit_code == 0
+    [moved] = shop.admin.list(new)
+    assert (moved.extra, moved.expires) == (changed.extra, changed.expires)
 
 
 @pytest.mark.parametrize(("source", "target", "result"), [

@@ -4,15 +4,16 @@ All edits are conditional, so a concurrent write is never lost. Guards arrive fi
 move stops, every file therefore has at least one name, and is protected under each.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from itertools import chain
 
 from dws.access.exposure import Stage, can_protect
-from dws.bulk.edits import Copy, Remove, Revise
-from dws.bulk.moves.rules import Move
+from dws.bulk.edits import AnyEdit, Copy, Remove, Revise
+from dws.bulk.moves.rules import Move, is_outdated_copy
 from dws.bulk.plan import EditPlan
 from dws.bulk.review import NewGuards
-from dws.errors import Conflict
-from dws.protocol.messages import ABSENT, Action, PageStat, Record
+from dws.errors import Conflict, SourceChanged
+from dws.protocol.messages import ABSENT, Action, PageStat, Record, Span
 from dws.protocol.namespace import FILES, Kind
 from dws.protocol.urls import uncompressed
 from dws.sdk.calls import ClientCalls
@@ -21,11 +22,16 @@ from dws.tenancy.history import folder_of
 
 
 class Plan(EditPlan):
-    """The edits of a move. `empties_source` is True if no file of a folder is meant to stay."""
+    """The edits of a move.
+
+    Attributes:
+        empties_source: True if no file of a folder is meant to stay.
+        keeps_expiry: False if the moved files become permanent.
+    """
 
     def __init__(self, move: Move, by: str = "") -> None:
         super().__init__(move.as_change(by))
-        self.move, self.empties_source = move, move.is_folder
+        self.move, self.empties_source, self.keeps_expiry = move, move.is_folder, True
         self.count = self.size_bytes = 0
         self.warnings: list[str] = []
         self._guards: dict[str, Record] = {}
@@ -67,3 +73,44 @@ class Plan(EditPlan):
                 if not can_protect(record.name):
                     text = f"{record.name} was added during the move, so the old _headers files were kept"
                     raise Conflict(text)
+
+    async def commit(self, client: ClientCalls, batch: Sequence[AnyEdit]) -> None:
+        """Store new names before the old ones are removed, so that every file always has a name."""
+        if copies := [it for it in batch if isinstance(it, Copy)]:
+            await _copy(client, copies)
+            new_names = {it.record.name: it.name for it in copies if it.is_move}
+            batch = [Remove(it.record.name, it.record.version) for it in copies if it.is_move]
+        elif isinstance(batch[0], Remove):
+            guards = {record.name: name for name, record in self._guards.items()}
+            new_names = {it.name: guards[it.name] for it in batch}
+        else:
+            new_names = {it.name: it.requires[0] for it in batch if isinstance(it, Revise) and it.requires}
+        if batch:
+            await self._check_copies(client, new_names)
+            await super().commit(client, batch)
+
+    async def _check_copies(self, client: ClientCalls, new_names: dict[str, str]) -> None:
+        """Raise Conflict if a file got other tags or another expiry, which no version condition detects."""
+        pages = await client.stat(chain.from_iterable(new_names.items()))
+        for old, new in zip(pages[::2], pages[1::2], strict=True):
+            if old and new and is_outdated_copy(old.record, new.record, keeps_expiry=self.keeps_expiry):
+                raise Conflict(
+                    f"the tags or the expiry of {old.record.name} changed during the move, so the file was"
+                    " kept; repeat the move, with --merge for `dws mv`"
+                )
+
+
+async def _copy(client: ClientCalls, copies: list[Copy]) -> None:
+    records = {it.name: it.record for it in copies}
+    try:
+        await client.put(
+            {name: Span(it.name, it.version, 0, it.size) for name, it in records.items()},
+            copies=copies[0].record.copies or None,
+            conditions={it.name: it.condition for it in copies},
+            content_types={name: it.content_type for name, it in records.items()},
+            modified={name: it.modified for name, it in records.items()},
+            expires={name: it.expires for name, it in records.items() if it.expires},
+            extras={name: it.extra for name, it in records.items()},
+        )
+    except SourceChanged as error:
+        raise Conflict(f"a file was changed during the move: {error}") from error

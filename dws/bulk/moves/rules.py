@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from dws.bulk.record import BulkChange
 from dws.errors import BadRequest, Conflict, Refused
+from dws.protocol.extras import TAGS
 from dws.protocol.messages import ABSENT, PageStat, Record
 from dws.protocol.names import check_path
 from dws.tenancy.config import ClusterConfig
@@ -102,3 +103,10 @@ def is_copy(record: Record, existing: PageStat | None) -> bool:
     """Return True if a file's new name has all that a move would store, as after an interrupted move."""
     stored = attrgetter("digest", "content_type", "extra", "expires", "copies")
     return bool(existing and existing.live_copies and stored(existing.record) == stored(record))
+
+
+def is_outdated_copy(source: Record, copy: Record, *, keeps_expiry: bool) -> bool:
+    """Return True if a copy has the content of its source, but other tags or another expiry."""
+    has_other_tags = source.extra.get(TAGS) != copy.extra.get(TAGS)
+    has_other_expiry = keeps_expiry and source.expires != copy.expires
+    return source.digest == copy.digest and (has_other_tags or has_other_expiry)

@@ -71,7 +71,7 @@ async def plan_renames(client: ConfigCalls, move: Move, names: Mapping[str, str]
     Unlike `plan_move`, it replaces existing files, and the moved files count as new and do not expire.
     """
     plan, taken = Plan(move), set(names)
-    plan.change, plan.empties_source = replace(plan.change, arguments=()), False
+    plan.change, plan.empties_source, plan.keeps_expiry = replace(plan.change, arguments=()), False, False
     for some in grouped(names, LIST_MAX_ENTRIES):
         sources = [it.record for it in await client.stat(some) if it]
         targets = await client.stat(names[it.name] for it in sources)
