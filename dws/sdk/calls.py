@@ -534,11 +534,13 @@ class ClientCalls(ClientState):
         if len(paths) < len(files):
             [(twice, _)] = Counter(name for name, _, _ in files).most_common(1)
             raise BadRequest(f"duplicate page name in one batch: {twice}")
+        # The times are read first. Old content with a new time would look up to date to tools that sync.
+        modified = {name: path.stat().st_mtime for name, path in paths.items()}
         items = await items_of(self._runner, paths, held, has_expiry=has_expiry)
         for item in items:
             item.condition = conditions.get(item.name, ANY)
             item.content_type = content_type(item.name)
-            item.modified = paths[item.name].stat().st_mtime
+            item.modified = modified[item.name]
         return items
 
     async def remove(

@@ -122,6 +122,23 @@ def test_recursive_get_preserves_valid_modification_times(run: Run, client: Fake
     assert all(Path("out", name).stat().st_mtime > began for name in ("unknown", "absurd", "no-number"))
 
 
+@pytest.mark.parametrize("size_bytes", [1, 400_000])
+def test_page_that_is_replaced_after_the_listing_gets_its_own_time(
+    run: Run, client: FakeClient, monkeypatch: pytest.MonkeyPatch, size_bytes: int
+) -> None:
+    def store(name: str, data: bytes, modified: float) -> None:
+        client.add(name, data)
+        client.pages[name] = (replace(client.pages[name][0], modified=modified), data)
+
+    store("/a", bytes(size_bytes), 5.0)
+    store("/b", b"b", 5.0)
+    listed = list(client.list())
+    monkeypatch.setattr(client, "list", lambda *_, **__: iter(listed))
+    store("/a", b"new", 7.0)
+    assert run("get", "-r", "/", "-o", "out").exit_code == 0
+    assert (Path("out/a").read_bytes(), Path("out/a").stat().st_mtime) == (b"new", 7.0)
+
+
 def test_get_never_writes_outside_the_target_directory(run: Run, client: FakeClient, tmp_path: Path) -> None:
     outside = tmp_path / "outside"
     outside.mkdir()

@@ -232,6 +232,17 @@ def test_release_is_listed_and_zipped_only_within_its_site(api, bucket):
     assert api.send("GET", "folder", path="/rival/", site=bucket, release=1).status == 400
 
 
+def test_file_that_is_replaced_during_a_zip_download_gets_its_own_time(api, client, bucket):
+    put(client, bucket, {"a": bytes(24 * MIB), "b": b"old"})
+    with closing(connect(api.url)) as connection:
+        connection.request("GET", link(api, bucket).removeprefix(api.url))
+        with connection.getresponse() as response:
+            client.put({f"{bucket}b": b"new"}, modified={f"{bucket}b": 1e9})
+            archive = zipfile.ZipFile(io.BytesIO(response.read()))
+    last = archive.infolist()[-1]
+    assert (archive.read(last), last.date_time[0]) == (b"new", 2001)
+
+
 @pytest.mark.parametrize("event", ["a file is deleted", "the key is revoked"])
 def test_zip_that_fails_midway_is_a_failed_download(api, client, customer, bucket, event):
     put(client, bucket, {"a": bytes(24 * MIB), "b": b"b"})

@@ -7,7 +7,7 @@ import os
 import secrets
 import sys
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from io import BufferedIOBase
 from itertools import groupby
@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING, BinaryIO, Final, NamedTuple, cast
 
 import click
+from blake3 import blake3
 
 from dws.cli import exits, output, released, times, trees
 from dws.cli.files.pages import pages_within
@@ -43,6 +44,7 @@ class PageFile(NamedTuple):
     path: str  # relative to the target directory
     modified: float = 0.0  # modification time to set on the file; 0 if unknown
     version: int = 0  # 0 for the current one
+    digest: bytes = b""  # of the content that `modified` belongs to
 
 
 class _Plan(NamedTuple):
@@ -159,8 +161,8 @@ def _tree(
     pages = SpilledList(list[PageFile])
     for prefix in prefixes:
         for it in bar.counting(pages_within(client, prefix, at=at)):
-            path = trees.relative(it.name, prefix)
-            pages.append(PageFile(it.name, it.size, path, it.modified, 0 if at is None else it.version))
+            path, version = trees.relative(it.name, prefix), 0 if at is None else it.version
+            pages.append(PageFile(it.name, it.size, path, it.modified, version, it.digest))
     if not pages:
         raise NotFound(f"no pages found under {', '.join(prefixes)}")
     return pages if len(prefixes) == 1 else SpilledList(list[PageFile]).extend(_without_repeats(pages))
@@ -192,11 +194,7 @@ def _write_all(client: "Client", plan: _Plan, count: int, bar: ProgressBar) -> l
         contents = _read_batch(client, group, bar)
         for page in group:
             try:
-                with atomic_file(plan.directory / page.path, page.modified) as file:
-                    if contents:
-                        file.write(contents[page.name])
-                    else:
-                        client.download(page.name, file, on_progress=bar, version=page.version)
+                _write_page(client, page, plan.directory / page.path, contents.get(page.name), bar)
             except NotFound:
                 missing.append(page.name)
             except DwsError as error:
@@ -210,6 +208,24 @@ def _write_all(client: "Client", plan: _Plan, count: int, bar: ProgressBar) -> l
         first_kind, written = next(iter(failures)), count - failures.total() - len(missing)
         raise first_kind(f"wrote {written:,} of {count:,} pages; {failures.total():,} could not be read")
     return missing
+
+
+def _write_page(client: "Client", page: PageFile, target: Path, data: bytes | None, bar: ProgressBar) -> None:
+    """Write a page to its file. The page is downloaded unless `data` has its content."""
+    with atomic_file(target, lambda: _modified_at(client, page, digest)) as file:
+        if data is None:
+            digest = client.download(page.name, file, on_progress=bar, version=page.version).digest
+        else:
+            digest = blake3(data).digest()
+            file.write(data)
+
+
+def _modified_at(client: "Client", page: PageFile, digest: bytes) -> float:
+    """Return the modification time of the downloaded content, which may be newer than the listing, or 0."""
+    if page.digest in (b"", digest):
+        return page.modified
+    [current] = client.stat([page.name])
+    return current.record.modified if current and current.record.digest == digest else 0.0
 
 
 def _read_batch(client: "Client", group: Sequence[PageFile], bar: ProgressBar) -> dict[str, bytes]:
@@ -229,10 +245,11 @@ def _affects_one_page(error: DwsError) -> bool:
 
 
 @contextmanager
-def atomic_file(target: Path, modified: float = 0.0) -> Iterator[BinaryIO]:
+def atomic_file(target: Path, modified: float | Callable[[], float] = 0.0) -> Iterator[BinaryIO]:
     """Open a temporary file that replaces `target` if the block succeeds, and is deleted if it fails.
 
     The file's modification time is set to `modified` if that is in range; an upload can specify any time.
+    If `modified` is a function, it is called after the block.
     """
     if not (folder := target.parent).is_dir():
         folder.mkdir(parents=True, exist_ok=True)
@@ -246,6 +263,7 @@ def atomic_file(target: Path, modified: float = 0.0) -> Iterator[BinaryIO]:
     try:
         with partial.open("xb") as file:
             yield file
+        modified = modified() if callable(modified) else modified
         if 0 < modified < _MTIME_MAX:
             os.utime(partial, (modified, modified))
         try:

@@ -2,6 +2,7 @@
 
 import asyncio
 import io
+import os
 from collections.abc import Callable
 from pathlib import Path
 
@@ -11,6 +12,7 @@ import dws
 from dws.errors import BadRequest, ConfigError, OverBound
 from dws.protocol.limits import MIB
 from dws.sdk.inputs.sources import SizedStream
+from dws.sdk.transfers import items_of
 from tests.cluster.actions import Shell, rebuild_catalog
 from tests.launcher.launch import NodeCluster
 from tests.waiting import WITHIN_S
@@ -44,6 +46,22 @@ def test_put_with_an_invalid_extra_stores_nothing(client: dws.Client) -> None:
     with pytest.raises(ConfigError, match="'author' is not a page"):
         client.put({"/no": b""}, extras={"author": "Ada"})
     assert client.stat(["/no"]) == [None]
+
+
+def test_upload_does_not_give_old_content_the_time_of_a_later_edit(
+    client: dws.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def read_and_edit(*arguments, **options):
+        items = await items_of(*arguments, **options)
+        file.write_bytes(b"new")
+        return items
+
+    (file := tmp_path / "file").write_bytes(b"old")
+    os.utime(file, (5, 5))
+    monkeypatch.setattr("dws.sdk.calls.items_of", read_and_edit)
+    client.upload(tmp_path, "/edited/")
+    [record] = client.list("/edited/")
+    assert (client.get(record.name), record.modified) == (b"old", 5)
 
 
 def test_listing_continues_after_the_last_returned_entry(client: dws.Client) -> None:

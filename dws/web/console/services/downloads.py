@@ -54,12 +54,16 @@ _PREVIEWED_TYPES: Final = ("image/", "video/", "audio/")
 
 
 class _ZippedFile(NamedTuple):
-    """A file's path in a zip file, and the page with its content. A placeholder has no page."""
+    """A file's path in a zip file, and the page with its content. A placeholder has no page.
+
+    `version` is the version that `modified_at` belongs to. It is 0 for a release's file, which never changes.
+    """
 
     path: str
     page: str
     size_bytes: int
     modified_at: float
+    version: int
 
 
 class Downloads:
@@ -169,16 +173,23 @@ class Downloads:
             bodies = await asyncio.gather(*map(self._cluster.fetcher.whole, small))
             fetched = {page.name: body for page, body in zip(small, bodies, strict=True)}
             located = {page.name: page for page in pages}
-            for path, name, _, modified_at in batch:
+            for path, name, _, modified_at, version in batch:
                 if not name:
                     yield Member(path, len(WITHHELD_HEADERS), modified_at, _once(WITHHELD_HEADERS))
                     continue
                 page = located[name]
+                if version not in (0, page.version):
+                    modified_at = await self._modified_at(page)
                 if small:
                     yield Member(path, page.size, modified_at, _once(fetched[page.name]))
                     continue
                 with self._cluster.bodies.download(page, 0, page.size) as content:
                     yield Member(path, page.size, modified_at, content.pieces())
+
+    async def _modified_at(self, page: Page) -> float:
+        """Return the modification time of a version, or the present if the version was just replaced."""
+        [found] = await self._cluster.client.stat([page.name])
+        return found.record.modified if found and found.record.version == page.version else time.time()
 
     async def _locate(self, names: list[str], versions: list[int]) -> list[Page]:
         runner, deadline = self._cluster.runner, time.monotonic() + _LOOKUP_S
@@ -208,7 +219,7 @@ def _packed(folder: str, entries: list[Entry]) -> PackedList[_ZippedFile]:
     top, files = _zip_name(folder), PackedList(list[_ZippedFile], _FILES_AT_ONCE)
     paths = safe_paths([f"{top}/{entry.name.removeprefix(folder)}" for entry in entries])
     for path, entry in zip(paths, entries, strict=True):
-        files.append(_ZippedFile(path, entry.page, entry.size_bytes, entry.modified_at))
+        files.append(_ZippedFile(path, entry.page, entry.size_bytes, entry.modified_at, entry.version))
     return files
 
 

@@ -29,6 +29,7 @@ class Entry(NamedTuple):
     Attributes:
         page: The name of the page that stores the content.
         record: The metadata of a stored file. A release's files have none.
+        version: The version of a stored file, or 0.
     """
 
     name: str
@@ -36,6 +37,7 @@ class Entry(NamedTuple):
     modified_at: float = 0.0
     page: str = ""
     record: Record | None = None
+    version: int = 0
 
     @property
     def is_folder(self) -> bool:
@@ -79,7 +81,7 @@ class StoredFiles:
 
     @staticmethod
     def _entry(record: Record) -> Entry:
-        return Entry(record.name, record.size, record.modified, record.name, record)
+        return Entry(record.name, record.size, record.modified, record.name, record, record.version)
 
 
 class ReleaseFiles:
