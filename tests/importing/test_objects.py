@@ -233,7 +233,7 @@ def test_source_is_listed_once_without_changes_and_twice_with_a_few(sides, monke
     assert (it.sizes("a"), it.sizes("c")) == ([], [1])
     for key in "def":
         it.put(key, b"1")
-    assert listings() == (3, Comparison(5))
+    assert listings() == (2, Comparison(5))
 
 
 @pytest.mark.parametrize("is_versioned", [False, True])

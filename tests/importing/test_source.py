@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 import pytest
 from msgspec.structs import replace
 
-from dws.backup.importing import source
+from dws.backup.importing import source_listing
 from dws.backup.importing.source import Source, SourceBucket
 from dws.backup.importing.source_documents import grouped_by_key, parse_page
 from dws.backup.importing.source_versions import Labels, SourceVersion, Unreadable
@@ -141,7 +141,7 @@ def test_any_key_and_history_is_listed_in_order_across_pages(minio: S3Server, mo
     with closing(Source(minio.access)) as direct:
         bucket = direct.bucket(name)
         for page_keys in (1000, 5, 2, 1):
-            monkeypatch.setattr(source, "_PAGE_KEYS", page_keys)
+            monkeypatch.setattr(source_listing, "_PAGE_KEYS", page_keys)
             found = [
                 (it.key, None if it.is_delete_marker else read(bucket, it)) for it in versions_of(bucket)
             ]

@@ -51,7 +51,7 @@ def source_buckets(client: Client, source: Source, bucket: str) -> list[str]:
             " server that you are leaving"
         )
     if bucket and bucket not in listing.created_at:
-        next(source.bucket(bucket).keys(), None)  # raises the error for a wrong name or wrong credentials
+        source.bucket(bucket).listing.start()  # raises the error for a wrong name or wrong credentials
     return [bucket] if bucket else sorted(listing.created_at)
 
 
@@ -102,6 +102,8 @@ class ImportJob:
                 report.survey = self._objects[report.name].survey(settings.applied_rules)
                 report.settings = settings.survey()
                 self._reserve(report.name, report.survey.to_copy_bytes)
+            if report is not self.reports[0]:  # The listing would be outdated by this bucket's turn.
+                self._objects[report.name].forget_listing()
 
     def run(self, reporter: Reporter, arguments: Sequence[str]) -> None:
         """Copy the surveyed buckets. `arguments` are those of the command that continues this run."""

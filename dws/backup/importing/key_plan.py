@@ -75,6 +75,13 @@ class Held(Struct, frozen=True, gc=False):
     def labels(self) -> bytes:
         return _labels(self.tags, lock_of(self.page))
 
+    @property
+    def source_id(self) -> str:
+        """The version id at the source, or "" if it was not recorded, as for a delete marker."""
+        if self.page.record is None:
+            return ""
+        return self.page.record.former_id or (NULL_VERSION if self.page.revision.is_null else "")
+
 
 class Verb(Enum):
     STORE = auto()

@@ -12,6 +12,7 @@ from dws.backup.importing.key_plan import (
     DELETED,
     NOT_EXPIRED,
     VERSION_DELETED,
+    Drop,
     Expired,
     KeyPlan,
     Wanted,
@@ -23,7 +24,7 @@ from dws.backup.importing.key_plan import (
 from dws.backup.importing.ledger import NOTHING, StoredLedger, hash_of, stamp_of
 from dws.backup.importing.omissions import Omission, OnOmission
 from dws.backup.importing.source import SourceBucket
-from dws.backup.importing.source_versions import NULL_VERSION, Labels, SourceVersion, Unreadable
+from dws.backup.importing.source_versions import NULL_VERSION, Labels, SourceKey, SourceVersion, Unreadable
 from dws.backup.locked_versions import listed_versions
 from dws.primitives.digest_set import DigestSet
 from dws.primitives.grouping import grouped
@@ -38,6 +39,10 @@ from dws.web.s3.wire.names import key_of, name_of, unchecked_name
 from dws.web.s3.wire.tags import encoded
 
 _GROUP_KEYS: Final = 200
+_HIDDEN: Final = "it is kept: the source does not list all that was imported, but may still have it"
+_HIDDEN_BY_MINIO: Final = (
+    "it is kept, but not updated: MinIO hides it, because an object has its folder's name"
+)
 
 
 class Pair(NamedTuple):
@@ -60,7 +65,7 @@ class KeyReader:
         self.client, self.source, self._on_omission = client, source, on_omission
         self.origins = set[bytes]()
         self.rules: Sequence[AppliedRule] = ()
-        self._named, self._mirrored = DigestSet(), DigestSet()
+        self._named, self._mirrored, self._gone = DigestSet(), DigestSet(), DigestSet()
 
     def refresh(self) -> None:
         self.config = self.client._config()
@@ -83,9 +88,9 @@ class KeyReader:
         """Return True if a pass has found that another tool copied this version from the source."""
         return page_key(f"{record.version}{record.name}") in self._mirrored
 
-    def pairs(self) -> Iterator[Pair]:
-        """Yield the keys of both sides in order."""
-        bucket, keys = self.source.name, self.source.keys()
+    def pairs(self, keys: Iterable[SourceKey] | None = None) -> Iterator[Pair]:
+        """Yield the keys of both sides in order. Without `keys`, the source is listed."""
+        bucket, keys = self.source.name, keys or self.source.keys()
         theirs = (Pair(unchecked_name(bucket, it.key), it.versions, ()) for it in keys)
         listing = groupby(listed_versions(self.client, f"/{bucket}/"), lambda it: it.name)
         ours = (Pair(name, (), _oldest_first(pages)) for name, pages in listing)
@@ -94,11 +99,14 @@ class KeyReader:
             sides = list(group)
             yield Pair(name, sides[0].versions, sides[-1].listed)
 
-    def plans(self, pool: Executor) -> Iterator[tuple[Pair, KeyPlan]]:
+    def plans(
+        self, pool: Executor, keys: Iterable[SourceKey] | None = None
+    ) -> Iterator[tuple[Pair, KeyPlan]]:
         """Yield each key with its plan, and name what is known to be left out."""
-        for pairs in grouped(self.pairs(), _GROUP_KEYS):
+        for pairs in grouped(self.pairs(keys), _GROUP_KEYS):
             versions = chain.from_iterable(it.versions for it in pairs if it.listed)
             needs_requests = any(it.listed_labels is None and not it.is_delete_marker for it in versions)
+            needs_requests |= sum(not it.versions for it in pairs) > 1
             planned = pool.map(self._plan, pairs) if needs_requests else map(self._plan, pairs)
             for pair, plan in zip(pairs, planned, strict=True):
                 for page in pair.listed if plan.is_mirrored else ():
@@ -110,7 +118,7 @@ class KeyReader:
         pages = takewhile(lambda it: it.name == name, listed_versions(self.client, name, limit=100))
         pair = Pair(name, (), _oldest_first(pages))
         wanted = [it if it.is_omitted else self._wanted(pair, it.source) for it in wanted]
-        return self._decide(pair, wanted)
+        return self._with_confirmed_drops(self._decide(pair, wanted))
 
     def _plan(self, pair: Pair) -> KeyPlan:
         try:
@@ -122,10 +130,30 @@ class KeyReader:
         stamps = {it.id: it for page in pair.listed if page.record and (it := stamp_of(page.record))}
         # A server that has the very same version is the same source, even at another address.
         self.origins.update(stamps[it.id].origin for it in wanted if it.id in stamps)
-        plan = self._decide(pair, wanted)
-        if plan.changes and not pair.versions and self.source.hides(key_of(self.source.name, pair.name)):
-            reason = "it is kept, but not updated: MinIO hides it, because an object has its folder's name"
-            return KeyPlan(pair.name, (), 0, conflict=reason)
+        return self._with_confirmed_drops(self._decide(pair, wanted))
+
+    def _with_confirmed_drops(self, plan: KeyPlan) -> KeyPlan:
+        """Take the removals out of a plan, unless the source confirms that those versions are gone."""
+        doubted = {
+            mark: it.source_id
+            for change in plan.changes
+            if isinstance(change, Drop)
+            for it in change.held
+            if it.id in change.forgotten and (mark := page_key(it.id.hex())) not in self._gone
+        }
+        if not doubted:
+            return plan
+        key, listed = key_of(self.source.name, plan.name), [it.source for it in plan.wanted]
+        try:
+            if not self.source.hides_any(key, listed, doubted.values()):
+                for mark in doubted:
+                    self._gone.add(mark)
+                return plan
+            is_below_object = self.source.listing.is_minio and "/" in key and not listed
+            plan.conflict = _HIDDEN_BY_MINIO if is_below_object else _HIDDEN
+        except Unreadable as error:
+            plan.conflict = f"it is kept, because the source did not confirm a deletion: {error}"
+        plan.changes = [it for it in plan.changes if isinstance(it, Write)]
         return plan
 
     def _decide(self, pair: Pair, wanted: Sequence[Wanted]) -> KeyPlan:

@@ -21,6 +21,7 @@ from dws.backup.importing.key_plan import (
 )
 from dws.backup.importing.key_reader import KeyReader, labelled
 from dws.backup.importing.ledger import STAMP, Notes, Stamp
+from dws.backup.importing.source_content import as_sent
 from dws.backup.importing.source_versions import Details, Unreadable
 from dws.backup.restore_versions import NO_LOCK, UNRETAINED, lock_of, retention_of
 from dws.errors import BadRequest, Conflict, Locked, NotFound, OverBound
@@ -141,7 +142,7 @@ class KeyWriter:
         if wanted.source.size_bytes > PAGE_MAX_BYTES:
             raise Unreadable(f"dws cannot store an object of more than {PAGE_MAX_BYTES:,} bytes")
         own = {
-            ETAG: wanted.source.etag,
+            ETAG: as_sent(wanted.source, details.headers).etag,
             STAMP: Stamp(self._keys.origin, wanted.id, wanted.labels).text(key.name),
         }
         try:

@@ -17,11 +17,13 @@ from dws.backup.importing.key_writer import BATCH_BYTES, Admit, Changes, KeyWrit
 from dws.backup.importing.object_guards import hide, objection, reveal
 from dws.backup.importing.omissions import OnOmission
 from dws.backup.importing.source import SourceBucket
+from dws.backup.importing.source_versions import SourceKey
 from dws.bulk.executor import execute
 from dws.bulk.plan import Plan
 from dws.bulk.record import BulkChange
 from dws.primitives.packed_list import PackedList
 from dws.protocol.urls import is_rules_file
+from dws.runtime.spill import SpilledList
 from dws.sdk.calls import ClientCalls
 from dws.sdk.client import Client
 from dws.tenancy.config import is_in_site
@@ -75,6 +77,7 @@ class _Findings:
         self.settled = Comparison()
         self.remaining_keys = 0
         self.ended_at = 0.0
+        self.listing: SpilledList[SourceKey] | None = None
 
     def add(self, plan: KeyPlan) -> None:
         self.pending_versions += len(plan.wanted) or 1
@@ -114,13 +117,18 @@ class ObjectImport:
         self._has_listed_again = len(keys.origins) > 1 and bool(may_be_wrong)
         return self._count() if self._has_listed_again else survey
 
+    def forget_listing(self) -> None:
+        """Close the temporary file with the survey's listing. `copy` then lists the source again."""
+        self._found.listing = None
+
     def _count(self) -> Survey:
         keys, changes, removals = self._keys, Changes(), Changes()
         found = self._found = _Findings()
         versions = size_bytes = gone = 0
         keys.refresh()
+        listing = SpilledList(list[SourceKey], block_items=100).extend(keys.source.keys())
         with ThreadPoolExecutor(_READER_THREADS) as pool:
-            for pair, plan in keys.plans(pool):
+            for pair, plan in keys.plans(pool, iter(listing)):
                 versions += len(pair.versions)
                 size_bytes += sum(it.size_bytes for it in pair.versions)
                 gone += plan.is_removal
@@ -135,7 +143,7 @@ class ObjectImport:
                     found.add(plan)
                 else:
                     self._tally(found.settled, plan)
-        found.ended_at = time.time()
+        found.ended_at, found.listing = time.time(), None if found.is_complete else listing
         if is_wipe(gone, found.remaining_keys):
             keys.omit(f"/{keys.source.name}/", _WIPE)
         else:
@@ -255,7 +263,8 @@ class _ImportPlan(Plan[_Batch]):
             self._remaining_keys = self._found.remaining_keys
             yield from self._found.plans(self._keys, self._pool)
             return
-        for pair, plan in self._keys.plans(self._pool):
+        listing, self._found.listing = self._found.listing, None
+        for pair, plan in self._keys.plans(self._pool, None if self._found.is_old else listing):
             self._remaining_keys += bool(pair.versions and pair.listed)
             yield plan
 

@@ -4,19 +4,19 @@
 """
 
 import threading
-from collections.abc import Callable, Iterator, Mapping
-from functools import cached_property, partial
+import time
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from functools import cache, cached_property, partial
 from http import HTTPStatus
 from typing import Final, TypeVar
 
-from dws.backup.importing.source_content import CHANGED, SourceContent, check_unchanged
+from dws.backup.importing.source_content import CHANGED, SourceContent, as_sent, check_unchanged
 from dws.backup.importing.source_documents import (
     LEGAL_HOLD,
     LOCK_MODE,
     BucketListing,
     ListingPage,
     encryption_obstacle,
-    grouped_by_key,
     labels_in,
     parse_buckets,
     parse_key_counts,
@@ -24,6 +24,7 @@ from dws.backup.importing.source_documents import (
     parse_page,
     parse_tags,
 )
+from dws.backup.importing.source_listing import Api, SourceListing
 from dws.backup.importing.source_versions import (
     NULL_VERSION,
     Details,
@@ -38,13 +39,17 @@ from dws.backup.stores.s3_client import RetryPolicy
 from dws.backup.stores.s3_failures import NotSupported, refusal_behind
 from dws.backup.stores.s3_reader import Request, S3Reader
 from dws.errors import DwsError, IntegrityError, NotFound
+from dws.web.base.content.conditional import parse_http_date
 
 _Result = TypeVar("_Result")
 
 _RETRIES: Final = RetryPolicy(first_delay_s=0.1, timeout_s=20.0, retry_for_s=15.0, throttled_for_s=60.0)
 _PROBE_ATTEMPTS: Final = 3
 _DELETED: Final = "it was deleted from the source during the import"
-_PAGE_KEYS: Final = 1000
+#: HTTP dates have whole seconds, and a gateway's clock may differ a little from that of its storage.
+_CLOCK_SLACK_S: Final = 3.0
+#: SeaweedFS answers for a directory as if it were an object, with one of these ETags.
+_DIRECTORY_ETAGS: Final = ('""', '"d41d8cd98f00b204e9800998ecf8427e-0"')
 #: The source counts as down once this many versions in a row have used up their retries.
 _FAILURES_MAX: Final = 32
 
@@ -86,8 +91,10 @@ class SourceBucket:
         self._failures_in_a_row = 0
         self._may_read_tags: bool | None = None
         self._supports_tags = True
-        self._is_minio = False
         self._listed_keys = 0
+        self._opened_at = time.time()
+        self._is_versioned = cache(self._may_have_versions)
+        self.listing = SourceListing(name, self._page, self._is_versioned)
 
     def identity(self) -> str:
         """Return a text that differs for another server, and for a bucket that was created anew."""
@@ -113,23 +120,46 @@ class SourceBucket:
     def keys(self) -> Iterator[SourceKey]:
         """Yield the keys in the order of their UTF-8 bytes, which is also the order of Python's strings."""
         count = 0
-        for key in grouped_by_key(self._versions(), self.name):
+        self._is_versioned.cache_clear()
+        for key in self.listing.keys():  # noqa: SIM118
             count += 1
-            self._is_minio |= key.versions[0].listed_labels is not None
             yield key
         self._listed_keys = count
 
-    def hides(self, key: str) -> bool:
-        """Return True if a key that the listing lacks still exists. See `warn_of_hidden_keys`."""
-        if not (self._is_minio and "/" in key):
-            return False
+    def hides(self, key: str, version_id: str = "") -> bool:
+        """Return True if an object or a version that the listing lacks still exists. Raises Unreadable."""
+        query = {"versionId": version_id} if version_id else {}
         try:
-            self._fetch("read", Request("head_object", self.name, key, is_head=True), bytes)
+            headers = self._head(Request("get_object", self.name, key, query))
+        except StoreDenied:
+            # Amazon also refuses a missing key, if the credentials may list only some prefixes.
+            return any(
+                it.version_id == version_id if version_id else it.is_latest and not it.is_delete_marker
+                for it in self.listing.versions_of(key)
+            )
         except (StoreError, IntegrityError) as error:
             if refusal_behind(error)[0] != HTTPStatus.NOT_FOUND:
-                raise
+                raise self._explain(error) from error
             return False
-        return True
+        is_folder = headers.get("content-type") == "httpd/unix-directory" and not key.endswith("/")
+        return not (is_folder or headers.get("etag") in _DIRECTORY_ETAGS)
+
+    def hides_any(self, key: str, listed: Sequence[SourceVersion], version_ids: Collection[str]) -> bool:
+        """Return True unless requests for this key confirm that versions are gone. Raises Unreadable.
+
+        `listed` is what the bucket's listing has of the key. An unknown version id is "".
+        """
+        if not listed and self.hides(key):
+            return True
+        if not self._is_versioned():
+            return False
+        listed_ids = {it.version_id for it in listed}
+        unlisted_ids = set(version_ids) - listed_ids
+        if self.listing.api is not Api.VERSIONS:
+            return bool(unlisted_ids - {NULL_VERSION})
+        if "" in unlisted_ids and {it.version_id for it in self.listing.versions_of(key)} - listed_ids:
+            return True
+        return any(self.hides(key, it) for it in unlisted_ids if it)
 
     def warn_of_hidden_keys(self, warn: Callable[[str], None]) -> None:
         """Warn if MinIO has counted more keys than the latest complete listing had.
@@ -137,7 +167,7 @@ class SourceBucket:
         No listing shows `a/b` while an object `a` exists, not even one of `a/`. On a single drive, MinIO's
         scanner counts such keys. Its count can be old, so a difference is no proof of an omission.
         """
-        if not self._is_minio:
+        if not self.listing.is_minio:
             return
         request = Request("get_account_info", "minio", "admin/v3/accountinfo")
         once = self._reader.policy._replace(attempts=1)
@@ -160,22 +190,14 @@ class SourceBucket:
             self._reader,
             self._content_request(version),
             version,
-            describe=partial(self._describe, version, is_head=False),
+            describe=partial(self._details_in, version, is_head=False, recheck=True),
             explain=self._explain,
             on_close=self._count_download,
         )
 
-    def details(self, version: SourceVersion) -> Details:
-        """Ask the source for a version's headers, tags and lock."""
-        request = self._content_request(version)._replace(is_head=True)
-        try:
-            connection = self._reader.retry("read it", request.operation, partial(self._reader.send, request))
-        except StoreError as error:
-            raise self._explain(error) from error
-        headers = connection.headers
-        self._reader.release(connection)
-        check_unchanged(version, headers)
-        details = self._describe(version, headers, is_head=True)
+    def details(self, version: SourceVersion, *, recheck: bool = True) -> Details:
+        """Ask the source for a version's headers, tags and lock. See `_details_in` for `recheck`."""
+        details = self._details_in(version, self._headers_of(version), is_head=True, recheck=recheck)
         self._count_download(0, True)
         return details
 
@@ -190,7 +212,7 @@ class SourceBucket:
                 return listed
         except (StoreError, IntegrityError) as error:
             raise self._explain(error) from error
-        return self.details(version).labels
+        return self.details(version, recheck=False).labels
 
     def _fetch(
         self,
@@ -207,23 +229,6 @@ class SourceBucket:
             where = f"s3://{self.name} does not exist at {self._reader.store_name}"
             raise NotFound(f"the bucket {where}; check its name and AWS_ENDPOINT_URL") from error
 
-    def _versions(self) -> Iterator[SourceVersion]:
-        read_page = self._page_of_versions
-        try:
-            page = read_page({})
-        except StoreError as error:
-            # A plain listing of a bucket with versions would leave them behind without a word.
-            if isinstance(error, StoreUnavailable) or self._may_have_versions():
-                raise
-            read_page = self._page_of_objects
-            page = read_page({})
-        yield from page.versions
-        while position := page.following:
-            page = read_page(position)
-            if page.following == position:
-                raise StoreError(f"cannot list s3://{self.name}: the store repeats a page of its listing")
-            yield from page.versions
-
     def _may_have_versions(self) -> bool:
         try:
             document = self.setting("versioning") or b""
@@ -231,30 +236,68 @@ class SourceBucket:
             return True
         return b">Enabled<" in document or b">Suspended<" in document
 
-    def _page_of_versions(self, position: Mapping[str, str]) -> ListingPage:
+    def _page(self, api: Api, query: Mapping[str, str]) -> ListingPage:
+        def fetch(operation: str, parameters: Mapping[str, str]) -> ListingPage:
+            request = Request(operation, self.name, query={**query, **parameters, "encoding-type": "url"})
+            parse = partial(parse_page, has_versions=api is Api.VERSIONS, decrypt=self._decrypt)
+            return self._fetch("list", request, parse)
+
+        if api is not Api.VERSIONS:
+            is_v2 = api is Api.OBJECTS_V2 and "marker" not in query
+            return fetch("list_objects_v2", {"list-type": "2"} if is_v2 else {})
         try:
-            return self._page("list_object_versions", {"versions": "", "metadata": "true", **position})
+            return fetch("list_object_versions", {"versions": "", "metadata": "true"})
         except StoreUnavailable:
             raise
         except StoreError:
             # Other stores may refuse MinIO's parameter, and MinIO writes invalid XML for some header names.
-            return self._page("list_object_versions", {"versions": "", **position})
-
-    def _page_of_objects(self, position: Mapping[str, str]) -> ListingPage:
-        return self._page("list_objects_v2", {"list-type": "2", **position})
-
-    def _page(self, operation: str, query: dict[str, str]) -> ListingPage:
-        request = Request(
-            operation, self.name, query=query | {"encoding-type": "url", "max-keys": str(_PAGE_KEYS)}
-        )
-        parse = partial(parse_page, has_versions="versions" in query, decrypt=self._decrypt)
-        return self._fetch("list", request, parse)
+            return fetch("list_object_versions", {"versions": ""})
 
     def _content_request(self, version: SourceVersion) -> Request:
         if version.obstacle:
             raise Unreadable(version.obstacle)
-        headers = {"if-match": f'"{version.etag}"'} if version.etag else {}
-        return Request("get_object", self.name, version.key, _selector(version), headers)
+        # The response is checked instead of If-Match, which SeaweedFS applies to the wrong version.
+        return Request("get_object", self.name, version.key, _selector(version))
+
+    def _head(self, request: Request) -> dict[str, str]:
+        send = partial(self._reader.send, request._replace(is_head=True))
+        connection = self._reader.retry("read it", request.operation, send)
+        headers = connection.headers
+        self._reader.release(connection)
+        return headers
+
+    def _headers_of(self, version: SourceVersion) -> dict[str, str]:
+        try:
+            return self._head(self._content_request(version))
+        except StoreError as error:
+            raise self._explain(error) from error
+
+    def _details_in(
+        self, version: SourceVersion, headers: dict[str, str], *, is_head: bool, recheck: bool
+    ) -> Details:
+        """Describe the version in a response. Raise Unreadable if it is not the listed one.
+
+        A null version can be replaced between two requests, even with the same content. With `recheck`,
+        tags and locks from a second request count only if the object is still the same afterwards.
+        """
+        is_replaceable = version.version_id == NULL_VERSION
+        modified, now = (parse_http_date(headers.get(it)) for it in ("last-modified", "date"))
+        if modified and now:
+            later_s = modified.timestamp() - version.modified
+            if (now - modified).total_seconds() > time.time() - self._opened_at + _CLOCK_SLACK_S:
+                # Nothing has written it since the listing, so another ETag is only a quirk of the store.
+                version = as_sent(version, headers) if abs(later_s) < 1 else version
+            elif is_replaceable:
+                if later_s >= 1:
+                    raise Unreadable(CHANGED)
+                version = version._replace(listed_labels=None)
+        check_unchanged(version, headers)
+        details = self._describe(version, headers, is_head=is_head)
+        has_labels = is_head or details.labels != Labels() or headers.get("x-amz-tagging-count", "0") != "0"
+        may_be_mixed = recheck and is_replaceable and has_labels and details.labels != version.listed_labels
+        if may_be_mixed and _fingerprint(self._headers_of(version)) != _fingerprint(headers):
+            raise Unreadable(CHANGED)
+        return details
 
     def _fetch_label(
         self, version: SourceVersion, subresource: str, parse: Callable[[bytes], _Result]
@@ -337,8 +380,6 @@ class SourceBucket:
     def _explain(self, error: DwsError) -> DwsError:
         """Return Unreadable if a failed request concerns only its version, and otherwise StoreUnavailable."""
         status, code = refusal_behind(error)
-        if status == HTTPStatus.PRECONDITION_FAILED:
-            return Unreadable(CHANGED)
         if isinstance(error, IntegrityError):
             return Unreadable(_DELETED)
         if code in ("AccessDenied", "InvalidObjectState"):
@@ -360,6 +401,12 @@ class SourceBucket:
 
 def _list_buckets(reader: S3Reader) -> BucketListing:
     return reader.fetch("list the buckets", Request("list_buckets"), parse_buckets)
+
+
+def _fingerprint(headers: Mapping[str, str]) -> dict[str, str]:
+    """Return the headers that tell two uploads apart, and that are the same for GET and HEAD."""
+    names = ("etag", "last-modified", "x-amz-meta-", "cache-control", "content-disposition")
+    return {name: value for name, value in headers.items() if name.startswith(names)}
 
 
 def _selector(version: SourceVersion) -> dict[str, str]:

@@ -20,7 +20,7 @@ _REQUESTS_MAX: Final = 1000
 
 
 def check_unchanged(version: SourceVersion, headers: Mapping[str, str], offset: int = 0) -> None:
-    """Raise Unreadable unless a response describes the listed version. Not every store obeys If-Match."""
+    """Raise Unreadable unless a response describes the listed version."""
     if version.etag and bare_etag(headers.get("etag", version.etag)) != version.etag:
         raise Unreadable(CHANGED)
     expected_bytes = version.size_bytes - offset
@@ -28,10 +28,16 @@ def check_unchanged(version: SourceVersion, headers: Mapping[str, str], offset: 
         raise Unreadable(f"the source offers {size_bytes:,} bytes of it instead of {expected_bytes:,}")
 
 
+def as_sent(version: SourceVersion, headers: Mapping[str, str]) -> SourceVersion:
+    """Return a version with the ETag of a response, which some stores do not use in their listings."""
+    etag = bare_etag(headers.get("etag", ""))
+    return version if etag in ("", version.etag) else version._replace(etag=etag)
+
+
 class SourceContent:
     """A version's bytes, for one thread. After a broken connection, the download continues where it was.
 
-    `describe` turns the headers into `details`, and `explain` returns the error for a failed request.
+    `describe` checks the first headers and returns `details`. `explain` returns a failed request's error.
     `on_close` gets the number of downloaded bytes, and whether they were all.
     """
 
@@ -59,6 +65,7 @@ class SourceContent:
         except BaseException:
             self._release()
             raise
+        version = self._version = as_sent(version, headers)
         # With a key from a KMS, the ETag only looks like an MD5.
         has_md5 = _MD5.fullmatch(version.etag) and "kms" not in headers.get(ENCRYPTION, "")
         self._md5 = hashlib.md5(usedforsecurity=False) if has_md5 else None
@@ -123,7 +130,8 @@ class SourceContent:
                 raise Unreadable(
                     "its download broke off, and the source cannot resume it; run the import again"
                 )
-            check_unchanged(self._version, connection.headers, offset)
+            if self._requests > 1:
+                check_unchanged(self._version, connection.headers, offset)
         except Unreadable:
             self._release()
             raise

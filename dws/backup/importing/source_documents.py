@@ -34,6 +34,7 @@ class ListingPage(NamedTuple):
 
     versions: list[SourceVersion]
     following: dict[str, str]
+    folders: tuple[str, ...] = ()
 
 
 class _BucketUsage(msgspec.Struct):
@@ -61,7 +62,7 @@ def parse_buckets(body: bytes) -> BucketListing:
 
 
 def parse_page(body: bytes, *, has_versions: bool, decrypt: bool) -> ListingPage:
-    """Parse the response to ListObjectVersions or to ListObjectsV2."""
+    """Parse the response to ListObjectVersions, ListObjectsV2 or ListObjects."""
     root = parse_xml(body, "ListVersionsResult" if has_versions else "ListBucketResult")
     is_encoded = root.findtext("EncodingType") == "url"
 
@@ -70,16 +71,22 @@ def parse_page(body: bytes, *, has_versions: bool, decrypt: bool) -> ListingPage
         return unquote_plus(text, errors="strict") if is_encoded else text
 
     versions = [_version(it, key_in(it, "Key"), decrypt) for it in root if it.tag in _ENTRIES]
+    folders = tuple(key_in(it, "Prefix") for it in root.findall("CommonPrefixes"))
     if root.findtext("IsTruncated") == "false":
-        return ListingPage(_in_order(versions), {})
+        return ListingPage(_in_order(versions), {}, folders)
     markers = {
         "key-marker": key_in(root, "NextKeyMarker"),
         "version-id-marker": root.findtext("NextVersionIdMarker"),
         "continuation-token": root.findtext("NextContinuationToken"),
     }
+    if not (has_versions or markers["continuation-token"]):
+        # Stores disagree about the encoding of NextMarker, so it is used only if it cannot be ambiguous.
+        marker = root.findtext("NextMarker", "")
+        is_clear = marker and marker == unquote_plus(marker)
+        markers["marker"] = versions[-1].key if versions and not is_clear else key_in(root, "NextMarker")
     if not (following := {name: value for name, value in markers.items() if value}):
         raise ValueError("the store did not say where its listing continues")
-    return ListingPage(_in_order(versions), following)
+    return ListingPage(_in_order(versions), following, folders)
 
 
 def grouped_by_key(versions: Iterable[SourceVersion], bucket: str) -> Iterator[SourceKey]:
@@ -87,10 +94,7 @@ def grouped_by_key(versions: Iterable[SourceVersion], bucket: str) -> Iterator[S
     previous = ""
     for key, group in groupby(versions, attrgetter("key")):
         if key <= previous:
-            raise StoreError(
-                f"cannot import s3://{bucket}: the store lists {key!r} after {previous!r}, but an import "
-                "needs the keys in ascending order; copy this bucket with rclone or `mc mirror`"
-            )
+            raise StoreError(f"cannot import s3://{bucket}: the store lists {key!r} after {previous!r}")
         previous = key
         # A key's versions can be listed again if the version at the end of a page is deleted meanwhile.
         distinct = {it.version_id: it for it in group}
