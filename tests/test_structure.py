@@ -66,7 +66,7 @@ ROOMS = (
     ("stores.catalog", "recording", "settings", "sdk", "web.server"), ("bulk",), ("sdk.client",),
     ("sim", "nodes", "deploy", "supervisor", "web.certificates"),
     ("web.base", "apps", "host"),
-    ("web.sites", "web.s3", "backup"), ("doctor", "backup.importing"), ("web.console", "filesystem"),
+    ("web.sites", "web.s3"), ("backup",), ("doctor", "backup.importing"), ("web.console", "filesystem"),
     ("web.gateway",), ("cli",), ("compatibility",),
 )  # fmt: skip
 #: The clients join the calls of `sdk` and of `bulk`, so they are a layer above both.
