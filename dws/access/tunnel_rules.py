@@ -33,7 +33,8 @@ UNRESTRICTED: Final = frozenset({
     messages.Abort, messages.Apps, messages.Await, messages.Doubt, messages.Drain, messages.Erase,
     messages.Forget, messages.ForgetFrontEnd, messages.List, messages.NodeStats,
     messages.Pause, messages.Rebalance, messages.Resume, messages.Stage, messages.Stat, messages.Status,
-    messages.Unstage, messages.Usage, messages.Versions, messages.Why,
+    messages.Unstage, messages.Usage, messages.Versions, messages.Why, messages.ClaimVersions,
+    messages.ReadSnapshot,
 })  # fmt: skip
 
 

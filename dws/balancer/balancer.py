@@ -66,6 +66,7 @@ from dws.balancer.replication.over_replicated import Proof, SurplusReplicas
 from dws.balancer.replication.rebalance import Rebalancer
 from dws.balancer.replication.repair import Repair, SecondLook
 from dws.balancer.replication.under_replicated import HotPages
+from dws.balancer.replication.version_claims import VersionClaims
 from dws.balancer.requests.batches import Batches
 from dws.balancer.requests.config_gate import admit_config
 from dws.balancer.requests.expiry import Expiry
@@ -93,6 +94,7 @@ from dws.protocol.messages import (
     BalancerStatus,
     Change,
     ChangesAre,
+    ClaimVersions,
     CopyFailed,
     Drain,
     Erase,
@@ -205,9 +207,11 @@ class Balancer:
             StateGuard(self.catalog, self.decisions, self.clock, self.losses), versions, head, config,
             outcome_of,
         )  # fmt: skip
+        self.claims = VersionClaims(self.catalog, self.loads, placement.refused_bytes, config.garbage_s, now)
         self.garbage = GarbageCollector(
-            self.catalog, self.dispatcher, head, config, self.batches.is_open, self.batches.has_failed, checks
-        )
+            self.catalog, self.dispatcher, head, config, self.batches.is_open, self.batches.has_failed,
+            checks, self.claims,
+        )  # fmt: skip
         self.repair = Repair(*parts, placement, self.decisions, config, now)
         self.erasures = Erasures(self.catalog, self.members, self.garbage, self.repair.copying_to, checks)
         replicas = self.repair.replicas
@@ -319,6 +323,10 @@ class Balancer:
                 return self.rebalancer.asked(token, message, now)
             case Erase():
                 return self.erasures.asked(token, message, now)
+            case ClaimVersions():
+                return [
+                    Answer(token, self.claims.asked(message, now) or Pong("balancer", 0, self._head.epoch))
+                ]
             case Ping():
                 return [Answer(token, Pong("balancer", 0, self._head.epoch, 0, self.decisions.handed))]
         raise AssertionError(f"no handler for {type(message).__name__}")

@@ -46,10 +46,12 @@ from dws.protocol.messages import (
     NodeStats,
     Ping,
     ReadCatalog,
+    ReadSnapshot,
     Relay,
     Relayed,
     RelayReply,
     Resume,
+    SnapshotPart,
     Status,
     encode,
 )
@@ -165,6 +167,8 @@ class RequestRouter:
         """With several balancers, shortens a client's cache lease to end before the leader's own lease."""
         self.read_catalog: Callable[[ReadCatalog], tuple[CatalogData | Error, bytes]] | None = None
         """Reads a chunk of the catalog for another host that is copying it."""
+        self.read_snapshot: Callable[[ReadSnapshot, int, float], SnapshotPart | Error] | None = None
+        """Reads a part of a snapshot for a backup. A new snapshot includes at least the given decision."""
         self.feed: CatalogFeed | None = None
         """Takes the requests that concern the catalogs on the other hosts."""
         self.forget_balancer: Callable[[str], Maintained | Error | None] = lambda name: None
@@ -273,7 +277,15 @@ class RequestRouter:
             return None if message.lease_s > 0 else Error(TryAgain.code, "the leader lease has expired", 0.1)
         if type(message) is Relay:
             return Error(BadRequest.code, "a request to forward to the leader must not contain another one")
+        if type(message) is ReadSnapshot and isinstance(self.machine, Balancer):
+            return self._snapshot_part(self.machine, message, now)
         return self._about_others(message, now)
+
+    def _snapshot_part(self, leader: Balancer, request: ReadSnapshot, now: float) -> SnapshotPart | Error:
+        if self.read_snapshot is None:
+            return _NO_CATALOG
+        outdated = leader.members.behind or leader.members.doubt()
+        return outdated or self.read_snapshot(request, leader.decisions.durable, now)
 
     def _balancers(self) -> BalancersAre:
         leads = isinstance(self.machine, Balancer) and not self.may_be_deposed()

@@ -25,6 +25,7 @@ from dws.protocol.messages import (
     Locate,
     Located,
     ReadData,
+    Record,
 )
 from dws.protocol.names import format_version
 from dws.protocol.page_reading import PageReading, WrongBytes
@@ -63,17 +64,20 @@ class LocatePages(Operation):
     """Asks the balancer which servers store some pages. Retries if it expects an offline replica to return.
 
     Cached locations are tried first if they are fresh enough. Subclasses override `located` to read the data.
-    `versions`, if given, names the current or kept version to find for each page.
+    `versions`, if given, names the current or kept version to find for each page. With `records`, their
+    versions are found instead, even after a removal, for as long as a server stores them.
     """
 
     def __init__(
-        self, directory: Directory, deadline: float, names: list[str], versions: Sequence[int] = ()
-    ) -> None:
+        self, directory: Directory, deadline: float, names: list[str], versions: Sequence[int] = (),
+        records: Sequence[Record] = (),
+    ) -> None:  # fmt: skip
         super().__init__(directory, deadline)
         self._names = names
-        self._versions = list(versions)
+        self._records = records
+        self._versions = [it.version for it in records] if records else list(versions)
         # The cache holds only current versions.
-        self._locations = None if versions else directory.locations
+        self._locations = None if self._versions else directory.locations
         self._round = 0
         """Counts the page lookups, so that replies to reads based on an earlier lookup can be ignored."""
         self._last_error = ""
@@ -92,8 +96,9 @@ class LocatePages(Operation):
             self._lookup = self._locations.begin(now)
         avoid = self.directory.avoid(now)
         request = Locate(
-            self._names, self.directory.table, avoid, self.directory.place, versions=self._versions
-        )
+            self._names, self.directory.table, avoid, self.directory.place, versions=self._versions,
+            with_removed=bool(self._records),
+        )  # fmt: skip
         return [self.to_balancer(request, ("located", self._round), names=len(self._names))]
 
     def _cached_locations(self, now: float) -> list[PageLocation] | None:
@@ -139,6 +144,11 @@ class LocatePages(Operation):
         return self.located(self._pages(message.pages), now)
 
     def _pages(self, found: Any) -> list[Page]:
+        if self._records:
+            return [
+                Page(it.name, it.version, it.size, it.digest, it.list_digest, each[HOLDERS])
+                for it, each in zip(self._records, found, strict=True)
+            ]
         return [Page(name, *each) for name, each in zip(self._names, found, strict=True)]
 
     def _is_valid_reply(self, message: Any) -> bool:
@@ -199,8 +209,10 @@ class ReadPages(LocatePages):
     The names must be distinct. On a slow link, pages are read in pieces. The timeout restarts on progress.
     """
 
-    def __init__(self, directory: Directory, deadline: float, names: list[str]) -> None:
-        super().__init__(directory, deadline, names)
+    def __init__(
+        self, directory: Directory, deadline: float, names: list[str], records: Sequence[Record] = ()
+    ) -> None:
+        super().__init__(directory, deadline, names, (), records)
         self._patience_s = 0.0
         self.received_bytes = 0
         """Bytes received in this read attempt. A retry counts as progress only if it exceeds earlier ones."""

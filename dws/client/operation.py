@@ -14,8 +14,19 @@ from msgspec import Struct
 from dws.client.locations import Locations
 from dws.client.replica_weights import ReplicaWeights
 from dws.errors import DwsError, TimedOut, Unreachable
-from dws.protocol.limits import DIRECT_MAX_BYTES
-from dws.protocol.messages import Because, Error, List, Listing, Located, ServerRef, Stat, Stated, Why
+from dws.protocol.limits import DIRECT_MAX_BYTES, LIST_MAX_ENTRIES
+from dws.protocol.messages import (
+    Because,
+    Error,
+    List,
+    Listing,
+    Located,
+    ReadSnapshot,
+    ServerRef,
+    Stat,
+    Stated,
+    Why,
+)
 from dws.protocol.places import nearness
 from patterns.line import Line
 
@@ -301,10 +312,12 @@ class SimpleRequest(Operation):
 
 
 def _names_in(request: Any) -> int:
-    """Return how many pages a Stat or List request can cover, to scale its timeout. 0 for other requests."""
+    """Return how many pages a request can cover, to scale its timeout."""
     match request:
         case Stat(names):
             return len(names)
         case List(limit=limit):
             return int(limit)
+        case ReadSnapshot():
+            return LIST_MAX_ENTRIES
     return 0

@@ -7,7 +7,7 @@ from typing import Any
 
 from dws.client.download import LocatePages, Page, Replaced, report_corruption
 from dws.client.operation import Directory, Send
-from dws.protocol.messages import DigestList, ReadData
+from dws.protocol.messages import DigestList, ReadData, Record
 from dws.protocol.page_reading import PageReading, WrongBytes
 from patterns.line import LATE_S, Share
 from patterns.pieces import Chunk
@@ -29,6 +29,7 @@ class StreamPage(LocatePages):
         digests: The concatenated digests of the page's chunks, if they are known.
         ready_max: Stop requesting data while this many chunks are in `ready`.
         version: Read this current or kept version, and fail with NotFound if it is gone.
+        record: Like `version`, but also for a removed version that a server still stores.
     """
 
     def __init__(
@@ -44,8 +45,11 @@ class StreamPage(LocatePages):
         digests: bytes = b"",
         ready_max: float = inf,
         version: int = 0,
+        record: Record | None = None,
     ) -> None:
-        super().__init__(directory, now + patience_s, [name], [version] if version else ())
+        super().__init__(
+            directory, now + patience_s, [name], [version] if version else (), [record] if record else ()
+        )
         self.page = page
         self.digests = digests
         self.ready: deque[Chunk] = deque()

@@ -13,6 +13,7 @@ from dws.balancer.balancer import Balancer
 from dws.balancer.catalog_feed import POLL_S, Backlog, CatalogFeed, Point
 from dws.balancer.request_router import RequestRouter
 from dws.errors import BadRequest
+from dws.nodes.catalog.backup_snapshots import BackupSnapshots
 from dws.nodes.catalog_snapshots import OLD_LEADER_RETRY_S, CatalogSnapshots
 from dws.nodes.directives import Directives
 from dws.protocol import messages
@@ -55,6 +56,8 @@ class CatalogSharing:
             self.committed([])
         self._snapshots = CatalogSnapshots(store)
         router.feed, router.read_catalog = self.feed, self._snapshots.answer
+        self._backup_snapshots = BackupSnapshots(store)
+        router.read_snapshot = self._backup_snapshots.answer
         # The disk may hang, so another thread records the time, once at a time.
         self._thread = ThreadPoolExecutor(1, "dws-freshness")
         self._recording: Future[None] | None = None
@@ -84,6 +87,7 @@ class CatalogSharing:
             self.feed.reached(self._name, stored, now)
         if is_due:
             self._check(now)
+            self._backup_snapshots.expire(now)
         if self._goal is not None and stored >= self._goal[0]:
             self._record(self._goal[1])
             self._goal = None
@@ -107,6 +111,7 @@ class CatalogSharing:
 
     def close(self) -> None:
         self._snapshots.close()
+        self._backup_snapshots.close()
         self._thread.shutdown()
 
     def _leader(self) -> Balancer | None:

@@ -351,6 +351,8 @@ class Locate(_Message, tag="locate"):
     with_records: bool = False
     # If not empty, the version to find for each name. The current one is returned if that version is gone.
     versions: Annotated[list[Version], Meta(max_length=LOCATE_MAX_NAMES)] = []
+    # Also find `versions` that the catalog has removed, but servers still store. Their size and digest are 0.
+    with_removed: bool = False
 
 
 class Located(_Message, tag="located"):
@@ -1078,6 +1080,40 @@ class Rebalancing(_Message, tag="rebalancing"):
     """The balancer's reply to a request to start or stop evening out stored data, with the progress."""
 
     status: RebalanceStatus
+
+
+class ClaimVersions(_Message, tag="claim-versions"):
+    """A request to keep versions on the web servers after their removal. It expires unless it is repeated."""
+
+    claim: Id
+    is_renewal: bool = False
+    newest_version: U64 | None = None  # later versions are not needed; 0 releases the claim
+    read_before: Annotated[str, Meta(max_length=NAME_MAX_BYTES)] = ""  # nor are files with earlier names
+
+
+class ReadSnapshot(_Message, tag="read-snapshot"):
+    """A request for a part of the catalog's entries at one decision. Part 0 of a new id takes a snapshot."""
+
+    snapshot: Id
+    part: Count = 0
+    with_versions: bool = False  # include all older versions that S3 lists, and not only those with a lock
+
+
+class SnapshotEntry(_Message):
+    """One version of a page in a snapshot."""
+
+    record: Record
+    lock: ObjectLock | None = None
+    is_current: bool = True
+    is_null: bool = True  # as in Revision
+
+
+class SnapshotPart(_Message, tag="snapshot-part"):
+    """A part of a snapshot, sorted by name and then oldest first. `parts` is 0 until it is ready."""
+
+    decision: Count
+    parts: Count
+    entries: Annotated[list[SnapshotEntry], Meta(max_length=LIST_MAX_ENTRIES)]
 
 
 class Erase(_Message, tag="erase"):
@@ -1935,12 +1971,12 @@ class FrontEndBeat(_Message, tag="front-end-beat"):
 ClientRequest = (
     Locate | Reserve | Await | Abort | Remove | List | Stat | Why | Status | NodeStats | Ping
     | Drain | Resume | Forget | Pause | Rebalance | Apps | Relay | Hold | Usage | Revise | Versions | Erase
-    | ForgetFrontEnd
+    | ForgetFrontEnd | ClaimVersions | ReadSnapshot
 )  # fmt: skip
 BalancerReply = (
     Located | Reserved | Outcome | Listing | Stated | Because | ClusterStatus | NodeStatsAre | Maintained
     | Pong | Error | Rebalancing | AppsAre | Held | UsageIs | VersionList | Erasing | BalancersAre
-    | HostsBehind
+    | HostsBehind | SnapshotPart
 )  # fmt: skip
 ServerRequest = Hello | Stored | CopyFailed | ReadCatalog | AppHello | Relayed | Follow
 ServerReply = Welcome | Applied | Pong | Error | CatalogData | AppWelcome | RelayReply | Followed

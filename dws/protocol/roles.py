@@ -15,6 +15,7 @@ from dws.protocol.messages import (
     Await,
     Beat,
     Changes,
+    ClaimVersions,
     Commit,
     Copy,
     CopyFailed,
@@ -39,6 +40,7 @@ from dws.protocol.messages import (
     Reach,
     Read,
     ReadCatalog,
+    ReadSnapshot,
     Rebalance,
     Relay,
     Relayed,
@@ -75,7 +77,8 @@ ROLES: Final = (*CLIENT_ROLES, NODE)
 TAKES: Final[dict[type[Any], str]] = {
     # to the balancer
     Locate: READ, Apps: READ, List: READ, Stat: READ, Why: READ, Status: READ, Usage: READ,
-    Versions: READ,
+    Versions: READ, ReadSnapshot: READ,
+    ClaimVersions: READ,  # a claim yields to uploads that need its space
     Relay: READ,  # the leader checks the wrapped request separately
     Reserve: WRITE, Await: WRITE, Abort: WRITE, Remove: WRITE, Revise: WRITE,
     Drain: ADMIN, Pause: ADMIN, Resume: ADMIN, Forget: ADMIN, Rebalance: ADMIN, Erase: ADMIN,

@@ -100,7 +100,6 @@ from dws.sdk.transfers import (
     put_deadline,
     put_in_parts,
     set_extra,
-    write_all,
 )
 from dws.sdk.transport.dispatcher import Dispatcher
 from dws.tenancy import records
@@ -256,10 +255,9 @@ class ClientCalls(ClientState):
         target = checked_target(target, can_await=self._runner.can_await)
         if isinstance(target, Path):
             return await self._download_file(name, target, on_progress, version)
-        with closing(ChunkReader(self._runner, self.timeout_s, name, None, on_progress, version)) as reader:
-            while chunk := await reader.next():
-                await write_all(self._runner, target, chunk)
-        return reader.page
+        return await ChunkReader(self._runner, self.timeout_s, name, None, on_progress, version).write_to(
+            target
+        )
 
     async def _download_file(self, name: str, path: Path, on_progress: OnProgress, version: int) -> Page:
         if path.exists() and not path.is_file():

@@ -9,7 +9,7 @@ import os
 import time
 from collections import deque
 from collections.abc import AsyncIterable, Awaitable, Callable, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from functools import partial
 from inspect import iscoroutinefunction
 from pathlib import Path
@@ -27,7 +27,7 @@ from dws.client.upload import BatchResult, PutBatch
 from dws.errors import DwsError, OverBound
 from dws.protocol.extras import pack_extra
 from dws.protocol.limits import BATCH_MAX_BYTES, CHUNK_BYTES, DEADLINE_MAX_S, SLOW_BYTES_S
-from dws.protocol.messages import Span
+from dws.protocol.messages import Record, Span
 from dws.sdk.inputs.sources import (
     BufferedSource,
     BytesSource,
@@ -61,7 +61,7 @@ class ChunkReader:
     def __init__(
         self, runner: Dispatcher, timeout_s: float, name: str, page: Page | None = None,
         on_progress: OnProgress = None, version: int = 0, *, select: SelectRange | None = None,
-        digests: bytes = b"",
+        digests: bytes = b"", record: Record | None = None,
     ) -> None:  # fmt: skip
         self._runner = runner
         self._on_progress = on_progress
@@ -70,7 +70,7 @@ class ChunkReader:
         now = time.monotonic()
         self._stream = StreamPage(
             runner.directory, now, timeout_s, name, page, select=select, digests=digests,
-            ready_max=_READY_MAX, version=version,
+            ready_max=_READY_MAX, version=version, record=record,
         )  # fmt: skip
         runner.begin(self._stream)
 
@@ -115,6 +115,13 @@ class ChunkReader:
                     stream.sources.clear()
                     runner.raise_if_failed(stream)
                     return b""
+
+    async def write_to(self, target: BinaryIO) -> Page:
+        """Write the rest of the page to a stream, and close this reader."""
+        with closing(self):
+            while chunk := await self.next():
+                await write_all(self._runner, target, chunk)
+        return self.page
 
     def close(self) -> None:
         self._runner.forget(self._stream)

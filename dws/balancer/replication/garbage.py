@@ -8,7 +8,7 @@ A stray is kept while its upload may still commit, while it is younger than the 
 was written after this copy of the catalog was made, by a later run of the balancer. After --rebuild, a server
 that the rebuild did not read also keeps its strays from before, because one may be the only trace of a page.
 That does not apply to deploy locks and multipart parts, nor, in a bucket without history, to a page of which
-the catalog has a newer version.
+the catalog has a newer version. A running backup keeps strays too; see version_claims.py.
 """
 
 from collections.abc import Callable
@@ -23,6 +23,7 @@ from dws.balancer.members.server import Server
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.footprint import Footprint
 from dws.balancer.metadata.inventory import StoredVersion, Stray
+from dws.balancer.replication.version_claims import VersionClaims
 from dws.protocol.config import Config
 from dws.protocol.limits import BATCH_MAX_PAGES, REBUILD_EPOCH_STEP
 from dws.protocol.messages import Dropped
@@ -56,6 +57,7 @@ class GarbageCollector:
         is_open: Callable[[int], bool],
         has_failed: Callable[[int], bool],
         checks: CatalogChecks,
+        claims: VersionClaims,
     ) -> None:
         self._catalog = catalog
         self._dispatcher = dispatcher
@@ -65,6 +67,7 @@ class GarbageCollector:
         self._is_open = is_open
         self._has_failed = has_failed
         self._checks = checks
+        self._claims = claims
         self._serial = 0
         self._dropping: dict[int, dict[int, list[StoredVersion]]] = {}  # by server and serial
         self._passes: dict[int, _Pass] = {}  # by server
@@ -81,7 +84,7 @@ class GarbageCollector:
         catalog, found_by = self._catalog, now - self._config.garbage_s
         remaining = catalog.inventories[number].strays.scan(this.position)
         strays = list(islice(catalog.paced(remaining), _SWEEP_MAX))
-        old = [stray for stray in strays if stray.found_at <= found_by]
+        old = self._claims.unclaimed(server, [it for it in strays if it.found_at <= found_by], now)
         catalog.read_ahead(Footprint([stray.copy for stray in old]))
         due: list[StoredVersion] = []
         unexamined = iter(old)

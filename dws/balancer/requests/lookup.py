@@ -131,6 +131,8 @@ class Lookup:
             # Sample the last page that exists. Gateways also look up rule files, which most folders lack.
             last = max(index for index, each in enumerate(found) if each)
             self.choices.note(request.names[last], found[last], holders, avoid, self._loads, now, penalties)
+        if request.with_removed:
+            self._find_removed(request, found, later)
         self._counters["lookups"] += 1
         self._counters["names looked up"] += len(found)
         if (config := self._catalog.tenants.checksum) != self._config_checksum:
@@ -156,7 +158,22 @@ class Lookup:
         for index, (name, version) in enumerate(zip(request.names, request.versions, strict=False)):
             if key := catalog.key_of(name, version):
                 entries[index] = name, catalog.entry(key)
+            elif request.with_removed:
+                entries[index] = name, None
         return entries
+
+    def _find_removed(self, request: Locate, found: list[object], later: list[Later]) -> None:
+        """Add the requested versions that only remain as garbage."""
+        inventories = self._catalog.inventories
+        for index, copy_id in enumerate(zip(request.names, request.versions, strict=False)):
+            if found[index] is not None:
+                continue
+            holders = tuple(it for it in self._members.by_number if copy_id in inventories[it].strays)
+            if holders or self._members.still_to_sync():
+                live = sorted(self.find_live(holders), key=request.avoid.__contains__)
+                found[index] = copy_id[1], 0, bytes(32), b"", live
+                if not live:
+                    later.append(self._later(index, holders))
 
     def set_private(self, prefixes: Iterable[str]) -> None:
         """Replace the prefixes that no gateway may serve without a credential."""

@@ -32,6 +32,7 @@ from dws.stores.catalog.catalog_file import MAP_BYTES, CatalogFile, preload
 from dws.stores.catalog.catalog_rebuild import clear_rebuilding
 from dws.stores.catalog.header import Header, RandomBytes, new_nonce, outcome_in, start_key
 from dws.stores.catalog.journal import Journal
+from dws.stores.catalog.lmdb_rows import LmdbRows
 from dws.stores.catalog.migration import migrate
 from dws.stores.catalog.replay import JOURNAL_NAME, DecisionGroup, catch_up, journaled_groups, replayed
 from dws.stores.catalog.snapshot import write_snapshot
@@ -166,10 +167,16 @@ class LmdbCatalogStore:
         This may be slow, and any thread may call it. Raises DamagedCatalog, or TimedOut once `is_wanted`
         returns False.
         """
+        with self.snapshot() as rows:
+            write_snapshot(rows, target, is_wanted)
+
+    @contextmanager
+    def snapshot(self) -> Iterator[LmdbRows]:
+        """Open the rows at the last durable decision, for one full scan. Any thread may call this."""
         self._flush_journal()
         preload(self.file.environment)
         with self.file.rows() as rows:
-            write_snapshot(rows, target, is_wanted)
+            yield rows
 
     @property
     def archived(self) -> ArchivePosition | None:

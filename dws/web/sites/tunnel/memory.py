@@ -4,7 +4,19 @@ import asyncio
 from typing import Final
 
 from dws.protocol.limits import CHUNK_BYTES, FETCH_MAX_BYTES, KIB, MIB
-from dws.protocol.messages import Digests, Fetch, List, Locate, Read, Relay, Stat, Status, Usage, Versions
+from dws.protocol.messages import (
+    Digests,
+    Fetch,
+    List,
+    Locate,
+    Read,
+    ReadSnapshot,
+    Relay,
+    Stat,
+    Status,
+    Usage,
+    Versions,
+)
 from dws.web.server.budget import Claim, SharedBudget
 
 #: All tunnels together count as one bucket, so they cannot take the reserve of the real ones.
@@ -23,7 +35,9 @@ def expected_reply_bytes(request: object) -> int:
         return min(request.length, CHUNK_BYTES)
     if isinstance(request, Fetch):
         return min(len(request.pages) * CHUNK_BYTES, FETCH_MAX_BYTES)
-    is_listing = isinstance(request, Digests | List | Locate | Relay | Stat | Status | Usage | Versions)
+    is_listing = isinstance(
+        request, Digests | List | Locate | ReadSnapshot | Relay | Stat | Status | Usage | Versions
+    )
     return _LISTING_BYTES if is_listing else 0
 
 
