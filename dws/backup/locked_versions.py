@@ -30,23 +30,31 @@ def listed_versions(
         yield from reply.versions
 
 
-def versions_to_save(client: Client, bucket: str) -> Iterator[tuple[PageVersion, bool]]:
-    """Yield each page's locked older versions, oldest first, and then its current one, which is marked True.
+def lock_time(client: Client) -> float:
+    """Return the earlier of the two clocks, so that no version is lost while its lock is still in force."""
+    return min(time.time(), client.version_listing("/", limit=1).now)
+
+
+def versions_to_save(
+    client: Client, bucket: str, *, with_versions: bool = False
+) -> Iterator[tuple[PageVersion, bool]]:
+    """Yield each page's older versions, oldest first, and then its current one, which is marked True.
+
+    Without `with_versions`, only the locked older versions are included.
     """
-    # If one of the two clocks is ahead, the backup must not lose a version whose lock is still in force.
-    now = min(time.time(), client.version_listing(f"/{bucket}/", limit=1).now)
+    now = lock_time(client)
 
-    def is_locked(page: PageVersion) -> bool:
-        return page.revision.lock is not None and page.revision.lock.protects(now)
+    def is_saved(older: PageVersion) -> bool:
+        return with_versions or (older.revision.lock is not None and older.revision.lock.protects(now))
 
-    wanted = (it for it in listed_versions(client, f"/{bucket}/") if it.revision.is_current or is_locked(it))
+    wanted = (it for it in listed_versions(client, f"/{bucket}/") if it.revision.is_current or is_saved(it))
     for _, listed in groupby(wanted, lambda page: page.name):
         # The versions of a page that changes between two requests may be listed twice.
         unique = Sorter(list[PageVersion], lambda page: page.version, listed).distinct()
         by_age = iter(Sorter(list[PageVersion], _age_order, unique))
         newest = next(by_age)
         for page in by_age:
-            if is_locked(newest):
+            if is_saved(newest):
                 yield newest, False
             newest = page
         yield newest, newest.revision.is_current

@@ -27,3 +27,9 @@ def running(keyed_nodes, monkeypatch):
 def dws(running, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     return Shell(running)
+
+
+@pytest.fixture
+def without_snapshots(monkeypatch):
+    """Make backups treat the cluster as one of a release before 0.7.0."""
+    monkeypatch.setattr("dws.backup.source.listing.is_at_least", lambda *_: False)

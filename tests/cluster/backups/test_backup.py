@@ -165,5 +165,5 @@ def test_backup_saves_consistent_pages_during_concurrent_writes(running: NodeClu
             data = archive.check(entry.digest).read_bytes()
             assert len(data) == entry.size == data.count(data[:1])
             numbers[entry.name] = data[0]
-        if archive.end(backup).one_moment:
-            assert len({numbers[f"/{name}"] for name in range(5)}) == 1, "a put is there whole"
+        assert archive.end(backup).one_moment
+        assert len({numbers[f"/{name}"] for name in range(5)}) == 1, "a put is there whole"

@@ -50,6 +50,7 @@ def deploy(client: Client, data: bytes, **settings: Any) -> None:
         pytest.param("after the state is listed", {}, marks=pytest.mark.release),
     ],
 )
+@pytest.mark.usefixtures("without_snapshots")
 def test_a_backup_during_deploys_restores_a_complete_site(
     dws: Shell, client: Client, monkeypatch: pytest.MonkeyPatch, settings: dict[str, int], moment: str
 ) -> None:
@@ -78,7 +79,7 @@ def test_a_backup_during_deploys_restores_a_complete_site(
     assert [name for name in names if name.startswith("/blog/")][-1] == STATE
     remove_all(client)
     dws("restore saved")
-    assert int(shown(client, "/blog")["a"]) >= 8
+    assert shown(client, "/blog")["a"] in (b"0", b"2")
     for release in releases.read_state(client.get(STATE)).kept:
         dws(f"release /blog {release.number}")
         assert shown(client, "/blog") == {"a": b"%d" % (release.number - 1)}

@@ -9,8 +9,8 @@ import pytest
 from click.testing import Result
 from msgspec.structs import replace
 
-from dws.backup import create
 from dws.backup.archive import Archive
+from dws.backup.source.saver import Saver
 from dws.doctor.rules.tenancy import LIFTED_QUOTA_BYTES
 from dws.errors import Full, TimedOut
 from dws.protocol.extras import TAGS
@@ -281,10 +281,11 @@ def test_an_interrupted_restore_stays_private_and_can_be_finished(
         client.put({"/shop/c": b"c"})
 
 
+@pytest.mark.usefixtures("without_snapshots")
 def test_backup_includes_buckets_added_or_removed_while_it_runs(
     running: NodeCluster, client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    save = create._Saver._save_pages
+    save = Saver._save
 
     def save_and_change(*arguments: Any) -> Iterator[Any]:
         yield from save(*arguments)
@@ -293,8 +294,7 @@ def test_backup_includes_buckets_added_or_removed_while_it_runs(
             client.remove_bucket("shop")
             client.set_bucket("blog", public=False)
 
-    monkeypatch.setattr(create, "_ROUNDS_MAX", 1)
-    monkeypatch.setattr(create._Saver, "_save_pages", save_and_change)
+    monkeypatch.setattr(Saver, "_save", save_and_change)
     back_up(running, tmp_path)
     wipe(client)
     assert dws_json(running, "restore", tmp_path)[0] == 0

@@ -10,6 +10,7 @@ from dws import Client
 from dws.auth.keys import ClusterKeys
 from dws.backup.encrypted.keys import RecoveryKey
 from dws.backup.key_record import install_key, load_write_key
+from dws.backup.source import reading
 from dws.backup.targets import open_reader
 from dws.errors import Unavailable
 from dws.protocol.names import BACKUP_KEY_PAGE, BACKUP_PREFIX
@@ -130,19 +131,18 @@ def test_nothing_is_pruned_after_a_mass_deletion(dws, client):
 
 def test_a_page_that_is_replaced_during_its_download_is_saved_in_its_new_version(dws, client, monkeypatch):
     client.put({"/large": bytes(300_000)})
-    download = Client.download
+    download = reading.download
 
-    def fail_once(self, name, target, **options):
-        if name == "/large" and client.get(name) != b"new":
+    def fail_once(source, record, on_progress, target):
+        if record.name == "/large" and client.get("/large") != b"new":
             target.write(bytes(1000))
-            client.put({name: b"new"})
+            client.put({"/large": b"new"})
             raise Unavailable("replaced")
-        return download(self, name, target, **options)
+        return download(source, record, on_progress, target)
 
-    monkeypatch.setattr(Client, "download", fail_once)
-    monkeypatch.setattr("dws.backup.create._ROUNDS_MAX", 1)
+    monkeypatch.setattr(reading, "download", fail_once)
     key = dws("backup-key").stdout
-    dws("backup saved --encrypt")
+    assert "different moments" in dws("backup saved --encrypt", 5).stderr
     wipe(client)
     dws("restore saved", DWS_BACKUP_KEY=key)
     assert client.get("/large") == b"new"

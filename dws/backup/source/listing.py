@@ -1,0 +1,179 @@
+"""The versions that a backup saves. They come from a snapshot, unless the cluster cannot provide one."""
+
+import os
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
+from heapq import merge
+from itertools import chain
+from typing import Final
+
+from msgspec.structs import replace
+
+from dws.backup.base.manifest import CONTENT_KINDS
+from dws.backup.base.reporter import Reporter
+from dws.backup.locked_versions import lock_time, locked_buckets, versions_to_save
+from dws.backup.source.claim import Claim
+from dws.errors import BadRequest, Full, Stale, TimedOut
+from dws.primitives.versions import is_at_least
+from dws.protocol.messages import ClusterStatus, ReadSnapshot, Record, SnapshotEntry, SnapshotPart
+from dws.protocol.names import TENANCY_PREFIXES
+from dws.protocol.namespace import kind_of
+from dws.runtime.spill import SpilledList
+from dws.sdk.calls import ClientCalls
+from dws.sdk.client import Client
+from dws.tenancy.config import ClusterConfig
+from dws.tenancy.history import folder_of
+from dws.tenancy.records import BUCKETS
+
+#: How often a new snapshot is requested because the leader changed during the download of the last one.
+_RESTARTS_MAX: Final = 3
+_CREATION_TIMEOUT_S: Final = 4 * 3_600.0
+_POLL_MIN_S: Final = 0.005
+_POLL_MAX_S: Final = 1.0
+
+
+class LiveListing:
+    """Lists the pages while they are saved. That is one moment only if nothing changes meanwhile.
+
+    Attributes:
+        locked: The buckets with Object Lock.
+        versioned: The buckets with S3 versioning.
+        is_too_old: True if the cluster's release has no snapshots.
+    """
+
+    def __init__(
+        self, client: Client, before: ClusterStatus, *, with_versions: bool, is_too_old: bool
+    ) -> None:
+        self._client = client
+        self._before = before
+        self._with_versions = with_versions
+        self.is_too_old = is_too_old
+        self.locked = locked_buckets(client)
+        self.versioned = _versioned(ClusterConfig(client.list(BUCKETS)))
+
+    def content(self) -> Iterator[SnapshotEntry]:
+        """Yield the versions of all pages but the configuration and the logs, by name and oldest first."""
+        buckets = self.locked | self.versioned
+        records = self._client.list("/", kinds=CONTENT_KINDS)
+        current = (SnapshotEntry(it) for it in records if folder_of(it.name) not in buckets)
+        versions = chain.from_iterable(map(self._versions, sorted(buckets, key=lambda it: f"{it}/")))
+        return merge(current, versions, key=lambda it: it.record.name)
+
+    def _versions(self, bucket: str) -> Iterator[SnapshotEntry]:
+        for page, is_current in versions_to_save(self._client, bucket, with_versions=self._with_versions):
+            if page.record and kind_of(page.name) in CONTENT_KINDS:
+                yield SnapshotEntry(page.record, page.revision.lock, is_current, page.revision.is_null)
+
+    def internal(self, prefix: str) -> Iterator[Record]:
+        """Yield the records below one of TENANCY_PREFIXES."""
+        return self._client.list(prefix)
+
+    def release_before(self, name: str) -> None:
+        """Note that the files with earlier names have been saved."""
+
+    def is_one_moment(self, after: ClusterStatus) -> bool:
+        return (self._before.epoch, self._before.decision) == (after.epoch, after.decision)
+
+
+class Snapshot:
+    """The catalog at one decision, with the interface of LiveListing.
+
+    It is downloaded completely before any content, so that a later failover does not affect it.
+    """
+
+    is_too_old = False
+
+    def __init__(self, client: Client, claim: Claim, reporter: Reporter, *, with_versions: bool) -> None:
+        self._claim = claim
+        self._with_versions = with_versions
+        self._content = SpilledList(list[SnapshotEntry])
+        self._internal = SpilledList(list[Record])
+        newest_version = 0
+        for entries in _parts(client, ReadSnapshot(os.urandom(16), 0, with_versions), reporter):
+            newest_version = max([newest_version, *(it.record.version for it in entries)])
+            for entry in entries:
+                if kind_of(entry.record.name) in CONTENT_KINDS:
+                    self._content.append(entry)
+                elif entry.record.name.startswith(TENANCY_PREFIXES):
+                    self._internal.append(entry.record)
+        claim.request = replace(claim.request, newest_version=newest_version)
+        config = ClusterConfig(self.internal(BUCKETS))
+        self.locked = {name for name, bucket in config.buckets.items() if bucket.object_lock is not None}
+        self.versioned = _versioned(config)
+        self._now = lock_time(client) if self.locked else 0.0
+
+    def content(self) -> Iterator[SnapshotEntry]:
+        return (entry for entry in self._content if entry.is_current or self._is_wanted(entry))
+
+    def _is_wanted(self, older: SnapshotEntry) -> bool:
+        bucket = folder_of(older.record.name)
+        if self._with_versions and bucket in self.versioned:
+            return True
+        return bucket in self.locked and older.lock is not None and older.lock.protects(self._now)
+
+    def internal(self, prefix: str) -> Iterator[Record]:
+        return (record for record in self._internal if record.name.startswith(prefix))
+
+    def release_before(self, name: str) -> None:
+        self._claim.request = replace(self._claim.request, read_before=name)
+
+    def is_one_moment(self, after: ClusterStatus) -> bool:
+        return True
+
+
+Listing = LiveListing | Snapshot
+
+
+@contextmanager
+def open_listing(
+    client: Client, status: ClusterStatus, reporter: Reporter, *, with_versions: bool
+) -> Iterator[Listing]:
+    """Return the cluster's versions. Those of a snapshot stay readable until the block ends."""
+    is_too_old, snapshot = not is_at_least(status.dws_version, (0, 7)), None
+    with ExitStack() as stack:
+        try:
+            if not is_too_old:
+                # The claim comes first, so that it covers every version that is removed after the snapshot.
+                claim = stack.enter_context(closing(Claim(client)))
+                snapshot = _take_snapshot(client, claim, reporter, with_versions)
+        except BadRequest:
+            is_too_old = True  # an older gateway or standby passes the requests on
+        except Full as error:
+            reporter.warn(f"{error}; the backup continues without a snapshot")
+        if snapshot is None:
+            stack.close()
+        yield snapshot or LiveListing(client, status, with_versions=with_versions, is_too_old=is_too_old)
+
+
+def _take_snapshot(client: Client, claim: Claim, reporter: Reporter, with_versions: bool) -> Snapshot:
+    for _ in range(_RESTARTS_MAX):
+        with suppress(Stale):
+            return Snapshot(client, claim, reporter, with_versions=with_versions)
+    return Snapshot(client, claim, reporter, with_versions=with_versions)
+
+
+def _parts(client: Client, request: ReadSnapshot, reporter: Reporter) -> Iterator[list[SnapshotEntry]]:
+    """Take a snapshot and yield its parts. Raises Stale after a failover."""
+    reporter.begin("take a snapshot")
+    began = time.monotonic()
+    while not (first := _ask(client, request)).parts:
+        if (waited_s := time.monotonic() - began) > _CREATION_TIMEOUT_S:
+            raise TimedOut(f"the balancer took no snapshot in {waited_s:,.0f} s; run `dws doctor`")
+        reporter.advance(0)
+        time.sleep(min(_POLL_MIN_S + waited_s / 20, _POLL_MAX_S))
+    for number in range(first.parts):
+        part = _ask(client, replace(request, part=number)) if number else first
+        if (part.decision, part.parts) != (first.decision, first.parts):
+            raise Stale("another balancer took over during the backup's snapshot; start the backup again")
+        reporter.advance(len(part.entries))
+        yield part.entries
+
+
+def _ask(client: Client, request: ReadSnapshot) -> SnapshotPart:
+    part: SnapshotPart = client._complete(ClientCalls._call, request)
+    return part
+
+
+def _versioned(config: ClusterConfig) -> set[str]:
+    return {name for name, bucket in config.buckets.items() if bucket.versioning}
