@@ -13,7 +13,7 @@ import click
 import msgspec
 
 from dws.cli.local_path import LocalPath
-from loadgen.bench.table import ALL, BULK_BASELINE, CATALOG_SPEED, GROUPS, MANY_FILES, chosen
+from loadgen.bench.table import ALL, CATALOG_SPEED, GROUPS, MANY_FILES, chosen
 from loadgen.cli_reports import OutputError, writable, write
 
 _DATA_HELP: Final = (
@@ -103,7 +103,7 @@ Exit codes:
 @click.option(
     "--baseline",
     type=LocalPath(exists=True, file_okay=False, path_type=Path),
-    help="The source tree of another dws release, for the groups `bulk` and `catalog-speed`.",
+    help="The source tree of another dws release, for the groups `bulk`, `catalog-speed` and `backup-speed`.",
 )
 @click.option(
     "--files",
@@ -150,10 +150,11 @@ def bench(
         raise click.UsageError(f"--only {error.args[0]}: unknown key or group; see `bench --help`") from None
     if files and not MANY_FILES.keys() & wanted:
         raise click.UsageError("--files needs `--only many-files`")
-    compared = (BULK_BASELINE | CATALOG_SPEED).keys() & wanted
+    compared = any(key.startswith("baseline-") or key in CATALOG_SPEED for key in wanted)
     if baseline and not (compared and (baseline / "dws" / "__main__.py").exists()):
         raise click.UsageError(
-            "--baseline needs `--only bulk` or `--only catalog-speed`, and a directory that contains dws/"
+            "--baseline needs `--only bulk`, `--only catalog-speed` or `--only backup-speed`, and a"
+            " directory that contains dws/"
         )
     for path in (json_path, html_path):
         writable(path)

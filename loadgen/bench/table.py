@@ -270,7 +270,17 @@ BACKUP_PAGES: Final = {
     "backup-next": ("backup after 1% changed: uploaded", "MB"),
     "backup-next-time": ("backup after 1% changed: time", "s"),
     "restore-folder": ("restore of one folder in 100: downloaded", "MB"),
+    "restore-all-time": ("restore of 100,000 pages: time", "s"),
+    "directory-first-time": ("first encrypted backup to a directory: time", "s"),
+    "directory-next-time": ("encrypted backup to a directory after 1% changed: time", "s"),
+    "plain-first-time": ("first plain backup: time", "s"),
+    "plain-next-time": ("plain backup after 1% changed: time", "s"),
 }
+BACKUP_BASELINE: Final = {
+    f"baseline-{key}": (f"baseline: {BACKUP_PAGES[key][0]}", "s")
+    for key in ("backup-first-time", "plain-first-time", "restore-all-time")
+}
+IMPORT_BASELINE: Final = {"baseline-import-time": (f"baseline: {IMPORT['import-time'][0]}", "s")}
 BACKUP_MIXED: Final = {
     f"{side}-mixed{suffix}": (f"{program} backup of 1 GiB of mixed files: {title}", unit)
     for suffix, title, unit in (("", "time", "s"), ("-size", "uploaded", "MB"))
@@ -368,8 +378,22 @@ ROUNDS: Final = {
 ALL: Final = {
     **ROUNDS, **KEYED, **S3_DWS, **S3_WEED, **_S3_TRANSFERS, **S3_HUGE, **HISTORY, **VERSIONS, **_BACKUPS,
     **PHOTOS, **IDLE_MEMORY, **SLOW_CROWDS, **BUSY_HOST, **BULK, **LAPTOP, **IMPORT, **THREE_HOSTS,
-    **MANY_FILES, **CATALOG_SPEED, **GROWTH,
+    **MANY_FILES, **CATALOG_SPEED, **BACKUP_BASELINE, **IMPORT_BASELINE, **GROWTH,
 }  # fmt: skip
+_BACKUP_SPEED_GOALS: Final = (
+    *(
+        Goal(f"{key}-next-time", f"{key}-first-time", 0.35, f"{title}: 1% changed vs the first", at_most=True)
+        for key, title in (
+            ("backup", "backup time to S3"),
+            ("directory", "encrypted backup time to a directory"),
+            ("plain", "plain backup time"),
+        )
+    ),
+    *(
+        Goal(key, f"baseline-{key}", 1.1, f"{ALL[key][0]} vs the baseline", at_most=True)
+        for key in (it.removeprefix("baseline-") for it in BACKUP_BASELINE | IMPORT_BASELINE)
+    ),
+)
 #: Keys of earlier releases, which --only still accepts, and the rows that replaced them.
 ALIASES: Final = {
     "http-proxy": "browser-first",
@@ -556,6 +580,7 @@ GOALS: Final = (
     Goal("s3-list-folders", "", 50, "total CPU to list 1,000 folders, in ms", at_most=True),
     Goal("backup-requests", "", 1000, "requests for a first backup of 100,000 pages", at_most=True),
     Goal("backup-next", "backup-first", 0.05, "upload after 1% changed vs the first backup", at_most=True),
+    *_BACKUP_SPEED_GOALS,
     Goal("restore-folder", "backup-first", None, "download for one folder in 100 vs the whole backup"),
     Goal("backup-mixed", "restic-mixed", 1.5, "backup of mixed files: time vs restic", at_most=True),
     Goal("restore-400k", "restic-400k", 2, "distant restore of 400 kB files: time vs restic", at_most=True),
@@ -627,6 +652,7 @@ GROUPS: Final = {
     "import": tuple(IMPORT),
     "versions": tuple(VERSIONS),
     "backup": tuple(_BACKUPS),
+    "backup-speed": _sides(*_BACKUP_SPEED_GOALS),
     "backup-time": tuple(BACKUP_MIXED),
     "restore-time": tuple(DISTANT_RESTORE),
     "s3": (*S3_DWS, *S3_WEED, *S3_LONG_TAIL, *_S3_TRANSFERS),

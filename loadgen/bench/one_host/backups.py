@@ -5,7 +5,7 @@ import random
 import secrets
 import shutil
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
@@ -15,7 +15,7 @@ from dws.protocol.limits import BATCH_MAX_PAGES, KIB, MIB
 from loadgen.bench import bucket, table
 from loadgen.bench.comparison import in_turn
 from loadgen.bench.driving import DriverFailed
-from loadgen.bench.one_host.commands import measure_command
+from loadgen.bench.one_host.commands import measure_command, time_command
 from loadgen.bench.one_host.large_files import write_random
 from loadgen.bench.one_host.servers import ACCESS_KEY, DWS, DwsHost, MinIO, s3_environment
 from loadgen.bench.peers import find, output_of
@@ -26,6 +26,7 @@ from loadgen.drill.line_process import LineProcess
 from patterns.zeromq import interrupts
 
 _TARGET: Final = f"s3://{bucket.NAME}/dws"
+_LOCAL_OPTIONS: Final = {"directory": ("--encrypt",), "plain": ()}
 _TIMEOUT_S: Final = 300.0
 _FOLDERS: Final = 100
 _EXCERPT_BYTES: Final = 4 * KIB
@@ -60,6 +61,7 @@ class _Testbed:
         self._store = store
         self.store_url = store.s3_url
         self._run = run
+        self._directory = directory
         self._environment = host.client_variables | s3_environment(store, directory)
         self._environment["RESTIC_PASSWORD"] = secrets.token_hex()
         self._environment["DWS_BACKUP_KEY"] = self.output_of(*DWS, "backup-key").strip()
@@ -86,6 +88,21 @@ class _Testbed:
     def back_up(self) -> _Cost:
         return self.measure(*DWS, "backup", _TARGET)
 
+    def time_local_backup(self, kind: str) -> float:
+        """Return the duration of a backup to a directory. `kind` is a key of `_LOCAL_OPTIONS`."""
+        command = (*DWS, "backup", str(self._directory / kind), *_LOCAL_OPTIONS[kind])
+        return time_command(self._run, command, self._environment)[0]
+
+    def time_full_restore(self, source: Path | None) -> float:
+        """Return the duration of a restore to a new host of the release in `source`, and check the pages."""
+        host = DwsHost(self._run, self._directory / "restored", source=source)
+        with host, host.client(_TIMEOUT_S) as client:
+            environment = self._environment | host.client_variables
+            elapsed_s, _ = time_command(self._run, (*DWS, "restore", _TARGET), environment)
+            if {record.name: record.digest for record in client.list("/site-")} != self._digests("/site-"):
+                raise DriverFailed("the restored pages differ from the original ones")
+        return elapsed_s
+
     def restore(self, folder: str) -> _Cost:
         """Remove a folder, measure its restore, and check the restored pages."""
         before = self._digests(folder)
@@ -103,10 +120,11 @@ class _Testbed:
 
 
 @contextmanager
-def _testbed(run: Run, directory: Path) -> Iterator[_Testbed]:
+def _testbed(run: Run, directory: Path, source: Path | None = None) -> Iterator[_Testbed]:
+    directory.mkdir(exist_ok=True)
     with (
         MinIO(run, directory / "minio") as store,
-        DwsHost(run, directory / "host") as host,
+        DwsHost(run, directory / "host", source=source) as host,
         host.client(_TIMEOUT_S) as client,
     ):
         yield _Testbed(run, directory, host, client, store)
@@ -143,21 +161,44 @@ def measure_small_pages(run: Run, directory: Path) -> None:
     count, texts = run.sizes.listed_objects, _Texts(run)
     run.say(f"backups of {count:,} small pages")
     names = sorted(f"/site-{number % _FOLDERS}/page-{number}.html" for number in range(count))
-    with _testbed(run, directory) as testbed:
-        _put_pages(testbed.client, names, texts)
-        first = testbed.back_up()
-        _put_pages(testbed.client, random.Random(1).sample(names, count // 100), texts)
-        second = testbed.back_up()
-        folder = testbed.restore("/site-50/")
-    figures = {
-        "backup-requests": first.requests,
-        "backup-first": first.uploaded_mb,
-        "backup-first-time": first.elapsed_s,
-        "backup-next": second.uploaded_mb,
-        "backup-next-time": second.elapsed_s,
-        "restore-folder": folder.downloaded_mb,
-    }
-    _note(run, figures)
+    # The releases, by the prefix of their rows.
+    sources: dict[str, Path | None] = {"": None}
+    if not run.baseline:
+        run.lacks(tuple(table.BACKUP_BASELINE), "the source tree of another dws release (--baseline)")
+    elif run.wants(*table.BACKUP_BASELINE):
+        sources["baseline-"] = run.baseline
+    with ExitStack() as stack:
+        testbeds = {}
+        for side, source in in_turn(run, list(sources.items())):
+            testbeds[side] = stack.enter_context(_testbed(run, directory / f"{side}pages", source))
+            _put_pages(testbeds[side].client, names, texts)
+        _measure_first_backups(run, testbeds)
+        for side, testbed in testbeds.items():
+            if run.wants(key := f"{side}restore-all-time"):
+                run.note(key, testbed.time_full_restore(sources[side]))
+        _put_pages(testbeds[""].client, random.Random(1).sample(names, count // 100), texts)
+        _measure_next_backups(run, testbeds[""])
+
+
+def _measure_first_backups(run: Run, testbeds: dict[str, _Testbed]) -> None:
+    for side, testbed in testbeds.items():
+        cost = testbed.back_up()
+        figures = {"requests": cost.requests, "first": cost.uploaded_mb, "first-time": cost.elapsed_s}
+        _note(run, {f"{side}backup-{row}": figure for row, figure in figures.items()})
+    for kind in _LOCAL_OPTIONS:
+        for side, testbed in testbeds.items():
+            if run.wants(key := f"{side}{kind}-first-time", f"{side}{kind}-next-time"):
+                _note(run, {key: testbed.time_local_backup(kind)})
+
+
+def _measure_next_backups(run: Run, testbed: _Testbed) -> None:
+    cost = testbed.back_up()
+    _note(run, {"backup-next": cost.uploaded_mb, "backup-next-time": cost.elapsed_s})
+    for kind in _LOCAL_OPTIONS:
+        if run.wants(key := f"{kind}-next-time"):
+            run.note(key, testbed.time_local_backup(kind))
+    if run.wants("restore-folder"):
+        run.note("restore-folder", testbed.restore("/site-50/").downloaded_mb)
 
 
 def _write_mixed_files(root: Path, total_bytes: int, texts: _Texts) -> None:
@@ -230,7 +271,7 @@ def measure_memory(run: Run, directory: Path) -> None:
 
 
 BACKUP_STAGES: Final[Stages] = (
-    (tuple(table.BACKUP_PAGES), measure_small_pages),
+    ((*table.BACKUP_PAGES, *table.BACKUP_BASELINE), measure_small_pages),
     (tuple(table.BACKUP_MIXED), measure_mixed_files),
     (tuple(table.BACKUP_MEMORY), measure_memory),
     (tuple(table.DISTANT_RESTORE), measure_distant_restore),
