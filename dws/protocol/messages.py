@@ -502,6 +502,7 @@ class Action(StrEnum):
     TAG = "tag"  # replace a version's S3 tags with `tags`
     RELIST = "relist"  # put a deleted version back into S3's list, without making it current
     DISCARD = "discard"  # forget a version, current or not, of which no web server has a copy
+    IDENTIFY = "identify"  # give `former_id` to a version that has none
 
 
 class Step(_Message):
@@ -513,12 +514,13 @@ class Step(_Message):
     condition: Condition = ANY
     lock: ObjectLock = ObjectLock()
     tags: Annotated[str, Meta(max_length=EXTRA_MAX_BYTES)] = ""
+    former_id: Annotated[str, Meta(max_length=VERSION_ID_MAX)] = ""
 
 
 class Revise(_Message, tag="revise"):
     """A request to change the versions of some pages atomically. It is decided and answered like a Remove.
 
-    Purging, discarding, releasing a legal hold and `bypass_governance` need the admin role.
+    Purging, discarding, identifying, releasing a legal hold and `bypass_governance` need the admin role.
     """
 
     batch: Id

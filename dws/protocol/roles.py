@@ -116,6 +116,8 @@ def admin_only_change(message: object) -> str | None:
             return f"purging a version of {step.name}"
         if step.action is Action.DISCARD:
             return "accepting the loss of files"
+        if step.action is Action.IDENTIFY:
+            return f"changing a version id of {step.name}"
         if step.action is Action.HOLD and not step.lock.legal_hold:
             return f"releasing the legal hold of {step.name}"
     return None

@@ -33,6 +33,7 @@ def test_workload_covers_version_actions_and_lock_errors() -> None:
     assert {step.action for call in done for step in call.steps} == set(Action) - {
         Action.CHECK,
         Action.DISCARD,
+        Action.IDENTIFY,
     }
     assert any(call.kind == READ_VERSION for call in done)
     assert any(len(call.listed) > 1 for call in done)

@@ -93,8 +93,8 @@ class PageEditor:
         """The oldest revision that the search for a listed version has skipped. The next search starts after
         it. Only delete markers and versions in `_edited` are skipped."""
 
-    def put(self, lock: ObjectLock | None) -> None:
-        """Make the write's new version current."""
+    def put(self, lock: ObjectLock | None, has_id: bool = False) -> None:
+        """Make the write's new version current. `has_id` is True if it has a former id other than `null`."""
         policy, moment = self._policy, self._moment
         if policy.is_inherited(moment.version):
             raise removed_during_upload(self._name)
@@ -104,8 +104,8 @@ class PageEditor:
         if default is not None and default.mode and not (lock and lock.mode):
             retain_until = min(float(TIME_MAX), default.retain_until(moment.latest))
             lock = replace(lock or _NO_LOCK, mode=default.mode, retain_until=retain_until)
-        # The older versions from a backup must not replace each other while versioning is suspended.
-        is_null = policy.versioning != ENABLED and lock != PENDING
+        # Restored and imported versions must not replace each other while versioning is suspended.
+        is_null = policy.versioning != ENABLED and lock != PENDING and not (has_id and policy.versioning)
         self._end_current(was_removed=False, for_null=is_null)
         self._current = replace(self._new_revision(lock=lock), is_null=is_null)
         if policy.is_tracked or self._name in self._history or any(self._edited.values()):

@@ -16,10 +16,11 @@ from dws.balancer.history.deploy_claims import unreleased_files
 from dws.balancer.history.editor import Moment, PageEditor, check_lockable
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.tables import DamagedCatalog
-from dws.balancer.metadata.version_ids import claims_taken_id
+from dws.balancer.metadata.version_ids import claims_taken_id, identified
 from dws.errors import DwsError, OverBound
 from dws.protocol.extras import with_tags, without_former_id
 from dws.protocol.messages import Action, Error, ObjectLock, PutPage, Revision, Step, encode
+from dws.protocol.version_ids import NULL_ID
 from dws.stores.interface import Decision, PageChange
 from dws.tenancy.history import NO_HISTORY, HistoryPolicy
 from dws.tenancy.records import SUSPENDED
@@ -31,8 +32,8 @@ SAFE_PAGES: Final = 200
 
 _NO_PAGES: Final[Mapping[str, PutPage]] = {}
 #: All that decides the change of a page, apart from its past: whether it is put, the id of its policy, its
-#: current revision, and the requested lock.
-_Write = tuple[bool, int, Revision | None, ObjectLock | None]
+#: current revision, the requested lock, and whether it brings a version id.
+_Write = tuple[bool, int, Revision | None, ObjectLock | None, bool]
 
 
 class HistoryPlanner:
@@ -107,24 +108,31 @@ class HistoryPlanner:
             ):
                 continue
             self._catalog.check_current(name, may_be_locked=policy.object_lock is not None)
-            if is_put and claims_taken_id(self._catalog, record := decision.puts[index]):
-                decision.puts[index] = replace(record, packed_extra=without_former_id(record.packed_extra))
+            has_id = is_put and self._admit_former_id(decision, index) not in ("", NULL_ID)
             policy = NO_HISTORY if name in unreleased else policy
             current, lock = self._catalog.revision_of(name), pages[name].lock if is_put else None
             # Only suspended versioning, and a history that has been turned off, depend on past versions.
             ignores_past = (policy.is_tracked and policy.versioning != SUSPENDED) or name not in self._history
             is_like_others = ignores_past and (current or name not in self._catalog.current)
-            write = (is_put, id(policy), current, lock) if is_like_others else None
+            write = (is_put, id(policy), current, lock, has_id) if is_like_others else None
             if write is None or (change := planned.get(write)) is None:
                 editor = self._editor(name, policy, moment)
                 if is_put:
-                    editor.put(lock)
+                    editor.put(lock, has_id)
                 else:
                     editor.remove(mark_absent=False)
                 change = editor.change(index)
                 if write is not None:
                     planned[write] = change
             decision.history.append(replace(change, page=index))
+
+    def _admit_former_id(self, decision: Decision, index: int) -> str:
+        """Return the former id of a new version. If the id is taken, remove it and return ""."""
+        record = decision.puts[index]
+        if (former_id := record.former_id) and claims_taken_id(self._catalog, record):
+            decision.puts[index] = replace(record, packed_extra=without_former_id(record.packed_extra))
+            return ""
+        return former_id
 
     def _plan_steps(self, decision: Decision, steps: Sequence[Step], moment: Moment) -> None:
         editors: dict[str, PageEditor] = {}
@@ -165,16 +173,20 @@ class HistoryPlanner:
                 editor.retain(step.version, step.lock)
             case Action.HOLD:
                 editor.hold(step.version, step.lock.legal_hold)
-            case Action.TAG:
-                self._plan_tags(decision, step.name, editor.listed_version(step.version), step.tags)
+            case Action.TAG | Action.IDENTIFY:
+                self._plan_metadata(decision, step, editor.listed_version(step.version))
             case _:
                 assert_never(step.action)
 
-    def _plan_tags(self, decision: Decision, name: str, version: int, tags: str) -> None:
+    def _plan_metadata(self, decision: Decision, step: Step, version: int) -> None:
+        name = step.name
         key = self._catalog.key_of(name, version)
         assert key is not None
         record = self._catalog.pages[key].record(name)
-        packed_extra = with_tags(record.packed_extra, tags)
+        if step.action is Action.TAG:
+            packed_extra = with_tags(record.packed_extra, step.tags)
+        else:
+            packed_extra = identified(self._catalog, record, step.former_id).packed_extra
         if key == name:
             decision.puts.append(replace(record, packed_extra=packed_extra))
         else:

@@ -7,10 +7,13 @@ can ask for a former id, so the first version that had an id decides which bytes
 from itertools import islice
 from typing import Final
 
+from msgspec.structs import replace
+
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.entries import Entry
 from dws.balancer.metadata.layout import NULLS
-from dws.protocol.extras import former_id_in
+from dws.errors import BadRequest
+from dws.protocol.extras import former_id_in, pack_extra, with_former_id
 from dws.protocol.messages import NULL_VERSION, Record
 from dws.protocol.version_ids import own_version
 
@@ -54,9 +57,23 @@ def shown_former_id(catalog: Catalog, name: str, current: Entry | None, entry: E
 
 def claims_taken_id(catalog: Catalog, record: Record) -> bool:
     """Return True if a new version asks for a former id that must stay with another version."""
-    name, former_id = record.name, record.former_id
-    if not former_id or (owner := find_by_id(catalog, name, catalog.current.get(name), former_id)) is None:
+    name = record.name
+    if (owner := find_by_id(catalog, name, catalog.current.get(name), record.former_id)) is None:
         return False
     if owner.digest != record.digest:
         return True
     return owner.revision.is_listed and not catalog.groups.is_lost(name, owner.version)
+
+
+def identified(catalog: Catalog, record: Record, former_id: str) -> Record:
+    """Return the record of a stored version with a former id. Raises BadRequest."""
+    changed = replace(record, packed_extra=pack_extra(with_former_id(record.extra, record.name, former_id)))
+    if record.former_id:
+        reason = f"it already has the id {record.former_id[:80]!r}"
+    elif not changed.former_id:
+        reason = "the id is not printable ASCII, or the version's metadata has no room for it"
+    elif claims_taken_id(catalog, changed):
+        reason = "the id is in use"
+    else:
+        return changed
+    raise BadRequest(f"cannot give the id {former_id[:80]!r} to a version of {record.name}: {reason}")

@@ -40,7 +40,7 @@ _BATCH_BYTES: Final = 2_000
 _NAME_BYTES: Final = 1_000
 
 #: The actions that must be a request's only step for their page.
-_EXCLUSIVE: Final = {Action.RESTORE: "restored", Action.TAG: "tagged"}
+_EXCLUSIVE: Final = {Action.RESTORE: "restored", Action.TAG: "tagged", Action.IDENTIFY: "given a version id"}
 
 #: (state, event) → next state. In DECIDING or DOOMED, an abort or a deadline waits for the pending write.
 TRANSITIONS: Final[dict[tuple[str, str], str]] = {

@@ -1,4 +1,4 @@
-"""Which version answers to a former id."""
+"""Which version answers to a former id, and how clusters avoid each other's ids."""
 
 import pytest
 from msgspec.structs import replace
@@ -7,10 +7,12 @@ from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.consistency import check_catalog
 from dws.balancer.metadata.version_ids import find_by_id
 from dws.protocol.extras import pack_extra, with_former_id
-from dws.protocol.messages import Action, Step, View
+from dws.protocol.messages import Action, Revise, Step, View
 from dws.protocol.names import format_version
-from dws.tenancy.records import ENABLED
-from tests.balancer.desk import page, record
+from dws.protocol.roles import admin_only_change
+from dws.sim.environment.disks import CatalogDisk
+from dws.tenancy.records import ENABLED, SUSPENDED
+from tests.balancer.desk import Desk, page, record
 from tests.balancer.history.bucket_desk import HOUR_S, BucketDesk
 
 A = "/b/a"
@@ -87,3 +89,29 @@ def test_lookup_does_not_scan_the_history(bucket, monkeypatch):
 @pytest.mark.parametrize("pairs, former_id", [({}, "a\r\nb"), ({}, "x" * 1025), ({"a": "x" * 4080}, "old")])
 def test_unusable_id_is_left_out_of_the_metadata(pairs, former_id):
     assert with_former_id(pairs, A, former_id) == pairs
+
+
+def test_admin_gives_a_stored_version_one_unused_id(bucket):
+    kept, current = bucket.put(A), bucket.put(A)
+    wanted = [(kept, "a"), (kept, "b"), (current, "a"), (current, ""), (current, "b")]
+    steps = [Step(Action.IDENTIFY, A, version, former_id=it) for version, it in wanted]
+    assert [bucket.code_of(it) for it in steps] == ["visible", *["bad-request"] * 3, "visible"]
+    assert admin_only_change(Revise(bytes(16), 1, steps, 1.0, 0))
+    bucket.restart()
+    assert [found(bucket, it) for it in ("a", format_version(kept), "b")] == [[kept], [kept], [current]]
+
+
+@pytest.mark.parametrize("former_id, is_kept", [("old", True), ("null", False)])
+def test_suspended_versioning_replaces_only_the_former_null_version(former_id, is_kept):
+    bucket = BucketDesk(versioning=SUSPENDED)
+    first = put(bucket, b"first", former_id)
+    bucket.put(A)
+    assert (first in bucket.versions(View.LISTED)) == is_kept
+
+
+def test_clusters_in_the_same_epoch_issue_distant_versions(monkeypatch):
+    versions, open_disk = [], CatalogDisk.open
+    for nonce in (1 << 62, (1 << 63) - 1):
+        monkeypatch.setattr(CatalogDisk, "open", lambda it, nonce=nonce: replace(open_disk(it), nonce=nonce))
+        versions.append(Desk().balancer.batches.newest_version)
+    assert [format_version(it) for it in versions] == [f"1.{2**34}", f"1.{2**35 - 1}"]
