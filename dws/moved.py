@@ -141,6 +141,7 @@ _TABLES = (
 
 #: Modules that were renamed, merged or split. Several new modules are separated by spaces.
 _RENAMED = {
+    "dws.backup.importing.omission_log": "dws.backup.importing.omissions",
     "dws.balancer.appending": "dws.balancer.ha.log_writer",
     "dws.balancer.decisions": "dws.balancer.core.commit_queue",
     "dws.balancer.entries": _ENTRIES,

@@ -105,7 +105,7 @@ def test_wrong_sources_are_refused(move, cluster):
     move.run()
     for grant in ({"admin": True}, {"read": [f"/{move.name}/"]}):
         assert "this cluster" in move.run(code=exits.USAGE, source=S3Server.of(cluster, **grant)).stderr
-    assert "whole bucket" in move.run(code=exits.USAGE, url=f"s3://{move.name}/open").stderr
+    assert "starts with ope/" in move.run(code=exits.CONFLICT, url=f"s3://{move.name}/ope").stderr
     move.run(code=exits.NOT_FOUND, url="s3://missing")
 
 

@@ -8,7 +8,7 @@ from dws.access.public_access import PublicAccess
 from dws.access.visibility import stored_visibility
 from dws.backup.importing.settings_merge import exposure, restricted
 from dws.backup.importing.source_settings import read_settings
-from dws.backup.stores.interface import StoreDenied
+from dws.backup.importing.source_versions import Unreadable
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import Bucket, CorsRule, Domain, LifecycleRule, LockSettings
 from dws.web.s3.wire.periods import DAY_S
@@ -62,7 +62,7 @@ def test_settings_that_dws_lacks_are_named_unless_they_are_empty():
 
 def test_unreadable_settings_keep_locks_but_neither_publish_nor_delete():
     def deny(_):
-        raise StoreDenied("denied")
+        raise Unreadable("denied")
 
     lock = LockSettings("governance", DAY_S)
     before = Bucket("b", public=True, object_lock=lock, lifecycle=(LifecycleRule(expire_s=1),))

@@ -16,7 +16,7 @@ from dws.backup.importing import source_listing
 from dws.backup.importing.source import Source, SourceBucket
 from dws.backup.importing.source_documents import grouped_by_key, parse_page
 from dws.backup.importing.source_versions import Labels, SourceVersion, Unreadable
-from dws.backup.stores.interface import StoreDenied, StoreError, StoreUnavailable
+from dws.backup.stores.interface import StoreError, StoreUnavailable
 from dws.errors import NotFound
 from tests.backup.s3_proxy import QUICK, Proxy, error
 from tests.launcher.launch import shared
@@ -211,13 +211,12 @@ def test_failure_of_one_object_differs_from_failure_of_the_source(proxy: Proxy, 
 
 
 @slow
-def test_plain_listing_is_used_only_without_versions(proxy: Proxy, bucket: SourceBucket) -> None:
+def test_plain_listing_notes_that_it_may_lack_versions(proxy: Proxy, bucket: SourceBucket) -> None:
     proxy.rules = {"versions=": UNSUPPORTED}
     assert read(bucket, put(proxy.minio, bucket, b"one")) == b"one"
     proxy.minio.call(bucket.name, "put_bucket_versioning", **VERSIONING)
     proxy.rules = {"versions=": DENIED}
-    with pytest.raises(StoreDenied, match="s3:ListBucketVersions"):
-        versions_of(bucket)
+    assert versions_of(bucket) and bucket.hides_versions
 
 
 @slow
@@ -245,7 +244,7 @@ def test_changed_labels_are_seen_with_and_without_listed_metadata(proxy: Proxy, 
 
 
 @slow
-def test_missing_permission_does_not_hide_tags_or_locks(minio: S3Server, tmp_path) -> None:
+def test_missing_permission_for_tags_or_locks_is_noticed(minio: S3Server, tmp_path) -> None:
     name = minio.bucket(lock_days=1)
     for key, tags in (("locked", ""), ("tagged", "a=b")):
         minio.call(name, "put_object", Key=key, Tagging=tags, ChecksumAlgorithm="CRC32")
@@ -259,11 +258,9 @@ def test_missing_permission_does_not_hide_tags_or_locks(minio: S3Server, tmp_pat
         bucket = limited.bucket(name)
         locked, tagged = versions_of(bucket)
         assert bucket.labels(locked).retention_mode == "COMPLIANCE"
-        for ask in (bucket.labels, bucket.open):
-            with pytest.raises(Unreadable, match="s3:GetObjectTagging"):
-                ask(tagged)
-            with pytest.raises(Unreadable, match="s3:GetObjectRetention"):
-                ask(locked._replace(listed_labels=None))
+        for version in (tagged, locked._replace(listed_labels=None)):
+            assert bucket.labels(version).is_partial and read(bucket, version) == b""
+        assert bucket.hidden_labels == {"tagging", "retention", "legal-hold"}
 
 
 @slow

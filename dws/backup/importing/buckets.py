@@ -67,7 +67,7 @@ class BucketImport:
 
     def survey(self) -> Bucket:
         """Return the settings that the bucket will have. Call `check` and survey the objects first."""
-        return self._merged(self._final(self._checked, has_same_objects=True))
+        return self._merged(self._final(self._with_implied(self._checked), has_same_objects=True))
 
     def restrict(self) -> None:
         """Withdraw the access and the rules that the source has withdrawn since the last run."""
@@ -109,7 +109,21 @@ class BucketImport:
     def _read_both(self) -> Bucket:
         """Load the state in dws, and return the source's settings."""
         self._load()
-        return read_settings(self._last.settings, self._source.setting, self._omit)
+        return self._with_implied(read_settings(self._last.settings, self._chosen_setting, self._omit))
+
+    def _chosen_setting(self, subresource: str) -> bytes | None:
+        """Return a setting of the source, unless the provider forces it on every bucket."""
+        document = self._source.setting(subresource)
+        is_forced = subresource == "encryption" and self._source.always_encrypts
+        return None if is_forced and b">AES256<" in (document or b"") else document
+
+    def _with_implied(self, wanted: Bucket) -> Bucket:
+        """Add the settings that the source's objects need, in case the source does not show them."""
+        if self._source.has_locks and wanted.object_lock is None:
+            return replace(wanted, versioning=ENABLED, object_lock=LockSettings())
+        if self._source.has_version_ids and not wanted.versioning:
+            return replace(wanted, versioning=ENABLED)
+        return wanted
 
     def _load(self) -> None:
         name = self._name
@@ -162,6 +176,7 @@ class BucketImport:
     def _final(self, wanted: Bucket, *, has_same_objects: bool) -> Bucket:
         """Return the source's settings without what would publish or delete more here than there."""
         changes = self._changes(wanted)
+        self._name_hidden_parts()
         for part in Part:
             if len({part.of(it) for it in (wanted, self._current, self._last.settings)}) == 3:
                 self._omit(f"the bucket keeps the {part.value} that it was given in dws")
@@ -173,6 +188,11 @@ class BucketImport:
         if not has_same_objects:
             reason = "some objects differ from the source's, and may have outdated tags"
             reasons = {it: reason for it in wanted.lifecycle if it.tags and it.is_enabled}
+        if hidden := self._source.hidden_labels:
+            reason = "the tags or locks of some objects are unknown"
+            reasons |= {
+                it: reason for it in wanted.lifecycle if it.is_enabled and (it.tags or hidden != {"tagging"})
+            }
         new_rules = set(wanted.lifecycle) - set(self._current.lifecycle) if Part.LIFECYCLE in changes else ()
         for record in self._own_versions() if new_rules else ():
             for rule in new_rules:
@@ -183,6 +203,18 @@ class BucketImport:
                 self._omit(f"the lifecycle rule {rule.id} is disabled, because {reason}")
         return merge.with_disabled(wanted, reasons)
 
+    def _name_hidden_parts(self) -> None:
+        if self._source.hides_versions:
+            self._omit(
+                "any older versions and version ids are not imported, because the source does not list them;"
+                " the access key needs s3:ListBucketVersions"
+            )
+        if hidden := ", ".join(sorted(self._source.hidden_labels)):
+            self._omit(
+                f"objects are copied without their {hidden} where this access key cannot read that, and the"
+                " tags and locks of those objects are not updated"
+            )
+
     def _objection_to_policy(self, wanted: Bucket) -> str:
         # Only the log shows `--private` for a bucket that was still private, as after an interrupted run.
         for entry in self._client.audit_log(self._last.began_at):
@@ -190,6 +222,9 @@ class BucketImport:
                 "private"
             ):
                 return "the bucket was made private in dws"
+        if prefix := "" if self._allow_public else self._source.prefix:
+            # An interrupted import of another folder may have left old versions current.
+            return f"only {prefix} is imported, and a policy applies to the whole bucket; pass --allow-public"
         for record in () if self._allow_public else self._own_versions():
             if merge.publishes(wanted, self._current, record.name) and not self._is_mirrored(record):
                 return f"it would publish {record.name}, which is not from the source; pass --allow-public"

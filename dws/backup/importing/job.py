@@ -13,7 +13,7 @@ from dws.backup.importing.objects import Comparison, ObjectImport, Survey
 from dws.backup.importing.omissions import Omission, OnOmission
 from dws.backup.importing.source import Source
 from dws.backup.importing.source_documents import BucketListing
-from dws.backup.stores.interface import StoreDenied, StoreUnavailable
+from dws.backup.stores.interface import StoreDenied, StoreError, StoreUnavailable
 from dws.errors import ConfigError, DwsError, NotAllowed, Refused, Unreachable
 from dws.protocol.capacity import Capacity
 from dws.protocol.names import S3_BUCKETS
@@ -41,8 +41,10 @@ def source_buckets(client: Client, source: Source, bucket: str) -> list[str]:
     """Return the names to import, which are all if `bucket` is "". Raise ConfigError for this cluster's."""
     try:
         listing = source.listing()
-    except StoreDenied:
-        if not bucket:
+    except StoreError as error:
+        if isinstance(error, StoreDenied) and not bucket:
+            raise StoreDenied(f"{error}; or name one bucket, as in s3://BUCKET") from error
+        if isinstance(error, StoreUnavailable) or not bucket:
             raise
         listing = BucketListing("", {})  # dws lets every key list its buckets, so this is another server
     if listing.owner_id == OWNER_ID and _has_same_buckets(client, listing):
@@ -51,7 +53,10 @@ def source_buckets(client: Client, source: Source, bucket: str) -> list[str]:
             " server that you are leaving"
         )
     if bucket and bucket not in listing.created_at:
-        source.bucket(bucket).listing.start()  # raises the error for a wrong name or wrong credentials
+        try:
+            source.bucket(bucket).check_access()
+        except StoreDenied as error:
+            raise StoreDenied(f"{error}; for a key to one folder, use s3://{bucket}/FOLDER") from error
     return [bucket] if bucket else sorted(listing.created_at)
 
 
@@ -100,6 +105,8 @@ class ImportJob:
                 settings = self._settings[report.name]
                 settings.check()
                 report.survey = self._objects[report.name].survey(settings.applied_rules)
+                if (prefix := self._source.bucket(report.name).prefix) and not report.survey.versions:
+                    raise Refused(f"the source has no key that starts with {prefix}; check the folder's name")
                 report.settings = settings.survey()
                 self._reserve(report.name, report.survey.to_copy_bytes)
             if report is not self.reports[0]:  # The listing would be outdated by this bucket's turn.

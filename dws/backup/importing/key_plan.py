@@ -52,6 +52,8 @@ class Wanted(Struct, frozen=True, gc=False):
     tags: str = ""
     lock: ObjectLock = NO_LOCK
     is_omitted: bool = False
+    #: If True, a version that dws already has keeps its tags and its lock.
+    has_partial_labels: bool = False
 
     @property
     def labels(self) -> bytes:
@@ -351,7 +353,7 @@ def _is_deleted_on_both_sides(wanted: Sequence[Wanted], held: Sequence[Held]) ->
 
 
 def _relabellings(target: Sequence[Wanted], have: dict[bytes, Held]) -> Iterator[Write]:
-    for wanted in target:
+    for wanted in (it for it in target if not it.has_partial_labels):
         if (held := have.get(wanted.id)) and not (wanted.is_marker or wanted.is_omitted):
             if held.tags != wanted.tags:
                 yield Write(Verb.TAG, wanted, held)

@@ -7,6 +7,8 @@ from heapq import merge
 from itertools import chain, groupby, takewhile
 from typing import Final, NamedTuple
 
+from msgspec.structs import replace
+
 from dws.backup.importing.applied_rules import AppliedRule
 from dws.backup.importing.key_plan import (
     DELETED,
@@ -15,6 +17,7 @@ from dws.backup.importing.key_plan import (
     Drop,
     Expired,
     KeyPlan,
+    Verb,
     Wanted,
     Write,
     find_expired,
@@ -24,7 +27,14 @@ from dws.backup.importing.key_plan import (
 from dws.backup.importing.ledger import NOTHING, StoredLedger, hash_of, stamp_of
 from dws.backup.importing.omissions import Omission, OnOmission
 from dws.backup.importing.source import SourceBucket
-from dws.backup.importing.source_versions import NULL_VERSION, Labels, SourceKey, SourceVersion, Unreadable
+from dws.backup.importing.source_versions import (
+    NULL_VERSION,
+    Details,
+    Labels,
+    SourceKey,
+    SourceVersion,
+    Unreadable,
+)
 from dws.backup.locked_versions import listed_versions
 from dws.primitives.digest_set import DigestSet
 from dws.primitives.grouping import grouped
@@ -35,8 +45,10 @@ from dws.sdk.paging import versions_of
 from dws.tenancy.lifecycle import covers_name
 from dws.tenancy.records import Bucket
 from dws.web.s3.wire.errors import S3Error
+from dws.web.s3.wire.metadata import Metadata, sent_metadata
 from dws.web.s3.wire.names import key_of, name_of, unchecked_name
 from dws.web.s3.wire.tags import encoded
+from dws.web.server.request_fields import HeaderFields
 
 _GROUP_KEYS: Final = 200
 _HIDDEN: Final = "it is kept: the source does not list all that was imported, but may still have it"
@@ -92,7 +104,7 @@ class KeyReader:
         """Yield the keys of both sides in order. Without `keys`, the source is listed."""
         bucket, keys = self.source.name, keys or self.source.keys()
         theirs = (Pair(unchecked_name(bucket, it.key), it.versions, ()) for it in keys)
-        listing = groupby(listed_versions(self.client, f"/{bucket}/"), lambda it: it.name)
+        listing = groupby(listed_versions(self.client, f"/{bucket}/{self.source.prefix}"), lambda it: it.name)
         ours = (Pair(name, (), _oldest_first(pages)) for name, pages in listing)
         merged = merge(theirs, ours, key=lambda it: key_of(bucket, it.name))
         for name, group in groupby(merged, lambda it: it.name):
@@ -100,14 +112,18 @@ class KeyReader:
             yield Pair(name, sides[0].versions, sides[-1].listed)
 
     def plans(
-        self, pool: Executor, keys: Iterable[SourceKey] | None = None
+        self, pool: Executor, keys: Iterable[SourceKey] | None = None, *, checks: bool = False
     ) -> Iterator[tuple[Pair, KeyPlan]]:
-        """Yield each key with its plan, and name what is known to be left out."""
+        """Yield each key with its plan, and name what is known to be left out.
+
+        With `checks`, the source is asked whether each version that is to be copied can be read.
+        """
+        decide = self._checked_plan if checks else self._plan
         for pairs in grouped(self.pairs(keys), _GROUP_KEYS):
-            versions = chain.from_iterable(it.versions for it in pairs if it.listed)
+            versions = chain.from_iterable(it.versions for it in pairs if it.listed or checks)
             needs_requests = any(it.listed_labels is None and not it.is_delete_marker for it in versions)
             needs_requests |= sum(not it.versions for it in pairs) > 1
-            planned = pool.map(self._plan, pairs) if needs_requests else map(self._plan, pairs)
+            planned = pool.map(decide, pairs) if needs_requests else map(decide, pairs)
             for pair, plan in zip(pairs, planned, strict=True):
                 for page in pair.listed if plan.is_mirrored else ():
                     self._mirrored.add(page_key(f"{page.version}{page.name}"))
@@ -120,12 +136,36 @@ class KeyReader:
         wanted = [it if it.is_omitted else self._wanted(pair, it.source) for it in wanted]
         return self._with_confirmed_drops(self._decide(pair, wanted))
 
+    def metadata_of(self, details: Details) -> Metadata:
+        """Return a version's headers and tags as dws stores them. Raises Unreadable."""
+        try:
+            sent = sent_metadata(HeaderFields(details.headers), is_site=bool(self.bucket.is_site))
+            return sent.with_tags(details.labels.tags)
+        except S3Error as error:
+            raise Unreadable(f"dws cannot store it: {error}") from error
+
+    def _checked_plan(self, pair: Pair) -> KeyPlan:
+        plan, unreadable = self._plan(pair), set()
+        for new in (it.wanted for it in plan.additions if it.verb is Verb.STORE):
+            try:
+                if details := self.source.check_readable(new.source):
+                    self.metadata_of(details)
+            except Unreadable as error:
+                self.omit(pair.name, str(error), new.source)
+                unreadable.add(new.id)
+        if not unreadable:
+            return plan
+        wanted = [replace(it, is_omitted=True) if it.id in unreadable else it for it in plan.wanted]
+        return self._with_confirmed_drops(self._decide(pair, wanted))
+
     def _plan(self, pair: Pair) -> KeyPlan:
         try:
             if pair.versions:
                 name_of(self.source.name, pair.versions[0].key)
         except S3Error as error:
             return KeyPlan(pair.name, (), 0, conflict=f"dws cannot store it: {error}")
+        if self.source.hides_versions:
+            pair = pair._replace(versions=[_with_imported_id(it, pair.listed) for it in pair.versions])
         wanted = [self._wanted(pair, it) for it in pair.versions]
         stamps = {it.id: it for page in pair.listed if page.record and (it := stamp_of(page.record))}
         # A server that has the very same version is the same source, even at another address.
@@ -193,7 +233,15 @@ class KeyReader:
 
 def labelled(version: SourceVersion, labels: Labels) -> Wanted:
     lock = ObjectLock(labels.retention_mode.lower(), float(labels.retain_until), labels.has_legal_hold)
-    return Wanted(id_of(version), version, encoded(labels.tags), lock)
+    return Wanted(id_of(version), version, encoded(labels.tags), lock, has_partial_labels=labels.is_partial)
+
+
+def _with_imported_id(version: SourceVersion, listed: Sequence[PageVersion]) -> SourceVersion:
+    """Give an object from a plain listing the version id that an earlier run knew, to avoid a second copy."""
+    if listed and (record := listed[-1].record) and (stamp := stamp_of(record)):
+        known = version._replace(version_id=record.former_id)
+        return known if id_of(known) == stamp.id else version
+    return version
 
 
 def _oldest_first(pages: Iterable[PageVersion]) -> list[PageVersion]:

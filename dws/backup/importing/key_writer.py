@@ -29,9 +29,7 @@ from dws.primitives.grouping import grouped
 from dws.protocol.limits import MIB, PAGE_MAX_BYTES
 from dws.protocol.messages import ABSENT, Action, Step
 from dws.sdk.inputs.sources import SizedStream
-from dws.web.s3.wire.errors import S3Error
-from dws.web.s3.wire.metadata import ETAG, Metadata, sent_metadata
-from dws.web.server.request_fields import HeaderFields
+from dws.web.s3.wire.metadata import ETAG, Metadata
 
 #: A larger version is streamed.
 SMALL_BYTES: Final = MIB
@@ -145,11 +143,7 @@ class KeyWriter:
             ETAG: as_sent(wanted.source, details.headers).etag,
             STAMP: Stamp(self._keys.origin, wanted.id, wanted.labels).text(key.name),
         }
-        try:
-            sent = sent_metadata(HeaderFields(details.headers), is_site=bool(bucket.is_site))
-            return wanted, sent.with_tags(details.labels.tags).plus(own)
-        except S3Error as error:
-            raise Unreadable(f"dws cannot store it: {error}") from error
+        return wanted, self._keys.metadata_of(details).plus(own)
 
     def _put(self, uploads: Sequence[_Upload]) -> None:
         """Store versions, and halve a refused batch until the key that causes the refusal is alone."""

@@ -31,10 +31,11 @@ def hide(client: Client, names: Iterable[str], by: str) -> None:
         client.set_password(prefix, _USER, secrets.token_urlsafe(), by=by)
 
 
-def reveal(client: Client, bucket: str, by: str) -> None:
-    """Remove the passwords that `hide` has set in a bucket, in this run or an earlier one."""
+def reveal(client: Client, bucket: str, by: str, prefix: str = "") -> None:
+    """Remove the passwords that `hide` has set below a bucket's prefix, in this run or an earlier one."""
+    folder = _password_prefix(f"/{bucket}/{prefix}".removesuffix("/"))
     for password in client.passwords():
-        if password.user == _USER and password.prefix.startswith(f"/{bucket}/"):
+        if password.user == _USER and password.prefix.startswith(folder):
             client.remove_password(password.prefix, _USER, by=by)
 
 

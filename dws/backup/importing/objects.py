@@ -108,7 +108,7 @@ class ObjectImport:
         self._has_listed_again = False
 
     def survey(self, rules: Sequence[AppliedRule] = ()) -> Survey:
-        """Count the changes, and name the omissions that listings show. The bucket need not exist in dws."""
+        """Count the changes, and name the omissions. The bucket need not exist in dws."""
         keys = self._keys
         keys.rules = rules
         survey = self._count()
@@ -121,14 +121,14 @@ class ObjectImport:
         """Close the temporary file with the survey's listing. `copy` then lists the source again."""
         self._found.listing = None
 
-    def _count(self) -> Survey:
+    def _count(self, *, checks: bool = True) -> Survey:
         keys, changes, removals = self._keys, Changes(), Changes()
         found = self._found = _Findings()
         versions = size_bytes = gone = 0
         keys.refresh()
         listing = SpilledList(list[SourceKey], block_items=100).extend(keys.source.keys())
         with ThreadPoolExecutor(_READER_THREADS) as pool:
-            for pair, plan in keys.plans(pool, iter(listing)):
+            for pair, plan in keys.plans(pool, iter(listing), checks=checks):
                 versions += len(pair.versions)
                 size_bytes += sum(it.size_bytes for it in pair.versions)
                 gone += plan.is_removal
@@ -159,7 +159,7 @@ class ObjectImport:
     ) -> Changes:  # fmt: skip
         """Make the changes. After an error, old versions may be current, so do not make the bucket public."""
         if self._found.is_complete and self._found.is_old:
-            self._count()
+            self._count(checks=False)
             self._has_listed_again = True
         # The plan runs even without pending keys, because it also cleans up after a killed run.
         change = BulkChange("import", (f"/{self._keys.source.name}/",), tuple(arguments), by)
@@ -232,7 +232,7 @@ class _ImportPlan(Plan[_Batch]):
         hide(keys.client, self._hidden, by)
         for stage in self._versioned_stages(self._deferred, self._needs_versioning, self._admit):
             yield stage
-        reveal(keys.client, keys.bucket.name, by)
+        reveal(keys.client, keys.bucket.name, by, keys.source.prefix)
         if is_kept := is_wipe(len(self._removals), self._remaining_keys):
             keys.omit(f"/{keys.bucket.name}/", _WIPE)
         else:

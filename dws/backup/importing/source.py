@@ -1,30 +1,28 @@
 """The S3 server that an import reads. Nothing here can write to it.
 
-`Unreadable` concerns one version, `StoreUnavailable` the whole source, and any other error one bucket.
+`Unreadable` concerns one version or setting, `StoreUnavailable` the source, and other errors one bucket.
 """
 
 import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from functools import cache, cached_property, partial
+from functools import cache, partial
 from http import HTTPStatus
+from math import inf
 from typing import Final, TypeVar
 
 from dws.backup.importing.source_content import CHANGED, SourceContent, as_sent, check_unchanged
 from dws.backup.importing.source_documents import (
-    LEGAL_HOLD,
-    LOCK_MODE,
     BucketListing,
     ListingPage,
     encryption_obstacle,
-    labels_in,
     parse_buckets,
     parse_key_counts,
-    parse_lock,
     parse_page,
-    parse_tags,
+    uses_kms,
 )
-from dws.backup.importing.source_listing import Api, SourceListing
+from dws.backup.importing.source_labels import LabelReader
+from dws.backup.importing.source_listing import Api, SourceListing, from_generations
 from dws.backup.importing.source_versions import (
     NULL_VERSION,
     Details,
@@ -37,7 +35,7 @@ from dws.backup.stores.interface import StoreDenied, StoreError, StoreUnavailabl
 from dws.backup.stores.s3_access import S3Access
 from dws.backup.stores.s3_client import RetryPolicy
 from dws.backup.stores.s3_failures import NotSupported, refusal_behind
-from dws.backup.stores.s3_reader import Request, S3Reader
+from dws.backup.stores.s3_reader import AMAZON_SERVER, CLOUDFLARE_SERVER, GOOGLE_SERVER, Request, S3Reader
 from dws.errors import DwsError, IntegrityError, NotFound
 from dws.web.base.content.conditional import parse_http_date
 
@@ -52,16 +50,27 @@ _CLOCK_SLACK_S: Final = 3.0
 _DIRECTORY_ETAGS: Final = ('""', '"d41d8cd98f00b204e9800998ecf8427e-0"')
 #: The source counts as down once this many versions in a row have used up their retries.
 _FAILURES_MAX: Final = 32
+#: A survey that only takes a sample checks this many versions of a bucket, and all after an unreadable one.
+_SAMPLE_VERSIONS: Final = 100
 
 
 class Source:
-    """An S3 server. With `decrypt`, objects that the server itself has encrypted can be read too."""
+    """An S3 server.
+
+    Args:
+        decrypt: Also read the objects that the server has encrypted at their owner's request.
+        prefix: Read only the keys that start with this text, which is empty or ends with a slash.
+        samples: Let `SourceBucket.check_readable` skip most versions.
+    """
 
     def __init__(
-        self, access: S3Access, retries: RetryPolicy | None = None, *, decrypt: bool = False
-    ) -> None:
+        self, access: S3Access, retries: RetryPolicy | None = None, *, decrypt: bool = False,
+        prefix: str = "", samples: bool = False,
+    ) -> None:  # fmt: skip
         self._reader = S3Reader(access, retries or _RETRIES)
-        self._decrypt = decrypt
+        self._new_bucket = partial(
+            SourceBucket, self._reader, decrypt=decrypt, prefix=prefix, samples=samples
+        )
         self._buckets: dict[str, SourceBucket] = {}
 
     @property
@@ -73,47 +82,82 @@ class Source:
         return _list_buckets(self._reader)
 
     def bucket(self, name: str) -> "SourceBucket":
-        return self._buckets.setdefault(name, SourceBucket(self._reader, name, decrypt=self._decrypt))
+        return self._buckets.setdefault(name, self._new_bucket(name))
 
     def close(self) -> None:
         self._reader.close()
 
 
 class SourceBucket:
-    """A bucket of the source. It is thread-safe."""
+    """A bucket of the source. It is thread-safe.
 
-    def __init__(self, reader: S3Reader, name: str, *, decrypt: bool) -> None:
-        self.name = name
+    Attributes:
+        hidden_labels: The subresources of objects, such as `tagging`, that the source has refused to show.
+        has_version_ids: True once a version with an id has been listed.
+        has_locks: True once a locked version has been seen.
+        is_sampled: True once `check_readable` has skipped a version.
+    """
+
+    def __init__(
+        self, reader: S3Reader, name: str, *, decrypt: bool, prefix: str = "", samples: bool = False
+    ) -> None:
+        self.name, self.prefix = name, prefix
+        self._labels = LabelReader(reader, self._content_request, cache(self._may_have_locks))
+        self.hidden_labels = self._labels.hidden
+        self.has_version_ids = self.has_locks = self.is_sampled = False
+        self._checks_left = _SAMPLE_VERSIONS if samples else inf
         self.downloaded_bytes = 0
         self._reader = reader
         self._decrypt = decrypt
         self._lock = threading.Lock()
         self._failures_in_a_row = 0
-        self._may_read_tags: bool | None = None
-        self._supports_tags = True
+        self._may_read_by_id: bool | None = None
         self._listed_keys = 0
         self._opened_at = time.time()
         self._is_versioned = cache(self._may_have_versions)
-        self.listing = SourceListing(name, self._page, self._is_versioned)
+        self.listing = SourceListing(name, self._page, self._is_versioned, prefix)
+
+    @property
+    def always_encrypts(self) -> bool:
+        """True if the provider reports a default encryption for every bucket."""
+        return self._reader.server in (AMAZON_SERVER, CLOUDFLARE_SERVER)
+
+    @property
+    def hides_versions(self) -> bool:
+        """True if the latest listing had only the current objects, and the bucket may have more."""
+        return self.listing.api is not Api.VERSIONS and self._is_versioned()
+
+    def check_access(self, policy: RetryPolicy | None = None) -> None:
+        """Raise an error if the bucket is missing, the source is down, or the credentials cannot list."""
+        query = {"max-keys": "1", "prefix": self.prefix}
+        self._fetch("list", Request("list_objects_v2", self.name, query=query), bytes, policy)
 
     def identity(self) -> str:
         """Return a text that differs for another server, and for a bucket that was created anew."""
         try:
             created_at = _list_buckets(self._reader).created_at.get(self.name)
-        except (StoreDenied, NotSupported):
+        except StoreUnavailable:
+            raise
+        except (StoreError, IntegrityError):
             created_at = None
         return f"{self._reader.store_name} {created_at:.3f}" if created_at else self._reader.store_name
 
     def setting(self, subresource: str) -> bytes | None:
-        """Return a document such as `lifecycle`, or None if the bucket or the store has no such setting."""
+        """Return a document such as `lifecycle`, or None if there is no such setting. Raises Unreadable."""
         request = Request("get_bucket_setting", self.name, query={subresource: ""})
         try:
             body = self._fetch(f"read the {subresource} setting of", request, bytes)
-        except StoreError as error:
+        except (StoreError, IntegrityError) as error:
             status, code = refusal_behind(error)
             if isinstance(error, NotSupported) or (status == HTTPStatus.NOT_FOUND and code):
                 return None
-            raise
+            if not status:
+                raise
+            # Garage's answer for an absent setting is a bare 404, like that of a proxy without a backend.
+            self.check_access()
+            if status == HTTPStatus.NOT_FOUND:
+                return None
+            raise Unreadable(f"the source answers this access key with {code or status}") from error
         # A store that ignores an unknown parameter answers with a listing.
         return body if body and b"<ListBucketResult" not in body[:200] else None
 
@@ -123,7 +167,9 @@ class SourceBucket:
         self._is_versioned.cache_clear()
         for key in self.listing.keys():  # noqa: SIM118
             count += 1
-            yield key
+            self.has_version_ids |= any(it.version_id != NULL_VERSION for it in key.versions)
+            is_google = self._reader.server == GOOGLE_SERVER
+            yield key._replace(versions=from_generations(key.versions)) if is_google else key
         self._listed_keys = count
 
     def hides(self, key: str, version_id: str = "") -> bool:
@@ -201,6 +247,34 @@ class SourceBucket:
         self._count_download(0, True)
         return details
 
+    def check_readable(self, version: SourceVersion) -> Details | None:
+        """Raise the error that a download of this version would raise, but download at most one byte.
+
+        Return the version's details if the source was asked for them.
+        """
+        if version.listed_labels is not None:
+            self._note_lock(self.labels(version))
+            return None
+        with self._lock:
+            self._checks_left -= 1
+            if self._checks_left < 0 and not version.may_be_archived:
+                self.is_sampled = True
+                return None
+        try:
+            headers = self._headers_of(version)
+            # HEAD also succeeds for an archived object, and without the permission to use the key of a KMS.
+            is_tiered = headers.get("x-amz-storage-class") == "INTELLIGENT_TIERING"
+            is_cold = "x-amz-archive-status" in headers if is_tiered else version.may_be_archived
+            if is_cold or uses_kms(headers):
+                self._try_download(version)
+            details = self._describe(version, headers, is_head=False)
+        except Unreadable:
+            with self._lock:
+                self._checks_left = inf
+            raise
+        self._count_download(0, True)
+        return details
+
     def labels(self, version: SourceVersion) -> Labels:
         """Return a version's tags and lock, from the listing if possible.
 
@@ -208,7 +282,7 @@ class SourceBucket:
         """
         listed = version.listed_labels
         try:
-            if listed and (listed.tags or self._shows_tags(version)):
+            if listed and (listed.tags or self._labels.shows_tags(version)):
                 return listed
         except (StoreError, IntegrityError) as error:
             raise self._explain(error) from error
@@ -232,35 +306,61 @@ class SourceBucket:
     def _may_have_versions(self) -> bool:
         try:
             document = self.setting("versioning") or b""
-        except StoreDenied:
+        except Unreadable:
             return True
         return b">Enabled<" in document or b">Suspended<" in document
 
     def _page(self, api: Api, query: Mapping[str, str]) -> ListingPage:
-        def fetch(operation: str, parameters: Mapping[str, str]) -> ListingPage:
-            request = Request(operation, self.name, query={**query, **parameters, "encoding-type": "url"})
-            parse = partial(parse_page, has_versions=api is Api.VERSIONS, decrypt=self._decrypt)
-            return self._fetch("list", request, parse)
-
-        if api is not Api.VERSIONS:
-            is_v2 = api is Api.OBJECTS_V2 and "marker" not in query
-            return fetch("list_objects_v2", {"list-type": "2"} if is_v2 else {})
-        try:
-            return fetch("list_object_versions", {"versions": "", "metadata": "true"})
-        except StoreUnavailable:
-            raise
-        except StoreError:
-            # Other stores may refuse MinIO's parameter, and MinIO writes invalid XML for some header names.
-            return fetch("list_object_versions", {"versions": ""})
+        has_versions, headers = api is Api.VERSIONS, {}
+        if has_versions:
+            query = {**query, "versions": ""}
+            # Without this header, Google's answer is no list of versions, so a plain listing is used instead.
+            if self._reader.server == GOOGLE_SERVER and self._is_versioned():
+                headers = {"x-amz-interop-list-objects-format": "enabled"}
+        elif api is Api.OBJECTS_V2 and "marker" not in query:
+            query = {**query, "list-type": "2"}
+        operation = "list_object_versions" if has_versions else "list_objects_v2"
+        parse = partial(parse_page, has_versions=has_versions, decrypt=self._decrypt)
+        # A store may refuse either option, and MinIO writes invalid XML for some header names.
+        options = {"encoding-type": "url"} | ({"metadata": "true"} if has_versions else {})
+        while True:
+            request = Request(operation, self.name, "", {**query, **options}, headers)
+            try:
+                return self._fetch("list", request, parse)
+            except StoreError as error:
+                if isinstance(error, StoreUnavailable) or not options:
+                    raise
+                options.popitem()
 
     def _content_request(self, version: SourceVersion) -> Request:
         if version.obstacle:
             raise Unreadable(version.obstacle)
         # The response is checked instead of If-Match, which SeaweedFS applies to the wrong version.
-        return Request("get_object", self.name, version.key, _selector(version))
+        return Request("get_object", self.name, version.key, self._selector(version))
 
-    def _head(self, request: Request) -> dict[str, str]:
-        send = partial(self._reader.send, request._replace(is_head=True))
+    def _selector(self, version: SourceVersion) -> dict[str, str]:
+        """Return the parameters that select a version.
+
+        A store without versions may refuse even the null ID, and Amazon needs a permission for any ID.
+        """
+        by_id = {"versionId": version.version_id}
+        if version.is_latest and version.version_id == NULL_VERSION:
+            return {}
+        if not version.is_latest or version.listed_labels is not None:
+            return by_id
+        if self._may_read_by_id is None:
+            try:
+                self._head(Request("get_object", self.name, version.key, by_id))
+            except StoreDenied:
+                self._may_read_by_id = False
+            except StoreError:
+                return by_id  # The caller's own request will fail too, with a better explanation.
+            else:
+                self._may_read_by_id = True
+        return by_id if self._may_read_by_id else {}
+
+    def _head(self, request: Request, *, is_head: bool = True) -> dict[str, str]:
+        send = partial(self._reader.send, request._replace(is_head=is_head))
         connection = self._reader.retry("read it", request.operation, send)
         headers = connection.headers
         self._reader.release(connection)
@@ -270,6 +370,15 @@ class SourceBucket:
         try:
             return self._head(self._content_request(version))
         except StoreError as error:
+            if refusal_behind(error)[0] in (HTTPStatus.BAD_REQUEST, HTTPStatus.FORBIDDEN):
+                self._try_download(version)  # Only the response to a GET says why.
+            raise self._explain(error) from error
+
+    def _try_download(self, version: SourceVersion) -> None:
+        first_byte = {"range": "bytes=0-0"} if version.size_bytes else {}
+        try:
+            self._head(self._content_request(version)._replace(headers=first_byte), is_head=False)
+        except (StoreError, IntegrityError) as error:
             raise self._explain(error) from error
 
     def _details_in(
@@ -280,7 +389,7 @@ class SourceBucket:
         A null version can be replaced between two requests, even with the same content. With `recheck`,
         tags and locks from a second request count only if the object is still the same afterwards.
         """
-        is_replaceable = version.version_id == NULL_VERSION
+        is_replaceable = version.version_id == NULL_VERSION or not self._selector(version)
         modified, now = (parse_http_date(headers.get(it)) for it in ("last-modified", "date"))
         if modified and now:
             later_s = modified.timestamp() - version.modified
@@ -293,18 +402,12 @@ class SourceBucket:
                 version = version._replace(listed_labels=None)
         check_unchanged(version, headers)
         details = self._describe(version, headers, is_head=is_head)
-        has_labels = is_head or details.labels != Labels() or headers.get("x-amz-tagging-count", "0") != "0"
+        is_labelled = details.labels.tags or details.labels.is_locked
+        has_labels = is_head or is_labelled or headers.get("x-amz-tagging-count", "0") != "0"
         may_be_mixed = recheck and is_replaceable and has_labels and details.labels != version.listed_labels
         if may_be_mixed and _fingerprint(self._headers_of(version)) != _fingerprint(headers):
             raise Unreadable(CHANGED)
         return details
-
-    def _fetch_label(
-        self, version: SourceVersion, subresource: str, parse: Callable[[bytes], _Result]
-    ) -> _Result:
-        operation = f"get_object_{subresource.replace('-', '_')}"
-        request = Request(operation, self.name, version.key, {subresource: "", **_selector(version)})
-        return self._reader.fetch(f"read its {subresource}", request, parse)
 
     def _describe(self, version: SourceVersion, headers: dict[str, str], *, is_head: bool) -> Details:
         if obstacle := encryption_obstacle(headers, self._decrypt):
@@ -312,63 +415,24 @@ class SourceBucket:
         if "x-amz-missing-meta" in headers:
             raise Unreadable("it has metadata that the source cannot send as HTTP headers")
         try:
-            tags = self._tags(version, headers, is_head)
-            # Headers leave out a lock that the credentials may not read. MinIO's listing does not.
-            if listed := version.listed_labels:
-                return Details(headers, listed._replace(tags=tags))
-            return Details(headers, labels_in(headers | self._hidden_lock(version, headers), tags))
+            labels = self._labels.read(version, headers, is_head=is_head)
         except (StoreError, IntegrityError) as error:
             raise self._explain(error) from error
         except ValueError as error:
             raise Unreadable(f"the source sent an invalid lock or number of tags: {error}") from error
+        self._note_lock(labels)
+        if "x-goog-generation" in headers:
+            headers = {name.replace("x-goog-meta-", "x-amz-meta-", 1): it for name, it in headers.items()}
+        return Details(headers, labels)
 
-    def _tags(
-        self, version: SourceVersion, headers: Mapping[str, str], is_head: bool
-    ) -> tuple[tuple[str, str], ...]:
-        count, listed = int(headers.get("x-amz-tagging-count", 0)), version.listed_labels
-        if listed and len(listed.tags) == count:
-            return listed.tags
-        if count:
-            return self._fetch_label(version, "tagging", parse_tags)
-        # MinIO always sends the count. Other stores send it only for a GET, and only with the permission.
-        if listed or headers.get("server", "").startswith("MinIO"):
-            return ()
-        if self._shows_tags(version) and not (is_head and self._supports_tags):
-            return ()
-        return self._fetch_label(version, "tagging", parse_tags)
+    def _note_lock(self, labels: Labels) -> None:
+        if labels.is_locked:
+            self.has_locks = True
 
-    def _shows_tags(self, version: SourceVersion) -> bool:
-        """Return False if the credentials may not read tags. Only the bucket's first version is tried."""
-        if self._may_read_tags is None:
-            try:
-                self._fetch_label(version, "tagging", parse_tags)
-            except StoreDenied:
-                self._may_read_tags = False
-                return False
-            except StoreError as error:
-                if not _is_absent(error):
-                    raise
-                self._supports_tags = False
-            self._may_read_tags = True
-        return self._may_read_tags
-
-    def _hidden_lock(self, version: SourceVersion, headers: Mapping[str, str]) -> dict[str, str]:
-        """Ask for the parts of a lock that `headers` lack, so that a missing permission causes an error."""
-        found: dict[str, str] = {}
-        for name, subresource in ((LOCK_MODE, "retention"), (LEGAL_HOLD, "legal-hold")):
-            if name not in headers and self._may_have_locks:
-                try:
-                    found |= self._fetch_label(version, subresource, parse_lock)
-                except StoreError as error:
-                    if not _is_absent(error):
-                        raise
-        return found
-
-    @cached_property
     def _may_have_locks(self) -> bool:
         try:
             return b">Enabled<" in (self.setting("object-lock") or b"")
-        except StoreDenied:
+        except Unreadable:
             return self._may_have_versions()
 
     def _count_download(self, size_bytes: int, is_complete: bool) -> None:
@@ -391,9 +455,8 @@ class SourceBucket:
                     f"{_FAILURES_MAX} objects of s3://{self.name} failed in a row; the last: {error}"
                 )
         # A listing fails too if the source is down, or if the credentials have expired.
-        probe = Request("list_objects_v2", self.name, query={"list-type": "2", "max-keys": "1"})
         try:
-            self._fetch("read", probe, bytes, self._reader.policy._replace(attempts=_PROBE_ATTEMPTS))
+            self.check_access(self._reader.policy._replace(attempts=_PROBE_ATTEMPTS))
         except StoreError as outage:
             return StoreUnavailable(str(outage))
         return Unreadable(_DELETED if status == HTTPStatus.NOT_FOUND else str(error))
@@ -407,18 +470,3 @@ def _fingerprint(headers: Mapping[str, str]) -> dict[str, str]:
     """Return the headers that tell two uploads apart, and that are the same for GET and HEAD."""
     names = ("etag", "last-modified", "x-amz-meta-", "cache-control", "content-disposition")
     return {name: value for name, value in headers.items() if name.startswith(names)}
-
-
-def _selector(version: SourceVersion) -> dict[str, str]:
-    """Return the parameters that select a version. A store without versions may refuse even the null ID."""
-    return (
-        {} if version.version_id == NULL_VERSION and version.is_latest else {"versionId": version.version_id}
-    )
-
-
-def _is_absent(error: StoreError) -> bool:
-    """Return True if a request for tags or a lock failed because the object or its store has none."""
-    return isinstance(error, NotSupported) or refusal_behind(error)[1] in (
-        "InvalidRequest",
-        "InvalidArgument",
-    )

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from http import HTTPStatus
 from typing import Final, Self
 
-from dws.backup.importing.source_documents import ENCRYPTION, bare_etag
+from dws.backup.importing.source_documents import bare_etag, uses_kms
 from dws.backup.importing.source_versions import Details, SourceVersion, Unreadable
 from dws.backup.stores.http_connection import HttpConnection
 from dws.backup.stores.interface import StoreError
@@ -67,7 +67,7 @@ class SourceContent:
             raise
         version = self._version = as_sent(version, headers)
         # With a key from a KMS, the ETag only looks like an MD5.
-        has_md5 = _MD5.fullmatch(version.etag) and "kms" not in headers.get(ENCRYPTION, "")
+        has_md5 = _MD5.fullmatch(version.etag) and not uses_kms(headers)
         self._md5 = hashlib.md5(usedforsecurity=False) if has_md5 else None
 
     def __enter__(self) -> Self:

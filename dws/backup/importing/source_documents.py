@@ -13,12 +13,13 @@ import msgspec
 
 from dws.backup.importing.source_versions import NULL_VERSION, Labels, SourceKey, SourceVersion
 from dws.backup.stores.interface import StoreError
-from dws.backup.stores.s3_reader import parse_xml
+from dws.backup.stores.s3_reader import AMAZON_SERVER, parse_xml
 
 ENCRYPTION: Final = "x-amz-server-side-encryption"
 LOCK_MODE: Final = "x-amz-object-lock-mode"
 LEGAL_HOLD: Final = "x-amz-object-lock-legal-hold"
 _RETAIN_UNTIL: Final = "x-amz-object-lock-retain-until-date"
+_ARCHIVES: Final = ("GLACIER", "DEEP_ARCHIVE", "INTELLIGENT_TIERING")
 _ENTRIES: Final = ("Version", "DeleteMarker", "Contents")
 
 
@@ -123,9 +124,16 @@ def encryption_obstacle(headers: Mapping[str, str], decrypt: bool) -> str:
     """Return why an object's encryption prevents its import, or "" if it does not."""
     if f"{ENCRYPTION}-customer-algorithm" in headers:
         return "it is encrypted with a key that only its application has (SSE-C)"
-    if ENCRYPTION in headers and not decrypt:
+    # Amazon's default encryption cannot be turned off, so it does not show that the owner wants any.
+    is_default = (headers.get("server"), headers.get(ENCRYPTION)) == (AMAZON_SERVER, "AES256")
+    if (ENCRYPTION in headers or uses_kms(headers)) and not (is_default or decrypt):
         return "it is encrypted in the source, and dws would store it unencrypted; --decrypt allows that"
     return ""
+
+
+def uses_kms(headers: Mapping[str, str]) -> bool:
+    """Return True if an object is encrypted with a key from a key management service."""
+    return "kms" in headers.get(ENCRYPTION, "") or "x-goog-encryption-kms-key-name" in headers
 
 
 def bare_etag(text: str) -> str:
@@ -149,7 +157,10 @@ def _version(entry: Element, key: str, decrypt: bool) -> SourceVersion:
     size_bytes, etag = int(entry.findtext("Size", "")), bare_etag(entry.findtext("ETag", ""))
     if not etag.isprintable():
         raise ValueError(f"the ETag {etag!r} is not valid")
-    return SourceVersion(key, version_id, modified, size_bytes, etag, False, obstacle, labels, is_latest)
+    return SourceVersion(
+        key, version_id, modified, size_bytes, etag, False, obstacle, labels, is_latest,
+        may_be_archived=entry.findtext("StorageClass") in _ARCHIVES,
+    )  # fmt: skip
 
 
 def _in_order(versions: list[SourceVersion]) -> list[SourceVersion]:

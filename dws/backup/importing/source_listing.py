@@ -56,13 +56,7 @@ class SourceListing:
 
     def start(self) -> Iterator[ListingPage]:
         """Request the first page of the best listing that the source offers, and return all pages."""
-        try:
-            self.api, pages = self._first_accepted([Api.VERSIONS], _PAGE_KEYS)
-        except StoreError as error:
-            # A plain listing of a bucket with versions would leave them behind without a word.
-            if isinstance(error, StoreUnavailable) or self._may_have_versions():
-                raise
-            self.api, pages = self._first_accepted([Api.OBJECTS_V2, Api.OBJECTS_V1], _PAGE_KEYS)
+        self.api, pages = self._first_accepted(list(Api), _PAGE_KEYS)
         return pages
 
     def keys(self) -> Iterator[SourceKey]:
@@ -203,6 +197,15 @@ def _is_same_upload(plain: SourceVersion, version: SourceVersion) -> bool:
 def _with_plain_etag(version: SourceVersion, current: Sequence[SourceVersion]) -> SourceVersion:
     """Correct the ETag that SeaweedFS lists for an empty or a large null version."""
     return next((version._replace(etag=it.etag) for it in current if _is_same_upload(it, version)), version)
+
+
+def from_generations(versions: _Versions) -> _Versions:
+    """Return Google's generations of a key as S3 versions. Google has no delete markers."""
+    versions = tuple(sorted(versions, key=lambda it: (it.is_latest, len(it.version_id), it.version_id)))
+    if (last := versions[-1]).is_latest:
+        return versions
+    marker = SourceVersion(last.key, f"{last.version_id}-deleted", last.modified, is_delete_marker=True)
+    return (*versions, marker._replace(is_latest=True))
 
 
 def _in_seaweed_order(versions: _Versions) -> _Versions:

@@ -7,7 +7,7 @@ from xml.etree.ElementTree import Element
 from msgspec.structs import replace
 
 from dws.backup.importing.read_policy import read_policy
-from dws.backup.stores.interface import StoreDenied
+from dws.backup.importing.source_versions import Unreadable
 from dws.errors import BadRequest
 from dws.tenancy.bucket_history import HistoryChange, changed
 from dws.tenancy.records import ENABLED, Bucket
@@ -38,12 +38,15 @@ _LACKING_ACTIONS: Final = (
 def read_settings(imported: Bucket, fetch: Callable[[str], bytes | None], omit: Omit) -> Bucket:
     """Return the settings of a bucket at the source, as far as dws can express them.
 
+    If any setting cannot be read, the bucket is private, because that setting may restrict the policy.
+
     Args:
         imported: The result of the previous run. If a setting cannot be read now, it keeps that value, unless
             it publishes or deletes objects.
-        fetch: Returns the document of a subresource, or None if there is none.
+        fetch: Returns the document of a subresource, or None if there is none. It may raise Unreadable.
     """
     bucket = replace(imported.with_visibility(False), lifecycle=())
+    unread = dict[str, list[str]]()
     for subresource in (*_TRANSLATIONS, *_LACKING):
         try:
             document = fetch(subresource) or b""
@@ -51,11 +54,15 @@ def read_settings(imported: Bucket, fetch: Callable[[str], bytes | None], omit: 
                 bucket = _TRANSLATIONS[subresource](bucket, document, omit)
             elif len(_tree(document)):
                 omit(_LACKING[subresource])
-        except StoreDenied:
-            omit(f"the {subresource} setting is not imported, because this access key may not read it")
+        except Unreadable as error:
+            unread.setdefault(str(error), []).append(subresource)
         except S3Error as error:
             omit(f"the {subresource} setting is not imported: {error}")
-    return bucket
+            if subresource == "publicAccessBlock":
+                bucket = bucket.with_visibility(False)
+    for reason, names in unread.items():
+        omit(f"these settings are not imported, and the bucket stays private: {', '.join(names)}; {reason}")
+    return bucket.with_visibility(False) if unread else bucket
 
 
 def _tree(document: bytes) -> Element:
@@ -138,7 +145,8 @@ def _with_access_block(bucket: Bucket, document: bytes, _: Omit) -> Bucket:
 
 
 def _without_acl(bucket: Bucket, document: bytes, omit: Omit) -> Bucket:
-    if len(_tree(document).findall("AccessControlList/Grant")) > 1 and not bucket.public:
+    has_grants = len(_tree(document).findall("AccessControlList/Grant")) > 1 or b"AllUsers" in document
+    if has_grants and not bucket.public:
         omit("the grants in the bucket's ACL are not imported; use a bucket policy or access keys")
     return bucket
 

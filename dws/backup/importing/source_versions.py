@@ -9,7 +9,7 @@ NULL_VERSION: Final = "null"
 
 
 class Unreadable(DwsError):
-    """One version cannot be imported, but others can. The message is the reason, without the key."""
+    """One version or setting cannot be imported, but others can. The message is only the reason."""
 
 
 class Labels(NamedTuple):
@@ -22,6 +22,12 @@ class Labels(NamedTuple):
     #: A Unix time, which may have passed.
     retain_until: float = 0.0
     has_legal_hold: bool = False
+    #: True if the source refused to show the tags or the lock, so that the version may have more.
+    is_partial: bool = False
+
+    @property
+    def is_locked(self) -> bool:
+        return bool(self.retention_mode) or self.has_legal_hold
 
 
 class SourceVersion(NamedTuple):
@@ -40,6 +46,8 @@ class SourceVersion(NamedTuple):
     #: Only MinIO lists these. `SourceBucket.labels` works with every store.
     listed_labels: Labels | None = None
     is_latest: bool = False
+    #: True for a storage class whose objects may have to be restored before they can be read.
+    may_be_archived: bool = False
 
 
 class SourceKey(NamedTuple):

@@ -32,7 +32,17 @@ from dws.sdk.tunnel.trust import tls_context
 
 _Result = TypeVar("_Result")
 
+#: The Server headers of the providers that need special treatment.
+AMAZON_SERVER: Final = "AmazonS3"
+CLOUDFLARE_SERVER: Final = "cloudflare"
+GOOGLE_SERVER: Final = "UploadServer"
+
 _REGION: Final = re.compile(r"[\w-]{1,64}", re.ASCII)
+_AMAZON: Final = re.compile(r"https://s3([.-][a-z]{2}-[a-z-]+-\d+)?\.amazonaws\.com(\.cn)?")
+#: With these codes, Alibaba, Tencent and Huawei ask for the bucket's name in the host name.
+_WANTS_VIRTUAL_HOST: Final = (
+    "SecondLevelDomainForbidden", "PathStyleDomainForbidden", "VirtualHostDomainRequired"
+)  # fmt: skip
 _DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 _IDLE_MAX: Final = 64
 #: Enough for a listing of 1,000 long keys with their metadata and tags.
@@ -46,7 +56,7 @@ class Request(NamedTuple):
     bucket: str = ""
     key: str = ""
     query: Mapping[str, str] = {}
-    #: These are not signed, so their names cannot start with x-amz-.
+    #: The names are in lower case. Only those that start with x-amz- are signed.
     headers: Mapping[str, str] = {}
     is_head: bool = False
 
@@ -59,7 +69,10 @@ class S3Reader:
             raise ConfigError(f"AWS_REGION must be like us-east-1, but it is {access.region!r}")
         self.store_name = access.endpoint or "Amazon S3"
         self.policy = policy
+        self.server = ""
+        """The Server header of the latest successful response."""
         self._access = access
+        self._uses_virtual_hosts = False
         self._retrier = Retrier()
         self._regions: dict[str, str] = {}
         self._tls: ssl.SSLContext | None = None
@@ -89,23 +102,33 @@ class S3Reader:
     def send(self, request: Request, *, may_change_region: bool = True) -> HttpConnection:
         """Make one attempt, and return a successful response to `release`. Raises one of REQUEST_ERRORS."""
         region = self._regions.get(request.bucket, self._access.region)
-        origin = self._access.endpoint or _amazon_url(region)
+        bucket_in_host = request.bucket if self._uses_virtual_hosts else ""
+        origin = origin_of(self._access, self._regions.get(request.bucket, ""), bucket_in_host)
         connection = self._take_idle(origin) or self._connect(origin)
         try:
-            connection.request(_signed_head(self._access, origin, region, request))
+            sent = request._replace(bucket="") if bucket_in_host else request
+            connection.request(_signed_head(self._access, origin, region, sent))
         except BaseException:
             connection.close()
             # The store has probably closed the other connections too, and each would use up an attempt.
             self._close_idle()
             raise
         if (status := connection.status) < HTTPStatus.MULTIPLE_CHOICES:
-            return connection
+            self.server = connection.headers.get("server", "")
+            if not _may_be_decompressed(request, connection.headers):
+                return connection
+            self.release(connection)
+            return self.send(request._replace(headers={**request.headers, "accept-encoding": "gzip"}))
         named_region = connection.headers.get("x-amz-bucket-region")
         error = _error_fields(self._read_document(connection))
         named_region = named_region or error["Region"]
-        if may_change_region and named_region != region and _REGION.fullmatch(named_region):
+        is_elsewhere = named_region != region or status < HTTPStatus.BAD_REQUEST
+        if may_change_region and is_elsewhere and _REGION.fullmatch(named_region):
             self._regions[request.bucket] = named_region
             return self.send(request, may_change_region=False)
+        if error["Code"] in _WANTS_VIRTUAL_HOST and request.bucket != bucket_in_host:
+            self._uses_virtual_hosts = True
+            return self.send(request)
         if request.is_head and status == HTTPStatus.SERVICE_UNAVAILABLE:
             error["Code"] = "SlowDown"  # there is no body to say so
         raise ClientError({"Error": error, "ResponseMetadata": {"HTTPStatusCode": status}}, request.operation)
@@ -191,29 +214,47 @@ def _error_fields(body: bytes) -> dict[str, str]:
     return {name: unescape(match[1]) if match else "" for name, match in found.items()}
 
 
-def _amazon_url(region: str) -> str:
-    return f"https://s3.{region}.amazonaws.com{'.cn' if region.startswith('cn-') else ''}"
+def origin_of(access: S3Access, named_region: str, bucket_in_host: str = "") -> str:
+    """Return the URL to connect to. Amazon serves a bucket only at the address of the bucket's region."""
+    endpoint, region = access.endpoint, named_region or access.region
+    if not endpoint or (named_region and _AMAZON.fullmatch(endpoint)):
+        endpoint = f"https://s3.{region}.amazonaws.com{'.cn' if region.startswith('cn-') else ''}"
+    return endpoint.replace("://", f"://{bucket_in_host}.", 1) if bucket_in_host else endpoint
+
+
+def _may_be_decompressed(request: Request, headers: Mapping[str, str]) -> bool:
+    """Return True if Google or R2 may have decompressed an object, because the request did not accept gzip.
+
+    A request accepts gzip only after such a response, because R2 would otherwise compress plain objects.
+    """
+    if request.operation not in ("get_object", "head_object") or "accept-encoding" in request.headers:
+        return False
+    return "content-encoding" not in headers and (
+        headers.get("x-goog-stored-content-encoding") == "gzip"
+        or (headers.get("server") == CLOUDFLARE_SERVER and "content-length" not in headers)
+    )
 
 
 def _signed_head(access: S3Access, origin: str, region: str, request: Request) -> bytes:
     """Return a request as HTTP, with AWS Signature Version 4."""
     url, method = urlsplit(origin), "HEAD" if request.is_head else "GET"
-    path = url.path + quote(f"/{request.bucket}/{request.key}" if request.key else f"/{request.bucket}")
+    path = url.path + quote("/" + "/".join(filter(None, (request.bucket, request.key))))
     query = canonical_query(request.query)
     date = time.strftime(DATE_FORMAT, time.gmtime())
     host = url.netloc.removesuffix(f":{_DEFAULT_PORTS[url.scheme]}")
     signed = {"host": host, "x-amz-content-sha256": EMPTY_SHA256, "x-amz-date": date}
     if access.session_token:
         signed["x-amz-security-token"] = access.session_token
-    names, scope = ";".join(signed), f"{date[:8]}/{region}/s3/aws4_request"
+    signed |= {name: value for name, value in request.headers.items() if name.startswith("x-amz-")}
+    names, scope = ";".join(sorted(signed)), f"{date[:8]}/{region}/s3/aws4_request"
     hashed = request_hash(method, path, query, names, signed, EMPTY_SHA256)
     signature = signing_key(access.secret_access_key, scope).sign(date, hashed)
     credential = f"Credential={access.access_key_id}/{scope}"
     headers = {
+        "accept-encoding": "identity",
         **signed,
         **request.headers,
         "authorization": f"{ALGORITHM} {credential}, SignedHeaders={names}, Signature={signature}",
-        "accept-encoding": "identity",
         "user-agent": "dws",
     }
     fields = "".join([f"{name}: {value}\r\n" for name, value in headers.items()])

@@ -11,7 +11,7 @@ from dws.backup.encrypted.scratch import scratch_database
 from dws.backup.importing.iam import KeyChanges, KeyImport
 from dws.backup.importing.iam_export import read_export
 from dws.backup.importing.job import BucketReport, ImportJob, source_buckets
-from dws.backup.importing.omission_log import OmissionLog
+from dws.backup.importing.omissions import OmissionLog
 from dws.backup.importing.settings_merge import Part, access_in
 from dws.backup.importing.source import Source
 from dws.backup.stores.s3_access import S3Access, S3Location
@@ -27,11 +27,12 @@ from dws.tenancy.records import Bucket
     epilog="""\b
 Examples:
   dws import s3://media                    copy one bucket
+  dws import s3://media/photos             copy one folder
   dws import s3:// --dry-run               show what an import of all buckets would do
   dws import s3:// --iam old-iam-info.zip  also keep the keys of MinIO's users
 """,
 )
-@click.argument("url", metavar="s3://[BUCKET]")
+@click.argument("url", metavar="s3://[BUCKET[/FOLDER]]")
 @click.option(
     "--iam", metavar="ZIP", type=LocalPath(dir_okay=False, path_type=Path),
     help="Import the access keys in this file from `mc admin cluster iam export`.",
@@ -54,16 +55,17 @@ def import_(
     Run it again to copy the source's changes and deletions. Files and settings that were changed in dws are
     never replaced. Everything that is left out is named, and causes exit code 5.
     """
-    bucket, export = _bucket_in(url), read_export(iam) if iam else None
+    location, export = _location_in(url), read_export(iam) if iam else None
     access, asks = S3Access.from_environment(), not (yes or dry_run)
     flags = {"--decrypt": decrypt, "--allow-public": allow_public, f"--iam={iam and iam.absolute()}": iam}
+    prefix = location.prefix and f"{location.prefix}/"
     with (
         session.client() as client,
-        closing(Source(access, decrypt=decrypt)) as source,
+        closing(Source(access, decrypt=decrypt, prefix=prefix, samples=yes and not dry_run)) as source,
         scratch_database() as scratch,
     ):
         log = OmissionLog(scratch, lambda it: output.warn_of_each([f"{it.where}: {it.reason}"]))
-        names = source_buckets(client, source, bucket)
+        names = source_buckets(client, source, location.bucket)
         job = ImportJob(
             client, source, names, log, has_keys=session.cluster_has_keys, allow_public=allow_public
         )
@@ -74,13 +76,13 @@ def import_(
         if export is not None:
             locked = [it.name for it in job.reports if it.settings and it.settings.object_lock]
             keys = KeyImport(client, export, job.accepted, log, *origin).survey(locked)
-        prompts.preview(session, _plan_lines(job, keys, log.count), asks=asks)
+        prompts.preview(session, _plan_lines(job, source, keys, log.count), asks=asks)
         if asks:
             prompts.require_terminal("the import")
             if not prompts.confirm(f"Import from {access.endpoint or 'Amazon S3'}?"):
                 return exits.FAILED
         if not dry_run:
-            _run(job, [f"s3://{bucket}", *filter(flags.get, flags)])
+            _run(job, [str(location), *filter(flags.get, flags)])
             if export is not None:
                 keys = KeyImport(client, export, job.accepted, log, *origin).apply()
         if session.json:
@@ -91,20 +93,15 @@ def import_(
     return exits.CONFLICT if log.count else exits.OK
 
 
-def _bucket_in(url: str) -> str:
-    """Return the bucket that a URL names, or "" for all buckets."""
+def _location_in(url: str) -> S3Location:
+    """Return what a URL names. The bucket is "" for all buckets."""
     if url.strip().lower() == "s3://":
-        return ""
+        return S3Location("")
     if not url.strip().lower().startswith("s3://"):
         raise click.UsageError(
             "the source must be s3://BUCKET, or s3:// for all buckets; put its address in AWS_ENDPOINT_URL"
         )
-    if (location := S3Location.parse(url)).prefix:
-        raise click.UsageError(
-            f"cannot import only {location.prefix!r}, because settings apply to a whole bucket; use"
-            f" s3://{location.bucket}"
-        )
-    return location.bucket
+    return S3Location.parse(url)
 
 
 def _run(job: ImportJob, arguments: list[str]) -> None:
@@ -116,7 +113,7 @@ def _run(job: ImportJob, arguments: list[str]) -> None:
         raise
 
 
-def _plan_lines(job: ImportJob, keys: KeyChanges, omissions: int) -> Iterator[str]:
+def _plan_lines(job: ImportJob, source: Source, keys: KeyChanges, omissions: int) -> Iterator[str]:
     for report in job.reports:
         if (survey := report.survey) and report.settings:
             yield (
@@ -125,6 +122,10 @@ def _plan_lines(job: ImportJob, keys: KeyChanges, omissions: int) -> Iterator[st
                 f" remove {survey.to_remove:,}"
             )
             yield from (f"  {it}" for it in _settings_lines(report.settings))
+            if source.bucket(report.name).always_encrypts:
+                yield "  dws stores the objects unencrypted, even if the provider encrypts them at rest"
+            if source.bucket(report.name).is_sampled:
+                yield "  only a sample of the versions was checked for being readable; --dry-run checks all"
         else:
             yield f"{report.name}: skip"
     for verb, changed in (("create", keys.created), ("update", keys.updated)):
