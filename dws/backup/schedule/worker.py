@@ -104,18 +104,19 @@ def _ended(run: Run, outcome: BackupResult | str) -> Run:
     if isinstance(outcome, str):
         return replace(run, error=outcome)
     run = replace(run, one_moment=outcome.end.one_moment, omitted_versions=outcome.end.omitted_versions)
-    # Unreadable pages may come back with their server, and the store may recover. The rest needs an operator.
-    is_final = bool(outcome.missing) or not (outcome.end.unreadable or outcome.failed_checks)
+    # Servers and the store may recover, and the next attempt has a new snapshot. The rest needs an operator.
+    may_pass = outcome.end.unreadable or outcome.failed_checks or outcome.is_snapshot_lost
+    is_final = bool(outcome.missing) or not may_pass
     return replace(run, backup=outcome.name, error="; ".join(outcome.problems), is_final=is_final)
 
 
 def _record_end(client: Client, run: Run, version: int, outcome: BackupResult | str) -> None:
     if run.backup:
         _log.info("stored the backup %s", run.backup)
-    if run.one_moment is False:
-        _log.warning("%s", NOT_ONE_MOMENT)
     if run.error:
         _log.error("the scheduled backup failed: %s", run.error)
+    elif run.one_moment is False:
+        _log.warning("%s", NOT_ONE_MOMENT)
     target = _schedule_of(client, run, version).target
     # In this order, a crash between the two writes repeats the backup, and never hides its result.
     if not is_resumed(run):  # a restart that only delays the backup must not raise an alert

@@ -187,7 +187,7 @@ def _report(session: Session, archive: BackupWriter, result: BackupResult) -> No
         if result.deleted:
             output.data(f"deleted {output.counted(result.deleted, 'older backup')}")
         output.data(history_text(end))
-    if not end.one_moment:
+    if not (end.one_moment or result.is_snapshot_lost):
         output.warn(NOT_ONE_MOMENT)
     for problem in (*result.problems, *bucket_warnings(result.bucket, has_pruned=bool(result.deleted))):
         output.warn(output.printable(problem))

@@ -228,7 +228,7 @@ def _run_text(run: Run) -> str:
         text = f"the backup failed on {run.host} at {output.time_text(run.ended_at)} UTC"
     if run.attempt > 1:
         text += f" (attempt {run.attempt})"
-    faults = "; ".join(filter(None, (run.error, NOT_ONE_MOMENT if run.one_moment is False else "")))
+    faults = run.error or (NOT_ONE_MOMENT if run.one_moment is False else "")
     return output.printable(f"{text}{', but' if run.backup else ':'} {faults}" if faults else text)
 
 

@@ -158,7 +158,7 @@ def _results_text(noun: str, last: RunResult, last_good: RunResult | None, now: 
     result = f"failed on {last.host}" if last.error else "succeeded"
     text = f"the last {noun}, to {last.target}, {result} {_duration_text(now - last.finished_at)} ago"
     yield f"{text}: {last.error.rstrip('.')}" if last.error else text
-    if last.one_moment is False:
+    if last.one_moment is False and not last.error:
         yield NOT_ONE_MOMENT
     if last_good is None:
         yield f"no {noun} has succeeded yet"
