@@ -28,7 +28,8 @@ def footprint_of(message: object, catalog: Catalog) -> Footprint | None:
     match message:
         case Locate():
             pages = list(zip(message.names, chain(message.versions, repeat(0)), strict=False))
-            return Footprint(pages, Use.ALL if message.versions else Use.CURRENT)
+            inventories = _with_strays(catalog) if message.with_removed else ()
+            return Footprint(pages, Use.ALL if message.versions else Use.CURRENT, inventories)
         case Stat():
             return Footprint([(name, 0) for name in message.names], Use.CURRENT)
         case Reserve() | Remove():
@@ -46,6 +47,10 @@ def footprint_of(message: object, catalog: Catalog) -> Footprint | None:
 
 
 def _reported(records: Iterable[Record | Dropped], catalog: Catalog) -> Footprint:
-    inventories = tuple(it.number for it in catalog.inventories.values() if it.strays)
+    inventories = _with_strays(catalog)
     pages = [(it.name, it.version) for it in records]
     return Footprint(pages, Use.LOCATION, inventories if len(inventories) <= _INVENTORIES_MAX else ())
+
+
+def _with_strays(catalog: Catalog) -> tuple[int, ...]:
+    return tuple(it.number for it in catalog.inventories.values() if it.strays)

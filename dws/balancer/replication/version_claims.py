@@ -79,8 +79,11 @@ class VersionClaims:
         space, groups = self._loads.space(server.number, with_pending=False), self._catalog.groups.items()
         replica_bytes = sum(group.size_bytes for key, group in groups if server.number in key.holders)
         garbage_bytes = space.stored_bytes - replica_bytes
+        # Only the server itself refuses an upload whose size is not known in advance.
+        beat = self._loads.servers[server.number].beat
+        refused_sizes = self._refused_bytes(now), beat.refused_bytes if beat else 0
         return (
             server.disk_full
             or space.free_bytes < Capacity([space], 1).left_to_others_bytes(garbage_bytes)
-            or space.free_bytes < self._refused_bytes(now) <= space.free_bytes + garbage_bytes
+            or any(space.free_bytes < it <= space.free_bytes + garbage_bytes for it in refused_sizes)
         )

@@ -1,8 +1,13 @@
 """A backup's claim keeps exactly the removed versions that it needs, and yields to uploads."""
 
+from functools import partial
+from unittest.mock import Mock
+
 import pytest
 from msgspec.structs import replace
 
+from dws.balancer.event_footprints import footprint_of
+from dws.balancer.metadata.layout import STRAYS
 from dws.balancer.replication.version_claims import CLAIMS_MAX, LIFETIME_MIN_S
 from dws.protocol.messages import ClaimVersions, Error, Locate, Pong
 from dws.protocol.releases import state_name
@@ -115,3 +120,23 @@ def test_claim_yields_when_its_space_is_needed(claimed_bytes, upload_bytes, is_k
     desk.upload("/b", upload_bytes)
     renew_past_garbage_time(desk)
     assert is_stored(desk, "/a", version) == is_kept
+
+
+def test_claim_yields_to_an_upload_that_only_the_server_has_refused():
+    desk = SizedDesk({"a1": 100_000, "b1": 100_000})
+    assert not desk.upload("/a", 50_000)
+    version = desk.version("/a")
+    desk.get(CLAIM)
+    assert not desk.upload("/a", 10)
+    desk.beat = partial(desk.beat, refused_bytes=51_000)
+    renew_past_garbage_time(desk)
+    assert not is_stored(desk, "/a", version)
+
+
+def test_strays_of_a_lookup_are_read_ahead():
+    version = replaced_under_claim(desk := Desk(*BOTH))
+    catalog = desk.balancer.catalog
+    footprint = footprint_of(Locate(["/a"], versions=[version], with_removed=True), catalog)
+    footprint.read(rows := Mock(wraps=catalog.tables), "/a", version)
+    keys = [call.args[0] for call in rows.get.call_args_list]
+    assert sum(key.startswith(STRAYS) and bool(catalog.tables.get(key)) for key in keys) == len(BOTH)
