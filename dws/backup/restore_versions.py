@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from dws.backup.base.manifest import BackupEntry
 from dws.backup.restore_checksums import without_checksums
 from dws.protocol.messages import ABSENT, COMPLIANCE, GOVERNANCE, ObjectLock, PageVersion, Record
-from dws.protocol.names import format_version
+from dws.protocol.names import format_version, parse_version
 from dws.protocol.releases import is_state
 from dws.tenancy.history import PENDING
 
@@ -47,10 +47,19 @@ class SavedPage(Struct, frozen=True):
 def saved_pages(entries: Iterable[BackupEntry], now: float) -> Iterator[SavedPage]:
     """Group a backup's entries by page. A locked page that has expired counts as removed, so it is kept."""
     for _, group in groupby(entries, lambda entry: entry.name):
-        *older, newest = group
+        *older, newest = _with_distinct_ids(list(group))
         if newest.has_expired(now) and saved_lock(newest).protects(now):
             newest = replace(newest, is_current=False)
         yield SavedPage([*older, newest])
+
+
+def _with_distinct_ids(entries: list[BackupEntry]) -> list[BackupEntry]:
+    """Clear each former id that another version answered to, such as one that a writer claimed in advance."""
+    if len(entries) == 1:
+        return entries
+    newest_first = sorted(entries, key=lambda it: -parse_version(it.version))
+    owners = {it.former_id: it for it in newest_first} | {it.version: it for it in entries}
+    return [it if owners[it.former_id] is it else replace(it, former_id="") for it in entries]
 
 
 def is_same(record: Record, entry: BackupEntry) -> bool:

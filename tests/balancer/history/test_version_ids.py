@@ -3,6 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
+from dws.backup.base.manifest import BackupEntry
+from dws.backup.restore_versions import saved_pages
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.consistency import check_catalog
 from dws.balancer.metadata.version_ids import find_by_id
@@ -48,6 +50,15 @@ def test_writer_cannot_take_the_id_of_another_version(bucket, former_id, data):
     assert found(bucket, taken) == [first]
     bucket.revise(Step(Action.PURGE, A, first))
     assert found(bucket, taken) == []
+
+
+def test_id_that_was_claimed_in_advance_goes_to_its_owner_also_in_a_restore(bucket):
+    coming = format_version(bucket.put("/b/other") + 2)
+    claimant, owner = put(bucket, b"early", coming), bucket.put(A)
+    assert found(bucket, coming) == [owner]
+    early = BackupEntry(A, format_version(claimant), 0, "", "", 0.0, 0, former_id=coming)
+    [saved] = saved_pages([early, replace(early, version=coming, former_id="")], 0.0)
+    assert [it.version_id for it in saved.entries] == [early.version, coming]
 
 
 def test_only_the_same_bytes_get_the_id_of_a_deleted_version(bucket):
