@@ -1,6 +1,7 @@
 """Creation of a backup, which copies every page of a running cluster into a directory or an S3 bucket."""
 
 import time
+from functools import cache, partial
 
 from msgspec import Struct
 
@@ -105,10 +106,13 @@ def back_up(
     standing = admit(client, archive, reporter, command)
     keep = keep and standing.sparing(keep, _cautious_time(archive))
     missing = archive.missing() or ([previous] if previous > max(archive.backups(), default="") else [])
-    archive.prepare(reporter, verify=verify)
+    prepare = cache(partial(archive.prepare, reporter, verify=verify))  # only the first call has an effect
+    if verify:
+        prepare()  # this can take hours, for which the cluster should keep no removed versions
     if (status := client.status()).closed:
         raise Refused(f"cannot back up: {status.closed}")
-    with open_listing(client, status, reporter, with_versions=with_versions) as listing:
+    with open_listing(client, status, reporter, with_versions=with_versions, meanwhile=prepare) as listing:
+        prepare()
         saver = Saver(client, listing, archive, reporter)
         head, end = saver.run(status)
     end.history = with_versions

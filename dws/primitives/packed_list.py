@@ -28,13 +28,16 @@ class PackedList(Collection[_Item]):
     def append(self, item: _Item) -> None:
         self._last.append(item)
         if len(self._last) == self._block_items:
-            self._add_block(zlib.compress(msgspec.msgpack.encode(self._last), 1))
+            self._add_block(self._compress(msgspec.msgpack.encode(self._last)))
             self._last = []
 
     def extend(self, items: Iterable[_Item]) -> Self:
         for item in items:
             self.append(item)
         return self
+
+    def _compress(self, encoded: bytes) -> bytes:
+        return zlib.compress(encoded, 1)
 
     def _add_block(self, block: bytes) -> None:
         self._blocks.append(block)

@@ -13,6 +13,7 @@ import sys
 import tempfile
 import threading
 import weakref
+import zlib
 from array import array
 from bisect import bisect
 from collections import deque
@@ -92,6 +93,13 @@ class SpilledList(PackedList[_Item]):
         with self._position_lock:
             self._file.seek(self._offsets[number])
             return self._file.read(self._offsets[number + 1] - self._offsets[number])
+
+
+class UncompressedList(SpilledList[_Item]):
+    """A SpilledList that saves time by compressing only the blocks that must stay in memory."""
+
+    def _compress(self, encoded: bytes) -> bytes:
+        return zlib.compress(encoded, 0) if self._can_spill else super()._compress(encoded)
 
 
 def _default_directory() -> Path:

@@ -40,7 +40,7 @@ class BackupLock(Struct, omit_defaults=True):
         return ObjectLock(self.mode, self.retain_until, self.legal_hold)
 
 
-class BackupEntry(Struct, omit_defaults=True):
+class BackupEntry(Struct, omit_defaults=True, gc=False):
     """One version of a page in a backup manifest. `version` is formatted as in `dws stat`. `copies` is the
     requested replica count (0: the cluster default). `expires` is a Unix time (0: never). `former_id` is the
     version's S3 id if that differs from `version`."""

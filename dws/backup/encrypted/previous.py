@@ -30,23 +30,23 @@ class PreviousManifest:
         self._runs: list[Run] = []
         self._starts = [0]
         """The position of each run's first line, and finally the number of lines."""
-        self._packs: Set[str] = frozenset()
+        self._unusable: Set[str] = frozenset()
         self._segment = self._last_position = -2
         self._by_version: list[dict[tuple[str, str], _Found]] = [{}, {}]
         self._by_digest: list[dict[str, list[Chunk]]] = [{}, {}]
 
     def load(
-        self, runs: list[Run], packs: Set[str], on_large: Callable[[str, list[Chunk]], None],
+        self, runs: list[Run], unusable: Set[str], on_large: Callable[[str, list[Chunk]], None],
         on_read: Callable[[int], None],
     ) -> None:  # fmt: skip
         """Index a manifest.
 
         Args:
-            packs: The packs that the new backup may refer to.
+            unusable: The manifest's packs that the new backup must not refer to.
             on_large: Called for each content with several chunks, because the index has only whole content.
             on_read: Called with the number of lines read since the last call.
         """
-        self._runs, self._packs = runs, packs
+        self._runs, self._unusable = runs, unusable
         self._starts = [0, *accumulate(run.count for run in runs)]
         # Hashes take less time to sort than texts. Each lookup compares the line itself.
         self._database.execute("CREATE TABLE previous (position INTEGER PRIMARY KEY, digest, version)")
@@ -56,7 +56,7 @@ class PreviousManifest:
                 entry, chunks = line.entry, line.chunks
                 if chunks and len(chunks) > 1:
                     on_large(entry.digest, chunks)
-                if chunks is not None and self._is_usable(chunks):
+                if chunks is not None and not (unusable and _uses_any(chunks, unusable)):
                     keys.append((position, hash(entry.digest), hash((entry.name, entry.version))))
             self._database.executemany("INSERT INTO previous VALUES (?, ?, ?)", keys)
             on_read(run.count)
@@ -102,10 +102,13 @@ class PreviousManifest:
 
     def _move_window(self, segment: int) -> None:
         for number in [segment + 1] if segment == self._segment + 1 else [segment, segment + 1]:
-            lines = self._usable_lines(number * _SEGMENT_LINES, _SEGMENT_LINES)
-            small = [it for it in lines if len(it[2]) <= 1]  # a large page's line can take much memory
-            self._by_version = [self._by_version[1], {(it[1].name, it[1].version): it for it in small}]
-            self._by_digest = [self._by_digest[1], {entry.digest: chunks for _, entry, chunks in small}]
+            by_version, by_digest = {}, {}
+            for found in self._usable_lines(number * _SEGMENT_LINES, _SEGMENT_LINES):
+                _, entry, chunks = found
+                if len(chunks) <= 1:  # a large page's line can take much memory
+                    by_version[entry.name, entry.version], by_digest[entry.digest] = found, chunks
+            self._by_version = [self._by_version[1], by_version]
+            self._by_digest = [self._by_digest[1], by_digest]
         self._segment = segment
 
     def _search(self, condition: str, *hashes: int) -> Iterator[_Found]:
@@ -113,13 +116,13 @@ class PreviousManifest:
             yield from self._usable_lines(position, 1)
 
     def _usable_lines(self, position: int, count: int) -> Iterator[_Found]:
+        unusable = self._unusable
         for run in self.runs_between(position, position + count):
             for line in self._read(run):
-                if line.chunks is not None and self._is_usable(line.chunks):
+                if line.chunks is not None and not (unusable and _uses_any(line.chunks, unusable)):
                     yield position, line.entry, line.chunks
                 position += 1
 
-    def _is_usable(self, chunks: list[Chunk]) -> bool:
-        if len(chunks) == 1:
-            return chunks[0].block.pack in self._packs
-        return all(chunk.block.pack in self._packs for chunk in chunks)
+
+def _uses_any(chunks: list[Chunk], packs: Set[str]) -> bool:
+    return any(chunk.block.pack in packs for chunk in chunks)

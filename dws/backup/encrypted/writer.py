@@ -164,7 +164,8 @@ class EncryptedWriter(EncryptedBackups, BackupWriter):
     def _load_previous(self, snapshot: Snapshot, reporter: Reporter) -> None:
         """Prepare the comparison with the newest backup, without its damaged lists."""
         runs = [run for run in snapshot.runs if run.list_name in self._first_rows]
-        self._previous.load(runs, set(self._reusable), self._reuse_content, reporter.advance)
+        unusable = snapshot.packs.keys() - self._reusable.keys()
+        self._previous.load(runs, unusable, self._reuse_content, reporter.advance)
         for name in reusable_lists(snapshot):
             self._lists.offer(name, snapshot.lists[name])
 

@@ -2,7 +2,7 @@
 
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from heapq import merge
 from itertools import chain
@@ -19,7 +19,7 @@ from dws.primitives.versions import is_at_least
 from dws.protocol.messages import ClusterStatus, ReadSnapshot, Record, SnapshotEntry, SnapshotPart
 from dws.protocol.names import TENANCY_PREFIXES
 from dws.protocol.namespace import kind_of
-from dws.runtime.spill import SpilledList
+from dws.runtime.spill import SpilledList, UncompressedList
 from dws.sdk.calls import ClientCalls
 from dws.sdk.client import Client
 from dws.tenancy.config import ClusterConfig
@@ -84,13 +84,13 @@ class Snapshot:
 
     is_too_old = False
 
-    def __init__(self, client: Client, claim: Claim, reporter: Reporter, *, with_versions: bool) -> None:
+    def __init__(self, client: Client, claim: Claim, reporter: Reporter, request: ReadSnapshot) -> None:
         self._claim = claim
-        self._with_versions = with_versions
-        self._content = SpilledList(list[SnapshotEntry])
+        self._with_versions = request.with_versions
+        self._content = UncompressedList(list[SnapshotEntry])
         self._internal = SpilledList(list[Record])
         newest_version = 0
-        for entries in _parts(client, ReadSnapshot(os.urandom(16), 0, with_versions), reporter):
+        for entries in _parts(client, request, reporter):
             newest_version = max([newest_version, *(it.record.version for it in entries)])
             for entry in entries:
                 if kind_of(entry.record.name) in CONTENT_KINDS:
@@ -127,16 +127,23 @@ Listing = LiveListing | Snapshot
 
 @contextmanager
 def open_listing(
-    client: Client, status: ClusterStatus, reporter: Reporter, *, with_versions: bool
-) -> Iterator[Listing]:
-    """Return the cluster's versions. Those of a snapshot stay readable until the block ends."""
+    client: Client, status: ClusterStatus, reporter: Reporter, *, with_versions: bool,
+    meanwhile: Callable[[], None] = lambda: None,
+) -> Iterator[Listing]:  # fmt: skip
+    """Return the cluster's versions. Those of a snapshot stay readable until the block ends.
+
+    If the balancer takes a snapshot, `meanwhile` is called during its scan. If that call outlasts the idle
+    snapshot, the balancer takes another one.
+    """
     is_too_old, snapshot = not is_at_least(status.dws_version, (0, 7)), None
     with ExitStack() as stack:
         try:
             if not is_too_old:
                 # The claim comes first, so that it covers every version that is removed after the snapshot.
                 claim = stack.enter_context(closing(Claim(client)))
-                snapshot = _take_snapshot(client, claim, reporter, with_versions)
+                _ask(client, request := ReadSnapshot(os.urandom(16), 0, with_versions))
+                meanwhile()
+                snapshot = _take_snapshot(client, claim, reporter, request)
         except BadRequest:
             is_too_old = True  # an older gateway or standby passes the requests on
         except Full as error:
@@ -146,11 +153,12 @@ def open_listing(
         yield snapshot or LiveListing(client, status, with_versions=with_versions, is_too_old=is_too_old)
 
 
-def _take_snapshot(client: Client, claim: Claim, reporter: Reporter, with_versions: bool) -> Snapshot:
+def _take_snapshot(client: Client, claim: Claim, reporter: Reporter, request: ReadSnapshot) -> Snapshot:
     for _ in range(_RESTARTS_MAX):
         with suppress(Stale):
-            return Snapshot(client, claim, reporter, with_versions=with_versions)
-    return Snapshot(client, claim, reporter, with_versions=with_versions)
+            return Snapshot(client, claim, reporter, request)
+        request = replace(request, snapshot=os.urandom(16))
+    return Snapshot(client, claim, reporter, request)
 
 
 def _parts(client: Client, request: ReadSnapshot, reporter: Reporter) -> Iterator[list[SnapshotEntry]]:

@@ -182,6 +182,11 @@ class Saver:
         """Save these versions to the archive. Yield each one, or the version that has taken its place."""
         for batch in grouped(listed, BATCH_MAX_PAGES):
             lacking = self._download_small(it.record for it in batch)
+            if not lacking:
+                sizes = [it.record.size for it in batch if it.is_current]
+                self._reporter.advance(len(sizes), sum(sizes))
+                yield from batch
+                continue
             for version in batch:
                 record = version.record
                 # Content that is still missing belongs to a large page, or to a group that has failed.
@@ -242,10 +247,11 @@ class Saver:
             _backup_lock(version.lock) if version.lock and folder_of(record.name) in listing.locked else None
         )
         is_null = version.is_null and listing.versioned and folder_of(record.name) in listing.versioned
+        extra, former_id = (record.extra, record.former_id) if record.packed_extra else ({}, "")
         return BackupEntry(
             record.name, format_version(record.version), record.size, record.digest.hex(),
-            record.content_type, record.modified, record.copies, record.expires, record.extra, lock,
-            version.is_current, record.former_id or ("null" if is_null else ""),
+            record.content_type, record.modified, record.copies, record.expires, extra, lock,
+            version.is_current, former_id or ("null" if is_null else ""),
         )  # fmt: skip
 
 
