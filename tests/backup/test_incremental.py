@@ -31,8 +31,9 @@ def save(opened, pages):
 
     def entries():
         for batch in grouped(pages.items(), BATCH):
-            for _, data in batch:
-                writer.add(data)
+            for name, data in batch:
+                if not writer.has(entry_of(name, data).digest):
+                    writer.add(data)
             yield from (entry_of(*page) for page in batch)
 
     with opened as writer:

@@ -2,16 +2,23 @@
 
 import sqlite3
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import groupby
 from operator import itemgetter
 from typing import Final
 
 from msgspec import msgpack
 
-from dws.backup.encrypted.layout import Chunk
+from dws.backup.encrypted.layout import Line
 
 _BUFFERED_CHUNKS: Final = 5000
+
+#: The pack, the digest and the size of a chunk.
+Use = tuple[str, str, int]
+
+
+def uses_of(line: Line) -> list[Use]:
+    return [(chunk.block.pack, chunk.digest, chunk.size_bytes) for chunk in line.chunks or ()]
 
 
 class PackUsage:
@@ -25,10 +32,10 @@ class PackUsage:
         database.execute("CREATE TABLE usage (pack TEXT, sizes BLOB)")
         database.execute("CREATE INDEX usage_packs ON usage (pack)")
 
-    def add(self, chunks: list[Chunk]) -> None:
-        for chunk in chunks:
-            self._sizes[chunk.block.pack][chunk.digest] = chunk.size_bytes
-        self._count += len(chunks)
+    def add(self, uses: Iterable[Use]) -> None:
+        for pack, digest, size_bytes in uses:
+            self._sizes[pack][digest] = size_bytes
+            self._count += 1
         if self._count >= _BUFFERED_CHUNKS:
             self._flush()
 

@@ -7,18 +7,32 @@ lookups. An index on disk answers the rest. The order therefore affects only the
 import sqlite3
 from bisect import bisect
 from collections.abc import Callable, Iterable, Iterator, Set
-from itertools import accumulate
+from itertools import accumulate, chain
 from typing import Final
+
+from msgspec import Struct, msgpack
 
 from dws.backup.base.manifest import BackupEntry
 from dws.backup.encrypted.layout import Chunk, Line, Run
+from dws.backup.encrypted.pack_usage import Use, uses_of
+from dws.backup.encrypted.scratch import Table, insert_rows
 from dws.protocol.limits import BATCH_MAX_PAGES
 
 #: The window has two segments, because a backup looks up a whole batch's content before it lists the batch.
 _SEGMENT_LINES: Final = BATCH_MAX_PAGES
 
-#: A line's position in the manifest, its entry, and the location of its content.
-_Found = tuple[int, BackupEntry, list[Chunk]]
+_encode: Final = msgpack.Encoder().encode
+
+
+class _Segment(Struct):
+    """Consecutive lines, in a form that loads quickly. It omits those of large pages, which can be long.
+
+    Attributes:
+        lines: The position and the chunks of each line, by its encoded entry.
+    """
+
+    lines: dict[bytes, tuple[int, tuple[Use, ...]]] = {}
+    digests: set[str] = set()
 
 
 class PreviousManifest:
@@ -30,10 +44,10 @@ class PreviousManifest:
         self._runs: list[Run] = []
         self._starts = [0]
         """The position of each run's first line, and finally the number of lines."""
-        self._unusable: Set[str] = frozenset()
-        self._segment = self._last_position = -2
-        self._by_version: list[dict[tuple[str, str], _Found]] = [{}, {}]
-        self._by_digest: list[dict[str, list[Chunk]]] = [{}, {}]
+        self._segments = Table(database, "segments", _Segment)
+        self._window = _Segment(), _Segment()
+        self._segment = self._last_position = 0
+        """The number of the window's first segment, and the position of the last match."""
 
     def load(
         self, runs: list[Run], unusable: Set[str], on_large: Callable[[str, list[Chunk]], None],
@@ -46,43 +60,48 @@ class PreviousManifest:
             on_large: Called for each content with several chunks, because the index has only whole content.
             on_read: Called with the number of lines read since the last call.
         """
-        self._runs, self._unusable = runs, unusable
+        self._runs = runs
         self._starts = [0, *accumulate(run.count for run in runs)]
         # Hashes take less time to sort than texts. Each lookup compares the line itself.
-        self._database.execute("CREATE TABLE previous (position INTEGER PRIMARY KEY, digest, version)")
-        for start, run in zip(self._starts, runs, strict=False):
-            keys = []
-            for position, line in enumerate(self._read(run), start):
-                entry, chunks = line.entry, line.chunks
+        self._database.execute("CREATE TABLE previous (position INTEGER PRIMARY KEY, digest, entry)")
+        for number, start in enumerate(range(0, self._starts[-1], _SEGMENT_LINES)):
+            segment, keys = _Segment(), []
+            for position, line in self._lines(start, _SEGMENT_LINES):
+                digest, chunks = line.entry.digest, line.chunks
                 if chunks and len(chunks) > 1:
-                    on_large(entry.digest, chunks)
-                if chunks is not None and not (unusable and _uses_any(chunks, unusable)):
-                    keys.append((position, hash(entry.digest), hash((entry.name, entry.version))))
-            self._database.executemany("INSERT INTO previous VALUES (?, ?, ?)", keys)
-            on_read(run.count)
-        self._database.execute("CREATE INDEX previous_keys ON previous (digest, version)")
+                    on_large(digest, chunks)
+                if chunks is None or (unusable and any(it.block.pack in unusable for it in chunks)):
+                    continue
+                encoded = _encode(line.entry)
+                keys.append((position, hash(digest), hash(encoded)))
+                if len(chunks) <= 1:
+                    uses = ((chunks[0].block.pack, digest, chunks[0].size_bytes),) if chunks else ()
+                    segment.lines[encoded] = position, uses
+                    segment.digests.add(digest)
+            insert_rows(self._database, "previous", keys)
+            self._segments[str(number)] = segment
+            on_read(len(keys))
+        self._database.execute("CREATE INDEX previous_keys ON previous (digest, entry)")
         self._move_window(0)
+
+    def is_in_window(self, digest: str) -> bool:
+        """Return True if a line near the last match has this content. It is much faster than `locate`."""
+        return digest in self._window[0].digests or digest in self._window[1].digests
 
     def locate(self, digest: str) -> list[Chunk] | None:
         """Return the location of content under any name, or None."""
-        if not self._runs:
-            return None
-        for segment in self._by_digest:
-            if digest in segment:
-                return segment[digest]
-        found = self._search("digest = ?", hash(digest))
-        return next((chunks for _, entry, chunks in found if entry.digest == digest), None)
+        for _, line in self._search("digest = ?", hash(digest)) if self._runs else ():
+            if line.entry.digest == digest:
+                return line.chunks
+        return None
 
-    def match(self, entry: BackupEntry) -> _Found | None:
-        """Return the line that has exactly this entry, or None. The window follows the matches."""
+    def match(self, entry: BackupEntry) -> tuple[int, Iterable[Use]] | None:
+        """Return the position and the chunks of the line with exactly this entry. The window follows."""
         if not self._runs:
             return None
-        key = entry.name, entry.version
-        found = self._by_version[0].get(key) or self._by_version[1].get(key)
+        key = _encode(entry)
+        found = self._window[0].lines.get(key) or self._window[1].lines.get(key) or self._find(entry)
         if found is None:
-            candidates = self._search("digest = ? AND version = ?", hash(entry.digest), hash(key))
-            found = next((it for it in candidates if it[1] == entry), None)
-        if found is None or found[1] != entry:
             return None
         position = found[0]
         step = position // _SEGMENT_LINES - self._segment
@@ -92,6 +111,10 @@ class PreviousManifest:
         self._last_position = position
         return found
 
+    def _find(self, entry: BackupEntry) -> tuple[int, Iterable[Use]] | None:
+        candidates = self._search("digest = ? AND entry = ?", hash(entry.digest), hash(_encode(entry)))
+        return next(((at, uses_of(line)) for at, line in candidates if line.entry == entry), None)
+
     def runs_between(self, start: int, end: int) -> Iterator[Run]:
         """Yield the runs of the lines from the position `start` up to `end`."""
         while start < min(end, self._starts[-1]):
@@ -100,29 +123,16 @@ class PreviousManifest:
             yield Run(run.list_name, run.first + start - self._starts[number], count)
             start += count
 
-    def _move_window(self, segment: int) -> None:
-        for number in [segment + 1] if segment == self._segment + 1 else [segment, segment + 1]:
-            by_version, by_digest = {}, {}
-            for found in self._usable_lines(number * _SEGMENT_LINES, _SEGMENT_LINES):
-                _, entry, chunks = found
-                if len(chunks) <= 1:  # a large page's line can take much memory
-                    by_version[entry.name, entry.version], by_digest[entry.digest] = found, chunks
-            self._by_version = [self._by_version[1], by_version]
-            self._by_digest = [self._by_digest[1], by_digest]
-        self._segment = segment
+    def _move_window(self, number: int) -> None:
+        first = self._window[1] if number == self._segment + 1 else self._read_segment(number)
+        self._window, self._segment = (first, self._read_segment(number + 1)), number
 
-    def _search(self, condition: str, *hashes: int) -> Iterator[_Found]:
+    def _read_segment(self, number: int) -> _Segment:
+        return self._segments.get(str(number)) or _Segment()
+
+    def _search(self, condition: str, *hashes: int) -> Iterator[tuple[int, Line]]:
         for (position,) in self._database.execute(f"SELECT position FROM previous WHERE {condition}", hashes):
-            yield from self._usable_lines(position, 1)
+            yield from self._lines(position, 1)
 
-    def _usable_lines(self, position: int, count: int) -> Iterator[_Found]:
-        unusable = self._unusable
-        for run in self.runs_between(position, position + count):
-            for line in self._read(run):
-                if line.chunks is not None and not (unusable and _uses_any(line.chunks, unusable)):
-                    yield position, line.entry, line.chunks
-                position += 1
-
-
-def _uses_any(chunks: list[Chunk], packs: Set[str]) -> bool:
-    return any(chunk.block.pack in packs for chunk in chunks)
+    def _lines(self, start: int, count: int) -> Iterator[tuple[int, Line]]:
+        return enumerate(chain.from_iterable(map(self._read, self.runs_between(start, start + count))), start)

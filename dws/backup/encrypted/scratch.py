@@ -2,16 +2,20 @@
 
 import sqlite3
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from itertools import chain
 from operator import itemgetter
-from typing import Generic, TypeVar
+from typing import Final, Generic, TypeVar
 
 import msgspec
 
 from dws.backup.base.buffers import own_buffers
 from dws.errors import DwsError
+from dws.primitives.grouping import grouped
 from dws.protocol.limits import KIB
+
+_STATEMENT_ROWS: Final = 50
 
 _Value = TypeVar("_Value")
 #: The batches of a restore look up their content from several threads.
@@ -32,6 +36,16 @@ def scratch_database() -> Iterator[sqlite3.Connection]:
     finally:
         with _lookups:
             database.close()
+
+
+def insert_rows(database: sqlite3.Connection, table: str, rows: Iterable[tuple[object, ...]]) -> None:
+    """Insert many rows with each statement, which is faster than `executemany`."""
+    for some in grouped(rows, _STATEMENT_ROWS):
+        marks = f"({','.join('?' * len(some[0]))})"
+        if len(some) == _STATEMENT_ROWS:
+            database.execute(f"INSERT INTO {table} VALUES {','.join([marks] * len(some))}", [*chain(*some)])
+        else:  # a statement for each length would stay in the cache, with its parameters
+            database.executemany(f"INSERT INTO {table} VALUES {marks}", some)
 
 
 class Table(Generic[_Value]):
@@ -64,7 +78,7 @@ class Rows(Generic[_Value]):
 
     def __init__(self, database: sqlite3.Connection, name: str, kind: type[_Value]) -> None:
         self._execute = database.execute
-        self._execute_many = database.executemany
+        self._database = database
         self._name = name
         self._decode = msgspec.json.Decoder(kind).decode
         self.count = 0
@@ -77,8 +91,7 @@ class Rows(Generic[_Value]):
     def extend_encoded(self, values: Sequence[msgspec.Raw]) -> None:
         """Append values that are already encoded as JSON."""
         # sqlite3 binds a bytearray without looking for an adapter, unlike other buffers.
-        rows = enumerate(map(bytearray, values), self.count)
-        self._execute_many(f"INSERT INTO {self._name} VALUES (?, ?)", rows)
+        insert_rows(self._database, self._name, enumerate(map(bytearray, values), self.count))
         self.count += len(values)
 
     def read(self, first: int, count: int) -> Iterator[_Value]:

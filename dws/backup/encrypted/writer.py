@@ -36,7 +36,7 @@ from dws.backup.encrypted.lock import WriterLock
 from dws.backup.encrypted.manifests import EncryptedBackups
 from dws.backup.encrypted.metadata import MetadataStore
 from dws.backup.encrypted.object_lock import extend_locks
-from dws.backup.encrypted.pack_usage import PackUsage
+from dws.backup.encrypted.pack_usage import PackUsage, uses_of
 from dws.backup.encrypted.packer import ContentStream, Packer
 from dws.backup.encrypted.parallel import run_ahead
 from dws.backup.encrypted.previous import PreviousManifest
@@ -215,7 +215,7 @@ class EncryptedWriter(EncryptedBackups, BackupWriter):
             self._reuse_content(digest, chunks)
 
     def has(self, digest: str) -> bool:
-        return self._packer.has(digest)
+        return self._previous.is_in_window(digest) or self._packer.has(digest)
 
     def add(self, data: bytes) -> str:
         stream, digest = ContentStream(self._packer), blake3(data).hexdigest()
@@ -250,8 +250,8 @@ class EncryptedWriter(EncryptedBackups, BackupWriter):
         for entry in entries:
             end.count(entry)
             if found := self._previous.match(entry):
-                position, _, chunks = found
-                self._usage.add(chunks)
+                position, uses = found
+                self._usage.add(uses)
                 if position != stop:
                     self._draft.append((start, stop, None))
                     start = position
@@ -289,9 +289,9 @@ class EncryptedWriter(EncryptedBackups, BackupWriter):
                     for line in self._read_run(run):
                         self._lists.append(line)
             if entry is not None:
-                chunks = self._packer.locate(entry.digest)
-                self._lists.append(Line(entry, chunks))
-                self._usage.add(chunks or [])
+                line = Line(entry, self._packer.locate(entry.digest))
+                self._lists.append(line)
+                self._usage.add(uses_of(line))
         self._lists.flush()
         known = self._reusable | self._packer.packs
         return {name: replace(known[name], used_bytes=used) for name, used in self._usage.used_bytes()}
