@@ -232,9 +232,10 @@ class Garage(Store):
     """Has a region of its own, and answers a bare 404 for CORS and lifecycle rules that a bucket lacks."""
 
     region, absent_setting = "garage", UNSUPPORTED
-    fixed = MappingProxyType(
-        {"cors": (404, ""), "lifecycle": (404, ""), "versions": UNSUPPORTED, "tagging": UNSUPPORTED}
-    )
+    fixed = MappingProxyType({
+        "cors": (404, ""), "lifecycle": (404, ""), "versions": UNSUPPORTED, "tagging": UNSUPPORTED,
+        "acl": (200, xml(Policy=xml(AccessControlList=xml(Grant=xml(Grantee="caller")) * 2))),
+    })  # fmt: skip
 
     def wrong_region(self):
         return 400, xml(Error=xml(Code="AuthorizationHeaderMalformed", Region=self.region))

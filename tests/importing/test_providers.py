@@ -224,6 +224,15 @@ def test_redirect_changes_only_the_ordinary_addresses_of_amazon(endpoint, is_mov
     assert origin == ("https://s3.eu-north-1.amazonaws.com" if is_moved else endpoint)
 
 
+def test_absent_setting_is_recognized_without_the_older_listing():
+    class OnlyV2(Garage):
+        def listing(self, request, query):
+            return super().listing(request, query) if "list-type" in query else error(501, "NotImplemented")
+
+    with OnlyV2("media").running() as server, closing(source.Source(server.access)) as opened:
+        assert opened.bucket("media").setting("cors") is None
+
+
 def test_bucket_moves_into_the_host_name_if_the_store_demands_it(monkeypatch):
     class VirtualHosts(Store):
         def answer(self, request, bucket, key, query):

@@ -129,8 +129,13 @@ class SourceBucket:
 
     def check_access(self, policy: RetryPolicy | None = None) -> None:
         """Raise an error if the bucket is missing, the source is down, or the credentials cannot list."""
-        query = {"max-keys": "1", "prefix": self.prefix}
-        self._fetch("list", Request("list_objects_v2", self.name, query=query), bytes, policy)
+        first = Request("list_objects_v2", self.name, query={"max-keys": "1", "prefix": self.prefix})
+        try:
+            self._fetch("list", first._replace(query={**first.query, "list-type": "2"}), bytes, policy)
+        except (StoreDenied, StoreUnavailable):
+            raise
+        except StoreError:
+            self._fetch("list", first, bytes, policy)  # The store may have only the older ListObjects.
 
     def identity(self) -> str:
         """Return a text that differs for another server, and for a bucket that was created anew."""

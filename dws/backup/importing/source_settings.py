@@ -145,8 +145,9 @@ def _with_access_block(bucket: Bucket, document: bytes, _: Omit) -> Bucket:
 
 
 def _without_acl(bucket: Bucket, document: bytes, omit: Omit) -> Bucket:
-    has_grants = len(_tree(document).findall("AccessControlList/Grant")) > 1 or b"AllUsers" in document
-    if has_grants and not bucket.public:
+    # Garage has several grants for the caller alone, and Google has a format of its own.
+    grantees = {"".join(it.itertext()) for it in _tree(document).iter("Grantee")}
+    if (len(grantees) > 1 or b"AllUsers" in document) and not bucket.public:
         omit("the grants in the bucket's ACL are not imported; use a bucket policy or access keys")
     return bucket
 
