@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import cached_property
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import psutil
 
@@ -20,6 +21,9 @@ from tests.launcher.hosts import Host, HostCluster
 from tests.minio_server import S3Server, minio_server
 from tests.pairs.model import GROUPED_BUCKET, PROXY
 from tests.waiting import until
+
+if TYPE_CHECKING:
+    from tests.pairs.backups.running import RunningBackup
 
 #: Only a hang can reach this timeout.
 WITHIN_S = 120.0
@@ -40,6 +44,7 @@ class FaultyCluster(HostCluster):
 
     Attributes:
         failed_disks: The intact label of each disk that has failed.
+        backup: The backup that is running, if any.
     """
 
     def __init__(self, directory: Path, disks: int, upstream: str, is_private: bool) -> None:
@@ -48,6 +53,7 @@ class FaultyCluster(HostCluster):
         super().__init__(directory, *flags, disks=disks, variables=variables, **SETTINGS)
         self.disks = list(DISKS)[:disks]
         self.failed_disks: dict[str, bytes] = {}
+        self.backup: RunningBackup | None = None
         self.is_full = False
         self.is_private = is_private
         self.webhook = self._resources.enter_context(Webhook())
@@ -160,6 +166,9 @@ class FaultyCluster(HostCluster):
         self._lose(self.host.directory.balancer)
         self._start_host("--rebuild")
 
+    def start_backup(self, backup: "RunningBackup") -> None:
+        self.backup = self._resources.enter_context(backup)
+
     def recover(self, target: Path, backup: str) -> None:
         """Lose the proxies and all of the host but its key file, and start again from a backup."""
         self.admin.close()
@@ -202,6 +211,13 @@ class FaultyCluster(HostCluster):
 
     def await_garbage_collection(self) -> None:
         until(lambda: not self.admin.status().garbage, "the deletion of garbage")
+
+    def await_unclaimed_garbage(self) -> None:
+        """Wait until garbage is being deleted. A page that no running backup needs serves as the sign."""
+        self.admin.put({"/garbage": b"garbage"})
+        before = self.admin.status().garbage
+        self.admin.remove(["/garbage"])
+        until(lambda: self.admin.status().garbage <= before, "the deletion of garbage")
 
     def _await_repair(self) -> None:
         """If possible, wait until each page has its copies, and each server the configuration and guards."""

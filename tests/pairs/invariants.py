@@ -22,10 +22,20 @@ from tests.pairs.model import (
     Bucket,
     Credential,
     Files,
+    Metadata,
     Model,
     Route,
 )
-from tests.pairs.readers import answer_to, gateways_accepting, new_key, read, read_preview, visit
+from tests.pairs.readers import (
+    answer_to,
+    gateways_accepting,
+    listed_ids,
+    new_key,
+    read,
+    read_preview,
+    s3_client,
+    visit,
+)
 
 #: The routes that accept a credential.
 SIGNED_ROUTES = (Route.HTTP, Route.S3, Route.CONSOLE)
@@ -75,6 +85,27 @@ def nothing_is_lost(cluster: FaultyCluster, model: Model) -> None:
             assert reply.body.removesuffix(b"+password") == BACKEND, f"the proxy answers {reply.body}"
 
 
+def metadata_stays_with_content(cluster: FaultyCluster, model: Model) -> None:
+    """A file has the type, time, checksum and tags with which its content was stored."""
+    for bucket in model.buckets.values():
+        for record in cluster.admin.list(bucket.folder):
+            if expected := model.metadata.get(bucket.files.get(record.name.removeprefix(bucket.folder))):
+                found = Metadata(record.content_type, record.modified, record.extra)
+                assert found == expected, f"{record.name} has {found}, not {expected}"
+
+
+def version_id_names_one_content(cluster: FaultyCluster, model: Model) -> None:
+    """Each listed S3 version can be read by its id, and no id ever gets other content, even in a recovery."""
+    listed = listed_ids(cluster, model)
+    assert len(listed) == len(set(listed)), f"two versions have the same id: {listed}"
+    for name, version_id in (it for it in listed if it[1] != "null"):
+        send = s3_client(cluster, model.buckets[name.split("/")[1]].key)
+        reply = answer_to(partial(send, f"GET {name}?versionId={version_id}"))
+        assert reply.body in model.contents, f"version {version_id} of {name} answers {reply.body}"
+        first = model.version_ids.setdefault((name, version_id), model.contents[reply.body])
+        assert reply.body == first.body, f"version {version_id} of {name} was {first}, but is {reply.body}"
+
+
 def nothing_is_exposed(cluster: FaultyCluster, model: Model) -> None:
     """No gateway serves protected content to a visitor, to a former key or to another customer."""
     if cluster.is_private:
@@ -121,10 +152,12 @@ def receiver_stays_with_its_cluster(cluster: FaultyCluster, model: Model) -> Non
     model.receivers[cluster_id] = added["receiver"]["id"]
 
 
-#: `nothing_is_lost` tells the model which outcome the step had, so it comes before `nothing_is_exposed`.
+#: `nothing_is_lost` tells the model which outcome the step had, so it comes before the checks of files.
 INVARIANTS = (
     revocation_succeeds,
     nothing_is_lost,
+    metadata_stays_with_content,
+    version_id_names_one_content,
     nothing_is_exposed,
     quota_matches_storage,
     no_change_is_unfinished,

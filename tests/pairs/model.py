@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from enum import StrEnum
+from typing import NamedTuple
 
 #: The file with the password of MEMBERS_PAGE. No operation asks for that page to be served without it.
 HEADERS = "_headers"
@@ -61,6 +62,12 @@ class Content:
         return f"# {self}\n{self.rules}".encode() + bytes(self.padding_bytes)
 
 
+class Metadata(NamedTuple):
+    content_type: str
+    modified: float
+    extra: dict[str, str]
+
+
 @dataclass(frozen=True)
 class Credential:
     """A bearer token for HTTP and the console, with the equivalent access key id and secret for S3."""
@@ -105,6 +112,7 @@ class Bucket:
     is_removed: bool = False
     has_domain: bool = False
     has_object_lock: bool = False
+    has_versioning: bool = False
     tokens: list[Credential] = field(default_factory=list)
     former_keys: list[Credential] = field(default_factory=list)
     files: Files = field(default_factory=dict)
@@ -226,6 +234,9 @@ class Model:
         protections: The area and the way of each further customer, in turn.
         backup: The state at the time of the latest backup.
         contents: Every content that was sent to the cluster, even if it was refused, by its body.
+        metadata: What each plain file was stored with. It stays with the content wherever that goes.
+        version_ids: The content that each name and S3 version id has had, in any of the clusters.
+        saved_ids: In `backup`, the names and S3 version ids that a recovery must bring back, in order.
         stolen_key: A key from before the current step, which is revoked after the step.
         receivers: The id of the receiver of alerts, by cluster id.
     """
@@ -235,6 +246,9 @@ class Model:
     backup_name: str = ""
     is_backup_encrypted: bool = False
     contents: dict[bytes, Content] = field(default_factory=dict)
+    metadata: dict[Content, Metadata] = field(default_factory=dict)
+    version_ids: dict[tuple[str, str], Content] = field(default_factory=dict)
+    saved_ids: list[tuple[str, str]] = field(default_factory=list)
     stolen_key: Credential | None = None
     receivers: dict[bytes, str] = field(default_factory=dict)
     protections: Iterator[tuple[str, Way]] | None = None

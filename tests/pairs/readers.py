@@ -6,13 +6,14 @@ from collections.abc import Callable
 from functools import partial
 from http import HTTPStatus
 from urllib.parse import urlsplit
+from xml.etree import ElementTree
 
 from botocore.credentials import Credentials
 
 import dws
 from tests.console.api_client import Api, Reply, fetch
 from tests.pairs.cluster import FaultyCluster
-from tests.pairs.model import PASSWORD, Bucket, Credential, Route
+from tests.pairs.model import PASSWORD, Bucket, Credential, Model, Route
 from tests.s3.sender import Response, Sender
 from tests.waiting import until
 
@@ -42,6 +43,20 @@ def s3_client(cluster: FaultyCluster, reader: Credential) -> Sender:
 def answer_to(request: Callable[[], Reply | Response]) -> Reply | Response:
     """Repeat a request while its gateway is still reconnecting after a fault."""
     return until(lambda: (reply := request()).status not in RETRIED and reply, "a gateway to be available")
+
+
+def listed_ids(cluster: FaultyCluster, model: Model, *, with_older: bool = True) -> list[tuple[str, str]]:
+    """Return the name and id of each version that S3 lists in the buckets with versioning."""
+    found = []
+    for bucket in (it for it in model.buckets.values() if it.has_versioning and not it.is_removed):
+        reply = answer_to(partial(s3_client(cluster, bucket.key), f"GET /{bucket.name}?versions"))
+        assert reply.texts("IsTruncated") == ["false"], reply.body
+        found += [
+            (bucket.folder + it.findtext("{*}Key"), it.findtext("{*}VersionId"))
+            for it in ElementTree.fromstring(reply.body).iterfind("{*}Version")
+            if with_older or it.findtext("{*}IsLatest") == "true"
+        ]
+    return found
 
 
 def gateways_accepting(cluster: FaultyCluster, key: Credential) -> dict[Route, bool]:

@@ -18,20 +18,20 @@ from typing import NamedTuple
 
 ROOT = Path(__file__).resolve().parents[2]
 TEST = "tests/pairs/test_sequences.py::test_random_sequence_keeps_the_invariants[0]"
-BULK_TESTS = "tests/pairs/bulk"
+FIXED_TESTS = ("tests/pairs/bulk", "tests/pairs/backups")
 SEEDS = range(1, 21)
 
 
 class Revert(NamedTuple):
     """Replacing the text `fixed` by `faulty` in `file` brings a fault back.
 
-    `bulk_test` selects the test in BULK_TESTS that should detect it. By default, a random sequence should.
+    `test` selects the test in FIXED_TESTS that should detect it. By default, a random sequence should.
     """
 
     file: str
     fixed: str
     faulty: str
-    bulk_test: str = ""
+    test: str = ""
 
 
 REVERTS = {
@@ -41,14 +41,14 @@ REVERTS = {
 
 
 @cache
-def failure_of(tree: Path, seed: int, bulk_test: str) -> str:
+def failure_of(tree: Path, seed: int, test: str) -> str:
     """Run one test on a source tree. Return the check that failed, or ""."""
-    selection = [BULK_TESTS, "-k", bulk_test] if bulk_test else [TEST]
+    selection = [*FIXED_TESTS, "-k", test] if test else [TEST]
     result = subprocess.run(
         [sys.executable, "-m", "pytest", "-p", "no:anyio", "--tb=line", *selection],
         cwd=tree, env=os.environ | {"DWS_TEST_SEED": str(seed)}, capture_output=True, text=True, check=False,
     )  # fmt: skip
-    failure = re.search(r"AssertionError: (.*)" if bulk_test else r"Error: (step \d+, .*)", result.stdout)
+    failure = re.search(r"AssertionError: (.*)" if test else r"Error: (step \d+, .*)", result.stdout)
     if result.returncode and not failure:
         sys.exit(f"seed {seed} did not run:\n{result.stdout}{result.stderr}")
     return failure[1] if failure else ""
@@ -62,8 +62,8 @@ def detect(revert: Revert, tree: Path) -> str:
     file = tree / revert.file
     file.write_text(file.read_text("utf-8").replace(revert.fixed, revert.faulty), "utf-8")
     for seed in SEEDS:
-        if failure := failure_of(tree, seed, revert.bulk_test):
-            if unrelated := failure_of(ROOT, seed, revert.bulk_test):
+        if failure := failure_of(tree, seed, revert.test):
+            if unrelated := failure_of(ROOT, seed, revert.test):
                 sys.exit(f"seed {seed} fails without any revert: {unrelated}")
             return f"seed {seed}, {failure}"
     return ""

@@ -26,6 +26,8 @@ OPERATIONS = [
 ON_HOST = {each for each in OPERATIONS if each.run.__module__ == disasters.__name__}
 STEPS_MIN = 80
 STEPS_MAX = 400
+#: The most requests that a running backup makes between two steps.
+BACKUP_REQUESTS_MAX = 8
 #: The weight of an operation that has not run yet doubles after this many steps.
 DOUBLING_STEPS = 15
 #: While an operation has not run and cannot run, the one that makes it possible is favoured in its place.
@@ -58,13 +60,7 @@ def run_sequence(seed: int, directory: Path) -> None:
     areas, ways = (cycle(random.sample(list(each), len(each))) for each in (AREAS, Way))
     model.protections = zip(areas, ways, strict=True)
     print(f"seed {seed}: {options}, with logs in {directory}")
-    with (
-        running_upstream() as upstream,
-        launch(directory, layout=FaultyCluster, upstream=upstream, **options) as cluster,
-    ):
-        cluster.admin.add_domain("*.preview.test", previews=True)
-        cluster.admin.put({TYPO_PAGE: b"dump"})
-        cluster.laptop.ping()  # creates its access key before the first backup
+    with prepared_cluster(directory, **options) as cluster:
         transports = Random(f"transports {seed}")
         for number in range(STEPS_MAX):
             is_setup = number < len(BUCKET_NAMES)
@@ -77,9 +73,24 @@ def run_sequence(seed: int, directory: Path) -> None:
                 unused.discard(operation)
             take(step, operation, uses_tunnel=transports.random() < 0.5 and operation not in ON_HOST)
             check(step)
-            if number >= STEPS_MIN and not unused:
+            if cluster.backup:
+                with blamed_on(step, "the running backup"):
+                    cluster.backup.proceed(number, step.random.randint(1, BACKUP_REQUESTS_MAX))
+            if number >= STEPS_MIN and not (unused or cluster.backup):
                 break
     assert not unused, f"these operations never ran: {sorted(each.run.__name__ for each in unused)}"
+
+
+@contextmanager
+def prepared_cluster(directory: Path, **options: object) -> Iterator[FaultyCluster]:
+    with (
+        running_upstream() as upstream,
+        launch(directory, layout=FaultyCluster, upstream=upstream, **options) as cluster,
+    ):
+        cluster.admin.add_domain("*.preview.test", previews=True)
+        cluster.admin.put({TYPO_PAGE: b"dump"})
+        cluster.laptop.ping()  # creates its access key before the first backup
+        yield cluster
 
 
 def draw(step: Step, weights: dict[Operation, float], unused: set[Operation]) -> Operation:

@@ -4,7 +4,7 @@ import select
 import shlex
 import subprocess
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from unittest.mock import patch
 
@@ -18,23 +18,15 @@ from tests.waiting import WITHIN_S, until
 NEVER_S = 86_400
 
 
-class PacedChange(AbstractContextManager):
-    """A process of `child.py`, which waits before its first write. The end of the block sends it SIGKILL.
+class PacedProcess(AbstractContextManager):
+    """A Python process that reports each event and waits. The end of the block sends it SIGKILL."""
 
-    By default, its claim expires at once, so that no test has to wait for that.
-    """
-
-    def __init__(
-        self, cluster: Cluster, command: Sequence[object], owned_s: float = 0.05, renew_s: float = NEVER_S
-    ) -> None:
+    def __init__(self, cluster: Cluster, arguments: Sequence[object], variables: Mapping) -> None:
         self._log = cluster.directory / f"change-{new_name()}.log"
-        arguments = [sys.executable, "-P", child.__file__, *map(str, (owned_s, renew_s, *command))]
-        variables = cluster.variables_for(command[1:], {"DWS_KEY": cluster.key().line()})
-        environment = process_environment(variables)
         with self._log.open("w") as log:
             self._process = subprocess.Popen(
-                arguments,
-                env=environment,
+                [sys.executable, "-P", *map(str, arguments)],
+                env=process_environment(variables),
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=log,
@@ -42,7 +34,7 @@ class PacedChange(AbstractContextManager):
             )
         self.writes = 0
         self.event = self.next_event()
-        """The write for which the process waits, or "" after its end."""
+        """The event at which the process waits, or "" after its end."""
 
     def __exit__(self, *error: object) -> None:
         with self._process:
@@ -57,23 +49,36 @@ class PacedChange(AbstractContextManager):
         assert is_ready, f"the change hangs: {self.output}"
         return self._process.stdout.readline().decode().strip()
 
+    def finish(self, check: Callable[[], None] = lambda: None, exit_codes: Sequence[int] = (0,)) -> None:
+        """Permit all further writes, and call `check` after each."""
+        while self.event:
+            self.permit()
+            check()
+        assert self._process.wait() in exit_codes, f"exit code {self._process.returncode}: {self.output}"
+
+    def permit(self) -> None:
+        self._process.stdin.write(b"\n")
+        self.writes += 1
+        self.event = self.next_event()
+
+
+class PacedChange(PacedProcess):
+    """A process of `child.py`, which waits before its first write.
+
+    By default, its claim expires at once, so that no test has to wait for that.
+    """
+
+    def __init__(
+        self, cluster: Cluster, command: Sequence[object], owned_s: float = 0.05, renew_s: float = NEVER_S
+    ) -> None:
+        variables = cluster.variables_for(command[1:], {"DWS_KEY": cluster.key().line()})
+        super().__init__(cluster, [child.__file__, owned_s, renew_s, *command], variables)
+
     def advance(self, writes: int) -> None:
         """Permit some writes, but not the removal of the record."""
         for _ in range(writes):
             if self.event == Event.WRITE:
-                self._permit()
-
-    def finish(self, check: Callable[[], None] = lambda: None, exit_codes: Sequence[int] = (0,)) -> None:
-        """Permit all further writes, and call `check` after each."""
-        while self.event:
-            self._permit()
-            check()
-        assert self._process.wait() in exit_codes, f"exit code {self._process.returncode}: {self.output}"
-
-    def _permit(self) -> None:
-        self._process.stdin.write(b"\n")
-        self.writes += 1
-        self.event = self.next_event()
+                self.permit()
 
 
 def reported_change(cluster: Cluster) -> BulkChange:

@@ -46,7 +46,7 @@ def remove_bucket(step: Step) -> None:
     if step.cluster.has_proxy(bucket.name):
         step.cluster.stop_proxy(bucket.name)  # a running proxy prevents the removal
     step.cluster.remove_app_groups(bucket.name)
-    if step.flip("recursive"):
+    if bucket.has_versioning or step.flip("recursive"):
         # The command revokes the customer's own key. This one survives, because it has another grant.
         shared = step.cluster.admin.create_access_key(f"key-{step.number}", write=[bucket.folder, "/other/"])
         for path in bucket.files:
@@ -100,7 +100,13 @@ def no_bucket_is_locked(step: Step) -> bool:
 def lock_new_versions(step: Step) -> None:
     """Only one bucket gets Object Lock, because such a bucket can never be removed."""
     step.cluster.admin.set_bucket(step.bucket.name, object_lock=LockSettings("compliance", WEEK_S))
-    step.bucket.has_object_lock = True
+    step.bucket.has_object_lock = step.bucket.has_versioning = True
+
+
+@operation(2, bucket_exists, accepts_uploads)
+def enable_versioning(step: Step) -> None:
+    step.cluster.admin.set_bucket(step.bucket.name, versioning="enabled")
+    step.bucket.has_versioning = True
 
 
 @operation(2, bucket_exists, accepts_uploads)

@@ -6,10 +6,12 @@ from pathlib import Path
 
 import dws
 from dws.cli import exits
+from tests.pairs.backups.running import RunningBackup
 from tests.pairs.bulk.in_sequence import kill_and_continue
 from tests.pairs.cluster import COPIES
 from tests.pairs.invariants import nothing_is_exposed, only_public_sites_stay_up
-from tests.pairs.model import PLAIN_FILES, PREVIEW, RELEASE_PAGE, Model
+from tests.pairs.model import PLAIN_FILES, PREVIEW, RELEASE_PAGE
+from tests.pairs.readers import listed_ids
 from tests.pairs.step import Step, accepts_uploads, operation
 from tests.waiting import until
 
@@ -18,8 +20,12 @@ def is_healthy(step: Step) -> bool:
     return step.cluster.is_healthy
 
 
+def no_backup_runs(step: Step) -> bool:
+    return step.cluster.backup is None
+
+
 def has_backup(step: Step) -> bool:
-    return bool(step.model.backup)
+    return bool(step.model.backup) and no_backup_runs(step)
 
 
 def open_buckets(step: Step) -> set[str]:
@@ -41,8 +47,9 @@ def bring_disk_back(step: Step) -> None:
     step.cluster.bring_disks_back()
 
 
-@operation(1, is_healthy)
+@operation(1, is_healthy, no_backup_runs)
 def replace_disk(step: Step) -> None:
+    """Repair does not copy the removed versions that a running backup still needs."""
     step.cluster.replace_disk(step.pick("disk", step.cluster.disks))
 
 
@@ -67,7 +74,7 @@ def lower_and_raise_copies(step: Step) -> None:
     step.cluster.change_copies(COPIES)
 
 
-@operation(1.5, lambda step: not step.cluster.is_full)
+@operation(1.5, lambda step: not step.cluster.is_full, no_backup_runs)
 def fill_disks(step: Step) -> None:
     """Each site must still be able to switch to an earlier release, and back."""
     step.cluster.set_full(True)
@@ -93,7 +100,7 @@ def kill_balancer(step: Step) -> None:
     step.cluster.command("config", "set", f"default_history={7 * 86_400 + step.number}s")
 
 
-@operation(1.5, is_healthy)
+@operation(1.5, is_healthy, no_backup_runs)
 def rebuild(step: Step) -> None:
     """Rebuild the catalog, perhaps before all web servers are up.
 
@@ -121,27 +128,28 @@ def rebuild(step: Step) -> None:
     until(lambda: before <= versions() and not cluster.admin.status().closed, "all versions to be back")
 
 
-@operation(2.5)
+@operation(2.5, no_backup_runs)
 def back_up(step: Step) -> None:
-    """Four in five backups are encrypted. Each deletes its predecessor, with which it shares content.
+    """Start a backup, which continues during the next steps.
+
+    Two in three backups have older versions. Four in five are encrypted. Each deletes its predecessor, with
+    which it shares content.
 
     Only a new cluster takes a directory over, so no other event may lock a cluster out of its backups.
     """
-    cluster, flags = step.cluster, ["--json", "--keep", "1", "--force-prune"]
+    cluster, flags = step.cluster, ["--keep", "1", "--force-prune"]
     step.model.is_backup_encrypted = step.number % 5 < 4
     if step.model.is_backup_encrypted:
         cluster.command("backup-key", "--existing", "--replace")
         flags.append("--encrypt")
+    if step.number % 3:
+        flags.append("--with-versions")
     last_writer, cluster_id = backups(step).with_suffix(".writer"), cluster.admin.status().cluster
     if last_writer.exists() and last_writer.read_bytes() != cluster_id:
         flags += ["--take-over", "--yes"]
-    made = json.loads(cluster.command("backup", backups(step), *flags).stdout)
     last_writer.write_bytes(cluster_id)
-    step.notes.append(f"encrypted={step.model.is_backup_encrypted} deleted={made['deleted']}")
-    status = json.loads(cluster.command("status", "--json").stdout)
-    assert status["backup"]["last_good"]["name"] == made["backup"]
-    step.model.backup_name = made["backup"]
-    step.model.backup = Model(deepcopy(step.model.buckets), stolen_key=step.model.stolen_key)
+    step.notes += flags
+    cluster.start_backup(RunningBackup(cluster, step.model, backups(step), flags))
 
 
 @operation(3, has_backup, accepts_uploads)
@@ -185,3 +193,6 @@ def restore_into_new_cluster(step: Step) -> None:
     model.buckets, model.stolen_key = deepcopy(model.backup.buckets), model.backup.stolen_key
     for bucket in model.buckets.values():
         bucket.history_from, bucket.inherited = step.number, set()
+    saved = model.backup.saved_ids
+    restored = [it for it in listed_ids(step.cluster, model) if it in saved]
+    assert restored == saved, f"the recovery has brought back the versions {restored}, not {saved}"

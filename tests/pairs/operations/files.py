@@ -4,6 +4,8 @@ import signal
 import subprocess
 import sys
 import time
+from base64 import b64encode
+from hashlib import sha256
 from http import HTTPStatus
 
 from dws.errors import Full, Refused, TooFewServers
@@ -21,6 +23,7 @@ from tests.pairs.model import (
     PREVIEW,
     QUOTA_BYTES,
     RELEASE_PAGE,
+    Metadata,
     Way,
 )
 from tests.pairs.readers import answer_to, s3_client
@@ -43,11 +46,18 @@ Session().client().put({sys.argv[1]: SizedStream(FatalStream(), int(sys.argv[2])
 
 
 def store(step: Step, path: str) -> None:
-    """Put a file whose own date is a year ago."""
+    """Put a file whose own date is a year ago. Its metadata is as unique as its content."""
     bucket, content = step.bucket, step.new_content(path)
-    name = bucket.folder + path
+    name, checksum = bucket.folder + path, b64encode(sha256(content.body).digest()).decode()
+    kind, modified, extra = step.model.metadata[content] = Metadata(
+        f"text/x-step-{step.number}",
+        time.time() - 365 * DAY_S,
+        {"x-amz-checksum-sha256": checksum, "x-amz-tagging": f"step={step.number}"},
+    )
     with step.may_fail(Full, TooFewServers, when=not step.cluster.accepts_uploads):
-        step.cluster.admin.put({name: content.body}, modified={name: time.time() - 365 * DAY_S})
+        step.cluster.admin.put(
+            {name: content.body}, content_types={name: kind}, modified={name: modified}, extras={name: extra}
+        )
         bucket.acknowledged.add(content)
         bucket.expect(path, content)
         if bucket.has_object_lock:
