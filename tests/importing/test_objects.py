@@ -10,7 +10,7 @@ from urllib.request import urlopen
 
 import pytest
 
-from dws.backup.importing import key_plan, objects
+from dws.backup.importing import key_plan, key_reader, objects, source_documents
 from dws.backup.importing.applied_rules import AppliedRule
 from dws.backup.importing.objects import Comparison, ObjectImport
 from dws.backup.importing.source import Source, SourceBucket
@@ -145,6 +145,47 @@ def test_suspended_bucket_keeps_its_versions_and_its_null_version(sides):
     it.call("delete_object", Key="a")
     assert (it.run(), it.sizes("a")) == ({}, [1, 1, None])
     assert [each.revision.is_null for each in it.versions("a")] == [False, False, True]
+
+
+def test_second_run_adds_the_version_ids_that_an_older_release_left_out(sides, monkeypatch):
+    it, warnings = sides(), []
+    it.put("a", b"1")
+    it.set_versioning("Enabled")
+    ids = ["null", *it.put("a", b"22", b"333")]
+    with monkeypatch.context() as patch:
+        patch.setattr(key_reader, "nodes_before", lambda *_: ["web-1"])
+        assert it.run(warn=warnings.append) == {} and "upgrade web-1" in warnings[0]
+    it.admin.put({it.page("a"): b"own"})
+    assert (it.run(), it.done.updated, it.downloaded_bytes) == ({"a": key_plan.WRITTEN}, 3, 0)
+    assert [each.former_id for each in it.versions("a")] == [*ids, ""]
+
+
+def test_version_keeps_its_id_when_the_source_changes_its_date(sides, monkeypatch):
+    it = sides()
+    it.set_versioning("Enabled")
+    ids = it.put("a", b"1")
+    it.run()
+    parse = source_documents._version
+    monkeypatch.setattr(source_documents, "_version", lambda *given: parse(*given)._replace(modified=1e9))
+    assert (it.run(), it.done.copied, [each.former_id for each in it.versions("a")]) == ({}, 1, ids)
+
+
+@pytest.mark.parametrize("skipped", [[0], [1], [0, 1, 2, 3]], ids=["version", "marker", "key"])
+def test_version_that_listings_skip_is_kept(sides, monkeypatch, skipped):
+    it, keys = sides(), SourceBucket.keys
+    it.set_versioning("Enabled")
+    for body in (b"1", b"22"):
+        it.put("a", body)
+        it.call("delete_object", Key="a")
+    it.run()
+
+    def skipping(bucket):
+        [key] = keys(bucket)
+        if left := tuple(each for at, each in enumerate(key.versions) if at not in skipped):
+            yield key._replace(versions=left)
+
+    monkeypatch.setattr(SourceBucket, "keys", skipping)
+    assert "may still have it" in it.run()["a"] and it.sizes("a") == [1, None, 2, None]
 
 
 def test_locks_follow_the_source_without_the_default_retention(sides):

@@ -184,7 +184,7 @@ def test_weaker_credential_removes_no_tags_locks_or_versions(moving):
     store.denied |= {"versions", "versionId"}
     store.delete("b")
     move.run()
-    assert move.sizes("a")[:2] == [1, 2] and move.sizes("b")[0] == 1
+    assert move.versions("a") == before and move.sizes("b")[0] == 1
 
 
 @slow

@@ -6,7 +6,7 @@ import os
 import subprocess
 import tracemalloc
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from datetime import UTC, datetime
 
 import pytest
@@ -159,6 +159,15 @@ def test_content_and_headers_arrive_unchanged(minio: S3Server, bucket: SourceBuc
     headers, labels = bucket.details(version)
     assert (headers["expires"], headers["x-amz-meta-a$b"]) == ("Sun, 01 Jan 2090 00:00:00 GMT", "c")
     assert labels.tags == (("k", "v"),)
+
+
+@slow
+def test_listed_tags_are_not_given_to_a_later_upload(minio: S3Server, bucket: SourceBucket) -> None:
+    version = put(minio, bucket, b"same", Metadata={"n": "1"}, Tagging="n=1")
+    put(minio, bucket, b"same", Metadata={"n": "2"}, Tagging="n=2")
+    # The second upload is refused if its date has another second.
+    with suppress(Unreadable), bucket.open(version) as content:
+        assert content.details.labels.tags == (("n", content.details.headers["x-amz-meta-n"]),)
 
 
 @slow

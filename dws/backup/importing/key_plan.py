@@ -92,6 +92,8 @@ class Verb(Enum):
     RESTORE = auto()
     TAG = auto()
     LOCK = auto()
+    #: Give a version that dws has the version id that it has at the source.
+    IDENTIFY = auto()
 
 
 class Write(NamedTuple):
@@ -103,7 +105,7 @@ class Write(NamedTuple):
 
     @property
     def changes_top(self) -> bool:
-        return self.verb not in (Verb.TAG, Verb.LOCK)
+        return self.verb not in (Verb.TAG, Verb.LOCK, Verb.IDENTIFY)
 
 
 class Drop(NamedTuple):
@@ -148,6 +150,15 @@ class KeyPlan(Struct, gc=False):
     @property
     def is_removal(self) -> bool:
         return bool(self.changes) and not (self.wanted or self.additions)
+
+    @property
+    def frees_id(self) -> bool:
+        """True if a removed version has the id of a new one, because its date or ETag has changed."""
+        records = (
+            it.page.record for change in self.changes if isinstance(change, Drop) for it in change.held
+        )
+        freed = {it.former_id for it in records if it}
+        return bool(freed) and any(it.wanted.source.version_id in freed for it in self.additions)
 
     def is_replaced(self, held: Held) -> bool:
         """Return True for a null version whose place the source's new null version takes."""
@@ -220,6 +231,17 @@ def plan_key(
     return plan
 
 
+def missing_ids(wanted: Sequence[Wanted], listed: Sequence[PageVersion]) -> Iterator[Write]:
+    """Yield a change for each imported version that lacks its source's id, as all did before 0.7.0."""
+    unseen = {it.id: it for it in wanted}
+    for page in listed:
+        # A copy of a version has the same stamp, so only the oldest one counts.
+        if page.record and (stamp := stamp_of(page.record)) and (found := unseen.pop(stamp.id, None)):
+            held = Held(found.id, page)
+            if not page.record.former_id and held.source_id != found.source.version_id:
+                yield Write(Verb.IDENTIFY, found, held)
+
+
 def find_expired(
     plan: KeyPlan, history: Sequence[PageVersion], ledger: Ledger, rules: Sequence[AppliedRule], now: float
 ) -> Expired:
@@ -250,7 +272,7 @@ def notes_before(name: str, change: Write | Drop) -> Notes:
     """Return what the ledger must have before a change. A new version needs nothing but its stamp."""
     if isinstance(change, Drop):
         return {_next_key(name): change.top}
-    if change.verb is Verb.STORE:
+    if change.verb in (Verb.STORE, Verb.IDENTIFY):
         return {}
     return {_next_key(name): change.wanted.id if change.changes_top else _relabelled(change)}
 
@@ -265,6 +287,8 @@ def notes_after(name: str, change: Write | Drop, marker_version: int = 0) -> Not
         ]
         return dict.fromkeys(entries, NOTHING) | _top_notes(name, change.top)
     wanted = change.wanted
+    if change.verb is Verb.IDENTIFY:
+        return {}
     if not change.changes_top:
         return {wanted.id: _relabelled(change), _next_key(name): NOTHING}
     notes = {} if change.verb is Verb.RESTORE else {wanted.id: wanted.labels}

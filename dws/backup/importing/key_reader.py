@@ -22,6 +22,7 @@ from dws.backup.importing.key_plan import (
     Write,
     find_expired,
     id_of,
+    missing_ids,
     plan_key,
 )
 from dws.backup.importing.ledger import NOTHING, StoredLedger, hash_of, stamp_of
@@ -43,6 +44,7 @@ from dws.protocol.names import page_key
 from dws.sdk.client import Client, calls_of
 from dws.sdk.paging import versions_of
 from dws.tenancy.lifecycle import covers_name
+from dws.tenancy.old_nodes import nodes_before
 from dws.tenancy.records import Bucket
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.metadata import Metadata, sent_metadata
@@ -71,6 +73,7 @@ class KeyReader:
     Attributes:
         origins: The hashes of the source's identity, now and in earlier runs.
         rules: The lifecycle rules that earlier runs have enabled.
+        old_nodes: The nodes that are too old to keep the version ids of this bucket.
     """
 
     def __init__(self, client: Client, source: SourceBucket, on_omission: OnOmission) -> None:
@@ -85,6 +88,12 @@ class KeyReader:
         self.ledger = StoredLedger(self.client, self.bucket)
         self.origin = hash_of(self.source.identity())
         self.origins.add(self.origin)
+        self.old_nodes = nodes_before(self.client.status(), (0, 7)) if self.bucket.versioning else []
+
+    @property
+    def keeps_ids(self) -> bool:
+        """True if imported versions answer to the source's version ids."""
+        return bool(self.bucket.versioning) and not (self.old_nodes or self.source.hides_versions)
 
     def omit(self, name: str, reason: str, version: SourceVersion | None = None) -> None:
         has_id = version is not None and version.version_id not in ("", NULL_VERSION)
@@ -134,7 +143,7 @@ class KeyReader:
         pages = takewhile(lambda it: it.name == name, listed_versions(self.client, name, limit=100))
         pair = Pair(name, (), _oldest_first(pages))
         wanted = [it if it.is_omitted else self._wanted(pair, it.source) for it in wanted]
-        return self._with_confirmed_drops(self._decide(pair, wanted))
+        return self._full_plan(pair, wanted)
 
     def metadata_of(self, details: Details) -> Metadata:
         """Return a version's headers and tags as dws stores them. Raises Unreadable."""
@@ -156,7 +165,7 @@ class KeyReader:
         if not unreadable:
             return plan
         wanted = [replace(it, is_omitted=True) if it.id in unreadable else it for it in plan.wanted]
-        return self._with_confirmed_drops(self._decide(pair, wanted))
+        return self._full_plan(pair, wanted)
 
     def _plan(self, pair: Pair) -> KeyPlan:
         try:
@@ -170,7 +179,13 @@ class KeyReader:
         stamps = {it.id: it for page in pair.listed if page.record and (it := stamp_of(page.record))}
         # A server that has the very same version is the same source, even at another address.
         self.origins.update(stamps[it.id].origin for it in wanted if it.id in stamps)
-        return self._with_confirmed_drops(self._decide(pair, wanted))
+        return self._full_plan(pair, wanted)
+
+    def _full_plan(self, pair: Pair, wanted: Sequence[Wanted]) -> KeyPlan:
+        plan = self._with_confirmed_drops(self._decide(pair, wanted))
+        if self.keeps_ids:
+            plan.changes += missing_ids(wanted, pair.listed)
+        return plan
 
     def _with_confirmed_drops(self, plan: KeyPlan) -> KeyPlan:
         """Take the removals out of a plan, unless the source confirms that those versions are gone."""

@@ -1,7 +1,7 @@
 """Carries out the plans of a batch of keys, in rounds that make one change to each key."""
 
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Executor
 from itertools import chain
 from threading import Lock
@@ -22,13 +22,15 @@ from dws.backup.importing.key_plan import (
 from dws.backup.importing.key_reader import KeyReader, labelled
 from dws.backup.importing.ledger import STAMP, Notes, Stamp
 from dws.backup.importing.source_content import as_sent
-from dws.backup.importing.source_versions import Details, Unreadable
+from dws.backup.importing.source_versions import NULL_VERSION, Details, Unreadable
 from dws.backup.restore_versions import NO_LOCK, UNRETAINED, lock_of, retention_of
-from dws.errors import BadRequest, Conflict, Locked, NotFound, OverBound
+from dws.errors import BadRequest, Conflict, Locked, NotAllowed, NotFound, OverBound
 from dws.primitives.grouping import grouped
+from dws.protocol.extras import with_former_id
 from dws.protocol.limits import MIB, PAGE_MAX_BYTES
 from dws.protocol.messages import ABSENT, Action, Step
 from dws.sdk.inputs.sources import SizedStream
+from dws.tenancy.records import SUSPENDED
 from dws.web.s3.wire.metadata import ETAG, Metadata
 
 #: A larger version is streamed.
@@ -179,11 +181,17 @@ class KeyWriter:
             conditions={name: it.key.current for name, it in by_name.items()},
             content_types={name: it.metadata.content_type for name, it in by_name.items()},
             modified={name: it.wanted.source.modified for name, it in by_name.items()},
-            extras={name: it.metadata.pairs for name, it in by_name.items()},
+            extras={name: self._extra(it) for name, it in by_name.items()},
             locks=locks,
         )
         (ledger.update if log else ledger.save)(notes)
         return stored.version
+
+    def _extra(self, upload: _Upload) -> Mapping[str, str]:
+        pairs, version_id = upload.metadata.pairs, upload.wanted.source.version_id
+        becomes_null = version_id == NULL_VERSION and self._keys.bucket.versioning == SUSPENDED
+        needs_id = self._keys.keeps_ids and not becomes_null
+        return with_former_id(pairs, upload.key.name, version_id) if needs_id else pairs
 
     def _avoids_default(self, wanted: Wanted) -> bool:
         """Return True if the bucket would give a version a retention that it does not have at the source."""
@@ -206,11 +214,13 @@ class KeyWriter:
         intent = _joined(notes_before(it.name, it.changes[0]) for it in keys)
         before = {it: ledger[it] for it in intent}
         ledger.save(intent)
+        # Only an admin may set a version id, but other users can still import everything else.
+        refusals = (*_REFUSALS, NotAllowed) if any(it.former_id for it in steps) else _REFUSALS
         try:
             # These locks came from the source, so a governance retention that has ended there ends here too.
             is_lockable = self._keys.bucket.object_lock is not None
             version = self._keys.client.revise(steps, bypass_governance=is_lockable)
-        except _REFUSALS as error:
+        except refusals as error:
             ledger.save(before)
             return error
         ledger.save(_joined(notes_after(it.name, it.changes[0], version) for it in keys))
@@ -218,6 +228,9 @@ class KeyWriter:
             if isinstance(change := key.changes[0], Write) and change.changes_top:
                 key.current = change.held.page.version if change.held else ABSENT
         self._advance(keys)
+        for key in keys:
+            if not key.changes and key.plan.frees_id:
+                self._replan(key, key.plan.wanted)
         return None
 
     def _advance(self, keys: Sequence[_Key]) -> None:
@@ -237,6 +250,9 @@ class KeyWriter:
         elif isinstance(change, Drop):
             self._keys.omit(key.name, f"a version that the source no longer has is kept: {error}")
             key.changes.clear()
+        elif change.verb is Verb.IDENTIFY:
+            self._keys.omit(key.name, f"it has another version id in dws: {error}", change.wanted.source)
+            key.changes.popleft()
         elif change.verb in (Verb.MARK, Verb.RESTORE):
             raise error  # An old version may be current, so the bucket must not be opened.
         else:
@@ -266,6 +282,8 @@ def _steps(name: str, change: Write | Drop, current: int) -> Iterator[Step]:
         version, lock = change.held.page.version, change.wanted.lock
         yield Step(Action.RETAIN, name, version, current, retention_of(lock))
         yield Step(Action.HOLD, name, version, current, lock)
+    elif change.verb is Verb.IDENTIFY:
+        yield Step(Action.IDENTIFY, name, change.held.page.version, former_id=change.wanted.source.version_id)
     elif change.verb is Verb.TAG:
         yield Step(Action.TAG, name, change.held.page.version, current, tags=change.wanted.tags)
     else:

@@ -14,6 +14,7 @@ import msgspec
 from blake3 import blake3
 
 from dws.primitives.grouping import grouped
+from dws.protocol.extras import IMPORT_STAMP
 from dws.protocol.limits import MIB
 from dws.protocol.messages import Record
 from dws.protocol.names import IMPORT_LEDGERS
@@ -21,7 +22,7 @@ from dws.sdk.client import Client
 from dws.tenancy.records import Bucket
 
 #: The key of the stamp in a version's metadata.
-STAMP: Final = "import"
+STAMP: Final = IMPORT_STAMP
 _HASH_BYTES: Final = 8
 #: The value of an entry that the ledger does not have.
 NOTHING: Final = bytes(_HASH_BYTES)

@@ -27,6 +27,7 @@ from dws.runtime.spill import SpilledList
 from dws.sdk.calls import ClientCalls
 from dws.sdk.client import Client
 from dws.tenancy.config import is_in_site
+from dws.tenancy.old_nodes import upgrade_refusal
 from dws.tenancy.records import ENABLED, SUSPENDED
 
 _READER_THREADS: Final = 8
@@ -222,6 +223,9 @@ class _ImportPlan(Plan[_Batch]):
     async def stages(self, client: ClientCalls) -> AsyncIterator[Iterable[_Batch]]:
         keys, by = self._keys, self.change.by
         keys.refresh()
+        if keys.old_nodes:
+            refusal = upgrade_refusal("keeping the source's version ids needs dws 0.7.0", keys.old_nodes)
+            self.warn(f"s3://{keys.source.name}: {refusal}, and then run the import again")
         # Rule files go one at a time, because each is checked against the others.
         for name, wanted in self._rule_files.items():
             if self._is_rule_file(name):

@@ -398,10 +398,12 @@ class SourceBucket:
         modified, now = (parse_http_date(headers.get(it)) for it in ("last-modified", "date"))
         if modified and now:
             later_s = modified.timestamp() - version.modified
-            if (now - modified).total_seconds() > time.time() - self._opened_at + _CLOCK_SLACK_S:
-                # Nothing has written it since the listing, so another ETag is only a quirk of the store.
-                version = as_sent(version, headers) if abs(later_s) < 1 else version
-            elif is_replaceable:
+            is_recent = (now - modified).total_seconds() <= time.time() - self._opened_at + _CLOCK_SLACK_S
+            # Some stores list another ETag than they send. SeaweedFS lists that of a multipart upload.
+            has_other_form = "-" in version.etag and "-" not in headers.get("etag", "")
+            if abs(later_s) < 1 and (has_other_form or not is_recent):
+                version = as_sent(version, headers)
+            if is_recent and is_replaceable:
                 if later_s >= 1:
                     raise Unreadable(CHANGED)
                 version = version._replace(listed_labels=None)

@@ -109,8 +109,7 @@ class SourceListing:
             return (current[-1],)
         if not all(any(_is_same_upload(it, own) for own in versions) for it in current):
             versions = self.versions_of(current[-1].key)
-        corrected = tuple(_with_plain_etag(it, current) for it in versions)
-        return corrected or (current[-1]._replace(obstacle=_UNLISTED),)
+        return versions or (current[-1]._replace(obstacle=_UNLISTED),)
 
     def _skipped_by_seaweed(self, prefix: str, page_ends: Iterable[str]) -> Iterator[SourceVersion]:
         """Yield the versions that SeaweedFS may have skipped after pages that ended at these keys.
@@ -190,13 +189,9 @@ def _is_same_content(one: SourceVersion, other: SourceVersion) -> bool:
 
 
 def _is_same_upload(plain: SourceVersion, version: SourceVersion) -> bool:
+    """Compare without the ETag, which SeaweedFS lists wrongly for an empty or a large null version."""
     is_null = version.version_id == NULL_VERSION and not version.is_delete_marker
     return is_null and (plain.modified, plain.size_bytes) == (version.modified, version.size_bytes)
-
-
-def _with_plain_etag(version: SourceVersion, current: Sequence[SourceVersion]) -> SourceVersion:
-    """Correct the ETag that SeaweedFS lists for an empty or a large null version."""
-    return next((version._replace(etag=it.etag) for it in current if _is_same_upload(it, version)), version)
 
 
 def from_generations(versions: _Versions) -> _Versions:

@@ -151,8 +151,6 @@ def _settings_lines(bucket: Bucket) -> Iterator[str]:
             yield f"anyone can {verb} {', '.join(f'/{bucket.name}/{it}' for it in keys)}"
     if parts := [it.value for it in Part if it is not Part.PUBLIC and it.of(bucket)]:
         yield f"with {', '.join(parts)}"
-    if bucket.versioning:
-        yield "its versions get new ids, so version ids that an application has stored stop working"
 
 
 def _result_lines(job: ImportJob, keys: KeyChanges, omissions: int) -> Iterator[str]:
