@@ -11,6 +11,7 @@ STAMPS := $(VENV)/.stamps
 LOWEST := $(VENV)/lowest
 SPHINX := $(VENV)/sphinx
 NEWEST := $(VENV)/newest
+STORES := $(abspath $(VENV)/stores)
 # The newest Python that the classifiers in pyproject.toml claim.
 NEWEST_VERSION = $(shell sed -n 's/.*Python :: \(3\.[0-9]*\)".*/\1/p' pyproject.toml | tail -n 1)
 NEWEST_PYTHON ?= python$(NEWEST_VERSION)
@@ -90,8 +91,8 @@ test-slow: $(STAMPS)/collected $(STAMPS)/test-slow ## run the slow tests in four
 
 test-all: test test-slow ## run test, then test-slow
 
-test-release: $(STAMPS)/collected $(STAMPS)/test-slow ## run all tests with long repetitions, extra seeds and full sizes
-	@HYPOTHESIS_PROFILE=release $(PYTEST) $(SPREAD) --release $(TESTS)
+test-release: $(STAMPS)/collected $(STAMPS)/test-slow $(STAMPS)/stores ## run all tests with long repetitions, extra seeds and full sizes
+	@PATH="$(STORES)/bin:$$PATH" HYPOTHESIS_PROFILE=release $(PYTEST) $(SPREAD) --release $(TESTS)
 
 test-lowest: $(STAMPS)/lowest ## run a short end-to-end test with the lowest versions that pyproject.toml allows
 	@$(call pytest,$(LOWEST)) $(or $(TESTS),tests/releases/test_installation.py)
@@ -173,6 +174,13 @@ $(STAMPS)/test-slow: $(STAMPS)/venv pyproject.toml constraints.txt
 	@echo 'installing S3 clients and data libraries into $(VENV)'
 	@$(PIP) $(PINNED) -e '.[test-slow]'
 	@touch $@ $(STAMPS)/test $(STAMPS)/run
+
+# Imports are tested with these versions, whose quirks are known. Debian has neither server.
+$(STAMPS)/stores: $(STAMPS)/venv
+	@if command -v micromamba >/dev/null; then \
+	    echo 'installing SeaweedFS and Garage into $(STORES)'; \
+	    micromamba create -q -y -p '$(STORES)' --override-channels -c conda-forge seaweedfs=4.18 garage=2.2 && touch $@; \
+	else echo 'no micromamba to install SeaweedFS and Garage; their tests need weed and garage in PATH'; fi
 
 # Compile the tests once here; otherwise every process of the first test run would do it. Status 2 means that a module
 # cannot be imported, which the test run will report.
