@@ -577,6 +577,8 @@ class Balancer:
             effects += self.purging.tick(now) + self.lifecycle.tick(writes, now)
             effects += self.ended_uploads.tick(now) + self.old_releases.tick(now) + self.removals.tick(now)
         effects += self.erasures.tick(self.decisions.durable, now)
+        if event.may_be_deposed:
+            self.claims.renew_all(now)
         for server in self.members.by_id.values():
             effects += self.sync.retry(server, now)
             if server.live and not self.late.needs_strays:

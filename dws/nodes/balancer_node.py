@@ -422,7 +422,7 @@ class BalancerNode:
             self._reactor.used(self._beats)
             for step in self.front.poll(now):
                 self._perform_by[type(step)](step)
-            self.handle(Tick(time.time()))
+            self.handle(Tick(time.time(), self.front.may_be_deposed()))
             if self._scrubber is not None and self._scrubber.poll(now):
                 self.handle(CatalogChecked())
             self._keeper.poll(now)

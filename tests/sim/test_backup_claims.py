@@ -4,6 +4,7 @@ No version that a backup still needs may be deleted while its renewals arrive in
 once all garbage is gone, which includes the garbage of a backup that was killed.
 """
 
+from itertools import product
 from math import inf
 
 import pytest
@@ -20,6 +21,7 @@ from dws.protocol.messages import ClaimVersions, Drop, Located
 from dws.sim import fuzz
 from dws.sim.environment.observer import BrokenInvariant
 from dws.sim.environment.options import CATALOG_ROT, FULL, LOSE_DISK, OLD_CATALOG, ROT, Options, drawn
+from dws.sim.environment.shared_store import HOST
 from dws.sim.oracle import Oracle
 from dws.sim.processes.client_node import ClientNode
 
@@ -150,6 +152,18 @@ def test_claimed_versions_survive_random_faults(is_release_run):
 @pytest.mark.parametrize("balancers", [1, 3])
 def test_claimed_versions_survive_the_leader(balancers):
     result, removed_reads = run(1, Options(balancers=balancers), fail_over)
+    assert result.kind == fuzz.OK and removed_reads, result.text
+
+
+def test_isolated_leader_keeps_the_claimed_versions_on_its_own_host():
+    def isolate(world):
+        inside = [world.balancer.name, world.servers[0].name]
+        outside = [it.name for it in world.nodes + world.observer.backups if it.name not in inside]
+        for one, other in product(inside, [HOST, *outside]):
+            world.network.cut(one, other)
+            world.network.cut(other, one)
+
+    result, removed_reads = run(1, Options(balancers=3), lambda it: it.at(2 * BEGIN_S + 1, isolate, it))
     assert result.kind == fuzz.OK and removed_reads, result.text
 
 

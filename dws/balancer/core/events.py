@@ -59,6 +59,7 @@ class Tick(Struct):
     """A timer event. `wall` is the Unix time, or 0 if it is unknown, in which case no page expires."""
 
     wall: float = 0.0
+    may_be_deposed: bool = False  # the leader lease has expired, so clients are refused
 
 
 class CopiesChanged(Struct):

@@ -62,11 +62,15 @@ class VersionClaims:
         self._claims[request.claim] = _Claim(request, since, now + self._lifetime_s)
         return None
 
+    def renew_all(self, now: float) -> None:
+        """Extend all claims, because this balancer cannot accept their renewals at the moment."""
+        self._claims = {key: it._replace(until=now + self._lifetime_s) for key, it in self._claims.items()}
+
     def unclaimed(self, server: Server, strays: list[Stray], now: float) -> list[Stray]:
         """Return those of a server's strays that need not stay for a backup."""
+        self._expire(now)
         if not strays or now < self._renewals_due_at:
             return []
-        self._expire(now)
         if not self._claims or self._needs_space(server, now):
             return strays
         return [stray for stray in strays if not any(it.covers(stray) for it in self._claims.values())]

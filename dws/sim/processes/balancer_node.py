@@ -195,7 +195,8 @@ class SimBalancerNode(Node):
         if self.now >= self.machine.wake_at():
             for step in self.front.poll(self.now):
                 self._perform_by[type(step)](step)
-            self.handle(Tick(self.wall_clock.read(self.now) if self.world.has_wall_clock else 0.0))
+            wall = self.wall_clock.read(self.now) if self.world.has_wall_clock else 0.0
+            self.handle(Tick(wall, self.front.may_be_deposed()))
             self.saved_tables.poll()
 
     def handle(self, event: Any) -> None:
