@@ -158,8 +158,8 @@ PLANTED = {
     "readable": Planted(
         description="A lookup ignores the requested version.",
         module="dws/balancer/requests/lookup.py",
-        old="zip(request.names, request.versions, strict=False)",
-        new="()",
+        old="(name, version) in enumerate(zip(request.names, request.versions, strict=False))",
+        new="(name, version) in ()",
         options=HISTORY,
     ),
     "same-history": Planted(

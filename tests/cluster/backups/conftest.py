@@ -32,4 +32,4 @@ def dws(running, tmp_path, monkeypatch):
 @pytest.fixture
 def without_snapshots(monkeypatch):
     """Make backups treat the cluster as one of a release before 0.7.0."""
-    monkeypatch.setattr("dws.backup.source.listing.is_at_least", lambda *_: False)
+    monkeypatch.setattr("dws.backup.listing.is_at_least", lambda *_: False)

@@ -10,7 +10,7 @@ from click.testing import Result
 from msgspec.structs import replace
 
 from dws.backup.archive import Archive
-from dws.backup.source.saver import Saver
+from dws.backup.saver import Saver
 from dws.doctor.rules.tenancy import LIFTED_QUOTA_BYTES
 from dws.errors import Full, TimedOut
 from dws.protocol.extras import TAGS

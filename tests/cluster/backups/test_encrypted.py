@@ -8,9 +8,9 @@ import pytest
 
 from dws import Client
 from dws.auth.keys import ClusterKeys
+from dws.backup import reading
 from dws.backup.encrypted.keys import RecoveryKey
 from dws.backup.key_record import install_key, load_write_key
-from dws.backup.source import reading
 from dws.backup.targets import open_reader
 from dws.errors import Unavailable
 from dws.protocol.names import BACKUP_KEY_PAGE, BACKUP_PREFIX

@@ -9,9 +9,9 @@ from unittest.mock import Mock
 
 import pytest
 
+from dws.backup import listing
 from dws.backup.archive import Archive
-from dws.backup.source import listing
-from dws.backup.source.saver import Saver
+from dws.backup.saver import Saver
 from dws.errors import Full
 from dws.protocol.limits import CHUNK_BYTES
 from dws.protocol.messages import Locate
@@ -31,7 +31,7 @@ PAGES = {"/a": b"a", "/b": b"b", "/large": bytes(2 * CHUNK_BYTES)}
 HANGING = """
 import sys, dws
 from unittest.mock import Mock
-from dws.backup.source.listing import open_listing
+from dws.backup.listing import open_listing
 client = dws.connect(sys.argv[1])
 with open_listing(client, client.status(), Mock(), with_versions=False):
     input("ready\\n")

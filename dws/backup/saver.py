@@ -12,6 +12,7 @@ from itertools import chain
 
 from blake3 import blake3
 
+from dws.backup import reading
 from dws.backup.base.interface import BackupReader, BackupWriter
 from dws.backup.base.manifest import (
     BackupEntry,
@@ -21,9 +22,8 @@ from dws.backup.base.manifest import (
     is_tied_to_cluster,
 )
 from dws.backup.base.reporter import Reporter
+from dws.backup.listing import Listing
 from dws.backup.missing_blobs import IncompleteSite, SiteBlobs, incomplete_site
-from dws.backup.source import reading
-from dws.backup.source.listing import Listing
 from dws.errors import IntegrityError, NotFound, Refused, Unavailable
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import BATCH_MAX_PAGES

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 
 from dws.backup.base.manifest import CONTENT_KINDS
 from dws.backup.base.reporter import Reporter
+from dws.backup.claim import Claim
 from dws.backup.locked_versions import lock_time, locked_buckets, versions_to_save
-from dws.backup.source.claim import Claim
 from dws.errors import BadRequest, Full, Stale, TimedOut
 from dws.primitives.versions import is_at_least
 from dws.protocol.messages import ClusterStatus, ReadSnapshot, Record, SnapshotEntry, SnapshotPart
