@@ -209,6 +209,8 @@ class LockRestore:
     ) -> Outcome:
         """Add the steps that give a version its lock, and return the action to report."""
         if is_pending(page):  # `finish` sets its lock
+            if saved_lock(entry) == NO_LOCK:
+                return Outcome.STORE
             return Outcome.WEAKER if self._config.refuses_lock(entry) else Outcome.LOCK
         have, saved, now = lock_of(page), saved_lock(entry), time.time()
         lacks_hold, lacks_period = saved.legal_hold and not have.legal_hold, lacks_retention(have, saved, now)
