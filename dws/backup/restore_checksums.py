@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Final, cast
+from zlib import crc32
 
 from msgspec.structs import replace
 
@@ -20,15 +21,18 @@ from dws.errors import IntegrityError
 from dws.protocol.extras import IMPORT_STAMP
 from dws.protocol.limits import KIB
 from dws.sdk.inputs.sources import Readable, SizedStream
-from dws.web.s3.wire.checksums import CHECKSUM_NAMES, digest_of, new_hash
+from dws.web.s3.wire.checksums import CHECKSUM_NAMES, CHECKSUM_PREFIX, Crc, new_hash
 from dws.web.s3.wire.metadata import ETAG
 from dws.web.s3.wire.part_layout import PART_CHECKSUMS, PART_SIZES, PartLayout
 
 Content = bytes | Path | SizedStream
 
 _DERIVED: Final = frozenset({ETAG, PART_SIZES, PART_CHECKSUMS, *CHECKSUM_NAMES})
-#: The library for CRCs is installed only on Linux.
-_COMPUTABLE: Final = [it for it in CHECKSUM_NAMES if sys.platform == "linux" or "crc" not in it]
+_CRC32: Final = f"{CHECKSUM_PREFIX}crc32"
+#: The library for the other CRCs is installed only on Linux.
+_COMPUTABLE: Final = [
+    it for it in CHECKSUM_NAMES if sys.platform == "linux" or it == _CRC32 or "crc" not in it
+]
 #: The ETag of a multipart object cannot be verified, because a copied part has no MD5.
 _MD5: Final = re.compile("[0-9a-f]{32}")
 _READ_BYTES: Final = 256 * KIB
@@ -99,8 +103,10 @@ class _Checksum:
         self.size_bytes = 0
         self._key = key
         self._part_ends = part_ends
+        algorithm = "md5" if key == ETAG else key
+        self._new_hash = lambda: Crc(crc32, 4) if key == _CRC32 else new_hash(algorithm)
         self._digests: list[bytes] = []
-        self._hash = new_hash("md5" if key == ETAG else key)
+        self._hash = self._new_hash()
 
     def update(self, block: bytes) -> None:
         start, offset = 0, self.size_bytes
@@ -110,12 +116,14 @@ class _Checksum:
                 break
             self._hash.update(block[start:end])
             self._digests.append(self._hash.digest())
-            self._hash, start = new_hash(self._key), end
+            self._hash, start = self._new_hash(), end
         self._hash.update(block[start:])
 
     def text(self) -> str:
         if self._part_ends:
-            return f"{b64encode(digest_of(self._key, b''.join(self._digests))).decode()}-{len(self._digests)}"
+            whole = _Checksum(self._key, [])
+            whole.update(b"".join(self._digests))
+            return f"{whole.text()}-{len(self._digests)}"
         return self._hash.digest().hex() if self._key == ETAG else b64encode(self._hash.digest()).decode()
 
     def verify(self, entry: BackupEntry) -> None:

@@ -5,7 +5,6 @@ Every declared value is verified, or the request is rejected. No hash is compute
 
 import hashlib
 import re
-import sys
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -16,10 +15,6 @@ from dws.web.s3.wire import xml
 from dws.web.s3.wire.chunks import ChunkDecoder
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.signatures import PAYLOAD_FIELD, UNSIGNED_PAYLOAD, SignatureChain
-
-# Only servers have this package. `dws import` loads this module on other systems, but computes no CRC.
-if sys.platform == "linux":
-    from awscrt import checksums
 
 CHECKSUM_PREFIX: Final = "x-amz-checksum-"
 CHECKSUM_ALGORITHM: Final = f"{CHECKSUM_PREFIX}algorithm"
@@ -51,7 +46,9 @@ class BodyDecoder(Protocol):
         """Check that the body is complete, and return its trailer fields."""
 
 
-class _Crc:
+class Crc:
+    """A CRC function with the interface of a hash object."""
+
     def __init__(self, extend: Callable[[bytes, int], int], digest_size: int) -> None:
         self.digest_size = digest_size
         self._extend = extend
@@ -64,10 +61,16 @@ class _Crc:
         return self._value.to_bytes(self.digest_size)
 
 
+def _aws_crc(algorithm: str, digest_size: int) -> Crc:
+    from awscrt import checksums  # It is slow to load, and is installed only on Linux.
+
+    return Crc(getattr(checksums, algorithm), digest_size)
+
+
 _ALGORITHMS: Final[dict[str, Callable[[], _Hash]]] = {
-    "crc32": lambda: _Crc(checksums.crc32, 4),
-    "crc32c": lambda: _Crc(checksums.crc32c, 4),
-    "crc64nvme": lambda: _Crc(checksums.crc64nvme, 8),
+    "crc32": partial(_aws_crc, "crc32", 4),
+    "crc32c": partial(_aws_crc, "crc32c", 4),
+    "crc64nvme": partial(_aws_crc, "crc64nvme", 8),
     "md5": partial(hashlib.md5, usedforsecurity=False),
     "sha1": hashlib.sha1,
     "sha256": hashlib.sha256,
