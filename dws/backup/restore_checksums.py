@@ -104,7 +104,7 @@ class _Checksum:
         self._key = key
         self._part_ends = part_ends
         algorithm = "md5" if key == ETAG else key
-        self._new_hash = lambda: Crc(crc32, 4) if key == _CRC32 else new_hash(algorithm)
+        self._new_hash = partial(Crc, crc32, 4) if key == _CRC32 else partial(new_hash, algorithm)
         self._digests: list[bytes] = []
         self._hash = self._new_hash()
 
