@@ -207,7 +207,9 @@ class Balancer:
             StateGuard(self.catalog, self.decisions, self.clock, self.losses), versions, head, config,
             outcome_of,
         )  # fmt: skip
-        self.claims = VersionClaims(self.catalog, self.loads, placement.refused_bytes, config.garbage_s, now)
+        self.claims = VersionClaims(
+            self.catalog, self.loads, placement.refused_bytes, config.garbage_s, head.epoch, now
+        )
         self.garbage = GarbageCollector(
             self.catalog, self.dispatcher, head, config, self.batches.is_open, self.batches.has_failed,
             checks, self.claims,

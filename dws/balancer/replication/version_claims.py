@@ -1,7 +1,7 @@
 """Claims, by which a running backup keeps the versions of its snapshot from being deleted as garbage.
 
-A claim delays no write, and is not saved. Instead, a new leader deletes nothing for `garbage_s`, which gives
-the backups time to renew their claims. An erasure ignores claims, and so does a server that needs the space.
+A claim delays no write, and is not saved. Instead, a new leader deletes nothing until every earlier claim has
+been renewed or has expired. An erasure ignores claims, and so does a server that needs the space.
 """
 
 from collections.abc import Callable
@@ -41,13 +41,13 @@ class VersionClaims:
 
     def __init__(
         self, catalog: Catalog, loads: LoadTracker, refused_bytes: Callable[[float], int], garbage_s: float,
-        now: float,
+        epoch: int, now: float,
     ) -> None:  # fmt: skip
         self._catalog = catalog
         self._loads = loads
         self._refused_bytes = refused_bytes
         self._lifetime_s = max(garbage_s, LIFETIME_MIN_S)
-        self._renewals_due_at = now + garbage_s
+        self._renewals_due_at = now + self._lifetime_s if epoch > 1 else now
         self._claims: dict[bytes, _Claim] = {}
 
     def asked(self, request: ClaimVersions, now: float) -> Error | None:

@@ -77,7 +77,7 @@ def test_claim_expires_without_renewals():
 def test_next_leader_honours_a_renewal():
     version = replaced_under_claim(desk := Desk(*BOTH))
     desk = desk.restarted()
-    desk.work(HASTY.garbage_s / 2)
+    desk.work(LIFETIME_MIN_S - 1)
     renew_past_garbage_time(desk)
     assert is_stored(desk, "/a", version)
 

@@ -126,7 +126,7 @@ def test_backup_without_space_for_a_snapshot_fails_only_if_pages_change(running,
 @needs_etcd
 def test_snapshot_survives_a_failover(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    with launch(tmp_path / "data", "--balancers", 2, layout=SupervisedCluster, garbage_s=4) as cluster:
+    with launch(tmp_path / "data", "--balancers", 2, layout=SupervisedCluster, garbage_s=1) as cluster:
         client = cluster.admin
         client.put(PAGES)
 
