@@ -43,6 +43,7 @@ def test_backup_of_busy_buckets_restores_the_state_after_one_step(seed: int, tmp
                 has_downloaded = True
                 for name, operation in product(BUCKET_NAMES, MEANWHILE):
                     run(name, operation)
+                cluster.kill_balancer()
                 cluster.await_unclaimed_garbage()
             run(name := next(names), buckets.replace_key)
             backup.proceed(run(name, files.put).number, requests=1)
