@@ -5,6 +5,7 @@ then, a deployed site is complete: the page that lists its releases ("state") is
 lists ("blobs") of those releases, also those that the listing missed.
 """
 
+import time
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import suppress
 from functools import lru_cache, partial
@@ -24,10 +25,10 @@ from dws.backup.base.manifest import (
 from dws.backup.base.reporter import Reporter
 from dws.backup.listing import Listing
 from dws.backup.missing_blobs import IncompleteSite, SiteBlobs, incomplete_site
-from dws.errors import IntegrityError, NotFound, Refused, Unavailable
+from dws.errors import ErrorReason, IntegrityError, NotFound, Refused, Unavailable
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import BATCH_MAX_PAGES
-from dws.protocol.messages import ClusterStatus, ObjectLock, Record, SnapshotEntry
+from dws.protocol.messages import DEAD, ClusterStatus, ObjectLock, Record, SnapshotEntry
 from dws.protocol.names import (
     CONFIG_PREFIX,
     ROSTER_PAGE,
@@ -48,6 +49,7 @@ _STATE_RETRIES_MAX = 10
 _CACHED_PAGES = 32
 #: How often a download starts again because the page was replaced meanwhile.
 _RESTARTS_MAX = 20
+_POLL_S = 0.5
 
 
 class Saver:
@@ -62,6 +64,8 @@ class Saver:
         self._lacking = 0
         """The number of entries without content."""
         self._is_as_listed = True
+        self._absent: set[int] = set()
+        """The dead web servers that the backup does not wait for."""
         self._config: list[Record] = []
         self._site_records = SpilledList(list[Record])
         """The saved versions in the releases of the site that is being read."""
@@ -71,6 +75,7 @@ class Saver:
         """Write the content and the draft of a manifest, and return the draft's header and footer."""
         if self._holds_target:
             self._reporter.warn(f"{self._archive.location} is in this cluster, and would be lost with it")
+        self._absent = _dead_servers(before)
         self._reporter.begin("backup", before.pages, before.bytes_visible)
         head, end = self._archive.write_manifest(before.cluster.hex(), self._entries())
         protected = protected_prefixes(password_infos(ClusterConfig(self._config)))
@@ -219,7 +224,7 @@ class Saver:
             self._archive.add(b"")  # so the configuration is saved even if it has no live copy
             return version
         try:
-            self._archive.receive(partial(reading.download, self._client, record, self._reporter))
+            self._receive(record)
         except (NotFound, Unavailable, IntegrityError) as error:
             now = self._current(record.name) if version.is_current else None
             is_replaced = version.is_current and (now is None or now.record.version != record.version)
@@ -229,6 +234,21 @@ class Saver:
             self._lacking += 1
             self._reporter.warn(f"cannot read {record.name} ({format_version(record.version)}): {error}")
         return version
+
+    def _receive(self, record: Record) -> None:
+        """Save a version's content. If its web servers have stopped, give them time to restart."""
+        download = partial(reading.download, self._client, record, self._reporter)
+        try:
+            self._archive.receive(download)
+        except Unavailable as error:
+            if error.reason is not ErrorReason.NO_LIVE_COPY:
+                raise
+            until = time.monotonic() + self._client.timeout_s
+            while (dead := _dead_servers(self._client.status())) - self._absent and time.monotonic() < until:
+                self._reporter.advance(0)
+                time.sleep(_POLL_S)
+            self._absent = dead
+            self._archive.receive(download)
 
     def _current(self, name: str) -> SnapshotEntry | None:
         [page] = self._client.stat([name])
@@ -253,6 +273,10 @@ class Saver:
             record.content_type, record.modified, record.copies, record.expires, extra, lock,
             version.is_current, former_id or ("null" if is_null else ""),
         )  # fmt: skip
+
+
+def _dead_servers(status: ClusterStatus) -> set[int]:
+    return {server.number for server in status.servers if server.state == DEAD}
 
 
 def _backup_lock(lock: ObjectLock) -> BackupLock | None:
