@@ -4,6 +4,7 @@ import errno
 import subprocess
 import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -15,10 +16,11 @@ from dws.backup.saver import Saver
 from dws.errors import Full
 from dws.protocol.limits import CHUNK_BYTES
 from dws.protocol.messages import Locate
+from dws.protocol.releases import read_state
 from dws.sdk.calls import ClientCalls
 from tests.cluster.actions import RELAXED, Shell, kill_leader
 from tests.cluster.availability.test_several_balancers import needs_etcd
-from tests.cluster.backups.test_backup_of_sites import SWEPT, deploy
+from tests.cluster.backups.test_backup_of_sites import STATE, SWEPT, deploy
 from tests.cluster.backups.test_config_backup import wipe
 from tests.cluster.sites.test_deploys import shown
 from tests.launcher.launch import NodeCluster, SupervisedCluster, launch
@@ -90,6 +92,20 @@ def test_backup_has_what_was_replaced_and_removed_after_its_snapshot(running, dw
     dws("restore saved", DWS_BACKUP_KEY=key)
     assert client.get_many(list(PAGES)) == PAGES and not client.stat(["/a"])[0].record.extra
     assert shown(client, "/blog") == {"a": b"first"}
+
+
+def test_snapshots_in_the_middle_of_deploys_have_complete_sites(running, dws):
+    client, number = running.admin, 0
+    deploy(client, b"0", **SWEPT)
+    with ThreadPoolExecutor(1) as pool:
+        backups = pool.submit(lambda: [dws.json("backup saved") for _ in range(5)])
+        while not backups.done():
+            deploy(client, b"%d" % (number := number + 1), **SWEPT)
+    for result in backups.result():
+        wipe(client)
+        dws(f"restore saved --at {result['backup']}")
+        release = read_state(client.get(STATE)).shown
+        assert result["one_moment"] and shown(client, "/blog") == {"a": b"%d" % (release - 1)}
 
 
 def test_backup_releases_its_claim_when_its_disk_is_full(running, dws, monkeypatch):
