@@ -125,9 +125,10 @@ def test_versions_of_seaweedfs_keep_their_ids_and_their_order(seaweedfs, shared_
                 versions.append({"Bucket": bucket, "Key": key, "VersionId": made.get("VersionId", "null")})
             old.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
         marker = old.delete_object(Bucket=bucket, Key="deleted")["VersionId"]
-        assert run_import(shared_cluster, seaweedfs, bucket) == (7, 0)
+        old.put_object(Bucket=bucket, Key="dir/")
+        assert run_import(shared_cluster, seaweedfs, bucket) == (8, 0)
         assert [read(new, **it) for it in versions] == [read(old, **it) for it in versions]
-        assert [it["Key"] for it in new.list_objects_v2(Bucket=bucket)["Contents"]] == ["kept"]
+        assert [it["Key"] for it in new.list_objects_v2(Bucket=bucket)["Contents"]] == ["dir/", "kept"]
         old.delete_object(**versions[2])
         old.delete_object(Bucket=bucket, Key="deleted", VersionId=marker)
         assert run_import(shared_cluster, seaweedfs, bucket) == (0, 2)

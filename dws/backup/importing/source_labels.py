@@ -36,6 +36,10 @@ class LabelReader:
 
     def read(self, version: SourceVersion, headers: dict[str, str], *, is_head: bool) -> Labels:
         """Return the labels of the version that a response describes."""
+        if version.key.endswith("/") and headers.get("server", "").startswith("SeaweedFS"):
+            # It looks for the versions of a directory for twelve seconds, and then reports it as missing.
+            if "x-amz-tagging-count" not in headers:
+                return labels_in(headers, ())
         tags = self._tags(version, headers, is_head)
         # Headers leave out a lock that the credentials may not read. MinIO's listing does not.
         labels = version.listed_labels or self._lock_of(version, headers)
