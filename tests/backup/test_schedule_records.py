@@ -92,3 +92,10 @@ def test_older_release_cannot_run_a_schedule_with_versions():
     assert msgspec.json.decode(seal_access(SCHEDULE, ACCESS, None))
     with pytest.raises(msgspec.DecodeError):
         msgspec.json.decode(content)
+
+
+def test_unsealed_change_can_add_versions_but_not_drop_them():
+    with_versions = replace(SCHEDULE, with_versions=True)
+    assert unseal_access(with_versions, seal_access(SCHEDULE, ACCESS, KEYS), KEYS) == ACCESS
+    with pytest.raises(ConfigError):
+        unseal_access(SCHEDULE, seal_access(with_versions, ACCESS, KEYS), KEYS)

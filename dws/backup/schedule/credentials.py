@@ -10,6 +10,7 @@ from typing import Final
 
 import msgspec
 from blake3 import blake3
+from msgspec.structs import replace
 from nacl.exceptions import CryptoError
 from nacl.secret import SecretBox
 
@@ -39,7 +40,8 @@ def unseal_access(schedule: BackupSchedule, content: bytes, keys: ClusterKeys | 
         sealed_for, access = msgspec.json.decode(document, type=tuple[BackupSchedule, S3Access])
     except (CryptoError, ValueError, msgspec.DecodeError):
         raise refusal from None
-    if sealed_for != schedule:
+    # An older command keeps `with_versions` in the record, but cannot seal it. It only adds to the backups.
+    if schedule not in (sealed_for, replace(sealed_for, with_versions=True)):
         raise refusal
     return access
 
