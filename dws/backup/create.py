@@ -160,7 +160,7 @@ def prune(archive: BackupWriter, keep: Retention, *, force: bool) -> int:
     if newest != archive.baseline():
         if not force:
             raise Conflict(
-                f"the newest backup, {newest}, may have lost most pages or have an incomplete site, so no old"
+                f"the newest backup, {newest}, may have lost most pages or be incomplete, so no old"
                 " backup was deleted; add --force-prune to delete them"
             )
         archive.set_baseline(newest)

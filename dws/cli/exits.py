@@ -85,6 +85,8 @@ def line_of(error: BaseException) -> str:
         return where + error.strerror
     hint = next((_HINTS[kind] for kind in type(error).__mro__ if kind in _HINTS), "")
     text = str(error) or type(error).__name__
+    if type(error) is errors.NotFound and "AWS_ENDPOINT_URL" in text:
+        hint = ""  # the bucket is missing from another store
     if type(error) is errors.Unreachable:
         if "http://" in text or "https://" in text:
             hint = ""  # the errors of a gateway's tunnel have their own advice

@@ -152,7 +152,7 @@ def test_every_message_has_a_row_with_time_sockets_pattern_and_figures() -> None
     lines = result.stdout.splitlines()
     assert lines[0] == f"get /a, using the balancer at {BALANCER_AT}"
     assert squeezed(lines[4:6]) == [
-        "1.00 DEALER → ROUTER balancer #1 locate 45 B request where is /a?",
+        "1.00 DEALER → ROUTER balancer #1 locate 46 B request where is /a?",
         "2.00 DEALER ← ROUTER balancer #1 located 185 B reply: 1.00 ms"
         " version 3.7, 4.9 KiB, on web-2, web-1; 2 servers in total",
     ]

@@ -61,7 +61,7 @@ def read_settings(imported: Bucket, fetch: Callable[[str], bytes | None], omit: 
             if subresource == "publicAccessBlock":
                 bucket = bucket.with_visibility(False)
     for reason, names in unread.items():
-        omit(f"these settings are not imported, and the bucket stays private: {', '.join(names)}; {reason}")
+        omit(f"these settings are not imported, nor is any public access: {', '.join(names)}; {reason}")
     return bucket.with_visibility(False) if unread else bucket
 
 

@@ -21,6 +21,7 @@ from dws.cli import exits, output
 from dws.cli.backups.backup_key import cluster_keys
 from dws.cli.backups.options import TARGET
 from dws.cli.backups.takeover import offer_takeover, takeover_options
+from dws.cli.option_groups import CLIENT_GROUPS, grouped
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.doctor.rules.backup_bucket import bucket_warnings
@@ -35,13 +36,20 @@ _count_option = partial(click.option, metavar="N", type=click.IntRange(min=1))
 
 
 @click.command(
+    cls=grouped(
+        "--encrypt --with-versions --verify",
+        {
+            "Pruning": "--keep --keep-daily --keep-weekly --keep-monthly --force-prune --prune-only",
+            **CLIENT_GROUPS,
+        },
+    ),
     epilog="""\b
 Examples:
   dws backup s3://backups/dws          back up to the store that the AWS_ variables name
   dws backup /srv/backup               back up all pages, downloading only new content
   dws backup /srv/backup --keep 30     also delete all but the newest 30 backups
   dws backup /srv/backup --verify      check the existing data first, and replace damaged files
-"""
+""",
 )
 @click.argument("target", type=TARGET)
 @click.option(
@@ -55,7 +63,7 @@ Examples:
 @click.option(
     "--force-prune",
     is_flag=True,
-    help="With --keep: delete old backups even if the new one has lost most pages or has an incomplete site.",
+    help="With --keep: delete old backups even if the new one has lost most pages or is incomplete.",
 )
 @click.option("--prune-only", is_flag=True, help="With --keep: make no backup, and only delete old ones.")
 @click.option("--verify", is_flag=True, help="First verify the checksums of all data already in TARGET.")
@@ -95,8 +103,8 @@ def backup(
     retention = Retention(*counts) if any(counts) else None
     if (force_prune or prune_only) and retention is None:
         raise click.UsageError(f"{'--force-prune' if force_prune else '--prune-only'} requires --keep")
-    if prune_only and verify:
-        raise click.UsageError("--prune-only cannot be combined with --verify")
+    if prune_only and (verify or with_versions):
+        raise click.UsageError("--prune-only cannot be combined with --verify or --with-versions")
     if encrypt or is_encrypted(target):
         session.refuse_tunnel(
             "an encrypted backup needs the cluster's backup key (`dws backup-schedule run` and a backup to an"

@@ -32,7 +32,7 @@ Examples:
   dws import s3:// --iam old-iam-info.zip  also keep the keys of MinIO's users
 """,
 )
-@click.argument("url", metavar="s3://[BUCKET[/FOLDER]]")
+@click.argument("url", metavar="s3://[BUCKET[/PREFIX]]")
 @click.option(
     "--iam", metavar="ZIP", type=LocalPath(dir_okay=False, path_type=Path),
     help="Import the access keys in this file from `mc admin cluster iam export`.",

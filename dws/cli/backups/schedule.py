@@ -223,7 +223,7 @@ def _run_text(run: Run) -> str:
         took = output.duration_text(max(0.0, run.ended_at - run.started_at))
         text = f"{run.host} stored the backup {run.backup} in {took}"
         if run.omitted_versions:
-            text += f", leaving out {output.counted(run.omitted_versions, 'older version')}"
+            text += f", leaving out {output.counted(run.omitted_versions, 'version')} in the buckets' history"
     else:
         text = f"the backup failed on {run.host} at {output.time_text(run.ended_at)} UTC"
     if run.attempt > 1:
