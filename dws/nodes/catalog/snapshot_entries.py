@@ -1,9 +1,11 @@
 """The entries of a whole catalog, as a backup reads them."""
 
+import time
 from collections.abc import Callable, Iterable, Iterator
 from heapq import merge
 from itertools import groupby
 from operator import attrgetter
+from typing import Final
 
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.entries import Entry, entry_checksum
@@ -12,6 +14,8 @@ from dws.errors import TimedOut
 from dws.protocol.messages import SnapshotEntry
 from dws.runtime.spill import Sorter
 
+#: After this many entries, the scan lets the event loop's thread take the interpreter lock.
+_TURN_ENTRIES: Final = 32
 _name_of = attrgetter("record.name")
 
 
@@ -27,9 +31,11 @@ def snapshot_entries(
 
     def selected(entries: Iterator[tuple[str, Entry]], *, is_current: bool) -> Iterator[SnapshotEntry]:
         nonlocal total
-        for name, entry in entries:
-            if not is_wanted():
-                raise TimedOut("the snapshot was cancelled")
+        for number, (name, entry) in enumerate(entries):
+            if number % _TURN_ENTRIES == 0:
+                time.sleep(0)
+                if not is_wanted():
+                    raise TimedOut("the snapshot was cancelled")
             total += entry_checksum(name, entry)
             revision = entry.revision
             if is_current or (
