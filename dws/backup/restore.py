@@ -201,6 +201,7 @@ class Restore(Plan[_Batch]):
         """Plan the restore of current pages. Those in `vacant` count as missing, but have that version."""
         plan = []
         found = self._client.stat([entry.name for entry in group])
+        lacking = self._job.archive.lacking(entry.digest for entry in group)
         for entry, stat in zip(group, found, strict=True):
             page = None if entry.name in vacant else stat
             is_unchanged = page is not None and is_same(page.record, entry)
@@ -212,7 +213,7 @@ class Restore(Plan[_Batch]):
                 plan.append(self._plan_state(entry, page.record.version))
             elif page is not None and not (is_unchanged or self._job.overwrite):
                 plan.append(PlannedRestore(entry, Outcome.DIFFERS))
-            elif not self._job.archive.has(entry.digest):
+            elif entry.digest in lacking:
                 plan.append(PlannedRestore(entry, Outcome.DAMAGED))
             else:
                 version = page.record.version if page else vacant.get(entry.name, ABSENT)

@@ -137,6 +137,10 @@ class BackupReader(Backups):
             remedy = "`dws restore --verify` shows the intact backups, and --at chooses one"
             raise IntegrityError(f"backup {backup} cannot be read: {error}; {remedy}") from None
 
+    def lacking(self, digests: Iterable[str]) -> set[str]:
+        """Return those digests whose content is not stored."""
+        return {digest for digest in digests if not self.has(digest)}
+
     def read_many(self, digests: Iterable[str]) -> dict[str, bytes]:
         """Return the content that is faster to read together, by digest. Damaged content is left out."""
         return {}

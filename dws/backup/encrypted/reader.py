@@ -63,10 +63,13 @@ class EncryptedReader(EncryptedBackups, BackupReader):
     def copy_id(self, digest: str) -> bytes:
         return blake3(msgspec.json.encode((digest, self._contents.get(digest)))).digest()
 
+    def lacking(self, digests: Iterable[str]) -> set[str]:
+        return self._contents.missing(digests)
+
     def read_many(self, digests: Iterable[str]) -> dict[str, bytes]:
         wanted: defaultdict[Block, list[Chunk]] = defaultdict(list)
-        for chunks in map(self._contents.get, set(digests)):
-            if chunks and len(chunks) == 1:
+        for chunks in self._contents.values_of(digests):
+            if len(chunks) == 1:
                 wanted[chunks[0].block] += chunks
         contents: dict[str, bytes] = {}
 

@@ -69,8 +69,27 @@ class Table(Generic[_Value]):
             row = self._execute(f"SELECT value FROM {self._name} WHERE key = ?", (key,)).fetchone()
         return self._decode(row[0]) if row else None
 
+    def values_of(self, keys: Iterable[str]) -> list[_Value]:
+        """Return the values of those keys that exist, in any order."""
+        query = f"SELECT value FROM {self._name} WHERE key IN (SELECT value FROM json_each(?))"
+        with _lookups:
+            rows = self._execute(query, (_json_list(keys),)).fetchall()
+        return [self._decode(value) for (value,) in rows]
+
+    def missing(self, keys: Iterable[str]) -> set[str]:
+        query = (
+            f"SELECT wanted.value FROM json_each(?) AS wanted LEFT JOIN {self._name} AS it"
+            " ON it.key = wanted.value WHERE it.key IS NULL"
+        )
+        with _lookups:
+            return {key for (key,) in self._execute(query, (_json_list(keys),))}
+
     def clear(self) -> None:
         self._execute(f"DELETE FROM {self._name}")
+
+
+def _json_list(keys: Iterable[str]) -> str:
+    return msgspec.json.encode(list(keys)).decode()
 
 
 class Rows(Generic[_Value]):
