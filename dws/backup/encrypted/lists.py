@@ -85,7 +85,8 @@ class ListWriter:
 
     def append(self, line: Line) -> None:
         encoded = msgspec.json.encode(line)
-        if (position := self._positions.get(_hash(encoded))) and self.refer_to(Run(*position, 1)):
+        position = self._positions.get(_hash(encoded)) if self._offered else None
+        if position and self.refer_to(Run(*position, 1)):
             return
         self._add_run(self._name, len(self._lines), 1)
         self._lines.append(msgspec.Raw(encoded))

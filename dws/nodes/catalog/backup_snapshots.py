@@ -14,7 +14,7 @@ from dws.errors import Full, Stale
 from dws.nodes.catalog.snapshot_entries import snapshot_entries
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import Error, ReadSnapshot, SnapshotEntry, SnapshotPart
-from dws.runtime.spill import SpilledList
+from dws.runtime.spill import SpilledList, UncompressedList
 from dws.stores.catalog.catalog_store import LmdbCatalogStore
 from dws.stores.catalog.replay import replayed
 
@@ -78,7 +78,7 @@ class BackupSnapshots:
         def is_wanted() -> bool:
             return self._snapshots.get(request.snapshot) is snapshot
 
-        entries = SpilledList(list[SnapshotEntry], LIST_MAX_ENTRIES, directory=self._store.path)
+        entries = UncompressedList(list[SnapshotEntry], LIST_MAX_ENTRIES, directory=self._store.path)
         with self._store.snapshot() as rows:
             catalog = replayed(rows)
             entries.extend(snapshot_entries(catalog, is_wanted, with_versions=request.with_versions))

@@ -15,7 +15,7 @@ from dws.protocol.messages import SnapshotEntry
 from dws.runtime.spill import Sorter
 
 #: After this many entries, the scan lets the event loop's thread take the interpreter lock.
-_TURN_ENTRIES: Final = 32
+_TURN_ENTRIES: Final = 64
 _name_of = attrgetter("record.name")
 
 
