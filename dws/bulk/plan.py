@@ -8,8 +8,10 @@ from math import inf
 from typing import Generic, TypeVar
 
 from dws.access.exposure import Stage
-from dws.bulk.edits import AnyEdit, Schedule, steps_of
+from dws.bulk.edits import AnyEdit, Copy, Schedule, steps_of
 from dws.bulk.record import BulkChange
+from dws.errors import Conflict, SourceChanged
+from dws.protocol.messages import Span
 from dws.runtime.spill import SpilledList
 from dws.sdk.calls import ClientCalls
 from dws.sdk.version_calls import VersionCalls
@@ -52,7 +54,7 @@ class Plan(ABC, Generic[Batch]):
 
 
 class EditPlan(Plan[Sequence[AnyEdit]]):
-    """A plan whose batches remove or restore pages that the cluster already stores."""
+    """A plan whose batches remove, copy or restore pages that the cluster already stores."""
 
     timeout_s = 30.0
 
@@ -83,7 +85,32 @@ class EditPlan(Plan[Sequence[AnyEdit]]):
     async def commit(self, client: ClientCalls, batch: Sequence[AnyEdit]) -> None:
         if steps := steps_of(batch):
             await client._sibling(VersionCalls).revise(steps)
+        elif copies := [it for it in batch if isinstance(it, Copy)]:
+            # The new names are stored before the old ones are removed, so every file always has a name.
+            await _copy(client, copies)
+            if moves := [it for it in copies if it.is_move]:
+                await self._remove_sources(client, moves)
         else:
             versions = {it.name: it.condition for it in batch}
             result = await client.remove(list(versions), conditions=versions, timeout_s=self.timeout_s)
             self._removed.append(result.removed)
+
+    async def _remove_sources(self, client: ClientCalls, moves: list[Copy]) -> None:
+        versions = {it.record.name: it.record.version for it in moves}
+        await client.remove(list(versions), conditions=versions)
+
+
+async def _copy(client: ClientCalls, copies: list[Copy]) -> None:
+    records = {it.name: it.record for it in copies}
+    try:
+        await client.put(
+            {name: Span(it.name, it.version, 0, it.size) for name, it in records.items()},
+            copies=copies[0].record.copies or None,
+            conditions={it.name: it.condition for it in copies},
+            content_types={name: it.content_type for name, it in records.items()},
+            modified={name: it.modified for name, it in records.items()},
+            expires={name: it.expires for name, it in records.items() if it.expires},
+            extras={name: it.extra for name, it in records.items()},
+        )
+    except SourceChanged as error:
+        raise Conflict(f"a file was changed during the move: {error}") from error

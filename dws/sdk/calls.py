@@ -255,9 +255,8 @@ class ClientCalls(ClientState):
         target = checked_target(target, can_await=self._runner.can_await)
         if isinstance(target, Path):
             return await self._download_file(name, target, on_progress, version)
-        return await ChunkReader(self._runner, self.timeout_s, name, None, on_progress, version).write_to(
-            target
-        )
+        reader = ChunkReader(self._runner, self.timeout_s, name, None, on_progress, version)
+        return await reader.write_to(target)
 
     async def _download_file(self, name: str, path: Path, on_progress: OnProgress, version: int) -> Page:
         if path.exists() and not path.is_file():

@@ -52,7 +52,7 @@ class Backups(ABC):
 
     @abstractmethod
     def versions(self, backup: str) -> Iterator[BackupEntry]:
-        """Yield the same as `entries`, and also the locked older versions."""
+        """Yield the same as `entries`, and also the older versions."""
 
     @abstractmethod
     def end(self, backup: str) -> BackupFooter:

@@ -12,8 +12,8 @@ from dws.bulk.edits import AnyEdit, Copy, Remove, Revise
 from dws.bulk.moves.rules import Move, is_outdated_copy
 from dws.bulk.plan import EditPlan
 from dws.bulk.review import NewGuards
-from dws.errors import Conflict, SourceChanged
-from dws.protocol.messages import ABSENT, Action, PageStat, Record, Span
+from dws.errors import Conflict
+from dws.protocol.messages import ABSENT, Action, PageStat, Record
 from dws.protocol.namespace import FILES, Kind
 from dws.protocol.urls import uncompressed
 from dws.sdk.calls import ClientCalls
@@ -75,19 +75,17 @@ class Plan(EditPlan):
                     raise Conflict(text)
 
     async def commit(self, client: ClientCalls, batch: Sequence[AnyEdit]) -> None:
-        """Store new names before the old ones are removed, so that every file always has a name."""
-        if copies := [it for it in batch if isinstance(it, Copy)]:
-            await _copy(client, copies)
-            new_names = {it.record.name: it.name for it in copies if it.is_move}
-            batch = [Remove(it.record.name, it.record.version) for it in copies if it.is_move]
-        elif isinstance(batch[0], Remove):
+        if isinstance(batch[0], Remove):
             guards = {record.name: name for name, record in self._guards.items()}
             new_names = {it.name: guards[it.name] for it in batch}
         else:
             new_names = {it.name: it.requires[0] for it in batch if isinstance(it, Revise) and it.requires}
-        if batch:
-            await self._check_copies(client, new_names)
-            await super().commit(client, batch)
+        await self._check_copies(client, new_names)
+        await super().commit(client, batch)
+
+    async def _remove_sources(self, client: ClientCalls, moves: list[Copy]) -> None:
+        await self._check_copies(client, {it.record.name: it.name for it in moves})
+        await super()._remove_sources(client, moves)
 
     async def _check_copies(self, client: ClientCalls, new_names: dict[str, str]) -> None:
         """Raise Conflict if a file got other tags or another expiry, which no version condition detects."""
@@ -98,19 +96,3 @@ class Plan(EditPlan):
                     f"the tags or the expiry of {old.record.name} changed during the move, so the file was"
                     " kept; repeat the move, with --merge for `dws mv`"
                 )
-
-
-async def _copy(client: ClientCalls, copies: list[Copy]) -> None:
-    records = {it.name: it.record for it in copies}
-    try:
-        await client.put(
-            {name: Span(it.name, it.version, 0, it.size) for name, it in records.items()},
-            copies=copies[0].record.copies or None,
-            conditions={it.name: it.condition for it in copies},
-            content_types={name: it.content_type for name, it in records.items()},
-            modified={name: it.modified for name, it in records.items()},
-            expires={name: it.expires for name, it in records.items() if it.expires},
-            extras={name: it.extra for name, it in records.items()},
-        )
-    except SourceChanged as error:
-        raise Conflict(f"a file was changed during the move: {error}") from error
