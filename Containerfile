@@ -45,12 +45,13 @@ RUN python3 -m venv --without-pip /opt/dws \
     && rm -r apprise/assets apprise/i18n yaml _yaml [Pp]y[Yy][Aa][Mm][Ll]-* *oauthlib* \
         markdown [Mm]arkdown-* /opt/dws/bin/apprise /opt/dws/bin/markdown_py \
     # zstandard's second backend is for PyPy, and charset_normalizer has the same code in Python.
-    && rm -f zstandard/_cffi*.so charset_normalizer/*.so \
+    && rm -f zstandard/_cffi*.so zstandard/backend_cffi.py zstandard/__pycache__/backend_cffi.* \
+        charset_normalizer/*.so \
     # Libraries ship their tests, type stubs, and the sources of their compiled modules.
     && rm -rf acme/_internal/tests \
-    && find . -regex '.*\.\(c\|cpp\|pyx\|pyi\)' -delete \
+    && find . -regex '.*\.\(c\|cpp\|h\|pxd\|pxi\|pyx\|pyi\)' -delete \
     # No node loads these packages, so they can do without precompiled bytecode.
-    && find loadgen dws/sim dws/backup/importing dws/cli/setup dws/cli/simulation \
+    && find loadgen dws/sim dws/backup/importing dws/backup/salvage dws/cli/setup dws/cli/simulation \
         patterns/bench patterns/demos patterns/easy rich cffi pycparser \
         websockets/legacy websockets/sync websockets/trio -name __pycache__ -prune -exec rm -r {} + \
     && /opt/dws/bin/python /src/deploy/container/update_records.py \
