@@ -92,7 +92,7 @@ def check_backups_and_history():
     dws("restore backups /shop")
     dws("get -r /shop -o restored")
     assert read("restored") == read("copy")
-    assert "whole bucket" in dws("import s3://shop/a", code=2)
+    assert "must be s3://BUCKET" in dws("import shop", code=2)
 
 
 def check_unfit_names():
