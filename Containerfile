@@ -51,7 +51,7 @@ RUN python3 -m venv --without-pip /opt/dws \
     && rm -rf acme/_internal/tests \
     && find . -regex '.*\.\(c\|cpp\|h\|pxd\|pxi\|pyx\|pyi\)' -delete \
     # No node loads these packages, so they can do without precompiled bytecode.
-    && find loadgen dws/sim dws/backup/importing dws/backup/salvage dws/cli/setup dws/cli/simulation \
+    && find loadgen dws/sim dws/importing dws/backup/salvage dws/cli/setup dws/cli/simulation \
         patterns/bench patterns/demos patterns/easy rich cffi pycparser \
         websockets/legacy websockets/sync websockets/trio -name __pycache__ -prune -exec rm -r {} + \
     && /opt/dws/bin/python /src/deploy/container/update_records.py \

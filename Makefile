@@ -28,7 +28,7 @@ PYTEST  = $(call pytest,$(VENV))
 SPREAD  = --dist worksteal -n 4
 # The code that also runs on macOS and Windows.
 CLIENT  = patterns/easy $(filter-out %/lifeline.py,$(wildcard patterns/zeromq/*.py)) \
-          $(addprefix dws/,auth backup bulk client deploy filesystem sdk settings runtime/dns.py runtime/endpoints.py) \
+          $(addprefix dws/,auth backup bulk client deploy filesystem importing sdk settings runtime/dns.py runtime/endpoints.py) \
           $(filter-out %/courier.py %/sender.py,$(wildcard dws/doctor/*.py dws/doctor/*/*.py)) \
           $(addprefix dws/stores/,atomic_files.py memory_file.py store_directory.py) \
           $(addprefix dws/cli/,*.py backups deploys diagnostics files logins tenancy versions) \

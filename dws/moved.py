@@ -32,7 +32,12 @@ _REGROUPED = {
         roles temporary_pages""",
     ("dws", "dws.sim.consistency"): "history linearization operations",
     ("dws", "dws.webserver"): "copying integrity readback staging",
+    ("dws.backup", "dws"): "importing",
     ("dws.backup", "dws.backup.base"): "reporter",
+    ("dws.backup.importing", "dws.importing"): """
+        applied_rules buckets iam iam_export iam_grants iam_plan iam_policies job key_plan key_reader
+        key_writer ledger object_guards objects omissions read_policy settings_merge source source_content
+        source_documents source_settings source_versions""",
     ("dws.balancer", "dws.balancer.core"): "effects events jobs",
     ("dws.balancer", "dws.balancer.ha"): "followers log log_reader standby",
     ("dws.balancer", "dws.balancer.members"): "apps health load membership policy rejected_hellos server",
@@ -141,7 +146,7 @@ _TABLES = (
 
 #: Modules that were renamed, merged or split. Several new modules are separated by spaces.
 _RENAMED = {
-    "dws.backup.importing.omission_log": "dws.backup.importing.omissions",
+    "dws.backup.importing.omission_log": "dws.importing.omissions",
     "dws.balancer.appending": "dws.balancer.ha.log_writer",
     "dws.balancer.decisions": "dws.balancer.core.commit_queue",
     "dws.balancer.entries": _ENTRIES,

@@ -5,8 +5,8 @@ from urllib.parse import urljoin
 
 import pytest
 
-from dws.backup.importing.iam import KeyImport
-from dws.backup.importing.iam_export import read_export
+from dws.importing.iam import KeyImport
+from dws.importing.iam_export import read_export
 from dws.names import format_version
 from dws.tenancy.records import token_of
 from tests.access.tables import assert_table

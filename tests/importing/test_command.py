@@ -9,10 +9,10 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
-from dws.backup.importing.objects import ObjectImport
-from dws.backup.importing.source_settings import read_settings
 from dws.cli import exits
 from dws.errors import Full
+from dws.importing.objects import ObjectImport
+from dws.importing.source_settings import read_settings
 from dws.protocol.capacity import Capacity
 from dws.tenancy.records import SUSPENDED, LifecycleRule, LockSettings
 from dws.web.s3.wire.periods import DAY_S
@@ -194,7 +194,7 @@ def test_objects_that_a_withdrawn_rule_has_expired_return_even_after_a_failed_ru
     def with_quick_rule(*arguments):
         return replace(read_settings(*arguments), lifecycle=(LifecycleRule("old", "open/", expire_s=1),))
 
-    with patch("dws.backup.importing.buckets.read_settings", with_quick_rule):
+    with patch("dws.importing.buckets.read_settings", with_quick_rule):
         move.run()
     move.cluster.admin.remove([f"/{move.name}/secret"])
     deadline = time.monotonic() + 60

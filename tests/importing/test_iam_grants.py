@@ -10,8 +10,8 @@ from random import Random
 import msgspec
 import pytest
 
-from dws.backup.importing.iam_grants import Level, includes, restrictions, translate
-from dws.backup.importing.iam_policies import Rights, Rule, Statement
+from dws.importing.iam_grants import Level, includes, restrictions, translate
+from dws.importing.iam_policies import Rights, Rule, Statement
 from dws.tenancy.restrictions import Right
 from tests.importing.iam_files import OBJECTS, READ, allow, deny, prefix_like
 

@@ -9,10 +9,10 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from dws.backup.importing.iam import KeyImport
-from dws.backup.importing.iam_export import read_export
-from dws.backup.importing.iam_plan import KeyPlanner
 from dws.errors import BadRequest, Refused
+from dws.importing.iam import KeyImport
+from dws.importing.iam_export import read_export
+from dws.importing.iam_plan import KeyPlanner
 from dws.sdk.audited import RecordWrite, write_records
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.config import ClusterConfig
@@ -224,7 +224,7 @@ def test_older_gateway_finds_no_usable_grant_in_a_restricted_key(tmp_path):
 
 @pytest.mark.slow
 def test_restricted_key_is_refused_with_the_names_of_older_nodes(importer, shared_cluster, monkeypatch):
-    monkeypatch.setattr("dws.backup.importing.iam.nodes_before", lambda *_: ["gateway-2"])
+    monkeypatch.setattr("dws.importing.iam.nodes_before", lambda *_: ["gateway-2"])
     with pytest.raises(Refused, match="first upgrade gateway-2"):
         importer.run(shared_cluster.bucket())
 

@@ -6,12 +6,12 @@ from itertools import count
 import pytest
 from msgspec.structs import replace
 
-from dws.backup.importing import key_plan
-from dws.backup.importing.applied_rules import AppliedRule, Loss, explains
-from dws.backup.importing.key_plan import Drop, Verb, Wanted, id_of, notes_after, notes_before, plan_key
-from dws.backup.importing.ledger import NOTHING, STAMP, Ledger, Stamp, hash_of
-from dws.backup.importing.objects import is_wipe
-from dws.backup.importing.source_versions import SourceVersion
+from dws.importing import key_plan
+from dws.importing.applied_rules import AppliedRule, Loss, explains
+from dws.importing.key_plan import Drop, Verb, Wanted, id_of, notes_after, notes_before, plan_key
+from dws.importing.ledger import NOTHING, STAMP, Ledger, Stamp, hash_of
+from dws.importing.objects import is_wipe
+from dws.importing.source_versions import SourceVersion
 from dws.protocol.extras import TAGS, pack_extra, with_tags
 from dws.protocol.messages import ObjectLock, PageVersion, Record, Revision
 from dws.tenancy.records import LifecycleRule

@@ -6,11 +6,11 @@ from itertools import cycle
 
 import pytest
 
-from dws.backup.importing.source import Source
-from dws.backup.importing.source_documents import ListingPage
-from dws.backup.importing.source_listing import Api, SourceListing
-from dws.backup.importing.source_versions import SourceVersion, Unreadable
 from dws.backup.stores.interface import StoreError
+from dws.importing.source import Source
+from dws.importing.source_documents import ListingPage
+from dws.importing.source_listing import Api, SourceListing
+from dws.importing.source_versions import SourceVersion, Unreadable
 from tests.backup.s3_proxy import QUICK
 from tests.importing.provider_store import B2, R2, Store
 

@@ -10,13 +10,13 @@ from urllib.request import urlopen
 
 import pytest
 
-from dws.backup.importing import key_plan, key_reader, objects, source_documents
-from dws.backup.importing.applied_rules import AppliedRule
-from dws.backup.importing.objects import Comparison, ObjectImport
-from dws.backup.importing.source import Source, SourceBucket
-from dws.backup.importing.source_content import SourceContent
-from dws.backup.importing.source_versions import Unreadable
 from dws.backup.locked_versions import listed_versions
+from dws.importing import key_plan, key_reader, objects, source_documents
+from dws.importing.applied_rules import AppliedRule
+from dws.importing.objects import Comparison, ObjectImport
+from dws.importing.source import Source, SourceBucket
+from dws.importing.source_content import SourceContent
+from dws.importing.source_versions import Unreadable
 from dws.protocol.messages import Action, Step
 from dws.protocol.names import IMPORT_LEDGERS
 from dws.tenancy.records import LifecycleRule, LockSettings

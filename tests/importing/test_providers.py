@@ -8,10 +8,10 @@ from contextlib import ExitStack, closing
 import pytest
 from msgspec.structs import replace
 
-from dws.backup.importing import source
 from dws.backup.locked_versions import listed_versions
 from dws.backup.stores import s3_reader
 from dws.cli import exits
+from dws.importing import source
 from dws.protocol.extras import TAGS
 from tests.backup.s3_proxy import QUICK, error
 from tests.importing.provider_store import (

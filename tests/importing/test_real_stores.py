@@ -6,8 +6,8 @@ from contextlib import closing
 
 import pytest
 
-from dws.backup.importing import source_listing
-from dws.backup.importing.source import Source
+from dws.importing import source_listing
+from dws.importing.source import Source
 from tests.importing.answers import admin_of
 from tests.importing.real_stores import garage_server, seaweedfs_server
 from tests.launcher.cluster import new_name

@@ -12,12 +12,12 @@ from datetime import UTC, datetime
 import pytest
 from msgspec.structs import replace
 
-from dws.backup.importing import source_listing
-from dws.backup.importing.source import Source, SourceBucket
-from dws.backup.importing.source_documents import grouped_by_key, parse_page
-from dws.backup.importing.source_versions import Labels, SourceVersion, Unreadable
 from dws.backup.stores.interface import StoreError, StoreUnavailable
 from dws.errors import NotFound
+from dws.importing import source_listing
+from dws.importing.source import Source, SourceBucket
+from dws.importing.source_documents import grouped_by_key, parse_page
+from dws.importing.source_versions import Labels, SourceVersion, Unreadable
 from tests.backup.s3_proxy import QUICK, Proxy, error
 from tests.launcher.launch import shared
 from tests.minio_server import S3Server, minio_server

@@ -8,17 +8,17 @@ import click
 import msgspec
 
 from dws.backup.encrypted.scratch import scratch_database
-from dws.backup.importing.iam import KeyChanges, KeyImport
-from dws.backup.importing.iam_export import read_export
-from dws.backup.importing.job import BucketReport, ImportJob, source_buckets
-from dws.backup.importing.omissions import OmissionLog
-from dws.backup.importing.settings_merge import Part, access_in
-from dws.backup.importing.source import Source
 from dws.backup.stores.s3_access import S3Access, S3Location
 from dws.cli import exits, output, prompts
 from dws.cli.local_path import LocalPath
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
+from dws.importing.iam import KeyChanges, KeyImport
+from dws.importing.iam_export import read_export
+from dws.importing.job import BucketReport, ImportJob, source_buckets
+from dws.importing.omissions import OmissionLog
+from dws.importing.settings_merge import Part, access_in
+from dws.importing.source import Source
 from dws.tenancy.records import Bucket
 
 

@@ -87,7 +87,7 @@ def create(
         raise click.UsageError("no access given; pass --read, --objects, --write, --deploy or --admin")
     credentials, is_from_export = None, False
     if imported is not None and (is_from_export := _is_zip(imported)):
-        from dws.backup.importing.iam_export import read_export
+        from dws.importing.iam_export import read_export
 
         credentials = read_export(Path(imported)).credentials_of(name)
     elif imported is not None:

@@ -11,9 +11,9 @@ from xml.etree.ElementTree import Element
 
 import msgspec
 
-from dws.backup.importing.source_versions import NULL_VERSION, Labels, SourceKey, SourceVersion
 from dws.backup.stores.interface import StoreError
 from dws.backup.stores.s3_reader import AMAZON_SERVER, parse_xml
+from dws.importing.source_versions import NULL_VERSION, Labels, SourceKey, SourceVersion
 
 ENCRYPTION: Final = "x-amz-server-side-encryption"
 LOCK_MODE: Final = "x-amz-object-lock-mode"

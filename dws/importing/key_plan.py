@@ -18,10 +18,10 @@ from typing import Final, NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.backup.importing.applied_rules import AppliedRule, Loss, explains
-from dws.backup.importing.ledger import NOTHING, Ledger, Notes, hash_of, stamp_of
-from dws.backup.importing.source_versions import NULL_VERSION, SourceVersion
 from dws.backup.restore_versions import NO_LOCK, UNRETAINED, lock_of, retention_of
+from dws.importing.applied_rules import AppliedRule, Loss, explains
+from dws.importing.ledger import NOTHING, Ledger, Notes, hash_of, stamp_of
+from dws.importing.source_versions import NULL_VERSION, SourceVersion
 from dws.protocol.extras import TAGS, with_tags
 from dws.protocol.messages import ABSENT, ObjectLock, PageVersion
 from dws.tenancy.lifecycle import Candidate

@@ -11,8 +11,14 @@ from http import HTTPStatus
 from math import inf
 from typing import Final, TypeVar
 
-from dws.backup.importing.source_content import CHANGED, SourceContent, as_sent, check_unchanged
-from dws.backup.importing.source_documents import (
+from dws.backup.stores.interface import StoreDenied, StoreError, StoreUnavailable
+from dws.backup.stores.s3_access import S3Access
+from dws.backup.stores.s3_client import RetryPolicy
+from dws.backup.stores.s3_failures import NotSupported, refusal_behind
+from dws.backup.stores.s3_reader import AMAZON_SERVER, CLOUDFLARE_SERVER, GOOGLE_SERVER, Request, S3Reader
+from dws.errors import DwsError, IntegrityError, NotFound
+from dws.importing.source_content import CHANGED, SourceContent, as_sent, check_unchanged
+from dws.importing.source_documents import (
     BucketListing,
     ListingPage,
     encryption_obstacle,
@@ -21,9 +27,9 @@ from dws.backup.importing.source_documents import (
     parse_page,
     uses_kms,
 )
-from dws.backup.importing.source_labels import LabelReader
-from dws.backup.importing.source_listing import Api, SourceListing, from_generations
-from dws.backup.importing.source_versions import (
+from dws.importing.source_labels import LabelReader
+from dws.importing.source_listing import Api, SourceListing, from_generations
+from dws.importing.source_versions import (
     NULL_VERSION,
     Details,
     Labels,
@@ -31,12 +37,6 @@ from dws.backup.importing.source_versions import (
     SourceVersion,
     Unreadable,
 )
-from dws.backup.stores.interface import StoreDenied, StoreError, StoreUnavailable
-from dws.backup.stores.s3_access import S3Access
-from dws.backup.stores.s3_client import RetryPolicy
-from dws.backup.stores.s3_failures import NotSupported, refusal_behind
-from dws.backup.stores.s3_reader import AMAZON_SERVER, CLOUDFLARE_SERVER, GOOGLE_SERVER, Request, S3Reader
-from dws.errors import DwsError, IntegrityError, NotFound
 from dws.web.base.content.conditional import parse_http_date
 
 _Result = TypeVar("_Result")

@@ -9,9 +9,9 @@ from msgspec.structs import replace
 
 from dws.access.policy import has_ended
 from dws.access.principal import FrontEnd, Principal
-from dws.backup.importing.iam_export import Account
-from dws.backup.importing.iam_grants import Grants, Level, Translation, restrictions, translate
 from dws.errors import BadRequest
+from dws.importing.iam_export import Account
+from dws.importing.iam_grants import Grants, Level, Translation, restrictions, translate
 from dws.protocol.limits import EXTRA_MAX_BYTES
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
 from dws.tenancy.records import DOCUMENT, UNKNOWN_SERVER, AccessKey, extra_of

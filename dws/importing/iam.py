@@ -6,10 +6,10 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from dws.backup.importing.iam_export import Account, Export
-from dws.backup.importing.iam_plan import KeyPlanner
-from dws.backup.importing.omissions import Omission, OnOmission
 from dws.errors import Conflict
+from dws.importing.iam_export import Account, Export
+from dws.importing.iam_plan import KeyPlanner
+from dws.importing.omissions import Omission, OnOmission
 from dws.protocol.messages import ABSENT
 from dws.protocol.names import CONFIG_PREFIX
 from dws.sdk.audited import RecordWrite, write_records

@@ -13,8 +13,8 @@ from zipfile import ZIP_DEFLATED, ZIP_STORED, BadZipFile, ZipFile
 import msgspec
 from msgspec import Meta, Struct
 
-from dws.backup.importing.iam_policies import Rights, Rule, Statement
 from dws.errors import BadName, BadRequest
+from dws.importing.iam_policies import Rights, Rule, Statement
 from dws.tenancy.validation import checked_key_name
 
 _MEMBER_MAX_BYTES: Final = 16 << 20

@@ -6,12 +6,12 @@ from collections.abc import Callable, Mapping
 from http import HTTPStatus
 from typing import Final, Self
 
-from dws.backup.importing.source_documents import bare_etag, uses_kms
-from dws.backup.importing.source_versions import Details, SourceVersion, Unreadable
 from dws.backup.stores.http_connection import HttpConnection
 from dws.backup.stores.interface import StoreError
 from dws.backup.stores.s3_reader import Request, S3Reader
 from dws.errors import DwsError, IntegrityError
+from dws.importing.source_documents import bare_etag, uses_kms
+from dws.importing.source_versions import Details, SourceVersion, Unreadable
 
 CHANGED: Final = "it changed in the source during the import; run the import again"
 _MD5: Final = re.compile(r"[0-9a-fA-F]{32}")

@@ -4,8 +4,8 @@ from collections.abc import Iterable
 from enum import IntEnum
 from typing import Final, NamedTuple
 
-from dws.backup.importing.iam_policies import Rights, literal_start, scope_of
 from dws.errors import BadName
+from dws.importing.iam_policies import Rights, literal_start, scope_of
 from dws.tenancy.restrictions import Restriction, Right
 from dws.tenancy.validation import checked_prefixes, is_bucket
 

@@ -7,14 +7,14 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from dws.backup.importing import settings_merge as merge
-from dws.backup.importing.applied_rules import AppliedRule, with_rules
-from dws.backup.importing.ledger import is_imported
-from dws.backup.importing.omissions import Omission, OnOmission
-from dws.backup.importing.settings_merge import Part
-from dws.backup.importing.source import SourceBucket
-from dws.backup.importing.source_settings import read_settings
 from dws.errors import BadRequest, IntegrityError, NotFound, Refused
+from dws.importing import settings_merge as merge
+from dws.importing.applied_rules import AppliedRule, with_rules
+from dws.importing.ledger import is_imported
+from dws.importing.omissions import Omission, OnOmission
+from dws.importing.settings_merge import Part
+from dws.importing.source import SourceBucket
+from dws.importing.source_settings import read_settings
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import ANY, Record, Versions, View
 from dws.protocol.names import CONFIG_PREFIX

@@ -10,17 +10,17 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.access.replaced_pages import is_public
-from dws.backup.importing.applied_rules import AppliedRule
-from dws.backup.importing.key_plan import OTHER_SOURCE, Drop, KeyPlan, Wanted, Write
-from dws.backup.importing.key_reader import KeyReader
-from dws.backup.importing.key_writer import BATCH_BYTES, Admit, Changes, KeyWriter
-from dws.backup.importing.object_guards import hide, objection, reveal
-from dws.backup.importing.omissions import OnOmission
-from dws.backup.importing.source import SourceBucket
-from dws.backup.importing.source_versions import SourceKey
 from dws.bulk.executor import execute
 from dws.bulk.plan import Plan
 from dws.bulk.record import BulkChange
+from dws.importing.applied_rules import AppliedRule
+from dws.importing.key_plan import OTHER_SOURCE, Drop, KeyPlan, Wanted, Write
+from dws.importing.key_reader import KeyReader
+from dws.importing.key_writer import BATCH_BYTES, Admit, Changes, KeyWriter
+from dws.importing.object_guards import hide, objection, reveal
+from dws.importing.omissions import OnOmission
+from dws.importing.source import SourceBucket
+from dws.importing.source_versions import SourceKey
 from dws.primitives.packed_list import PackedList
 from dws.protocol.urls import is_rules_file
 from dws.runtime.spill import SpilledList

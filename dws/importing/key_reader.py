@@ -9,8 +9,9 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from dws.backup.importing.applied_rules import AppliedRule
-from dws.backup.importing.key_plan import (
+from dws.backup.locked_versions import listed_versions
+from dws.importing.applied_rules import AppliedRule
+from dws.importing.key_plan import (
     DELETED,
     NOT_EXPIRED,
     VERSION_DELETED,
@@ -25,10 +26,10 @@ from dws.backup.importing.key_plan import (
     missing_ids,
     plan_key,
 )
-from dws.backup.importing.ledger import NOTHING, StoredLedger, hash_of, stamp_of
-from dws.backup.importing.omissions import Omission, OnOmission
-from dws.backup.importing.source import SourceBucket
-from dws.backup.importing.source_versions import (
+from dws.importing.ledger import NOTHING, StoredLedger, hash_of, stamp_of
+from dws.importing.omissions import Omission, OnOmission
+from dws.importing.source import SourceBucket
+from dws.importing.source_versions import (
     NULL_VERSION,
     Details,
     Labels,
@@ -36,7 +37,6 @@ from dws.backup.importing.source_versions import (
     SourceVersion,
     Unreadable,
 )
-from dws.backup.locked_versions import listed_versions
 from dws.primitives.digest_set import DigestSet
 from dws.primitives.grouping import grouped
 from dws.protocol.messages import ObjectLock, PageVersion, Record, Versions, View

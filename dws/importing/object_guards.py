@@ -6,11 +6,11 @@ from posixpath import commonpath, dirname
 from typing import Final
 
 from dws.access.readers import Reach
-from dws.backup.importing.key_plan import Drop, KeyPlan, Wanted
-from dws.backup.importing.key_reader import KeyReader
-from dws.backup.importing.source_versions import Unreadable
 from dws.bulk.review import NewGuards, Review
 from dws.errors import BadName
+from dws.importing.key_plan import Drop, KeyPlan, Wanted
+from dws.importing.key_reader import KeyReader
+from dws.importing.source_versions import Unreadable
 from dws.protocol.limits import MIB
 from dws.sdk.calls import ClientCalls
 from dws.sdk.client import Client

@@ -5,11 +5,11 @@ from collections.abc import Callable, Mapping
 from http import HTTPStatus
 from typing import Final, TypeVar
 
-from dws.backup.importing.source_documents import LEGAL_HOLD, LOCK_MODE, labels_in, parse_lock, parse_tags
-from dws.backup.importing.source_versions import Labels, SourceVersion
 from dws.backup.stores.interface import StoreDenied, StoreError, StoreUnavailable
 from dws.backup.stores.s3_failures import NotSupported, refusal_behind
 from dws.backup.stores.s3_reader import Request, S3Reader
+from dws.importing.source_documents import LEGAL_HOLD, LOCK_MODE, labels_in, parse_lock, parse_tags
+from dws.importing.source_versions import Labels, SourceVersion
 
 _Result = TypeVar("_Result")
 

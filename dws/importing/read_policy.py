@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 
 from dws.access.path_patterns import matches_wildcards
 from dws.access.public_access import PublicAccess
-from dws.backup.importing.omissions import Omission
+from dws.importing.omissions import Omission
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.json_documents import parse_object
 from dws.web.s3.wire.policy_documents import (

@@ -6,9 +6,9 @@ from xml.etree.ElementTree import Element
 
 from msgspec.structs import replace
 
-from dws.backup.importing.read_policy import read_policy
-from dws.backup.importing.source_versions import Unreadable
 from dws.errors import BadRequest
+from dws.importing.read_policy import read_policy
+from dws.importing.source_versions import Unreadable
 from dws.tenancy.bucket_history import HistoryChange, changed
 from dws.tenancy.records import ENABLED, Bucket
 from dws.web.s3.wire.errors import S3Error

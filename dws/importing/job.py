@@ -7,14 +7,14 @@ from typing import Final
 from msgspec import Struct
 
 from dws.backup.base.reporter import Reporter
-from dws.backup.importing.buckets import BucketImport
-from dws.backup.importing.key_writer import Changes
-from dws.backup.importing.objects import Comparison, ObjectImport, Survey
-from dws.backup.importing.omissions import Omission, OnOmission
-from dws.backup.importing.source import Source
-from dws.backup.importing.source_documents import BucketListing
 from dws.backup.stores.interface import StoreDenied, StoreError, StoreUnavailable
 from dws.errors import ConfigError, DwsError, NotAllowed, Refused, Unreachable
+from dws.importing.buckets import BucketImport
+from dws.importing.key_writer import Changes
+from dws.importing.objects import Comparison, ObjectImport, Survey
+from dws.importing.omissions import Omission, OnOmission
+from dws.importing.source import Source
+from dws.importing.source_documents import BucketListing
 from dws.protocol.capacity import Capacity
 from dws.protocol.names import S3_BUCKETS
 from dws.sdk.all_calls import AllCalls

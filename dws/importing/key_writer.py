@@ -10,7 +10,9 @@ from typing import Final, NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.backup.importing.key_plan import (
+from dws.backup.restore_versions import NO_LOCK, UNRETAINED, lock_of, retention_of
+from dws.errors import BadRequest, Conflict, Locked, NotAllowed, NotFound, OverBound
+from dws.importing.key_plan import (
     Drop,
     KeyPlan,
     Verb,
@@ -19,12 +21,10 @@ from dws.backup.importing.key_plan import (
     notes_after,
     notes_before,
 )
-from dws.backup.importing.key_reader import KeyReader, labelled
-from dws.backup.importing.ledger import STAMP, Notes, Stamp
-from dws.backup.importing.source_content import as_sent
-from dws.backup.importing.source_versions import NULL_VERSION, Details, Unreadable
-from dws.backup.restore_versions import NO_LOCK, UNRETAINED, lock_of, retention_of
-from dws.errors import BadRequest, Conflict, Locked, NotAllowed, NotFound, OverBound
+from dws.importing.key_reader import KeyReader, labelled
+from dws.importing.ledger import STAMP, Notes, Stamp
+from dws.importing.source_content import as_sent
+from dws.importing.source_versions import NULL_VERSION, Details, Unreadable
 from dws.primitives.grouping import grouped
 from dws.protocol.extras import with_former_id
 from dws.protocol.limits import MIB, PAGE_MAX_BYTES
