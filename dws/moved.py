@@ -384,6 +384,7 @@ MOVED_NAMES = {
     "dws.cli.session": {"load_settings": _ADAPTED, "setting_options": _ADAPTED},
     "dws.cli.setup.options": {"address_towards": _ADAPTED, "webserver_name": _ADAPTED},
     "dws.cli.setup.services": {"gateway_front": _ADAPTED, "plain_http_listener": _ADAPTED},
+    "dws.cli.tenancy.bucket_retention": {"settings_json": _ADAPTED},
     "dws.cli.times": {"seconds": _ADAPTED},
     "dws.cli.trees": {"is_tenancy_name": _ADAPTED, "reject_tenancy_names": _ADAPTED},
     "dws.web.console.process": {"serve": f"{_ADAPTED}:serve_console"},

@@ -27,6 +27,7 @@ from dws.protocol.messages import Error, Record, Remove
 from dws.protocol.namespace import ALL_KINDS, DATA, RELEASES, SYSTEM, check_changeable, kind_of
 from dws.runtime.log_format import log_to
 from dws.sdk.calls import ClientCalls
+from dws.sdk.config_calls import BucketInfo
 from dws.sdk.paging import pages_of
 from dws.settings.declarations import Setting
 from dws.settings.resolution import Settings
@@ -36,6 +37,7 @@ from dws.stores.pages.page_index import PendingIndex, write_index
 from dws.stores.pages.page_tables import PageTables, format_rows
 from dws.supervisor.options import fault_of_port
 from dws.tenancy.records import Bucket
+from dws.tenancy.views import selected
 from dws.web.base.transfers.resources import REQUEST_BYTES, Transfers
 from dws.web.certificates.settings import HttpsSettings
 from dws.web.console.process import ConsoleProcess
@@ -214,3 +216,10 @@ class UploadBounds(UploadLimits):
 def set_format(environment: lmdb.Environment, tables: PageTables, *, has_fragments: bool) -> None:
     """Record a page store's format, which no longer depends on `has_fragments`."""
     write_index(environment, tables, PendingIndex(), format_rows())
+
+
+def settings_json(info: BucketInfo) -> dict[str, object]:
+    return selected(
+        info.document, "history_s", "kept_versions", "kept_bytes", "inherited_versions", "inherited_bytes",
+        "versioning", "object_lock", "allows_compliance", "retention_max_s", "lifecycle",
+    )  # fmt: skip

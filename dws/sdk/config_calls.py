@@ -6,6 +6,7 @@ admin role. When a method returns, its change is in force at every gateway.
 
 import time
 from collections.abc import Sequence
+from math import inf
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -42,6 +43,7 @@ from dws.tenancy.preview_hosts import check_preview_domain, knows_preview_hosts,
 from dws.tenancy.records import ROOT, AccessKey, Bucket, Domain, LifecycleRule, LockSettings, Setting
 from dws.tenancy.redirects import redirects_of
 from dws.tenancy.state_rules import check_key_ids, check_removable
+from dws.tenancy.views import bucket_view, key_view
 
 _QUOTA_MAX_BYTES: Final = (1 << 63) - 1
 _HSTS_MAX_S: Final = 10 * 365 * 86_400
@@ -76,6 +78,22 @@ class BucketInfo(Struct, frozen=True):
     inherited_versions: int = 0
     redirects: tuple[Domain, ...] = ()
 
+    @property
+    def document(self) -> dict[str, object]:
+        """The settings in force and the usage, as JSON. A `history_s` of None means forever."""
+        own = bucket_view(self.settings or Bucket(self.name))
+        if self.settings is None:
+            own["created_at"] = None
+        return own | {
+            "public": self.public, "quota_bytes": self.quota_bytes or None,
+            "history_s": None if self.history.keep_s == inf else int(self.history.keep_s),
+            "size_bytes": self.size_bytes, "objects": self.pages,
+            "kept_versions": self.kept_versions, "kept_bytes": self.kept_bytes,
+            "inherited_versions": self.inherited_versions, "inherited_bytes": self.inherited_bytes,
+            "domains": [it.host for it in self.domains], "redirects": [it.host for it in self.redirects],
+            "published_at": self.published_at,
+        }  # fmt: skip
+
 
 class Credentials(Struct, frozen=True):
     """A new access key with its secret, which cannot be retrieved again."""
@@ -101,6 +119,11 @@ class AccessKeyInfo(Struct, frozen=True):
     @property
     def is_valid(self) -> bool:
         return not self.key.why_invalid(time.time())
+
+    @property
+    def document(self) -> dict[str, object]:
+        """The key without its secret, and its last use, as JSON."""
+        return key_view(self.key) | {"last_used_at": self.last_used_at or None}
 
 
 class ConfigCalls(ClientCalls):

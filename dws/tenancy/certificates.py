@@ -10,6 +10,7 @@ from dws.protocol.limits import CERTIFICATE_WARNING_S
 from dws.tenancy.config import ClusterConfig, wildcard_for
 from dws.tenancy.orders import ACCOUNT_DEACTIVATED, ACCOUNT_REJECTED, Order
 from dws.tenancy.records import HostCertificate
+from dws.tenancy.views import certificate_view
 
 #: The ACME error types that mean that the authority did not reach a gateway under the host name.
 _NOT_REACHED: Final = ("dns", "connection", "unauthorized", "incorrectResponse", "tls")
@@ -56,6 +57,12 @@ class CertificateInfo(Struct, frozen=True):
     reason: str = ""
     remedy: str = ""
     retry_at: float = 0.0
+
+
+def certificate_document(info: CertificateInfo) -> dict[str, object]:
+    """Return the JSON form of a host name's certificate state."""
+    problem = {"cause": info.cause or None, "reason": info.reason or None, "retry_at": info.retry_at or None}
+    return {"state": info.state.value, **certificate_view(info.certificate), **problem}
 
 
 def certificate_for(certificates: Mapping[str, HostCertificate], host: str) -> HostCertificate | None:

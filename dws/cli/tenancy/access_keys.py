@@ -143,7 +143,7 @@ def ls(session: Session, /) -> None:
         )
         for it in infos
     )
-    documents = (it.key.document | {"last_used_at": it.last_used_at or None} for it in infos)
+    documents = (it.document for it in infos)
     headings = ("NAME", "ID", "EXPIRES (UTC)", "LAST USED (UTC)", "GRANTS")
     empty = "there are no access keys; create one with `dws access-key create`"
     session.print_list(documents, headings, rows, empty)

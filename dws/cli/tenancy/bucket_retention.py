@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 from msgspec import Struct
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 from dws.cli import output, prompts
 from dws.cli.moments import moment_text
@@ -321,25 +321,3 @@ def _actions(rule: LifecycleRule) -> list[str]:
     if rule.expire_at:
         actions.append(f"expire all pages from {moment_text(rule.expire_at)}")
     return actions + ["remove expired delete markers"] * rule.expire_markers
-
-
-def settings_json(info: "BucketInfo") -> dict[str, object]:
-    """Return the keys that describe a bucket's history in `--json`. A `history_s` of None means forever."""
-    policy, bucket = info.history, settings_of(info)
-    return {
-        "history_s": None if policy.keep_s == inf else int(policy.keep_s),
-        "kept_versions": info.kept_versions,
-        "kept_bytes": info.kept_bytes,
-        "inherited_versions": info.inherited_versions,
-        "inherited_bytes": info.inherited_bytes,
-        "versioning": policy.versioning or None,
-        "object_lock": None if policy.object_lock is None else _lock_json(policy.object_lock),
-        "allows_compliance": bucket.allows_compliance,
-        "retention_max_s": (bucket.lock_limits or LockLimits()).retention_max_s or None,
-        "lifecycle": list(map(asdict, bucket.lifecycle)),
-    }
-
-
-def _lock_json(lock: LockSettings) -> dict[str, object]:
-    years = {"years": lock.calendar_years} if lock.calendar_years else {}
-    return {"mode": lock.mode, "retain_s": lock.retain_s, **years}

@@ -445,21 +445,4 @@ def _listing_texts(info: "BucketInfo") -> list[str]:
 
 
 def _document(info: "BucketInfo", keys: "list[AccessKey]") -> dict[str, object]:
-    return {
-        "name": info.name,
-        "public": info.public,
-        "quota_bytes": info.quota_bytes or None,
-        "size_bytes": info.size_bytes,
-        "objects": info.pages,
-        "domains": [domain.host for domain in info.domains],
-        "redirects": [domain.host for domain in info.redirects],
-        "published_at": info.published_at,
-        "readers": _reading_keys(info, keys),
-        "created_at": info.settings.created_at if info.settings else None,
-        "removed": _is_removed(info),
-        "site": bool(settings_of(info).is_site),
-        "public_prefixes": list(settings_of(info).public_prefixes),
-        "public_patterns": list(settings_of(info).public_patterns),
-        "listable_prefixes": list(settings_of(info).listable_prefixes),
-        "tags": dict(settings_of(info).tags),
-    } | bucket_retention.settings_json(info)
+    return info.document | {"readers": _reading_keys(info, keys), "removed": _is_removed(info)}

@@ -2,16 +2,13 @@
 
 from collections.abc import Iterable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
 from dws.cli import output
 from dws.cli.local_path import LocalPath
 from dws.cli.session import Session, client_command, client_options, pass_session
-
-if TYPE_CHECKING:
-    from dws.tenancy.certificates import CertificateInfo
+from dws.tenancy.certificates import CertificateInfo, certificate_document
 
 
 @click.group(
@@ -120,21 +117,7 @@ def retry(session: Session, /, host: str) -> None:
     output.say(f"a gateway now orders a certificate for {output.printable(host)}; see `dws cert ls`")
 
 
-def certificate_document(info: "CertificateInfo") -> dict[str, object]:
-    """Return the JSON form of a host name's certificate state."""
-    certificate = info.certificate
-    return {
-        "state": info.state.value,
-        "expires_at": certificate and certificate.not_after,
-        "issuer": certificate and certificate.issuer,
-        "automatic": certificate and bool(certificate.directory),
-        "cause": info.cause or None,
-        "reason": info.reason or None,
-        "retry_at": info.retry_at or None,
-    }
-
-
-def explain_certificates(infos: "Iterable[CertificateInfo]") -> None:
+def explain_certificates(infos: Iterable[CertificateInfo]) -> None:
     """Print the reason and the remedy for each certificate that needs attention."""
     for info in infos:
         if info.reason:
@@ -143,7 +126,7 @@ def explain_certificates(infos: "Iterable[CertificateInfo]") -> None:
             output.say(output.printable(f"  next: {info.remedy}"))
 
 
-def _row(info: "CertificateInfo") -> tuple[str, ...]:
+def _row(info: CertificateInfo) -> tuple[str, ...]:
     if (certificate := info.certificate) is None:
         return info.host, info.state, "-", "-", "-"
     renewal = "automatic" if certificate.directory else "manual"

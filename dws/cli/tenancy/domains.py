@@ -8,12 +8,13 @@ from dws.access.visibility import stored_visibility
 from dws.cli import exits, exposure, output, prompts, windows
 from dws.cli.history_text import command_text
 from dws.cli.session import Session, client_command, client_options, pass_session
-from dws.cli.tenancy.certificates import certificate_document, explain_certificates
+from dws.cli.tenancy.certificates import explain_certificates
 from dws.cli.times import keep_seconds
-from dws.tenancy.certificates import CertificateInfo, CertificateState
+from dws.tenancy.certificates import CertificateInfo, CertificateState, certificate_document
 from dws.tenancy.config import ClusterConfig, top_folder
 from dws.tenancy.records import BUCKETS
 from dws.tenancy.validation import unicode_host
+from dws.tenancy.views import domain_view
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client
@@ -67,7 +68,7 @@ def add(
             return exits.FAILED
         added = client.add_domain(host, to=to or "", redirect_to=redirect_to or "", previews=previews)
         if session.json:
-            output.emit_json(_document(added))
+            output.emit_json(domain_view(added))
         output.say(f"{_host_text(added)} {output.printable(_target_text(added))}")
         running = client.status().apps if added.prefix else ()
         apps = sorted({it.prefix for it in running if it.prefix.startswith(added.prefix)})
@@ -130,7 +131,7 @@ def ls(session: Session, /) -> None:
             (it, infos.get(it.host, CertificateInfo(it.host, CertificateState.NONE)))
             for it in client.domains()
         ]
-    documents = ({**_document(it), "certificate": certificate_document(info)} for it, info in rows)
+    documents = ({**domain_view(it), "certificate": certificate_document(info)} for it, info in rows)
     cells = ((_host_text(it), _target_text(it), info.state, _hsts_text(it)) for it, info in rows)
     empty = "there are no domains; add one with `dws domain add HOST --to PREFIX`"
     session.print_list(documents, ("DOMAIN", "TARGET", "CERTIFICATE", "HSTS"), cells, empty)
@@ -163,7 +164,7 @@ def set_(session: Session, /, host: str, hsts: int) -> None:
     with session.client() as client:
         changed = client.set_domain(host, hsts_s=hsts)
     if session.json:
-        output.emit_json(_document(changed))
+        output.emit_json(domain_view(changed))
     output.say(f"HSTS for {_host_text(changed)}: {_hsts_text(changed)}")
 
 
@@ -188,14 +189,3 @@ def _target_text(domain: "Domain") -> str:
 
 def _hsts_text(domain: "Domain") -> str:
     return output.duration_text(domain.hsts_s).removesuffix(" 0 h") if domain.hsts_s else "off"
-
-
-def _document(domain: "Domain") -> dict[str, object]:
-    return {
-        "host": domain.host,
-        "prefix": domain.prefix or None,
-        "redirect_to": domain.redirect_to or None,
-        "previews": domain.is_for_previews,
-        "hsts_s": domain.hsts_s,
-        "created_at": domain.created_at,
-    }

@@ -4,7 +4,6 @@ import sys
 from typing import TYPE_CHECKING
 
 import click
-from msgspec.structs import asdict
 
 from dws.access.password_settings import setting_for
 from dws.access.replaced_pages import public_prefixes
@@ -13,6 +12,7 @@ from dws.cli.session import Session, client_command
 from dws.cli.tenancy.credential_files import credential_text
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
 from dws.tenancy.passwords import PasswordInfo, checked_prefix, checked_user, password_infos
+from dws.tenancy.views import default_view
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client
@@ -59,7 +59,7 @@ def set_(session: Session, /, prefix: str, user: str, previews: bool) -> None:
         config = client._config()
         is_used = _has_content(client, config, info)
     if session.json:
-        output.emit_json(asdict(info))
+        output.emit_json(default_view(info))
     output.say(output.printable(f"set the password of {user}; visitors need a password for {_scope(info)}"))
     for url in [] if previews else _urls(config, prefix):
         output.say(output.printable(f"  {url}"))
@@ -105,7 +105,7 @@ def ls(session: Session, /) -> None:
         infos = password_infos(config := client._config())
     rows = ((it.prefix, it.user, _effect(config, it)) for it in infos)
     empty = "there are no passwords; add one with `dws password set PREFIX USER`"
-    session.print_list(map(asdict, infos), ("PREFIX", "USER", "PROTECTS"), rows, empty)
+    session.print_list(map(default_view, infos), ("PREFIX", "USER", "PROTECTS"), rows, empty)
 
 
 @password.command(epilog="\b\nExamples:\n  dws password rm /shop ann\n  dws password rm /shop --yes\n")
@@ -133,7 +133,7 @@ def rm(session: Session, /, prefix: str, user: str | None, previews: bool, yes: 
                     return
         removed = client.remove_password(prefix, user, previews=previews)
     if session.json:
-        output.emit_json_list(map(asdict, removed))
+        output.emit_json_list(map(default_view, removed))
     for info in removed:
         output.say(output.printable(f"removed the user {info.user} from {_scope(info)}"))
 

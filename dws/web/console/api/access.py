@@ -53,7 +53,7 @@ async def list_keys(call: Call) -> Document:
     call.caller.check(Action.ADMINISTER)
     call.query(Parameters)
     infos = await call.client.access_keys()
-    return {"keys": [it.key.document | {"last_used_at": it.last_used_at or None} for it in infos]}
+    return {"keys": [it.document for it in infos]}
 
 
 async def create_key(call: Call) -> Document:

@@ -15,6 +15,7 @@ from dws.tenancy.config import DEFAULTS, top_folder
 from dws.tenancy.history import HistoryPolicy, folder_of, history_of
 from dws.tenancy.records import ENABLED, ROOT
 from dws.tenancy.redirects import redirecting_to, redirects_of
+from dws.tenancy.views import selected
 from dws.web.console.api.call import Call, Document
 from dws.web.console.api.removals import may_delete
 from dws.web.console.requests.parameters import Parameters
@@ -111,12 +112,11 @@ async def _bucket_document(call: Call, info: BucketInfo) -> Document:
     settings = info.settings
     is_in_use = bool(info.pages or not settings or not settings.removed_at)
     return folder_document(call, f"/{info.name}/") | {
-        "name": info.name, "size_bytes": info.size_bytes, "kept_bytes": info.kept_bytes, "files": info.pages,
-        "quota_bytes": info.quota_bytes or None, "domains": [domain.host for domain in info.domains],
+        **selected(info.document, "name", "size_bytes", "kept_bytes", "quota_bytes", "domains", "redirects"),
+        "files": info.pages,
         "is_removed": bool(settings and settings.removed_at),
-        "redirects": [domain.host for domain in info.redirects],
         "may_delete": is_in_use and await may_delete(call, f"/{info.name}/", is_bucket=True),
-    }  # fmt: skip
+    }
 
 
 def _period(policy: HistoryPolicy) -> int | str:

@@ -3,6 +3,7 @@
 from dws.access.principal import Action
 from dws.errors import BadName
 from dws.tenancy.passwords import PasswordInfo, checked_prefix, password_infos
+from dws.tenancy.views import default_view
 from dws.web.console.api.buckets import folder_document
 from dws.web.console.api.call import Call, Document
 from dws.web.console.api.files import Folder
@@ -59,4 +60,5 @@ def _check_change(caller: Caller, path: str) -> None:
 
 
 def _document(info: PasswordInfo) -> Document:
-    return {"path": info.prefix, "user": info.user, "previews": info.previews, "set_at": info.set_at}
+    view = default_view(info)
+    return {"path": view.pop("prefix"), **view}

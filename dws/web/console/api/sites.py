@@ -14,10 +14,11 @@ from dws.protocol.names import SITE_DEPTH_MAX
 from dws.protocol.releases import PREVIEW
 from dws.protocol.traffic import INTERVAL_S
 from dws.sdk.site_calls import SiteInfo
-from dws.tenancy.certificates import CertificateInfo, CertificateState
+from dws.tenancy.certificates import CertificateInfo, CertificateState, certificate_document
 from dws.tenancy.records import Domain
 from dws.tenancy.redirects import redirecting_to, redirects_of
 from dws.tenancy.validation import checked_host, unicode_host
+from dws.tenancy.views import domain_view, selected
 from dws.web.console.api.buckets import password_for
 from dws.web.console.api.call import Call, Document
 from dws.web.console.api.removals import may_delete
@@ -193,14 +194,15 @@ def site_url(call: Call, domains: list[Domain], path: str) -> str | None:
 
 def _domain_document(call: Call, domain: Domain, site: str, info: CertificateInfo | None) -> Document:
     certificate = info and {
-        "state": info.state, "expires_at": info.certificate and info.certificate.not_after,
-        "reason": info.reason, "remedy": info.remedy, "retry_at": info.retry_at or None,
-    }  # fmt: skip
+        **selected(certificate_document(info), "state", "expires_at", "retry_at"),
+        "reason": info.reason,
+        "remedy": info.remedy,
+    }
     url = None if domain.host.startswith("*.") else site_url(call, [domain], quote(site))
     return {
         "host": unicode_host(domain.host),
         "prefix": domain.prefix,
-        "redirect_to": domain.redirect_to or None,
+        **selected(domain_view(domain), "redirect_to"),
         "url": url,
         "certificate": certificate,
     }
