@@ -13,9 +13,10 @@ import click
 import msgspec
 
 from dws.cli.local_path import LocalPath
-from loadgen.bench.table import ALL, CATALOG_SPEED, GROUPS, MANY_FILES, chosen
+from loadgen.bench.table import ALL, CATALOG_SPEED, GROUPS, MANY_FILES, STARTUP, chosen
 from loadgen.cli_reports import OutputError, writable, write
 
+_BASELINE_GROUPS: Final = "`bulk`, `catalog-speed`, `backup-speed` or `startup`"
 _DATA_HELP: Final = (
     "Create the temporary data directory under this directory.  [default: the system's temporary directory]"
 )
@@ -103,7 +104,7 @@ Exit codes:
 @click.option(
     "--baseline",
     type=LocalPath(exists=True, file_okay=False, path_type=Path),
-    help="The source tree of another dws release, for the groups `bulk`, `catalog-speed` and `backup-speed`.",
+    help=f"The source tree of another dws release, for the group {_BASELINE_GROUPS}.",
 )
 @click.option(
     "--files",
@@ -150,11 +151,10 @@ def bench(
         raise click.UsageError(f"--only {error.args[0]}: unknown key or group; see `bench --help`") from None
     if files and not MANY_FILES.keys() & wanted:
         raise click.UsageError("--files needs `--only many-files`")
-    compared = any(key.startswith("baseline-") or key in CATALOG_SPEED for key in wanted)
+    compared = any(key.startswith("baseline-") or key in CATALOG_SPEED | STARTUP for key in wanted)
     if baseline and not (compared and (baseline / "dws" / "__main__.py").exists()):
         raise click.UsageError(
-            "--baseline needs `--only bulk`, `--only catalog-speed` or `--only backup-speed`, and a"
-            " directory that contains dws/"
+            f"--baseline needs --only with {_BASELINE_GROUPS}, and a directory that contains dws/"
         )
     for path in (json_path, html_path):
         writable(path)

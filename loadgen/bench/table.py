@@ -242,6 +242,12 @@ CATALOG_SPEED: Final = {
     for task, title in _CATALOG_TASKS.items()
     for side, release in (("catalog", "dws"), ("baseline", "baseline"))
 }
+_STARTUP_TASKS: Final = {"host": "a new host's start", "ls": "dws ls", "ls-https": "dws ls over HTTPS"}
+STARTUP: Final = {
+    f"{side}-{task}": (f"{release}: CPU time of {title}", "s")
+    for task, title in _STARTUP_TASKS.items()
+    for side, release in (("startup", "dws"), ("baseline", "baseline"))
+}
 #: Each task's title, the program to compare with, and the highest acceptable ratio of their times.
 _LAPTOP_TASKS: Final = {
     "ls": ("listing of 100 files", "aws", 2.0),
@@ -378,7 +384,7 @@ ROUNDS: Final = {
 ALL: Final = {
     **ROUNDS, **KEYED, **S3_DWS, **S3_WEED, **_S3_TRANSFERS, **S3_HUGE, **HISTORY, **VERSIONS, **_BACKUPS,
     **PHOTOS, **IDLE_MEMORY, **SLOW_CROWDS, **BUSY_HOST, **BULK, **LAPTOP, **IMPORT, **THREE_HOSTS,
-    **MANY_FILES, **CATALOG_SPEED, **BACKUP_BASELINE, **IMPORT_BASELINE, **GROWTH,
+    **MANY_FILES, **CATALOG_SPEED, **STARTUP, **BACKUP_BASELINE, **IMPORT_BASELINE, **GROWTH,
 }  # fmt: skip
 _BACKUP_SPEED_GOALS: Final = (
     *(
@@ -455,6 +461,10 @@ _CATALOG_GOALS: Final = tuple(
     Goal(f"catalog-{task}", f"baseline-{task}", 0.8, f"{title} vs the baseline")
     for task, title in _CATALOG_TASKS.items()
 )
+_STARTUP_GOALS: Final = tuple(
+    Goal(f"startup-{task}", f"baseline-{task}", 1.1, f"{title}: CPU time vs the baseline", at_most=True)
+    for task, title in _STARTUP_TASKS.items()
+)
 _BULK_GOALS: Final = tuple(
     Goal(
         f"bulk-{command}{suffix}", f"baseline-{command}{suffix}", wanted,
@@ -527,6 +537,7 @@ GOALS: Final = (
     *_BULK_GOALS,
     *_MANY_FILES_GOALS,
     *_CATALOG_GOALS,
+    *_STARTUP_GOALS,
     *_LAPTOP_GOALS,
     Goal("import-time", "mirror-time", 1, "import from MinIO: time vs mc mirror", at_most=True),
     Goal("lookup-1", "weed-lookup", 1.5, "lookups, one name per request, vs SeaweedFS"),
@@ -648,6 +659,7 @@ GROUPS: Final = {
     "many-files": tuple(MANY_FILES),
     **{f"many-{kind}": tuple(rows) for kind, rows in MANY_FILES_ROWS.items()},
     "catalog-speed": tuple(CATALOG_SPEED),
+    "startup": tuple(STARTUP),
     "laptop": tuple(LAPTOP),
     "import": tuple(IMPORT),
     "versions": tuple(VERSIONS),
