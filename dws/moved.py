@@ -69,6 +69,9 @@ _REGROUPED = {
     ("dws.client", "dws.doctor.rules"): "findings",
     ("dws.deploy", "dws.backup"): "missing_blobs",
     ("dws.diagnostics", "dws.client"): "trace",
+    ("dws.doctor", "dws.doctor.alerts"): "watching",
+    ("dws.doctor.watching", "dws.doctor.alerts.watching"): """
+        channel host_watcher notifier process tracker watcher""",
     ("dws.gateway.auth", "dws.access"): "basic_auth path_patterns",
     ("dws.gateway.content", "dws.web.base.transfers"): "local_files",
     ("dws.gateway.content", "dws.protocol"): "urls",

@@ -57,7 +57,8 @@ PURE_IN_SHELLS = (
     "dws.web.sites.last_known.rules", "dws.bulk.edits", "dws.bulk.record", "dws.sdk.batching",
     "dws.doctor.rules", "dws.doctor.alerts.messages", "dws.doctor.alerts.state",
     "dws.doctor.process_findings", "dws.doctor.repair_findings",
-    "dws.doctor.watching.tracker", "dws.doctor.watching.notifier", "dws.doctor.alerts.receivers",
+    "dws.doctor.alerts.watching.tracker", "dws.doctor.alerts.watching.notifier",
+    "dws.doctor.alerts.receivers",
 )  # fmt: skip
 #: From the bottom to the top. Those of one floor know nothing of each other.
 ROOMS = (

@@ -10,11 +10,11 @@ from typing import Final
 import psutil
 
 from dws.deploy.site import Site
+from dws.doctor.alerts.watching.watcher import CHECK_INTERVAL_S
 from dws.doctor.background import Examiner
 from dws.doctor.rules.findings import is_unchecked
 from dws.doctor.scans import RELEASES_SHARE
 from dws.doctor.surveys import COST_FACTOR
-from dws.doctor.watching.watcher import CHECK_INTERVAL_S
 from dws.errors import DwsError
 from dws.sdk.client import Client
 from dws.supervisor.supervisor import Supervisor

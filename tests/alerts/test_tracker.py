@@ -5,8 +5,8 @@ from random import Random
 import pytest
 
 from dws.doctor.alerts.messages import Alert
+from dws.doctor.alerts.watching.tracker import PER_CODE_MAX, Tracker
 from dws.doctor.rules.findings import notice, problem
-from dws.doctor.watching.tracker import PER_CODE_MAX, Tracker
 
 
 def finding(word):

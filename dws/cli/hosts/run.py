@@ -19,7 +19,7 @@ from dws.cli.hosts.run_settings import check_variables, given, host_flags, host_
 from dws.cli.nodes.node_settings import Values
 from dws.cli.option_groups import NODE_GROUPS, grouped
 from dws.cli.session import Session, pass_session
-from dws.doctor.watching.host_watcher import HostWatcher
+from dws.doctor.alerts.watching.host_watcher import HostWatcher
 from dws.errors import ConfigError
 from dws.host.agent.agent import Agent, HostRemoved
 from dws.host.agent.founding import found

@@ -373,7 +373,7 @@ def uptime_worker(settings: str, log_level: str, lifeline: int | None) -> None:
 def alert_watcher(settings: str, log_level: str, lifeline: int | None) -> None:
     """Send the alerts of a cluster without hosts. The leading balancer runs this if there are receivers."""
     _prepare_process(log_level, lifeline)
-    from dws.doctor.watching.process import watch
+    from dws.doctor.alerts.watching.process import watch
     from dws.nodes.watcher_launcher import WatcherSettings
 
     watch(decode_argument(settings, WatcherSettings))

@@ -1,1 +1,1 @@
-"""The receivers of alerts (`control.py`), and the delivery of messages to them (`courier.py`)."""
+"""Alerts: their receivers (`control.py`), when they are sent (`watching/`), and how (`courier.py`)."""

@@ -9,7 +9,7 @@ import pytest
 from dws.cli import exits
 from dws.doctor.alerts.messages import Alert
 from dws.doctor.alerts.state import AlertState
-from dws.doctor.watching import host_watcher
+from dws.doctor.alerts.watching import host_watcher
 from dws.errors import Unreachable
 from dws.host.agent.founding import found
 from dws.host.agent.kills import QUIET_S, RecentKills

@@ -6,7 +6,7 @@ import time
 from dws.auth.keyring import keyring_of
 from dws.doctor.alerts.receivers import receivers_of
 from dws.doctor.alerts.state import AlertState
-from dws.doctor.watching.watcher import POLL_S, Watcher
+from dws.doctor.alerts.watching.watcher import POLL_S, Watcher
 from dws.host.agent.output import FailureLog
 from dws.nodes.watcher_launcher import WatcherSettings
 from dws.protocol.names import RECEIVER_PAGES

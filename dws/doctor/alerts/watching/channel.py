@@ -10,8 +10,8 @@ from dws.doctor.alerts.courier import Courier
 from dws.doctor.alerts.messages import Message, Outcome
 from dws.doctor.alerts.receivers import Receiver
 from dws.doctor.alerts.state import AlertState
-from dws.doctor.watching.notifier import Notifier
-from dws.doctor.watching.tracker import LASTING_S, Tracker
+from dws.doctor.alerts.watching.notifier import Notifier
+from dws.doctor.alerts.watching.tracker import LASTING_S, Tracker
 from dws.errors import IntegrityError
 
 _log = logging.getLogger("dws.alerts")

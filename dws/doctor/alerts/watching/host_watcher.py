@@ -16,11 +16,11 @@ from dws.auth.keys import ClusterKeys
 from dws.doctor.alerts.control import read_state
 from dws.doctor.alerts.receivers import Receiver, receivers_of
 from dws.doctor.alerts.state import AlertState
+from dws.doctor.alerts.watching.channel import Channel
+from dws.doctor.alerts.watching.watcher import POLL_S, Watcher
 from dws.doctor.host_findings import problems_of_hosts
 from dws.doctor.process_findings import process_findings
 from dws.doctor.rules.findings import Finding, problem
-from dws.doctor.watching.channel import Channel
-from dws.doctor.watching.watcher import POLL_S, Watcher
 from dws.errors import DwsError, Refused
 from dws.host.agent.output import FailureLog
 from dws.host.directory import HostDirectory, load_document, save_document

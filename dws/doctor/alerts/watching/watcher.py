@@ -17,9 +17,9 @@ from dws.auth.keys import ClusterKeys
 from dws.doctor.alerts.control import read_state, remove_duplicates
 from dws.doctor.alerts.receivers import Receiver
 from dws.doctor.alerts.state import AlertState
+from dws.doctor.alerts.watching.channel import Channel
+from dws.doctor.alerts.watching.tracker import CHECK_FAILED
 from dws.doctor.rules.findings import problem
-from dws.doctor.watching.channel import Channel
-from dws.doctor.watching.tracker import CHECK_FAILED
 from dws.errors import DwsError
 from dws.host.agent.output import FailureLog
 from dws.protocol.messages import ABSENT, ALIVE
