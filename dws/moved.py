@@ -59,17 +59,17 @@ _REGROUPED = {
     ("dws.cli", "dws.cli.tenancy"): """
         access_keys audit bucket_retention buckets certificates credential_files domains token""",
     ("dws.cli", "dws.cli.versions"): "history purge undo",
-    ("dws.cli", "dws.doctor"): "app_findings release_findings site_checks tenancy_findings",
+    ("dws.cli", "dws.doctor"): "site_checks",
     ("dws.cli", "dws.primitives"): "packed_list",
     ("dws.cli", "dws.sdk"): "batching",
     ("dws.cli.compatibility", "dws.compatibility"): "bulk_changes deploy_losses host_rules old_signatures",
-    ("dws.cli.diagnostics", "dws.doctor"): """
-        app_findings backup_survey host_survey release_findings tenancy_findings""",
+    ("dws.cli.diagnostics", "dws.doctor"): "backup_survey host_survey",
     ("dws.client", "dws.client.batching"): "caller shared_put shared_read",
     ("dws.client", "dws.doctor.rules"): "findings",
     ("dws.deploy", "dws.backup"): "missing_blobs",
     ("dws.diagnostics", "dws.client"): "trace",
     ("dws.doctor", "dws.doctor.alerts"): "watching",
+    ("dws.doctor", "dws.web.base"): "uptime_worker",
     ("dws.doctor.watching", "dws.doctor.alerts.watching"): """
         channel host_watcher notifier process tracker watcher""",
     ("dws.gateway.auth", "dws.access"): "basic_auth path_patterns",
@@ -172,14 +172,20 @@ _RENAMED = {
     "dws.balancer.surplus": "dws.balancer.replication.over_replicated",
     "dws.balancer.sync": "dws.balancer.members.anti_entropy",
     "dws.choices": "dws.balancer.requests.lookup",
+    "dws.cli.app_findings": "dws.doctor.app_survey",
     "dws.cli.backup_locks": "dws.backup.locked_versions dws.cli.backups.backup",
+    "dws.cli.diagnostics.app_findings": "dws.doctor.app_survey",
+    "dws.cli.diagnostics.release_findings": "dws.doctor.release_survey",
+    "dws.cli.diagnostics.tenancy_findings": "dws.doctor.tenancy_survey",
     "dws.cli.files.password_changes": "dws.sdk.stored_guards",
     "dws.cli.files.removal": "dws.cli.files.lost_protection dws.compatibility.bulk_changes",
     "dws.cli.front": "dws.settings.parsers",
     "dws.cli.groups": "dws.sdk.batching",
     "dws.cli.password_changes": "dws.sdk.stored_guards",
+    "dws.cli.release_findings": "dws.doctor.release_survey",
     "dws.cli.removal": "dws.cli.files.lost_protection dws.compatibility.bulk_changes",
     "dws.cli.settings": "dws.settings.resolution",
+    "dws.cli.tenancy_findings": "dws.doctor.tenancy_survey",
     "dws.client.apps": "dws.doctor.rules.app_summary",
     "dws.client.balancer_findings": "dws.doctor.rules.balancers",
     "dws.client.diagnosis": "dws.doctor.rules.cluster dws.doctor.rules.space dws.protocol.capacity",
@@ -200,6 +206,11 @@ _RENAMED = {
     "dws.diagnostics.doctor_keys": "dws.doctor.rules.keys",
     "dws.diagnostics.doctor_space": "dws.doctor.rules.space",
     "dws.diagnostics.doctor_tenancy": "dws.doctor.rules.tenancy",
+    "dws.doctor.alerts.survey": "dws.doctor.alert_survey",
+    "dws.doctor.app_findings": "dws.doctor.app_survey",
+    "dws.doctor.host_findings": "dws.doctor.rules.hosts",
+    "dws.doctor.release_findings": "dws.doctor.release_survey",
+    "dws.doctor.tenancy_findings": "dws.doctor.tenancy_survey",
     "dws.download": "dws.client.download dws.client.page_stream",
     "dws.elision": "dws.client.trace",
     "dws.entries": _ENTRIES,
@@ -207,7 +218,7 @@ _RENAMED = {
     "dws.gateway.sites.checks": "dws.doctor.site_checks",
     "dws.gateway.sites.rules": "dws.access.site_rules",
     "dws.groups": _GROUPS,
-    "dws.host.overview.findings": "dws.doctor.host_findings",
+    "dws.host.overview.findings": "dws.doctor.rules.hosts",
     "dws.http.app_requests": "dws.web.sites.app_proxy.translate",
     "dws.http.app_talk": "dws.web.sites.app_proxy.upstream",
     "dws.http.app_tunnel": "dws.web.sites.app_proxy.websocket_tunnel",
@@ -360,6 +371,9 @@ _HOST_RULES = "dws.compatibility.host_rules"
 #: Functions and classes that left a module, as old module: {old name: new place}. A place is a module, with
 #: `:name` if the name has changed too. The new object must accept every call that the old one accepted.
 MOVED_NAMES = {
+    "dws.backup.missing_blobs": dict.fromkeys(
+        ("check_site", "missing_in_cluster"), "dws.deploy.completeness"
+    ),
     "dws.balancer.history.rebuilding": {
         "with_history_from": "dws.balancer.history.rebuilding:rebuilt_record",
     },
@@ -390,6 +404,10 @@ MOVED_NAMES = {
     "dws.cli.tenancy.bucket_retention": {"settings_json": _ADAPTED},
     "dws.cli.times": {"seconds": _ADAPTED},
     "dws.cli.trees": {"is_tenancy_name": _ADAPTED, "reject_tenancy_names": _ADAPTED},
+    "dws.doctor.alerts.receivers": {"receiver_findings": "dws.doctor.rules.alerts"},
+    "dws.doctor.site_checks": dict.fromkeys(
+        ("check_unapplied", "may_be_meant_as_site", "scripts_blocked"), "dws.doctor.rules.sites"
+    ),
     "dws.web.console.process": {"serve": f"{_ADAPTED}:serve_console"},
     "dws.web.console.requests.responses": {"status_of": _ADAPTED},
     "dws.console.services.traffic": {"TrafficInterval": "dws.protocol.traffic"},

@@ -50,24 +50,23 @@ PURE_IN_SHELLS = (
     "dws.host.joining.admission", "dws.host.joining.first_address", "dws.host.joining.invitation",
     "dws.host.moving.rules", "dws.host.etcd.versions", "dws.host.etcd.crashes",
     "dws.host.link.messages", "dws.host.overview.health", "dws.host.overview.snapshot",
-    "dws.host.overview.survival", "dws.doctor.host_findings", "dws.host.joining.host_list",
+    "dws.host.overview.survival", "dws.deploy.rule_files", "dws.host.joining.host_list",
     "patterns.easy.backlog", "patterns.easy.capacity", "patterns.easy.history", "patterns.easy.kinds",
     "patterns.easy.outcomes", "patterns.easy.values", "patterns.easy.channel", "patterns.easy.drain",
     "patterns.easy.feed", "dws.web.sites.app_proxy.dispatcher", "dws.web.sites.app_proxy.pace",
     "dws.web.sites.last_known.rules", "dws.bulk.edits", "dws.bulk.record", "dws.sdk.batching",
     "dws.doctor.rules", "dws.doctor.alerts.messages", "dws.doctor.alerts.state",
-    "dws.doctor.process_findings", "dws.doctor.repair_findings",
     "dws.doctor.alerts.watching.tracker", "dws.doctor.alerts.watching.notifier",
     "dws.doctor.alerts.receivers",
 )  # fmt: skip
 #: From the bottom to the top. Those of one floor know nothing of each other.
 ROOMS = (
     ("stores", "tenancy"), ("access",),
-    ("client", "balancer", "webserver", "doctor.rules", "auth", "runtime"), ("stores.pages",),
+    ("client", "balancer", "webserver", "auth", "runtime"), ("stores.pages",),
     ("stores.catalog", "recording", "settings", "sdk", "web.server"), ("bulk",), ("sdk.client",),
     ("sim", "nodes", "deploy", "supervisor", "web.certificates"),
-    ("web.base", "apps", "host"),
-    ("web.sites", "web.s3"), ("backup",), ("doctor", "importing"), ("web.console", "filesystem"),
+    ("host",), ("doctor",), ("web.base", "apps"),
+    ("web.sites", "web.s3"), ("backup",), ("importing",), ("web.console", "filesystem"),
     ("web.gateway",), ("cli",), ("compatibility",),
 )  # fmt: skip
 #: The clients join the calls of `sdk` and of `bulk`, so they are a layer above both.

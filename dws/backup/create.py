@@ -15,9 +15,9 @@ from dws.backup.base.reporter import Reporter
 from dws.backup.base.retention import PAUSE_MAX_S, Retention
 from dws.backup.baseline import baseline_for, describe_loss
 from dws.backup.listing import open_listing
-from dws.backup.missing_blobs import IncompleteSite
 from dws.backup.saver import Saver
 from dws.backup.stores.interface import StoreError
+from dws.deploy.completeness import IncompleteSite
 from dws.errors import Conflict, DwsError, IntegrityError, Refused
 from dws.primitives.stored_times import is_misdated
 from dws.sdk.client import Client

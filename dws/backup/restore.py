@@ -16,7 +16,7 @@ from msgspec import Struct, structs
 from dws.access.exposure import Stage
 from dws.backup.base.buffers import in_batches, own_buffers
 from dws.backup.base.manifest import CONTENT_KINDS, BackupEntry
-from dws.backup.missing_blobs import IncompleteSite, check_backup, check_site, missing_in_cluster
+from dws.backup.missing_blobs import check_backup
 from dws.backup.restore_checksums import Content, WrongChecksum, corrected, verified
 from dws.backup.restore_config import ConfigRestore
 from dws.backup.restore_locks import LockRestore
@@ -27,6 +27,7 @@ from dws.bulk.executor import committed_batches
 from dws.bulk.plan import Plan
 from dws.bulk.record import BulkChange
 from dws.client.batching.spreading import SplitBudget
+from dws.deploy.completeness import IncompleteSite, check_site, missing_in_cluster
 from dws.errors import Conflict, DwsError, IntegrityError, SourceChanged
 from dws.primitives.grouping import grouped
 from dws.protocol.extras import FORMER_ID, TAGS, with_former_id

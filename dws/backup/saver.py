@@ -24,7 +24,8 @@ from dws.backup.base.manifest import (
 )
 from dws.backup.base.reporter import Reporter
 from dws.backup.listing import Listing
-from dws.backup.missing_blobs import IncompleteSite, SiteBlobs, incomplete_site
+from dws.backup.missing_blobs import SiteBlobs
+from dws.deploy.completeness import IncompleteSite, incomplete_site
 from dws.errors import ErrorReason, IntegrityError, NotFound, Refused, Unavailable
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import BATCH_MAX_PAGES

@@ -14,6 +14,7 @@ from typing import Final
 from dws.cli import output, prompts
 from dws.doctor import site_checks
 from dws.doctor.rules.findings import Finding
+from dws.doctor.rules.sites import Sites
 from dws.protocol.limits import KIB
 from dws.sdk.inputs.file_scan import PlannedFile, hidden_among, names_text
 from patterns.zeromq.portable import is_foreground_job
@@ -32,7 +33,7 @@ _UNDO_HINTS: Final = {
 
 
 def review(
-    plan: Sequence[PlannedFile], to: str, sites: site_checks.Sites, *, may_ask: bool, command: str = "put"
+    plan: Sequence[PlannedFile], to: str, sites: Sites, *, may_ask: bool, command: str = "put"
 ) -> bool:
     """Warn about invalid site rules, hidden files and likely secrets, and return True to proceed.
 

@@ -6,17 +6,17 @@ from functools import partial
 from math import inf
 from typing import Final, NamedTuple
 
-from dws.doctor.alerts.survey import survey_alerts
-from dws.doctor.app_findings import check_reservations
+from dws.doctor.alert_survey import survey_alerts
+from dws.doctor.app_survey import check_reservations
 from dws.doctor.backup_survey import survey_backups
 from dws.doctor.bulk_survey import survey_bulk_changes
 from dws.doctor.connection import Connection
-from dws.doctor.host_findings import adapted_to_hosts
 from dws.doctor.host_survey import HostSurvey, survey_hosts
 from dws.doctor.probes import clock_skew_s, probe_servers
-from dws.doctor.release_findings import CHECK_MAX_S
+from dws.doctor.release_survey import CHECK_MAX_S
 from dws.doctor.rules.cluster import examine
 from dws.doctor.rules.findings import Diagnosis, Finding, Observations, ServerProbe, is_unchecked, notice
+from dws.doctor.rules.hosts import adapted_to_hosts
 from dws.doctor.rules.tenancy import certificate_findings
 from dws.doctor.scans import Scans
 from dws.doctor.surveys import Survey

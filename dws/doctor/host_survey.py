@@ -6,8 +6,8 @@ from typing import Final, NamedTuple
 
 from dws.auth.keys import ClusterKeys
 from dws.doctor.connection import Connection
-from dws.doctor.host_findings import host_findings
 from dws.doctor.rules.findings import Finding, notice
+from dws.doctor.rules.hosts import host_findings
 from dws.errors import DwsError
 from dws.host.directory import HostDirectory
 from dws.host.overview.observe import observe

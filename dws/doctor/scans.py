@@ -6,11 +6,11 @@ from functools import partial
 from typing import Final
 
 from dws.doctor.connection import Connection
-from dws.doctor.release_findings import check_releases, recheck_releases
+from dws.doctor.release_survey import check_releases, recheck_releases
 from dws.doctor.rules.findings import Finding
 from dws.doctor.site_checks import check_cluster, cluster_sites
 from dws.doctor.surveys import CpuBudget, Scan
-from dws.doctor.tenancy_findings import check_tenancy
+from dws.doctor.tenancy_survey import check_tenancy
 from dws.protocol.messages import ClusterStatus
 from dws.sdk.client import Client
 

@@ -17,11 +17,11 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.doctor.rules.cluster import is_emptied
 from dws.errors import ConfigError, DwsError, Refused
 from dws.host.directory import HostDirectory, load_document, save_document
 from dws.host.roster import DISKS_OFFSET
 from dws.protocol.addresses import PORT_MAX
+from dws.protocol.capacity import is_emptied
 from dws.protocol.messages import ServerStatus
 from dws.stores.checked_files import SourceFile
 from dws.stores.mounts import refuse_unmounted

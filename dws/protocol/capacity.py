@@ -11,7 +11,15 @@ from typing import Final
 from msgspec import Struct
 
 from dws.protocol.limits import BATCH_MAX_BYTES, GIB
-from dws.protocol.messages import ALIVE, DEAD, SUSPECT, ClusterStatus, ServerStatus
+from dws.protocol.messages import (
+    ALIVE,
+    CONTESTED,
+    DEAD,
+    JOINING,
+    SUSPECT,
+    ClusterStatus,
+    ServerStatus,
+)
 
 #: A server is low on space below this fraction of its size, which is well before the headroom begins.
 _LOW_SHARE: Final = 0.2
@@ -133,3 +141,12 @@ def lacks_space_for(copies: int, servers: Iterable[ServerStatus], status: Cluste
     """Return True if these servers cannot hold that many copies of all data and still accept uploads."""
     capacity = Capacity.of(servers, copies)
     return capacity.is_full or capacity.shortfall_bytes(data_bytes_of(status)) > 0
+
+
+def is_emptied(server: ServerStatus) -> bool:
+    """Return True if a draining server has no pages left that the cluster needs.
+
+    The server must have synced with the balancer first. Before that, `to_move == 0` only means "unknown".
+    """
+    compared = bool(server.incarnation) and server.state not in (JOINING, CONTESTED)
+    return server.draining and compared and not server.to_move

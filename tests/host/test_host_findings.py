@@ -3,8 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from dws.doctor.host_findings import adapted_to_hosts, host_findings
 from dws.doctor.rules.findings import problem
+from dws.doctor.rules.hosts import adapted_to_hosts, host_findings
 from dws.host.report import MemoryReport, NodeReport, RepairReport
 from dws.host.roster import HostState
 from dws.protocol.limits import GIB, MIB

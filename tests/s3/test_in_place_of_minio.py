@@ -10,7 +10,7 @@ import pytest
 from urllib3 import encode_multipart_formdata
 
 from dws import Site
-from dws.doctor.tenancy_findings import check_tenancy
+from dws.doctor.tenancy_survey import check_tenancy
 from dws.protocol.names import reservation_name
 from dws.tenancy.records import token_of
 from dws.web.base.health import MINIO_HEALTH_PATHS

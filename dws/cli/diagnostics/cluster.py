@@ -16,10 +16,10 @@ from dws.doctor.backup_survey import survey_backups
 from dws.doctor.bulk_survey import survey_bulk_changes
 from dws.doctor.rules.app_summary import AppSummary, summarize_apps
 from dws.doctor.rules.balancers import relay_text
-from dws.doctor.rules.cluster import is_emptied
 from dws.doctor.rules.etcd import etcd_summary
 from dws.doctor.rules.findings import Finding
 from dws.errors import ConfigError, DwsError, NotFound, Unreachable
+from dws.protocol.capacity import is_emptied
 from dws.protocol.messages import (
     AWAY,
     DEAD,

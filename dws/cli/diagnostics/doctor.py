@@ -8,9 +8,9 @@ from dws.cli.gateway_reports import fetch_report
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.doctor.diagnosis import diagnose
-from dws.doctor.host_findings import problems_of_hosts
 from dws.doctor.reports import Answer, DoctorReport
 from dws.doctor.rules.findings import Finding
+from dws.doctor.rules.hosts import problems_of_hosts
 from dws.errors import DwsError, TimedOut, Unreachable
 from dws.host.directory import HostDirectory, directory_of_keys
 from dws.host.overview.observe import observe_agents

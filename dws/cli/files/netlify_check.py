@@ -13,7 +13,7 @@ from dws.access.visibility import published_at, visibility
 from dws.cli import exposure, output
 from dws.cli.session import Session
 from dws.deploy.project import config_above, read_rules
-from dws.doctor.site_checks import check_unapplied
+from dws.doctor.rules.sites import check_unapplied
 from dws.errors import BadRequest
 from dws.protocol.urls import NETLIFY_TOML
 from dws.sdk.inputs.file_scan import PlannedFile, names_text

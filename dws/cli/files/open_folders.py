@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 from dws.cli import exposure, output
 from dws.cli.history_text import command_text
 from dws.cli.session import Session
-from dws.doctor.site_checks import may_be_meant_as_site, scripts_blocked
+from dws.doctor.rules.sites import may_be_meant_as_site, scripts_blocked
 from dws.errors import DwsError
 from dws.protocol.namespace import is_reserved_name
 from dws.sdk.inputs.content_types import content_type

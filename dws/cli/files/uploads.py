@@ -25,6 +25,7 @@ from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command, stacked
 from dws.deploy.project import read_rules
 from dws.doctor import site_checks
+from dws.doctor.rules.sites import Sites
 from dws.errors import DwsError, Unreachable
 from dws.protocol.messages import ABSENT
 from dws.protocol.names import check_name, format_version, parse_version
@@ -276,7 +277,7 @@ def _put_stdin(
                 output.warn(exposure.finding_line(finding))
 
 
-def _sites(session: Session, names: Iterable[str]) -> site_checks.Sites:
+def _sites(session: Session, names: Iterable[str]) -> Sites:
     """Return the sites. Ask the cluster for its domains and buckets only if they matter to one of `names`."""
     setting: dict[str, str] = session.settings.get("sites")
     sites = site_checks.local_sites(setting)

@@ -16,8 +16,8 @@ from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.cli.times import seconds_up_to
 from dws.doctor.rules.app_summary import summarize_apps
-from dws.doctor.rules.cluster import is_emptied
 from dws.errors import Refused, TimedOut, Unreachable
+from dws.protocol.capacity import is_emptied
 from dws.protocol.messages import AWAY, CONTESTED, DEAD, ClusterStatus, Maintained, ServerStatus, to_plain
 
 _POLL_INTERVAL_S: Final = 0.5

@@ -362,8 +362,8 @@ def acme_client(settings: str, log_level: str, lifeline: int | None) -> None:
 def uptime_worker(settings: str, log_level: str, lifeline: int | None) -> None:
     """Run doctor's checks for /_dws/doctorz. A front end starts this at the first request for that URL."""
     _prepare_process(log_level, lifeline)
-    from dws.doctor.uptime_worker import serve_verdicts
     from dws.web.base.uptime import UptimeSettings
+    from dws.web.base.uptime_worker import serve_verdicts
 
     serve_verdicts(decode_argument(settings, UptimeSettings))
 

@@ -7,11 +7,8 @@ from typing import Final
 from dws.doctor.rules.etcd import etcd_findings
 from dws.doctor.rules.findings import Finding, Observations, notice, problem
 from dws.errors import Refused
+from dws.protocol.limits import BEHIND_ENTRIES
 from dws.protocol.messages import AWAY, FOLLOWING, BalancerStatus, ClusterStatus
-
-#: A follower that lags the leader by more log entries than this is reported: it must catch up before it can
-#: lead.
-BEHIND_ENTRIES: Final = 1_000
 
 _REFUSALS: Final = {
     "wrong-cluster": "start the server with the --balancer of its own cluster, or with an empty directory",

@@ -15,7 +15,7 @@ from dws.doctor.rules.keys import COPY_KEYS, key_findings, may_be_locked_out
 from dws.doctor.rules.losses import loss_findings
 from dws.doctor.rules.space import cluster_space_findings, more_space_remedy, server_space_findings
 from dws.protocol.addresses import host_port, is_loopback, split_list
-from dws.protocol.capacity import lacks_space_for
+from dws.protocol.capacity import is_emptied, lacks_space_for
 from dws.protocol.limits import BATCH_MAX_BYTES, CERTIFICATE_WARNING_S
 from dws.protocol.messages import (
     ALIVE,
@@ -240,15 +240,6 @@ def _address_remedy(endpoint: str, who: str) -> str:
             f" dws.toml, to an address that {who} can reach"
         )
     return f"check that its --advertise is an address that {who} can reach, and check the firewalls"
-
-
-def is_emptied(server: ServerStatus) -> bool:
-    """Return True if a draining server has no pages left that the cluster needs.
-
-    The server must have synced with the balancer first. Before that, `to_move == 0` only means "unknown".
-    """
-    compared = bool(server.incarnation) and server.state not in (JOINING, CONTESTED)
-    return server.draining and compared and not server.to_move
 
 
 def _draining(server: ServerStatus, status: ClusterStatus) -> Finding:

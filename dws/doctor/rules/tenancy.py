@@ -1,4 +1,4 @@
-"""The `dws doctor` rules for buckets, access keys, domains and certificates. They perform no I/O.
+"""The `dws doctor` rules for buckets, access keys, domains, reserved prefixes and certificates.
 
 Their findings are notices. The cluster works as it was configured, and scripts that wait for a healthy
 cluster, as during an update, must not wait for a customer's full bucket or DNS record. Only an expired
@@ -12,8 +12,9 @@ from typing import Final
 
 from dws.access.visibility import is_open_by_default, stored_visibility, visibility
 from dws.doctor.rules.findings import Finding, notice, problem
-from dws.protocol.messages import Record
-from dws.protocol.names import IGNORED_ACLS
+from dws.protocol.messages import ClusterStatus, Record
+from dws.protocol.names import IGNORED_ACLS, reserved_app_prefix
+from dws.protocol.public_names import is_reserved_host
 from dws.protocol.temporary_pages import IGNORED_ACL_KEEP_S, UPLOAD_KEY
 from dws.tenancy.audit import time_text
 from dws.tenancy.certificates import CertificateInfo, CertificateState
@@ -142,6 +143,31 @@ def foreign_key_findings(keys: Iterable[AccessKey], public_key: str, now: float)
             text = "the access key is unusable, because it was created under another key file"
             remedy = "give the nodes that key file, or revoke the access key and create it again"
             yield notice("access-key-unusable", key.name, text, remedy)
+
+
+def reserved_domain_findings(status: ClusterStatus, config: ClusterConfig) -> Iterator[Finding]:
+    """Yield a finding for each domain whose name a gateway has reserved."""
+    reserved = [*{host for it in status.front_ends if not it.is_down for host in it.reserved_hosts}]
+    for host in config.domains:
+        if is_reserved_host(host, reserved):
+            text = "the domain is not served, because a gateway uses its name for deploys, S3 or the console"
+            remedy = f"change the gateway's --hostname, or run: dws domain rm {shlex.quote(host)}"
+            yield notice("domain-reserved", host, text, remedy)
+
+
+def empty_domain_finding(host: str, prefix: str) -> Finding:
+    remedy = f"deploy a site there, or remove the domain: dws domain rm {shlex.quote(host)}"
+    return notice("domain-empty", host, f"the domain serves {prefix}, which has no pages", remedy)
+
+
+def reservation_findings(status: ClusterStatus, reservations: Iterable[Record]) -> Iterator[Finding]:
+    """Yield a finding for each reserved URL prefix whose app is not running."""
+    known = {app.prefix for app in status.apps}
+    for record in reservations:
+        if (prefix := reserved_app_prefix(record.name)) not in known:
+            text = "is reserved for an app that is not running: visitors get 503, and its pages stay hidden"
+            remedy = f"start the app, or make the pages public: dws rm {shlex.quote(record.name)}"
+            yield notice("app-absent", prefix, text, remedy)
 
 
 def certificate_findings(infos: Sequence[CertificateInfo]) -> Iterator[Finding]:

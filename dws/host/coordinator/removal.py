@@ -2,11 +2,10 @@
 
 from msgspec.structs import replace
 
-from dws.doctor.rules.cluster import is_emptied
 from dws.errors import Refused
 from dws.host.coordinator.steps import DrainServer, ForgetGateway, ForgetNode, Observation, Save, Steps, Wait
 from dws.host.roster import Host, HostState, Roster
-from dws.protocol.capacity import Capacity, data_bytes_of
+from dws.protocol.capacity import Capacity, data_bytes_of, is_emptied
 from dws.protocol.limits import REBUILD_EPOCH_STEP
 from dws.protocol.messages import ALIVE, DEAD, JOINING, ServerStatus
 

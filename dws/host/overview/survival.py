@@ -5,11 +5,11 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
-from dws.doctor.rules.balancers import BEHIND_ENTRIES
 from dws.host.overview.snapshot import Snapshot
 from dws.host.roster import Host
 from dws.protocol.capacity import Capacity, data_bytes_of, lacks_space_for
 from dws.protocol.etcd_states import MemberState
+from dws.protocol.limits import BEHIND_ENTRIES
 from dws.protocol.messages import ALIVE, AWAY, DEAD, JOINING, ClusterStatus, ServerStatus
 
 

@@ -1,6 +1,6 @@
 """Asks whether `dws doctor` finds problems, for the URL that uptime checkers request.
 
-The checks run in a child process (dws/doctor/uptime_worker.py), so that they never delay a visitor. All front
+The checks run in a child process (`uptime_worker.py`), so that they never delay a visitor. All front
 ends of a machine share one child: the first one that needs it binds an abstract Unix socket, and passes that
 socket as the child's standard input. A request is a line with the balancers' endpoints.
 """

@@ -11,8 +11,8 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from dws import Client
-from dws.backup import missing_blobs
 from dws.backup.archive import Archive
+from dws.deploy.completeness import check_site
 from dws.deploy.deploy import ClientLink, Deploy
 from dws.deploy.store import TakeTurn
 from dws.protocol import releases
@@ -123,7 +123,7 @@ def test_site_check_ignores_a_release_that_is_deleted_concurrently(
         return iter(records)
 
     monkeypatch.setattr(Client, "list", list_before_a_deploy)
-    assert missing_blobs.check_site(client, "/blog") is None
+    assert check_site(client, "/blog") is None
 
 
 def test_a_rebuild_keeps_copies_and_a_restore_brings_back_expiry(

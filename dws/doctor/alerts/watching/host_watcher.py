@@ -18,13 +18,13 @@ from dws.doctor.alerts.receivers import Receiver, receivers_of
 from dws.doctor.alerts.state import AlertState
 from dws.doctor.alerts.watching.channel import Channel
 from dws.doctor.alerts.watching.watcher import POLL_S, Watcher
-from dws.doctor.host_findings import problems_of_hosts
-from dws.doctor.process_findings import process_findings
-from dws.doctor.rules.findings import Finding, problem
+from dws.doctor.rules.findings import Finding
+from dws.doctor.rules.hosts import no_leader_finding
+from dws.doctor.rules.processes import process_findings
 from dws.errors import DwsError, Refused
 from dws.host.agent.output import FailureLog
 from dws.host.directory import HostDirectory, load_document, save_document
-from dws.host.overview.health import is_leader, recovery_advice
+from dws.host.overview.health import is_leader
 from dws.host.overview.observe import observe_agents
 from dws.host.overview.snapshot import Snapshot
 from dws.host.report import HostReport
@@ -82,7 +82,9 @@ class HostWatcher:
         try:
             status = self._read_receivers(store.client)
         except DwsError:
-            findings = [_no_leader(host, roster, store.keys)] if self._receivers else []
+            findings = (
+                [no_leader_finding(host, observe_agents(roster, store.keys))] if self._receivers else []
+            )
         else:
             if status and self._receivers and is_leader(host, Snapshot(roster, {}, status)):
                 with self._watching.attempt():
@@ -133,11 +135,3 @@ class HostWatcher:
             with self._saving.attempt():
                 save_document(self._directory.alerts_file, current, keep_spare=True)
                 self._saved = current
-
-
-def _no_leader(host: Host, roster: Roster, keys: ClusterKeys) -> Finding:
-    """Return the finding of a host without a leader, with the causes that the other agents reveal."""
-    seen = observe_agents(roster, keys)
-    causes = (f"{it.where}: {it.text}" for it in problems_of_hosts(seen))
-    text = "; ".join(["reaches no leading balancer, so uploads and private files are unavailable", *causes])
-    return problem("no-leader", host.name, text, recovery_advice(seen) or f"run `dws host ls` on {host.name}")

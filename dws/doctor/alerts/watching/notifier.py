@@ -15,7 +15,7 @@ from dws.doctor.alerts.messages import Message, Outcome
 from dws.doctor.alerts.receivers import Receiver
 from dws.doctor.alerts.state import AlertState, Delivery
 from dws.doctor.alerts.watching.tracker import Situation
-from dws.doctor.repair_findings import REPAIRED
+from dws.doctor.rules.repairs import REPAIRED
 
 REMINDER_S: Final = 86_400.0
 HEARTBEAT_S: Final = 60.0

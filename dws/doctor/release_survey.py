@@ -4,13 +4,13 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
-from dws.backup.missing_blobs import check_site
 from dws.deploy.blobs import ReleaseBlobs
+from dws.deploy.completeness import check_site
 from dws.deploy.deploy import ClientLink, take
 from dws.deploy.site import search_sites
 from dws.deploy.store import Look
-from dws.doctor.rules.findings import Finding, notice, problem
-from dws.doctor.site_checks import check_unapplied
+from dws.doctor.rules.findings import Finding, notice
+from dws.doctor.rules.sites import check_unapplied, site_incomplete
 from dws.errors import DwsError, TimedOut
 from dws.protocol.urls import NETLIFY_TOML
 from dws.sdk.client import Client, calls_of
@@ -18,10 +18,6 @@ from dws.sdk.transport.thread_runner import complete
 
 #: Time limit for the whole check. Sites that are not reached by then are skipped, with a notice.
 CHECK_MAX_S: Final = 30.0
-_REPAIR: Final = (
-    "restore the site from a backup, or deploy it again; `dws deploy --keep 1 --grace 0` also drops"
-    " older releases that are incomplete"
-)
 
 
 def check_releases(
@@ -66,7 +62,7 @@ def recheck_releases(client: Client, earlier: Sequence[Finding]) -> Iterator[Fin
 def _check(client: Client, site: str) -> Iterator[Finding]:
     try:
         if found := check_site(client, site):
-            yield problem("site-incomplete", f"{site}/", f"the site is incomplete: {found.reason}", _REPAIR)
+            yield site_incomplete(site, found.reason)
         else:
             yield from _check_netlify_toml(client, site)
     except DwsError as error:

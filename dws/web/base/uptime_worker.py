@@ -1,4 +1,4 @@
-"""The child process that tells front ends whether doctor finds problems. See web/base/uptime.py."""
+"""The child process that tells front ends whether doctor finds problems. See `uptime.py`."""
 
 import logging
 import select

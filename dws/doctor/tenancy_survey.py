@@ -1,6 +1,5 @@
 """The `dws doctor` checks for buckets, access keys and domains. They need only a read key."""
 
-import shlex
 import time
 from collections.abc import Iterator
 from typing import Final
@@ -8,13 +7,12 @@ from typing import Final
 from dws.auth.keys import ClientKey
 from dws.doctor.rules import tenancy as rules
 from dws.doctor.rules.findings import Finding, notice
+from dws.doctor.rules.sites import may_be_meant_as_site, scripts_blocked
 from dws.doctor.rules.space import history_finding, is_filled_by_history
-from dws.doctor.site_checks import may_be_meant_as_site, scripts_blocked
 from dws.errors import DwsError
 from dws.protocol.messages import ClusterStatus
 from dws.protocol.names import IGNORED_ACLS, S3_BUCKETS, folders_above
 from dws.protocol.namespace import OBJECTS, RELEASES
-from dws.protocol.public_names import is_reserved_host
 from dws.protocol.releases import state_name
 from dws.sdk.client import Client, calls_of
 from dws.sdk.inputs.guessed_types import is_scriptable_guess
@@ -51,7 +49,7 @@ def check_tenancy(client: Client, status: ClusterStatus, key: ClientKey | None) 
             if is_filled:
                 yield history_finding(status, {it.name: it.kept_bytes + it.inherited_bytes for it in infos})
         yield from _sandboxed_sites(client, config)
-        yield from _hidden_domains(status, config)
+        yield from rules.reserved_domain_findings(status, config)
         yield from _empty_domains(client, status, config)
     except DwsError as error:
         yield _unchecked(str(error))
@@ -64,15 +62,6 @@ def _sandboxed_sites(client: Client, config: ClusterConfig) -> Iterator[Finding]
             yield scripts_blocked(top_folder(page.record.name))
 
 
-def _hidden_domains(status: ClusterStatus, config: ClusterConfig) -> Iterator[Finding]:
-    reserved = [*{host for it in status.front_ends if not it.is_down for host in it.reserved_hosts}]
-    for host in config.domains:
-        if is_reserved_host(host, reserved):
-            text = "the domain is not served, because a gateway uses its name for deploys, S3 or the console"
-            remedy = f"change the gateway's --hostname, or run: dws domain rm {shlex.quote(host)}"
-            yield notice("domain-reserved", host, text, remedy)
-
-
 def _empty_domains(client: Client, status: ClusterStatus, config: ClusterConfig) -> Iterator[Finding]:
     deadline = time.monotonic() + _DOMAINS_MAX_S
     for domain in config.domains.values():
@@ -82,10 +71,7 @@ def _empty_domains(client: Client, status: ClusterStatus, config: ClusterConfig)
         prefix = domain.prefix
         has_app = any(prefix.startswith(app.prefix) or app.prefix.startswith(prefix) for app in status.apps)
         if prefix and not has_app and not _has_pages(client, prefix):
-            remedy = f"deploy a site there, or remove the domain: dws domain rm {shlex.quote(domain.host)}"
-            yield notice(
-                "domain-empty", domain.host, f"the domain serves {prefix}, which has no pages", remedy
-            )
+            yield rules.empty_domain_finding(domain.host, prefix)
 
 
 def _has_pages(client: Client, prefix: str) -> bool:

@@ -5,12 +5,12 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dws.doctor.process_findings import process_findings
-from dws.doctor.repair_findings import repair_findings
 from dws.doctor.rules.findings import Finding, notice, problem
+from dws.doctor.rules.processes import process_findings
+from dws.doctor.rules.repairs import repair_findings
 from dws.doctor.rules.space import more_space_remedy
 from dws.host.etcd.versions import version_problem
-from dws.host.overview.health import problems_of
+from dws.host.overview.health import problems_of, recovery_advice
 from dws.host.overview.snapshot import Snapshot
 from dws.host.overview.survival import repair_shortage, survival
 from dws.host.roster import VOTERS, Host, HostState
@@ -123,3 +123,10 @@ def _revive(host: Host) -> str:
 
 def _follow_removal(host: Host) -> str:
     return f"to follow the removal, run again: dws host remove {host.name}"
+
+
+def no_leader_finding(host: Host, seen: Snapshot) -> Finding:
+    """Return the finding of a host without a leader, with the causes that the other agents reveal."""
+    causes = (f"{it.where}: {it.text}" for it in problems_of_hosts(seen))
+    text = "; ".join(["reaches no leading balancer, so uploads and private files are unavailable", *causes])
+    return problem("no-leader", host.name, text, recovery_advice(seen) or f"run `dws host ls` on {host.name}")

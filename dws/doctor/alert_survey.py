@@ -3,7 +3,7 @@
 import time
 
 from dws.doctor.alerts.control import list_receivers
-from dws.doctor.alerts.receivers import receiver_findings
+from dws.doctor.rules.alerts import receiver_findings
 from dws.doctor.rules.findings import Finding
 from dws.primitives.versions import is_at_least
 from dws.protocol.messages import ClusterStatus
