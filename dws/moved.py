@@ -104,6 +104,7 @@ _REGROUPED = {
     ("dws.nodes", "dws.stores.pages"): "page_reader page_store page_tables quarantine",
     ("dws.nodes", "dws.supervisor"): "balancer_catalogs etcd_members supervisor",
     ("dws.nodes", "patterns.zeromq"): "lifeline",
+    ("dws.s3", "dws.protocol.s3"): "part_layout",
     ("dws.s3", "dws.web.s3.auth"): "access_keys anonymous authentication form_policy permissions",
     ("dws.s3", "dws.web.s3.context"): "locks object_cache request responses spans storage",
     ("dws.s3", "dws.web.s3.operations"): """
@@ -112,7 +113,7 @@ _REGROUPED = {
         upload_expiry version_listing visibility""",
     ("dws.s3", "dws.web.s3.wire"): """
         arguments bodies checksums chunks conditions cors errors form_parser json_documents metadata names
-        part_layout periods signatures signatures_v2 tags targets upload_checks version_ids xml""",
+        periods signatures signatures_v2 tags targets upload_checks version_ids xml""",
     ("dws.sim", "dws.compatibility.replica_map"): "saved_map",
     ("dws.sim", "dws.recording"): "recorder",
     ("dws.sim", "dws.sim.consistency"): "history linearization operations",
@@ -133,6 +134,7 @@ _REGROUPED = {
     ("dws.stores.catalog", "dws.balancer.recovery"): "rebuild_state",
     ("dws.stores.catalog", "dws.compatibility.hashed_catalog"): "catalog_history settings_index",
     ("dws.stores.catalog", "dws.compatibility.replica_map"): "replica_map_file",
+    ("dws.web.s3.wire", "dws.protocol.s3"): "part_layout",
     ("loadgen", "loadgen.reports"): "html_charts html_compare html_page html_report scaling thresholds",
     ("dws.sdk", "dws.client"): "results",
     ("dws.sdk", "dws.sdk.inputs"): "arguments content_types file_scan ignore_patterns sources",
@@ -423,6 +425,7 @@ MOVED_NAMES = {
     },
     "dws.host.agent.own_changes": {"Move": _HOST_RULES, "planned_move": _HOST_RULES},
     "dws.web.base.content.bodies": {"TooManyStreams": "dws.errors:TryAgain"},
+    "dws.web.s3.wire.checksums": {"CHECKSUM_NAMES": "dws.protocol.s3.checksums"},
     "dws.web.sites.app_proxy.translate": {"filter_response_headers": "dws.web.server.forwarding"},
     "dws.http.content.conditional": {"plain_headers": _ADAPTED},
     "dws.web.sites.endpoint": {

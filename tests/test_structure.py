@@ -63,11 +63,11 @@ PURE_IN_SHELLS = (
 ROOMS = (
     ("stores", "tenancy"), ("access",),
     ("client", "balancer", "webserver", "auth", "runtime"), ("stores.pages",),
-    ("stores.catalog", "recording", "settings", "sdk", "web.server"), ("bulk",), ("sdk.client",),
-    ("sim", "nodes", "deploy", "supervisor", "web.certificates"),
-    ("host",), ("doctor",), ("web.base", "apps"),
-    ("web.sites", "web.s3"), ("backup",), ("importing",), ("web.console", "filesystem"),
-    ("web.gateway",), ("cli",), ("compatibility",),
+    ("stores.catalog", "recording", "settings", "sdk"), ("bulk",), ("sdk.client",),
+    ("sim", "nodes", "deploy", "supervisor"),
+    ("host",), ("doctor",), ("backup",), ("web.server",), ("web.certificates",), ("web.base",),
+    ("web.sites", "web.s3"), ("web.console",), ("web.gateway",),
+    ("apps", "importing"), ("filesystem",), ("cli",), ("compatibility",),
 )  # fmt: skip
 #: The clients join the calls of `sdk` and of `bulk`, so they are a layer above both.
 CLIENTS = dict.fromkeys(("dws.sdk.client", "dws.sdk.async_client", "dws.sdk.all_calls"), "dws.sdk.client")

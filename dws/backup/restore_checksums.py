@@ -20,10 +20,9 @@ from dws.backup.saved_config import record_of
 from dws.errors import IntegrityError
 from dws.protocol.extras import IMPORT_STAMP
 from dws.protocol.limits import KIB
+from dws.protocol.s3.checksums import ALGORITHMS, CHECKSUM_NAMES, CHECKSUM_PREFIX, ETAG, Crc
+from dws.protocol.s3.part_layout import PART_CHECKSUMS, PART_SIZES, PartLayout
 from dws.sdk.inputs.sources import Readable, SizedStream
-from dws.web.s3.wire.checksums import CHECKSUM_NAMES, CHECKSUM_PREFIX, Crc, new_hash
-from dws.web.s3.wire.metadata import ETAG
-from dws.web.s3.wire.part_layout import PART_CHECKSUMS, PART_SIZES, PartLayout
 
 Content = bytes | Path | SizedStream
 
@@ -103,8 +102,8 @@ class _Checksum:
         self.size_bytes = 0
         self._key = key
         self._part_ends = part_ends
-        algorithm = "md5" if key == ETAG else key
-        self._new_hash = partial(Crc, crc32, 4) if key == _CRC32 else partial(new_hash, algorithm)
+        algorithm = "md5" if key == ETAG else key.removeprefix(CHECKSUM_PREFIX)
+        self._new_hash = partial(Crc, crc32, 4) if key == _CRC32 else ALGORITHMS[algorithm]
         self._digests: list[bytes] = []
         self._hash = self._new_hash()
 

@@ -8,9 +8,10 @@ unknown precondition is refused, because it may be all that protects an object.
 from collections.abc import Collection, Mapping
 from typing import Final
 
+from dws.protocol.s3.checksums import CHECKSUM_PREFIX
 from dws.web.s3.context.request import S3Request
 from dws.web.s3.operations.unsupported import UNSUPPORTED
-from dws.web.s3.wire.checksums import CHECKSUM_PREFIX, checksum_fields
+from dws.web.s3.wire.checksums import checksum_fields
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.upload_checks import OBJECT_SIZE
 from dws.web.s3.wire.write_headers import unknown_header

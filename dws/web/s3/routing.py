@@ -10,6 +10,7 @@ from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from dws.access.principal import Action
+from dws.protocol.s3.checksums import CHECKSUM_PREFIX
 from dws.protocol.temporary_pages import IGNORED_ACL_KEEP_S
 from dws.protocol.version_ids import NULL_ID
 from dws.web.base.auth.timestamps import Timestamps
@@ -41,7 +42,6 @@ from dws.web.s3.operations.form_upload import post_object
 from dws.web.s3.operations.reading import ObjectReader
 from dws.web.s3.operations.unsupported import UNSUPPORTED, respond_unsupported
 from dws.web.s3.parameter_checks import READ_SELECTORS, check_conditions, unknown_parameter
-from dws.web.s3.wire.checksums import CHECKSUM_PREFIX
 from dws.web.s3.wire.conditions import DELETE_CONDITIONS, READ_CONDITIONS, SOURCE_CONDITIONS, WRITE_CONDITIONS
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.metadata import OVERRIDES

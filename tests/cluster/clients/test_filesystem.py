@@ -15,8 +15,7 @@ from fsspec.tests import abstract
 
 import dws
 from dws.protocol.limits import CHUNK_BYTES, LIST_MAX_ENTRIES
-from dws.web.s3.wire.checksums import CHECKSUM_NAMES
-from dws.web.s3.wire.metadata import ETAG
+from dws.protocol.s3.checksums import CHECKSUM_NAMES, ETAG
 from tests.cluster.actions import unused_endpoint
 from tests.cluster.conftest import close_shared_clients
 from tests.launcher.cluster import new_name

@@ -13,6 +13,7 @@ from dws.client.results import PutResult
 from dws.errors import TryAgain, Unreachable
 from dws.protocol.extras import pack_extra
 from dws.protocol.messages import ANY, NULL_VERSION, ObjectLock, PageVersion, Record, Revision, Step, View
+from dws.protocol.s3.checksums import ETAG
 from dws.sdk.paging import pages_of
 from dws.sdk.transfers import Source
 from dws.sdk.version_calls import find_by_id
@@ -26,7 +27,7 @@ from dws.web.s3.wire.checksums import CHECKSUM_TYPE, FULL_OBJECT
 from dws.web.s3.wire.conditions import UNCONDITIONAL, WriteCondition, sent_condition, version_to_replace
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.expiration import expiration_header
-from dws.web.s3.wire.metadata import ETAG, Metadata
+from dws.web.s3.wire.metadata import Metadata
 from dws.web.s3.wire.names import BUCKETS, check_bucket, name_of
 from dws.web.s3.wire.version_ids import DELETE_MARKER, LATEST, VERSION_ID, format_id, id_of, no_such_version
 

@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from dws.protocol.messages import Record
+from dws.protocol.s3.part_layout import PartLayout
 from dws.web.base.content.conditional import http_date
 from dws.web.s3.context.request import S3Request
 from dws.web.s3.context.responses import respond_xml
@@ -13,7 +14,6 @@ from dws.web.s3.wire.checksums import checksum_xml
 from dws.web.s3.wire.conditions import evaluate_read
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.metadata import checksums_of, etag_of
-from dws.web.s3.wire.part_layout import PartLayout
 from dws.web.s3.wire.storage_classes import class_of
 from dws.web.s3.wire.xml import element, fields
 

@@ -10,6 +10,8 @@ from dws.access.principal import Action
 from dws.client.download import Replaced
 from dws.errors import SourceChanged
 from dws.protocol.messages import ANY, ObjectLock, Record, Span
+from dws.protocol.s3.checksums import ETAG
+from dws.protocol.s3.part_layout import PART_CHECKSUMS, PART_SIZES
 from dws.web.s3.context.locks import sent_lock
 from dws.web.s3.context.request import S3Request
 from dws.web.s3.context.responses import Result, respond_when_done
@@ -19,9 +21,8 @@ from dws.web.s3.operations.objects import new_metadata
 from dws.web.s3.wire.checksums import asked_checksum, checksum_xml, new_hash, typed_checksums
 from dws.web.s3.wire.conditions import check_source
 from dws.web.s3.wire.errors import S3Error
-from dws.web.s3.wire.metadata import ETAG, NOT_COPIED, Metadata, checksums_of, copied_metadata, etag_of
+from dws.web.s3.wire.metadata import NOT_COPIED, Metadata, checksums_of, copied_metadata, etag_of
 from dws.web.s3.wire.names import check_bucket, name_of, normalize_key
-from dws.web.s3.wire.part_layout import PART_CHECKSUMS, PART_SIZES
 from dws.web.s3.wire.tags import sent_tags, stored_tags
 from dws.web.s3.wire.version_ids import LATEST, id_of, parse_id
 from dws.web.s3.wire.xml import fields, timestamp

@@ -4,12 +4,12 @@ import re
 from typing import Final
 from urllib.parse import quote, urlencode
 
+from dws.protocol.s3.checksums import ETAG
 from dws.web.s3.context.request import S3Request
 from dws.web.s3.context.responses import respond_xml
 from dws.web.s3.context.storage import Storage
 from dws.web.s3.operations.objects import store_object
 from dws.web.s3.wire.errors import S3Error
-from dws.web.s3.wire.metadata import ETAG
 from dws.web.s3.wire.xml import fields
 
 _URL: Final = re.compile(r"https?://[^\s/?#]+.*", re.IGNORECASE)

@@ -19,6 +19,8 @@ from blake3 import blake3
 
 from dws.errors import Conflict, SourceChanged
 from dws.protocol.messages import ObjectLock, Record
+from dws.protocol.s3.checksums import CHECKSUM_PREFIX, ETAG
+from dws.protocol.s3.part_layout import layout_pairs
 from dws.protocol.temporary_pages import UPLOAD_ID, UPLOAD_KEY
 from dws.sdk.inputs.content_types import content_type
 from dws.tenancy.state_rules import lock_refusal
@@ -30,11 +32,10 @@ from dws.web.s3.operations.copies import checksums_for, copy, requested_span, so
 from dws.web.s3.operations.objects import new_metadata
 from dws.web.s3.operations.upload_expiry import abort_headers, expiry_of, expiry_of_new_upload, is_overdue
 from dws.web.s3.wire.arguments import PARTS_MAX, key_encoder, limit_of, parse_part_number, parse_uint
-from dws.web.s3.wire.checksums import CHECKSUM_PREFIX, asked_checksum, checksum_xml, typed_checksums
+from dws.web.s3.wire.checksums import asked_checksum, checksum_xml, typed_checksums
 from dws.web.s3.wire.errors import S3Error
-from dws.web.s3.wire.metadata import ETAG, Metadata, checksums_of, etag_of, stored_metadata
+from dws.web.s3.wire.metadata import Metadata, checksums_of, etag_of, stored_metadata
 from dws.web.s3.wire.names import PARTS, UPLOADS, name_of
-from dws.web.s3.wire.part_layout import layout_pairs
 from dws.web.s3.wire.storage_classes import class_of
 from dws.web.s3.wire.tags import sent_tags, stored_tags
 from dws.web.s3.wire.upload_checks import check_object, declared_checksum, stated_values

@@ -12,6 +12,7 @@ from dws.client.download import Replaced, replaced
 from dws.client.lookup import LocatedPage, NotInSync
 from dws.errors import TryAgain, Unreachable
 from dws.protocol.messages import NULL_VERSION, Record, Span
+from dws.protocol.s3.part_layout import PartLayout
 from dws.sdk.inputs.guessed_types import is_scriptable_guess
 from dws.web.base.content.bodies import PAGE_MAX
 from dws.web.base.content.conditional import SANDBOX, ConditionResult, content_range, http_date
@@ -28,7 +29,6 @@ from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.expiration import EXPIRATION
 from dws.web.s3.wire.metadata import OVERRIDES, checksums_of, overrides_of
 from dws.web.s3.wire.names import name_of
-from dws.web.s3.wire.part_layout import PartLayout
 from dws.web.s3.wire.tags import TAG_COUNT
 from dws.web.s3.wire.version_ids import LATEST, VERSION_ID
 from dws.web.server.headers import Headers

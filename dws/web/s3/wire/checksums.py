@@ -3,20 +3,18 @@
 Every declared value is verified, or the request is rejected. No hash is computed twice.
 """
 
-import hashlib
 import re
 from base64 import b64decode, b64encode
-from collections.abc import Callable, Mapping
-from functools import partial
+from collections.abc import Mapping
 from typing import Final, Protocol
 
 from dws.protocol.limits import PAGE_MAX_BYTES
+from dws.protocol.s3.checksums import ALGORITHMS, CHECKSUM_PREFIX, Hash
 from dws.web.s3.wire import xml
 from dws.web.s3.wire.chunks import ChunkDecoder
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.signatures import PAYLOAD_FIELD, UNSIGNED_PAYLOAD, SignatureChain
 
-CHECKSUM_PREFIX: Final = "x-amz-checksum-"
 CHECKSUM_ALGORITHM: Final = f"{CHECKSUM_PREFIX}algorithm"
 SDK_ALGORITHM: Final = "x-amz-sdk-checksum-algorithm"
 CHECKSUM_TYPE: Final = f"{CHECKSUM_PREFIX}type"
@@ -31,53 +29,12 @@ _DECODED_LENGTH: Final = "x-amz-decoded-content-length"
 _SHA256: Final = re.compile(r"[0-9a-fA-F]{64}")
 
 
-class _Hash(Protocol):
-    @property
-    def digest_size(self) -> int: ...
-    def update(self, data: bytes, /) -> None: ...
-    def digest(self) -> bytes: ...
-
-
 class BodyDecoder(Protocol):
     """Removes the framing from a request body. Both methods raise S3Error."""
 
     def feed(self, data: bytes, /) -> bytes: ...
     def end(self) -> Mapping[str, str]:
         """Check that the body is complete, and return its trailer fields."""
-
-
-class Crc:
-    """A CRC function with the interface of a hash object."""
-
-    def __init__(self, extend: Callable[[bytes, int], int], digest_size: int) -> None:
-        self.digest_size = digest_size
-        self._extend = extend
-        self._value = 0
-
-    def update(self, data: bytes) -> None:
-        self._value = self._extend(data, self._value)
-
-    def digest(self) -> bytes:
-        return self._value.to_bytes(self.digest_size)
-
-
-def _aws_crc(algorithm: str, digest_size: int) -> Crc:
-    from awscrt import checksums  # It is slow to load, and is installed only on Linux.
-
-    return Crc(getattr(checksums, algorithm), digest_size)
-
-
-_ALGORITHMS: Final[dict[str, Callable[[], _Hash]]] = {
-    "crc32": partial(_aws_crc, "crc32", 4),
-    "crc32c": partial(_aws_crc, "crc32c", 4),
-    "crc64nvme": partial(_aws_crc, "crc64nvme", 8),
-    "md5": partial(hashlib.md5, usedforsecurity=False),
-    "sha1": hashlib.sha1,
-    "sha256": hashlib.sha256,
-    "sha512": hashlib.sha512,
-}
-
-CHECKSUM_NAMES: Final = tuple(CHECKSUM_PREFIX + algorithm for algorithm in _ALGORITHMS)
 
 
 def checksum_fields(fields: Mapping[str, str]) -> list[str]:
@@ -96,7 +53,7 @@ def asked_checksum(headers: Mapping[str, str], option: str = CHECKSUM_ALGORITHM)
     """Return the checksum header that the header `option` asks for, or "". Raises S3Error."""
     if not (algorithm := headers.get(option, "").lower()):
         return ""
-    if algorithm not in _ALGORITHMS:
+    if algorithm not in ALGORITHMS:
         raise _unsupported(algorithm[:40])
     return CHECKSUM_PREFIX + algorithm
 
@@ -110,20 +67,20 @@ def typed_checksums(checksums: dict[str, str]) -> dict[str, str]:
 def checksum_xml(headers: Mapping[str, str]) -> str:
     """Return the XML elements that correspond to x-amz-checksum-* headers, such as ChecksumCRC32."""
     words = {name.removeprefix(CHECKSUM_PREFIX): value for name, value in headers.items()}
-    cases = {word: word.upper() if word in _ALGORITHMS else word.capitalize() for word in words}
+    cases = {word: word.upper() if word in ALGORITHMS else word.capitalize() for word in words}
     return xml.fields(**{f"Checksum{cases[word]}": value for word, value in words.items()})
 
 
-def new_hash(field: str) -> _Hash:
+def new_hash(field: str) -> Hash:
     """Return a hash object for the algorithm in a header name. Raises S3Error."""
     algorithm = field.rpartition("-")[2]
-    if algorithm not in _ALGORITHMS:
+    if algorithm not in ALGORITHMS:
         raise _unsupported(field)
-    return _ALGORITHMS[algorithm]()
+    return ALGORITHMS[algorithm]()
 
 
 def _unsupported(checksum: str) -> S3Error:
-    return S3Error("InvalidRequest", f"unsupported checksum {checksum}; supported: {', '.join(_ALGORITHMS)}")
+    return S3Error("InvalidRequest", f"unsupported checksum {checksum}; supported: {', '.join(ALGORITHMS)}")
 
 
 class BodyCheck:
@@ -139,8 +96,8 @@ class BodyCheck:
         is_object: bool = True, decoder: BodyDecoder | None = None,
     ) -> None:  # fmt: skip
         self.decoded_bytes = 0
-        self._hashes = {"md5": _ALGORITHMS["md5"]()}
-        self._expected: list[tuple[str, _Hash, bytes]] = []
+        self._hashes = {"md5": ALGORITHMS["md5"]()}
+        self._expected: list[tuple[str, Hash, bytes]] = []
         self._decoder = decoder
         if payload in _SIGNED_CHUNKS:
             self._decoder = ChunkDecoder(chain)
@@ -200,7 +157,7 @@ class BodyCheck:
                 code = "XAmzContentSHA256Mismatch" if name == PAYLOAD_FIELD else "BadDigest"
                 raise S3Error(code, f"the body does not match its {name}")
 
-    def _hash(self, field: str) -> _Hash:
+    def _hash(self, field: str) -> Hash:
         algorithm = field.rpartition("-")[2]
         if algorithm not in self._hashes:
             self._hashes[algorithm] = new_hash(field)

@@ -14,17 +14,17 @@ from dws.protocol.extras import TAGS
 from dws.protocol.limits import CONTENT_TYPE_MAX
 from dws.protocol.messages import Record
 from dws.protocol.names import is_content_type
+from dws.protocol.s3.checksums import CHECKSUM_NAMES, ETAG
 from dws.sdk.inputs.content_types import UNKNOWN_TYPE, bare_type
 from dws.sdk.inputs.guessed_types import DECLARED_TYPE, declaration, declaration_for_copy
 from dws.web.base.content.stored_headers import STORED_HEADERS
-from dws.web.s3.wire.checksums import CHECKSUM_NAMES, typed_checksums
+from dws.web.s3.wire.checksums import typed_checksums
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.storage_classes import STORAGE_CLASS, sent_class
 from dws.web.s3.wire.tags import Tags, encoded
 from dws.web.server.headers import is_header
 from dws.web.server.request_fields import HeaderFields
 
-ETAG: Final = "etag"
 METADATA_MAX_BYTES: Final = 2_560
 """The size limit of an S3 object's metadata and tags. It is below dws's limit on metadata per page, because
 a multipart upload must also store the object key there."""

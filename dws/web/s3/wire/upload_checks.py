@@ -11,10 +11,10 @@ from typing import Final
 from awscrt import checksums
 
 from dws.protocol.messages import Record
+from dws.protocol.s3.checksums import CHECKSUM_PREFIX
 from dws.web.s3.wire.arguments import parse_uint
 from dws.web.s3.wire.checksums import (
     CHECKSUM_ALGORITHM,
-    CHECKSUM_PREFIX,
     CHECKSUM_TYPE,
     COMPOSITE,
     FULL_OBJECT,
