@@ -119,11 +119,11 @@ constraints: $(STAMPS)/venv ## pin the latest versions of the runtime, test, che
 	@grep -h == $(VENV)/test-pins.txt $(VENV)/docs-pins.txt | LC_ALL=C sort -u -t = -k 1,1 >> $(VENV)/constraints.txt
 	@mv $(VENV)/constraints.txt constraints.txt
 
-fuzz: $(STAMPS)/collected ## try fresh seeds for FUZZ_S=600 seconds, and add those that fail to tests/fixed_seeds.txt
-	@$(BIN)/python -P tests/fuzz.py $(FUZZ_S) $(TESTS)
+fuzz: $(STAMPS)/collected ## try fresh seeds for FUZZ_S=600 seconds, and add those that fail to tests/support/fixed_seeds.txt
+	@$(BIN)/python -P tests/support/fuzz.py $(FUZZ_S) $(TESTS)
 
 slow-machine: $(STAMPS)/collected ## run the fast tests with all cores busy; TESTS='-m slow tests/sim' selects other tests
-	@$(BIN)/python tests/slow_machine.py $(PYTEST) $(SPREAD) $(or $(TESTS),-m 'not slow')
+	@$(BIN)/python tests/support/slow_machine.py $(PYTEST) $(SPREAD) $(or $(TESTS),-m 'not slow')
 
 check: $(STAMPS)/check ## run ruff on everything, and mypy --strict on patterns/, dws/ and the new modules of loadgen/, with clients also as macOS and Windows
 	@$(BIN)/ruff check .

@@ -45,7 +45,7 @@ SOCKET_TIMEOUT_MS = 30_000
 COLLECT_EVERY_OBJECTS = 20_000
 FAILURE_MAX_CHARACTERS = 2_000
 #: Single tests in these folders take minutes.
-LONGEST_FOLDERS = ("tests/container/", "tests/deploy/", "tests/host/", "tests/pairs/")
+LONGEST_FOLDERS = ("tests/container/", "tests/systemd/", "tests/host/", "tests/pairs/")
 
 SEED = int(os.environ.get("DWS_TEST_SEED") or 1)
 
@@ -54,7 +54,7 @@ PROFILE = os.environ.get("HYPOTHESIS_PROFILE") or ("ci" if os.environ.get("CI") 
 try:
     from hypothesis import settings
 except ModuleNotFoundError:
-    from tests import without_hypothesis
+    from tests.support import without_hypothesis
 
     without_hypothesis.install()
 else:
@@ -357,7 +357,7 @@ def uses_tunnel(request: pytest.FixtureRequest) -> bool:
 @pytest.fixture(scope="module")
 def shared_cluster(request: pytest.FixtureRequest, uses_tunnel: bool):
     """Return a host with two copies. Tests must use their own buckets, and change nothing else on it."""
-    from tests.launcher.launch import launch, shared
+    from tests.support.launcher.launch import launch, shared
 
     return shared(request, partial(launch, disks=2, copies=2, uses_tunnel=uses_tunnel), uses_tunnel)
 
@@ -365,7 +365,7 @@ def shared_cluster(request: pytest.FixtureRequest, uses_tunnel: bool):
 @pytest.fixture
 def hosts(tmp_path):
     """Return a cluster whose hosts the test starts itself."""
-    from tests.launcher.launch import launch
+    from tests.support.launcher.launch import launch
 
     with launch(tmp_path, hosts=0) as cluster:
         yield cluster

@@ -15,7 +15,7 @@ import pytest
 
 import dws
 from dws.moved import _RENAMED, MOVED
-from tests.released_modules import released_modules
+from tests.support.released_modules import released_modules
 
 ROOT = Path(__file__).resolve().parents[1]
 
@@ -75,7 +75,7 @@ def is_there(name: str) -> bool:
 
 
 def test_released_names_resolve_unless_marked_as_removed() -> None:
-    lines = (ROOT / "tests" / "released_names.txt").read_text().splitlines()
+    lines = (ROOT / "tests" / "support" / "released_names.txt").read_text().splitlines()
     names = [line for line in lines if not line.startswith("#")]
     missing = [name for name in names if not is_there(name.removeprefix("-"))]
     assert missing == [name for name in names if name.startswith("-")]

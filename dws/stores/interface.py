@@ -1,6 +1,6 @@
 """The interfaces of the page store and the catalog store, and the operations that they accept.
 
-tests/stores/test_catalog_contract.py and test_page_store_contract.py check every engine against them.
+tests/stores/catalog/test_catalog_contract.py and test_page_store_contract.py check every engine against them.
 
 Three threads use a page store. The socket loop calls the read methods, which never wait for an fsync. One
 writer thread calls `commit`, and one checker thread verifies stored pages.

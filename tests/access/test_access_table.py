@@ -22,10 +22,10 @@ from dws.auth.keys import ClusterKeys
 from dws.tenancy.records import Grant, LockSettings
 from dws.web.s3.auth import access_keys
 from tests.access.tables import assert_table
-from tests.console.api_client import deploy_body, fetch
-from tests.http.protocols import HTTP2, flags_for
-from tests.launcher.launch import Cluster, SupervisedCluster, launch
-from tests.s3.sender import Sender, deletions_xml
+from tests.support.launcher.launch import Cluster, SupervisedCluster, launch
+from tests.web.console.api_client import deploy_body, fetch
+from tests.web.s3.sender import Sender, deletions_xml
+from tests.web.sites.protocols import HTTP2, flags_for
 
 pytestmark = pytest.mark.slow
 

@@ -6,9 +6,9 @@ import pytest
 
 from dws.protocol.roles import CLIENT_ROLES
 from tests.access.tables import assert_table
-from tests.alerts.receivers import Webhook
-from tests.console.api_client import Api
-from tests.launcher.launch import launch
+from tests.doctor.alerts.receivers import Webhook
+from tests.support.launcher.launch import launch
+from tests.web.console.api_client import Api
 
 pytestmark = pytest.mark.slow
 

@@ -16,10 +16,10 @@ from dws.protocol.roles import CLIENT_ROLES
 from dws.tenancy.backup_results import LINEAGE_PAGE, SCHEDULED_RESULTS_PAGE
 from dws.tenancy.backup_schedule import SCHEDULE_PAGE
 from tests.access.tables import assert_table
-from tests.console.api_client import fetch
-from tests.launcher.launch import launch
-from tests.minio_server import minio_server
-from tests.waiting import until
+from tests.support.launcher.launch import launch
+from tests.support.minio_server import minio_server
+from tests.support.waiting import until
+from tests.web.console.api_client import fetch
 
 pytestmark = pytest.mark.slow
 

@@ -8,8 +8,8 @@ import dws
 from dws.protocol.names import format_version
 from dws.tenancy.records import Grant
 from tests.access.test_access_table import TAGS, named_user, token_user
-from tests.console.api_client import Api, fetch
-from tests.launcher.cluster import new_name
+from tests.support.launcher.cluster import new_name
+from tests.web.console.api_client import Api, fetch
 
 pytestmark = pytest.mark.slow
 

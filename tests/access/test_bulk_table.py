@@ -5,9 +5,9 @@ import pytest
 from dws import BulkChange
 from dws.protocol.roles import CLIENT_ROLES
 from tests.access.tables import assert_table
-from tests.console.api_client import Api
 from tests.doctor.bulk_records import leave_record
-from tests.launcher.launch import launch
+from tests.support.launcher.launch import launch
+from tests.web.console.api_client import Api
 
 pytestmark = pytest.mark.slow
 

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.access.tables import assert_table
-from tests.launcher.launch import launch
+from tests.support.launcher.launch import launch
 
 ROLES = ("read", "write", "admin")
 COMMANDS = ("config show", "config set last_known_s=1h", "config unset last_known_s", "host renumber ADDRESS")

@@ -6,9 +6,9 @@ from dws.protocol.roles import CLIENT_ROLES
 from tests.access.tables import assert_table
 from tests.importing.answers import admin_of
 from tests.importing.iam_files import allow, write_export
-from tests.launcher.cluster import new_name
-from tests.launcher.launch import launch
-from tests.minio_server import minio_server
+from tests.support.launcher.cluster import new_name
+from tests.support.launcher.launch import launch
+from tests.support.minio_server import minio_server
 
 CASES = ("--dry-run", "a new bucket", "an imported bucket")
 

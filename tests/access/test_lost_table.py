@@ -12,8 +12,8 @@ from dws.protocol.messages import ALIVE, DEAD
 from dws.protocol.names import ROSTER_PAGE
 from dws.protocol.roles import CLIENT_ROLES
 from tests.access.tables import assert_table
-from tests.launcher.launch import launch
-from tests.waiting import until
+from tests.support.launcher.launch import launch
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 

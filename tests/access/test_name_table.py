@@ -14,10 +14,10 @@ from botocore.credentials import Credentials
 import dws
 from dws.filesystem import DwsFileSystem
 from tests.access.tables import assert_table
-from tests.console.api_client import Api, fetch, tree
-from tests.launcher.commands import run_dws
-from tests.launcher.launch import launch
-from tests.s3.sender import Sender
+from tests.support.launcher.commands import run_dws
+from tests.support.launcher.launch import launch
+from tests.web.console.api_client import Api, fetch, tree
+from tests.web.s3.sender import Sender
 
 pytestmark = pytest.mark.slow
 

@@ -7,10 +7,10 @@ import pytest
 
 from dws.names import format_version
 from tests.access.tables import assert_table
-from tests.console.api_client import fetch
-from tests.launcher.launch import launch
-from tests.s3.read_policies import open_keys
-from tests.s3.sender import named_sender
+from tests.support.launcher.launch import launch
+from tests.web.console.api_client import fetch
+from tests.web.s3.read_policies import open_keys
+from tests.web.s3.sender import named_sender
 
 pytestmark = pytest.mark.slow
 

@@ -7,7 +7,7 @@ import pytest
 
 from dws.protocol.urls import REPORTS
 from tests.access.tables import assert_table
-from tests.console.api_client import fetch
+from tests.web.console.api_client import fetch
 
 pytestmark = pytest.mark.slow
 

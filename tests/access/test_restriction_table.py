@@ -10,10 +10,10 @@ from dws.importing.iam_export import read_export
 from dws.names import format_version
 from dws.tenancy.records import token_of
 from tests.access.tables import assert_table
-from tests.console.api_client import Api, fetch
 from tests.importing.iam_files import OBJECTS, SECRET, allow, write_export
-from tests.launcher.launch import launch
-from tests.s3.sender import Credentials, named_sender
+from tests.support.launcher.launch import launch
+from tests.web.console.api_client import Api, fetch
+from tests.web.s3.sender import Credentials, named_sender
 
 S3_REQUESTS = (
     "GET /media/a", "GET /media/a?versionId=OLD", "GET /media/a?tagging", "GET /media?metadata=true",

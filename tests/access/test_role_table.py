@@ -10,7 +10,7 @@ from dws.cli import exits
 from dws.protocol.messages import LOCK_MODES
 from dws.protocol.roles import CLIENT_ROLES
 from tests.access.tables import assert_table
-from tests.launcher.launch import NodeCluster, launch
+from tests.support.launcher.launch import NodeCluster, launch
 
 pytestmark = pytest.mark.slow
 

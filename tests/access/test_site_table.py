@@ -14,9 +14,9 @@ import dws
 from tests.access.tables import assert_table
 from tests.access.test_access_table import user_for
 from tests.access.upstream import BACKEND, running_upstream
-from tests.console.api_client import fetch, tree
-from tests.launcher.launch import launch
-from tests.waiting import until
+from tests.support.launcher.launch import launch
+from tests.support.waiting import until
+from tests.web.console.api_client import fetch, tree
 
 pytestmark = pytest.mark.slow
 

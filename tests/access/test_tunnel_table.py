@@ -6,9 +6,9 @@ import pytest
 
 from dws.client.tunnel import PATH, SUBPROTOCOL
 from tests.access.tables import assert_table
-from tests.console.api_client import fetch
-from tests.launcher.launch import NodeCluster, launch
-from tests.waiting import until
+from tests.support.launcher.launch import NodeCluster, launch
+from tests.support.waiting import until
+from tests.web.console.api_client import fetch
 
 pytestmark = pytest.mark.slow
 

@@ -8,10 +8,10 @@ import pytest
 from dws.bulk.record import BulkChange
 from dws.protocol.urls import DOCTOR, HEALTH, READY
 from tests.access.tables import assert_table
-from tests.console.api_client import fetch
 from tests.doctor.bulk_records import leave_record
-from tests.launcher.launch import launch
-from tests.waiting import until
+from tests.support.launcher.launch import launch
+from tests.support.waiting import until
+from tests.web.console.api_client import fetch
 
 pytestmark = pytest.mark.slow
 

@@ -1,6 +1,6 @@
 import pytest
 
-from tests.launcher.launch import launch, shared
+from tests.support.launcher.launch import launch, shared
 
 
 @pytest.fixture(scope="module")

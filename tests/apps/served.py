@@ -5,8 +5,8 @@ from pathlib import Path
 from typing import Self
 
 from dws.protocol.messages import AppStatus
-from tests.launcher.launch import Cluster
-from tests.waiting import WITHIN_S, until
+from tests.support.launcher.launch import Cluster
+from tests.support.waiting import WITHIN_S, until
 
 HERE = Path(__file__).resolve().parent
 

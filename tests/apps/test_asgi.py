@@ -15,7 +15,7 @@ from dws.apps.exchange import ROOM_BYTES
 from dws.apps.reply import PART_BYTES
 from dws.errors import ConfigError
 from tests.apps.exchanges import Visitor, request
-from tests.waiting import until
+from tests.support.waiting import until
 
 Message = dict[str, Any]
 Receive = Callable[[], Awaitable[Message]]

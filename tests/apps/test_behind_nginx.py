@@ -13,10 +13,10 @@ from websockets.sync.client import connect
 from loadgen.bench.peers import Missing
 from tests.apps.served import ServedApp
 from tests.apps.test_served import answered
-from tests.http.client import ask
-from tests.http.nginx_front import Front
-from tests.launcher.launch import Cluster
-from tests.waiting import WITHIN_S, until
+from tests.support.launcher.launch import Cluster
+from tests.support.waiting import WITHIN_S, until
+from tests.web.sites.client import ask
+from tests.web.sites.nginx_front import Front
 
 pytestmark = pytest.mark.slow
 

@@ -14,9 +14,9 @@ from websockets.exceptions import ConnectionClosed
 from websockets.sync.client import connect
 
 from tests.apps.served import HERE, ServedApp
-from tests.http.client import ask
-from tests.launcher.launch import Cluster
-from tests.waiting import WITHIN_S, until
+from tests.support.launcher.launch import Cluster
+from tests.support.waiting import WITHIN_S, until
+from tests.web.sites.client import ask
 
 pytestmark = pytest.mark.slow
 

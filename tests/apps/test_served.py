@@ -16,12 +16,12 @@ import pytest
 from dws import __version__
 from tests.apps.served import ServedApp
 from tests.apps.tried import PART
-from tests.http.background import repeating
-from tests.http.client import ask, version_path
-from tests.http.clusters import proxy_gateway
-from tests.http.protocols import HTTP2, flags_for
-from tests.launcher.launch import Cluster
-from tests.waiting import until
+from tests.support.launcher.launch import Cluster
+from tests.support.waiting import until
+from tests.web.sites.background import repeating
+from tests.web.sites.client import ask, version_path
+from tests.web.sites.clusters import proxy_gateway
+from tests.web.sites.protocols import HTTP2, flags_for
 
 pytestmark = pytest.mark.slow
 pytest.importorskip("werkzeug")

@@ -21,12 +21,12 @@ from dws.auth.keyring import Keyring
 from dws.auth.tokens import Grant, issue
 from dws.protocol.messages import AppTalk, decode_app_reply
 from dws.sdk.transport.asyncio_rpc import LoopCalls
+from tests.access.test_basic_auth import basic
 from tests.apps.exchanges import request
 from tests.apps.served import ServedApp
-from tests.gateway.auth.test_basic_auth import basic
-from tests.http.client import ask, is_healthy, version_path
-from tests.launcher.launch import Cluster, SupervisedCluster, launch
-from tests.waiting import WITHIN_S, until
+from tests.support.launcher.launch import Cluster, SupervisedCluster, launch
+from tests.support.waiting import WITHIN_S, until
+from tests.web.sites.client import ask, is_healthy, version_path
 
 pytestmark = pytest.mark.slow
 

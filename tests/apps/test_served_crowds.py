@@ -11,10 +11,10 @@ import pytest
 
 from tests.apps.served import ServedApp
 from tests.apps.tried import EVENT, PART
-from tests.http.client import ask
-from tests.http.clusters import proxy_gateway
-from tests.http.protocols import HTTP2, connect, flags_for
-from tests.waiting import WITHIN_S, until
+from tests.support.waiting import WITHIN_S, until
+from tests.web.sites.client import ask
+from tests.web.sites.clusters import proxy_gateway
+from tests.web.sites.protocols import HTTP2, connect, flags_for
 
 pytestmark = pytest.mark.slow
 

@@ -14,11 +14,11 @@ from dws.tenancy.accounts import owner_of
 from tests.access.tables import assert_table
 from tests.access.upstream import BACKEND, running_upstream
 from tests.apps.served import ServedApp
-from tests.http.client import ask
-from tests.launcher.launch import SupervisedCluster, launch
-from tests.launcher.supervised import ROOT
-from tests.ports import free_port
-from tests.waiting import WITHIN_S, until
+from tests.support.launcher.launch import SupervisedCluster, launch
+from tests.support.launcher.supervised import ROOT
+from tests.support.ports import free_port
+from tests.support.waiting import WITHIN_S, until
+from tests.web.sites.client import ask
 
 pytestmark = pytest.mark.slow
 

@@ -14,11 +14,11 @@ from websockets.exceptions import InvalidStatus
 
 from dws.auth.keyring import Keyring
 from dws.auth.tokens import Grant, issue
-from tests import chromium
 from tests.apps.served import ServedApp
-from tests.http.protocols import HTTP2, flags_for
-from tests.launcher.launch import SupervisedCluster, launch
-from tests.waiting import WITHIN_S, until
+from tests.support import chromium
+from tests.support.launcher.launch import SupervisedCluster, launch
+from tests.support.waiting import WITHIN_S, until
+from tests.web.sites.protocols import HTTP2, flags_for
 
 pytestmark = pytest.mark.slow
 

@@ -16,7 +16,7 @@ from dws.apps.exchange import ROOM_BYTES
 from dws.apps.reply import PART_BYTES
 from dws.apps.wsgi import Wsgi
 from tests.apps.exchanges import Visitor, request
-from tests.waiting import until
+from tests.support.waiting import until
 
 TEXT = [("Content-Type", "text/plain")]
 START = Callable[..., Any]

@@ -1,7 +1,7 @@
 import pytest
 
-from tests.launcher.launch import shared
-from tests.minio_server import minio_server
+from tests.support.launcher.launch import shared
+from tests.support.minio_server import minio_server
 
 
 @pytest.fixture(scope="module")

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from dws.backup.stores.s3 import S3Store
 from dws.backup.stores.s3_access import S3Location
 from dws.backup.stores.s3_client import RetryPolicy
-from tests.minio_server import S3Server
+from tests.support.minio_server import S3Server
 
 QUICK = RetryPolicy(attempts=3, first_delay_s=0.001)
 #: The name of a fault in transit, or the status and the body of a made-up response.

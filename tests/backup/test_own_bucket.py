@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from tests.launcher.launch import launch
-from tests.minio_server import S3Server
+from tests.support.launcher.launch import launch
+from tests.support.minio_server import S3Server
 
 
 @pytest.mark.slow

@@ -18,7 +18,7 @@ from dws.stores.catalog.copy_store import CopyStore
 from dws.stores.catalog.shared_catalog_store import install_copy
 from dws.stores.interface import LogEntry
 from tests.balancer.desk import HASTY, Desk, page, record
-from tests.balancer.test_late_servers import settle
+from tests.balancer.recovery.test_late_servers import settle
 
 CONFIG = replace(HASTY, copies=1)
 

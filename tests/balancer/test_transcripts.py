@@ -25,7 +25,7 @@ from dws.protocol.effects import Answer, Log
 from dws.protocol.messages import Locate, Located, Ping, Reach
 from dws.protocol.names import format_version
 from tests.balancer.desk import Desk, Figure, page, record
-from tests.transcripts import Player, body_in, check, names_in, pages_in, tell
+from tests.support.transcripts import Player, body_in, check, names_in, pages_in, tell
 
 FILES = sorted(Path(__file__).with_name("transcripts").glob("*.txt"))
 

@@ -15,10 +15,10 @@ from dws.bulk.review import WouldExpose
 from dws.filesystem import DwsFileSystem
 from dws.sdk.client import calls_of
 from dws.sdk.transport.thread_runner import complete
-from tests.console.api_client import Api
-from tests.launcher.launch import launch
-from tests.launcher.transports import both_transports_in_release
-from tests.waiting import until
+from tests.support.launcher.launch import launch
+from tests.support.launcher.transports import both_transports_in_release
+from tests.support.waiting import until
+from tests.web.console.api_client import Api
 
 pytestmark = pytest.mark.slow
 

@@ -30,7 +30,7 @@ from dws.protocol.messages import (
     ServerRef,
 )
 from patterns.line import NEAR_BYTES, PATIENCE_MIN_S
-from tests.stores.pages import digests_of
+from tests.stores.pages.samples import digests_of
 
 LARGE = Random(1).randbytes(11 * MIB + 3)
 SERVERS = [ServerRef(number, f"web-{number}", f"tcp://web-{number}:1", number) for number in (1, 2, 3)]

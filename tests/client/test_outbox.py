@@ -9,7 +9,7 @@ from dws.client.outbox import Outbox
 from dws.protocol.limits import CHUNK_BYTES, KIB, MIB
 from patterns.line import NEAR_BYTES, PIECE_MIN_BYTES, START_BYTES, Line, Share
 from tests.client.upload_by_hand import VERSION, item
-from tests.seeds import seeds
+from tests.support.seeds import seeds
 
 SIZES = [0, 1, 300 * KIB, CHUNK_BYTES - 1, CHUNK_BYTES, CHUNK_BYTES + 1, 3 * CHUNK_BYTES, 11 * MIB + 5]
 

@@ -12,9 +12,9 @@ from typing import Any
 from click.testing import Result
 
 from dws import Client
-from tests.launcher.launch import Cluster, NodeCluster, SupervisedCluster
-from tests.ports import free_ports
-from tests.waiting import WITHIN_S, until
+from tests.support.launcher.launch import Cluster, NodeCluster, SupervisedCluster
+from tests.support.ports import free_ports
+from tests.support.waiting import WITHIN_S, until
 
 #: Settings for shared nodes, which no test kills. The default timers need less CPU time while idle.
 RELAXED = {"beat_s": 0.25, "probe_s": 2.0, "dead_s": 60.0}

@@ -7,7 +7,7 @@ import pytest
 
 from dws.apps.cluster import _clients
 from tests.cluster.actions import RELAXED, remove_all
-from tests.launcher.launch import NodeCluster, launch, shared
+from tests.support.launcher.launch import NodeCluster, launch, shared
 
 
 def close_shared_clients() -> None:

@@ -11,9 +11,9 @@ from subprocess import CompletedProcess
 import pytest
 
 from tests.container.engine import ROOT, RUN, Engine, missing
-from tests.launcher.resources import small_disk
-from tests.minio_server import S3Server
-from tests.waiting import until
+from tests.support.launcher.resources import small_disk
+from tests.support.minio_server import S3Server
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]
 
@@ -94,7 +94,7 @@ class Project:
         )  # fmt: skip
 
     def fill(self, content: str) -> None:
-        script = ROOT / "tests/s3/minio_setup.sh"
+        script = ROOT / "tests/web/s3/minio_setup.sh"
         self.engine.run("sh", script, S3_ENDPOINT=S3, ROOT_USER="admin", ROOT_PASSWORD=self.password)
         (self.directory / "file").write_text(content)
         self.restic("init")

@@ -13,9 +13,9 @@ from dws.doctor import diagnosis, scans
 from dws.doctor.background import Examiner
 from dws.errors import DwsError
 from dws.protocol.releases import blob_name
-from tests.launcher.launch import launch
-from tests.launcher.nodes import NodeCluster
-from tests.waiting import until
+from tests.support.launcher.launch import launch
+from tests.support.launcher.nodes import NodeCluster
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 

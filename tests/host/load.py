@@ -7,8 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from http.client import HTTPConnection, HTTPException
 
-from tests.launcher.hosts import HTTP_PORT, Host
-from tests.waiting import until
+from tests.support.launcher.hosts import HTTP_PORT, Host
+from tests.support.waiting import until
 
 
 class Load:

@@ -7,8 +7,8 @@ import psutil
 import pytest
 
 from dws.stores.catalog.freshness import confirmed_at
-from tests.launcher.hosts import Host
-from tests.waiting import until
+from tests.support.launcher.hosts import Host
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from dws.cli import exits
 from dws.host.agent.founding import found
 from tests.host.load import Load
-from tests.launcher.launch import HostCluster
+from tests.support.launcher.launch import HostCluster
 
 pytestmark = pytest.mark.slow
 

@@ -12,7 +12,7 @@ from dws.errors import NotConfigured, WrongCluster
 from dws.host.roster import Host, OpenInvitation, Roster
 from dws.host.roster_store import RosterStore
 from dws.protocol.names import ROSTER_PAGE
-from tests.launcher.launch import NodeCluster, launch
+from tests.support.launcher.launch import NodeCluster, launch
 
 pytestmark = pytest.mark.slow
 

@@ -14,7 +14,7 @@ from types import MappingProxyType
 from urllib.parse import parse_qsl, quote, unquote, urlsplit
 
 from tests.backup.s3_proxy import error
-from tests.minio_server import S3Server
+from tests.support.minio_server import S3Server
 
 SETTINGS = frozenset({
     "versioning", "object-lock", "policy", "publicAccessBlock", "acl", "cors", "tagging", "lifecycle",

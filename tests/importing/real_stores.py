@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from loadgen.bench.peers import SeaweedS3, answers
-from tests.minio_server import S3Server
-from tests.ports import free_port
-from tests.waiting import until
+from tests.support.minio_server import S3Server
+from tests.support.ports import free_port
+from tests.support.waiting import until
 
 GARAGE_SETTINGS = """
 metadata_dir = "meta"

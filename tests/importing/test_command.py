@@ -16,8 +16,8 @@ from dws.importing.source_settings import read_settings
 from dws.protocol.capacity import Capacity
 from dws.tenancy.records import SUSPENDED, LifecycleRule, LockSettings
 from dws.web.s3.wire.periods import DAY_S
-from tests.launcher.launch import launch
-from tests.minio_server import S3Server, minio_server
+from tests.support.launcher.launch import launch
+from tests.support.minio_server import S3Server, minio_server
 
 pytestmark = pytest.mark.slow
 

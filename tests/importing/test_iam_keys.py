@@ -17,9 +17,9 @@ from dws.sdk.audited import RecordWrite, write_records
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import DOCUMENT, KEYS, extra_of, key_in, setting_of
-from tests.console.api_client import fetch
 from tests.importing.iam_files import OBJECTS, READ, SECRET, allow, policy, service, write_export
-from tests.launcher.cluster import new_name
+from tests.support.launcher.cluster import new_name
+from tests.web.console.api_client import fetch
 
 APP = allow(OBJECTS, "media/*")
 NOW = 1_800_000_000

@@ -13,8 +13,8 @@ from dws.cli import exits
 from tests.backup.s3_proxy import Proxy, error
 from tests.importing.answers import admin_of, differences, permissions, reads, s3_client, writes
 from tests.importing.iam_files import OBJECTS, SECRET, allow, policy, prefix_like
-from tests.launcher.launch import launch
-from tests.minio_server import S3Server, mc_admin, minio_server
+from tests.support.launcher.launch import launch
+from tests.support.minio_server import S3Server, mc_admin, minio_server
 
 BUCKETS = ("media", "private", "drafts", "vault")
 POLICIES = {

@@ -20,7 +20,7 @@ from dws.importing.source_versions import Unreadable
 from dws.protocol.messages import Action, Step
 from dws.protocol.names import IMPORT_LEDGERS
 from dws.tenancy.records import LifecycleRule, LockSettings
-from tests.minio_server import minio_server
+from tests.support.minio_server import minio_server
 
 pytestmark = pytest.mark.slow
 LARGE = random.Random(0).randbytes(3_000_000)

@@ -27,8 +27,8 @@ from tests.importing.provider_store import (
     Legacy,
     Store,
 )
-from tests.launcher.cluster import new_name
-from tests.minio_server import S3Server
+from tests.support.launcher.cluster import new_name
+from tests.support.minio_server import S3Server
 
 slow = pytest.mark.slow
 KMS = {ENCRYPTION: "aws:kms"}

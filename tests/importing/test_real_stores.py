@@ -10,8 +10,8 @@ from dws.importing import source_listing
 from dws.importing.source import Source
 from tests.importing.answers import admin_of
 from tests.importing.real_stores import garage_server, seaweedfs_server
-from tests.launcher.cluster import new_name
-from tests.minio_server import S3Server
+from tests.support.launcher.cluster import new_name
+from tests.support.minio_server import S3Server
 
 pytestmark = [pytest.mark.slow, pytest.mark.release]
 #: SeaweedFS stores this in two chunks, and lists an ETag that it does not send.

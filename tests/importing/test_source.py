@@ -19,10 +19,10 @@ from dws.importing.source import Source, SourceBucket
 from dws.importing.source_documents import grouped_by_key, parse_page
 from dws.importing.source_versions import Labels, SourceVersion, Unreadable
 from tests.backup.s3_proxy import QUICK, Proxy, error
-from tests.launcher.launch import shared
-from tests.minio_server import S3Server, minio_server
-from tests.ports import free_port
-from tests.waiting import until
+from tests.support.launcher.launch import shared
+from tests.support.minio_server import S3Server, minio_server
+from tests.support.ports import free_port
+from tests.support.waiting import until
 
 slow = pytest.mark.slow
 UNTIL = datetime(2090, 1, 1, tzinfo=UTC)

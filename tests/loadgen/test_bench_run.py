@@ -11,7 +11,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests import waiting
+from tests.support import waiting
 
 pytestmark = pytest.mark.slow
 

@@ -17,8 +17,8 @@ from loadgen.http_requests import requests_of
 from loadgen.measured import ClientResult
 from loadgen.plan import Plan, Stage
 from loadgen.talk import Work
-from tests.http.certificates import made
 from tests.loadgen.builders import prepared, serving
+from tests.web.sites.certificates import made
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nyes"
 

@@ -18,7 +18,7 @@ from loadgen.bench.one_host.people import Crowd, CrowdResult, Gallery, Viewers
 from loadgen.bench.run import SMALL, Run
 from loadgen.bench.site_files import write_files
 from loadgen.bench.stages import measure_round
-from tests.launcher.resources import memory_limit
+from tests.support.launcher.resources import memory_limit
 
 H2LOAD_OUTPUT = """\
 TLS Protocol: TLSv1.3

@@ -13,7 +13,7 @@ from loadgen.router_scenario import NUMBER_BYTES, EchoScenario, RouterScenario
 from loadgen.scenarios import Done
 from loadgen.talk import Work
 from tests.loadgen.builders import finished, prepared
-from tests.waiting import until
+from tests.support.waiting import until
 
 Socket = zmq.Socket[bytes]
 #: What a service does with a request: frames (identity first) → replies.

@@ -22,7 +22,7 @@ from loadgen.resources import (
     machine,
 )
 from loadgen.tcp_bytes import Carried, TcpBytes
-from tests.waiting import until
+from tests.support.waiting import until
 
 LINUX = pytest.mark.skipif(sys.platform != "linux", reason="asks the Linux kernel")
 

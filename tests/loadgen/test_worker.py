@@ -15,7 +15,7 @@ from loadgen.series import WIDTH_S
 from loadgen.talk import Lines, Work
 from loadgen.worker import Team
 from tests.loadgen.builders import finished, prepared
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 class Instant(Scenario):

@@ -15,8 +15,8 @@ from patterns.request_reply import Requester
 from patterns.zeromq.calls import Calls
 from patterns.zeromq.reactor import Reactor
 from patterns.zeromq.sockets import make_socket
-from tests.name_server import reset_resolver
-from tests.waiting import until
+from tests.support.name_server import reset_resolver
+from tests.support.waiting import until
 
 FIRST, SECOND, THIRD, FOURTH = (f"127.0.0.{number}" for number in range(2, 6))
 

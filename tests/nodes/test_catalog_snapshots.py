@@ -11,8 +11,8 @@ from dws.nodes.catalog_snapshots import CatalogSnapshots, fetch_catalog
 from dws.protocol.messages import CatalogData, Error, ReadCatalog
 from dws.stores.catalog.catalog_file import FORMAT
 from dws.stores.catalog.shared_catalog_store import SharedLmdbCatalogStore, install_copy
-from tests.stores.test_shared_catalog_store import STEPS, names
-from tests.waiting import until
+from tests.stores.catalog.test_shared_catalog_store import STEPS, names
+from tests.support.waiting import until
 
 
 def whole(copies: CatalogSnapshots) -> bytes:

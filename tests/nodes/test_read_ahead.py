@@ -12,7 +12,7 @@ from dws.stores.checked_files import evict_from_cache
 from dws.stores.pages.disk_reads import read_from_disks
 from dws.stores.pages.page_store import LmdbPageStore
 from dws.webserver.events import PeerAsked
-from tests.stores.pages import INLINE, QUOTA, blob, storing
+from tests.stores.pages.samples import INLINE, QUOTA, blob, storing
 
 PAGES = [(f"/{number}", 1) for number in range(500)]
 

@@ -15,12 +15,12 @@ from dws.backup.encrypted.keys import RecoveryKey
 from dws.protocol.messages import ALIVE, DEAD, PageVersion
 from dws.protocol.names import CONFIG_PREFIX, LOCKS, reservation_name
 from dws.stores.checked_files import SourceFile
-from tests.alerts.receivers import Webhook
-from tests.launcher.cluster import new_name
-from tests.launcher.hosts import Host, HostCluster
-from tests.minio_server import S3Server, minio_server
+from tests.doctor.alerts.receivers import Webhook
 from tests.pairs.model import GROUPED_BUCKET, PROXY
-from tests.waiting import until
+from tests.support.launcher.cluster import new_name
+from tests.support.launcher.hosts import Host, HostCluster
+from tests.support.minio_server import S3Server, minio_server
+from tests.support.waiting import until
 
 if TYPE_CHECKING:
     from tests.pairs.backups.running import RunningBackup

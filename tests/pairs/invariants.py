@@ -9,7 +9,6 @@ from itertools import product
 
 import dws
 from tests.access.upstream import BACKEND
-from tests.console.api_client import fetch
 from tests.pairs.cluster import FaultyCluster
 from tests.pairs.model import (
     MEMBERS_PAGE,
@@ -36,6 +35,7 @@ from tests.pairs.readers import (
     s3_client,
     visit,
 )
+from tests.web.console.api_client import fetch
 
 #: The routes that accept a credential.
 SIGNED_ROUTES = (Route.HTTP, Route.S3, Route.CONSOLE)

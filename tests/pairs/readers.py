@@ -11,11 +11,11 @@ from xml.etree import ElementTree
 from botocore.credentials import Credentials
 
 import dws
-from tests.console.api_client import Api, Reply, fetch
 from tests.pairs.cluster import FaultyCluster
 from tests.pairs.model import PASSWORD, Bucket, Credential, Model, Route
-from tests.s3.sender import Response, Sender
-from tests.waiting import until
+from tests.support.waiting import until
+from tests.web.console.api_client import Api, Reply, fetch
+from tests.web.s3.sender import Response, Sender
 
 RETRIED = (HTTPStatus.SERVICE_UNAVAILABLE, HTTPStatus.GATEWAY_TIMEOUT)
 REFUSALS = (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN)

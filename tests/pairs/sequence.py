@@ -8,12 +8,12 @@ from pathlib import Path
 from random import Random
 
 from tests.access.upstream import running_upstream
-from tests.launcher.launch import launch
 from tests.pairs.cluster import FaultyCluster
 from tests.pairs.invariants import INVARIANTS
 from tests.pairs.model import AREAS, TYPO_PAGE, Model, Way
 from tests.pairs.operations import buckets, disasters, files, imports, previews, sites
 from tests.pairs.step import Operation, Step
+from tests.support.launcher.launch import launch
 
 BUCKET_NAMES = ("shop", "blog")
 OPERATIONS = [

@@ -6,10 +6,10 @@ import pytest
 
 from dws import Site
 from dws.errors import Refused
-from tests.console.api_client import fetch
-from tests.launcher.launch import launch
-from tests.s3.read_policies import open_keys
-from tests.s3.sender import named_sender
+from tests.support.launcher.launch import launch
+from tests.web.console.api_client import fetch
+from tests.web.s3.read_policies import open_keys
+from tests.web.s3.sender import named_sender
 
 pytestmark = pytest.mark.slow
 

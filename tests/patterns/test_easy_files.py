@@ -10,7 +10,7 @@ import pytest
 from patterns.easy import FileServer, HandlerError, fetch, fetch_async
 from patterns.easy.files import CHUNK_BYTES
 from tests.patterns.endpoints import ANY_PORT
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 @pytest.fixture

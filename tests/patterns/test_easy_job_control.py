@@ -15,7 +15,7 @@ from patterns.easy.aborts import Abortable
 from patterns.easy.jobs import protocol, server
 from patterns.easy.journal import JobsFile
 from tests.patterns.endpoints import ANY_PORT, worker_of
-from tests.waiting import until
+from tests.support.waiting import until
 
 WITHIN_S = 60
 

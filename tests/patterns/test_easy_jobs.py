@@ -27,7 +27,7 @@ from patterns.easy.values import pack, pack_call, pack_failure, pack_value
 from patterns.request_reply import HEADER_BYTES, Requester
 from patterns.zeromq.sockets import make_socket
 from tests.patterns.endpoints import ANY_PORT, worker_of
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 @pytest.fixture

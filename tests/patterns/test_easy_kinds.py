@@ -17,7 +17,7 @@ from patterns.easy import WrongServer
 from patterns.easy.keys import keys_of
 from patterns.easy.kinds import Kind, judge_answer, judge_greeting
 from tests.patterns.endpoints import ANY_PORT
-from tests.waiting import until
+from tests.support.waiting import until
 
 KEY, OTHER_KEY = "k" * 32, "o" * 32
 SERVERS: dict[Kind, Callable[..., Any]] = {kind: getattr(easy, kind) for kind in Kind}

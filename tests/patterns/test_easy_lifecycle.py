@@ -22,8 +22,8 @@ from patterns import easy
 from patterns.easy.kinds import QUESTION
 from patterns.request_reply import Requester
 from tests.patterns.endpoints import ANY_PORT
-from tests.ports import free_port
-from tests.waiting import until
+from tests.support.ports import free_port
+from tests.support.waiting import until
 
 WITHIN_S = 60
 SERVERS = [

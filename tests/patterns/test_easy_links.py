@@ -23,7 +23,7 @@ from patterns.easy import (
 )
 from patterns.request_reply import Requester
 from tests.patterns.endpoints import ANY_PORT
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 def test_client_logs_an_endpoint_without_a_listener_and_connects_later(

@@ -8,7 +8,7 @@ import pytest
 
 from patterns.easy import AsyncLock, Lock, LockLost, LockServer
 from tests.patterns.endpoints import ANY_PORT
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 @pytest.fixture(scope="module")

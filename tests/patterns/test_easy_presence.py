@@ -7,7 +7,7 @@ import pytest
 
 from patterns.easy import AsyncPresence, Change, Presence, PresenceServer
 from tests.patterns.endpoints import ANY_PORT
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ import pytest
 from patterns.easy import AsyncClient, AsyncService, Client, HandlerError, Service
 from patterns.easy.values import MESSAGE_MAX_BYTES
 from tests.patterns.endpoints import ANY_PORT
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 def echo(*values: Any, **named: Any) -> list[Any]:

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from patterns.easy import HandlerError, JobQueue
-from tests.waiting import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 

@@ -13,7 +13,7 @@ import zmq
 
 from examples import rendezvous_or_classic, task_farm
 from patterns.request_reply import Requester
-from tests.waiting import until
+from tests.support.waiting import until
 
 ROOT = Path(__file__).resolve().parents[2]
 EXAMPLES = ROOT / "examples"

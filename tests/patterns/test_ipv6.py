@@ -10,7 +10,7 @@ from patterns.easy.kinds import WrongServer
 from patterns.zeromq.curve import KeyPair, dial
 from patterns.zeromq.handshake import Handshake, look
 from patterns.zeromq.zap import answered
-from tests.ipv6 import needs_ipv6
+from tests.support.ipv6 import needs_ipv6
 
 KEY = "a secret that is long enough to be a key"
 

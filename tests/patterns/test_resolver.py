@@ -14,10 +14,10 @@ from patterns.request_reply import Requester
 from patterns.zeromq import endpoints, resolver
 from patterns.zeromq.calls import Calls
 from patterns.zeromq.sockets import make_socket
-from tests.ipv6 import needs_ipv6
-from tests.name_server import NameServer, dns_fixture  # noqa: F401
-from tests.ports import free_port
-from tests.waiting import WITHIN_S, until
+from tests.support.ipv6 import needs_ipv6
+from tests.support.name_server import NameServer, dns_fixture  # noqa: F401
+from tests.support.ports import free_port
+from tests.support.waiting import WITHIN_S, until
 
 OLD, NEW = "127.0.0.1", "127.0.0.2"
 Listen = Callable[..., zmq.Socket]

@@ -11,7 +11,7 @@ from patterns.zeromq.curve import KeyPair, listen
 from patterns.zeromq.rotation import RekeyingMonitor, Rotating
 from patterns.zeromq.sockets import make_socket
 from patterns.zeromq.zap import ZapHandler
-from tests.waiting import until
+from tests.support.waiting import until
 
 SERVER, OLD, NEW = (KeyPair.of(bytes([number]) * 32) for number in range(1, 4))
 

@@ -13,7 +13,7 @@ import pytest
 import zmq
 
 from patterns.zeromq.writer import Writer
-from tests.waiting import until
+from tests.support.waiting import until
 
 WAIT_MS = 60_000
 ROOMY = {"pages": (100, 10_000)}

@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.https.issuing import Issued
-from tests.launcher.launch import NodeCluster, launch
-from tests.minio_server import minio_server
+from tests.support.launcher.launch import NodeCluster, launch
+from tests.support.minio_server import minio_server
+from tests.web.certificates.issuing import Issued
 
 HERE = Path(__file__).parent
 DWS = HERE.parents[1] / "dws/__main__.py"

@@ -8,7 +8,7 @@ from contextlib import closing
 import pytest
 
 from patterns.zeromq.portable import READABLE, SelectPoller
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 @pytest.mark.parametrize("has_poll", [True, False])

@@ -6,7 +6,7 @@ from contextlib import ExitStack
 import pytest
 
 from dws.primitives.cache import ENTRY_BYTES, Cache, Section
-from tests.seeds import seeds
+from tests.support.seeds import seeds
 
 SIZE = 1_000 - ENTRY_BYTES
 

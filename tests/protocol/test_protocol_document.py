@@ -5,7 +5,7 @@ import pytest
 from dws.errors import BY_CODE
 from dws.protocol import limits
 from dws.protocol.limits import MIB
-from tests.protocol_tables import PAGE, STRUCTS, defined, filled
+from tests.support.protocol_tables import PAGE, STRUCTS, defined, filled
 
 TEXT = PAGE.read_text("utf-8")
 
@@ -15,7 +15,7 @@ def test_every_message_and_structure_has_one_row() -> None:
 
 
 def test_documented_definitions_match_the_code() -> None:
-    assert filled(TEXT).splitlines() == TEXT.splitlines(), "run: python tests/protocol_tables.py"
+    assert filled(TEXT).splitlines() == TEXT.splitlines(), "run: python tests/support/protocol_tables.py"
 
 
 def test_a_wrong_definition_is_replaced() -> None:

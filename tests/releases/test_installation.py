@@ -27,14 +27,14 @@ from dws.filesystem import DwsFileSystem
 from dws.protocol.limits import MIB
 from dws.runtime.processes import node_environment
 from loadgen.bench.self_signed import self_signed
-from tests.alerts.receivers import Mailbox, Webhook
-from tests.alerts.samples import PROBLEM, delivered
 from tests.cluster.conftest import close_shared_clients
-from tests.https.gateways import secure_visit
-from tests.launcher.launch import HostCluster, launch
-from tests.minio_server import S3Server
-from tests.ports import free_port
-from tests.waiting import WITHIN_S, until
+from tests.doctor.alerts.receivers import Mailbox, Webhook
+from tests.doctor.alerts.samples import PROBLEM, delivered
+from tests.support.launcher.launch import HostCluster, launch
+from tests.support.minio_server import S3Server
+from tests.support.ports import free_port
+from tests.support.waiting import WITHIN_S, until
+from tests.web.certificates.gateways import secure_visit
 
 pytestmark = pytest.mark.slow
 

@@ -15,9 +15,9 @@ from dws.cli import exits
 from dws.runtime.processes import node_environment
 from dws.stores.catalog.catalog_store import LmdbCatalogStore
 from tests.host.load import Load
-from tests.launcher.commands import finish
-from tests.launcher.supervised import ROOT
-from tests.waiting import WITHIN_S, until
+from tests.support.launcher.commands import finish
+from tests.support.launcher.supervised import ROOT
+from tests.support.waiting import WITHIN_S, until
 
 pytestmark = pytest.mark.slow
 

@@ -14,8 +14,8 @@ from dws.cli.program import program
 from dws.errors import Unreachable
 from dws.runtime.dns import Addresses, log_unknown, look_up
 from patterns.zeromq.resolver import resolve
-from tests.name_server import reset_resolver
-from tests.waiting import until
+from tests.support.name_server import reset_resolver
+from tests.support.waiting import until
 
 UNKNOWN = socket.gaierror(socket.EAI_NONAME, "Name or service not known")
 NO_SERVER = socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")

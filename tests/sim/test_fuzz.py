@@ -21,8 +21,8 @@ from dws.sim.fuzz import BROKEN, CRASH, EXIT_CODES, NO_CONVERGENCE, OK, play, ru
 from dws.sim.oracle import Oracle
 from dws.sim.scale import preload
 from dws.sim.world import World
-from tests.launcher.commands import finish, spawn_dws
-from tests.seeds import seeds
+from tests.support.launcher.commands import finish, spawn_dws
+from tests.support.seeds import seeds
 
 SEEDS = int(os.environ.get("DWS_SIM_SEEDS", "2"))
 FIRST = int(os.environ.get("DWS_SIM_FIRST", "0"))

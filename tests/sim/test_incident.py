@@ -39,7 +39,7 @@ from dws.sim.environment import options
 from dws.sim.environment.disks import CatalogDisk, PageDisk
 from dws.sim.incident import Player, ReplayResult
 from dws.webserver.webserver import WebServer
-from tests.seeds import seeds
+from tests.support.seeds import seeds
 
 STOPPED = "stopped by the test"
 

@@ -11,8 +11,8 @@ from dws.sim.environment.options import CLOCK, Options, drawn, mixes_in_history
 from dws.sim.environment.wall_clock import YEAR_S
 from dws.sim.oracle import Oracle
 from dws.sim.world import World
-from tests.seeds import seeds
 from tests.sim.test_fuzz import played
+from tests.support.seeds import seeds
 
 
 class RecordingOracle(Oracle):

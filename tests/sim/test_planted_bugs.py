@@ -8,9 +8,9 @@ import pytest
 
 from dws.sim.environment.options import drawn
 from dws.sim.fuzz import OK, run
-from tests.seeds import seeds
 from tests.sim.planted import PLANTED, ROOT, broken
 from tests.sim.scenarios import SCENARIOS
+from tests.support.seeds import seeds
 
 
 @pytest.mark.slow

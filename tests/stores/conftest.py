@@ -8,9 +8,9 @@ import pytest
 
 from dws.stores.interface import Remember
 from dws.stores.pages.page_store import LmdbPageStore
-from tests.stores.decisions import Clock
+from tests.stores.catalog.decisions import Clock
 from tests.stores.interruptions import reopening
-from tests.stores.pages import CLUSTER, EPOCH, QUOTA, Opener
+from tests.stores.pages.samples import CLUSTER, EPOCH, QUOTA, Opener
 
 
 @pytest.fixture

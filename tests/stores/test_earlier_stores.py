@@ -44,7 +44,7 @@ from tests.stores.earlier_stores import (
     WITH_HISTORY,
     unpack,
 )
-from tests.stores.pages import QUOTA, change
+from tests.stores.pages.samples import QUOTA, change
 
 
 @pytest.mark.parametrize("archive", [*ARCHIVES, OF_SEVERAL], ids=lambda archive: archive.stem)

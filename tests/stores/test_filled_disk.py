@@ -17,10 +17,10 @@ from dws.stores.catalog.catalog_store import LmdbCatalogStore
 from dws.stores.interface import Decision, Remember
 from dws.stores.pages.consistency_check import look
 from loadgen.drill.disks import SmallDisk
-from tests.launcher.resources import small_disk
-from tests.stores.decisions import batch_id, decision, loaded, record
-from tests.stores.pages import CLUSTER, EPOCH, Opener, blob, codes, dropping, put, storing, verify
-from tests.waiting import WITHIN_S, until
+from tests.stores.catalog.decisions import batch_id, decision, loaded, record
+from tests.stores.pages.samples import CLUSTER, EPOCH, Opener, blob, codes, dropping, put, storing, verify
+from tests.support.launcher.resources import small_disk
+from tests.support.waiting import WITHIN_S, until
 
 KEY = "/_dws/config/keys/key"
 

@@ -12,7 +12,7 @@ import pytest
 from dws.host.agent.scrubber import Scrubber
 from dws.host.directory import HostDirectory
 from dws.stores.lmdb_mutexes import MUTEX_OFFSETS, MutexWatch
-from tests.waiting import WITHIN_S, until
+from tests.support.waiting import WITHIN_S, until
 
 pytestmark = pytest.mark.skipif(not MUTEX_OFFSETS, reason="the lock file's layout is unknown on this machine")
 WAITERS_BIT = 31

@@ -8,7 +8,7 @@ from dws.errors import ConfigError
 from dws.protocol.config import Config
 from dws.tenancy.history import default_history_s
 from dws.tenancy.records import BY_KEY
-from tests.launcher.launch import launch
+from tests.support.launcher.launch import launch
 
 DAY_S = 86_400
 

@@ -33,7 +33,7 @@ from dws.tenancy.records import (
     page_of,
 )
 from dws.tenancy.rewriting import admitted, rebuilt, restored, rewritten
-from tests.launcher.launch import launch
+from tests.support.launcher.launch import launch
 
 NAMED, TAGGED = LifecycleRule("named", expire_s=9), LifecycleRule(expire_s=5, tags=(("a", "b"),))
 BUCKET = Bucket(

@@ -34,7 +34,7 @@ from dws.webserver.effects import AskPeer, Report, Write
 from dws.webserver.jobs import CopyCommit, CopyJobs
 from patterns.line import NEAR_BYTES, PIECE_MIN_BYTES, START_BYTES, Line
 from tests.balancer.desk import batch_id
-from tests.stores.pages import digests_of
+from tests.stores.pages.samples import digests_of
 
 VERSION = 9
 SOURCE = ServerRef(1, "web-1", "tcp://web-1:1", 5)

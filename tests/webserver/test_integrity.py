@@ -24,7 +24,7 @@ from dws.webserver.effects import Inspect, Write
 from dws.webserver.integrity import Integrity, SmallRead, SmallWrite
 from dws.webserver.readback import GROUP_BYTES, RECORD_BYTES, Job, Pieces, Readback, Scrubber, parts_of
 from dws.webserver.suspect_pages import AGAIN_S, SUSPECTS_MAX, TRANSITIONS, PageSetAside
-from tests.stores.pages import digests_of
+from tests.stores.pages.samples import digests_of
 
 VERSION = 7
 

@@ -24,7 +24,7 @@ from dws.protocol.messages import Applied, Copy, Doubt, Fetched, Hello, ServerRe
 from dws.webserver.effects import AskPeer, Inspect, Report, Write
 from dws.webserver.events import JobCame, PeerAnswered, PeerAsked, ProcessMetrics, Tick
 from tests.balancer.desk import record
-from tests.transcripts import Player, body_in, check, pages_in, tell
+from tests.support.transcripts import Player, body_in, check, pages_in, tell
 from tests.webserver.test_webserver import NONCE, Bench
 
 FILES = sorted(Path(__file__).with_name("transcripts").glob("*.txt"))

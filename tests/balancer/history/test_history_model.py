@@ -12,7 +12,7 @@ from dws.protocol.messages import NULL_VERSION, Action, Step, View
 from dws.stores.catalog.catalog_store import LmdbCatalogStore
 from dws.tenancy.records import ENABLED, SUSPENDED
 from tests.balancer.history.bucket_desk import HOUR_S, BucketDesk
-from tests.seeds import seeds
+from tests.support.seeds import seeds
 
 NAMES = ["/b/a", "/b/d/1", "/b/d/2", "/b/e"]
 

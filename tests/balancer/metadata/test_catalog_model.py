@@ -13,7 +13,7 @@ from dws.balancer.metadata.version_listing import revisions_of
 from dws.compatibility.memory_catalog.catalog import Catalog as MemoryCatalog
 from dws.protocol.messages import Record
 from tests.balancer.metadata.random_decisions import BEGAN_AT, NAMES, RandomDecisions
-from tests.seeds import seeds
+from tests.support.seeds import seeds
 
 SERVERS = (1, 2, 3)
 FOLDERS = ("/", "b", "b-2", "plain")

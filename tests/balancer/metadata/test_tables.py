@@ -6,7 +6,7 @@ import pytest
 
 from dws.balancer.metadata import tables as tables_module
 from dws.balancer.metadata.tables import MemoryRows, ScratchTables, Tables, scan
-from tests.seeds import seeds
+from tests.support.seeds import seeds
 
 
 def random_key(rng: Random) -> bytes:

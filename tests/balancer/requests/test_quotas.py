@@ -31,7 +31,7 @@ from dws.protocol.messages import (
 from dws.protocol.names import CONFIG_PREFIX
 from dws.tenancy.records import Bucket, Domain
 from tests.balancer.desk import HASTY, Desk, batch_id, page, record
-from tests.seeds import seeds
+from tests.support.seeds import seeds
 from tests.tenancy.test_config import stored
 
 PART = "/_dws/s3/parts/shop/upload/00001"

@@ -4,8 +4,8 @@ from pathlib import Path
 
 from dws.protocol.config import Config
 from loadgen.drill.lan import Lan, address
-from tests.launcher.launch import NodeCluster
-from tests.launcher.nodes import QUICK
+from tests.support.launcher.launch import NodeCluster
+from tests.support.launcher.nodes import QUICK
 
 BALANCER_HOST = 9
 

@@ -18,8 +18,8 @@ import dws
 from dws.protocol.config import Config
 from loadgen.drill.hosts_cluster import HostsCluster
 from loadgen.drill.lan import Lan, address
-from tests.launcher.commands import run_dws
-from tests.waiting import until
+from tests.support.launcher.commands import run_dws
+from tests.support.waiting import until
 
 HOSTS = 1, 2, 3
 PAGES = 6

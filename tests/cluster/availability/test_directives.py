@@ -9,8 +9,8 @@ import pytest
 from dws.host.directory import save_document
 from dws.nodes.directives import Directives
 from dws.supervisor import etcd_members
-from tests.launcher.launch import NodeCluster
-from tests.waiting import until
+from tests.support.launcher.launch import NodeCluster
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not etcd_members.is_installed(), reason="needs etcd")]
 

@@ -7,8 +7,8 @@ import pytest
 from dws.sdk.transport.balancer_memory import FILE_NAME
 from dws.supervisor import etcd_members
 from tests.cluster.availability.test_directives import direct, start_etcd
-from tests.launcher.launch import NodeCluster
-from tests.waiting import until
+from tests.support.launcher.launch import NodeCluster
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not etcd_members.is_installed(), reason="needs etcd")]
 

@@ -22,7 +22,7 @@ from dws.stores.etcd import Etcd
 from dws.stores.shared_log import Delete, Has, Item, Put, ReadRange, Transacted, Transaction, Unchanged
 from dws.supervisor import etcd_members
 from tests.cluster.availability.test_several_balancers import needs_etcd
-from tests.waiting import suspend, until
+from tests.support.waiting import suspend, until
 
 pytestmark = [pytest.mark.slow, needs_etcd]
 

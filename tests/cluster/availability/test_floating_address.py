@@ -12,8 +12,8 @@ import pytest
 
 from loadgen.drill.lan import Lan, address
 from loadgen.drill.namespaces import ip
-from tests.launcher.hosts import Host
-from tests.waiting import until
+from tests.support.launcher.hosts import Host
+from tests.support.waiting import until
 
 pytestmark = [
     pytest.mark.slow,

@@ -13,10 +13,10 @@ import dws
 from dws.protocol.names import reservation_name
 from dws.protocol.releases import blob_name
 from dws.stores.catalog.freshness import CONFIRMED_NAME, confirmed_at
-from tests.console.api_client import tree
-from tests.http.client import ask, is_healthy
-from tests.launcher.launch import launch
-from tests.waiting import until
+from tests.support.launcher.launch import launch
+from tests.support.waiting import until
+from tests.web.console.api_client import tree
+from tests.web.sites.client import ask, is_healthy
 
 pytestmark = pytest.mark.slow
 

@@ -8,7 +8,7 @@ import pytest
 
 import dws
 from dws.protocol.limits import INLINE_MAX_BYTES
-from tests.launcher.launch import NodeCluster
+from tests.support.launcher.launch import NodeCluster
 
 Make = Callable[..., NodeCluster]
 

@@ -8,8 +8,8 @@ import pytest
 import dws
 from loadgen.drill.lan import Lan
 from tests.cluster.availability.lan_cluster import BALANCER_HOST, LanCluster
-from tests.launcher.launch import launch
-from tests.waiting import until
+from tests.support.launcher.launch import launch
+from tests.support.waiting import until
 
 #: The kernel retries a connection attempt with exponential backoff. After an outage of this length, its next
 #: retry would be 20 s away.

@@ -21,9 +21,9 @@ from dws.supervisor import etcd_members
 from dws.supervisor.options import BALANCERS_APART, ClusterOptions
 from dws.supervisor.supervisor import Supervisor
 from tests.balancer.catalogs import hide
-from tests.launcher.wire import Wire
-from tests.ports import free_ports
-from tests.waiting import until
+from tests.support.launcher.wire import Wire
+from tests.support.ports import free_ports
+from tests.support.waiting import until
 
 needs_etcd = pytest.mark.skipif(not shutil.which("etcd"), reason="there is no etcd (Debian: etcd-server)")
 

@@ -8,8 +8,8 @@ import pytest
 
 from loadgen.drill.lan import Lan
 from tests.cluster.availability.lan_cluster import BALANCER_HOST, LanCluster
-from tests.launcher.launch import launch
-from tests.waiting import until
+from tests.support.launcher.launch import launch
+from tests.support.waiting import until
 
 SERVERS = (1, 2, 3, 4)
 #: Clients send smaller pages to both servers themselves. With this size, one server copies from the other.

@@ -16,8 +16,8 @@ from dws.protocol.limits import BATCH_MAX_PAGES, NAME_MAX_BYTES
 from loadgen.drill.cluster import DrillCluster
 from loadgen.drill.proxy import BACK, FORWARD, TcpProxy
 from tests.cluster.availability.test_several_balancers import needs_etcd
-from tests.launcher.cluster import accepts_uploads
-from tests.waiting import until
+from tests.support.launcher.cluster import accepts_uploads
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.slow, needs_etcd]
 

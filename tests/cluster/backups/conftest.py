@@ -4,7 +4,7 @@ import pytest
 
 from tests.cluster.actions import RELAXED, Shell
 from tests.cluster.backups.test_config_backup import wipe
-from tests.launcher.launch import NodeCluster, launch, shared
+from tests.support.launcher.launch import NodeCluster, launch, shared
 
 
 @pytest.fixture(scope="module")

@@ -9,8 +9,8 @@ from blake3 import blake3
 
 from dws.backup.archive import Archive
 from tests.cluster.backups.test_config_backup import dws, dws_json
-from tests.launcher.launch import NodeCluster
-from tests.waiting import until
+from tests.support.launcher.launch import NodeCluster
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 

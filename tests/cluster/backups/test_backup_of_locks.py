@@ -26,7 +26,7 @@ from dws.tenancy.history import PENDING
 from dws.tenancy.records import ENABLED, SUSPENDED, LifecycleRule, LockSettings, bucket_page
 from tests.cluster.actions import RELAXED, rebuild_catalog
 from tests.cluster.backups.test_config_backup import dws, dws_json
-from tests.launcher.launch import NodeCluster, launch
+from tests.support.launcher.launch import NodeCluster, launch
 
 pytestmark = pytest.mark.slow
 

@@ -19,8 +19,8 @@ from dws.protocol import releases
 from dws.protocol.messages import Record
 from tests.cluster.actions import Shell, rebuild_catalog, remove_all
 from tests.cluster.sites.test_deploys import prepared, shown
-from tests.launcher.launch import NodeCluster
-from tests.waiting import until
+from tests.support.launcher.launch import NodeCluster
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 

@@ -4,7 +4,7 @@ import pytest
 
 from dws.protocol.roles import READ, WRITE
 from tests.cluster.backups.test_config_backup import dws, dws_json
-from tests.launcher.launch import NodeCluster, launch
+from tests.support.launcher.launch import NodeCluster, launch
 
 
 @pytest.mark.slow

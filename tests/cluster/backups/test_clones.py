@@ -9,8 +9,8 @@ from dws.auth.keys import ClusterKeys
 from dws.backup.archive import Archive, WritableArchive
 from dws.cli import exits, prompts
 from tests.cluster.backups.test_schedule import FAR_TIME
-from tests.launcher.launch import launch
-from tests.minio_server import minio_server
+from tests.support.launcher.launch import launch
+from tests.support.minio_server import minio_server
 
 pytestmark = pytest.mark.slow
 

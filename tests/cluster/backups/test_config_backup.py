@@ -31,7 +31,7 @@ from dws.sdk.client import Client
 from dws.sdk.config_calls import BucketInfo
 from dws.tenancy.provisioning import AUTHOR
 from dws.tenancy.records import AccessKey, LifecycleRule, extra_of, page_of
-from tests.launcher.launch import NodeCluster
+from tests.support.launcher.launch import NodeCluster
 
 pytestmark = pytest.mark.slow
 

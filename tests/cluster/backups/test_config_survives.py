@@ -11,10 +11,10 @@ from tests.cluster.actions import kill_leader, rebuild_catalog
 from tests.cluster.availability.test_several_balancers import needs_etcd
 from tests.cluster.backups.test_config_backup import buckets_of, dws_json
 from tests.cluster.operation.test_key_rotation import rotate
-from tests.http.client import ask
-from tests.launcher.cluster import new_keys
-from tests.launcher.launch import NodeCluster, SupervisedCluster, launch
-from tests.waiting import until
+from tests.support.launcher.cluster import new_keys
+from tests.support.launcher.launch import NodeCluster, SupervisedCluster, launch
+from tests.support.waiting import until
+from tests.web.sites.client import ask
 
 pytestmark = pytest.mark.slow
 

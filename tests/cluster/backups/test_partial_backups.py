@@ -9,7 +9,7 @@ from dws.backup.archive import Archive
 from dws.protocol.names import CONFIG_PREFIX, LOCKS
 from dws.sdk.client import Client
 from tests.cluster.backups.test_config_backup import back_up, client, dws_json, names, wipe
-from tests.launcher.launch import NodeCluster, launch
+from tests.support.launcher.launch import NodeCluster, launch
 
 __all__ = ["client"]
 

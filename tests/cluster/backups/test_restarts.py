@@ -8,7 +8,7 @@ import pytest
 from dws.backup import saver
 from tests.cluster.actions import Shell
 from tests.cluster.backups.test_snapshots import PAGES, after_the_snapshot
-from tests.launcher.launch import NodeCluster, launch
+from tests.support.launcher.launch import NodeCluster, launch
 
 pytestmark = pytest.mark.slow
 

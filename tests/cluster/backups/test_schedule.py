@@ -15,10 +15,10 @@ from dws.backup.stores.s3 import S3Store
 from dws.backup.stores.s3_access import S3Access, S3Location
 from dws.backup.targets import open_writer
 from dws.tenancy.backup_schedule import SCHEDULE_PAGE
-from tests.launcher.commands import run_dws
-from tests.launcher.launch import launch
-from tests.minio_server import minio_server
-from tests.waiting import until
+from tests.support.launcher.commands import run_dws
+from tests.support.launcher.launch import launch
+from tests.support.minio_server import minio_server
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 

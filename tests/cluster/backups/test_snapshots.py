@@ -23,8 +23,8 @@ from tests.cluster.availability.test_several_balancers import needs_etcd
 from tests.cluster.backups.test_backup_of_sites import STATE, SWEPT, deploy
 from tests.cluster.backups.test_config_backup import wipe
 from tests.cluster.sites.test_deploys import shown
-from tests.launcher.launch import NodeCluster, SupervisedCluster, launch
-from tests.waiting import until
+from tests.support.launcher.launch import NodeCluster, SupervisedCluster, launch
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 

@@ -10,8 +10,8 @@ from tests.backup.providers import ARCHIVED, DENIED, DOWNLOAD_CAP, TRANSACTION_C
 from tests.backup.s3_proxy import Proxy
 from tests.cluster.actions import RELAXED, Shell
 from tests.cluster.backups.test_schedule import FAR_TIME, await_run
-from tests.launcher.launch import NodeCluster, launch, shared
-from tests.minio_server import S3Server, minio_server
+from tests.support.launcher.launch import NodeCluster, launch, shared
+from tests.support.minio_server import S3Server, minio_server
 
 pytestmark = pytest.mark.slow
 

@@ -13,8 +13,8 @@ import zmq
 import dws
 from dws.protocol.messages import Ping, ServerRef, Stored
 from tests.cluster.bad_input.line import AT_ONCE_S, PAGES, U64_MAX, Line, Sockets
-from tests.launcher.launch import NodeCluster, launch, shared
-from tests.waiting import until
+from tests.support.launcher.launch import NodeCluster, launch, shared
+from tests.support.waiting import until
 
 
 @pytest.fixture(scope="module")

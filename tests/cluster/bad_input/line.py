@@ -22,7 +22,7 @@ from dws.protocol.limits import CHUNK_BYTES, KIB
 from dws.protocol.messages import Hello, PutPage, Record, Reserve, encode
 from patterns import request_reply
 from tests.cluster.actions import unused_endpoint
-from tests.launcher.launch import NodeCluster
+from tests.support.launcher.launch import NodeCluster
 
 AT_ONCE_S = 5.0
 BATCH = b"no such batch id"

@@ -23,8 +23,8 @@ from dws.protocol.messages import (
     encode,
 )
 from tests.cluster.bad_input.line import AT_ONCE_S, BAD_NAMES, U64_MAX, Line, put_page, reserve
-from tests.launcher.launch import NodeCluster
-from tests.launcher.wire import Wire
+from tests.support.launcher.launch import NodeCluster
+from tests.support.launcher.wire import Wire
 
 
 def test_reserve_and_remove_reject_invalid_page_names(to_clients: Line) -> None:

@@ -9,9 +9,9 @@ import zmq
 from dws.protocol.limits import FRAME_MAX_BYTES
 from dws.protocol.messages import Listing, Ping, Pong, encode
 from tests.cluster.bad_input.line import DEEP, Line, Sockets, counted
-from tests.launcher.launch import NodeCluster
 from tests.protocol.test_vectors import SAMPLES
-from tests.waiting import until
+from tests.support.launcher.launch import NodeCluster
+from tests.support.waiting import until
 
 # -- envelopes, on every ROUTER ------------------------------------------------------------
 

@@ -11,8 +11,8 @@ from dws.protocol.limits import FRAME_MAX_BYTES
 from dws.protocol.messages import Beat, Ping, encode
 from patterns import heartbeat
 from tests.cluster.bad_input.line import DEEP, U64_MAX, Sockets, counted
-from tests.launcher.launch import NodeCluster
-from tests.waiting import until
+from tests.support.launcher.launch import NodeCluster
+from tests.support.waiting import until
 
 BEAT = Beat(
     number=0, sums_digest=0, served=0, failed=0, waiting=0, service_s=0.0, workers=1, bytes_stored=0,

@@ -10,8 +10,8 @@ from dws.protocol.limits import FRAME_MAX_BYTES
 from dws.protocol.messages import Copy, Drop, Dropped, Ping, ServerRef, encode
 from patterns import jobs
 from tests.cluster.bad_input.line import DEEP, PAGES, U64_MAX, Sockets, counted, jobs_endpoint, record
-from tests.launcher.launch import NodeCluster
-from tests.waiting import until
+from tests.support.launcher.launch import NodeCluster
+from tests.support.waiting import until
 
 
 def test_malformed_misaddressed_and_old_jobs_are_counted_and_dropped(

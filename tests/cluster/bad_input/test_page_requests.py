@@ -2,7 +2,7 @@
 
 from dws.protocol.messages import NOT_HELD, Digests, Fetch, Manifest, Read, ReadData, ServerRef, Sums
 from tests.cluster.bad_input.line import PAGES, U64_MAX, Line
-from tests.launcher.launch import NodeCluster
+from tests.support.launcher.launch import NodeCluster
 
 
 def test_web_server_replies_not_held_for_missing_pages(to_pages: Line) -> None:

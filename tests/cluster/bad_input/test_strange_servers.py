@@ -21,7 +21,7 @@ from tests.cluster.bad_input.line import (
     hello,
     record,
 )
-from tests.launcher.launch import NodeCluster
+from tests.support.launcher.launch import NodeCluster
 
 
 @pytest.mark.parametrize(

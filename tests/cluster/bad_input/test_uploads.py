@@ -20,8 +20,8 @@ from dws.protocol.messages import (
 )
 from dws.protocol.names import make_version
 from tests.cluster.bad_input.line import BAD_NAMES, BATCH, U64_MAX, Line, put_page, reserve
-from tests.launcher.launch import NodeCluster
-from tests.launcher.wire import Wire
+from tests.support.launcher.launch import NodeCluster
+from tests.support.launcher.wire import Wire
 
 
 class TestUploads:

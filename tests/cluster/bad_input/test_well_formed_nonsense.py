@@ -54,8 +54,8 @@ from tests.cluster.bad_input.line import (
     hello,
     jobs_endpoint,
 )
-from tests.launcher.launch import NodeCluster
-from tests.waiting import until
+from tests.support.launcher.launch import NodeCluster
+from tests.support.waiting import until
 
 
 class Nonsense:

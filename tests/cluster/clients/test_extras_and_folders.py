@@ -14,8 +14,8 @@ from dws.protocol.limits import MIB
 from dws.sdk.inputs.sources import SizedStream
 from dws.sdk.transfers import items_of
 from tests.cluster.actions import Shell, rebuild_catalog
-from tests.launcher.launch import NodeCluster
-from tests.waiting import WITHIN_S
+from tests.support.launcher.launch import NodeCluster
+from tests.support.waiting import WITHIN_S
 
 pytestmark = pytest.mark.slow
 

@@ -18,9 +18,9 @@ from dws.protocol.limits import CHUNK_BYTES, LIST_MAX_ENTRIES
 from dws.protocol.s3.checksums import CHECKSUM_NAMES, ETAG
 from tests.cluster.actions import unused_endpoint
 from tests.cluster.conftest import close_shared_clients
-from tests.launcher.cluster import new_name
-from tests.launcher.launch import Cluster
-from tests.ports import free_port
+from tests.support.launcher.cluster import new_name
+from tests.support.launcher.launch import Cluster
+from tests.support.ports import free_port
 
 pytestmark = pytest.mark.slow
 

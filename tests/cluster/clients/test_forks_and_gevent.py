@@ -12,7 +12,7 @@ from dws.auth.keys import ClusterKeys
 from patterns.easy import JobQueue, LockServer, PresenceServer, Publisher, Service, Worker
 from tests.cluster.actions import unused_endpoint
 from tests.cluster.clients.routes import Route, route_to
-from tests.launcher.launch import Cluster
+from tests.support.launcher.launch import Cluster
 
 pytestmark = pytest.mark.slow
 

@@ -11,8 +11,8 @@ import pytest
 from blake3 import blake3
 
 from dws.protocol.limits import MIB
-from tests.launcher.launch import NodeCluster
-from tests.launcher.resources import peak_bytes
+from tests.support.launcher.launch import NodeCluster
+from tests.support.launcher.resources import peak_bytes
 
 Make = Callable[..., NodeCluster]
 

@@ -7,7 +7,7 @@ import pytest
 import dws
 from dws.protocol.limits import MIB
 from dws.supervisor.supervisor import BALANCER
-from tests.launcher.launch import NodeCluster
+from tests.support.launcher.launch import NodeCluster
 
 pytestmark = pytest.mark.slow
 

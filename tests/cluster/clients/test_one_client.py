@@ -21,7 +21,7 @@ from dws.protocol.limits import MIB
 from dws.protocol.messages import ABSENT
 from dws.sdk.inputs.sources import SizedStream
 from tests.cluster.actions import unused_endpoint
-from tests.launcher.launch import NodeCluster
+from tests.support.launcher.launch import NodeCluster
 
 pytestmark = pytest.mark.slow
 

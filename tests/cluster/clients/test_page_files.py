@@ -13,8 +13,8 @@ import pytest
 
 import dws
 from dws.protocol.limits import CHUNK_BYTES, GET_MAX_BYTES
-from tests.launcher.launch import NodeCluster
-from tests.waiting import until
+from tests.support.launcher.launch import NodeCluster
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 

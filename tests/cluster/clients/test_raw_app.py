@@ -6,10 +6,10 @@ import pytest
 
 from dws.doctor.rules.app_summary import AppSummary, summarize_apps
 from tests.cluster.actions import Shell
-from tests.http.client import ask
-from tests.launcher.launch import SupervisedCluster, launch
-from tests.raw_app import PART_BYTES, RawApp
-from tests.waiting import until
+from tests.support.launcher.launch import SupervisedCluster, launch
+from tests.support.raw_app import PART_BYTES, RawApp
+from tests.support.waiting import until
+from tests.web.sites.client import ask
 
 pytestmark = pytest.mark.slow
 

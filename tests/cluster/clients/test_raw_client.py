@@ -15,7 +15,7 @@ import pytest
 
 from dws.protocol.limits import CHUNK_BYTES
 from tests.cluster.actions import unused_endpoint
-from tests.launcher.launch import NodeCluster, launch
+from tests.support.launcher.launch import NodeCluster, launch
 
 ROOT = Path(__file__).resolve().parents[3]
 SCRIPT = ROOT / "examples" / "raw_client.py"

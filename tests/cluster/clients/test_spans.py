@@ -8,7 +8,7 @@ import pytest
 import dws
 from dws.protocol.limits import MIB, PAGE_MAX_BYTES, SPANS_MAX
 from dws.sdk.inputs.arguments import check_pages
-from tests.launcher.launch import NodeCluster
+from tests.support.launcher.launch import NodeCluster
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,7 @@ import pytest
 import dws
 from dws.protocol.limits import CHUNK_BYTES
 from dws.sdk.inputs.sources import SizedStream
-from tests.launcher.launch import NodeCluster
+from tests.support.launcher.launch import NodeCluster
 
 pytestmark = pytest.mark.slow
 

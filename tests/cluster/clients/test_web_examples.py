@@ -15,9 +15,9 @@ from pathlib import Path
 import pytest
 
 from dws.protocol.limits import CHUNK_BYTES
-from tests.http.client import ask
-from tests.launcher.launch import Cluster
-from tests.waiting import until
+from tests.support.launcher.launch import Cluster
+from tests.support.waiting import until
+from tests.web.sites.client import ask
 
 pytestmark = pytest.mark.slow
 

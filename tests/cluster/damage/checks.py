@@ -13,9 +13,9 @@ from loadgen.drill.stage import is_settled
 from tests.cluster.damage.contents import BUCKETS, Contents, Version
 from tests.cluster.damage.copies import Copy, copies_in
 from tests.cluster.troubles.visitors import Page, protected_problem, visit
-from tests.launcher.cluster import accepts_uploads
-from tests.launcher.hosts import Host, HostCluster
-from tests.waiting import until
+from tests.support.launcher.cluster import accepts_uploads
+from tests.support.launcher.hosts import Host, HostCluster
+from tests.support.waiting import until
 
 _TIMEOUT_S = 5.0
 _THREADS = 64

@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 from dws.tenancy.records import LockSettings
 from tests.cluster.troubles.visitors import PASSWORD, SECRET, USER, Page
-from tests.launcher.cluster import Cluster
-from tests.s3.sender import Sender, named_sender, parts_xml
+from tests.support.launcher.cluster import Cluster
+from tests.web.s3.sender import Sender, named_sender, parts_xml
 
 #: The buckets whose versions the drill knows completely.
 BUCKETS = ("www", "kept", "vault")

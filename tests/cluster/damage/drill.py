@@ -26,8 +26,8 @@ from tests.cluster.damage.contents import Contents
 from tests.cluster.damage.copies import copies_hit
 from tests.cluster.damage.faults import FAULTS, blocks_in_use, draw_file, inject, kind_of
 from tests.cluster.troubles.visitors import Findings, Visitors
-from tests.launcher.hosts import HostCluster
-from tests.waiting import WITHIN_S, until
+from tests.support.launcher.hosts import HostCluster
+from tests.support.waiting import WITHIN_S, until
 
 STATES = ("running", "stopped", "killed")
 #: A slow restart must not move copies to other hosts, which would look like the deletion of healthy ones.

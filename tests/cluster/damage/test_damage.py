@@ -12,7 +12,7 @@ from tests.cluster.damage.copies import copies_hit, copies_in
 from tests.cluster.damage.drill import new_stage, parse, play
 from tests.cluster.damage.faults import BLOCK_BYTES, draw_file, inject
 from tests.cluster.troubles.visitors import USER
-from tests.waiting import WITHIN_S
+from tests.support.waiting import WITHIN_S
 
 #: The rounds for each number of hosts.
 ROUNDS = {

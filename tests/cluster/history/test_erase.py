@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.launcher.launch import NodeCluster, launch
-from tests.launcher.transports import both_transports_in_release
+from tests.support.launcher.launch import NodeCluster, launch
+from tests.support.launcher.transports import both_transports_in_release
 
 pytestmark = pytest.mark.slow
 

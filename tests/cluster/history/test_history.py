@@ -16,7 +16,7 @@ from dws.protocol.limits import MIB
 from dws.protocol.messages import View
 from dws.protocol.releases import blob_name
 from dws.tenancy.records import LifecycleRule, LockSettings
-from tests.launcher.launch import Cluster
+from tests.support.launcher.launch import Cluster
 
 pytestmark = pytest.mark.slow
 

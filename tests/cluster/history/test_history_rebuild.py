@@ -6,7 +6,7 @@ import pytest
 
 from dws.errors import Refused
 from tests.cluster.actions import rebuild_catalog
-from tests.waiting import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 

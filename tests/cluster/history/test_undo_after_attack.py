@@ -13,9 +13,9 @@ import dws
 from dws.protocol.messages import ALIVE
 from tests.cluster.actions import Shell, kill_leader, kill_node
 from tests.cluster.availability.test_several_balancers import needs_etcd
-from tests.launcher.launch import SupervisedCluster, launch
-from tests.s3.daily_work import WITHIN_S, User, program
-from tests.waiting import until
+from tests.support.launcher.launch import SupervisedCluster, launch
+from tests.support.waiting import until
+from tests.web.s3.daily_work import WITHIN_S, User, program
 
 pytestmark = pytest.mark.slow
 

@@ -12,8 +12,8 @@ from dws.errors import Refused
 from dws.protocol.messages import DEAD, Action, Step
 from tests.cluster.actions import Shell, write_tree
 from tests.cluster.sites.test_write_order import PASSWORD, SECRET, folder, public_secrets
-from tests.launcher.launch import Cluster, NodeCluster
-from tests.launcher.transports import both_transports
+from tests.support.launcher.launch import Cluster, NodeCluster
+from tests.support.launcher.transports import both_transports
 
 pytestmark = pytest.mark.slow
 

@@ -20,9 +20,9 @@ from loadgen.drill.agent_process import has_exited
 from loadgen.drill.faults import FAULTS
 from loadgen.drill.hosts_cluster import HostsCluster
 from loadgen.drill.line_cluster import LineCluster
-from tests.launcher.commands import finish
-from tests.launcher.supervised import ROOT
-from tests.waiting import until
+from tests.support.launcher.commands import finish
+from tests.support.launcher.supervised import ROOT
+from tests.support.waiting import until
 
 #: A hung server is dead after 5 s instead of 15.
 QUICK = "--set dead_s=5 --threads 3"

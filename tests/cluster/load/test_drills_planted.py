@@ -25,10 +25,10 @@ from loadgen.drill.disks import damage
 from loadgen.drill.proxy import TcpProxy
 from tests.cluster.availability.test_several_balancers import needs_etcd
 from tests.cluster.load.short_drill import shorten
-from tests.launcher.cluster import config_flags
-from tests.launcher.launch import NodeCluster
 from tests.sim.planted import Planted, broken
-from tests.waiting import until
+from tests.support.launcher.cluster import config_flags
+from tests.support.launcher.launch import NodeCluster
+from tests.support.waiting import until
 
 Make = Callable[..., NodeCluster]
 Plant = Callable[[Planted], None]

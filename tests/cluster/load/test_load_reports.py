@@ -7,7 +7,7 @@ import pytest
 
 from loadgen.cli import main
 from loadgen.reports.report import from_json
-from tests.launcher.launch import NodeCluster, launch
+from tests.support.launcher.launch import NodeCluster, launch
 
 PAGES = {f"/site/{number}": bytes([number % 256]) * 1000 for number in range(100)}
 

@@ -24,9 +24,9 @@ from loadgen.reports.report import Report, from_json
 from loadgen.resources import EVERY_S
 from loadgen.runner import run_scenario
 from loadgen.slowdown import Schedule
-from tests.launcher.launch import NodeCluster, launch
-from tests.launcher.supervised import ROOT
-from tests.waiting import WITHIN_S, until
+from tests.support.launcher.launch import NodeCluster, launch
+from tests.support.launcher.supervised import ROOT
+from tests.support.waiting import WITHIN_S, until
 
 pytestmark = pytest.mark.slow
 

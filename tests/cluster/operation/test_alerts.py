@@ -14,12 +14,12 @@ from dws.protocol.limits import MIB
 from dws.sdk.client import calls_of
 from dws.sdk.transport.thread_runner import complete
 from loadgen.bench.self_signed import self_signed
-from tests.alerts.receivers import Mailbox, Webhook
-from tests.launcher.launch import launch
-from tests.launcher.nodes import NodeCluster
-from tests.launcher.resources import small_disk
-from tests.minio_server import minio_server
-from tests.waiting import until
+from tests.doctor.alerts.receivers import Mailbox, Webhook
+from tests.support.launcher.launch import launch
+from tests.support.launcher.nodes import NodeCluster
+from tests.support.launcher.resources import small_disk
+from tests.support.minio_server import minio_server
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from tests.launcher.launch import NodeCluster
-from tests.waiting import until
+from tests.support.launcher.launch import NodeCluster
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 

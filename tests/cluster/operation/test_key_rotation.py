@@ -14,10 +14,10 @@ from dws.auth.keys import ClusterKeys
 from dws.errors import NotAllowed
 from dws.protocol.limits import DIRECT_MAX_BYTES
 from tests.cluster.operation.test_doctor import doctor
-from tests.http.client import ask
-from tests.launcher.cluster import new_keys
-from tests.launcher.launch import NodeCluster, launch
-from tests.waiting import WITHIN_S, until
+from tests.support.launcher.cluster import new_keys
+from tests.support.launcher.launch import NodeCluster, launch
+from tests.support.waiting import WITHIN_S, until
+from tests.web.sites.client import ask
 
 pytestmark = pytest.mark.slow
 

@@ -31,10 +31,10 @@ from dws.runtime.endpoints import SERVERS_OFFSET, with_offset
 from patterns.request_reply import HEADER_BYTES, Requester
 from patterns.zeromq.sockets import make_socket
 from tests.cluster.actions import RELAXED
-from tests.launcher.cluster import new_keys
-from tests.launcher.launch import NodeCluster, launch
-from tests.launcher.wire import Wire
-from tests.waiting import WITHIN_S, until
+from tests.support.launcher.cluster import new_keys
+from tests.support.launcher.launch import NodeCluster, launch
+from tests.support.launcher.wire import Wire
+from tests.support.waiting import WITHIN_S, until
 
 pytestmark = pytest.mark.slow
 

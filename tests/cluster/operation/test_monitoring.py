@@ -12,9 +12,9 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.cluster.actions import Shell, kill_leader, kill_node
-from tests.http.client import ask
-from tests.launcher.launch import SupervisedCluster, launch
-from tests.waiting import until
+from tests.support.launcher.launch import SupervisedCluster, launch
+from tests.support.waiting import until
+from tests.web.sites.client import ask
 
 DASHBOARD = json.loads((Path(__file__).parents[3] / "deploy/grafana/dws-cluster.json").read_text("utf-8"))
 TARGETS = [target for panel in DASHBOARD["panels"] for target in panel.get("targets", ())]

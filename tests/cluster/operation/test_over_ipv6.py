@@ -13,11 +13,11 @@ import dws
 from dws.errors import NotAllowed
 from patterns.address import Address
 from tests.cluster.actions import kill_node
-from tests.http.client import ask
-from tests.ipv6 import needs_ipv6
-from tests.launcher.launch import SupervisedCluster, launch
-from tests.launcher.nodes import QUICK
-from tests.waiting import WITHIN_S, until
+from tests.support.ipv6 import needs_ipv6
+from tests.support.launcher.launch import SupervisedCluster, launch
+from tests.support.launcher.nodes import QUICK
+from tests.support.waiting import WITHIN_S, until
+from tests.web.sites.client import ask
 
 pytestmark = [pytest.mark.slow, needs_ipv6]
 

@@ -8,8 +8,8 @@ import pytest
 from dws.errors import NotFound
 from dws.sim.incident import Player, ReplayResult
 from tests.cluster.actions import kill_node
-from tests.launcher.commands import finish, run_dws, spawn_dws
-from tests.launcher.launch import SupervisedCluster, launch
+from tests.support.launcher.commands import finish, run_dws, spawn_dws
+from tests.support.launcher.launch import SupervisedCluster, launch
 
 #: Reports of state come sooner, and a server is dead soon enough for copies to be made elsewhere.
 SETTINGS = {

@@ -35,10 +35,10 @@ from dws.supervisor import supervisor
 from dws.supervisor.options import ClusterOptions, check, config_flags, fault_of_port, webservers_in
 from dws.supervisor.supervisor import Supervisor
 from tests.cluster.actions import write_tree
-from tests.launcher.commands import run_dws
-from tests.launcher.launch import launch
-from tests.ports import free_ports
-from tests.waiting import WITHIN_S, until
+from tests.support.launcher.commands import run_dws
+from tests.support.launcher.launch import launch
+from tests.support.ports import free_ports
+from tests.support.waiting import WITHIN_S, until
 
 ROOT = Path(__file__).resolve().parents[3]
 

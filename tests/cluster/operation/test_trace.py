@@ -20,7 +20,7 @@ from dws.cli.program import program
 from dws.cli.session import Session
 from dws.protocol.limits import MIB
 from patterns.line import FAR_BYTES
-from tests.launcher.launch import NodeCluster
+from tests.support.launcher.launch import NodeCluster
 
 Make = Callable[..., NodeCluster]
 Rows = list[dict[str, Any]]

@@ -14,9 +14,9 @@ from dws.deploy.store import ReleaseStore
 from dws.errors import OutcomeUnknown, Refused
 from tests.cluster.actions import Shell, write_tree
 from tests.cluster.sites.test_sites import job
-from tests.http.client import ask
-from tests.launcher.launch import Cluster
-from tests.launcher.transports import both_transports_in_release
+from tests.support.launcher.launch import Cluster
+from tests.support.launcher.transports import both_transports_in_release
+from tests.web.sites.client import ask
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 

@@ -25,9 +25,9 @@ from dws.sdk.client import calls_of
 from dws.sdk.inputs.file_scan import scan_tree
 from loadgen.bench.self_signed import self_signed
 from tests.cluster.actions import Shell, write_tree
-from tests.launcher.launch import Cluster, NodeCluster, launch
-from tests.launcher.transports import both_transports_in_release
-from tests.waiting import until
+from tests.support.launcher.launch import Cluster, NodeCluster, launch
+from tests.support.launcher.transports import both_transports_in_release
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 

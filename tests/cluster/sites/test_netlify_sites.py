@@ -8,12 +8,12 @@ import pytest
 import dws
 from dws.deploy import deploy, rule_files, store
 from dws.errors import Refused
+from tests.access.test_netlify_toml import DIST, MOVED, PASSWORD
 from tests.cluster.actions import Shell, write_tree
 from tests.cluster.sites import test_sites
 from tests.cluster.sites.test_sites import Get, job
-from tests.gateway.sites.test_netlify_toml import DIST, MOVED, PASSWORD
-from tests.launcher.launch import Cluster
-from tests.launcher.transports import both_transports_in_release
+from tests.support.launcher.launch import Cluster
+from tests.support.launcher.transports import both_transports_in_release
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 client, run, get = test_sites.client, test_sites.run, test_sites.get

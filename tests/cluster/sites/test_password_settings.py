@@ -8,10 +8,10 @@ import pytest
 
 import dws
 from tests.access.upstream import running_upstream
-from tests.console.api_client import fetch
-from tests.launcher.launch import launch
-from tests.launcher.transports import both_transports
-from tests.waiting import until
+from tests.support.launcher.launch import launch
+from tests.support.launcher.transports import both_transports
+from tests.support.waiting import until
+from tests.web.console.api_client import fetch
 
 pytestmark = pytest.mark.slow
 

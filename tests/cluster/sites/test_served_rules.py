@@ -9,12 +9,12 @@ from threading import Thread
 import pytest
 
 import dws
+from tests.access.test_basic_auth import basic
+from tests.access.test_netlify_toml import PASSWORD
 from tests.cluster.actions import write_tree
-from tests.gateway.auth.test_basic_auth import basic
-from tests.gateway.sites.test_netlify_toml import PASSWORD
-from tests.http.client import Answer, ask
-from tests.launcher.launch import Cluster, launch
-from tests.waiting import until
+from tests.support.launcher.launch import Cluster, launch
+from tests.support.waiting import until
+from tests.web.sites.client import Answer, ask
 
 pytestmark = pytest.mark.slow
 

@@ -19,10 +19,10 @@ from dws.protocol.namespace import ALL_KINDS
 from dws.protocol.releases import DEPLOY, blob_name, claim_name, pack_state, state_name
 from dws.protocol.roles import WRITE
 from tests.cluster.actions import Shell, write_tree
-from tests.http.client import Answer, ask
-from tests.launcher.launch import Cluster
-from tests.launcher.transports import both_transports, both_transports_in_release
-from tests.waiting import until
+from tests.support.launcher.launch import Cluster
+from tests.support.launcher.transports import both_transports, both_transports_in_release
+from tests.support.waiting import until
+from tests.web.sites.client import Answer, ask
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 

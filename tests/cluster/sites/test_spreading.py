@@ -9,7 +9,7 @@ import dws
 from dws.protocol.limits import CHUNK_BYTES
 from tests.cluster.actions import remove_all, write_tree
 from tests.cluster.sites.test_write_order import PASSWORD
-from tests.launcher.launch import NodeCluster, launch
+from tests.support.launcher.launch import NodeCluster, launch
 
 pytestmark = pytest.mark.slow
 

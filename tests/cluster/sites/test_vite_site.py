@@ -12,10 +12,10 @@ from urllib.parse import urlsplit
 import pytest
 from selenium.webdriver import Chrome
 
-from tests import chromium
-from tests.https.gateways import Site, site_with_previews
-from tests.https.test_preview_hosts import get
-from tests.waiting import WITHIN_S, until
+from tests.support import chromium
+from tests.support.waiting import WITHIN_S, until
+from tests.web.certificates.gateways import Site, site_with_previews
+from tests.web.certificates.test_preview_hosts import get
 
 PROJECT = Path(__file__).parent / "vite_shop"
 VITE = Path(os.environ.get("NODE_PATH", ""), "vite/bin/vite.js")

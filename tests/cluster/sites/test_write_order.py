@@ -20,7 +20,7 @@ from dws.protocol.limits import CHUNK_BYTES
 from dws.sdk import calls
 from dws.sdk.transport.thread_runner import Runner
 from tests.cluster.actions import remove_all, write_tree
-from tests.launcher.launch import NodeCluster
+from tests.support.launcher.launch import NodeCluster
 
 pytestmark = pytest.mark.slow
 

@@ -25,14 +25,14 @@ from loadgen.bench.bucket import Bucket
 from loadgen.bench.one_host.people import PHONES, THIN_LINE, VIEWERS, Gallery, Viewers, upload_photos
 from loadgen.bench.process_usage import peak_family_memory
 from loadgen.bench.self_signed import self_signed
-from tests import chromium
 from tests.cluster.slow_lines.http2_viewer import http2_download
-from tests.console.api_client import Api, unzipped
-from tests.http.protocols import connect
-from tests.launcher.launch import launch
-from tests.launcher.resources import adjustable_line
-from tests.minio_server import S3Server, minio_server
-from tests.waiting import until
+from tests.support import chromium
+from tests.support.launcher.launch import launch
+from tests.support.launcher.resources import adjustable_line
+from tests.support.minio_server import S3Server, minio_server
+from tests.support.waiting import until
+from tests.web.console.api_client import Api, unzipped
+from tests.web.sites.protocols import connect
 
 pytestmark = pytest.mark.slow
 

@@ -12,12 +12,12 @@ from botocore.config import Config
 import dws
 from dws.protocol.limits import GIB
 from loadgen.bench.site_files import write_random_files
-from tests import chromium
 from tests.cluster.actions import write_tree
-from tests.console.browser import Console
-from tests.launcher.launch import launch
-from tests.launcher.resources import adjustable_line
-from tests.waiting import WITHIN_S, until
+from tests.support import chromium
+from tests.support.launcher.launch import launch
+from tests.support.launcher.resources import adjustable_line
+from tests.support.waiting import WITHIN_S, until
+from tests.web.console.browser import Console
 
 pytestmark = pytest.mark.slow
 

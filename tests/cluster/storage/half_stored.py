@@ -3,8 +3,8 @@
 from contextlib import ExitStack
 from typing import Self
 
-from tests.launcher.launch import NodeCluster
-from tests.waiting import until
+from tests.support.launcher.launch import NodeCluster
+from tests.support.waiting import until
 
 
 class HalfStored:

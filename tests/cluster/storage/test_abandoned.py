@@ -10,7 +10,7 @@ import pytest
 import dws
 from dws.protocol.limits import MIB
 from tests.cluster.storage.half_stored import HalfStored
-from tests.launcher.launch import NodeCluster
+from tests.support.launcher.launch import NodeCluster
 
 SIZE = 40 * MIB
 

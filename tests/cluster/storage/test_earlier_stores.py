@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from dws.errors import NotFound
-from tests.launcher.launch import NodeCluster, launch
 from tests.stores.earlier_stores import ARCHIVES, DRAINED, PAGES, REMOVED, WEBSERVERS, unpack
+from tests.support.launcher.launch import NodeCluster, launch
 
 pytestmark = pytest.mark.slow
 

@@ -10,9 +10,9 @@ import pytest
 
 from dws.errors import Full
 from dws.protocol.limits import MIB
-from tests.launcher.cluster import Cluster
-from tests.launcher.launch import NodeCluster, launch
-from tests.waiting import WITHIN_S, until
+from tests.support.launcher.cluster import Cluster
+from tests.support.launcher.launch import NodeCluster, launch
+from tests.support.waiting import WITHIN_S, until
 
 pytestmark = pytest.mark.slow
 

@@ -22,11 +22,11 @@ from dws.protocol.names import bucket_of, page_key
 from dws.stores.pages.page_store import LmdbPageStore
 from dws.stores.pages.page_tables import record_key
 from dws.stores.pages.segments import unpack_extent
-from tests.launcher.launch import NodeCluster, launch
-from tests.launcher.nodes import MAP_BYTES
-from tests.launcher.wire import Wire
-from tests.stores.pages import blob, storing
-from tests.waiting import until
+from tests.stores.pages.samples import blob, storing
+from tests.support.launcher.launch import NodeCluster, launch
+from tests.support.launcher.nodes import MAP_BYTES
+from tests.support.launcher.wire import Wire
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 

@@ -37,9 +37,9 @@ from dws.protocol.messages import (
 from dws.sdk.client import Progress, PutResult
 from dws.sdk.transport import dispatcher, thread_runner
 from patterns.zeromq.calls import Calls
-from tests.launcher.launch import NodeCluster
-from tests.launcher.wire import Wire
-from tests.waiting import until
+from tests.support.launcher.launch import NodeCluster
+from tests.support.launcher.wire import Wire
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 

@@ -7,9 +7,9 @@ import pytest
 from dws.errors import NotFound, Refused
 from dws.protocol.messages import Hello
 from tests.cluster.actions import rebuild_catalog
-from tests.launcher.launch import NodeCluster
-from tests.launcher.wire import Wire
-from tests.waiting import until
+from tests.support.launcher.launch import NodeCluster
+from tests.support.launcher.wire import Wire
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 

@@ -6,8 +6,8 @@ from collections.abc import Callable
 import pytest
 
 from dws.errors import Refused
-from tests.launcher.launch import NodeCluster
-from tests.waiting import until
+from tests.support.launcher.launch import NodeCluster
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 

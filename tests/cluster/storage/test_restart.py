@@ -15,9 +15,9 @@ from dws.stores.catalog.catalog_file import CatalogFile
 from dws.stores.catalog.replay import replayed
 from dws.stores.store_directory import CATALOG_NAME
 from loadgen.bench.growth import forget_locations
-from tests.launcher.launch import NodeCluster
-from tests.launcher.wire import Wire
-from tests.waiting import until
+from tests.support.launcher.launch import NodeCluster
+from tests.support.launcher.wire import Wire
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 

@@ -6,9 +6,9 @@ import pytest
 
 from dws.errors import BehindCatalog
 from tests.cluster.operation.test_doctor import doctor
-from tests.http.client import ask
-from tests.launcher.launch import NodeCluster
-from tests.waiting import until
+from tests.support.launcher.launch import NodeCluster
+from tests.support.waiting import until
+from tests.web.sites.client import ask
 
 pytestmark = pytest.mark.slow
 

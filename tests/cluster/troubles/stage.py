@@ -17,9 +17,9 @@ from loadgen.connecting import take_key
 from loadgen.drill.readback import Reader
 from loadgen.drill.stage import is_repaired
 from tests.cluster.troubles.visitors import PASSWORD, SECRET, USER, Findings, Page, Visitors, visit
-from tests.launcher.cluster import accepts_uploads
-from tests.launcher.hosts import Host, HostCluster
-from tests.waiting import until
+from tests.support.launcher.cluster import accepts_uploads
+from tests.support.launcher.hosts import Host, HostCluster
+from tests.support.waiting import until
 
 DISK_BYTES = 512 << 20
 _NAME_SERVER = "127.0.0.53"

@@ -16,7 +16,7 @@ from dws.errors import Full
 from dws.protocol.limits import MIB
 from loadgen.drill.watch import leader_of
 from tests.cluster.troubles.stage import DISK_BYTES, Stage, name_of
-from tests.launcher.commands import finish, run_dws
+from tests.support.launcher.commands import finish, run_dws
 
 
 class Trouble(NamedTuple):

@@ -24,8 +24,8 @@ from dws.host.roster import Roster
 from dws.host.shared_settings import with_settings
 from dws.runtime import cgroups
 from dws.settings.resolution import Settings
-from tests.launcher.hosts import Host
-from tests.launcher.launch import HostCluster
+from tests.support.launcher.hosts import Host
+from tests.support.launcher.launch import HostCluster
 
 
 def session_with(toml: str = "", **variables: str) -> Session:

@@ -18,7 +18,7 @@ from dws.host.directory import HostDirectory
 from dws.host.overview.snapshot import Snapshot
 from dws.host.report import HostReport, NodeReport
 from dws.runtime import cgroups
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 def test_kills_count_for_an_hour_unless_they_stop():

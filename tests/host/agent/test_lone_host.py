@@ -2,7 +2,7 @@ import shutil
 
 import pytest
 
-from tests.launcher.launch import HostCluster
+from tests.support.launcher.launch import HostCluster
 
 
 @pytest.mark.slow

@@ -14,11 +14,11 @@ from dws.cli.files import open_folders
 from dws.cli.setup import host_service
 from dws.deploy import domain_files
 from dws.host.private_default import apply_to_existing, is_pending
-from tests.console.api_client import tree
-from tests.launcher.commands import finish
-from tests.launcher.launch import Cluster, launch
-from tests.launcher.transports import both_transports
-from tests.waiting import WITHIN_S, until
+from tests.support.launcher.commands import finish
+from tests.support.launcher.launch import Cluster, launch
+from tests.support.launcher.transports import both_transports
+from tests.support.waiting import WITHIN_S, until
+from tests.web.console.api_client import tree
 
 pytestmark = pytest.mark.slow
 

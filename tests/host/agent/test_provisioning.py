@@ -14,9 +14,9 @@ from dws.host.agent.provisioner import Provisioner
 from dws.host.directory import HostDirectory
 from dws.tenancy.provisioning import ROOT_KEY_NAME, Provisions, RootKeyPlan, RootLogin, plan_root_key
 from dws.tenancy.records import AccessKey, LockSettings, token_of
-from tests.launcher.hosts import HTTP_PORT, Host
-from tests.launcher.launch import HostCluster, NodeCluster, launch
-from tests.waiting import until
+from tests.support.launcher.hosts import HTTP_PORT, Host
+from tests.support.launcher.launch import HostCluster, NodeCluster, launch
+from tests.support.waiting import until
 
 LOGIN = RootLogin("admin", "first-password")
 ROOT = AccessKey(ROOT_KEY_NAME, LOGIN.user, LOGIN.password.encode(), admin=True)

@@ -22,8 +22,8 @@ from dws.nodes.directives_watcher import read_directives
 from dws.protocol.config import Config
 from dws.stores.checked_files import JSON, SourceFile
 from dws.stores.repairs import recorded_repairs, report_repair
-from tests.launcher.launch import HostCluster
-from tests.waiting import until
+from tests.support.launcher.launch import HostCluster
+from tests.support.waiting import until
 
 NOW = datetime(2030, 6, 6, tzinfo=UTC)
 

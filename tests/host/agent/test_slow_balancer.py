@@ -3,8 +3,8 @@
 import pytest
 import requests
 
-from tests.launcher.supervised import ROOT
-from tests.waiting import WITHIN_S, until
+from tests.support.launcher.supervised import ROOT
+from tests.support.waiting import WITHIN_S, until
 
 #: As sitecustomize.py, this delays the balancer until the file is deleted.
 DELAY = """

@@ -27,8 +27,8 @@ from dws.stores.etcd.connection import Done, tls_context
 from dws.stores.etcd.survey import Status
 from dws.stores.etcd.watch import MemberWatch
 from dws.stores.shared_log import Put, Transaction
-from tests.ports import free_ports
-from tests.waiting import until
+from tests.support.ports import free_ports
+from tests.support.waiting import until
 
 pytestmark = [
     pytest.mark.slow,

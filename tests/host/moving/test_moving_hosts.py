@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 
-from tests.waiting import until
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 

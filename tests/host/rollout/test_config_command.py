@@ -15,8 +15,8 @@ from dws.cli.hosts.config_values import KEYS, checked, default_text, parse_chang
 from dws.errors import ConfigError
 from dws.web.console.process import _open_spool
 from tests.host.agent.test_agent_rules import ALONE
-from tests.launcher.hosts import HTTP_PORT, Host, HostCluster
-from tests.waiting import until
+from tests.support.launcher.hosts import HTTP_PORT, Host, HostCluster
+from tests.support.waiting import until
 
 
 @pytest.mark.parametrize(

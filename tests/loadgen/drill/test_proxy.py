@@ -11,8 +11,8 @@ from functools import partial
 import pytest
 
 from loadgen.drill.proxy import BACK, FORWARD, TcpProxy
-from tests import waiting
 from tests.loadgen.drill.test_line import received
+from tests.support import waiting
 
 WITHIN_S = 10.0
 until = partial(waiting.until, within_s=WITHIN_S)

@@ -9,11 +9,11 @@ from contextlib import AbstractContextManager
 from unittest.mock import patch
 
 from dws.bulk.record import BulkChange
-from tests.launcher.cluster import Cluster, new_name
-from tests.launcher.commands import process_environment
 from tests.pairs.bulk import child
 from tests.pairs.bulk.child import Event
-from tests.waiting import WITHIN_S, until
+from tests.support.launcher.cluster import Cluster, new_name
+from tests.support.launcher.commands import process_environment
+from tests.support.waiting import WITHIN_S, until
 
 NEVER_S = 86_400
 

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import dws
 from loadgen.bench.site_files import write_files
-from tests.console.api_client import fetch
-from tests.launcher.cluster import Cluster
 from tests.pairs.model import PASSWORD
+from tests.support.launcher.cluster import Cluster
+from tests.web.console.api_client import fetch
 
 #: Contents by path.
 Files = dict[str, bytes]

@@ -7,11 +7,11 @@ import pytest
 
 from dws.bulk.claim import OWNED_S
 from dws.cli import exits
-from tests.launcher.launch import Cluster
 from tests.pairs.bulk import scenes
 from tests.pairs.bulk.child import Event
 from tests.pairs.bulk.paced import PacedChange, continuation, reported_change
 from tests.pairs.bulk.scenes import CHANGES, Scene
+from tests.support.launcher.launch import Cluster
 
 pytestmark = pytest.mark.slow
 

@@ -5,7 +5,7 @@ from tests.pairs.bulk.in_sequence import kill_and_continue
 from tests.pairs.model import PASSWORD, QUOTA_BYTES, Bucket, Credential, Way
 from tests.pairs.readers import new_key, new_token
 from tests.pairs.step import Step, accepts_uploads, bucket_exists, operation
-from tests.waiting import until
+from tests.support.waiting import until
 
 WEEK_S = 7 * 86_400
 

@@ -13,7 +13,7 @@ from tests.pairs.invariants import nothing_is_exposed, only_public_sites_stay_up
 from tests.pairs.model import PLAIN_FILES, PREVIEW, RELEASE_PAGE
 from tests.pairs.readers import listed_ids
 from tests.pairs.step import Step, accepts_uploads, operation
-from tests.waiting import until
+from tests.support.waiting import until
 
 
 def is_healthy(step: Step) -> bool:

@@ -10,8 +10,6 @@ from http import HTTPStatus
 
 from dws.errors import Full, Refused, TooFewServers
 from dws.tenancy.records import LifecycleRule
-from tests.console.api_client import Api
-from tests.launcher.commands import process_environment
 from tests.pairs.bulk.in_sequence import kill_and_continue
 from tests.pairs.cluster import STAGE_IDLE_S, WITHIN_S
 from tests.pairs.model import (
@@ -28,7 +26,9 @@ from tests.pairs.model import (
 )
 from tests.pairs.readers import answer_to, s3_client
 from tests.pairs.step import Step, accepts_uploads, bucket_exists, operation
-from tests.waiting import until
+from tests.support.launcher.commands import process_environment
+from tests.support.waiting import until
+from tests.web.console.api_client import Api
 
 DAY_S = 86_400
 #: A program that starts to upload a page with a name and a size, and dies once the cluster has admitted it.

@@ -19,7 +19,7 @@ from tests.pairs.model import (
 )
 from tests.pairs.readers import REFUSALS, answer_to, visit
 from tests.pairs.step import Step, accepts_uploads, bucket_exists, operation
-from tests.waiting import until
+from tests.support.waiting import until
 
 #: The first batch of a deploy holds only one file of this size.
 IMAGE_BYTES = 200_000

@@ -21,7 +21,7 @@ from patterns.sim.network import (
     Socket,
     Unreachable,
 )
-from tests.seeds import seeds
+from tests.support.seeds import seeds
 
 
 class Pair:

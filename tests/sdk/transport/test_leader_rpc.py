@@ -9,7 +9,7 @@ import pytest
 from dws.errors import TryAgain, Unreachable
 from dws.protocol.messages import Ping
 from dws.sdk.transport.leader_rpc import LeaderCalls
-from tests.balancers import EPOCH, AnyBalancer
+from tests.support.balancers import EPOCH, AnyBalancer
 
 WITHIN_S = 60.0
 

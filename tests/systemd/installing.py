@@ -1,0 +1,62 @@
+"""The steps of docs/operations/other-setups.md that put dws, its units and its keys on new hosts."""
+
+import fcntl
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import dws
+from tests.systemd.hosts import Host
+from tests.systemd.pages import ROOT, Page
+
+PAGE = Page("operations/other-setups.md")
+_PROGRAM, _UNITS = PAGE.commands("Install")
+_APT, *PIP_COMMANDS, _LINK = _PROGRAM.splitlines()
+#: The interpreter that the containers have.
+PYTHON = "/usr/bin/python3"
+#: The directories that all hosts share, and their names on this machine.
+SHARED = {"/opt/dws": "dws", "/root/wheels": "wheels", "/mnt/shared": "shared"}
+
+
+def install_program(host: Host, directory: Path, archive: Path) -> None:
+    """Fill the shared directories. The first caller runs pip, and later callers unpack its `archive`."""
+    assert _APT.startswith("apt ") and _LINK.startswith("ln ")
+    # The lock is in the checkout, because other test runs write to the same dist/.
+    with (ROOT / "Makefile").open("rb") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if archive.exists():
+            subprocess.run(["tar", "-xf", archive], cwd=directory, check=True)
+            return
+        _build_wheels(directory)
+        host.run("\n".join(["cd wheels", *PIP_COMMANDS]))
+        subprocess.run(["tar", "-cf", archive, *SHARED.values()], cwd=directory, check=True)
+
+
+def _build_wheels(directory: Path) -> None:
+    """Collect the result of `make wheel`, and the tested versions of all that dws and the apps need."""
+    settings = directory / "setuptools.cfg"
+    settings.write_text(f"[build]\nbuild_base = {directory}/build\n")
+    variables = os.environ | {"TMPDIR": str(directory), "DIST_EXTRA_CONFIG": str(settings)}
+    subprocess.run(["make", "wheel"], cwd=ROOT, env=variables, check=True)
+    [wheel] = (ROOT / "dist").glob(f"dws_cluster-{dws.__version__}-*.whl")
+    pip = [sys.executable, "-m", "pip", "--python", PYTHON, "wheel", "-q", "-c", ROOT / "constraints.txt"]
+    packages = [f"{wheel}[http]", "flask", "django"]
+    subprocess.run([*pip, "-w", directory / "wheels", *packages], env=variables, check=True)
+
+
+def install_units(host: Host) -> None:
+    host.run(f"{_LINK}\n{_UNITS}")
+
+
+def give_keys(balancer: Host, others: list[Host]) -> None:
+    make, own = PAGE.commands("Keys")
+    balancer.run(make + own)
+    for host in others:
+        copy_keys(balancer, host)
+
+
+def copy_keys(source: Host, to: Host) -> None:
+    _, own = PAGE.commands("Keys")
+    keys = source.run("cat /etc/dws/keys")
+    to.run(f"cat > /etc/dws/keys <<'END'\n{keys}END\n{own}")

@@ -1,0 +1,32 @@
+"""The table of operations agrees with the documentation, and with botocore's model of the S3 API."""
+
+from botocore.session import get_session
+
+from dws.web.s3.operations.unsupported import UNSUPPORTED
+from dws.web.s3.routing import OPERATIONS
+from tests.web.s3.compatibility_table import PAGE, filled
+
+
+def test_the_documented_table_is_current() -> None:
+    text = PAGE.read_text("utf-8")
+    assert "| PostObject | Yes |" in text
+    assert text == filled(text), "run `python -P tests/web/s3/compatibility_table.py`"
+
+
+def test_each_operation_has_the_route_that_the_api_gives_it() -> None:
+    model = get_session().get_service_model("s3")
+
+    def route_of(name: str) -> tuple[str, str, str]:
+        operation = model.operation_model(name)
+        path, _, query = operation.http["requestUri"].partition("?")
+        required = operation.input_shape.required_members
+        target = "object" if "Key" in path else "bucket" if "Bucket" in path else "service"
+        subresource = "uploadId" if "UploadId" in required else query.partition("&")[0]
+        target = "copy" if "CopySource" in required else target
+        return operation.http["method"], target, subresource.removeprefix("list-type=2")
+
+    for route, operation in OPERATIONS.items():
+        # Forms are not part of the model.
+        assert {route_of(name) for name in operation.names.split() if name != "PostObject"} <= {route}
+    for subresource, feature in UNSUPPORTED.items():
+        assert {route_of(verb + feature.subject)[2] for verb in feature.verbs.split()} == {subresource}
