@@ -1,20 +1,18 @@
-"""The structure rules, kept by reading every module's syntax tree.
+"""Checks the structure of the source code by reading every module's syntax tree.
 
-- **Pure**: every module of `patterns/` and `dws/`, except below the packages in `SHELLS` and `__main__`,
-  imports nothing that reads a clock, the disk, the network or hidden randomness, and nothing of a shell.
-  Imports inside functions count; imports under `if TYPE_CHECKING:` do not. `__init__` may import importlib,
-  to export lazily.
-- **Layers**: `patterns` imports nothing of `dws` or `loadgen`, and of libraries only zmq; `dws` nothing of
-  `loadgen`. Nothing imports `dws.compatibility` from outside. Here imports for types count.
-- **Rooms**: a room of `dws` imports only those below it (ROOMS), for types too.
-- **Circles**: no module imports itself by way of others, in a function or for types either. What an
-  `__init__` exports lazily does not count.
-- **Names**: no module is called util or helpers; every directory of modules has an `__init__`.
+- **Purity**: A module of `patterns` or `dws` outside `IO_PACKAGES` uses no clock, disk, network or unseeded
+  randomness, and imports no I/O module. `__main__` and imports under `if TYPE_CHECKING:` are exempt.
+- **Dependencies**: `patterns` imports neither `dws` nor `loadgen`, and depends only on zmq. `dws` does not
+  import `loadgen`. No other package imports `dws.compatibility`.
+- **Layers**: A package of `dws` imports only from the layers below its own (`LAYERS`).
+- **Import cycles**: There are none among modules or packages. The lazy exports of an `__init__` are exempt.
+- **Names**: No module is called util or helpers, and every directory of modules has an `__init__`.
 - **Front ends** neither test for internal names nor inspect grants. They ask `dws.protocol.namespace` and
   `dws.access`.
-- **Pickle**: nowhere, in no guise.
+- **Pickle**: No module uses pickle or a similar format.
 
-`problems` judges one module from its path and source, so that the rules are tested on bad sources below.
+Imports inside functions and for type checking count, unless a rule exempts them. The tests at the end apply
+the rules to examples.
 """
 
 import ast
@@ -33,14 +31,14 @@ import pytest
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGES = ("patterns", "dws", "loadgen")
 PURE_PACKAGES = ("patterns", "dws")
-SHELLS = (
+IO_PACKAGES = (
     "patterns.zeromq", "patterns.easy", "patterns.demos", "patterns.bench",
     "dws.stores", "dws.settings", "dws.auth", "dws.runtime", "dws.sdk", "dws.web", "dws.nodes", "dws.deploy",
     "dws.supervisor", "dws.apps", "dws.filesystem", "dws.backup", "dws.host", "dws.cli", "dws.bulk",
     "dws.doctor", "dws.importing", "dws.compatibility",
 )  # fmt: skip
-#: What lies in a shell's room and is pure: what the machines know of disks, and the machine of the job queue.
-PURE_IN_SHELLS = (
+#: The modules and subpackages that must be pure nevertheless. The first entry stands only for its `__init__`.
+PURE_IN_IO_PACKAGES = (
     "dws.stores", "dws.stores.interface", "dws.stores.shared_log", "dws.web.certificates.issuance",
     "dws.web.certificates.problems", "dws.web.certificates.renewal",
     "dws.host.roster", "dws.host.report", "dws.host.overview.listing",
@@ -59,8 +57,8 @@ PURE_IN_SHELLS = (
     "dws.doctor.alerts.watching.tracker", "dws.doctor.alerts.watching.notifier",
     "dws.doctor.alerts.receivers",
 )  # fmt: skip
-#: From the bottom to the top. Those of one floor know nothing of each other.
-ROOMS = (
+#: The components of `dws`, from the lowest layer up. The components of one layer do not import each other.
+LAYERS = (
     ("stores", "tenancy"), ("access",),
     ("client", "balancer", "webserver", "auth", "runtime"), ("stores.pages",),
     ("stores.catalog", "recording", "settings", "sdk"), ("bulk",), ("sdk.client",),
@@ -71,9 +69,9 @@ ROOMS = (
 )  # fmt: skip
 #: The clients join the calls of `sdk` and of `bulk`, so they are a layer above both.
 CLIENTS = dict.fromkeys(("dws.sdk.client", "dws.sdk.async_client", "dws.sdk.all_calls"), "dws.sdk.client")
-FLOORS = {f"dws.{room}": floor for floor, rooms in enumerate(ROOMS, 1) for room in rooms}
+LAYER_OF = {f"dws.{name}": layer for layer, names in enumerate(LAYERS, 1) for name in names}
 
-# By what it would let in. A dotted entry forbids that submodule alone.
+#: The modules that pure code must not import. A dotted entry forbids only that submodule.
 IMPURE = frozenset(
     """
     zmq lmdb sqlite3 psutil click rich granian werkzeug prometheus_client
@@ -83,10 +81,10 @@ IMPURE = frozenset(
     time secrets getpass platform ctypes cffi logging atexit runpy
     """.split()  # noqa: SIM905
 )
-LAZY = "importlib"  # for __init__ alone
-# Of these modules some names are pure and others are not.
-ONLY = {"random": frozenset({"Random"})}
-NEVER = {
+LAZY = "importlib"  # Only an __init__ may import it, for lazy exports.
+#: These modules have both pure and impure names.
+ALLOWED_NAMES = {"random": frozenset({"Random"})}
+FORBIDDEN_NAMES = {
     "uuid": frozenset({"uuid1", "uuid4", "getnode"}),
     "datetime": frozenset({"now", "utcnow", "today"}),
     "io": frozenset({"open", "open_code", "FileIO"}),
@@ -111,31 +109,33 @@ STRING_TESTS = frozenset({"startswith", "endswith", "partition", "rpartition", "
 GRANT_FIELD = re.compile(
     r".*(\.grants?|\.admin|\.is_admin|(key|grant)\.(read|write|objects|deploy)|(principal|sender)\.prefixes)"
 )
-#: It encodes a grant in a stateless access key, and decides nothing.
+#: This module encodes a grant in a stateless access key, and decides nothing.
 GRANT_CODEC = "dws.web.s3.auth.access_keys"
 FOLDER_MAX_MODULES = 25
 
-#: The kinds of nodes that the rules are shown.
-JUDGED = {ast.Import, ast.ImportFrom, ast.Attribute, ast.Call, ast.Compare}
+#: The types of syntax nodes that the rules inspect.
+CHECKED_NODES = {ast.Import, ast.ImportFrom, ast.Attribute, ast.Call, ast.Compare}
 LEAVES = {ast.Name, ast.Constant, ast.Load, str, type(None)}
 
 
 @cache
 def within(name: str, packages: frozenset[str] | tuple[str, ...]) -> bool:
-    """Whether a dotted name is one of the packages or lies below one."""
+    """Return True if a dotted name is one of the packages, or is inside one."""
     return any(name == package or name.startswith(package + ".") for package in packages)
 
 
-def is_shell(name: str) -> bool:
-    return within(name, SHELLS) and not (name in PURE_IN_SHELLS or within(name, PURE_IN_SHELLS[1:]))
+def is_io_module(name: str) -> bool:
+    return within(name, IO_PACKAGES) and not (
+        name in PURE_IN_IO_PACKAGES or within(name, PURE_IN_IO_PACKAGES[1:])
+    )
 
 
-def room_of(name: str) -> str:
-    """The package below `dws` that a module is in; "dws" for what lies there directly, "" outside."""
+def component_of(name: str) -> str:
+    """Return a module's entry in `LAYERS`, "dws" for any other module of dws, or "" outside dws."""
     parts = CLIENTS.get(".".join(name.split(".")[:3]), name).split(".")
     if parts[0] != "dws":
         return ""
-    return next((room for depth in (3, 2) if (room := ".".join(parts[:depth])) in FLOORS), "dws")
+    return next((it for depth in (3, 2) if (it := ".".join(parts[:depth])) in LAYER_OF), "dws")
 
 
 def is_type_checking(test: ast.expr) -> bool:
@@ -144,7 +144,7 @@ def is_type_checking(test: ast.expr) -> bool:
     )
 
 
-def judged_nodes(roots: list[ast.AST]) -> tuple[list[ast.AST], list[ast.AST]]:
+def checked_nodes(roots: list[ast.AST]) -> tuple[list[ast.AST], list[ast.AST]]:
     """Return the nodes for the rules in two lists: those that run, and those below `if TYPE_CHECKING:`."""
     running, for_types, pending = [], [], list(roots)
     # This loop is several times faster than ast.walk.
@@ -155,10 +155,10 @@ def judged_nodes(roots: list[ast.AST]) -> tuple[list[ast.AST], list[ast.AST]]:
         if kind is list:
             pending += node
         elif kind is ast.If and is_type_checking(node.test):
-            for_types += chain(*judged_nodes(node.body))
+            for_types += chain(*checked_nodes(node.body))
             pending += node.orelse
         else:
-            if kind in JUDGED:
+            if kind in CHECKED_NODES:
                 running.append(node)
             for field in getattr(node, "_fields", ()):
                 pending.append(getattr(node, field))
@@ -178,7 +178,7 @@ class Module:
 
     @cached_property
     def _split(self) -> tuple[list[ast.AST], list[ast.AST]]:
-        return judged_nodes([ast.parse(self.source, self.path)])
+        return checked_nodes([ast.parse(self.source, self.path)])
 
     @cached_property
     def nodes(self) -> list[ast.AST]:
@@ -195,14 +195,16 @@ class Module:
 
     @property
     def is_pure(self) -> bool:
-        return self.top in PURE_PACKAGES and not is_shell(self.name) and not self.name.endswith(".__main__")
+        return (
+            self.top in PURE_PACKAGES and not is_io_module(self.name) and not self.name.endswith(".__main__")
+        )
 
     @cached_property
-    def room(self) -> str:
-        return room_of(self.name)
+    def component(self) -> str:
+        return component_of(self.name)
 
     def imports(self, nodes: list[ast.AST]) -> Iterator[tuple[int, str, tuple[str, ...]]]:
-        """(line, module, names taken from it) of each import; relative ones resolved."""
+        """Yield the line, the absolute module name and the imported names of each import."""
         for node in nodes:
             if isinstance(node, ast.Import):
                 for alias in node.names:
@@ -216,14 +218,14 @@ class Module:
                 yield node.lineno, base, tuple(alias.name for alias in node.names)
 
     def imported(self, nodes: list[ast.AST]) -> Iterator[tuple[int, str]]:
-        """(line, dotted name) of whatever an import may load: `from a import b` gives a and a.b."""
+        """Yield the line and name of each module that may be loaded: a and a.b for `from a import b`."""
         for line, module, names in self.imports(nodes):
             yield line, module
             for name in names:
                 yield line, f"{module}.{name}"
 
     def bound(self) -> dict[str, str]:
-        """Local name → dotted name that an import bound it to, anywhere in the module."""
+        """Return the full dotted name for each local name that an import binds."""
         names: dict[str, str] = {}
         for node in self.running:
             if isinstance(node, ast.Import):
@@ -245,27 +247,31 @@ def purity_problems(module: Module) -> Iterator[tuple[int, str]]:
     for line, name in module.imported(module.running):
         if within(name, IMPURE):
             yield line, f"pure module imports {name}"
-        elif is_shell(name):
-            yield line, f"pure module imports {name}, which is a shell"
+        elif is_io_module(name):
+            yield line, f"pure module imports {name}, which is an I/O module"
         elif within(name, (LAZY,)) and not module.is_init:
             yield line, f"only __init__ may import {name}"
     for line, base, names in module.imports(module.running):
         for name in names:
-            if (base in ONLY and name not in ONLY[base]) or name in NEVER.get(base, ()):
+            if (base in ALLOWED_NAMES and name not in ALLOWED_NAMES[base]) or name in FORBIDDEN_NAMES.get(
+                base, ()
+            ):
                 yield line, f"pure module imports {base}.{name}"
     bound = module.bound()
     for node in module.running:
         if isinstance(node, ast.Attribute):
             whole = dotted(node.value, bound)
             base = whole.partition(".")[0]
-            if (whole in ONLY and node.attr not in ONLY[whole]) or node.attr in NEVER.get(base, ()):
+            if (
+                whole in ALLOWED_NAMES and node.attr not in ALLOWED_NAMES[whole]
+            ) or node.attr in FORBIDDEN_NAMES.get(base, ()):
                 yield node.lineno, f"pure module uses {whole}.{node.attr}"
         elif isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id in IMPURE_CALLS:
             yield node.lineno, f"pure module calls {node.func.id}()"
 
 
 def dotted(node: ast.expr, bound: dict[str, str]) -> str:
-    """The dotted name that an expression stands for through imports, or ""."""
+    """Return the full name of the imported object that an expression refers to, or ""."""
     if isinstance(node, ast.Name):
         return bound.get(node.id, "")
     if isinstance(node, ast.Attribute):
@@ -274,7 +280,7 @@ def dotted(node: ast.expr, bound: dict[str, str]) -> str:
     return ""
 
 
-def layer_problems(module: Module) -> Iterator[tuple[int, str]]:
+def dependency_problems(module: Module) -> Iterator[tuple[int, str]]:
     for line, name, _ in module.imports(module.nodes):
         top = name.partition(".")[0]
         if module.top == "patterns" and top in ("dws", "loadgen"):
@@ -286,29 +292,29 @@ def layer_problems(module: Module) -> Iterator[tuple[int, str]]:
         elif module.top == "dws" and top == "loadgen":
             yield line, f"dws imports {name}"
     for line, name in module.imported(module.nodes):
-        if room_of(name) == "dws.compatibility" != module.room:
+        if component_of(name) == "dws.compatibility" != module.component:
             yield line, f"{name} is only for programs that use released names"
 
 
-def room_problems(module: Module) -> Iterator[tuple[int, str]]:
-    if not module.room or module.name in ("dws", "dws.__main__"):
-        return  # the way in: both load what they are asked for
-    own = FLOORS.get(module.room, 0)
+def layer_problems(module: Module) -> Iterator[tuple[int, str]]:
+    if not module.component or module.name in ("dws", "dws.__main__"):
+        return  # These entry points import from any layer on demand.
+    own = LAYER_OF.get(module.component, 0)
     for line, name in module.imported(module.nodes):
-        other = room_of(name)
-        if other != module.room and FLOORS.get(other, 0) >= max(own, 1):
-            yield line, f"{module.room} imports {name}, which is not below it"
+        other = component_of(name)
+        if other != module.component and LAYER_OF.get(other, 0) >= max(own, 1):
+            yield line, f"{module.component} imports {name}, which is not below it"
 
 
 def name_problems(module: Module) -> Iterator[tuple[int, str]]:
     for part in module.name.split("."):
         if part in VAGUE_NAMES:
-            yield 1, f"a module named {part} says nothing of what is in it"
+            yield 1, f"the name {part} does not say what the module contains"
 
 
 def pickle_problems(module: Module) -> Iterator[tuple[int, str]]:
     if not any(name in module.source for name in PICKLES | PICKLING_METHODS):
-        return  # to parse all tests takes long
+        return  # Parsing all tests would be slow.
     for line, name, _ in module.imports(module.nodes):
         if name.partition(".")[0] in PICKLES:
             yield line, f"imports {name}"
@@ -341,24 +347,24 @@ def front_end_problems(module: Module) -> Iterator[tuple[int, str]]:
 RULES = {
     "front ends": front_end_problems,
     "purity": purity_problems,
+    "dependencies": dependency_problems,
     "layers": layer_problems,
-    "rooms": room_problems,
     "names": name_problems,
     "pickle": pickle_problems,
 }
 
 
 def problems(rule: str, module: Module) -> list[str]:
-    """What a rule finds in a module, as `path:line: problem`."""
+    """Return a module's violations of a rule, each as `path:line: problem`."""
     return [f"{module.path}:{line}: {what}" for line, what in sorted(set(RULES[rule](module)))]
 
 
-def circle(among: list[Module]) -> list[str]:
-    """Modules of which each imports the next, the first and the last being the same; empty without any."""
+def module_cycle(among: list[Module]) -> list[str]:
+    """Return an import cycle among the modules, or an empty list."""
     graph: dict[str, set[str]] = {module.name: set() for module in among}
     for module in among:
         for _, base, names in module.imports(module.running if module.is_init else module.nodes):
-            # `from a import b` needs nothing of a, if b is a module.
+            # `from a import b` does not depend on a if b is a module.
             wanted = {f"{base}.{name}" if f"{base}.{name}" in graph else base for name in names}
             graph[module.name] |= wanted or {base}
     try:
@@ -376,7 +382,7 @@ def parsed(path: Path) -> Module:
     return Module(path.relative_to(ROOT).as_posix(), path.read_text("utf-8"))
 
 
-# The tree as it is
+# Tests of the source tree
 
 
 def test_packages_follow_the_structure_rules_and_have_no_import_cycles() -> None:
@@ -384,7 +390,7 @@ def test_packages_follow_the_structure_rules_and_have_no_import_cycles() -> None
     tree = [parsed(path) for path in modules(*PACKAGES)]
     found = [problem for module in tree for rule in RULES for problem in problems(rule, module)]
     assert not found, "\n".join(["", *found])
-    assert circle(tree) == []
+    assert module_cycle(tree) == []
     check_no_package_cycle([module for module in tree if module.package.startswith("dws.")])
 
 
@@ -417,7 +423,7 @@ def test_no_folder_of_dws_has_too_many_modules() -> None:
 def test_directories_of_tests_are_not_packages() -> None:
     """With an `__init__`, tests/patterns would be imported in place of the package `patterns`.
 
-    A project for which tests/ is but a place to lie in has packages of its own.
+    The sample Django project is exempt.
     """
     project = ROOT / "tests" / "apps" / "polls_site"
     packages = [
@@ -427,7 +433,7 @@ def test_directories_of_tests_are_not_packages() -> None:
 
 
 def loaded_by(statements: str) -> set[str]:
-    """Top-level names of the modules that a fresh interpreter has loaded after the statements."""
+    """Return the top-level names of the modules that a fresh interpreter has loaded after the statements."""
     code = f"import sys\n{statements}\nprint(*sorted({{name.partition('.')[0] for name in sys.modules}}))"
     done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
@@ -446,13 +452,13 @@ def test_pure_modules_load_no_library_that_does_io() -> None:
     assert not loaded & {"zmq", "lmdb", "psutil", "click", "rich", "loadgen"}
 
 
-# The checker itself
+# Tests of the rules
 
 FOR_TYPES = "from typing import TYPE_CHECKING\nif TYPE_CHECKING:\n    "
 
 BAD = [
-    ("layers", "loadgen/a.py", "from dws import compatibility"),
-    ("layers", "dws/cli/a.py", "from dws.compatibility.host_rules import Move"),
+    ("dependencies", "loadgen/a.py", "from dws import compatibility"),
+    ("dependencies", "dws/cli/a.py", "from dws.compatibility.host_rules import Move"),
     ("purity", "dws/a.py", "import zmq"),
     ("purity", "dws/a.py", "import os.path"),
     ("purity", "dws/a.py", "from os import path"),
@@ -489,24 +495,24 @@ BAD = [
     ("purity", "dws/a.py", "import secrets"),
     ("purity", "dws/a.py", "def f(name):\n    return open(name)"),
     ("purity", "dws/a.py", "print('hello')"),
-    ("layers", "patterns/a.py", "import dws"),
-    ("layers", "patterns/zeromq/a.py", "from dws.protocol.messages import Locate"),
-    ("layers", "patterns/demos/a.py", "def f():\n    import loadgen.plan"),
-    ("layers", "patterns/a.py", FOR_TYPES + "import dws"),
-    ("layers", "patterns/a.py", "import msgspec"),
-    ("layers", "patterns/zeromq/a.py", "from rich.table import Table"),
-    ("layers", "dws/a.py", "import loadgen"),
-    ("layers", "dws/cli/a.py", "from loadgen import runner"),
-    ("rooms", "dws/a.py", "from dws.balancer import Balancer"),
-    ("rooms", "dws/a.py", "from dws import stores"),
-    ("rooms", "dws/balancer/a.py", "from dws.client.download import Page"),
-    ("rooms", "dws/balancer/a.py", "from ..webserver import WebServer"),
-    ("rooms", "dws/sdk/calls.py", "import dws.bulk.executor"),
-    ("rooms", "dws/bulk/a.py", "from dws.sdk.all_calls import AllCalls"),
-    ("rooms", "dws/stores/a.py", "from dws.runtime.processes import Backoff"),
-    ("rooms", "dws/sim/a.py", FOR_TYPES + "import dws.nodes.webserver"),
-    ("rooms", "dws/nodes/a.py", "def f():\n    from dws.web.sites import server"),
-    ("rooms", "dws/web/s3/a.py", "from dws.web.sites.uploads import UploadHandler"),
+    ("dependencies", "patterns/a.py", "import dws"),
+    ("dependencies", "patterns/zeromq/a.py", "from dws.protocol.messages import Locate"),
+    ("dependencies", "patterns/demos/a.py", "def f():\n    import loadgen.plan"),
+    ("dependencies", "patterns/a.py", FOR_TYPES + "import dws"),
+    ("dependencies", "patterns/a.py", "import msgspec"),
+    ("dependencies", "patterns/zeromq/a.py", "from rich.table import Table"),
+    ("dependencies", "dws/a.py", "import loadgen"),
+    ("dependencies", "dws/cli/a.py", "from loadgen import runner"),
+    ("layers", "dws/a.py", "from dws.balancer import Balancer"),
+    ("layers", "dws/a.py", "from dws import stores"),
+    ("layers", "dws/balancer/a.py", "from dws.client.download import Page"),
+    ("layers", "dws/balancer/a.py", "from ..webserver import WebServer"),
+    ("layers", "dws/sdk/calls.py", "import dws.bulk.executor"),
+    ("layers", "dws/bulk/a.py", "from dws.sdk.all_calls import AllCalls"),
+    ("layers", "dws/stores/a.py", "from dws.runtime.processes import Backoff"),
+    ("layers", "dws/sim/a.py", FOR_TYPES + "import dws.nodes.webserver"),
+    ("layers", "dws/nodes/a.py", "def f():\n    from dws.web.sites import server"),
+    ("layers", "dws/web/s3/a.py", "from dws.web.sites.uploads import UploadHandler"),
     ("front ends", "dws/cli/a.py", "name.startswith(RESERVED_PREFIX)"),
     ("front ends", "dws/filesystem/a.py", "name.startswith('/_dws/')"),
     ("front ends", "dws/web/sites/a.py", "'/_dws-releases/' in name"),
@@ -540,13 +546,13 @@ GOOD = [
     ("purity", "dws/a.py", FOR_TYPES + "import zmq"),
     ("purity", "dws/a.py", "import typing\nif typing.TYPE_CHECKING:\n    from dws.nodes import stores"),
     ("purity", "dws/__init__.py", "import importlib\n" + FOR_TYPES + "import zmq"),
-    ("layers", "patterns/zeromq/a.py", "import zmq, threading\nfrom patterns import jobs\nfrom . import b"),
-    ("layers", "dws/a.py", "import msgspec\nfrom patterns.heartbeat import Monitor"),
-    ("layers", "loadgen/a.py", "import dws, rich"),
-    ("rooms", "dws/__init__.py", FOR_TYPES + "from dws.sdk.client import connect"),
-    ("rooms", "dws/balancer/a.py", "from dws.balancer import load\nfrom dws.stores import interface"),
-    ("rooms", "dws/cli/a.py", "import dws.web.server.server"),
-    ("rooms", "loadgen/a.py", "from dws.client import ReadPages"),
+    ("dependencies", "patterns/zeromq/a.py", "import zmq, threading\nfrom patterns import jobs\nfrom . import b"),
+    ("dependencies", "dws/a.py", "import msgspec\nfrom patterns.heartbeat import Monitor"),
+    ("dependencies", "loadgen/a.py", "import dws, rich"),
+    ("layers", "dws/__init__.py", FOR_TYPES + "from dws.sdk.client import connect"),
+    ("layers", "dws/balancer/a.py", "from dws.balancer import load\nfrom dws.stores import interface"),
+    ("layers", "dws/cli/a.py", "import dws.web.server.server"),
+    ("layers", "loadgen/a.py", "from dws.client import ReadPages"),
     ("purity", "dws/balancer/a.py", "from dws.stores.interface import CatalogStore"),
     ("front ends", "dws/cli/a.py", "client.list(CONFIG_PREFIX), kind_of(name).is_listed, file.write(b'')"),
     ("front ends", "dws/access/a.py", "name.startswith(key.write)"),
@@ -575,7 +581,7 @@ def test_a_report_names_the_line_and_the_import() -> None:
 
 
 @pytest.mark.parametrize(
-    ("source", "is_circle"),
+    ("source", "is_cycle"),
     [
         ("import dws.a", True),
         ("from . import a", True),
@@ -584,7 +590,7 @@ def test_a_report_names_the_line_and_the_import() -> None:
         ("from dws import c", False),
     ],
 )
-def test_checker_reports_an_import_cycle(source: str, is_circle: bool) -> None:
+def test_checker_reports_an_import_cycle(source: str, is_cycle: bool) -> None:
     sources = {"a": "from dws.b import B", "b": source, "c": ""}
-    found = circle([Module(f"dws/{name}.py", text) for name, text in sources.items()])
-    assert set(found) == ({"dws.a", "dws.b"} if is_circle else set())
+    found = module_cycle([Module(f"dws/{name}.py", text) for name, text in sources.items()])
+    assert set(found) == ({"dws.a", "dws.b"} if is_cycle else set())
