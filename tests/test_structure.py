@@ -5,7 +5,8 @@
 - **Dependencies**: `patterns` imports neither `dws` nor `loadgen`, and depends only on zmq. `dws` does not
   import `loadgen`. No other package imports `dws.compatibility`.
 - **Layers**: A package of `dws` imports only from the layers below its own (`LAYERS`).
-- **Import cycles**: There are none among modules or packages. The lazy exports of an `__init__` are exempt.
+- **Import cycles**: There are none among modules, among folders, or among the top-level packages of `dws`.
+  The lazy exports of an `__init__` are exempt.
 - **Names**: No module is called util or helpers, and every directory of modules has an `__init__`.
 - **Front ends** neither test for internal names nor inspect grants. They ask `dws.protocol.namespace` and
   `dws.access`.
@@ -20,7 +21,7 @@ import re
 import subprocess
 import sys
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import cache, cached_property
 from graphlib import CycleError, TopologicalSorter
 from itertools import chain
@@ -61,14 +62,15 @@ PURE_IN_IO_PACKAGES = (
 LAYERS = (
     ("stores", "tenancy"), ("access",),
     ("client", "balancer", "webserver", "auth", "runtime"), ("stores.pages",),
-    ("stores.catalog", "recording", "settings", "sdk"), ("bulk",), ("sdk.client",),
-    ("sim", "nodes", "deploy", "supervisor"),
-    ("host",), ("doctor",), ("backup",), ("web.server",), ("web.certificates",), ("web.base",),
-    ("web.sites", "web.s3"), ("web.console",), ("web.gateway",),
-    ("apps", "importing"), ("filesystem",), ("cli",), ("compatibility",),
+    ("stores.catalog", "recording", "settings", "sdk", "web.server"), ("bulk",), ("sdk.client",),
+    ("sim", "nodes", "deploy", "supervisor", "web.certificates"), ("apps", "host"), ("doctor",),
+    ("backup", "web.base"), ("web.sites", "web.s3"), ("importing", "web.console", "filesystem"),
+    ("web.gateway",), ("cli",), ("compatibility",),
 )  # fmt: skip
 #: The clients join the calls of `sdk` and of `bulk`, so they are a layer above both.
 CLIENTS = dict.fromkeys(("dws.sdk.client", "dws.sdk.async_client", "dws.sdk.all_calls"), "dws.sdk.client")
+#: The only components that may import a top-level package which imports their own. Do not add to them.
+SEPARATE_COMPONENTS = ("dws.sdk.client", "dws.stores.catalog", "dws.stores.pages")
 LAYER_OF = {f"dws.{name}": layer for layer, names in enumerate(LAYERS, 1) for name in names}
 
 #: The modules that pure code must not import. A dotted entry forbids only that submodule.
@@ -367,6 +369,32 @@ def module_cycle(among: list[Module]) -> list[str]:
             # `from a import b` does not depend on a if b is a module.
             wanted = {f"{base}.{name}" if f"{base}.{name}" in graph else base for name in names}
             graph[module.name] |= wanted or {base}
+    return cycle_in(graph)
+
+
+def package_cycle(among: list[Module], package_of: Callable[[Module], str]) -> list[str]:
+    """Return an import cycle among the packages into which `package_of` groups the modules of `dws`."""
+    members = [module for module in among if module.package.startswith("dws.")]
+    packages = {module.name: package_of(module) for module in members}
+    graph: dict[str, set[str]] = {package: set() for package in packages.values()}
+    for module in members:
+        imported = {packages[name] for _, name in module.imported(module.nodes) if name in packages}
+        graph[packages[module.name]] |= imported - {packages[module.name]}
+    return cycle_in(graph)
+
+
+def folder_of(module: Module) -> str:
+    return CLIENTS.get(module.name, module.package)
+
+
+def top_level_package_of(module: Module) -> str:
+    if module.component in SEPARATE_COMPONENTS:
+        return module.component
+    return ".".join(module.name.split(".")[:2])
+
+
+def cycle_in(graph: dict[str, set[str]]) -> list[str]:
+    """Return a path that ends where it starts, or an empty list if the graph has no cycle."""
     try:
         TopologicalSorter(graph).prepare()
     except CycleError as error:
@@ -391,16 +419,8 @@ def test_packages_follow_the_structure_rules_and_have_no_import_cycles() -> None
     found = [problem for module in tree for rule in RULES for problem in problems(rule, module)]
     assert not found, "\n".join(["", *found])
     assert module_cycle(tree) == []
-    check_no_package_cycle([module for module in tree if module.package.startswith("dws.")])
-
-
-def check_no_package_cycle(tree: list[Module]) -> None:
-    package_of = {module.name: module.package for module in tree} | CLIENTS
-    graph: dict[str, set[str]] = {package: set() for package in package_of.values()}
-    for module in tree:
-        imported = {package_of[name] for _, name in module.imported(module.nodes) if name in package_of}
-        graph[package_of[module.name]] |= imported - {package_of[module.name]}
-    TopologicalSorter(graph).prepare()
+    assert package_cycle(tree, folder_of) == []
+    assert package_cycle(tree, top_level_package_of) == []
 
 
 def test_tests_examples_and_scripts_do_not_use_pickle() -> None:
@@ -512,6 +532,8 @@ BAD = [
     ("layers", "dws/stores/a.py", "from dws.runtime.processes import Backoff"),
     ("layers", "dws/sim/a.py", FOR_TYPES + "import dws.nodes.webserver"),
     ("layers", "dws/nodes/a.py", "def f():\n    from dws.web.sites import server"),
+    ("layers", "dws/backup/a.py", "from dws.web.s3.wire import checksums"),
+    ("layers", "dws/host/a.py", "from dws.doctor.rules import cluster"),
     ("layers", "dws/web/s3/a.py", "from dws.web.sites.uploads import UploadHandler"),
     ("front ends", "dws/cli/a.py", "name.startswith(RESERVED_PREFIX)"),
     ("front ends", "dws/filesystem/a.py", "name.startswith('/_dws/')"),
@@ -594,3 +616,13 @@ def test_checker_reports_an_import_cycle(source: str, is_cycle: bool) -> None:
     sources = {"a": "from dws.b import B", "b": source, "c": ""}
     found = module_cycle([Module(f"dws/{name}.py", text) for name, text in sources.items()])
     assert set(found) == ({"dws.a", "dws.b"} if is_cycle else set())
+
+
+def test_checker_reports_top_level_packages_whose_subpackages_import_each_other() -> None:
+    tree = [
+        Module("dws/web/console/a.py", "import dws.doctor.b"),
+        Module("dws/doctor/b.py", "import dws.web.server.c"),
+        Module("dws/web/server/c.py", ""),
+    ]
+    assert package_cycle(tree, folder_of) == []
+    assert set(package_cycle(tree, top_level_package_of)) == {"dws.doctor", "dws.web"}
