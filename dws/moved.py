@@ -406,10 +406,6 @@ MOVED_NAMES = {
     "dws.cli.tenancy.bucket_retention": {"settings_json": _ADAPTED},
     "dws.cli.times": {"seconds": _ADAPTED},
     "dws.cli.trees": {"is_tenancy_name": _ADAPTED, "reject_tenancy_names": _ADAPTED},
-    "dws.doctor.alerts.receivers": {"receiver_findings": "dws.doctor.rules.alerts"},
-    "dws.doctor.site_checks": dict.fromkeys(
-        ("check_unapplied", "may_be_meant_as_site", "scripts_blocked"), "dws.doctor.rules.sites"
-    ),
     "dws.web.console.process": {"serve": f"{_ADAPTED}:serve_console"},
     "dws.web.console.requests.responses": {"status_of": _ADAPTED},
     "dws.console.services.traffic": {"TrafficInterval": "dws.protocol.traffic"},
@@ -419,6 +415,10 @@ MOVED_NAMES = {
         "lost_rule_warnings": "dws.compatibility.deploy_losses",
     },
     "dws.deploy.uploads": {"Selection": "dws.deploy.file_filter"},
+    "dws.doctor.alerts.receivers": {"receiver_findings": "dws.doctor.rules.alerts"},
+    "dws.doctor.site_checks": dict.fromkeys(
+        ("check_unapplied", "may_be_meant_as_site", "scripts_blocked"), "dws.doctor.rules.sites"
+    ),
     "dws.doctor.rules.space": {
         "FREE_SHARE": "dws.protocol.capacity",
         "purge_command": "dws.tenancy.history",

@@ -4,10 +4,7 @@ from collections.abc import Callable, Iterator
 
 from dws.backup.base.interface import BackupReader, Backups
 from dws.backup.base.manifest import BackupEntry
-from dws.deploy.completeness import (
-    IncompleteSite,
-    incomplete_site,
-)
+from dws.deploy.completeness import IncompleteSite, incomplete_site
 from dws.errors import IntegrityError, Refused
 from dws.protocol.names import RELEASES_FOLDER
 from dws.protocol.releases import SiteState, blob_name, missing_blobs, read_state, state_name

@@ -9,10 +9,7 @@ from dws.access.netlify_toml import NetlifyToml
 from dws.access.site_rules import FILE_MAX_BYTES, Rules
 from dws.deploy.project import read_rules
 from dws.doctor.rules.findings import Finding, notice
-from dws.doctor.rules.sites import (
-    Sites,
-    rule_file_findings,
-)
+from dws.doctor.rules.sites import Sites, rule_file_findings
 from dws.errors import DwsError, NotFound
 from dws.protocol.names import CONFIG_PREFIX
 from dws.protocol.namespace import FILES

@@ -11,15 +11,7 @@ from typing import Final
 from msgspec import Struct
 
 from dws.protocol.limits import BATCH_MAX_BYTES, GIB
-from dws.protocol.messages import (
-    ALIVE,
-    CONTESTED,
-    DEAD,
-    JOINING,
-    SUSPECT,
-    ClusterStatus,
-    ServerStatus,
-)
+from dws.protocol.messages import ALIVE, CONTESTED, DEAD, JOINING, SUSPECT, ClusterStatus, ServerStatus
 
 #: A server is low on space below this fraction of its size, which is well before the headroom begins.
 _LOW_SHARE: Final = 0.2

@@ -172,7 +172,5 @@ HEAD_MAX_BYTES: Final = 64 * KIB
 #: The overhead counted for each header field (RFC 9113, 6.5.2), since short headers also use memory.
 FIELD_OVERHEAD_BYTES: Final = 32
 
-
-#: A follower that lags the leader by more log entries than this is reported: it must catch up before it can
-#: lead.
+#: A follower that lags the leader by more log entries than this must catch up before it can lead.
 BEHIND_ENTRIES: Final = 1_000
