@@ -568,7 +568,7 @@ GOOD = [
     ("purity", "dws/a.py", FOR_TYPES + "import zmq"),
     ("purity", "dws/a.py", "import typing\nif typing.TYPE_CHECKING:\n    from dws.nodes import stores"),
     ("purity", "dws/__init__.py", "import importlib\n" + FOR_TYPES + "import zmq"),
-    ("dependencies", "patterns/zeromq/a.py", "import zmq, threading\nfrom patterns import jobs\nfrom . import b"),
+    ("dependencies", "patterns/zeromq/a.py", "import zmq, os\nfrom patterns import jobs\nfrom . import b"),
     ("dependencies", "dws/a.py", "import msgspec\nfrom patterns.heartbeat import Monitor"),
     ("dependencies", "loadgen/a.py", "import dws, rich"),
     ("layers", "dws/__init__.py", FOR_TYPES + "from dws.sdk.client import connect"),
