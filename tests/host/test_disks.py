@@ -14,7 +14,7 @@ from dws.host.disks import Disk, Disks, adopt_disks
 from dws.protocol.messages import ServerStatus
 from dws.stores import mounts
 from dws.stores.pages.lifecycle import StoreLifecycle
-from tests.doctor.rules.test_doctor import server
+from tests.doctor.rules.test_cluster import server
 
 MAIN, SECOND = server(1, name="h"), server(2, name="h-disk2")
 

@@ -9,7 +9,7 @@ from dws.balancer.front_ends import FrontEndRegistry
 from dws.nodes.front_end_keeper import FrontEndKeeper
 from dws.protocol.messages import Error, encode
 from tests.balancer.test_front_ends import beat, registry_of, states
-from tests.doctor.rules.test_doctor import status
+from tests.doctor.rules.test_cluster import status
 
 LEADER = "tcp://leader:5600"
 

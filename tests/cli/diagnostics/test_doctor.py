@@ -20,7 +20,7 @@ from dws.doctor import diagnosis, probes
 from dws.doctor.rules import cluster as rules
 from dws.protocol.messages import ClusterStatus, Listing, NodeStatsAre
 from dws.tenancy.config import ClusterConfig
-from tests.doctor.rules.test_doctor import server, status
+from tests.doctor.rules.test_cluster import server, status
 from tests.support.app_processes import app
 from tests.web.sites.certificates import made
 

@@ -8,7 +8,7 @@ from dws.doctor.rules.space import history_finding, is_filled_by_history
 from dws.protocol.limits import GIB, REFUSAL_MEMORY_S
 from dws.protocol.messages import Status
 from tests.balancer.desk import Desk, page
-from tests.doctor.rules.test_doctor import server, status
+from tests.doctor.rules.test_cluster import server, status
 
 
 @pytest.mark.parametrize("kept_bytes", [0, 3000])

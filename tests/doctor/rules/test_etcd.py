@@ -6,7 +6,7 @@ import pytest
 
 from dws.doctor.rules.etcd import etcd_findings, etcd_summary
 from dws.protocol.messages import EtcdMemberStatus
-from tests.doctor.rules.test_doctor import found, status
+from tests.doctor.rules.test_cluster import found, status
 
 
 def member(state: str = "healthy", **fields: Any) -> EtcdMemberStatus:

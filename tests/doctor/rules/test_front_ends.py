@@ -2,7 +2,7 @@
 
 from dws.doctor.rules.cluster import Observations, examine
 from dws.protocol.messages import FrontEndStatus
-from tests.doctor.rules.test_doctor import found, status
+from tests.doctor.rules.test_cluster import found, status
 
 
 def gateway(state: str, url: str = "http://a", trouble: str = "") -> FrontEndStatus:
