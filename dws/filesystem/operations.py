@@ -313,8 +313,13 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
         callback.set_size(source.stat().st_size)
         self._put({name: source}, on_progress=lambda progress: callback.absolute_update(progress.bytes_done))
 
-    def cp_file(self, path1: LocalPath, path2: LocalPath) -> None:
-        """Copy a page with its metadata inside the cluster. A directory has only its S3 marker to copy."""
+    def cp_file(
+        self, path1: LocalPath, path2: LocalPath, on_copied: Callable[[Record, str], None] | None = None
+    ) -> None:
+        """Copy a page with its metadata inside the cluster. A directory has only its S3 marker to copy.
+
+        `on_copied` is called with the source's record and the name of the copy.
+        """
         source, name = self._strip_protocol(path1), self._changeable(path2)
         record = self._record(source)
         if record is None and name != self.root_marker and (markers := self._markers([source])):
@@ -323,6 +328,8 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
             span = Span(record.name, record.version, 0, record.size)
             extra = record.extra | declaration_for_copy(record)
             self._put({name: span}, content_types={name: record.content_type}, extras={name: extra})
+            if on_copied is not None:
+                on_copied(record, name)
         elif not self.exists(source):
             raise os_error(errno.ENOENT, source)
 
