@@ -138,6 +138,7 @@ _REGROUPED = {
     ("loadgen", "loadgen.reports"): "html_charts html_compare html_page html_report scaling thresholds",
     ("dws.sdk", "dws.client"): "results",
     ("dws.sdk", "dws.sdk.inputs"): "arguments content_types file_scan ignore_patterns sources",
+    ("dws.tenancy", "dws.tenancy.records"): "backup_results backup_schedule old_nodes restrictions",
 }  # fmt: skip
 
 _IN_MEMORY = "dws.compatibility.memory_catalog"
@@ -368,6 +369,7 @@ OLD_NAMES = {
 
 _ADAPTED = "dws.compatibility.old_signatures"
 _BULK = "dws.compatibility.bulk_changes"
+_GATES = "dws.compatibility.version_gates"
 _HOST_RULES = "dws.compatibility.host_rules"
 
 #: Functions and classes that left a module, as old module: {old name: new place}. A place is a module, with
@@ -443,6 +445,9 @@ MOVED_NAMES = {
     "dws.web.server.writer": {"send_stream": _ADAPTED},
     "dws.moves.execution": {"run_move": "dws.bulk.executor:committed_batches"},
     "dws.nodes.balancer_ha": {"serve_ha": "dws.nodes.balancer:serve"},
+    "dws.protocol.limits": dict.fromkeys(
+        ("PASSWORDS_LEVEL", "PREVIEW_HOSTS_LEVEL", "SELECTIVE_RULES_LEVEL"), _GATES
+    ),
     "dws.s3.permissions": {"not_signed": _ADAPTED},
     "dws.s3.policies": {"public_prefixes": _ADAPTED},
     "dws.web.s3.operations.policies": {"public_access": "dws.web.s3.wire.policy_documents"},
@@ -460,4 +465,9 @@ MOVED_NAMES = {
     "dws.supervisor.options": {"check_free_port": _ADAPTED, "check_http_port": f"{_ADAPTED}:check_free_port"},
     "dws.tenancy.bucket_history": {"with_default_history": _HOST_RULES},
     "dws.tenancy.config": {"is_public": _ADAPTED, "is_public_page": _ADAPTED},
+    "dws.tenancy.lifecycle": dict.fromkeys(("applies_selective_rules", "selective_rules_refusal"), _GATES),
+    "dws.tenancy.old_nodes": {"nodes_before": _GATES},
+    "dws.tenancy.passwords": dict.fromkeys(("knows_passwords", "passwords_refusal"), _GATES),
+    "dws.tenancy.preview_hosts": dict.fromkeys(("knows_preview_hosts", "preview_domain_refusal"), _GATES),
+    "dws.tenancy.records": {"domain_in": _GATES},
 }

@@ -34,7 +34,8 @@ from dws.protocol.names import (
 from dws.protocol.namespace import Kind, kind_of
 from dws.protocol.releases import is_state, read_state
 from dws.protocol.urls import is_rules_file
-from dws.tenancy.records import DOMAINS, protects_pages
+from dws.tenancy.records.kind import Effect
+from dws.tenancy.records.registry import record_kind
 
 _Page = TypeVar("_Page")
 _blocking: Final = lru_cache(8)(BlockingChange)
@@ -109,8 +110,8 @@ def controls_access(name: str) -> bool:
 
 
 def is_access_setting(name: str) -> bool:
-    """Return True for the record of a bucket, a site password or a domain."""
-    return protects_pages(name) or name.startswith(DOMAINS)
+    """Return True for a record that decides what visitors get, such as a bucket or a domain."""
+    return record_kind(name).effect is not Effect.NONE
 
 
 def may_protect(guard: str, name: str) -> bool:

@@ -6,17 +6,17 @@ A version is *lost* if no web server of the cluster has a copy, whether that ser
 import shlex
 
 from dws.access.exposure import controls_access, is_access_setting
-from dws.protocol.names import ALERT_STATE_PAGE, BACKUP_KEY_PAGE, ROSTER_PAGE, site_of
+from dws.protocol.names import site_of
 from dws.protocol.namespace import Kind, kind_of
 from dws.protocol.releases import is_state
-from dws.tenancy.backup_schedule import REQUEST_PAGE, SCHEDULE_PAGE
+from dws.tenancy.records.registry import record_kind
 
 
 def is_bookkeeping(name: str, size_bytes: int) -> bool:
     """Return True for an internal record that the cluster can do without, or that has only metadata."""
     kind = kind_of(name, size_bytes)
     if kind is Kind.CONFIG:
-        return not size_bytes or name in (ALERT_STATE_PAGE, REQUEST_PAGE)
+        return not size_bytes or record_kind(name).is_disposable
     return not kind.has_history
 
 
@@ -30,14 +30,8 @@ def reason_to_stay(name: str) -> str:
             return f"the list of releases of {site} is lost: {restore}, or run {removal} before a new deploy"
         deploy = "deploy the site again with `--keep 1 --grace 0`"
         return f"the releases of {site} have lost files: restore them, {deploy}, or run {removal}"
-    if name == ROSTER_PAGE:
-        return f"{name} is the list of hosts: wait for a running host to store it again"
-    if name == BACKUP_KEY_PAGE:
-        return (
-            "the key for backups is lost: set DWS_BACKUP_KEY, and run `dws backup-key --existing --replace`"
-        )
-    if name == SCHEDULE_PAGE:
-        return "the credentials for backups are lost: run `dws backup-schedule set` again, or `off`"
+    if remedy := record_kind(name).loss_remedy:
+        return remedy
     if is_access_setting(name):
         return f"{name} decides who can read files: set it again"
     if controls_access(name):

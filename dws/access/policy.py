@@ -16,7 +16,7 @@ from dws.protocol.urls import HEADERS, is_netlify_toml, uncompressed
 from dws.tenancy.config import DEFAULTS, ClusterConfig, is_in_site, top_folder
 from dws.tenancy.history import folder_of
 from dws.tenancy.records import Bucket
-from dws.tenancy.restrictions import Right
+from dws.tenancy.records.restrictions import Right
 
 _READS: Final = (Action.READ, Action.LIST)
 _RULES_FILES: Final = (*PASSWORD_FILES, "/_redirects")
@@ -28,6 +28,7 @@ class Reason(Enum):
     NOT_GRANTED = auto()
     NOT_NAMED_KEY = auto()
     NOT_ADMIN = auto()
+    UNKNOWN_RECORD = auto()
 
 
 class Denial(NamedTuple):
@@ -44,6 +45,9 @@ def decide(
         name: A page, a route below /_dws/, or the start of the names to list. Folders end with a slash.
         bucket: The settings of the name's bucket, if the caller has newer ones than `config`.
     """
+    if config.withheld and action is not Action.ADMINISTER and config.withheld_by(name):
+        text = f"{name} has a setting that this node cannot read; upgrade dws on it, and run `dws doctor`"
+        return Denial(Reason.UNKNOWN_RECORD, text)
     if action in _READS and _is_open(principal, action, name, config):
         return None
     if principal.is_anonymous:

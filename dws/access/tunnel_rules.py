@@ -6,7 +6,6 @@ Listings need no rule, because the metadata of a page never has an unencrypted s
 """
 
 from collections.abc import Iterable
-from enum import Enum
 from typing import Final
 
 from msgspec.structs import replace
@@ -15,13 +14,13 @@ from dws.errors import BadRequest, NotAllowed
 from dws.protocol import messages, names
 from dws.protocol.extras import is_extra, pack_extra, unpack_extra
 from dws.protocol.messages import ABSENT, Action, CommitPage, PutPage, Relay
-from dws.protocol.namespace import SYSTEM, kind_of
+from dws.protocol.namespace import SYSTEM, Kind, kind_of
 from dws.protocol.roles import admin_only_page
 from dws.protocol.temporary_pages import AUDIT_KEEP_S
 from dws.tenancy import audit
-from dws.tenancy.backup_results import LINEAGE_PAGE, MANUAL_RESULTS_PAGE
-from dws.tenancy.backup_schedule import REQUEST_PAGE, SCHEDULE_PAGE
 from dws.tenancy.orders import ORDERS
+from dws.tenancy.records.kind import Write
+from dws.tenancy.records.registry import record_kind
 
 Request = messages.ClientRequest | messages.PageRequest
 
@@ -37,31 +36,10 @@ UNRESTRICTED: Final = frozenset({
     messages.ReadSnapshot,
 })  # fmt: skip
 
-
-class Write(Enum):
-    """How a tunnel may write a page. Each value completes the sentence "the page can be written …"."""
-
-    FREE = "freely"
-    AUDITED = "only together with a new audit entry"
-    IF_MISSING = "only if it does not exist"
-    EMPTIED = "only by `dws backup-schedule off`, or on a host"
-    NEVER = "only on a host"
-
-
-#: The pages and folders whose content a tunnel cannot read: invitations, and the secrets of backups.
-_SECRET: Final = (names.ROSTER_PAGE, names.BACKUP_PREFIX)
-#: The rules for configuration records and logs. The first match applies, and without one the rule is NEVER.
-_WRITES: Final = {
-    names.ROSTER_PAGE: Write.NEVER,
-    names.ALERT_STATE_PAGE: Write.NEVER,
-    SCHEDULE_PAGE: Write.EMPTIED,
-    REQUEST_PAGE: Write.AUDITED,
-    # `dws backup` records its run, and `dws cert retry` ends the backoff of an order.
-    LINEAGE_PAGE: Write.FREE,
-    MANUAL_RESULTS_PAGE: Write.FREE,
+#: The rules for logs. The first match applies, and without one the rule is NEVER.
+_LOG_WRITES: Final = {
+    # `dws cert retry` ends the backoff of an order.
     ORDERS: Write.FREE,
-    names.BACKUP_PREFIX: Write.NEVER,
-    names.CONFIG_PREFIX: Write.AUDITED,
     names.AUDIT_PREFIX: Write.IF_MISSING,
     # `dws restore` brings these back.
     names.ACME_PREFIX: Write.IF_MISSING,
@@ -120,15 +98,16 @@ def _checked(request: Request, author: str, now: float) -> Request:
 
 def _check_readable(pages: Iterable[str]) -> None:
     for name in pages:
-        if name.startswith(_SECRET):
+        if record_kind(name).is_secret:
             raise _denied(name, "cannot be read or copied")
 
 
 def _rule_for(name: str) -> Write:
     if kind_of(name) not in SYSTEM:
         return Write.FREE
-    matches = (it for it in _WRITES if name == it or (it.endswith("/") and name.startswith(it)))
-    return _WRITES.get(next(matches, ""), Write.NEVER)
+    if kind_of(name) is Kind.CONFIG:
+        return record_kind(name).remote_write
+    return next((rule for folder, rule in _LOG_WRITES.items() if name.startswith(folder)), Write.NEVER)
 
 
 def _check_audited(pages: list[PutPage], now: float) -> None:

@@ -29,6 +29,8 @@ def visibility(config: ClusterConfig, name: str, host: str = "") -> Visibility:
     """Return the visibility of a page or folder on a domain, or by default at a gateway's own address."""
     if config.private and any(is_below(name, prefix) for prefix in config.private):
         return Visibility.CLOSED
+    if config.withheld and config.withheld_by(name):
+        return Visibility.CLOSED
     found = stored_visibility(config.buckets, name)
     domain = config.domain_of(host) if host and not found.is_open else None
     if domain and domain.is_for_previews and (preview := parse_preview_host(config, host)):

@@ -7,11 +7,10 @@ from typing import Final
 from msgspec.structs import replace
 
 from dws.errors import ConfigError, Conflict, Refused, TryAgain
-from dws.protocol.messages import AppRef, Apps, AppsAre, ClusterStatus
+from dws.protocol.messages import AppRef, Apps, AppsAre
 from dws.sdk.client import Client, calls_of
 from dws.sdk.transport.thread_runner import complete
 from dws.tenancy.app_groups import GROUPS_MAX, exclusion, with_groups, without_groups
-from dws.tenancy.old_nodes import nodes_before, upgrade_refusal
 from dws.tenancy.records import AppGroups, page_of
 
 _POLL_S: Final = 0.2
@@ -69,11 +68,9 @@ class GroupEditor:
         return self._change(removed, "rm", names)
 
     def _with_groups(self, app: AppGroups, hash_by: str, names: set[str]) -> AppGroups:
-        if not app.groups:
-            _check_versions(self._client.status())
-            if plain := self._instance_in({""}):
-                remedy = "stop that instance first, or drain it with `dws node drain`"
-                raise Refused(f"{plain.name} serves {app.prefix} without --hash-by; {remedy}")
+        if not app.groups and (plain := self._instance_in({""})):
+            remedy = "stop that instance first, or drain it with `dws node drain`"
+            raise Refused(f"{plain.name} serves {app.prefix} without --hash-by; {remedy}")
         return with_groups(app, hash_by, names)
 
     def _read(self) -> tuple[AppGroups, int]:
@@ -107,9 +104,3 @@ class GroupEditor:
                 return table.apps or []
             time.sleep(_POLL_S)
         raise TryAgain("the balancer has just started and may not know all app processes yet; try again")
-
-
-def _check_versions(status: ClusterStatus) -> None:
-    """Raise Refused if a node would route requests without regard to groups."""
-    if old := nodes_before(status, (0, 6)):
-        raise upgrade_refusal("app groups need dws 0.6.0", old)

@@ -21,7 +21,7 @@ from dws.deploy.completeness import IncompleteSite
 from dws.errors import Conflict, DwsError, IntegrityError, Refused
 from dws.primitives.stored_times import is_misdated
 from dws.sdk.client import Client
-from dws.tenancy.backup_results import BucketReport
+from dws.tenancy.records.backup_results import BucketReport
 
 _COMPARE = "the comparison with the last good backup"
 

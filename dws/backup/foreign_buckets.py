@@ -10,16 +10,13 @@ from itertools import chain
 from dws.backup.restore_plan import RestoreJob
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
-from dws.tenancy.records import ROOT, AccessKey, AppGroups, Domain, Setting, SitePassword
+from dws.tenancy.records import ROOT, Setting
+from dws.tenancy.records.registry import covered_prefixes
 
 
 def folders_opened_by(setting: Setting | None) -> set[str]:
-    """Return the top-level folders that an access key, a domain, a password or app groups refer to."""
-    if isinstance(setting, AccessKey) and not setting.revoked_at:
-        return set(map(top_folder, chain(*setting.grants.values())))
-    if isinstance(setting, Domain | AppGroups | SitePassword) and not setting.removed_at:
-        return {top_folder(setting.prefix)}
-    return set()
+    """Return the top-level folders that a record applies to."""
+    return set(map(top_folder, covered_prefixes(setting)))
 
 
 def foreign_buckets(job: RestoreJob, saved: ClusterConfig, live: ClusterConfig) -> set[str]:

@@ -1,8 +1,8 @@
 """The part of a restore that restores the configuration, the audit log, ACME state and key use.
 
-Only missing records are stored, so a restore never revives a revoked key or a removed domain. Buckets and
-site passwords come before all pages, so that no private page is ever public. Access keys and domains come
-after the pages, to which they give access. Until then, a bucket that exceeds its quota has a higher one.
+Only missing records are stored, so a restore never revives a revoked key or a removed domain. Records that
+protect pages come before all pages, so that no private page is ever public. The others, such as access keys
+and domains, come after the pages. Until then, a bucket that exceeds its quota has a higher one.
 
 A restore changes only the records of unused buckets, and of removed buckets whose pages it brings back.
 A restored bucket deletes nothing that its folder already has, and its history begins with the restore.
@@ -10,7 +10,7 @@ A restored bucket deletes nothing that its folder already has, and its history b
 
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from functools import cache
 from typing import Final
 
@@ -52,24 +52,26 @@ from dws.tenancy.audit import AuditEntry
 from dws.tenancy.bucket_history import HistoryChange, changed
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
 from dws.tenancy.history import can_have_history, folder_of, history_of
-from dws.tenancy.lifecycle import applies_selective_rules, selective_rules_refusal
-from dws.tenancy.passwords import knows_passwords, passwords_refusal
 from dws.tenancy.records import (
-    DOMAINS,
     ROOT,
     AccessKey,
     Bucket,
-    Domain,
-    HostCertificate,
     LockSettings,
-    Setting,
     SitePassword,
     bucket_named_by,
     bucket_page,
     page_of,
-    password_in,
     protects_pages,
     setting_of,
+)
+from dws.tenancy.records.buckets import SELECTIVE_RULES
+from dws.tenancy.records.kind import REQUIRED, Effect
+from dws.tenancy.records.old_nodes import NodeVersions
+from dws.tenancy.records.registry import (
+    features_needed,
+    record_kind,
+    required_prefixes,
+    unstored_page,
 )
 from dws.tenancy.removals import may_predate_forgotten
 from dws.tenancy.state_rules import lock_refusal
@@ -86,6 +88,7 @@ class ConfigRestore:
     def __init__(self, job: RestoreJob) -> None:
         self._job = job
         self._client = job.client
+        self._nodes = NodeVersions.of(job.status)
         self._entries: dict[str, BackupEntry] = {}
         self._logs = {prefix: SpilledList(list[BackupEntry]) for prefix in UNLISTED_PREFIXES}
         self._guards: list[BackupEntry] = []
@@ -116,17 +119,19 @@ class ConfigRestore:
             self._logs[next(filter(name.startswith, UNLISTED_PREFIXES))].append(entry)
 
     def before_pages(self) -> Iterator[PlannedRestore]:
-        """Store the missing passwords and bucket settings that are wanted, or apply to wanted pages."""
+        """Store the missing buckets and other protections that are wanted, or apply to wanted pages."""
         current = {record.name: record for record in self._client.list(CONFIG_PREFIX)}
         live = ClusterConfig(current.values())
         self._buckets = dict(live.buckets)
         self._foreign = foreign_buckets(self._job, self._saved_config, live)
-        yield from self._passwords(current, live)
+        yield from self._protections(current, live)
+        self._require_protections(current | self._stored)
         if self._saved:
             yield from self._restore_buckets(live)
         # The backup's missing domains count already, because they follow the pages.
-        domains = {name: record_of(it) for name, it in self._entries.items() if name.startswith(DOMAINS)}
-        after = ClusterConfig((domains | current | self._stored).values(), self._client.private_prefixes())
+        later = (it for it in self._entries.values() if record_kind(it.name).effect is Effect.PUBLISHES)
+        records = {it.name: record_of(it) for it in later} | current | self._stored
+        after = ClusterConfig(records.values(), self._client.private_prefixes())
         self.guards = GuardCheck(self._job, self._guards, self._saved_config, after)
 
     def _restore_buckets(self, live: ClusterConfig) -> Iterator[PlannedRestore]:
@@ -164,29 +169,54 @@ class ConfigRestore:
         for name, action in actions.items():
             yield self._outcome(bucket_page(name), action, refused)
 
-    def _passwords(self, current: Mapping[str, Record], live: ClusterConfig) -> Iterator[PlannedRestore]:
+    def _protections(self, current: Mapping[str, Record], live: ClusterConfig) -> Iterator[PlannedRestore]:
+        """Store the records, other than buckets, that must exist before the pages."""
         has_pages = cache(lambda prefix: bool(self._client.listing(prefix, limit=1).records))
         actions = {}
         for name, entry in self._entries.items():
-            password = password_in(name, entry.extra)
-            if password is None or not (self._job.is_wanted(name) or self._job.overlaps(password.prefix)):
+            if not _precedes_pages(entry) or bucket_named_by(name) is not None:
                 continue
-            if not any(map(self._job.is_wanted, (name, password.prefix))) and has_pages(password.prefix):
-                continue  # It would lock visitors out of pages that are not being restored.
+            setting = setting_of(record_of(entry))
+            prefixes = record_kind(name).covers(setting) if setting else required_prefixes(entry.extra)
+            overlapping = filter(self._job.overlaps, prefixes)
+            # A record for a larger folder would lock visitors out of pages that are not being restored.
+            is_needed = any(self._job.is_wanted(it) or not has_pages(it) for it in overlapping)
+            if not (is_needed or self._job.is_wanted(name)):
+                continue
             if name in current:
                 actions[name] = Outcome.SAME if current[name].extra == entry.extra else Outcome.KEPT
-            elif not knows_passwords(self._job.status.dws_version):
-                self._job.warn_once(f"passwords are not restored: {passwords_refusal(['the balancer'])}")
-                actions[name] = Outcome.REFUSED
-            elif setting_for(live, password.prefix, password.previews) and has_pages(password.prefix):
+            elif (
+                isinstance(setting, SitePassword)
+                and setting_for(live, setting.prefix, setting.previews)
+                and has_pages(setting.prefix)
+            ):
                 # The backup's user would gain access to the cluster's own pages.
                 actions[name] = Outcome.KEPT
             else:
-                actions[name] = self._missing_action(password, is_too_old=False)
-        new = [self._entries[name] for name in actions if actions[name] == Outcome.STORE]
-        refused = self._store_config([RecordWrite(it.name, None, it.extra, ABSENT) for it in new])
+                actions[name] = self._missing_action(entry, is_too_old=False)
+        refused = self._store_missing(actions)
         for name, action in actions.items():
             yield self._outcome(name, action, refused)
+
+    def _require_protections(self, present: Container[str]) -> None:
+        """Raise Refused if pages would lack a required record, whose effect `GuardCheck` cannot judge."""
+        for name, entry in self._entries.items():
+            if name not in present and _precedes_pages(entry):
+                for prefix in filter(self._job.overlaps, required_prefixes(entry.extra)):
+                    if top_folder(prefix) not in self._foreign:
+                        raise Refused(
+                            f"cannot restore pages of {prefix} without the setting {name}; restore that first"
+                        )
+
+    def _store_missing(self, actions: dict[str, Outcome]) -> set[str]:
+        """Store the records whose action is STORE, or mark them as DAMAGED. Return the refused ones."""
+        writes = []
+        for entry in [self._entries[name] for name in actions if actions[name] == Outcome.STORE]:
+            if (content := self._content_of(entry)) is None:
+                actions[entry.name] = Outcome.DAMAGED
+            else:
+                writes.append(RecordWrite(entry.name, None, entry.extra, ABSENT, content))
+        return self._store_config(writes)
 
     def _bucket_write(self, bucket: Bucket, version: int) -> RecordWrite:
         """Return the write of a restored bucket, which takes its unknown fields from the backup."""
@@ -252,7 +282,7 @@ class ConfigRestore:
         if self._entries:
             current = {record.name: record for record in self._client.list(CONFIG_PREFIX)}
             self._apply_quotas(current)
-            yield from self._keys_and_domains(current)
+            yield from self._other_records(current)
         for prefix, entries in self._logs.items():
             for batch in grouped(entries, _BATCH_PAGES):
                 yield from self._store_log(batch, needs_admin=prefix != AUDIT_PREFIX)
@@ -299,8 +329,7 @@ class ConfigRestore:
                 " pages that its folder already has; set them with `dws bucket set`"
             )
             return replace(bucket, lifecycle=())
-        if saved.selective_rules and not applies_selective_rules(self._job.status.dws_version):
-            refusal = selective_rules_refusal(["the balancer"])
+        if saved.selective_rules and (refusal := self._nodes.refusal([SELECTIVE_RULES])):
             self._job.warn_once(f"some rules of the bucket {name!r} are not restored: {refusal}")
             return bucket.without_selective_rules()
         return bucket
@@ -347,9 +376,9 @@ class ConfigRestore:
         limited = (it for it in final if it != buckets[it.name])
         self._store_config([RecordWrite.of(it, current[page_of(it)].version) for it in limited], "quota of ")
 
-    def _keys_and_domains(self, current: Mapping[str, Record]) -> Iterator[PlannedRestore]:
+    def _other_records(self, current: Mapping[str, Record]) -> Iterator[PlannedRestore]:
         names = filter(self._job.is_wanted, self._entries)
-        wanted = {name: self._entries[name] for name in names if not protects_pages(name)}
+        wanted = {name: self._entries[name] for name in names if not _precedes_pages(self._entries[name])}
         same = {
             name for name, it in self._entries.items() if name in current and current[name].extra == it.extra
         }
@@ -367,14 +396,8 @@ class ConfigRestore:
                 is_taken |= is_twin or setting.id in taken_ids
             actions[name] = Outcome.SAME if name in same else Outcome.KEPT if is_taken else Outcome.STORE
             if actions[name] == Outcome.STORE:
-                actions[name] = self._missing_action(setting, is_too_old)
-        writes = []
-        for name in (name for name in wanted if actions[name] == Outcome.STORE):
-            if (content := self._content_of(wanted[name])) is None:
-                actions[name] = Outcome.DAMAGED
-            else:
-                writes.append(RecordWrite(name, None, wanted[name].extra, ABSENT, content))
-        refused = self._store_config(writes)
+                actions[name] = self._missing_action(entry, is_too_old)
+        refused = self._store_missing(actions)
         for name, action in actions.items():
             yield self._outcome(name, action, refused)
         present = (name for name in keys if actions[name] in (Outcome.STORE, Outcome.SAME))
@@ -384,11 +407,16 @@ class ConfigRestore:
             self.unusable_keys.append(finding.where)
             self._job.reporter.warn(f"{finding.where}: {finding.text}; {finding.next}")
 
-    def _missing_action(self, setting: Setting | None, is_too_old: bool) -> Outcome:
+    def _missing_action(self, entry: BackupEntry, is_too_old: bool) -> Outcome:
         """Return what to do with a record, other than a bucket, that the cluster lacks."""
-        if foreign := folders_opened_by(setting) & self._foreign:
+        record = record_of(entry)
+        folders = folders_opened_by(setting_of(record)).union(map(top_folder, required_prefixes(entry.extra)))
+        if foreign := folders & self._foreign:
             self._warn_of_foreign(min(foreign))
             return Outcome.FOREIGN
+        if refusal := self._nodes.refusal(features_needed(None, record)):
+            self._job.warn_once(f"cannot restore the configuration: {refusal}")
+            return Outcome.REFUSED
         if is_too_old:
             self._job.warn_once(
                 "missing access keys, domains and certificates are not restored, because the cluster may have"
@@ -442,8 +470,7 @@ class ConfigRestore:
             if not self._try(put, pages, needs_admin=True):
                 refused.update(pages)
         for page in by_page.keys() - refused:
-            extra = pack_extra(by_page[page].extra)
-            self._stored[page] = Record(page, 0, b"", 0, b"", b"", "", 0.0, 0, packed_extra=extra)
+            self._stored[page] = unstored_page(page, pack_extra(by_page[page].extra))
         return refused
 
     def _store_log(self, entries: Sequence[BackupEntry], needs_admin: bool) -> list[PlannedRestore]:
@@ -503,16 +530,11 @@ def _is_open(buckets: Mapping[str, Bucket], folder: str) -> bool:
     return stored_visibility(buckets, ROOT if folder == ROOT else f"/{folder}/").is_open
 
 
+def _precedes_pages(entry: BackupEntry) -> bool:
+    """Return True for a record that protects pages, or that may do so in a newer release."""
+    return protects_pages(entry.name) or (REQUIRED in entry.extra and setting_of(record_of(entry)) is None)
+
+
 def _description(entry: BackupEntry) -> str:
-    match setting_of(record_of(entry)):
-        case Bucket(name):
-            return f"settings for the bucket {name!r}"
-        case AccessKey(name):
-            return f"record of the access key {name!r}"
-        case Domain(host):
-            return f"record of the domain {host!r}"
-        case SitePassword(prefix, user):
-            return f"password setting for the user {user!r} of {prefix!r}"
-        case HostCertificate(host):
-            return f"record of the certificate for {host!r}"
-    return entry.name
+    setting = setting_of(record_of(entry))
+    return record_kind(entry.name).description(setting) if setting else entry.name

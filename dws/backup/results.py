@@ -11,7 +11,7 @@ from dws.errors import Conflict, ErrorReason, Refused
 from dws.protocol.messages import ABSENT
 from dws.sdk.audited import RecordWrite, write_status
 from dws.sdk.client import Client
-from dws.tenancy.backup_results import (
+from dws.tenancy.records.backup_results import (
     MANUAL_RESULTS_PAGE,
     SCHEDULED_RESULTS_PAGE,
     BucketReport,

@@ -17,7 +17,7 @@ from dws.backup.stores.s3_access import S3Access, S3Location
 from dws.backup.stores.survey import survey
 from dws.errors import ConfigError
 from dws.runtime import optional_dependencies
-from dws.tenancy.backup_results import BucketReport
+from dws.tenancy.records.backup_results import BucketReport
 
 if TYPE_CHECKING:
     from dws.backup.encrypted.keys import RecoveryKey, WriteKey

@@ -17,7 +17,6 @@ from dws.importing.source import SourceBucket
 from dws.importing.source_settings import read_settings
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import ANY, Record, Versions, View
-from dws.protocol.names import CONFIG_PREFIX
 from dws.sdk.all_calls import AllCalls
 from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.client import Client, calls_of
@@ -25,10 +24,11 @@ from dws.sdk.paging import versions_of
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.bucket_history import HistoryChange, changed
 from dws.tenancy.records import ENABLED, SUSPENDED, Bucket, LockLimits, LockSettings, check_bucket_size
+from dws.tenancy.records.opaque import IMPORT_KIND
 from dws.tenancy.validation import NEW_BUCKET_RULE, is_dns_bucket
 
 #: The page of each imported bucket has a `_LastImport` as its content.
-_IMPORTS: Final = f"{CONFIG_PREFIX}imports/"
+_IMPORTS: Final = IMPORT_KIND.prefix
 
 
 class _LastImport(msgspec.Struct, frozen=True):

@@ -17,9 +17,10 @@ from dws.sdk.client import Client
 from dws.sdk.config_calls import ConfigCalls
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.config import ClusterConfig
-from dws.tenancy.old_nodes import nodes_before, upgrade_refusal
 from dws.tenancy.passwords import hash_password
 from dws.tenancy.records import KEYS, UNKNOWN_SERVER, AccessKey, extra_of, page_of, setting_of
+from dws.tenancy.records.access_keys import ACCESS_KEY_KIND
+from dws.tenancy.records.old_nodes import NodeVersions
 
 #: The metadata entry by which an import recognizes its own keys. A client cannot decrypt a stored secret, and
 #: the id is not enough: two servers may each have a user `app`. Revoking the key removes the entry.
@@ -89,7 +90,7 @@ class KeyImport:
         )
         for key_id, reason in planner.deleted_accounts(self._export.accounts).items():
             self._omit(key_id, reason)
-        old_nodes = nodes_before(self._client.status(), (0, 6))
+        nodes = NodeVersions.of(self._client.status())
         public_key = self._client._complete(ConfigCalls._cluster_public_key) or b""
         for account in self._export.accounts:
             own, version = None, ABSENT
@@ -101,8 +102,8 @@ class KeyImport:
             for reason in reasons:
                 self._omit(account.id, reason)
             if key is not None:
-                if key.withheld and old_nodes:
-                    raise upgrade_refusal(f"the restricted access key {key.name} needs dws 0.6.0", old_nodes)
+                if refusal := nodes.refusal(ACCESS_KEY_KIND.added_features(own, key)):
+                    raise refusal
                 if key.sealed_for != public_key.decode():
                     # After a restore into another cluster, the secret must be encrypted again.
                     key = replace(key, sealed_secret=b"")

@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 
 from dws.errors import BadName
 from dws.importing.iam_policies import Rights, literal_start, scope_of
-from dws.tenancy.restrictions import Restriction, Right
+from dws.tenancy.records.restrictions import Restriction, Right
 from dws.tenancy.validation import checked_prefixes, is_bucket
 
 

@@ -44,8 +44,8 @@ from dws.protocol.names import page_key
 from dws.sdk.client import Client, calls_of
 from dws.sdk.paging import versions_of
 from dws.tenancy.lifecycle import covers_name
-from dws.tenancy.old_nodes import nodes_before
 from dws.tenancy.records import Bucket
+from dws.tenancy.records.old_nodes import Feature, NodeVersions
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.metadata import Metadata, sent_metadata
 from dws.web.s3.wire.names import key_of, name_of, unchecked_name
@@ -57,6 +57,8 @@ _HIDDEN: Final = "it is kept: the source does not list all that was imported, bu
 _HIDDEN_BY_MINIO: Final = (
     "it is kept, but not updated: MinIO hides it, because an object has its folder's name"
 )
+
+FORMER_IDS: Final = Feature("keeping the source's version ids needs", (0, 7))
 
 
 class Pair(NamedTuple):
@@ -88,7 +90,8 @@ class KeyReader:
         self.ledger = StoredLedger(self.client, self.bucket)
         self.origin = hash_of(self.source.identity())
         self.origins.add(self.origin)
-        self.old_nodes = nodes_before(self.client.status(), (0, 7)) if self.bucket.versioning else []
+        nodes = NodeVersions.of(self.client.status())
+        self.old_nodes = nodes.lacking(FORMER_IDS) if self.bucket.versioning else []
 
     @property
     def keeps_ids(self) -> bool:

@@ -15,7 +15,7 @@ from dws.bulk.plan import Plan
 from dws.bulk.record import BulkChange
 from dws.importing.applied_rules import AppliedRule
 from dws.importing.key_plan import OTHER_SOURCE, Drop, KeyPlan, Wanted, Write
-from dws.importing.key_reader import KeyReader
+from dws.importing.key_reader import FORMER_IDS, KeyReader
 from dws.importing.key_writer import BATCH_BYTES, Admit, Changes, KeyWriter
 from dws.importing.object_guards import hide, objection, reveal
 from dws.importing.omissions import OnOmission
@@ -27,7 +27,6 @@ from dws.runtime.spill import SpilledList
 from dws.sdk.calls import ClientCalls
 from dws.sdk.client import Client
 from dws.tenancy.config import is_in_site
-from dws.tenancy.old_nodes import upgrade_refusal
 from dws.tenancy.records import ENABLED, SUSPENDED
 
 _READER_THREADS: Final = 8
@@ -224,7 +223,7 @@ class _ImportPlan(Plan[_Batch]):
         keys, by = self._keys, self.change.by
         keys.refresh()
         if keys.old_nodes:
-            refusal = upgrade_refusal("keeping the source's version ids needs dws 0.7.0", keys.old_nodes)
+            refusal = FORMER_IDS.refusal(keys.old_nodes)
             self.warn(f"s3://{keys.source.name}: {refusal}, and then run the import again")
         # Rule files go one at a time, because each is checked against the others.
         for name, wanted in self._rule_files.items():

@@ -16,7 +16,7 @@ from dws.balancer.backup_scheduler import BackupScheduler, Kill, Task
 from dws.balancer.metadata.catalog import Catalog
 from dws.runtime.child_command import child_command
 from dws.runtime.processes import ChildProcess
-from dws.tenancy.backup_schedule import STATE_PAGES, ScheduleState
+from dws.tenancy.records.backup_schedule import STATE_PAGES, ScheduleState
 
 _log = logging.getLogger("dws.backup")
 

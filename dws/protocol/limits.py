@@ -145,13 +145,7 @@ HISTORY_LEVEL: Final = 4
 ERASE_LEVEL: Final = 5
 #: The lowest feature level at which a web server stores control records although it is full.
 CONTROL_LEVEL: Final = 5
-#: The lowest feature level that supports lifecycle rules with tags, sizes or a number of versions to keep.
-SELECTIVE_RULES_LEVEL: Final = 6
-#: The level from which nodes serve previews on their own host names.
-PREVIEW_HOSTS_LEVEL: Final = 6
-#: The level from which nodes apply site passwords that are settings.
-PASSWORDS_LEVEL: Final = 7
-#: The most such passwords in one top-level folder, including the removed ones.
+#: The most site passwords in one top-level folder, including the removed ones.
 FOLDER_PASSWORDS_MAX: Final = 1_000
 #: The most earlier periods that are remembered for a version that was restored again and again.
 PERIODS_MAX: Final = 16

@@ -14,16 +14,17 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.errors import BadName, DwsError, ErrorReason, Full, Refused, TooFewServers
+from dws.protocol.extras import pack_extra
 from dws.protocol.messages import ABSENT, ANY
 from dws.protocol.temporary_pages import AUDIT_KEEP_S
 from dws.sdk.calls import ClientCalls, IsWanted
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.records import Setting, extra_of, page_of
+from dws.tenancy.records.old_nodes import CONFIGURATION, require_features
+from dws.tenancy.records.registry import check_readable, features_needed, unstored_page
 from dws.tenancy.rewriting import rewritten
 
-OLD_BALANCER: Final = (
-    "buckets, access keys and domains need dws 0.2.0 or later on every node; first upgrade the balancer"
-)
+OLD_BALANCER: Final = str(CONFIGURATION.refusal(["the balancer"]))
 
 
 def local_user() -> str:
@@ -96,7 +97,7 @@ class RecordWrite(NamedTuple):
 
 
 async def write_records(client: ClientCalls, writes: Sequence[RecordWrite], entry: AuditEntry) -> None:
-    """Store records and their audit entry atomically. Raises Conflict or Refused."""
+    """Store records and their audit entry atomically. Raises BadRequest, Conflict or Refused."""
     extras = {it.page: await _extra_for(client, it) for it in writes}
     conditions = {it.page: it.version for it in writes}
     pages = {it.page: it.content for it in writes}
@@ -111,9 +112,15 @@ async def write_status(client: ClientCalls, write: RecordWrite, timeout_s: float
 
 
 async def _extra_for(client: ClientCalls, write: RecordWrite) -> Mapping[str, str]:
+    """Return the metadata to store. Raises BadRequest for an invalid record, and Refused for an old node."""
     if write.record is None:
         return write.extra
+    check_readable(write.page, write.record)
     stat = None if write.version == ABSENT else (await client.stat([write.page]))[0]
     # With another version, the put fails its condition.
-    stored = stat.record.extra if stat and write.version in (ANY, stat.record.version) else {}
-    return rewritten(write.page, stored, write.extra, write.record)
+    stored = stat.record if stat and write.version in (ANY, stat.record.version) else None
+    needed = features_needed(stored, unstored_page(write.page, pack_extra(write.extra)))
+    # Every balancer that stores records checks the first features by itself, which saves a request.
+    if any(it.release > CONFIGURATION.release for it in needed):
+        require_features(await client.status(), *needed)
+    return rewritten(write.page, stored.extra if stored else {}, write.extra, write.record)

@@ -38,9 +38,10 @@ from dws.tenancy.history import (
     folder_of,
     history_of,
 )
-from dws.tenancy.lifecycle import applies_selective_rules, selective_rules_refusal
-from dws.tenancy.preview_hosts import check_preview_domain, knows_preview_hosts, preview_domain_refusal
+from dws.tenancy.preview_hosts import check_preview_domain
 from dws.tenancy.records import ROOT, AccessKey, Bucket, Domain, LifecycleRule, LockSettings, Setting
+from dws.tenancy.records.domains import PREVIEW_DOMAINS
+from dws.tenancy.records.old_nodes import require_features
 from dws.tenancy.redirects import redirects_of
 from dws.tenancy.state_rules import check_key_ids, check_removable
 from dws.tenancy.views import bucket_view, key_view
@@ -232,10 +233,6 @@ class ConfigCalls(ClientCalls):
         if quota_bytes is not None:
             bucket = replace(bucket, quota_bytes=_checked_quota(quota_bytes))
         bucket = bucket_history.changed(bucket, change, before, now)
-        if bucket.selective_rules - (stored or first).selective_rules:
-            # An older balancer would store the rules and never apply them.
-            if not applies_selective_rules((await self.status()).dws_version):
-                raise selective_rules_refusal(["the balancer"])
         detail = _bucket_text(public, quota_bytes, is_site, change)
         await self._change(bucket, version, by, "bucket set", name, detail)
         return bucket
@@ -510,8 +507,7 @@ class ConfigCalls(ClientCalls):
         host, now = validation.checked_host(host), time.time()
         if previews:
             check_preview_domain(host)
-            if not knows_preview_hosts((await self.status()).dws_version):
-                raise preview_domain_refusal(["the balancer"])
+            require_features(await self.status(), PREVIEW_DOMAINS)
             domain = Domain(host, created_at=now)
         elif to:
             [prefix] = validation.checked_prefixes([to])

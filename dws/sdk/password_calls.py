@@ -32,9 +32,6 @@ class PasswordCalls(ClientCalls):
         """
         prefix, user = passwords.checked_prefix(prefix), passwords.checked_user(user)
         password, salt = passwords.checked_password(password), os.urandom(passwords.SALT_BYTES)
-        # An older balancer would store the record without checking the other nodes.
-        if not passwords.knows_passwords((await self.status()).dws_version):
-            raise passwords.passwords_refusal(["the balancer"])
         hashed = await self._runner.offload(passwords.hash_password, password, salt)
         config = ClusterConfig(await self._records(CONFIG_PREFIX))
         bucket = config.buckets.get(top_folder(prefix), DEFAULTS)

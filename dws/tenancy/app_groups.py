@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from dws.errors import NotConfigured, Refused
 from dws.tenancy.records import AppGroups
+from dws.tenancy.records.app_groups import command_for, groups_in_use
 
 #: With these limits, a record fits in a page's user metadata.
 GROUPS_MAX: Final = 64
@@ -31,10 +32,6 @@ def checked_group(text: str) -> str:
     return name
 
 
-def command_for(action: str, prefix: str, *groups: str) -> str:
-    return shlex.join(["dws", "app-group", action, prefix, *groups])
-
-
 def closed_prefix(prefix: str) -> AppGroups:
     """Return the record that keeps all apps from a prefix: its list of groups is declared, but empty."""
     return AppGroups(prefix, is_declared=True)
@@ -50,9 +47,8 @@ def check_no_apps(folder: str, running_app: str, apps: Iterable[AppGroups]) -> N
         remedy = "stop it, and try again a few seconds later"
         raise Refused(f"cannot remove {folder}: an app is running at {running_app}; {remedy}")
     for app in apps:
-        if app.groups and app.prefix.startswith(folder):
-            remedy = f"first run `{command_for('rm', app.prefix, *app.groups)}`"
-            raise Refused(f"cannot remove {folder}: the app at {app.prefix} has groups; {remedy}")
+        if app.prefix.startswith(folder) and (reason := groups_in_use(app, folder)):
+            raise Refused(reason)
 
 
 def disagreement(app: AppGroups, hash_by: str) -> str:

@@ -2,12 +2,13 @@
 
 from collections.abc import Iterable, Iterator, Mapping
 from functools import cached_property
-from typing import Final
+from typing import Final, TypeVar
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.protocol.messages import Record
+from dws.protocol.names import is_below
 from dws.tenancy.records import (
     ROOT,
     AccessKey,
@@ -15,12 +16,17 @@ from dws.tenancy.records import (
     Bucket,
     Domain,
     HostCertificate,
+    Setting,
     SitePassword,
+    bucket_page,
     checksum_of,
     setting_of,
 )
+from dws.tenancy.records.registry import removal_time, required_prefixes
 
 DEFAULTS: Final = Bucket(ROOT)
+
+_Setting = TypeVar("_Setting", bound=Setting)
 
 
 def top_folder(name: str) -> str:
@@ -64,7 +70,7 @@ class PasswordSetting(Struct, eq=False):
 
 
 class ClusterConfig:
-    """The buckets, access keys, domains, certificates and passwords of a cluster. Treat it as immutable.
+    """The decoded records of a cluster, with the indexes that requests need. Treat it as immutable.
 
     Args:
         records: The pages below CONFIG_PREFIX.
@@ -74,41 +80,47 @@ class ClusterConfig:
     def __init__(self, records: Iterable[Record] = (), private: Iterable[str] = ()) -> None:
         self.private = tuple(private)
         self.checksum = 0
-        self.buckets: dict[str, Bucket] = {}
-        self.bucket_versions: dict[str, int] = {}
+        self.records: dict[str, Setting] = {}
+        """The readable records by page name, including those that mark a removal."""
+        self.withheld: dict[str, str] = {}
+        """The prefixes that are not served, each with the page of the required record that is unreadable."""
+        versions = {}
+        for record in records:
+            self.checksum ^= checksum_of(record.name, record.version)
+            if (setting := setting_of(record)) is None:
+                self.withheld |= dict.fromkeys(required_prefixes(record.extra), record.name)
+            else:
+                self.records[record.name], versions[record.name] = setting, record.version
+        self.buckets = {it.name: it for it in self._all(Bucket)}
+        self.bucket_versions = {name: versions[bucket_page(name)] for name in self.buckets}
         """The versions of the pages that store `buckets`."""
-        self.keys: dict[str, AccessKey] = {}
+        self.keys = {it.id: it for it in (*self._all(AccessKey), *self.in_use(AccessKey))}
         """The access keys by id. A revoked key is listed unless a valid one has taken over its id."""
-        self.domains: dict[str, Domain] = {}
-        self.app_groups: dict[str, AppGroups] = {}
+        self.domains = {it.host: it for it in self.in_use(Domain)}
+        self.app_groups = {it.prefix: it for it in self.in_use(AppGroups) if it.groups}
         """The apps that have groups, by URL prefix."""
         self.passwords: dict[tuple[str, bool], PasswordSetting] = {}
         """The site passwords, by their prefix and by whether they are only for previews."""
-        passwords: list[SitePassword] = []
-        certificates: list[HostCertificate] = []
-        for record in records:
-            self.checksum ^= checksum_of(record.name, record.version)
-            setting = setting_of(record)
-            if isinstance(setting, Bucket):
-                self.buckets[setting.name], self.bucket_versions[setting.name] = setting, record.version
-            elif isinstance(setting, AccessKey) and not (setting.revoked_at and setting.id in self.keys):
-                self.keys[setting.id] = setting
-            elif isinstance(setting, Domain) and not setting.removed_at:
-                self.domains[setting.host] = setting
-            elif isinstance(setting, HostCertificate) and not setting.removed_at:
-                certificates.append(setting)
-            elif isinstance(setting, AppGroups) and setting.groups:
-                self.app_groups[setting.prefix] = setting
-            elif isinstance(setting, SitePassword):
-                passwords.append(setting)
-        for it in passwords_in_force(passwords, self.buckets):
+        for it in passwords_in_force(self._all(SitePassword), self.buckets):
             scope = (it.prefix, it.previews)
             self.passwords.setdefault(scope, PasswordSetting(it.prefix)).users[it.user] = it
         self.certificates = {
-            it.host: it for it in certificates if it.host in self.domains or not it.for_domain
+            it.host: it for it in self.in_use(HostCertificate) if it.host in self.domains or not it.for_domain
         }
         """The certificates in use. That of a removed domain is used again if the domain is added again."""
-        self.has_private = bool(self.private) or any(it.public is False for it in self.buckets.values())
+        has_private_bucket = any(it.public is False for it in self.buckets.values())
+        self.has_private = bool(self.private or self.withheld or has_private_bucket)
+
+    def in_use(self, record_type: type[_Setting]) -> list[_Setting]:
+        """Return the records of one type, except those that are removed or revoked."""
+        return [it for it in self._all(record_type) if not removal_time(it)]
+
+    def _all(self, record_type: type[_Setting]) -> list[_Setting]:
+        return [it for it in self.records.values() if type(it) is record_type]
+
+    def withheld_by(self, name: str) -> str:
+        """Return the page of an unreadable record that could cover a page or folder, or ""."""
+        return next((page for prefix, page in self.withheld.items() if is_below(name, prefix)), "")
 
     @cached_property
     def domains_by_folder(self) -> dict[str, list[Domain]]:

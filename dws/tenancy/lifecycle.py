@@ -7,12 +7,9 @@ from collections.abc import Iterable
 from math import inf
 from typing import NamedTuple
 
-from dws.errors import Refused
-from dws.primitives.versions import is_at_least
 from dws.protocol.extras import tags_in
 from dws.protocol.messages import Record, Revision
 from dws.protocol.namespace import RELEASES, kind_of
-from dws.tenancy.old_nodes import upgrade_refusal
 from dws.tenancy.records import LifecycleRule
 
 
@@ -79,13 +76,3 @@ def expiry_of(rules: Iterable[LifecycleRule], current: Candidate, since: float) 
     expiries = (Expiry(current_due_at(rule, since), rule) for rule in rules)
     covering = (it for it in expiries if it.at < inf and covers(it.rule, current))
     return min(covering, key=lambda it: it.at, default=None)
-
-
-def applies_selective_rules(dws_version: str) -> bool:
-    """Return True if a balancer of this version applies selective rules."""
-    return is_at_least(dws_version, (0, 5))
-
-
-def selective_rules_refusal(old_nodes: list[str]) -> Refused:
-    rules = "lifecycle rules with tags, sizes or a number of versions to keep"
-    return upgrade_refusal(f"{rules} need dws 0.5.0", old_nodes)

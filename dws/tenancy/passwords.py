@@ -3,16 +3,14 @@
 import hashlib
 import hmac
 import unicodedata
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from typing import Final
 
 from msgspec import Struct
 
-from dws.errors import BadRequest, Refused
-from dws.primitives.versions import is_at_least
+from dws.errors import BadRequest
 from dws.protocol.names import check_path
 from dws.tenancy.config import ClusterConfig
-from dws.tenancy.old_nodes import upgrade_refusal
 from dws.tenancy.records import ROOT, SitePassword
 from dws.tenancy.validation import checked_prefixes
 
@@ -87,11 +85,3 @@ def hash_password(password: str, salt: bytes) -> bytes:
 def matches(record: SitePassword, password: str) -> bool:
     """Return True if a password is that of a record. This takes as long as `hash_password`."""
     return hmac.compare_digest(hash_password(password, record.salt), record.scrypt)
-
-
-def knows_passwords(dws_version: str) -> bool:
-    return is_at_least(dws_version, (0, 6))
-
-
-def passwords_refusal(old_nodes: Sequence[str]) -> Refused:
-    return upgrade_refusal("`dws password` needs dws 0.6.0", old_nodes)

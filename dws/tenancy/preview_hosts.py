@@ -14,11 +14,9 @@ from urllib.parse import quote
 
 from blake3 import blake3
 
-from dws.errors import BadName, Refused
-from dws.primitives.versions import is_at_least
+from dws.errors import BadName
 from dws.protocol.releases import Release, SiteState
 from dws.tenancy.config import ClusterConfig, top_folder
-from dws.tenancy.old_nodes import upgrade_refusal
 from dws.tenancy.records import ROOT, Domain
 
 #: The name of the query parameter, and of the cookie, that has a preview's secret.
@@ -84,14 +82,6 @@ def check_preview_domain(host: str) -> None:
         raise BadName(f"a preview domain must be a wildcard, as each preview gets its own name: '*.{host}'")
     if len(host) > _DOMAIN_MAX_CHARS:
         raise BadName(f"the preview domain is too long: {len(host)} characters (limit: {_DOMAIN_MAX_CHARS})")
-
-
-def knows_preview_hosts(dws_version: str) -> bool:
-    return is_at_least(dws_version, (0, 5))
-
-
-def preview_domain_refusal(old_nodes: list[str]) -> Refused:
-    return upgrade_refusal("a preview domain needs dws 0.5.0", old_nodes)
 
 
 def _label(site: str, release: Release) -> str:

@@ -8,16 +8,10 @@ from collections.abc import Iterable
 from typing import Final
 
 from dws.protocol.messages import Record
-from dws.tenancy.records import AccessKey, Setting, protects_pages, setting_of
+from dws.tenancy.records import protects_pages, setting_of
+from dws.tenancy.records.registry import removal_time
 
 REMOVALS_KEPT: Final = 10_000
-
-
-def removal_time(setting: Setting | None) -> float:
-    """Return the Unix time at which a record was revoked or removed, or 0."""
-    if setting is None:
-        return 0.0
-    return setting.revoked_at if isinstance(setting, AccessKey) else setting.removed_at
 
 
 def may_predate_forgotten(saved: Iterable[Record], current: Iterable[Record]) -> bool:

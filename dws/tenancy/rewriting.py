@@ -12,7 +12,6 @@ from msgspec import Struct
 
 from dws.primitives.unknown_fields import Fields, merged, merged_fields, old_writer_refusal, seen_by
 from dws.protocol.names import BACKUP_PREFIX, CONFIG_PREFIX
-from dws.tenancy.backup_schedule import REQUEST_PAGE
 from dws.tenancy.old_writers import BUCKET_0_5, seen_by_old_writer
 from dws.tenancy.records import (
     CERTIFICATES,
@@ -25,6 +24,9 @@ from dws.tenancy.records import (
     page_of,
     writer_knows_selective_rules,
 )
+from dws.tenancy.records.backup_schedule import REQUEST_PAGE
+from dws.tenancy.records.opaque import BACKUP_DEFAULTS
+from dws.tenancy.records.registry import record_kind
 
 Extra = Mapping[str, str]
 _Resets = dict[str, set[str]]
@@ -35,8 +37,6 @@ _Parsed = TypeVar("_Parsed")
 _RESETS: Final = "resets"
 _VISIBILITY: Final = "visibility"
 _REMOVAL: Final = "removal"
-#: The records of backups have their document in this entry.
-_BACKUP_DOCUMENT: Final = "json"
 #: Other metadata entries are treated as fields of the document, with this prefix.
 _ENTRY: Final = "@"
 
@@ -116,7 +116,7 @@ class _Rewrite:
             return self.written
         if self._bucket is not None:
             return self.without(self._ended_fields(self._bucket))
-        if any(it.get("removed_at") or it.get("revoked_at") for it in (self.stored, self.written)):
+        if any(it.get(record_kind(self._page).removal_field) for it in (self.stored, self.written)):
             return self.written
         return dict(merged(self.stored, self.seen, self.written))
 
@@ -178,7 +178,7 @@ def _fields(extra: Extra, joins_rules: bool = False) -> Fields:
 
 
 def _document_entry(extra: Extra) -> str:
-    return DOCUMENT if DOCUMENT in extra else _BACKUP_DOCUMENT
+    return DOCUMENT if DOCUMENT in extra else BACKUP_DEFAULTS.entry
 
 
 def _selective_rules(extra: Extra) -> Fields | None:

@@ -12,6 +12,7 @@ from dws.primitives.units import period_text
 from dws.protocol.messages import COMPLIANCE, ObjectLock
 from dws.protocol.names import MULTIPART_PARTS, MULTIPART_UPLOADS
 from dws.tenancy.records import AccessKey, Bucket
+from dws.tenancy.records.domains import domain_in_use
 
 
 def lock_refusal(bucket: Bucket, lock: ObjectLock, now: float, *, may_use_compliance: bool = False) -> str:
@@ -45,7 +46,13 @@ def check_key_ids(written: Iterable[AccessKey], stored: Mapping[str, AccessKey])
 
 
 def check_removable(
-    name: str, pages: int, size_bytes: int, *, has_pages: bool, has_s3_versions: bool, hosts: Iterable[str]
+    name: str,
+    pages: int,
+    size_bytes: int,
+    *,
+    has_pages: bool,
+    has_s3_versions: bool,
+    hosts: Iterable[str] = (),
 ) -> None:
     """Raise Refused unless a bucket is empty and no domain serves it.
 
@@ -64,5 +71,4 @@ def check_removable(
         advice = f"delete them with an S3 client, or with `dws history /{name}/ --purge`"
         raise Refused(f"the bucket {name!r} is not empty: it has S3 versions or delete markers; {advice}")
     if host := min(hosts, default=""):
-        advice = f"remove that first, or run `dws bucket rm -r {name}`"
-        raise Refused(f"the bucket {name!r} still has the domain {host}; {advice}")
+        raise Refused(domain_in_use(name, host))

@@ -113,7 +113,7 @@ def test_instances_that_disagree_or_cannot_start_add_no_group(cluster):
     with ExitStack() as stack:
         start(cluster, stack, "plain", "/blog", hash_by="")
         assert "plain serves /blog/ without --hash-by" in refusal(cluster, "a-1", "/blog")
-    with patch("dws.tenancy.old_nodes.is_at_least", return_value=False):
+    with patch("dws.tenancy.records.old_nodes.is_at_least", return_value=False):
         refused = run(cluster, "app-group add /blog a --hash-by cookie:user")
     assert "first upgrade the balancer, web-" in refused.output and "gateway" in refused.output
     assert run(cluster, "app-group add /blog a --hash-by cookie:user").exit_code == 0

@@ -12,6 +12,7 @@ from typing import Any
 from blake3 import blake3
 from msgspec import Struct
 
+from dws import __version__
 from dws.balancer.balancer import Balancer
 from dws.balancer.core.effects import Ask, CheckCatalog, Connect, Disconnect, Persist, Push
 from dws.balancer.core.events import (
@@ -31,7 +32,7 @@ from dws.balancer.metadata.tables import Rows, Tables
 from dws.protocol import messages
 from dws.protocol.config import Config
 from dws.protocol.effects import Answer, Log
-from dws.protocol.limits import GIB, RECORD_FORMAT
+from dws.protocol.limits import GIB, LEVEL, RECORD_FORMAT
 from dws.protocol.messages import (
     ANY,
     Await,
@@ -72,6 +73,8 @@ from patterns.jobs import HEADER, HEADER_BYTES
 ME = b"\x01" * 16
 #: Slow clocks run faster than in production, so that tests have fewer beats to go through.
 HASTY = Config(down_dead_s=1.0, dead_s=2.0, repair_after_s=0.0, garbage_s=5.0, job_reissue_s=2.0)
+
+RELEASE_OF_LEVEL = {0: "", 5: "0.4.0", 6: "0.5.0", LEVEL: __version__}
 
 
 def batch_id(number: int) -> bytes:
@@ -137,6 +140,7 @@ class Figure(Struct):
             "start_nonce": nonce, "decision": decision, "number": self.number, "pages": len(self.held),
             "bytes_stored": self.bytes_stored, "bytes_free": self.bytes_free, "place": self.place,
         }  # fmt: skip
+        fields["dws_version"] = RELEASE_OF_LEVEL[changed.get("level", 0)]
         return Hello(**(fields | changed))
 
     @property

@@ -12,7 +12,7 @@ import pytest
 
 from dws.importing.iam_grants import Level, includes, restrictions, translate
 from dws.importing.iam_policies import Rights, Rule, Statement
-from dws.tenancy.restrictions import Right
+from dws.tenancy.records.restrictions import Right
 from tests.importing.iam_files import OBJECTS, READ, allow, deny, prefix_like
 
 BUCKETS = ("media", "media2")

@@ -224,7 +224,10 @@ def test_older_gateway_finds_no_usable_grant_in_a_restricted_key(tmp_path):
 
 @pytest.mark.slow
 def test_restricted_key_is_refused_with_the_names_of_older_nodes(importer, shared_cluster, monkeypatch):
-    monkeypatch.setattr("dws.importing.iam.nodes_before", lambda *_: ["gateway-2"])
+    monkeypatch.setattr(
+        "dws.importing.iam.NodeVersions.lacking",
+        lambda _, feature: ["gateway-2"] * (feature.release >= (0, 6)),
+    )
     with pytest.raises(Refused, match="first upgrade gateway-2"):
         importer.run(shared_cluster.bucket())
 

@@ -153,7 +153,7 @@ def test_second_run_adds_the_version_ids_that_an_older_release_left_out(sides, m
     it.set_versioning("Enabled")
     ids = ["null", *it.put("a", b"22", b"333")]
     with monkeypatch.context() as patch:
-        patch.setattr(key_reader, "nodes_before", lambda *_: ["web-1"])
+        patch.setattr(key_reader.NodeVersions, "lacking", lambda _, it: ["web-1"] * (it.release >= (0, 7)))
         assert it.run(warn=warnings.append) == {} and "upgrade web-1" in warnings[0]
     it.admin.put({it.page("a"): b"own"})
     assert (it.run(), it.done.updated, it.downloaded_bytes) == ({"a": key_plan.WRITTEN}, 3, 0)

@@ -16,7 +16,6 @@ from dws.primitives.unknown_fields import rewritten_json
 from dws.protocol.messages import ABSENT
 from dws.protocol.names import ROSTER_PAGE
 from dws.sdk.audited import RecordWrite
-from dws.tenancy import backup_schedule as backups
 from dws.tenancy.records import (
     AccessKey,
     AppGroups,
@@ -32,6 +31,7 @@ from dws.tenancy.records import (
     extra_of,
     page_of,
 )
+from dws.tenancy.records import backup_schedule as backups
 from dws.tenancy.rewriting import admitted, rebuilt, restored, rewritten
 from tests.support.launcher.launch import launch
 

@@ -18,10 +18,10 @@ from dws.protocol.messages import ABSENT, ClusterStatus
 from dws.sdk.audited import RecordWrite, write_records, write_status
 from dws.sdk.client import Client
 from dws.tenancy.audit import AuditEntry
-from dws.tenancy.backup_results import LINEAGE_PAGE, records_backups
-from dws.tenancy.backup_schedule import SCHEDULE_PAGE, schedule_of
+from dws.tenancy.records.backup_results import LINEAGE_PAGE, records_backups
+from dws.tenancy.records.backup_schedule import SCHEDULE_PAGE, schedule_of
+from dws.tenancy.records.opaque import BACKUP_DEFAULTS
 
-_DOCUMENT: Final = "json"
 _ATTEMPTS: Final = 5
 _WRITE_TIMEOUT_S: Final = 15.0
 
@@ -76,7 +76,7 @@ def _read(client: Client) -> tuple[Lineage, int, ClusterStatus]:
     if page is None:
         return empty, ABSENT, status
     try:
-        found = msgspec.json.decode(page.record.extra.get(_DOCUMENT, ""), type=Lineage)
+        found = msgspec.json.decode(page.record.extra.get(BACKUP_DEFAULTS.entry, ""), type=Lineage)
     except msgspec.DecodeError:
         found = empty  # the cluster then counts as behind, and a takeover replaces the page
     # The `dws restore` of versions before 0.5.0 copies this page from one cluster to another.
@@ -89,9 +89,7 @@ def _change(client: Client, edit: Callable[[Lineage], Lineage], entry: AuditEntr
         if not (entry or records_backups(status.dws_version)):
             raise Refused("the balancer is older than dws 0.5.0", reason=ErrorReason.OLD_NODE)
         lineage = edit(before)
-        write = RecordWrite(
-            LINEAGE_PAGE, lineage, {_DOCUMENT: msgspec.json.encode(lineage).decode()}, version
-        )
+        write = RecordWrite(LINEAGE_PAGE, lineage, BACKUP_DEFAULTS.extra_of(lineage), version)
         with suppress(Conflict):
             if entry:
                 client._complete(write_records, [write], entry)

@@ -17,7 +17,7 @@ from dws.primitives.stored_times import is_misdated
 from dws.runtime.spill import difference, spilled_set
 from dws.sdk.client import Client
 from dws.sdk.inputs.sources import SizedStream
-from dws.tenancy.backup_results import BucketReport
+from dws.tenancy.records.backup_results import BucketReport
 
 #: A backup is named after its time, so names sort chronologically.
 _NAME: Final = "%Y%m%dT%H%M%SZ"

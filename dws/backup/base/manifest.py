@@ -5,20 +5,16 @@ from typing import Final
 from msgspec import Struct
 
 from dws.protocol.messages import ObjectLock
-from dws.protocol.names import ALERTS_PREFIX, BACKUP_PREFIX, ROSTER_PAGE
 from dws.protocol.namespace import DATA
+from dws.tenancy.records.registry import record_kind
 
 #: The kinds that are backed up as ordinary pages. The configuration and the logs have steps of their own.
 CONTENT_KINDS: Final = frozenset(kind for kind in DATA if kind.is_backed_up)
 
 
 def is_tied_to_cluster(name: str) -> bool:
-    """Return True for the configuration that would be wrong in any other cluster, and is never restored.
-
-    The roster lists this cluster's hosts. A restored schedule would let a test cluster prune real backups.
-    With the receivers of alerts, it would ping the real cluster's heartbeat URL and so hide an outage.
-    """
-    return name == ROSTER_PAGE or name.startswith((BACKUP_PREFIX, ALERTS_PREFIX))
+    """Return True for the configuration that would be wrong in any other cluster, and is never restored."""
+    return not record_kind(name).is_backed_up
 
 
 class BackupHeader(Struct):

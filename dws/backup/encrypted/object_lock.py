@@ -21,7 +21,7 @@ from dws.backup.encrypted.parallel import run_ahead
 from dws.backup.stores.interface import DefaultRetention, Store, StoreError, StoreUnavailable
 from dws.backup.stores.survey import survey
 from dws.errors import IntegrityError
-from dws.tenancy.backup_results import BucketReport, LockState
+from dws.tenancy.records.backup_results import BucketReport, LockState
 
 #: Locks are extended by this multiple of the period, so that most runs extend only those of new objects.
 _MARGIN: Final = 1.25

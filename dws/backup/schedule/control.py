@@ -8,28 +8,29 @@ from typing import Final
 from dws.balancer.backup_scheduler import PAUSE_MAX_S, is_resumed
 from dws.errors import (
     Conflict,
-    ErrorReason,
     NotConfigured,
-    Refused,
     TimedOut,
     TryAgain,
     Unreachable,
 )
-from dws.primitives.versions import is_at_least
 from dws.protocol.messages import ANY, ClusterStatus
 from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.client import Client
 from dws.tenancy.audit import AuditEntry
-from dws.tenancy.backup_schedule import (
+from dws.tenancy.records.backup_schedule import (
     REQUEST_PAGE,
     SCHEDULE_PAGE,
+    SCHEDULED_BACKUPS,
+    SCHEDULED_VERSIONS,
     STATE_PAGES,
+    TAKEOVERS,
     BackupSchedule,
     Run,
     RunOptions,
     ScheduleState,
     extra_of,
 )
+from dws.tenancy.records.old_nodes import require_features
 
 _POLL_S: Final = 0.25
 #: How long a caller waits while no backup is seen running.
@@ -55,15 +56,8 @@ def check_balancers(
     status: ClusterStatus, *, for_takeover: bool = False, with_versions: bool = False
 ) -> None:
     """Raise Refused if a balancer that leads, or may lead later, would ignore a schedule or an option."""
-    feature, minor = ("takeovers", 6) if for_takeover else ("scheduled backups", 5)
-    if with_versions:
-        feature, minor = "scheduled backups of older versions", 7
-    versions = {it.name: it.dws_version for it in status.balancers} or {"the balancer": status.dws_version}
-    if old := [name for name, version in versions.items() if not is_at_least(version, (0, minor))]:
-        raise Refused(
-            f"{feature} need dws 0.{minor}.0 or later on every balancer; first upgrade {', '.join(old)}",
-            reason=ErrorReason.OLD_NODE,
-        )
+    feature = TAKEOVERS if for_takeover else SCHEDULED_BACKUPS
+    require_features(status, SCHEDULED_VERSIONS if with_versions else feature)
 
 
 def store_schedule(client: Client, schedule: BackupSchedule, sealed_access: bytes) -> None:

@@ -17,7 +17,7 @@ from nacl.secret import SecretBox
 from dws.auth.keys import ClusterKeys
 from dws.backup.stores.s3_access import S3Access
 from dws.errors import ConfigError
-from dws.tenancy.backup_schedule import BackupSchedule
+from dws.tenancy.records.backup_schedule import BackupSchedule
 
 #: A release before 0.7.0 would ignore `with_versions`. This prefix makes its backups fail instead.
 _WITH_VERSIONS: Final = b"with-versions "

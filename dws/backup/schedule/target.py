@@ -22,7 +22,7 @@ from dws.backup.stores.s3_access import S3Access, S3Location
 from dws.backup.targets import open_writer
 from dws.errors import ConfigError
 from dws.sdk.client import Client
-from dws.tenancy.backup_schedule import SCHEDULE_PAGE, BackupSchedule, RunOptions
+from dws.tenancy.records.backup_schedule import SCHEDULE_PAGE, BackupSchedule, RunOptions
 
 #: How long to wait for the store's lock. That of a dead host becomes stale well within this time.
 _LOCK_WAIT_S: Final = 300.0

@@ -21,8 +21,8 @@ from dws.errors import Conflict, DwsError
 from dws.nodes.backup_launcher import WorkerSettings
 from dws.sdk.audited import RecordWrite, write_status
 from dws.sdk.client import Client, Progress
-from dws.tenancy.backup_results import NOT_ONE_MOMENT
-from dws.tenancy.backup_schedule import RUN_PAGE, BackupSchedule, Run, extra_of
+from dws.tenancy.records.backup_results import NOT_ONE_MOMENT
+from dws.tenancy.records.backup_schedule import RUN_PAGE, BackupSchedule, Run, extra_of
 
 _log = logging.getLogger("dws.backup")
 

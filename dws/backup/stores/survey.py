@@ -15,7 +15,7 @@ from dws.backup.stores.interface import (
     StoreUnavailable,
 )
 from dws.errors import IntegrityError
-from dws.tenancy.backup_results import BucketReport, LockState, SpaceState
+from dws.tenancy.records.backup_results import BucketReport, LockState, SpaceState
 
 _Setting = TypeVar("_Setting")
 

@@ -17,7 +17,8 @@ from dws.protocol.messages import FolderUsage, Record
 from dws.protocol.names import MULTIPART_PARTS
 from dws.protocol.namespace import Kind, kind_of
 from dws.tenancy.history import NO_HISTORY, HistoryPolicy, folder_of, history_of
-from dws.tenancy.records import ROOT, Bucket, bucket_named_by, bucket_page, checksum_of, setting_of
+from dws.tenancy.records import ROOT, Bucket, bucket_named_by, checksum_of, setting_of
+from dws.tenancy.records.kind import KINDS_BY_TYPE, Effect
 
 #: The kept versions that one step of a recount examines.
 _RECOUNT_ROWS: Final = 200
@@ -60,8 +61,8 @@ class Settings:
             self._policies.clear()
             if bucket.quota_bytes:
                 self.buckets_with_quota.add(bucket.name)
-            if (policy := history_of({bucket.name: bucket}, bucket.name)).is_tracked:
-                self.tracked[bucket.name] = policy
+            if bucket.uses_history:
+                self.tracked[bucket.name] = history_of({bucket.name: bucket}, bucket.name)
 
     def remove(self, name: str, version: int) -> None:
         self.checksum ^= checksum_of(name, version)
@@ -74,7 +75,8 @@ class Settings:
 
     def protecting_pages(self) -> list[str]:
         """Return the names of the records for which `protects_pages` is true."""
-        return [*map(bucket_page, self.buckets), *self.config.passwords]
+        types = (record_type for record_type, kind in KINDS_BY_TYPE.items() if kind.effect is Effect.PROTECTS)
+        return [page for record_type in types for page in self.config.of(record_type)]
 
     def policy_of(self, folder: str) -> HistoryPolicy:
         """Return the history policy that applies to a top-level folder."""

@@ -21,39 +21,29 @@ from dws.protocol.limits import (
     CONFIG_LEVEL,
     CONFIG_MAX_PAGES,
     FOLDER_PASSWORDS_MAX,
-    HISTORY_LEVEL,
-    PASSWORDS_LEVEL,
-    PREVIEW_HOSTS_LEVEL,
-    SELECTIVE_RULES_LEVEL,
 )
 from dws.protocol.messages import (
     ABSENT,
     ANY,
     DEAD,
-    FOLLOWING,
     BalancerStatus,
     Error,
     FrontEndStatus,
     PutPage,
     Reserve,
 )
-from dws.protocol.names import ALERT_STATE_PAGE, AUDIT_PREFIX, BACKUP_PREFIX, ROSTER_PAGE
+from dws.protocol.names import AUDIT_PREFIX
 from dws.protocol.namespace import SYSTEM, Kind, kind_of
 from dws.tenancy.config import top_folder
-from dws.tenancy.history import history_of
-from dws.tenancy.lifecycle import applies_selective_rules, selective_rules_refusal
-from dws.tenancy.old_nodes import upgrade_refusal
-from dws.tenancy.passwords import knows_passwords, passwords_refusal
-from dws.tenancy.preview_hosts import knows_preview_hosts, preview_domain_refusal
 from dws.tenancy.records import (
-    PASSWORDS,
     Bucket,
-    LifecycleRule,
+    SitePassword,
     bucket_in,
     bucket_named_by,
-    domain_in,
     password_in,
 )
+from dws.tenancy.records.old_nodes import CONFIGURATION, Feature, NodeVersions
+from dws.tenancy.records.registry import features_needed, record_kind, unstored_page
 from dws.tenancy.rewriting import admitted
 
 
@@ -81,38 +71,23 @@ def admit_config(
     if error := _limit_error(records, catalog):
         return error
     running = [it for it in servers if it.incarnation and it.liveness != DEAD]
-    if any(it.selective_rules - _selective_rules(it.name, catalog) for it in _buckets_in(records)):
-        old = [it.name for it in running if it.level < SELECTIVE_RULES_LEVEL]
-        old += [it.name for it in balancers() if not applies_selective_rules(it.dws_version)]
-        if old:
-            return Error.of(selective_rules_refusal(old))
-    domains = filter(None, (domain_in(page.name, _extra_in(page)) for page in records))
-    if any(it.is_for_previews and not it.removed_at for it in domains):
-        old = [it.name for it in running if it.level < PREVIEW_HOSTS_LEVEL]
-        old += [it.name for it in balancers() if not knows_preview_hosts(it.dws_version)]
-        if old:
-            return Error.of(preview_domain_refusal(old))
-    if any(it.name.startswith(PASSWORDS) and it.name not in catalog.tenants.config.in_use for it in records):
-        old = [it.name for it in running if it.level < PASSWORDS_LEVEL]
-        old += [it.name for it in balancers() if not knows_passwords(it.dws_version)]
-        old += [it.name for it in front_ends() if not (it.is_down or knows_passwords(it.dws_version))]
-        if old:
-            return Error.of(passwords_refusal(old))
-    untracked = {it.name: it for it in _buckets_in(records) if it.name not in catalog.tenants.tracked}
-    if any(history_of(untracked, name).is_tracked for name in untracked):
-        old = [it.name for it in running if it.level < HISTORY_LEVEL]
-        # An older standby would ignore history, and delete all kept versions if it ever became the leader.
-        old += [it.name for it in balancers() if not it.dws_version]
-        if old:
-            return _upgrade_first("buckets with history, versioning or lifecycle rules", old)
-    old_servers = [it for it in running if it.level < CONFIG_LEVEL]
-    if records and all(page.name in catalog.current for page in records):
-        return replace(request, avoid=[*request.avoid, *(it.number for it in old_servers)])
-    old = [it.name for it in old_servers]
-    old += [it.name for it in balancers() if it.state == FOLLOWING and not it.dws_version]
-    if old:
-        return _upgrade_first("buckets, access keys and domains", old)
-    return request
+    features = [feature for page in records for feature in _features_of(page, catalog)]
+    if not records or any(page.name not in catalog.current for page in records):
+        features.append(CONFIGURATION)
+    nodes = NodeVersions(
+        [(it.name, it.dws_version) for it in running],
+        [(it.name, it.dws_version) for it in balancers()],
+        list(front_ends()),
+    )
+    if too_old := nodes.refusal(features):
+        return Error.of(too_old)
+    return replace(request, avoid=[*request.avoid, *(it.number for it in running if it.level < CONFIG_LEVEL)])
+
+
+def _features_of(page: PutPage, catalog: Catalog) -> list[Feature]:
+    stored = catalog.pages.get(page.name)
+    written = unstored_page(page.name, page.packed_extra if is_extra(page.packed_extra) else b"")
+    return features_needed(stored.record(page.name) if stored else None, written)
 
 
 def _limit_error(records: list[PutPage], catalog: Catalog) -> Error | None:
@@ -130,9 +105,10 @@ def _limit_error(records: list[PutPage], catalog: Catalog) -> Error | None:
         text = f"too many bucket names, counting removed buckets (limit: {BUCKET_NAMES_MAX:,})"
         return Error(OverBound.code, f"{text}; use the name of a removed bucket")
     # Customers can set passwords, and one of them must not use up the cluster's records.
-    unknown = (page.name for page in records if page.name not in config.passwords)
+    passwords = config.of(SitePassword)
+    unknown = (page.name for page in records if page.name not in passwords)
     added = [password for name in unknown if (password := password_in(name, {}))]
-    counts = Counter(top_folder(it.prefix) for it in (*added, *config.passwords.values())) if added else {}
+    counts = Counter(top_folder(it.prefix) for it in (*added, *passwords.values())) if added else {}
     if any(counts[top_folder(it.prefix)] > FOLDER_PASSWORDS_MAX for it in added):
         text = f"too many passwords in one bucket, counting removed ones (limit: {FOLDER_PASSWORDS_MAX:,})"
         return Error(OverBound.code, f"{text}; use the prefix and user name of a removed one")
@@ -145,8 +121,7 @@ def _damage_error(request: Reserve, records: list[PutPage], catalog: Catalog) ->
     if any(_replaces_entry(page, catalog) for page in entries):
         return Error(Refused.code, "an entry of the audit log cannot be replaced")
     for page in records:
-        is_automatic = page.name in (ROSTER_PAGE, ALERT_STATE_PAGE) or page.name.startswith(BACKUP_PREFIX)
-        is_deliberate = entries or (is_automatic and page.condition != ANY)
+        is_deliberate = entries or (record_kind(page.name).is_automatic and page.condition != ANY)
         if page.expires or request.keep_s or not (is_deliberate or _is_harmless_copy(page, catalog)):
             text = f"{page.name} is part of the cluster's configuration, which an ordinary put cannot change"
             return Error(Refused.code, f"{text}; leave out /_dws/, or use `dws backup` and `dws restore`")
@@ -189,12 +164,3 @@ def _buckets_in(records: list[PutPage]) -> Iterator[Bucket]:
 
 def _extra_in(page: PutPage) -> dict[str, str]:
     return unpack_extra(page.packed_extra) if is_extra(page.packed_extra) else {}
-
-
-def _selective_rules(name: str, catalog: Catalog) -> set[LifecycleRule]:
-    """Return the selective lifecycle rules that a bucket has now."""
-    return catalog.tenants.buckets.get(name, Bucket(name)).selective_rules
-
-
-def _upgrade_first(features: str, nodes: list[str]) -> Error:
-    return Error.of(upgrade_refusal(f"{features} need dws 0.2.0", nodes))

@@ -16,7 +16,8 @@ from dws.protocol.limits import KIB, MIB
 from dws.protocol.messages import PutPage
 from dws.protocol.names import CONFIG_PREFIX, RESERVED_PREFIX
 from dws.tenancy.history import folder_of, history_of
-from dws.tenancy.records import KEYS, PASSWORDS, Bucket, bucket_in, bucket_named_by, password_in
+from dws.tenancy.records import KEYS, Bucket, bucket_in, bucket_named_by
+from dws.tenancy.records.registry import record_kind, unstored_page
 
 _FOLDER_BYTES: Final = 512 * KIB
 _TOTAL_BYTES: Final = 2 * MIB
@@ -37,7 +38,7 @@ class ControlAllowance:
             self._renew_at = now + _PERIOD_S
         if any(map(self._is_exempt, pages)):
             return True
-        folder = max(self._folder_of(page.name) for page in pages)
+        folder = max(self._folder_of(page) for page in pages)
         cost = sum(reserve_cost(page.size, page.packed_extra) for page in pages)
         if self._used[folder] + cost > _FOLDER_BYTES or self._used.total() + cost > _TOTAL_BYTES:
             return False
@@ -46,7 +47,7 @@ class ControlAllowance:
 
     def _is_exempt(self, page: PutPage) -> bool:
         if (name := bucket_named_by(page.name)) is None:
-            return page.name.startswith(CONFIG_PREFIX) and not page.name.startswith(PASSWORDS)
+            return page.name.startswith(CONFIG_PREFIX) and not record_kind(page.name).is_set_by_customers
         tenants = self._tenants
         if name not in tenants.buckets and tenants.is_empty(name):
             return False
@@ -54,10 +55,11 @@ class ControlAllowance:
         is_shortened = history_of(tenants.buckets | {name: new}, name).keep_s < tenants.policy_of(name).keep_s
         return is_shortened or (_is_closed(new) and not _is_closed(old))
 
-    def _folder_of(self, name: str) -> str:
+    def _folder_of(self, page: PutPage) -> str:
         """Return the folder that pays for a page. Logs and folders without pages share the name ""."""
-        if password := password_in(name, {}):
-            name = password.prefix
+        name, kind = page.name, record_kind(page.name)
+        if setting := kind.read(unstored_page(name, page.packed_extra)):
+            name = min(kind.covers(setting), default=name)
         folder = bucket_named_by(name) if name.startswith(RESERVED_PREFIX) else folder_of(name)
         return folder if folder and not self._tenants.is_empty(folder) else ""
 

@@ -18,10 +18,11 @@ from dws.primitives.stored_times import CLOCK_SKEW_S
 from dws.protocol.extras import unpack_extra
 from dws.protocol.messages import Action, Error, ObjectLock
 from dws.protocol.names import AUDIT_PREFIX, MULTIPART_PARTS
-from dws.tenancy.app_groups import check_no_apps
 from dws.tenancy.audit import BUCKET_REMOVAL_ACTION
 from dws.tenancy.history import folder_of, removed_during_upload
-from dws.tenancy.records import APPS, BUCKETS, DOMAINS, KEYS, AccessKey, bucket_in, bucket_page, key_in
+from dws.tenancy.records import BUCKETS, KEYS, AccessKey, bucket_in, bucket_page, key_in
+from dws.tenancy.records.kind import KINDS, KINDS_BY_TYPE
+from dws.tenancy.records.registry import check_bucket_unused
 from dws.tenancy.state_rules import check_key_ids, check_removable, lock_refusal
 
 
@@ -41,7 +42,7 @@ class StateGuard:
             self._check_locks(batch, now)
             self._losses.check_discards(batch.steps)
             if keys := _keys_in(batch):
-                check_key_ids(keys, self._tenants.config.keys)
+                check_key_ids(keys, {it.name: it for it in self._tenants.config.of(AccessKey).values()})
             for name in self._removed_buckets(batch):
                 self._check_removable(name)
             if self._clock.is_checked:
@@ -59,7 +60,9 @@ class StateGuard:
         if any(not key.revoked_at for key in _keys_in(batch)):
             prefixes.add(KEYS)
         for name in self._removed_buckets(batch):
-            prefixes.update(_folders_of(name), (DOMAINS, f"{APPS}{name}/"))
+            prefixes.update(
+                _folders_of(name), (it.prefix for it in KINDS.values() if not it.ends_with_bucket)
+            )
         return bool(prefixes) and self._decisions.has_unwritten(tuple(prefixes))
 
     def committing(self, batch: Batch, uncommitted: Collection[Batch]) -> None:
@@ -113,9 +116,10 @@ class StateGuard:
             name, usage.pages, usage.size_bytes + usage.parts_bytes,
             has_pages=bool(catalog.names_from(folder, "", 1)[0]),
             has_s3_versions=bool(self._tenants.policy_of(name).versioning and listed),
-            hosts=(it.host for it in config.domains.values() if it.prefix.startswith(folder)),
         )  # fmt: skip
-        check_no_apps(folder, "", config.app_groups.values())
+        for record_type, kind in KINDS_BY_TYPE.items():
+            if not kind.ends_with_bucket:
+                check_bucket_unused(name, config.of(record_type).values())
 
 
 def _limited_locks(batch: Batch) -> Iterator[tuple[str, ObjectLock]]:

@@ -15,7 +15,8 @@ from dws.protocol.namespace import check_changeable
 from dws.tenancy.app_groups import check_no_apps
 from dws.tenancy.config import ClusterConfig, top_folder
 from dws.tenancy.history import history_of
-from dws.tenancy.records import ROOT, Bucket
+from dws.tenancy.records import ROOT, Bucket, Domain
+from dws.tenancy.records.registry import check_bucket_unused
 from dws.tenancy.redirects import redirects_of
 from dws.tenancy.validation import checked_bucket
 
@@ -156,8 +157,10 @@ def plan_removal(
     """Raise NotFound if there is nothing to remove, and Locked or Refused if there is an obstacle."""
     prefix = target.prefix
     _check_obstacles(prefix, obstacles)
-    # A site keeps its apps' prefixes. The groups in a bucket would outlast it, and bind the next customer.
-    check_no_apps(prefix, obstacles.running_app, config.app_groups.values() if target.is_bucket else ())
+    check_no_apps(prefix, obstacles.running_app, ())
+    if target.is_bucket:
+        # The plan removes the domains by itself.
+        check_bucket_unused(target.bucket, (it for it in config.records.values() if type(it) is not Domain))
     domains, redirects = hosts_in(prefix, config)
     keys, shared_keys = _keys_of(prefix, config) if target.revokes_keys else ([], [])
     has_record = target.is_bucket and config.bucket(target.bucket)

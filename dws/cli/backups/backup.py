@@ -27,7 +27,7 @@ from dws.cli.session import Session, client_command
 from dws.doctor.rules.backup_bucket import bucket_warnings
 from dws.errors import DwsError, Unreachable
 from dws.sdk.client import Client
-from dws.tenancy.backup_results import NOT_ONE_MOMENT
+from dws.tenancy.records.backup_results import NOT_ONE_MOMENT
 
 if TYPE_CHECKING:
     from dws.backup.encrypted.keys import WriteKey

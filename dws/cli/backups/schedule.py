@@ -22,8 +22,8 @@ from dws.cli.session import Decorator, Session, client_command
 from dws.doctor.rules.backup_bucket import bucket_lines
 from dws.errors import ConfigError
 from dws.sdk.client import Client
-from dws.tenancy.backup_results import NOT_ONE_MOMENT
-from dws.tenancy.backup_schedule import BackupSchedule, DailyTime, Run, RunOptions
+from dws.tenancy.records.backup_results import NOT_ONE_MOMENT
+from dws.tenancy.records.backup_schedule import BackupSchedule, DailyTime, Run, RunOptions
 
 _DEFAULT: Final = BackupSchedule(
     "", DailyTime(3, 0), keep_daily=7, keep_weekly=4, keep_monthly=12, set_at=0.0, cluster=b""

@@ -11,14 +11,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.auth.keys import ClusterKeys
-from dws.doctor.alerts.receivers import (
-    RECEIVERS_MAX,
-    UNSEALABLE,
-    Receiver,
-    ReceiverInfo,
-    info_of,
-    receiver_of,
-)
+from dws.doctor.alerts.receivers import RECEIVERS_MAX, UNSEALABLE, ReceiverInfo, info_of, receiver_of
 from dws.doctor.alerts.state import AlertState, decode_state
 from dws.doctor.alerts.urls import masked
 from dws.errors import ConfigError, Conflict, IntegrityError, NotConfigured, NotFound, OverBound, TimedOut
@@ -27,7 +20,7 @@ from dws.protocol.names import ALERT_STATE_PAGE, RECEIVER_PAGES
 from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.calls import ClientCalls
 from dws.tenancy.audit import AuditEntry
-from dws.tenancy.old_nodes import nodes_before, upgrade_refusal
+from dws.tenancy.records.alerts import Receiver
 
 _Result = TypeVar("_Result")
 
@@ -124,8 +117,6 @@ async def add_receiver(
     If the URL was added before the admin key was replaced, `remove_duplicates` finds that later.
     """
     status = await calls.status()
-    if old := nodes_before(status, (0, 6)):
-        raise upgrade_refusal("alerts need dws 0.6.0", old)
     new = Receiver(
         os.urandom(4).hex(), masked(url), await seal_url(calls, url), is_heartbeat, cluster=status.cluster,
         sealed_for=await _public_key(calls), digest=digest, added_at=time.time(),

@@ -14,7 +14,7 @@ from dws.doctor.rules.findings import Finding, notice, problem
 from dws.primitives.stored_times import credible
 from dws.primitives.units import period_text
 from dws.protocol.messages import ClusterStatus, PageStat
-from dws.tenancy.backup_results import (
+from dws.tenancy.records.backup_results import (
     MANUAL_RESULTS_PAGE,
     NOT_ONE_MOMENT,
     SCHEDULED_RESULTS_PAGE,
@@ -24,7 +24,7 @@ from dws.tenancy.backup_results import (
     records_backups,
     results_in,
 )
-from dws.tenancy.backup_schedule import STATE_PAGES, BackupSchedule, Run, ScheduleState
+from dws.tenancy.records.backup_schedule import STATE_PAGES, BackupSchedule, Run, ScheduleState
 
 #: The pages that `backup_health` takes, in its order.
 HEALTH_PAGES: Final = (SCHEDULED_RESULTS_PAGE, MANUAL_RESULTS_PAGE, *STATE_PAGES)

@@ -29,7 +29,7 @@ from dws.protocol.messages import (
     SilentPair,
 )
 from dws.protocol.places import is_configured
-from dws.tenancy.app_groups import command_for
+from dws.tenancy.records.app_groups import command_for
 
 #: A notice suggests rebalancing if a server's data differs from its fair share by more than this fraction.
 UNEVEN_SHARE: Final = 0.5

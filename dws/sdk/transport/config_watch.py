@@ -120,6 +120,8 @@ class ConfigWatch:
         records = [] if may_skip else [record async for record in pager.records()]
         config = ClusterConfig(records, self._calls.directory.private)
         if not self._is_known(config.checksum, config.private):
+            for prefix, page in sorted(config.withheld.items() - self.config.withheld.items()):
+                _log.error("not serving %a, because this version of dws cannot read %a", prefix, page)
             self.config, self._confirmed = config, _UNCONFIRMED
             self.generation += 1
             for listener in self.listeners:

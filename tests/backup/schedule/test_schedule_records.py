@@ -14,7 +14,7 @@ from dws.backup.stores.s3_access import S3Access
 from dws.cli.moments import parse_daily_time
 from dws.errors import ConfigError, Refused
 from dws.protocol.messages import BalancerStatus
-from dws.tenancy.backup_schedule import BackupSchedule, DailyTime, extra_of, schedule_of
+from dws.tenancy.records.backup_schedule import BackupSchedule, DailyTime, extra_of, schedule_of
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 KEYS = ClusterKeys.new(NOW)
@@ -79,12 +79,18 @@ def test_schedule_written_without_the_key_file_is_refused(changes, sealed_with):
 def test_schedule_is_refused_while_a_balancer_is_too_old(peers, named):
     balancers = [BalancerStatus(name, "", "following", dws_version=it) for name, it in peers.items()]
     with pytest.raises(Refused, match=f"first upgrade {named}$"):
-        check_balancers(SimpleNamespace(balancers=balancers, dws_version=peers.get("a", "0.4.0")))
+        check_balancers(
+            SimpleNamespace(
+                servers=[], front_ends=[], balancers=balancers, dws_version=peers.get("a", "0.4.0")
+            )
+        )
 
 
 def test_older_release_cannot_run_a_schedule_with_versions():
     with pytest.raises(Refused, match=r"older versions need dws 0\.7\.0"):
-        check_balancers(SimpleNamespace(balancers=[], dws_version="0.6.0"), with_versions=True)
+        check_balancers(
+            SimpleNamespace(servers=[], front_ends=[], balancers=[], dws_version="0.6.0"), with_versions=True
+        )
     schedule = replace(SCHEDULE, with_versions=True)
     content = seal_access(schedule, ACCESS, None)
     assert unseal_access(schedule, content, None) == ACCESS

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from dws.errors import Full, OverBound, TooFewServers, TryAgain
-from dws.protocol.limits import KIB, LEVEL, MIB, PASSWORDS_LEVEL
+from dws.protocol.limits import KIB, LEVEL, MIB
 from dws.protocol.messages import Drain, Error, FrontEndStatus, Locate, PutPage, Record, Status
 from dws.tenancy.records import AccessKey, Bucket, Domain, HostCertificate, Setting, SitePassword, page_of
 from dws.tenancy.removals import may_predate_forgotten
@@ -195,7 +195,7 @@ def test_old_node_prevents_new_passwords_but_no_removal(cluster, old_node):
         gateway = FrontEndStatus("old", "gateway", "", "", [], "0.5.0", "alive", 0.0, "", [])
         cluster.balancer.front_ends = lambda now: [gateway]
     else:
-        cluster.hello(cluster.join("old"), level=PASSWORDS_LEVEL - 1)
+        cluster.hello(cluster.join("old"), level=6)
     assert cluster.change(SitePassword("/shop/", "bob")) == "refused"
     assert not cluster.change(SitePassword("/shop/", "ann", removed_at=1.0))
 

@@ -7,7 +7,7 @@ import pytest
 from dws.auth.keys import ClusterKeys
 from dws.auth.sealing import seal
 from dws.doctor.alerts.control import url_of
-from dws.doctor.alerts.receivers import Receiver, info_of, receivers_of
+from dws.doctor.alerts.receivers import info_of, receivers_of
 from dws.doctor.alerts.state import AlertState, Delivery
 from dws.doctor.rules.alerts import receiver_findings
 from dws.errors import IntegrityError
@@ -15,6 +15,7 @@ from dws.protocol.extras import pack_extra
 from dws.protocol.messages import Record
 from dws.protocol.names import RECEIVER_PAGES
 from dws.tenancy.records import DOCUMENT
+from dws.tenancy.records.alerts import Receiver
 
 RECEIVER = Receiver("a1", "https://hook.test/***", b"", cluster=b"production", sealed_for="key")
 

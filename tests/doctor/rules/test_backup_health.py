@@ -7,7 +7,7 @@ from dws.doctor.rules.backup_health import HEALTH_PAGES, backup_findings, backup
 from dws.protocol.extras import pack_extra
 from dws.protocol.limits import EXTRA_MAX_BYTES
 from dws.protocol.messages import ClusterStatus, PageStat, Record
-from dws.tenancy.backup_results import (
+from dws.tenancy.records.backup_results import (
     MANUAL_RESULTS_PAGE,
     SCHEDULED_RESULTS_PAGE,
     BucketReport,
@@ -16,7 +16,14 @@ from dws.tenancy.backup_results import (
     RunResult,
     SpaceState,
 )
-from dws.tenancy.backup_schedule import RUN_PAGE, SCHEDULE_PAGE, BackupSchedule, DailyTime, Run, extra_of
+from dws.tenancy.records.backup_schedule import (
+    RUN_PAGE,
+    SCHEDULE_PAGE,
+    BackupSchedule,
+    DailyTime,
+    Run,
+    extra_of,
+)
 
 CLUSTER = b"c" * 16
 STATUS = ClusterStatus(CLUSTER, 1, 1, "", 2, 0, 0, [0] * 4, 0, 0, 1.0, 0, [], {}, dws_version="0.5.0")

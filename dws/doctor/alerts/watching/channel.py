@@ -8,11 +8,11 @@ from dws.auth.keys import ClusterKeys
 from dws.doctor.alerts.control import url_of
 from dws.doctor.alerts.courier import Courier
 from dws.doctor.alerts.messages import Message, Outcome
-from dws.doctor.alerts.receivers import Receiver
 from dws.doctor.alerts.state import AlertState
 from dws.doctor.alerts.watching.notifier import Notifier
 from dws.doctor.alerts.watching.tracker import LASTING_S, Tracker
 from dws.errors import IntegrityError
+from dws.tenancy.records.alerts import Receiver
 
 _log = logging.getLogger("dws.alerts")
 

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from dws.auth.keys import ClusterKeys
 from dws.doctor.alerts.control import read_state
-from dws.doctor.alerts.receivers import Receiver, receivers_of
+from dws.doctor.alerts.receivers import receivers_of
 from dws.doctor.alerts.state import AlertState
 from dws.doctor.alerts.watching.channel import Channel
 from dws.doctor.alerts.watching.watcher import POLL_S, Watcher
@@ -35,6 +35,7 @@ from dws.protocol.messages import ClusterStatus
 from dws.protocol.names import RECEIVER_PAGES
 from dws.protocol.public_names import LOCALHOST
 from dws.sdk.client import Client
+from dws.tenancy.records.alerts import Receiver
 
 _log = logging.getLogger("dws.alerts")
 

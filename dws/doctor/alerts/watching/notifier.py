@@ -12,10 +12,10 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.doctor.alerts.messages import Message, Outcome
-from dws.doctor.alerts.receivers import Receiver
 from dws.doctor.alerts.state import AlertState, Delivery
 from dws.doctor.alerts.watching.tracker import Situation
 from dws.doctor.rules.repairs import REPAIRED
+from dws.tenancy.records.alerts import Receiver
 
 REMINDER_S: Final = 86_400.0
 HEARTBEAT_S: Final = 60.0

@@ -15,7 +15,6 @@ import msgspec
 
 from dws.auth.keys import ClusterKeys
 from dws.doctor.alerts.control import read_state, remove_duplicates
-from dws.doctor.alerts.receivers import Receiver
 from dws.doctor.alerts.state import AlertState
 from dws.doctor.alerts.watching.channel import Channel
 from dws.doctor.alerts.watching.tracker import CHECK_FAILED
@@ -26,6 +25,7 @@ from dws.protocol.messages import ABSENT, ALIVE
 from dws.protocol.names import ALERT_STATE_PAGE
 from dws.sdk.audited import RecordWrite, write_status
 from dws.sdk.client import Client
+from dws.tenancy.records.alerts import Receiver
 
 _log = logging.getLogger("dws.alerts")
 

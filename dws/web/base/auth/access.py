@@ -35,6 +35,8 @@ def refusal_for(denial: Denial, writes: bool, names: Sequence[str], private: Seq
     if denial.reason is Reason.NO_CREDENTIAL:
         return _token_required(writes, names, private)
     text = printable(denial.text[:_TEXT_MAX_CHARS])
+    if denial.reason is Reason.UNKNOWN_RECORD:
+        return HttpError(503, text)
     if denial.reason is Reason.NO_CLUSTER_KEYS:
         return HttpError(403, text)
     return _refused(403, "insufficient_scope", "the token does not grant access to this path", writes, text)

@@ -19,7 +19,7 @@ from dws.protocol.messages import PageVersion, Versions, View
 from dws.protocol.names import format_version, site_of
 from dws.protocol.namespace import FILES, Kind, kind_of
 from dws.sdk.paging import versions_of
-from dws.tenancy.restrictions import Right
+from dws.tenancy.records.restrictions import Right
 from dws.web.console.api.buckets import folder_document
 from dws.web.console.api.call import Call, Document
 from dws.web.console.api.files import Folder, file_document

@@ -9,7 +9,7 @@ from dws.protocol.names import check_path, checked_site, format_version
 from dws.protocol.releases import Release
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import ROOT
-from dws.tenancy.restrictions import Right
+from dws.tenancy.records.restrictions import Right
 from dws.web.server.headers import HttpError
 
 

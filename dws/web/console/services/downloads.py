@@ -22,7 +22,7 @@ from dws.primitives.packed_list import PackedList
 from dws.protocol.limits import KIB, MIB
 from dws.sdk.calls import upload_batches
 from dws.sdk.inputs.content_types import UNKNOWN_TYPE, content_type
-from dws.tenancy.restrictions import Right
+from dws.tenancy.records.restrictions import Right
 from dws.web.base.content.conditional import Representation, evaluate_conditions, page_headers
 from dws.web.base.link import ClusterLink
 from dws.web.console.requests.owners import owner_of

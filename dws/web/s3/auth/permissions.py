@@ -9,7 +9,7 @@ from dws.access.principal import Action, Principal
 from dws.access.visibility import Visibility, visibility
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import Bucket
-from dws.tenancy.restrictions import Right
+from dws.tenancy.records.restrictions import Right
 from dws.web.s3.wire.errors import S3Error
 
 NOT_SIGNED: Final = (

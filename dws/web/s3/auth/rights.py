@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from dws.tenancy.restrictions import Right
+from dws.tenancy.records.restrictions import Right
 
 _RIGHTS: Final = {
     ("GET", "object", "tagging"): Right.GET_TAGS,

@@ -6,7 +6,7 @@ from typing import Final
 
 from dws.access.principal import Action
 from dws.protocol.messages import COMPLIANCE, ObjectLock
-from dws.tenancy.restrictions import Right
+from dws.tenancy.records.restrictions import Right
 from dws.tenancy.state_rules import lock_refusal
 from dws.web.s3.context.request import S3Request
 from dws.web.s3.wire.errors import S3Error

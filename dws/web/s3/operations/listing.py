@@ -11,7 +11,7 @@ from dws.protocol.messages import Listing, Record
 from dws.protocol.namespace import OBJECTS
 from dws.sdk.inputs.guessed_types import page_type
 from dws.sdk.paging import pages_of
-from dws.tenancy.restrictions import Right
+from dws.tenancy.records.restrictions import Right
 from dws.web.s3.auth.anonymous import listable_records
 from dws.web.s3.context.request import S3Request
 from dws.web.s3.context.responses import OWNER, respond_xml

@@ -7,10 +7,10 @@ import msgspec
 import pytest
 
 from dws.doctor.alerts.messages import Alert, Message, Outcome
-from dws.doctor.alerts.receivers import Receiver
 from dws.doctor.alerts.state import AlertState, decode_state
 from dws.doctor.alerts.watching.notifier import REMINDER_S, Notifier
 from dws.doctor.alerts.watching.tracker import Situation
+from dws.tenancy.records.alerts import Receiver
 
 HOOK, MAIL, BEAT = Receiver("hook", "", b""), Receiver("mail", "", b""), Receiver("beat", "", b"", True)
 DELIVERED, REFUSED = Outcome(), Outcome("refused")

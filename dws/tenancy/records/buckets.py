@@ -1,14 +1,7 @@
-"""The stored form of buckets, access keys, domains, certificates, app groups and site passwords.
+"""The record of a bucket, which holds the settings of a top-level folder."""
 
-Each is a page below CONFIG_PREFIX whose user metadata holds a JSON document. It is therefore replicated,
-backed up and rebuilt like any page, and the balancer can read it without fetching any content. Only the page
-of a certificate has content.
-Revoking or removing one only marks its record, so that an older copy can never take its place.
-"""
-
-from collections.abc import Mapping
-from typing import Annotated, Final, TypeVar
-from urllib.parse import quote, unquote
+from collections.abc import Iterator, Mapping
+from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta, Struct
@@ -18,21 +11,14 @@ from dws.errors import BadRequest
 from dws.primitives.years import longest_years_s, years_after
 from dws.protocol.limits import EXTRA_MAX_BYTES
 from dws.protocol.messages import COMPLIANCE, Record
-from dws.protocol.names import CONFIG_PREFIX, KEYS_PREFIX, page_key, record_hash
-from dws.tenancy.restrictions import Restriction
+from dws.protocol.names import CONFIG_PREFIX
+from dws.tenancy.records.kind import DOCUMENT, Effect, RecordKind, declare
+from dws.tenancy.records.old_nodes import Feature
 
 #: The name of the bucket whose settings apply to top-level files, and to every folder without its own.
 ROOT: Final = "/"
 BUCKETS: Final = f"{CONFIG_PREFIX}buckets/"
-KEYS: Final = KEYS_PREFIX
-DOMAINS: Final = f"{CONFIG_PREFIX}domains/"
-CERTIFICATES: Final = f"{CONFIG_PREFIX}certificates/"
-APPS: Final = f"{CONFIG_PREFIX}apps/"
-PASSWORDS: Final = f"{CONFIG_PREFIX}passwords/"
 _ROOT_PAGE: Final = f"{CONFIG_PREFIX}root"
-#: The start of an access key's bearer token. It also lets secret scanners recognize one.
-TOKEN_PREFIX: Final = "dwskey:"
-DOCUMENT: Final = "config"
 #: A bucket's selective lifecycle rules by position. Versions before 0.5.0 ignore unknown fields, and would
 #: apply such a rule to all pages if it were in the main document. Later versions always write this entry.
 SELECTIVE: Final = "selective"
@@ -54,31 +40,14 @@ _MEAN_YEAR_S: Final = 31_557_600
 #: A public pattern is stored as a public prefix that starts with this character, which no page name has.
 #: Older versions then serve nothing for it, but see that the bucket is partly open, and can close it.
 PATTERN_MARK: Final = "\t"
-#: The stored prefixes of a restricted key start with this. A gateway before 0.6.0 would ignore the
-#: restriction, and now finds that the grants match no page.
-_RESTRICTED_MARK: Final = "\t"
-#: The origin of a key that `dws access-key create` took from an IAM export, which does not name its server.
-UNKNOWN_SERVER: Final = "unknown"
+
+#: An older standby would ignore history, and delete all kept versions if it ever became the leader.
+_HISTORY: Final = Feature("buckets with history, versioning or lifecycle rules need", (0, 2))
+SELECTIVE_RULES: Final = Feature(
+    "lifecycle rules with tags, sizes or a number of versions to keep need", (0, 5)
+)
 
 _Duration = Annotated[int, Meta(ge=0)]
-
-
-class BadToken(Exception):
-    """A credential is invalid. The message is a predicate, such as "has expired", without a subject."""
-
-
-class Grant(Struct, frozen=True):
-    """A credential's permissions. Write access implies read access.
-
-    Attributes:
-        until: The Unix time at which it expires.
-        issued_at: The Unix time at which it was created, or 0 if the credential does not say.
-    """
-
-    write: tuple[str, ...]
-    read: tuple[str, ...]
-    until: float
-    issued_at: float = 0.0
 
 
 class LockSettings(Struct, frozen=True, omit_defaults=True):
@@ -307,6 +276,11 @@ class Bucket(Struct, frozen=True, omit_defaults=True):
         return self.public is False or bool(self.quota_bytes) or self.history_s is not None
 
     @property
+    def uses_history(self) -> bool:
+        """True if its own settings make the balancer record when each version becomes current."""
+        return bool(self.history_s or self.versioning) or any(rule.is_enabled for rule in self.lifecycle)
+
+    @property
     def selective_rules(self) -> set[LifecycleRule]:
         return {rule for rule in self.lifecycle if rule.is_selective}
 
@@ -364,223 +338,11 @@ class Bucket(Struct, frozen=True, omit_defaults=True):
         return replace(self, lineage=replace(self.lineage, identity=identity, previous=previous))
 
 
-class AccessKey(Struct, frozen=True, omit_defaults=True):
-    """A named credential for S3, HTTP and deploys. Times are Unix timestamps, and 0 means never.
-
-    Attributes:
-        id: The public half of the credential, which S3 clients call the access key id.
-        sealed_secret: The secret half, encrypted so that only the cluster's key file can read it.
-        sealed_for: The public key of that key file.
-        read: The prefixes that the key may read, each with a trailing slash. Likewise `write` and `deploy`.
-        admin: True if the key may do everything that S3, HTTP and the console allow.
-        objects: The prefixes whose pages it may read and write, without changing settings or locks.
-        withheld: The parts of its grants that it lacks.
-        is_unrestricted: True if an administrator has emptied `withheld`. Later imports leave it empty.
-        imported_from: The URL of the MinIO server that has its account, or UNKNOWN_SERVER, or "".
-    """
-
-    name: str
-    id: str
-    sealed_secret: bytes = b""
-    sealed_for: str = ""
-    read: tuple[str, ...] = ()
-    write: tuple[str, ...] = ()
-    deploy: tuple[str, ...] = ()
-    admin: bool = False
-    created_at: float = 0.0
-    expires_at: float = 0.0
-    revoked_at: float = 0.0
-    objects: tuple[str, ...] = ()
-    withheld: tuple[Restriction, ...] = ()
-    is_unrestricted: bool = False
-    imported_from: str = ""
-
-    @property
-    def author(self) -> str:
-        """The key's name in the audit log."""
-        return f"access key {self.name}"
-
-    @property
-    def grants(self) -> dict[str, tuple[str, ...]]:
-        """The prefixes of each grant, by the grant's name."""
-        return {"write": self.write, "objects": self.objects, "deploy": self.deploy, "read": self.read}
-
-    @property
-    def document(self) -> dict[str, object]:
-        """The key without its secret, as the command line and the console show it in JSON."""
-        return {
-            "name": self.name, "id": self.id, **self.grants, "admin": self.admin,
-            "created_at": self.created_at, "expires_at": self.expires_at or None,
-            "revoked_at": self.revoked_at or None,
-            **({"withheld": msgspec.to_builtins(self.withheld)} if self.withheld else {}),
-        }  # fmt: skip
-
-    @property
-    def grants_text(self) -> str:
-        """The grants for display, such as `write /shop/, read /logos/`."""
-        texts = [f"{verb} {each}" for verb, prefixes in self.grants.items() for each in prefixes]
-        return ", ".join(["admin"] * self.admin + texts) + " (restricted)" * bool(self.withheld)
-
-    @property
-    def restriction_text(self) -> str:
-        """What a restricted key lacks, and the command that allows it."""
-        rights = "; ".join(it.text for it in self.withheld)
-        return f"{self.name} lacks {rights}. To allow these, run `dws access-key unrestrict {self.name}`"
-
-    def why_invalid(self, now: float) -> str:
-        """Return "was revoked" or "has expired", or "" if the key is valid."""
-        if self.revoked_at:
-            return "was revoked"
-        return "has expired" if 0 < self.expires_at <= now else ""
-
-
-class Domain(Struct, frozen=True, omit_defaults=True):
-    """A host name that serves the pages below `prefix`, or else redirects to the URL `redirect_to`.
-
-    A wildcard that has neither is a preview domain, which gives each preview its own host name.
-
-    Attributes:
-        host: The name in lower-case ASCII. A leading `*.` stands for any one label.
-        prefix: A page name prefix with a trailing slash, or "" for a redirect.
-        hsts_s: How long browsers must insist on HTTPS for this host. 0 makes them forget an earlier period,
-            and None sends no such header.
-    """
-
-    host: str
-    prefix: str = ""
-    redirect_to: str = ""
-    created_at: float = 0.0
-    removed_at: float = 0.0
-    hsts_s: Annotated[int, Meta(ge=0)] | None = None
-
-    @property
-    def is_for_previews(self) -> bool:
-        return not (self.prefix or self.redirect_to)
-
-    @property
-    def target(self) -> str:
-        return self.prefix or self.redirect_to or "previews"
-
-
-class HostCertificate(Struct, frozen=True, omit_defaults=True):
-    """The TLS certificate for a host name. Its page's content is a `SealedPair`. Times are Unix timestamps.
-
-    Attributes:
-        host: The name in lower-case ASCII. A leading `*.` stands for any one label.
-        sealed_for: The public key of the key file that can decrypt the private key.
-        directory: The ACME directory that it came from, or "" if an operator attached it.
-        for_domain: True if it is used only while `host` is one of the cluster's domains.
-        lacks_chain: True if it came without its issuer's certificate, which most clients need.
-        renewal_requested_at: When an early renewal was requested, or 0.
-        renewal_suggested_at: The time of renewal that follows from the authority's hint, or 0.
-        other_directory: The ACME directory that a gateway now orders from, if that is not `directory`.
-    """
-
-    host: str
-    not_before: float = 0.0
-    not_after: float = 0.0
-    issuer: str = ""
-    sealed_for: str = ""
-    directory: str = ""
-    for_domain: bool = False
-    lacks_chain: bool = False
-    renewal_requested_at: float = 0.0
-    removed_at: float = 0.0
-    renewal_suggested_at: float = 0.0
-    other_directory: str = ""
-
-    @property
-    def renew_at(self) -> float:
-        """When a third of the lifetime is left, unless a hint or an earlier request says otherwise."""
-        due_at = self.renewal_suggested_at or self.not_after - (self.not_after - self.not_before) / 3
-        return min(due_at, self.renewal_requested_at or due_at)
-
-
-class SealedPair(Struct, frozen=True):
-    """A PEM certificate chain and its PEM private key, which only the cluster's key file can decrypt."""
-
-    chain: str
-    sealed_key: bytes
-
-
-class AppGroups(Struct, frozen=True, omit_defaults=True):
-    """The groups among which the app at a URL prefix divides its accounts.
-
-    Attributes:
-        hash_by: Where a request names its account, such as `header:x-account`.
-        removed: The groups that were removed most recently. Starting one does not bring it back.
-        removed_at: When the last group was removed.
-        is_declared: True if an operator named the first groups. No group can then add itself.
-    """
-
-    prefix: str
-    hash_by: str = ""
-    groups: tuple[str, ...] = ()
-    removed: tuple[str, ...] = ()
-    removed_at: float = 0.0
-    is_declared: bool = False
-
-
-class SitePassword(Struct, frozen=True, omit_defaults=True):
-    """One user's password for the pages below `prefix`, or with `previews` only for their previews.
-
-    Attributes:
-        scrypt: The hash of the password. If it is empty, the prefix is protected and no password matches.
-    """
-
-    prefix: str
-    user: str
-    previews: bool = False
-    salt: bytes = b""
-    scrypt: bytes = b""
-    set_at: float = 0.0
-    removed_at: float = 0.0
-
-
-Setting = Bucket | AccessKey | Domain | HostCertificate | AppGroups | SitePassword
-_Setting = TypeVar("_Setting", bound=Setting)
 _decode_rules = msgspec.json.Decoder(dict[int, LifecycleRule]).decode
-
-
-def token_of(key_id: str, secret: str) -> str:
-    """Return the bearer token of an access key."""
-    return f"{TOKEN_PREFIX}{key_id}:{secret}"
 
 
 def bucket_page(name: str) -> str:
     return _ROOT_PAGE if name == ROOT else BUCKETS + name
-
-
-def app_groups_page(prefix: str) -> str:
-    return f"{APPS}{prefix[1:]}groups"
-
-
-def page_of(setting: Setting) -> str:
-    """Return the name of the page that stores a record."""
-    if isinstance(setting, Bucket):
-        return bucket_page(setting.name)
-    if isinstance(setting, HostCertificate):
-        return CERTIFICATES + setting.host
-    if isinstance(setting, AppGroups):
-        return app_groups_page(setting.prefix)
-    if isinstance(setting, SitePassword):
-        scope = "previews" if setting.previews else "all"
-        return f"{PASSWORDS}{setting.prefix[1:]}{scope}:{quote(setting.user, safe='')}"
-    return KEYS + setting.name if isinstance(setting, AccessKey) else DOMAINS + setting.host
-
-
-def extra_of(setting: Setting) -> dict[str, str]:
-    """Return the user metadata of the page that stores a record."""
-    documents: dict[str, object] = {DOCUMENT: setting}
-    if isinstance(setting, Bucket):
-        selective = {at: rule for at, rule in enumerate(setting.lifecycle) if rule.is_selective}
-        plain = setting.without_selective_rules().lifecycle + ((_PLACEHOLDER_RULE,) if selective else ())
-        prefixes = setting.public_prefixes + tuple(PATTERN_MARK + it for it in setting.public_patterns)
-        stored = replace(setting, lifecycle=plain, public_prefixes=prefixes, public_patterns=())
-        documents = {DOCUMENT: stored, SELECTIVE: selective}
-    elif isinstance(setting, AccessKey) and setting.withheld:
-        documents = {DOCUMENT: _with_mark(setting, _RESTRICTED_MARK)}
-    return {key: msgspec.json.encode(document).decode() for key, document in documents.items()}
 
 
 def writer_knows_selective_rules(extra: Mapping[str, str]) -> bool:
@@ -591,7 +353,7 @@ def writer_knows_selective_rules(extra: Mapping[str, str]) -> bool:
 def check_bucket_size(bucket: Bucket, what: str) -> None:
     """Raise BadRequest if a bucket's settings are too large to store. `what` starts the message."""
     # Disabled rules take more space, and a rebuild must be able to store them.
-    size_bytes = sum(len(document.encode()) for document in extra_of(bucket.after_rebuild()).values())
+    size_bytes = sum(len(it.encode()) for it in BUCKET_KIND.extra_of(bucket.after_rebuild()).values())
     if size_bytes > _BUCKET_MAX_BYTES:
         raise BadRequest(
             f"{what}: the bucket's lifecycle rules, CORS rules, policy and tags would take {size_bytes:,}"
@@ -606,17 +368,12 @@ def bucket_named_by(page: str) -> str | None:
     return page.removeprefix(BUCKETS) if page.startswith(BUCKETS) else None
 
 
-def protects_pages(page: str) -> bool:
-    """Return True if the loss of this record could publish pages. Such a record is never forgotten."""
-    return page == _ROOT_PAGE or page.startswith((BUCKETS, PASSWORDS))
-
-
 def bucket_in(name: str, extra: Mapping[str, str]) -> Bucket:
     """Decode the user metadata of the page that stores the settings of the bucket `name`.
 
     An unreadable bucket counts as private and keeps all versions, so damage publishes or deletes nothing.
     """
-    bucket = _decoded(bucket_page(name), extra, Bucket)
+    bucket = BUCKET_KIND.document_in(bucket_page(name), extra)
     try:
         selective = _decode_rules(extra.get(SELECTIVE, "{}"))
     except msgspec.DecodeError:
@@ -638,57 +395,34 @@ def stored_bucket(name: str, record: Record) -> Bucket:
     return bucket.for_another_cluster() if bucket.identity.inherited_version > record.version else bucket
 
 
-def setting_of(record: Record) -> Setting | None:
-    """Decode a page below CONFIG_PREFIX, or return None if it is unreadable or of an unknown kind."""
-    page = record.name
-    if (bucket := bucket_named_by(page)) is not None:
-        return stored_bucket(bucket, record)
-    if page.startswith(KEYS):
-        return key_in(page, record.extra)
-    if page.startswith(CERTIFICATES):
-        return _decoded(page, record.extra, HostCertificate)
-    if page.startswith(APPS):
-        return _decoded(page, record.extra, AppGroups)
-    return password_in(page, record.extra) or domain_in(page, record.extra)
+def _documents(bucket: Bucket) -> dict[str, object]:
+    selective = {at: rule for at, rule in enumerate(bucket.lifecycle) if rule.is_selective}
+    plain = bucket.without_selective_rules().lifecycle + ((_PLACEHOLDER_RULE,) if selective else ())
+    prefixes = bucket.public_prefixes + tuple(PATTERN_MARK + it for it in bucket.public_patterns)
+    stored = replace(bucket, lifecycle=plain, public_prefixes=prefixes, public_patterns=())
+    return {DOCUMENT: stored, SELECTIVE: selective}
 
 
-def key_in(page: str, extra: Mapping[str, str]) -> AccessKey | None:
-    """Decode the user metadata of a page, or return None if the page does not store an access key."""
-    key = _decoded(page, extra, AccessKey)
-    return key and _with_mark(key, "")
+def _added_features(stored: Bucket | None, written: Bucket) -> Iterator[Feature]:
+    before = stored or Bucket(written.name)
+    if written.selective_rules - before.selective_rules:
+        yield SELECTIVE_RULES
+    if written.uses_history and not before.uses_history:
+        yield _HISTORY
 
 
-def _with_mark(key: AccessKey, mark: str) -> AccessKey:
-    grants = {
-        grant: tuple(mark + it.removeprefix(_RESTRICTED_MARK) for it in prefixes)
-        for grant, prefixes in key.grants.items()
-    }
-    return replace(key, **grants)
-
-
-def password_in(page: str, extra: Mapping[str, str]) -> SitePassword | None:
-    """Decode a page that stores a site password, or return None. An unreadable one lets nobody in."""
-    if not page.startswith(PASSWORDS):
-        return None
-    folder, _, last = page.removeprefix(PASSWORDS[:-1]).rpartition("/")
-    scope, _, user = last.partition(":")
-    closed = SitePassword(f"{folder}/", unquote(user), scope == "previews")
-    return _decoded(page, extra, SitePassword) or closed
-
-
-def domain_in(page: str, extra: Mapping[str, str]) -> Domain | None:
-    """Decode the user metadata of a page, or return None if the page does not store a domain."""
-    return _decoded(page, extra, Domain) if page.startswith(DOMAINS) else None
-
-
-def _decoded(page: str, extra: Mapping[str, str], kind: type[_Setting]) -> _Setting | None:
-    try:
-        setting = msgspec.json.decode(extra.get(DOCUMENT, ""), type=kind)
-    except msgspec.DecodeError:
-        return None
-    return setting if page_of(setting) == page else None
-
-
-def checksum_of(page: str, version: int) -> int:
-    """Return one page's share of the configuration's checksum, which is the XOR of all shares."""
-    return record_hash(page_key(page), version)
+BUCKET_KIND: Final[RecordKind[Bucket]] = declare(
+    RecordKind(
+        prefix=BUCKETS,
+        record_type=Bucket,
+        page=lambda it: bucket_page(it.name),
+        to_documents=_documents,
+        from_page=lambda page: stored_bucket(page.name.removeprefix(BUCKETS), page),
+        added_features=_added_features,
+        effect=Effect.PROTECTS,
+        ends_with_bucket=True,
+        is_set_by_customers=True,
+        describe=lambda it: f"settings for the bucket {it.name!r}",
+    )
+)
+declare(replace(BUCKET_KIND, prefix=_ROOT_PAGE, from_page=lambda page: stored_bucket(ROOT, page)))

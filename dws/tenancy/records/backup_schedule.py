@@ -4,13 +4,16 @@ Each record is a JSON document in the user metadata of a page, so the balancer r
 """
 
 from datetime import datetime, time, timedelta, timezone, tzinfo
-from typing import Final, Self, TypeVar
+from typing import Final, Self
 
-import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from dws.protocol.messages import ABSENT, Record
 from dws.protocol.names import BACKUP_PREFIX
+from dws.tenancy.records.kind import RecordKind, Write, declare
+from dws.tenancy.records.old_nodes import Feature
+from dws.tenancy.records.opaque import BACKUP_DEFAULTS
 
 SCHEDULE_PAGE: Final = f"{BACKUP_PREFIX}schedule"
 REQUEST_PAGE: Final = f"{BACKUP_PREFIX}request"
@@ -18,7 +21,9 @@ RUN_PAGE: Final = f"{BACKUP_PREFIX}run"
 #: The pages that `ScheduleState.of` takes, in its order.
 STATE_PAGES: Final = (SCHEDULE_PAGE, REQUEST_PAGE, RUN_PAGE)
 
-_DOCUMENT: Final = "json"
+SCHEDULED_BACKUPS: Final = Feature("scheduled backups need", (0, 5), is_for_balancers=True)
+TAKEOVERS: Final = Feature("takeovers need", (0, 6), is_for_balancers=True)
+SCHEDULED_VERSIONS: Final = Feature("scheduled backups of older versions need", (0, 7), is_for_balancers=True)
 
 
 class DailyTime(Struct, frozen=True):
@@ -134,10 +139,10 @@ class ScheduleState(Struct, frozen=True):
 
     @classmethod
     def of(cls, cluster: bytes, schedule: Record | None, request: Record | None, run: Record | None) -> Self:
-        version = schedule.version if schedule else ABSENT
         return cls(
-            schedule_of(schedule, cluster), version, *_decoded(request, RunOptions), *_decoded(run, Run)
-        )
+            schedule_of(schedule, cluster), _version_of(schedule), _REQUEST_KIND.read(request),
+            _version_of(request), _RUN_KIND.read(run), _version_of(run),
+        )  # fmt: skip
 
     @property
     def last_run(self) -> Run | None:
@@ -151,24 +156,39 @@ class ScheduleState(Struct, frozen=True):
         return self.request if self.request_version > max(served, self.schedule_version) else None
 
 
-_Document = TypeVar("_Document", BackupSchedule, RunOptions, Run)
-
-
 def schedule_of(record: Record | None, cluster: bytes) -> BackupSchedule | None:
     """Decode the schedule's page. Return None if the schedule is off, or was copied from another cluster."""
-    schedule, _ = _decoded(record, BackupSchedule)
+    schedule = _SCHEDULE_KIND.read(record)
     return schedule if schedule and schedule.cluster == cluster else None
 
 
 def extra_of(document: BackupSchedule | RunOptions | Run) -> dict[str, str]:
     """Return the user metadata that stores a record."""
-    return {_DOCUMENT: msgspec.json.encode(document).decode()}
+    return BACKUP_DEFAULTS.extra_of(document)
 
 
-def _decoded(record: Record | None, kind: type[_Document]) -> tuple[_Document | None, int]:
-    if record is None:
-        return None, ABSENT
-    try:
-        return msgspec.json.decode(record.extra.get(_DOCUMENT, ""), type=kind), record.version
-    except msgspec.DecodeError:
-        return None, record.version
+def _version_of(record: Record | None) -> int:
+    return record.version if record else ABSENT
+
+
+_SCHEDULE_KIND: Final[RecordKind[BackupSchedule]] = declare(
+    replace(
+        BACKUP_DEFAULTS,
+        prefix=SCHEDULE_PAGE,
+        record_type=BackupSchedule,
+        since=SCHEDULED_BACKUPS,
+        added_features=lambda _, it: [SCHEDULED_VERSIONS] if it.with_versions else [],
+        remote_write=Write.EMPTIED,
+        loss_remedy="the credentials for backups are lost: run `dws backup-schedule set` again, or `off`",
+    )
+)
+_REQUEST_KIND: Final[RecordKind[RunOptions]] = declare(
+    replace(
+        BACKUP_DEFAULTS,
+        prefix=REQUEST_PAGE,
+        record_type=RunOptions,
+        remote_write=Write.AUDITED,
+        is_disposable=True,
+    )
+)
+_RUN_KIND: Final[RecordKind[Run]] = declare(replace(BACKUP_DEFAULTS, prefix=RUN_PAGE, record_type=Run))

@@ -7,13 +7,14 @@ record is its page's user metadata, so the balancer can return it while all web 
 from enum import StrEnum
 from typing import Final
 
-import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.primitives.versions import is_at_least
 from dws.protocol.messages import Record
 from dws.protocol.names import BACKUP_PREFIX
+from dws.tenancy.records.kind import RecordKind, Write, declare
+from dws.tenancy.records.opaque import BACKUP_DEFAULTS
 
 SCHEDULED_RESULTS_PAGE: Final = f"{BACKUP_PREFIX}results/scheduled"
 MANUAL_RESULTS_PAGE: Final = f"{BACKUP_PREFIX}results/manual"
@@ -24,7 +25,6 @@ NOT_ONE_MOMENT: Final = (
     " fit together; a snapshot needs dws 0.7.0 on every host"
 )
 
-_DOCUMENT: Final = "json"
 #: With these limits, two runs fit in a page's user metadata even if JSON escapes every character.
 _TARGET_MAX_BYTES: Final = 300
 _HOST_MAX_BYTES: Final = 64
@@ -123,7 +123,7 @@ class LatestResults(Struct, frozen=True):
 
     @property
     def extra(self) -> dict[str, str]:
-        return {_DOCUMENT: msgspec.json.encode(self).decode()}
+        return _RESULTS_KIND.extra_of(self)
 
 
 def results_in(record: Record | None, cluster: bytes) -> LatestResults:
@@ -131,12 +131,8 @@ def results_in(record: Record | None, cluster: bytes) -> LatestResults:
 
     The `dws restore` of versions before 0.5.0 copies these pages from one cluster to another.
     """
-    empty = LatestResults(cluster.hex())
-    try:
-        found = msgspec.json.decode(record.extra.get(_DOCUMENT, ""), type=LatestResults) if record else empty
-    except msgspec.DecodeError:
-        return empty
-    return found if found.cluster == empty.cluster else empty
+    found = _RESULTS_KIND.read(record)
+    return found if found and found.cluster == cluster.hex() else LatestResults(cluster.hex())
 
 
 def records_backups(dws_version: str) -> bool:
@@ -147,3 +143,11 @@ def records_backups(dws_version: str) -> bool:
 def _one_line(text: str, max_bytes: int) -> str:
     encoded = "".join(it if it.isprintable() else " " for it in text).encode()
     return encoded[:max_bytes].decode(errors="ignore") + "…" * (len(encoded) > max_bytes)
+
+
+_RESULTS_KIND: Final[RecordKind[LatestResults]] = declare(
+    replace(BACKUP_DEFAULTS, prefix=SCHEDULED_RESULTS_PAGE, record_type=LatestResults)
+)
+# `dws backup` records its run, also from a laptop.
+declare(replace(_RESULTS_KIND, prefix=MANUAL_RESULTS_PAGE, remote_write=Write.FREE))
+declare(replace(BACKUP_DEFAULTS, prefix=LINEAGE_PAGE, remote_write=Write.FREE))

@@ -1,0 +1,61 @@
+"""The cluster's configuration records. Each kind has a module with its type and its `RecordKind`.
+
+A record is a page below CONFIG_PREFIX whose user metadata holds a JSON document. It is therefore replicated,
+backed up and rebuilt like any page, and the balancer can read it without fetching any content. Revoking or
+removing one only marks its record, so that an older copy can never take its place.
+
+Importing a kind's module here registers the kind in every process.
+"""
+
+from dws.tenancy.records import alerts, backup_results, backup_schedule, opaque
+from dws.tenancy.records.access_keys import (
+    KEYS,
+    TOKEN_PREFIX,
+    UNKNOWN_SERVER,
+    AccessKey,
+    BadToken,
+    Grant,
+    key_in,
+    token_of,
+)
+from dws.tenancy.records.app_groups import APPS, AppGroups, app_groups_page
+from dws.tenancy.records.buckets import (
+    BUCKETS,
+    BY_ADMIN,
+    BY_KEY,
+    ENABLED,
+    FOREVER,
+    PATTERN_MARK,
+    ROOT,
+    SELECTIVE,
+    SUSPENDED,
+    Bucket,
+    CorsRule,
+    Identity,
+    LifecycleRule,
+    Lineage,
+    LockLimits,
+    LockSettings,
+    bucket_in,
+    bucket_named_by,
+    bucket_page,
+    check_bucket_size,
+    stored_bucket,
+    writer_knows_selective_rules,
+)
+from dws.tenancy.records.certificates import CERTIFICATES, HostCertificate, SealedPair
+from dws.tenancy.records.domains import DOMAINS, Domain
+from dws.tenancy.records.kind import DOCUMENT
+from dws.tenancy.records.passwords import PASSWORDS, SitePassword, password_in
+from dws.tenancy.records.registry import Setting, checksum_of, extra_of, page_of, protects_pages, setting_of
+
+__all__ = [
+    "APPS", "BUCKETS", "BY_ADMIN", "BY_KEY", "CERTIFICATES", "DOCUMENT", "DOMAINS", "ENABLED", "FOREVER",
+    "KEYS", "PASSWORDS", "PATTERN_MARK", "ROOT", "SELECTIVE", "SUSPENDED", "TOKEN_PREFIX", "UNKNOWN_SERVER",
+    "AccessKey", "AppGroups", "BadToken", "Bucket", "CorsRule", "Domain", "Grant", "HostCertificate",
+    "Identity", "LifecycleRule", "Lineage", "LockLimits", "LockSettings", "SealedPair", "Setting",
+    "SitePassword", "alerts", "app_groups_page", "backup_results", "backup_schedule", "bucket_in",
+    "bucket_named_by", "bucket_page", "check_bucket_size", "checksum_of", "extra_of", "key_in", "opaque",
+    "page_of", "password_in", "protects_pages", "setting_of", "stored_bucket", "token_of",
+    "writer_knows_selective_rules",
+]  # fmt: skip

@@ -1,0 +1,154 @@
+"""The record of an access key, and the permissions of a credential."""
+
+from collections.abc import Iterator, Mapping
+from itertools import chain
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from dws.protocol.names import KEYS_PREFIX
+from dws.tenancy.records.kind import DOCUMENT, Effect, RecordKind, declare
+from dws.tenancy.records.old_nodes import Feature
+from dws.tenancy.records.restrictions import Restriction
+
+KEYS: Final = KEYS_PREFIX
+#: The start of an access key's bearer token. It also lets secret scanners recognize one.
+TOKEN_PREFIX: Final = "dwskey:"
+#: The stored prefixes of a restricted key start with this. A gateway before 0.6.0 would ignore the
+#: restriction, and now finds that the grants match no page.
+_RESTRICTED_MARK: Final = "\t"
+#: The origin of a key that `dws access-key create` took from an IAM export, which does not name its server.
+UNKNOWN_SERVER: Final = "unknown"
+
+
+class BadToken(Exception):
+    """A credential is invalid. The message is a predicate, such as "has expired", without a subject."""
+
+
+class Grant(Struct, frozen=True):
+    """A credential's permissions. Write access implies read access.
+
+    Attributes:
+        until: The Unix time at which it expires.
+        issued_at: The Unix time at which it was created, or 0 if the credential does not say.
+    """
+
+    write: tuple[str, ...]
+    read: tuple[str, ...]
+    until: float
+    issued_at: float = 0.0
+
+
+class AccessKey(Struct, frozen=True, omit_defaults=True):
+    """A named credential for S3, HTTP and deploys. Times are Unix timestamps, and 0 means never.
+
+    Attributes:
+        id: The public half of the credential, which S3 clients call the access key id.
+        sealed_secret: The secret half, encrypted so that only the cluster's key file can read it.
+        sealed_for: The public key of that key file.
+        read: The prefixes that the key may read, each with a trailing slash. Likewise `write` and `deploy`.
+        admin: True if the key may do everything that S3, HTTP and the console allow.
+        objects: The prefixes whose pages it may read and write, without changing settings or locks.
+        withheld: The parts of its grants that it lacks.
+        is_unrestricted: True if an administrator has emptied `withheld`. Later imports leave it empty.
+        imported_from: The URL of the MinIO server that has its account, or UNKNOWN_SERVER, or "".
+    """
+
+    name: str
+    id: str
+    sealed_secret: bytes = b""
+    sealed_for: str = ""
+    read: tuple[str, ...] = ()
+    write: tuple[str, ...] = ()
+    deploy: tuple[str, ...] = ()
+    admin: bool = False
+    created_at: float = 0.0
+    expires_at: float = 0.0
+    revoked_at: float = 0.0
+    objects: tuple[str, ...] = ()
+    withheld: tuple[Restriction, ...] = ()
+    is_unrestricted: bool = False
+    imported_from: str = ""
+
+    @property
+    def author(self) -> str:
+        """The key's name in the audit log."""
+        return f"access key {self.name}"
+
+    @property
+    def grants(self) -> dict[str, tuple[str, ...]]:
+        """The prefixes of each grant, by the grant's name."""
+        return {"write": self.write, "objects": self.objects, "deploy": self.deploy, "read": self.read}
+
+    @property
+    def document(self) -> dict[str, object]:
+        """The key without its secret, as the command line and the console show it in JSON."""
+        return {
+            "name": self.name, "id": self.id, **self.grants, "admin": self.admin,
+            "created_at": self.created_at, "expires_at": self.expires_at or None,
+            "revoked_at": self.revoked_at or None,
+            **({"withheld": msgspec.to_builtins(self.withheld)} if self.withheld else {}),
+        }  # fmt: skip
+
+    @property
+    def grants_text(self) -> str:
+        """The grants for display, such as `write /shop/, read /logos/`."""
+        texts = [f"{verb} {each}" for verb, prefixes in self.grants.items() for each in prefixes]
+        return ", ".join(["admin"] * self.admin + texts) + " (restricted)" * bool(self.withheld)
+
+    @property
+    def restriction_text(self) -> str:
+        """What a restricted key lacks, and the command that allows it."""
+        rights = "; ".join(it.text for it in self.withheld)
+        return f"{self.name} lacks {rights}. To allow these, run `dws access-key unrestrict {self.name}`"
+
+    def why_invalid(self, now: float) -> str:
+        """Return "was revoked" or "has expired", or "" if the key is valid."""
+        if self.revoked_at:
+            return "was revoked"
+        return "has expired" if 0 < self.expires_at <= now else ""
+
+
+def token_of(key_id: str, secret: str) -> str:
+    """Return the bearer token of an access key."""
+    return f"{TOKEN_PREFIX}{key_id}:{secret}"
+
+
+def key_in(page: str, extra: Mapping[str, str]) -> AccessKey | None:
+    """Decode the user metadata of a page, or return None if the page does not store an access key."""
+    key = ACCESS_KEY_KIND.document_in(page, extra)
+    return key and _with_mark(key, "")
+
+
+def _with_mark(key: AccessKey, mark: str) -> AccessKey:
+    grants = {
+        grant: tuple(mark + it.removeprefix(_RESTRICTED_MARK) for it in prefixes)
+        for grant, prefixes in key.grants.items()
+    }
+    return replace(key, **grants)
+
+
+def _added_features(stored: AccessKey | None, written: AccessKey) -> Iterator[Feature]:
+    if written.withheld and not (
+        written.revoked_at or (stored and stored.withheld and not stored.revoked_at)
+    ):
+        yield Feature(f"the restricted access key {written.name} needs", (0, 6))
+
+
+ACCESS_KEY_KIND: Final[RecordKind[AccessKey]] = declare(
+    RecordKind(
+        prefix=KEYS,
+        record_type=AccessKey,
+        page=lambda it: KEYS + it.name,
+        to_documents=lambda it: {DOCUMENT: _with_mark(it, _RESTRICTED_MARK) if it.withheld else it},
+        from_page=lambda page: key_in(page.name, page.extra),
+        removal_field="revoked_at",
+        added_features=_added_features,
+        effect=Effect.NONE,
+        covers=lambda it: chain(*it.grants.values()),
+        ends_with_bucket=True,
+        describe=lambda it: f"record of the access key {it.name!r}",
+    )
+)

@@ -1,0 +1,60 @@
+"""The records of alerts.
+
+None is backed up: a restored test cluster would ping the real cluster's heartbeat URL, and so hide an outage.
+"""
+
+from typing import Final
+
+from msgspec import Struct
+
+from dws.protocol.names import ALERT_STATE_PAGE, ALERTS_PREFIX
+from dws.tenancy.records.kind import Effect, RecordKind, Write, declare
+from dws.tenancy.records.old_nodes import Feature
+
+
+class Receiver(Struct, frozen=True):
+    """A URL that gets alerts or, with `is_heartbeat`, a ping while there are no problems.
+
+    Attributes:
+        shown: The URL without its secrets.
+        sealed: The URL, encrypted for the public key `sealed_for`. Without keys, it is not encrypted.
+        test_id: A new value asks the watcher to send a test message.
+        cluster: The cluster's id. A copy of the record has no effect in any other cluster.
+        digest: A hash of the URL that cannot be computed without the admin key.
+    """
+
+    id: str
+    shown: str
+    sealed: bytes
+    is_heartbeat: bool = False
+    test_id: str = ""
+    cluster: bytes = b""
+    sealed_for: str = ""
+    digest: str = ""
+    added_at: float = 0.0
+
+    @property
+    def extra(self) -> dict[str, str]:
+        """The user metadata that stores this record."""
+        return RECEIVER_KIND.extra_of(self)
+
+
+RECEIVER_KIND: Final[RecordKind[Receiver]] = declare(
+    RecordKind(
+        prefix=ALERTS_PREFIX,
+        record_type=Receiver,
+        since=Feature("alerts need", (0, 6)),
+        effect=Effect.NONE,
+        is_backed_up=False,
+    )
+)
+declare(
+    RecordKind[Struct](
+        prefix=ALERT_STATE_PAGE,
+        effect=Effect.NONE,
+        remote_write=Write.NEVER,
+        is_automatic=True,
+        is_backed_up=False,
+        is_disposable=True,
+    )
+)

@@ -1,0 +1,62 @@
+"""The record of a TLS certificate."""
+
+from typing import Final
+
+from msgspec import Struct
+
+from dws.protocol.names import CONFIG_PREFIX
+from dws.tenancy.records.kind import Effect, RecordKind, declare
+
+CERTIFICATES: Final = f"{CONFIG_PREFIX}certificates/"
+
+
+class HostCertificate(Struct, frozen=True, omit_defaults=True):
+    """The TLS certificate for a host name. Its page's content is a `SealedPair`. Times are Unix timestamps.
+
+    Attributes:
+        host: The name in lower-case ASCII. A leading `*.` stands for any one label.
+        sealed_for: The public key of the key file that can decrypt the private key.
+        directory: The ACME directory that it came from, or "" if an operator attached it.
+        for_domain: True if it is used only while `host` is one of the cluster's domains.
+        lacks_chain: True if it came without its issuer's certificate, which most clients need.
+        renewal_requested_at: When an early renewal was requested, or 0.
+        renewal_suggested_at: The time of renewal that follows from the authority's hint, or 0.
+        other_directory: The ACME directory that a gateway now orders from, if that is not `directory`.
+    """
+
+    host: str
+    not_before: float = 0.0
+    not_after: float = 0.0
+    issuer: str = ""
+    sealed_for: str = ""
+    directory: str = ""
+    for_domain: bool = False
+    lacks_chain: bool = False
+    renewal_requested_at: float = 0.0
+    removed_at: float = 0.0
+    renewal_suggested_at: float = 0.0
+    other_directory: str = ""
+
+    @property
+    def renew_at(self) -> float:
+        """When a third of the lifetime is left, unless a hint or an earlier request says otherwise."""
+        due_at = self.renewal_suggested_at or self.not_after - (self.not_after - self.not_before) / 3
+        return min(due_at, self.renewal_requested_at or due_at)
+
+
+class SealedPair(Struct, frozen=True):
+    """A PEM certificate chain and its PEM private key, which only the cluster's key file can decrypt."""
+
+    chain: str
+    sealed_key: bytes
+
+
+CERTIFICATE_KIND: Final[RecordKind[HostCertificate]] = declare(
+    RecordKind(
+        prefix=CERTIFICATES,
+        record_type=HostCertificate,
+        page=lambda it: CERTIFICATES + it.host,
+        effect=Effect.NONE,
+        describe=lambda it: f"record of the certificate for {it.host!r}",
+    )
+)

@@ -1,0 +1,60 @@
+"""The record of a domain."""
+
+from typing import Annotated, Final
+
+from msgspec import Meta, Struct
+
+from dws.protocol.names import CONFIG_PREFIX
+from dws.tenancy.records.kind import Effect, RecordKind, declare
+from dws.tenancy.records.old_nodes import Feature
+
+DOMAINS: Final = f"{CONFIG_PREFIX}domains/"
+PREVIEW_DOMAINS: Final = Feature("a preview domain needs", (0, 5))
+
+
+class Domain(Struct, frozen=True, omit_defaults=True):
+    """A host name that serves the pages below `prefix`, or else redirects to the URL `redirect_to`.
+
+    A wildcard that has neither is a preview domain, which gives each preview its own host name.
+
+    Attributes:
+        host: The name in lower-case ASCII. A leading `*.` stands for any one label.
+        prefix: A page name prefix with a trailing slash, or "" for a redirect.
+        hsts_s: How long browsers must insist on HTTPS for this host. 0 makes them forget an earlier period,
+            and None sends no such header.
+    """
+
+    host: str
+    prefix: str = ""
+    redirect_to: str = ""
+    created_at: float = 0.0
+    removed_at: float = 0.0
+    hsts_s: Annotated[int, Meta(ge=0)] | None = None
+
+    @property
+    def is_for_previews(self) -> bool:
+        return not (self.prefix or self.redirect_to)
+
+    @property
+    def target(self) -> str:
+        return self.prefix or self.redirect_to or "previews"
+
+
+def domain_in_use(bucket: str, host: str) -> str:
+    """Return the error message for the removal of a bucket that a domain serves."""
+    advice = f"remove that first, or run `dws bucket rm -r {bucket}`"
+    return f"the bucket {bucket!r} still has the domain {host}; {advice}"
+
+
+DOMAIN_KIND: Final[RecordKind[Domain]] = declare(
+    RecordKind(
+        prefix=DOMAINS,
+        record_type=Domain,
+        page=lambda it: DOMAINS + it.host,
+        added_features=lambda _, it: [PREVIEW_DOMAINS] if it.is_for_previews and not it.removed_at else [],
+        effect=Effect.PUBLISHES,
+        covers=lambda it: [it.prefix] if it.prefix else [],
+        removal_refusal=lambda it, bucket: domain_in_use(bucket, it.host),
+        describe=lambda it: f"record of the domain {it.host!r}",
+    )
+)

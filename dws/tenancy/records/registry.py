@@ -1,0 +1,111 @@
+"""Operations on a record of any kind. Each one looks up the kind's declaration."""
+
+from collections.abc import Iterable
+from typing import Final, TypeAlias
+
+import msgspec
+from msgspec import Struct
+
+from dws.errors import BadRequest, Refused
+from dws.protocol.messages import Record
+from dws.protocol.names import CONFIG_PREFIX, page_key, record_hash
+from dws.tenancy.records.kind import KINDS, KINDS_BY_TYPE, REQUIRED, AnyKind, Effect, Extra, RecordKind
+from dws.tenancy.records.old_nodes import Feature
+
+#: A decoded record of any declared kind.
+Setting: TypeAlias = Struct
+
+#: A record of a newer release is replicated, backed up and restored with these defaults.
+_UNKNOWN: Final = RecordKind[Struct](prefix=CONFIG_PREFIX, effect=Effect.NONE)
+
+
+def record_kind(page: str) -> AnyKind:
+    """Return the declaration for a page. Any page without one gets a kind that has only the defaults."""
+    if not page.startswith(CONFIG_PREFIX):
+        return _UNKNOWN
+    return KINDS.get(page) or KINDS.get(page[: page.find("/", len(CONFIG_PREFIX)) + 1], _UNKNOWN)
+
+
+def page_of(setting: Setting) -> str:
+    """Return the name of the page that stores a record."""
+    return KINDS_BY_TYPE[type(setting)].page_of(setting)
+
+
+def extra_of(setting: Setting) -> dict[str, str]:
+    """Return the user metadata of the page that stores a record."""
+    return KINDS_BY_TYPE[type(setting)].extra_of(setting)
+
+
+def setting_of(record: Record) -> Setting | None:
+    """Decode a page below CONFIG_PREFIX, or return None if it is unreadable or of an unknown kind."""
+    return record_kind(record.name).read(record)
+
+
+def unstored_page(name: str, packed_extra: bytes) -> Record:
+    """Return a stand-in for a page that is yet to be written, so that its metadata can be decoded."""
+    return Record(name, 0, b"", 0, b"", b"", "", 0.0, 0, packed_extra=packed_extra)
+
+
+def check_readable(page: str, setting: Setting) -> None:
+    """Raise BadRequest if readers would reject a record. Only decoding checks the types of its fields."""
+    try:
+        msgspec.json.decode(msgspec.json.encode(setting), type=type(setting))
+    except msgspec.ValidationError as error:
+        raise BadRequest(f"invalid value for {page.removeprefix(CONFIG_PREFIX):.300}: {error}") from None
+
+
+def removal_time(setting: Setting | None) -> float:
+    """Return the Unix time at which a record was revoked or removed, or 0."""
+    return 0.0 if setting is None else KINDS_BY_TYPE[type(setting)].removal_time(setting)
+
+
+def covered_prefixes(setting: Setting | None) -> list[str]:
+    """Return the prefixes that a record applies to. A removed record has none."""
+    if setting is None or removal_time(setting):
+        return []
+    return list(KINDS_BY_TYPE[type(setting)].covers(setting))
+
+
+def features_needed(stored: Record | None, written: Record) -> list[Feature]:
+    """Return what all nodes must support before a page is written.
+
+    A change that turns nothing on needs nothing, so that an old node never prevents a revocation.
+    """
+    kind = record_kind(written.name)
+    before, after = kind.read(stored), kind.read(written)
+    if after is None:
+        return []
+    is_added = (before is None or kind.removal_time(before)) and not kind.removal_time(after)
+    return [*([kind.since] if is_added else []), *kind.added_features(before, after)]
+
+
+def required_prefixes(extra: Extra) -> tuple[str, ...]:
+    """Return the prefixes that a node must not serve if it cannot read the record with this metadata."""
+    try:
+        return msgspec.json.decode(extra.get(REQUIRED, "[]"), type=tuple[str, ...])
+    except msgspec.DecodeError:
+        return ("/",)
+
+
+def protects_pages(page: str) -> bool:
+    """Return True if the loss of this record could publish pages. Such a record is never forgotten."""
+    return record_kind(page).effect is Effect.PROTECTS
+
+
+def check_bucket_unused(bucket: str, settings: Iterable[Setting]) -> None:
+    """Raise Refused if one of these records would outlast a bucket, and apply to the next one of its name."""
+    for setting in settings:
+        kind = KINDS_BY_TYPE[type(setting)]
+        if kind.ends_with_bucket or not any(it.startswith(f"/{bucket}/") for it in covered_prefixes(setting)):
+            continue
+        if kind.removal_refusal is None:
+            raise Refused(
+                f"the bucket {bucket!r} still has the {kind.description(setting)}; remove that first"
+            )
+        if reason := kind.removal_refusal(setting, bucket):
+            raise Refused(reason)
+
+
+def checksum_of(page: str, version: int) -> int:
+    """Return one page's share of the configuration's checksum, which is the XOR of all shares."""
+    return record_hash(page_key(page), version)
