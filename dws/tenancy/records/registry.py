@@ -26,14 +26,21 @@ def record_kind(page: str) -> AnyKind:
     return KINDS.get(page) or KINDS.get(page[: page.find("/", len(CONFIG_PREFIX)) + 1], _UNKNOWN)
 
 
+def _kind_of(setting: Setting) -> AnyKind:
+    for record_type in type(setting).__mro__:
+        if record_type in KINDS_BY_TYPE:
+            return KINDS_BY_TYPE[record_type]
+    raise TypeError(f"{type(setting).__name__} is not a declared kind of record")
+
+
 def page_of(setting: Setting) -> str:
     """Return the name of the page that stores a record."""
-    return KINDS_BY_TYPE[type(setting)].page_of(setting)
+    return _kind_of(setting).page_of(setting)
 
 
 def extra_of(setting: Setting) -> dict[str, str]:
     """Return the user metadata of the page that stores a record."""
-    return KINDS_BY_TYPE[type(setting)].extra_of(setting)
+    return _kind_of(setting).extra_of(setting)
 
 
 def setting_of(record: Record) -> Setting | None:
@@ -56,14 +63,14 @@ def check_readable(page: str, setting: Setting) -> None:
 
 def removal_time(setting: Setting | None) -> float:
     """Return the Unix time at which a record was revoked or removed, or 0."""
-    return 0.0 if setting is None else KINDS_BY_TYPE[type(setting)].removal_time(setting)
+    return 0.0 if setting is None else _kind_of(setting).removal_time(setting)
 
 
 def covered_prefixes(setting: Setting | None) -> list[str]:
     """Return the prefixes that a record applies to. A removed record has none."""
     if setting is None or removal_time(setting):
         return []
-    return list(KINDS_BY_TYPE[type(setting)].covers(setting))
+    return list(_kind_of(setting).covers(setting))
 
 
 def features_needed(stored: Record | None, written: Record) -> list[Feature]:
@@ -95,7 +102,7 @@ def protects_pages(page: str) -> bool:
 def check_bucket_unused(bucket: str, settings: Iterable[Setting]) -> None:
     """Raise Refused if one of these records would outlast a bucket, and apply to the next one of its name."""
     for setting in settings:
-        kind = KINDS_BY_TYPE[type(setting)]
+        kind = _kind_of(setting)
         if kind.ends_with_bucket or not any(it.startswith(f"/{bucket}/") for it in covered_prefixes(setting)):
             continue
         if kind.removal_refusal is None:
