@@ -375,6 +375,10 @@ _HOST_RULES = "dws.compatibility.host_rules"
 #: Functions and classes that left a module, as old module: {old name: new place}. A place is a module, with
 #: `:name` if the name has changed too. The new object must accept every call that the old one accepted.
 MOVED_NAMES = {
+    "dws.balancer": {
+        **dict.fromkeys(("Balancer", "TICK_S"), "dws.balancer.balancer"),
+        "Rebuild": "dws.balancer.rebuild",
+    },
     "dws.backup.missing_blobs": dict.fromkeys(
         ("check_site", "missing_in_cluster"), "dws.deploy.completeness"
     ),
@@ -408,6 +412,10 @@ MOVED_NAMES = {
     "dws.cli.tenancy.bucket_retention": {"settings_json": _ADAPTED},
     "dws.cli.times": {"seconds": _ADAPTED},
     "dws.cli.trees": {"is_tenancy_name": _ADAPTED, "reject_tenancy_names": _ADAPTED},
+    "dws.stores.etcd": {
+        **dict.fromkeys(("EtcdAddress", "NO_PEERS", "parse_etcd_address"), "dws.stores.etcd.address"),
+        "Etcd": "dws.stores.etcd.store",
+    },
     "dws.web.console.process": {"serve": f"{_ADAPTED}:serve_console"},
     "dws.web.console.requests.responses": {"status_of": _ADAPTED},
     "dws.console.services.traffic": {"TrafficInterval": "dws.protocol.traffic"},

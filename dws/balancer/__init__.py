@@ -4,8 +4,3 @@ The package does no I/O. Start with balancer.py, which dispatches each event to 
 committed in requests/, server states are tracked in members/, and lost replicas are restored in replication/.
 For step-by-step examples without code, see tests/balancer/transcripts/.
 """
-
-from dws.balancer.balancer import TICK_S, Balancer
-from dws.balancer.rebuild import Rebuild
-
-__all__ = ["TICK_S", "Balancer", "Rebuild"]

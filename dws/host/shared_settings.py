@@ -15,7 +15,7 @@ from dws.host.roster import Roster, Turn
 from dws.protocol.config import Config
 from dws.settings.declarations import DECLARED
 from dws.settings.resolution import SETTINGS
-from dws.stores.etcd import NO_PEERS
+from dws.stores.etcd.address import NO_PEERS
 from dws.supervisor.node_group import BALANCER, GATEWAY, WEBSERVER
 
 #: As the value of a change, this removes the setting from the roster.

@@ -36,7 +36,7 @@ from dws.stores.catalog.catalog_store import LmdbCatalogStore
 from dws.stores.catalog.checks import is_small
 from dws.stores.catalog.findings import damage_in, recording_findings
 from dws.stores.catalog.sorter import DiskSorter
-from dws.stores.etcd import NO_PEERS
+from dws.stores.etcd.address import NO_PEERS
 from dws.stores.interface import CatalogHead, Decision
 from dws.stores.store_directory import STORE_NAME, make_directory, refuse_foreign
 from patterns.request_reply import NO_REALM

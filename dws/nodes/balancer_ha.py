@@ -34,7 +34,7 @@ from dws.nodes.shared_log import SharedLog, lease_clock
 from dws.protocol.messages import ALIVE
 from dws.runtime.endpoints import SERVERS_OFFSET, advertised, with_offset, withdraw
 from dws.stores.catalog.shared_catalog_store import REPLACED_NAME, SharedLmdbCatalogStore, install_copy
-from dws.stores.etcd import Etcd
+from dws.stores.etcd.store import Etcd
 from dws.stores.etcd.watch import MemberWatch
 from dws.stores.interface import LogEntry
 from dws.stores.shared_log import ReadRange, Transaction

@@ -6,7 +6,7 @@ the balancer reopens its catalog. An invalid file is logged and changes nothing.
 
 import logging
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 from msgspec.structs import asdict, replace
@@ -17,7 +17,10 @@ from dws.nodes.balancer_node import BalancerNode, BalancerSettings
 from dws.nodes.directives import Directives
 from dws.protocol.config import Config
 from dws.stores.checked_files import JSON
-from dws.stores.etcd import NO_PEERS, Etcd, EtcdAddress, parse_etcd_address
+from dws.stores.etcd.address import NO_PEERS, EtcdAddress, parse_etcd_address
+
+if TYPE_CHECKING:
+    from dws.stores.etcd.store import Etcd
 
 _log = logging.getLogger("dws.balancer")
 
@@ -47,7 +50,7 @@ def read_directives(file: Path, config: Config) -> tuple[Config, Directives]:
 class DirectivesWatcher:
     """Keeps `settings` and a running node up to date. It stops the node if the catalog must be reopened."""
 
-    def __init__(self, settings: BalancerSettings, node: BalancerNode, etcd: Etcd | None = None) -> None:
+    def __init__(self, settings: BalancerSettings, node: BalancerNode, etcd: "Etcd | None" = None) -> None:
         self._settings = settings
         self._node = node
         self._etcd = etcd
@@ -84,6 +87,8 @@ class DirectivesWatcher:
             _log.info("the members of etcd have changed: now using %s", peers)
         elif old != new:
             if new:
+                from dws.stores.etcd.store import Etcd  # a lone balancer needs neither TLS nor HTTP
+
                 # An unusable certificate must not stop a balancer that is serving.
                 Etcd(new).close()
             _log.info("reopening the catalog, to %s", f"share it through {peers}" if new else "run alone")

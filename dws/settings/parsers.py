@@ -70,7 +70,7 @@ def parse_key(text: str) -> "ClientKey":
 
 def parse_peers(text: str) -> str:
     """Validate --peers: an etcd address, or `none` to turn high availability off for this balancer."""
-    from dws.stores.etcd import NO_PEERS, parse_etcd_address
+    from dws.stores.etcd.address import NO_PEERS, parse_etcd_address
 
     if text != NO_PEERS:
         try:

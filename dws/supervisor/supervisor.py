@@ -33,7 +33,7 @@ from dws.sdk.client import Client, connect
 from dws.sdk.inputs.file_scan import PlannedFile, scan_tree
 from dws.stores.atomic_files import retire, write_atomic
 from dws.stores.catalog.findings import finding
-from dws.stores.etcd import NO_PEERS
+from dws.stores.etcd.address import NO_PEERS
 from dws.stores.store_directory import CATALOG_NAME
 from dws.supervisor import balancer_catalogs, etcd_members
 from dws.supervisor.node_group import (

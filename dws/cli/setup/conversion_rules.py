@@ -18,7 +18,7 @@ from dws.protocol.addresses import is_loopback
 from dws.protocol.messages import ClusterStatus
 from dws.settings.declarations import uses_cluster_certificates
 from dws.settings.resolution import SYSTEM_FILE, Settings
-from dws.stores.etcd import NO_PEERS
+from dws.stores.etcd.address import NO_PEERS
 
 _DEFAULT_PORTS: Final = {"s3": 9000, "console": 9001}
 _OWN_PORTS: Final = frozenset(f"serve.webserver.{name}" for name in ("port", "jobs_port", "http_port"))

@@ -29,7 +29,7 @@ from dws.host.roster import DEFAULT_PORT, Host, Roster
 from dws.host.shared_settings import gateway_values
 from dws.settings.declarations import uses_cluster_certificates
 from dws.settings.resolution import SYSTEM_FILE
-from dws.stores.etcd import NO_PEERS
+from dws.stores.etcd.address import NO_PEERS
 from dws.stores.mounts import refuse_unmounted
 from dws.supervisor.node_group import GATEWAY
 from patterns.address import Address

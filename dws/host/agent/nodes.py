@@ -27,7 +27,7 @@ from dws.runtime.prefork import DRAIN_S
 from dws.runtime.processes import Backoff, ChildProcess
 from dws.stores.atomic_files import spare_of, write_atomic
 from dws.stores.checked_files import JSON, content_of
-from dws.stores.etcd import NO_PEERS
+from dws.stores.etcd.address import NO_PEERS
 from dws.supervisor.node_group import BALANCER, ETCD, WEBSERVER, NodeGroup, signal_name
 
 _log = logging.getLogger("dws.host")

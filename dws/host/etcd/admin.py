@@ -9,7 +9,7 @@ from typing import Final
 
 from dws.errors import Refused, Unreachable
 from dws.host.etcd.member import Member
-from dws.stores.etcd import parse_etcd_address
+from dws.stores.etcd.address import parse_etcd_address
 from dws.stores.etcd.connection import Body, Done, Unavailable
 from dws.stores.etcd.survey import ProbedMember, Surveyor
 

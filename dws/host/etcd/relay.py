@@ -26,7 +26,7 @@ from dws.host.directory import HostDirectory
 from dws.host.etcd.member import peer_url
 from dws.host.etcd.seats import own_entry, peers_of
 from dws.host.roster import Host, Roster
-from dws.stores.etcd import parse_etcd_address
+from dws.stores.etcd.address import parse_etcd_address
 from dws.stores.etcd.connection import Done, MemberLink, tls_context
 
 _log = logging.getLogger("dws.host")

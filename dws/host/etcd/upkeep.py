@@ -19,8 +19,9 @@ from dws.host.etcd.comparison import Comparison
 from dws.host.etcd.seats import own_entry, peers_of
 from dws.host.etcd.upkeep_policy import Database, should_defragment
 from dws.protocol.etcd_states import is_nearly_full
-from dws.stores.etcd import Etcd, EtcdAddress, parse_etcd_address
+from dws.stores.etcd.address import EtcdAddress, parse_etcd_address
 from dws.stores.etcd.connection import Done
+from dws.stores.etcd.store import Etcd
 from dws.stores.etcd.survey import Status, Surveyor
 from dws.supervisor.etcd_members import QUOTA_BYTES
 from patterns.address import Address

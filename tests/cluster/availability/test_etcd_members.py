@@ -18,7 +18,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from dws.errors import Full, Refused, Unreachable
 from dws.runtime.processes import Backoff, NodeProcess
-from dws.stores.etcd import Etcd
+from dws.stores.etcd.store import Etcd
 from dws.stores.shared_log import Delete, Has, Item, Put, ReadRange, Transacted, Transaction, Unchanged
 from dws.supervisor import etcd_members
 from tests.cluster.availability.test_several_balancers import needs_etcd

@@ -22,8 +22,8 @@ from dws.host.etcd.member import peer_url
 from dws.host.etcd.upkeep import Upkeep
 from dws.host.roster import Host, Roster, Seat
 from dws.runtime.processes import Backoff, NodeProcess
-from dws.stores.etcd import Etcd
 from dws.stores.etcd.connection import Done, tls_context
+from dws.stores.etcd.store import Etcd
 from dws.stores.etcd.survey import Status
 from dws.stores.etcd.watch import MemberWatch
 from dws.stores.shared_log import Put, Transaction

@@ -19,8 +19,9 @@ from typing import Any
 import pytest
 
 from dws.errors import ConfigError, DwsError, Full, Refused, Unreachable
-from dws.stores.etcd import Etcd, EtcdAddress, parse_etcd_address
+from dws.stores.etcd.address import EtcdAddress, parse_etcd_address
 from dws.stores.etcd.connection import Unavailable
+from dws.stores.etcd.store import Etcd
 from dws.stores.shared_log import Delete, Has, Item, Put, ReadRange, Transacted, Transaction, Unchanged
 from tests.support.waiting import until
 
