@@ -37,7 +37,7 @@ from dws.stores.pages.page_index import PendingIndex, write_index
 from dws.stores.pages.page_tables import PageTables, format_rows
 from dws.supervisor.options import fault_of_port
 from dws.tenancy.records import Bucket
-from dws.tenancy.views import selected
+from dws.tenancy.records.views import selected
 from dws.web.base.transfers.resources import REQUEST_BYTES, Transfers
 from dws.web.certificates.settings import HttpsSettings
 from dws.web.console.process import ConsoleProcess

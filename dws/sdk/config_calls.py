@@ -44,7 +44,6 @@ from dws.tenancy.records.domains import PREVIEW_DOMAINS
 from dws.tenancy.records.old_nodes import require_features
 from dws.tenancy.redirects import redirects_of
 from dws.tenancy.state_rules import check_key_ids, check_removable
-from dws.tenancy.views import bucket_view, key_view
 
 _QUOTA_MAX_BYTES: Final = (1 << 63) - 1
 _HSTS_MAX_S: Final = 10 * 365 * 86_400
@@ -82,7 +81,7 @@ class BucketInfo(Struct, frozen=True):
     @property
     def document(self) -> dict[str, object]:
         """The settings in force and the usage, as JSON. A `history_s` of None means forever."""
-        own = bucket_view(self.settings or Bucket(self.name))
+        own = records.view_of(self.settings or Bucket(self.name))
         if self.settings is None:
             own["created_at"] = None
         return own | {
@@ -124,7 +123,7 @@ class AccessKeyInfo(Struct, frozen=True):
     @property
     def document(self) -> dict[str, object]:
         """The key without its secret, and its last use, as JSON."""
-        return key_view(self.key) | {"last_used_at": self.last_used_at or None}
+        return records.view_of(self.key) | {"last_used_at": self.last_used_at or None}
 
 
 class ConfigCalls(ClientCalls):

@@ -10,7 +10,7 @@ from dws.protocol.limits import CERTIFICATE_WARNING_S
 from dws.tenancy.config import ClusterConfig, wildcard_for
 from dws.tenancy.orders import ACCOUNT_DEACTIVATED, ACCOUNT_REJECTED, Order
 from dws.tenancy.records import HostCertificate
-from dws.tenancy.views import certificate_view
+from dws.tenancy.records.certificates import certificate_view
 
 #: The ACME error types that mean that the authority did not reach a gateway under the host name.
 _NOT_REACHED: Final = ("dns", "connection", "unauthorized", "incorrectResponse", "tls")

@@ -22,6 +22,7 @@ from dws.cli.session import Decorator, Session, client_command
 from dws.doctor.rules.backup_bucket import bucket_lines
 from dws.errors import ConfigError
 from dws.sdk.client import Client
+from dws.tenancy.records import view_of
 from dws.tenancy.records.backup_results import NOT_ONE_MOMENT
 from dws.tenancy.records.backup_schedule import BackupSchedule, DailyTime, Run, RunOptions
 
@@ -104,7 +105,7 @@ def set_schedule(session: Session, /, target: str, take_over: bool, yes: bool, *
         control.store_schedule(client, schedule, sealed_access)
     bucket = survey_bucket(location, access)
     lines = [_schedule_text(schedule), *map(output.printable, bucket_lines(bucket, time.time()))]
-    session.print_result(_schedule_json(schedule) | {"bucket": to_builtins(bucket)}, "\n".join(lines))
+    session.print_result(view_of(schedule) | {"bucket": to_builtins(bucket)}, "\n".join(lines))
     output.say("a backup starts now; `dws backup-schedule show` shows its result")
     if keys is None:
         output.warn(
@@ -126,7 +127,7 @@ def show(session: Session, /) -> None:
         lines.append(f"last run: {_run_text(last)}")
     next_at = max(next_start(state), time.time())
     lines.append(f"next run: {output.time_text(next_at)} UTC")
-    document = _schedule_json(schedule) | {"last_run": _run_json(last) if last else None, "next_at": next_at}
+    document = view_of(schedule) | {"last_run": view_of(last) if last else None, "next_at": next_at}
     lines += map(output.printable, bucket_lines(bucket, time.time()))
     session.print_result(document | {"bucket": to_builtins(bucket)}, "\n".join(lines))
 
@@ -141,7 +142,7 @@ def off(session: Session, /) -> None:
     with session.client() as client:
         ended = control.end_schedule(client)
     text = f"the schedule is off; the backups in {ended.target} stay" if ended else "there is no schedule"
-    session.print_result({"ended": _schedule_json(ended) if ended else None}, output.printable(text))
+    session.print_result({"ended": view_of(ended) if ended else None}, output.printable(text))
 
 
 @backup_schedule.command(
@@ -173,7 +174,7 @@ def run(session: Session, /, force_prune: bool, verify: bool, take_over: bool, y
             return exits.FAILED
         ended = control.run_now(client, RunOptions(force_prune, verify), lambda it: output.say(_run_text(it)))
     if session.json or not ended.error:
-        session.print_result(_run_json(ended), _run_text(ended))
+        session.print_result(view_of(ended), _run_text(ended))
     if not ended.error:
         return exits.OK
     output.say(f"dws: error: {_run_text(ended)}")
@@ -208,14 +209,6 @@ def _schedule_text(schedule: BackupSchedule) -> str:
     return f"{text}\nthe backups leave out {omitted}"
 
 
-def _schedule_json(schedule: BackupSchedule) -> dict[str, object]:
-    return {
-        "target": schedule.target, "at": str(schedule.at), "keep_daily": schedule.keep_daily,
-        "keep_weekly": schedule.keep_weekly, "keep_monthly": schedule.keep_monthly,
-        "with_versions": schedule.with_versions,
-    }  # fmt: skip
-
-
 def _run_text(run: Run) -> str:
     if not run.ended_at:
         text = f"a backup is running on {run.host}; it started at {output.time_text(run.started_at)} UTC"
@@ -230,11 +223,3 @@ def _run_text(run: Run) -> str:
         text += f" (attempt {run.attempt})"
     faults = run.error or (NOT_ONE_MOMENT if run.one_moment is False else "")
     return output.printable(f"{text}{', but' if run.backup else ':'} {faults}" if faults else text)
-
-
-def _run_json(run: Run) -> dict[str, object]:
-    return {
-        "host": run.host, "attempt": run.attempt, "started_at": run.started_at,
-        "ended_at": run.ended_at or None, "backup": run.backup or None, "error": run.error or None,
-        "one_moment": run.one_moment, "omitted_versions": run.omitted_versions,
-    }  # fmt: skip

@@ -19,7 +19,7 @@ from dws.cli.tenancy.credential_files import read_credentials
 from dws.cli.times import keep_seconds
 from dws.errors import NotAllowed, NotFound, OutcomeUnknown
 from dws.tenancy.config import ClusterConfig, top_folder
-from dws.tenancy.records import BUCKETS, UNKNOWN_SERVER, token_of
+from dws.tenancy.records import BUCKETS, UNKNOWN_SERVER, token_of, view_of
 from dws.tenancy.validation import NEW_BUCKET_RULE, checked_key_name, is_bucket, is_dns_bucket
 
 if TYPE_CHECKING:
@@ -104,7 +104,7 @@ def create(
             _amend(client, key.name, "from an IAM export", imported_from=UNKNOWN_SERVER)
         if session.json:
             secrets = {} if is_from_export else {"secret": made.secret, "token": made.token}
-            output.emit_json(key.document | secrets)
+            output.emit_json(view_of(key) | secrets)
         elif not is_from_export:
             print_credentials(made)
         until = f"until {output.time_text(key.expires_at)} UTC" if key.expires_at else "until it is revoked"

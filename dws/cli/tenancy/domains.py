@@ -12,9 +12,8 @@ from dws.cli.tenancy.certificates import explain_certificates
 from dws.cli.times import keep_seconds
 from dws.tenancy.certificates import CertificateInfo, CertificateState, certificate_document
 from dws.tenancy.config import ClusterConfig, top_folder
-from dws.tenancy.records import BUCKETS
+from dws.tenancy.records import BUCKETS, view_of
 from dws.tenancy.validation import unicode_host
-from dws.tenancy.views import domain_view
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client
@@ -68,7 +67,7 @@ def add(
             return exits.FAILED
         added = client.add_domain(host, to=to or "", redirect_to=redirect_to or "", previews=previews)
         if session.json:
-            output.emit_json(domain_view(added))
+            output.emit_json(view_of(added))
         output.say(f"{_host_text(added)} {output.printable(_target_text(added))}")
         running = client.status().apps if added.prefix else ()
         apps = sorted({it.prefix for it in running if it.prefix.startswith(added.prefix)})
@@ -131,7 +130,7 @@ def ls(session: Session, /) -> None:
             (it, infos.get(it.host, CertificateInfo(it.host, CertificateState.NONE)))
             for it in client.domains()
         ]
-    documents = ({**domain_view(it), "certificate": certificate_document(info)} for it, info in rows)
+    documents = ({**view_of(it), "certificate": certificate_document(info)} for it, info in rows)
     cells = ((_host_text(it), _target_text(it), info.state, _hsts_text(it)) for it, info in rows)
     empty = "there are no domains; add one with `dws domain add HOST --to PREFIX`"
     session.print_list(documents, ("DOMAIN", "TARGET", "CERTIFICATE", "HSTS"), cells, empty)
@@ -164,7 +163,7 @@ def set_(session: Session, /, host: str, hsts: int) -> None:
     with session.client() as client:
         changed = client.set_domain(host, hsts_s=hsts)
     if session.json:
-        output.emit_json(domain_view(changed))
+        output.emit_json(view_of(changed))
     output.say(f"HSTS for {_host_text(changed)}: {_hsts_text(changed)}")
 
 

@@ -12,7 +12,7 @@ from dws.cli.session import Session, client_command
 from dws.cli.tenancy.credential_files import credential_text
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
 from dws.tenancy.passwords import PasswordInfo, checked_prefix, checked_user, password_infos
-from dws.tenancy.views import default_view
+from dws.tenancy.records.views import default_view
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client

@@ -7,11 +7,12 @@ therefore keep the limit, and removed receivers do not pile up.
 from collections.abc import Iterable
 from typing import Final, Literal
 
-from msgspec import Struct
+from msgspec import Struct, convert
 
 from dws.doctor.alerts.state import AlertState, Delivery
 from dws.protocol.messages import Record
 from dws.protocol.names import RECEIVER_PAGES
+from dws.tenancy.records import view_of
 from dws.tenancy.records.alerts import RECEIVER_KIND, Receiver
 
 RECEIVERS_MAX: Final = len(RECEIVER_PAGES)
@@ -51,7 +52,5 @@ def info_of(receiver: Receiver, state: AlertState, public_key: str) -> ReceiverI
     health: _Health = "failing" if error else "ok" if delivery.sent_at else "unused"
     if receiver.sealed_for != public_key:
         health, error = "unusable", UNSEALABLE
-    return ReceiverInfo(
-        receiver.id, receiver.shown, receiver.is_heartbeat, receiver.added_at, health,
-        delivery.sent_at or None, delivery.failing_since or None, error,
-    )  # fmt: skip
+    times = {"sent_at": delivery.sent_at or None, "failing_since": delivery.failing_since or None}
+    return convert(view_of(receiver) | times | {"state": health, "error": error}, ReceiverInfo)

@@ -47,7 +47,15 @@ from dws.tenancy.records.certificates import CERTIFICATES, HostCertificate, Seal
 from dws.tenancy.records.domains import DOMAINS, Domain
 from dws.tenancy.records.kind import DOCUMENT
 from dws.tenancy.records.passwords import PASSWORDS, SitePassword, password_in
-from dws.tenancy.records.registry import Setting, checksum_of, extra_of, page_of, protects_pages, setting_of
+from dws.tenancy.records.registry import (
+    Setting,
+    checksum_of,
+    extra_of,
+    page_of,
+    protects_pages,
+    setting_of,
+    view_of,
+)
 
 __all__ = [
     "APPS", "BUCKETS", "BY_ADMIN", "BY_KEY", "CERTIFICATES", "DOCUMENT", "DOMAINS", "ENABLED", "FOREVER",
@@ -57,5 +65,5 @@ __all__ = [
     "SitePassword", "alerts", "app_groups_page", "backup_results", "backup_schedule", "bucket_in",
     "bucket_named_by", "bucket_page", "check_bucket_size", "checksum_of", "extra_of", "key_in", "opaque",
     "page_of", "password_in", "protects_pages", "setting_of", "stored_bucket", "token_of",
-    "writer_knows_selective_rules",
+    "view_of", "writer_knows_selective_rules",
 ]  # fmt: skip

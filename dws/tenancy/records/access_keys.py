@@ -150,5 +150,6 @@ ACCESS_KEY_KIND: Final[RecordKind[AccessKey]] = declare(
         covers=lambda it: chain(*it.grants.values()),
         ends_with_bucket=True,
         describe=lambda it: f"record of the access key {it.name!r}",
+        view=lambda it: it.document,
     )
 )

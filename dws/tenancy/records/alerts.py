@@ -46,6 +46,7 @@ RECEIVER_KIND: Final[RecordKind[Receiver]] = declare(
         since=Feature("alerts need", (0, 6)),
         effect=Effect.NONE,
         is_backed_up=False,
+        view=lambda it: {"id": it.id, "url": it.shown, "heartbeat": it.is_heartbeat, "added_at": it.added_at},
     )
 )
 declare(

@@ -171,6 +171,22 @@ def _version_of(record: Record | None) -> int:
     return record.version if record else ABSENT
 
 
+def _schedule_view(schedule: BackupSchedule) -> dict[str, object]:
+    return {
+        "target": schedule.target, "at": str(schedule.at), "keep_daily": schedule.keep_daily,
+        "keep_weekly": schedule.keep_weekly, "keep_monthly": schedule.keep_monthly,
+        "with_versions": schedule.with_versions,
+    }  # fmt: skip
+
+
+def _run_view(run: Run) -> dict[str, object]:
+    return {
+        "host": run.host, "attempt": run.attempt, "started_at": run.started_at,
+        "ended_at": run.ended_at or None, "backup": run.backup or None, "error": run.error or None,
+        "one_moment": run.one_moment, "omitted_versions": run.omitted_versions,
+    }  # fmt: skip
+
+
 _SCHEDULE_KIND: Final[RecordKind[BackupSchedule]] = declare(
     replace(
         BACKUP_DEFAULTS,
@@ -180,6 +196,7 @@ _SCHEDULE_KIND: Final[RecordKind[BackupSchedule]] = declare(
         added_features=lambda _, it: [SCHEDULED_VERSIONS] if it.with_versions else [],
         remote_write=Write.EMPTIED,
         loss_remedy="the credentials for backups are lost: run `dws backup-schedule set` again, or `off`",
+        view=_schedule_view,
     )
 )
 _REQUEST_KIND: Final[RecordKind[RunOptions]] = declare(
@@ -191,4 +208,6 @@ _REQUEST_KIND: Final[RecordKind[RunOptions]] = declare(
         is_disposable=True,
     )
 )
-_RUN_KIND: Final[RecordKind[Run]] = declare(replace(BACKUP_DEFAULTS, prefix=RUN_PAGE, record_type=Run))
+_RUN_KIND: Final[RecordKind[Run]] = declare(
+    replace(BACKUP_DEFAULTS, prefix=RUN_PAGE, record_type=Run, view=_run_view)
+)

@@ -5,7 +5,7 @@ from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta, Struct
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from dws.errors import BadRequest
 from dws.primitives.years import longest_years_s, years_after
@@ -411,6 +411,29 @@ def _added_features(stored: Bucket | None, written: Bucket) -> Iterator[Feature]
         yield _HISTORY
 
 
+def _view(bucket: Bucket) -> dict[str, object]:
+    """Return a bucket's settings, except its visibility, quota and history, which may be inherited."""
+    return {
+        "name": bucket.name,
+        "created_at": bucket.created_at,
+        "site": bool(bucket.is_site),
+        "public_prefixes": list(bucket.public_prefixes),
+        "public_patterns": list(bucket.public_patterns),
+        "listable_prefixes": list(bucket.listable_prefixes),
+        "tags": dict(bucket.tags),
+        "versioning": bucket.versioning or None,
+        "object_lock": bucket.object_lock and _lock_view(bucket.object_lock),
+        "allows_compliance": bucket.allows_compliance,
+        "retention_max_s": (bucket.lock_limits or LockLimits()).retention_max_s or None,
+        "lifecycle": list(map(asdict, bucket.lifecycle)),
+    }
+
+
+def _lock_view(lock: LockSettings) -> dict[str, object]:
+    years = {"years": lock.calendar_years} if lock.calendar_years else {}
+    return {"mode": lock.mode, "retain_s": lock.retain_s, **years}
+
+
 BUCKET_KIND: Final[RecordKind[Bucket]] = declare(
     RecordKind(
         prefix=BUCKETS,
@@ -423,6 +446,7 @@ BUCKET_KIND: Final[RecordKind[Bucket]] = declare(
         ends_with_bucket=True,
         is_set_by_customers=True,
         describe=lambda it: f"settings for the bucket {it.name!r}",
+        view=_view,
     )
 )
 declare(replace(BUCKET_KIND, prefix=_ROOT_PAGE, from_page=lambda page: stored_bucket(ROOT, page)))

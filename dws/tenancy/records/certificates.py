@@ -51,6 +51,15 @@ class SealedPair(Struct, frozen=True):
     sealed_key: bytes
 
 
+def certificate_view(certificate: HostCertificate | None) -> dict[str, object]:
+    """Return a certificate's expiry and origin. Without a certificate, every value is None."""
+    return {
+        "expires_at": certificate and certificate.not_after,
+        "issuer": certificate and certificate.issuer,
+        "automatic": certificate and bool(certificate.directory),
+    }
+
+
 CERTIFICATE_KIND: Final[RecordKind[HostCertificate]] = declare(
     RecordKind(
         prefix=CERTIFICATES,
@@ -58,5 +67,6 @@ CERTIFICATE_KIND: Final[RecordKind[HostCertificate]] = declare(
         page=lambda it: CERTIFICATES + it.host,
         effect=Effect.NONE,
         describe=lambda it: f"record of the certificate for {it.host!r}",
+        view=certificate_view,
     )
 )

@@ -46,6 +46,17 @@ def domain_in_use(bucket: str, host: str) -> str:
     return f"the bucket {bucket!r} still has the domain {host}; {advice}"
 
 
+def _view(domain: Domain) -> dict[str, object]:
+    return {
+        "host": domain.host,
+        "prefix": domain.prefix or None,
+        "redirect_to": domain.redirect_to or None,
+        "previews": domain.is_for_previews,
+        "hsts_s": domain.hsts_s,
+        "created_at": domain.created_at,
+    }
+
+
 DOMAIN_KIND: Final[RecordKind[Domain]] = declare(
     RecordKind(
         prefix=DOMAINS,
@@ -56,5 +67,6 @@ DOMAIN_KIND: Final[RecordKind[Domain]] = declare(
         covers=lambda it: [it.prefix] if it.prefix else [],
         removal_refusal=lambda it, bucket: domain_in_use(bucket, it.host),
         describe=lambda it: f"record of the domain {it.host!r}",
+        view=_view,
     )
 )

@@ -10,6 +10,7 @@ from msgspec import Struct
 from dws.protocol.messages import Record
 from dws.protocol.names import CONFIG_PREFIX
 from dws.tenancy.records.old_nodes import CONFIGURATION, Feature
+from dws.tenancy.records.views import default_view
 
 Extra = Mapping[str, str]
 _R = TypeVar("_R", bound=Struct)
@@ -101,6 +102,8 @@ class RecordKind(Struct, Generic[_R], frozen=True, kw_only=True, eq=False):
     # Display.
     describe: Callable[[_R], str] | None = None
     """Returns a record's name in messages, without an article. The default names its page."""
+    view: Callable[[_R], dict[str, object]] = default_view
+    """Returns a record for JSON output, without any secret. The default leaves out the fields with bytes."""
 
     def page_of(self, record: _R) -> str:
         return self.page(record) if self.page else self.prefix

@@ -43,6 +43,11 @@ def extra_of(setting: Setting) -> dict[str, str]:
     return _kind_of(setting).extra_of(setting)
 
 
+def view_of(setting: Setting) -> dict[str, object]:
+    """Return a record without its secrets, as the command line and the console show it in JSON."""
+    return KINDS_BY_TYPE[type(setting)].view(setting)
+
+
 def setting_of(record: Record) -> Setting | None:
     """Decode a page below CONFIG_PREFIX, or return None if it is unreadable or of an unknown kind."""
     return record_kind(record.name).read(record)

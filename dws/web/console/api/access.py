@@ -12,6 +12,7 @@ from dws.protocol.messages import Record
 from dws.protocol.names import AUDIT_PREFIX
 from dws.sdk.paging import pages_of
 from dws.tenancy import audit
+from dws.tenancy.records import view_of
 from dws.web.console.api.call import Call, Document
 from dws.web.console.requests.parameters import Parameters
 
@@ -41,7 +42,7 @@ async def session(call: Call) -> Document:
     call.query(Parameters)
     caller = call.caller
     return {
-        "key": caller.principal.key and caller.principal.key.document,
+        "key": caller.principal.key and view_of(caller.principal.key),
         "is_admin": caller.may(Action.ADMINISTER),
         "folders": caller.folders(Action.READ),
         "deploy_folders": caller.folders(Action.DEPLOY),
@@ -60,13 +61,13 @@ async def create_key(call: Call) -> Document:
     call.caller.check(Action.ADMINISTER)
     new = await call.body(_NewKey)
     made = await call.client.create_access_key(**asdict(new), by=call.caller.author)
-    return made.key.document | {"secret": made.secret, "token": made.token}
+    return view_of(made.key) | {"secret": made.secret, "token": made.token}
 
 
 async def revoke_key(call: Call) -> Document:
     call.caller.check(Action.ADMINISTER)
     name = call.query(_KeyName).name
-    return (await call.client.revoke_access_key(name, by=call.caller.author)).document
+    return view_of(await call.client.revoke_access_key(name, by=call.caller.author))
 
 
 async def audit_log(call: Call) -> Document:

@@ -6,6 +6,8 @@ from dws.access.principal import Action
 from dws.auth.keys import admin_key
 from dws.doctor.alerts import control
 from dws.doctor.alerts.urls import checked_url
+from dws.tenancy.records import view_of
+from dws.tenancy.records.views import selected
 from dws.web.console.api.call import Call, Document
 from dws.web.console.requests.parameters import Parameters
 
@@ -39,7 +41,7 @@ async def add_receiver(call: Call) -> control.Addition:
 async def remove_receiver(call: Call) -> Document:
     call.caller.check(Action.ADMINISTER)
     old = await control.remove_receiver(call.client, call.query(_Receiver).id, call.caller.author)
-    return {"id": old.id, "url": old.shown}
+    return selected(view_of(old), "id", "url")
 
 
 async def send_test(call: Call) -> control.DeliveryTest:

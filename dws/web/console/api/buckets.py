@@ -14,8 +14,8 @@ from dws.sdk.config_calls import BucketInfo
 from dws.tenancy.config import DEFAULTS, top_folder
 from dws.tenancy.history import HistoryPolicy, folder_of, history_of
 from dws.tenancy.records import ENABLED, ROOT
+from dws.tenancy.records.views import selected
 from dws.tenancy.redirects import redirecting_to, redirects_of
-from dws.tenancy.views import selected
 from dws.web.console.api.call import Call, Document
 from dws.web.console.api.removals import may_delete
 from dws.web.console.requests.parameters import Parameters

@@ -3,7 +3,7 @@
 from dws.access.principal import Action
 from dws.errors import BadName
 from dws.tenancy.passwords import PasswordInfo, checked_prefix, password_infos
-from dws.tenancy.views import default_view
+from dws.tenancy.records.views import default_view
 from dws.web.console.api.buckets import folder_document
 from dws.web.console.api.call import Call, Document
 from dws.web.console.api.files import Folder

@@ -15,10 +15,10 @@ from dws.protocol.releases import PREVIEW
 from dws.protocol.traffic import INTERVAL_S
 from dws.sdk.site_calls import SiteInfo
 from dws.tenancy.certificates import CertificateInfo, CertificateState, certificate_document
-from dws.tenancy.records import Domain
+from dws.tenancy.records import Domain, view_of
+from dws.tenancy.records.views import selected
 from dws.tenancy.redirects import redirecting_to, redirects_of
 from dws.tenancy.validation import checked_host, unicode_host
-from dws.tenancy.views import domain_view, selected
 from dws.web.console.api.buckets import password_for
 from dws.web.console.api.call import Call, Document
 from dws.web.console.api.removals import may_delete
@@ -202,7 +202,7 @@ def _domain_document(call: Call, domain: Domain, site: str, info: CertificateInf
     return {
         "host": unicode_host(domain.host),
         "prefix": domain.prefix,
-        **selected(domain_view(domain), "redirect_to"),
+        **selected(view_of(domain), "redirect_to"),
         "url": url,
         "certificate": certificate,
     }
