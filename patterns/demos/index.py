@@ -18,7 +18,7 @@ class Pattern(NamedTuple):
     """How this pattern improves on its counterpart in the ZeroMQ Guide."""
 
 
-_SOCKET_TESTS: Final = "tests/patterns/test_zeromq.py"
+_SOCKET_TESTS: Final = "tests/patterns/zeromq/test_zeromq.py"
 
 PATTERNS: Final = (
     Pattern(
@@ -26,7 +26,7 @@ PATTERNS: Final = (
         "each request either gets exactly one reply or times out",
         "patterns/request_reply.py",
         "DEALER–ROUTER",
-        "tests/patterns/test_request_reply.py tests/patterns/test_zeromq_calls.py",
+        "tests/patterns/test_request_reply.py tests/patterns/zeromq/test_calls.py",
         "Lazy Pirate; asynchronous client/server",
         "request ids and deadlines replace the lock-step of REQ, so a lost reply costs only one timeout",
     ),
@@ -63,7 +63,7 @@ PATTERNS: Final = (
         "a replica applies each update once and in order, and detects any divergence from the publisher",
         "patterns/snapshot.py",
         "DEALER–ROUTER",
-        "tests/patterns/test_snapshot.py tests/patterns/test_zeromq_replicas.py",
+        "tests/patterns/test_snapshot.py tests/patterns/zeromq/test_replicas.py",
         "Clone",
         "a replica loads only the data that differs; updates are acknowledged, so none is lost silently",
     ),
@@ -72,7 +72,8 @@ PATTERNS: Final = (
         "each class of work gets its weighted share, even if others flood; every queue has a size limit",
         "patterns/fair.py",
         "any",
-        "tests/patterns/test_fair.py tests/patterns/test_writer.py tests/patterns/test_zeromq_replicas.py",
+        "tests/patterns/test_fair.py tests/patterns/zeromq/test_writer.py "
+        "tests/patterns/zeromq/test_replicas.py",
         "Load Balancing Broker",
         "each class of work has its own queue and share; a full queue rejects work instead of growing",
     ),
@@ -90,7 +91,7 @@ PATTERNS: Final = (
         "all nodes map a key to the same server groups; adding or removing a group moves only its keys",
         "patterns/rendezvous.py",
         "any",
-        "tests/patterns/test_rendezvous.py tests/patterns/test_zeromq_replicas.py",
+        "tests/patterns/test_rendezvous.py tests/patterns/zeromq/test_replicas.py",
         "none (the guide's Majordomo broker routes with a lookup table instead)",
         "every node computes which servers own a key, instead of asking a central broker",
     ),

@@ -9,7 +9,7 @@ from loadgen.measured import Failure
 from loadgen.reports.html_report import to_html
 from loadgen.reports.report import from_json, to_json
 from loadgen.reports.text import to_text
-from tests.loadgen.test_report import client, report, tally
+from tests.loadgen.reports.test_report import client, report, tally
 
 
 @pytest.mark.parametrize(

@@ -22,8 +22,8 @@ from loadgen.reports.text import to_text
 from loadgen.reports.thresholds import check, parse
 from loadgen.talk import Work
 from tests.loadgen.builders import finished
+from tests.loadgen.reports.test_report import client, report
 from tests.loadgen.test_http_loop import OK, Raw, ran, respond_with, url
-from tests.loadgen.test_report import client, report
 
 __all__ = ["url"]
 

@@ -10,7 +10,7 @@ import pytest
 
 from patterns.zeromq import interrupts
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 WITHIN_S = 60.0
 
 BEGIN = """

@@ -9,8 +9,8 @@ from loadgen.reports.merging import merge
 from loadgen.reports.report import Report, from_json, summarise, to_json
 from loadgen.reports.text import to_text, urls_table
 from loadgen.url_counts import OTHER_URLS, URLS_MAX
+from tests.loadgen.reports.test_report import client, report, tally
 from tests.loadgen.test_http_loop import OK, Raw, ran, url
-from tests.loadgen.test_report import client, report, tally
 
 __all__ = ["url"]
 

@@ -216,7 +216,7 @@ def start_call() -> Iterator[Callable]:
     def start(style: str, *, hangs: bool = False):
         calls, updates = (f"tcp://127.0.0.1:{free_port()}" for _ in range(2))
         command = [sys.executable, "-c", PROGRAM, style, calls, updates]
-        process = stack.enter_context(subprocess.Popen(command, cwd=Path(__file__).parents[2]))
+        process = stack.enter_context(subprocess.Popen(command, cwd=Path(__file__).parents[3]))
         stack.callback(process.kill)
         subscriber = stack.enter_context(easy.Subscriber(updates))
         subscriber.snapshot(WITHIN_S)

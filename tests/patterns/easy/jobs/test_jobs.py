@@ -1,4 +1,4 @@
-"""The job queue as users have it: over tcp, in threads and in asyncio. Its machine: test_easy_backlog.py."""
+"""The job queue as users have it: over tcp, in threads and in asyncio. Its machine: ../test_backlog.py."""
 
 import asyncio
 import sqlite3

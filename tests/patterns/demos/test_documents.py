@@ -19,7 +19,7 @@ from patterns.heartbeat import Beater
 from patterns.jobs import TRANSITIONS
 from patterns.mutex.interface import Message
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 AGAIN = "write it again: python -m patterns diagrams --write"
 
 

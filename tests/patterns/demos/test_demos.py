@@ -15,7 +15,7 @@ import pytest
 from patterns.demos.index import NAMES
 from patterns.mutex.group import ALGORITHMS
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 
 #: What a demo must have told, in this order; with a fault.
 TOLD = {

@@ -1,6 +1,6 @@
 """The patterns over real sockets: heartbeats, jobs, a transfer; and how sockets are made and watched.
 
-(Request/reply is in test_zeromq_calls.py, the loop in test_reactor.py, the thread in
+(Request/reply is in test_calls.py, the loop in test_reactor.py, the thread in
 test_writer.py.) One thread drives all sides. Time is made up; only messages are waited for.
 """
 
