@@ -9,6 +9,7 @@ import pytest
 from dws.cli.option_groups import grouped
 from dws.cli.program import program
 from loadgen.cli import cli as loadgen
+from tests.support.command_line import root_context
 
 
 def contexts(context: click.Context) -> Iterator[click.Context]:
@@ -39,7 +40,7 @@ def test_an_option_is_listed_in_the_first_group_that_names_it() -> None:
 
 @pytest.mark.parametrize("root", [program, loadgen])
 def test_help_lists_every_option_in_a_block_of_fewer_than_20(root: click.Group) -> None:
-    for context in contexts(click.Context(root, info_name=root.name)):
+    for context in contexts(root_context(root)):
         sizes = [len(flags) for flags in listed(context).values()]
         options = [it for it in context.command.get_params(context) if isinstance(it, click.Option)]
         assert sum(sizes) == sum(not it.hidden for it in options), context.command_path

@@ -4,11 +4,13 @@ import click
 import pytest
 
 from dws.cli.files.uploads import put
+from dws.cli.program import program
 from dws.cli.tenancy.token import token
+from tests.support.command_line import root_context
 
 
 def keep_s(text: str) -> float:
-    return put.make_context("put", ["file", f"--keep={text}"]).params["keep_s"]
+    return put.make_context("put", ["file", f"--keep={text}"], root_context(program)).params["keep_s"]
 
 
 @pytest.mark.parametrize(
@@ -39,4 +41,4 @@ def test_years_include_their_leap_days(text: str, days: int) -> None:
 
 def test_the_months_of_a_token_are_not_read_as_minutes() -> None:
     with pytest.raises(click.BadParameter, match="months"):
-        token.make_context("token", ["--for", "3M"])
+        token.make_context("token", ["--for", "3M"], root_context(program))

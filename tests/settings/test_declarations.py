@@ -8,6 +8,7 @@ from docs.generator.settings import settings_page
 from dws.apps.node import AppNodeSettings
 from dws.cli.nodes.node_settings import resolve
 from dws.cli.nodes.serve import serve
+from dws.cli.program import program
 from dws.cli.session import Session
 from dws.nodes.balancer import BalancerSettings
 from dws.nodes.endpoint_process import HttpSettings
@@ -19,6 +20,7 @@ from dws.web.certificates.settings import HttpsSettings
 from dws.web.console.settings import ConsoleSettings
 from dws.web.gateway.settings import CombinedSettings
 from dws.web.s3.process import S3GatewaySettings
+from tests.support.command_line import root_context
 
 ACCESS_LOG = {"trust_proxy", "access_log_site", "access_log_host"}
 #: For each role: its settings structures, and the settings that its command handles in another way.
@@ -57,7 +59,7 @@ def test_a_node_gets_the_values_that_the_cluster_was_given(role: str) -> None:
     session = Session()
     session.settings = Settings({}, {})
     flags = node_flags(ClusterOptions(data=Path(), node_settings=SHARED), role)
-    serve.commands[role].make_context(role, flags, obj=session)
+    serve.commands[role].make_context(role, flags, root_context(program), obj=session)
     values = resolve(session, role)
     # In such a cluster, S3 and the console are processes of their own.
     used = {setting.field for setting in declared_for(role) if setting.api in ("", role)}

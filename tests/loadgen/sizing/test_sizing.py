@@ -8,13 +8,13 @@ from click.testing import CliRunner
 from dws.balancer.metadata.consistency import check_catalog
 from dws.stores.catalog.catalog_store import LmdbCatalogStore
 from dws.stores.catalog.replay import replayed
+from loadgen.cli import cli
 from loadgen.sizing import pages
-from loadgen.sizing.cli import sizing
 
 
 def run(directory, *steps):
     only = [word for step in steps for word in ("--only", step)]
-    return CliRunner().invoke(sizing, [str(directory), "--pages", "1000", *only])
+    return CliRunner().invoke(cli, ["sizing", str(directory), "--pages", "1000", *only])
 
 
 @pytest.mark.parametrize(("step", "error"), [("fill", "is not empty"), ("rm", "was not created by")])
