@@ -35,7 +35,7 @@ def measure(directory: Path, *only: str) -> Result:
     keys = table.chosen(only, growth=False)
     result = Result(Machine(2, "", "", 0.0), 1, 0, {}, [table.series_of(key) for key in keys], small=True)
     write_files(directory / "site", {"/index.html": b"<p>Hello</p>" * 200, "/a b.png": bytes(range(256))})
-    baseline = Path(__file__).parents[3]
+    baseline = Path(__file__).parents[4]
     measure_round(Run(result, keys, directory, SMALL, print, directory / "site", baseline), ALL_STAGES)
     return result
 
