@@ -18,6 +18,7 @@ from dws.apps.running import Executor, Tasks, Threads
 from dws.apps.wsgi import Wsgi
 from dws.auth.keyring import keyring_of
 from dws.errors import BadName, BadRequest, ConfigError, DwsError, OverBound, Refused
+from dws.runtime import collector
 from patterns.address import Address
 
 _log = logging.getLogger("dws.app")
@@ -37,6 +38,7 @@ def run_worker(
     leaves all requests to other workers.
     """
     set_host_cluster(settings.balancer, keyring_of(settings.keys), settings.place)
+    collector.resume()
     loaded = built_in or load(settings.app)
     settings = msgspec.structs.replace(settings, room=settings.room or (TASKS if loaded.is_asgi else THREADS))
     with closing(AppNode(settings, trouble)) as node:

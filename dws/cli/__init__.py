@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from typing import NoReturn
 
 import dws
+from dws.runtime import collector
 from dws.runtime.optional_dependencies import requirements
 from patterns.zeromq import interrupts
 from patterns.zeromq.installation import reporting_missing_packages
@@ -21,6 +22,7 @@ def main(argv: Sequence[str] | None = None) -> NoReturn:
     """Run `dws` with `argv`, or with `sys.argv` if it is None, and exit with a code from exits.py."""
     if argv is None:
         interrupts.begin("dws: interrupted")
+        collector.postpone()
     if handle_version_flag("dws", sys.argv[1:] if argv is None else argv):
         sys.exit(0)
     from dws.cli.program import program

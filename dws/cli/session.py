@@ -15,6 +15,7 @@ from dws.cli import output
 from dws.cli.local_path import PATH_TEXT
 from dws.errors import NotAllowed, TimedOut, Unreachable
 from dws.protocol.addresses import FILE
+from dws.runtime import collector
 from dws.settings.declarations import DECLARED, Setting
 
 if TYPE_CHECKING:
@@ -194,6 +195,7 @@ class Session:
         client = connect(self.address, **options)
         calls_of(client)._first_uploads = None  # A command warns before its upload begins.
         _warn_of_hosts_behind(client)
+        collector.resume()
         return client
 
     def _credentials(self) -> dict[str, object]:

@@ -55,6 +55,7 @@ from dws.protocol.effects import Answer, Log
 from dws.protocol.limits import FRAME_MAX_BYTES
 from dws.protocol.messages import FRONT_END_TOPIC, encode
 from dws.protocol.names import BACKUP_KEY_PAGE, RECEIVER_PAGES
+from dws.runtime import collector
 from dws.runtime.endpoints import (
     SERVERS_OFFSET,
     announce,
@@ -314,6 +315,7 @@ class BalancerNode:
         announce(self._settings.data, "balancer", "balancer", self.endpoint)
         _log.info("balancer at %s: %s", self.endpoint, text)
         self._security.warn(self._settings.bind)
+        collector.resume()
         gc.freeze()
         self._reactor.run()
         _log.info("balancer is stopping")

@@ -37,6 +37,7 @@ from dws.protocol.config import Config
 from dws.protocol.effects import Answer, Effects, Log
 from dws.protocol.limits import FRAME_MAX_BYTES
 from dws.protocol.messages import Dropped, Error, Fetch, LocalSocketIs, Ping, Read, encode
+from dws.runtime import collector
 from dws.runtime.endpoints import (
     BEATS_OFFSET,
     advertised,
@@ -536,6 +537,7 @@ class WebServerNode:
             settings.name, endpoint, settings.data, settings.balancer,
         )  # fmt: skip
         self._security.warn(settings.bind)
+        collector.resume()
         gc.freeze()
         if self._http is not None:
             self._http.start()

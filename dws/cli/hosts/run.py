@@ -35,6 +35,7 @@ from dws.host.private_default import founding_settings
 from dws.host.recovery_record import refuse_unfinished_recovery
 from dws.host.roster import DEFAULT_PORT, Roster
 from dws.protocol.public_names import LOCALHOST, public_names
+from dws.runtime import collector
 from dws.runtime.log_format import log_to
 from dws.supervisor.node_group import CONSOLE, GATEWAY, S3, lock_directory
 from patterns.address import Address
@@ -74,6 +75,7 @@ def run(
     DWS_ROOT_USER and DWS_ROOT_PASSWORD (or DWS_ROOT_PASSWORD_FILE) set an admin key for S3 and the console.
     DWS_BUCKETS lists private buckets to create.
     """
+    collector.resume()
     directory = _directory(session)
     options = host_options(session, directory, pairs, rebuild)
     invitation = _invitation(session)
