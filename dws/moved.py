@@ -385,10 +385,16 @@ MOVED_NAMES = {
     "dws.balancer.history.rebuilding": {
         "with_history_from": "dws.balancer.history.rebuilding:rebuilt_record",
     },
-    "dws.balancer.metadata.catalog": dict.fromkeys(("HeldRecords", "SavedCopy"), f"{_IN_MEMORY}.catalog"),
+    "dws.balancer.metadata.catalog": dict.fromkeys(
+        ("HeldRecords", "Inventory", "SavedCopy"), f"{_IN_MEMORY}.catalog"
+    ),
     "dws.balancer.metadata.entries": dict.fromkeys(
         ("HEAD_BYTES", "Pages", "pack", "regroup", "unpack_head", "unpack_page"), f"{_IN_MEMORY}.entries"
     ),
+    "dws.balancer.metadata.expiry_index": {"ExpiryIndex": f"{_IN_MEMORY}.expiry_index"},
+    "dws.balancer.metadata.history_index": {"HistoryIndex": f"{_IN_MEMORY}.history_index"},
+    "dws.balancer.metadata.placement_groups": {"PlacementGroups": f"{_IN_MEMORY}.placement_groups"},
+    "dws.balancer.metadata.tenants": {"Tenants": f"{_IN_MEMORY}.tenants"},
     "dws.balancer.metadata.version_listing": {"order_names": f"{_IN_MEMORY}.version_listing"},
     "dws.balancer.requests.batch": {"validate_removal": _ADAPTED},
     "dws.bulk.moves.plan": {

@@ -20,7 +20,7 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.balancer.metadata.history_index import HistoryIndex, rank_of
+from dws.balancer.metadata.history_index import DiskHistoryIndex, rank_of
 from dws.balancer.metadata.layout import LISTED, NULLS
 from dws.errors import BadRequest, Locked, NotFound, Refused
 from dws.protocol.limits import PERIODS_MAX, TIME_MAX
@@ -77,7 +77,7 @@ class PageEditor:
     )  # fmt: skip
 
     def __init__(
-        self, name: str, version: int, current: Revision | None, history: HistoryIndex,
+        self, name: str, version: int, current: Revision | None, history: DiskHistoryIndex,
         policy: HistoryPolicy, moment: Moment,
     ) -> None:  # fmt: skip
         self._name = name

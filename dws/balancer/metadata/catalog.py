@@ -27,12 +27,12 @@ from dws.balancer.metadata.entries import (
     name_in,
     with_holders,
 )
-from dws.balancer.metadata.expiry_index import ExpiryIndex
+from dws.balancer.metadata.expiry_index import DiskExpiryIndex
 from dws.balancer.metadata.footprint import Footprint
-from dws.balancer.metadata.history_index import HistoryIndex
-from dws.balancer.metadata.inventory import Inventory, Run, SavedInventory, decode_inventory
+from dws.balancer.metadata.history_index import DiskHistoryIndex
+from dws.balancer.metadata.inventory import DiskInventory, Run, SavedInventory, decode_inventory
 from dws.balancer.metadata.layout import CONFIG_STRAYS, INVENTORIES, STRAYS, TOTALS, number_key, position_of
-from dws.balancer.metadata.placement_groups import GroupKey, MemberKind, PlacementGroups
+from dws.balancer.metadata.placement_groups import DiskPlacementGroups, GroupKey, MemberKind
 from dws.balancer.metadata.tables import (
     Changes,
     DamagedCatalog,
@@ -42,7 +42,7 @@ from dws.balancer.metadata.tables import (
     Tables,
     scan,
 )
-from dws.balancer.metadata.tenants import Tenants
+from dws.balancer.metadata.tenants import DiskTenants
 from dws.balancer.metadata.totals import Totals
 from dws.protocol.messages import Record, Revision, encode
 from dws.protocol.names import CONFIG_PREFIX, RESERVATIONS_PREFIX, RESERVED_PREFIX
@@ -84,21 +84,21 @@ class Catalog:
         self.tables = tables = tables or ScratchTables(MemoryRows())
         self.totals = totals = stored_totals(tables)
         self.current = CurrentPages(tables)
-        self.tenants = Tenants(tables, totals, self.records_below(CONFIG_PREFIX))
+        self.tenants = DiskTenants(tables, totals, self.records_below(CONFIG_PREFIX))
         if totals.config_checksum not in (None, self.tenants.checksum):
             # Without its record, a bucket would lose its protection and its history.
             raise DamagedCatalog("the catalog is damaged: a configuration record is missing")
         self.reservations = {name for name, _ in self.current.scan(RESERVATIONS_PREFIX)}
         if self.reservations != confirmed_reservations(tables):
             raise DamagedCatalog(OUTDATED_ENTRY)
-        self.history = HistoryIndex(tables, totals, self.tenants)
-        self.expiries = ExpiryIndex(tables, totals)
-        self.groups = PlacementGroups(tables, totals)
+        self.history = DiskHistoryIndex(tables, totals, self.tenants)
+        self.expiries = DiskExpiryIndex(tables, totals)
+        self.groups = DiskPlacementGroups(tables, totals)
         self.pages: Mapping[str, PageEntry] = _Pages(self)
         self.is_slow: Callable[[], bool] = lambda: False
         self.read_ahead: Callable[[Footprint], None] = lambda footprint: None
         self._run = Run(totals.next_number(), now)
-        self.inventories: dict[int, Inventory] = {}
+        self.inventories: dict[int, DiskInventory] = {}
         for key, raw in scan(tables, INVENTORIES):
             self._add_inventory(int.from_bytes(key[1:]), decode_inventory(raw))
         for entry in entries:
@@ -341,7 +341,7 @@ class Catalog:
             self._add_inventory(server, SavedInventory(self.totals.next_number()))
 
     def _add_inventory(self, server: int, saved: SavedInventory) -> None:
-        self.inventories[server] = Inventory(server, self.tables, self.groups, saved, self._run)
+        self.inventories[server] = DiskInventory(server, self.tables, self.groups, saved, self._run)
 
     def forget(self, server: int) -> None:
         """Remove a server, with its replicas and strays."""

@@ -14,7 +14,7 @@ from dws.protocol.names import LOCKS, page_key
 _decode = msgspec.msgpack.Decoder(tuple[str, float, float | None]).decode
 
 
-class ExpiryIndex:
+class DiskExpiryIndex:
     """The times at which pages are due to be removed, earliest first.
 
     A page can also have a timer, which does not depend on the wall clock. Timers run only while this catalog

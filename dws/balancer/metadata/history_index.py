@@ -26,7 +26,7 @@ from dws.balancer.metadata.layout import (
     version_in,
 )
 from dws.balancer.metadata.tables import DamagedCatalog, Row, Tables, end_of, scan
-from dws.balancer.metadata.tenants import Tenants
+from dws.balancer.metadata.tenants import DiskTenants
 from dws.balancer.metadata.totals import Totals
 from dws.protocol.extras import former_id_in
 from dws.protocol.messages import Revision, encode
@@ -53,8 +53,8 @@ def _name_in(key: bytes) -> str:
     return key[1 : -RANK_BYTES - 1].decode()
 
 
-class HistoryIndex:
-    def __init__(self, tables: Tables, totals: Totals, tenants: Tenants) -> None:
+class DiskHistoryIndex:
+    def __init__(self, tables: Tables, totals: Totals, tenants: DiskTenants) -> None:
         self._tables = tables
         self._totals = totals
         self._tenants = tenants

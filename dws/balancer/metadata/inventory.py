@@ -20,7 +20,7 @@ from dws.balancer.metadata.layout import (
     position_of,
     version_in,
 )
-from dws.balancer.metadata.placement_groups import Member, PlacementGroups
+from dws.balancer.metadata.placement_groups import DiskPlacementGroups, Member
 from dws.balancer.metadata.tables import Tables, scan
 from dws.protocol.limits import MANIFEST_BUCKETS, MANIFEST_MAX_RECORDS
 from dws.protocol.messages import Record, encode
@@ -126,7 +126,7 @@ class Strays(Mapping[StoredVersion, float]):
         return True
 
 
-class Inventory:
+class DiskInventory:
     """The records on one web server: their checksums by hash bucket, their count, and the strays.
 
     Attributes:
@@ -137,7 +137,7 @@ class Inventory:
     """
 
     def __init__(
-        self, server: int, tables: Tables, groups: PlacementGroups, saved: SavedInventory, run: Run
+        self, server: int, tables: Tables, groups: DiskPlacementGroups, saved: SavedInventory, run: Run
     ) -> None:
         self.number = saved.number
         self.sums = saved.sums

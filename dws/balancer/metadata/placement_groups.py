@@ -115,7 +115,7 @@ def _copies_of(name: str, entry: Entry) -> int:
     return GUARD_COPIES if controls_site and entry.size <= FILE_MAX_BYTES else 0
 
 
-class PlacementGroups(Mapping[GroupKey, PlacementGroup]):
+class DiskPlacementGroups(Mapping[GroupKey, PlacementGroup]):
     """A mapping from (requested replica count, servers) to the group of versions that are stored that way."""
 
     def __init__(self, tables: Tables, totals: Totals) -> None:

@@ -102,7 +102,7 @@ class FolderTotals(Struct, array_like=True):
 _decode_folder = msgspec.msgpack.Decoder(FolderTotals).decode
 
 
-class Tenants(Settings):
+class DiskTenants(Settings):
     """The settings and sizes of all top-level folders. The catalog reports each entry that comes or goes."""
 
     def __init__(self, tables: Tables, totals: Totals, records: Iterable[Record]) -> None:

@@ -22,7 +22,7 @@ class Totals(Struct):
         trusted_at: The latest time in any revision that was recorded while the balancer trusted its clock.
         latest_at: The latest time in any revision added since the last search for future times began.
         time_search: The page after which that search continues, or None if it has ended.
-        timer_clock_s: The last saved reading of the clock for the timers in `ExpiryIndex`.
+        timer_clock_s: The last saved reading of the clock for the timers in `DiskExpiryIndex`.
         last_number: The last number that was given to a subgroup, an inventory or a run of the catalog.
         inherited: The `inherited_version` by which each bucket's kept versions are counted, unless it is 0.
         recounts: For each bucket whose inherited versions are being counted, the last HISTORY key examined.

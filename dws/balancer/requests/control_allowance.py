@@ -9,7 +9,7 @@ from collections.abc import Collection
 from math import inf
 from typing import Final
 
-from dws.balancer.metadata.tenants import Tenants
+from dws.balancer.metadata.tenants import DiskTenants
 from dws.protocol.control import reserve_cost
 from dws.protocol.extras import unpack_extra
 from dws.protocol.limits import KIB, MIB
@@ -25,7 +25,7 @@ _PERIOD_S: Final = 86_400.0
 
 
 class ControlAllowance:
-    def __init__(self, tenants: Tenants) -> None:
+    def __init__(self, tenants: DiskTenants) -> None:
         self._tenants = tenants
         self._used: Counter[str] = Counter()
         self._renew_at = -inf
