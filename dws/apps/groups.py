@@ -8,9 +8,10 @@ from msgspec.structs import replace
 
 from dws.errors import ConfigError, Conflict, Refused, TryAgain
 from dws.protocol.messages import AppRef, Apps, AppsAre
-from dws.sdk.client import Client, calls_of
-from dws.sdk.transport.thread_runner import complete
+from dws.sdk.audited import RecordWrite, write_records
+from dws.sdk.client import Client
 from dws.tenancy.app_groups import GROUPS_MAX, exclusion, with_groups, without_groups
+from dws.tenancy.audit import AuditEntry
 from dws.tenancy.records import AppGroups, page_of
 
 _POLL_S: Final = 0.2
@@ -21,7 +22,6 @@ class GroupEditor:
 
     def __init__(self, client: Client, prefix: str) -> None:
         self._client = client
-        self._calls = calls_of(client)
         self._empty = AppGroups(prefix)
 
     def read(self) -> AppGroups:
@@ -74,7 +74,7 @@ class GroupEditor:
         return with_groups(app, hash_by, names)
 
     def _read(self) -> tuple[AppGroups, int]:
-        app, version = complete(self._calls._setting(page_of(self._empty), AppGroups))
+        app, version = self._client.internal.setting(page_of(self._empty), AppGroups)
         return app or self._empty, version
 
     def _change(self, edit: Callable[[AppGroups], AppGroups], action: str, names: set[str]) -> AppGroups:
@@ -84,8 +84,9 @@ class GroupEditor:
             if (after := edit(before)) == before:
                 return before
             detail = f"{', '.join(sorted(names))}, by {after.hash_by or before.hash_by}"
+            entry = AuditEntry(time.time(), "", f"app-group {action}", after.prefix, detail)
             try:
-                complete(self._calls._change(after, version, "", f"app-group {action}", after.prefix, detail))
+                self._client.internal.run(write_records, [RecordWrite.of(after, version)], entry)
             except Conflict:
                 continue
             return after
@@ -97,9 +98,9 @@ class GroupEditor:
         return next((it for it in serving if it.group in groups), None)
 
     def _processes(self) -> list[AppRef]:
-        deadline = time.monotonic() + self._calls.timeout_s
+        deadline = time.monotonic() + self._client.timeout_s
         while time.monotonic() < deadline:
-            table: AppsAre = complete(self._calls._call(Apps()))
+            table: AppsAre = self._client.internal.call(Apps())
             if table.settled:
                 return table.apps or []
             time.sleep(_POLL_S)

@@ -31,7 +31,7 @@ class Claim:
     def __init__(self, client: Client) -> None:
         self._client = client
         first = ClaimVersions(os.urandom(16))
-        client._complete(_send, first, client.timeout_s)
+        client.internal.run(_send, first, client.timeout_s)
         self.request = replace(first, is_renewal=True)
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._run, name="dws-claim", daemon=True)
@@ -48,11 +48,13 @@ class Claim:
 
     def _try_to_send(self, request: ClaimVersions) -> None:
         try:
-            self._client._complete(_send, request, _TIMEOUT_S)
+            self._client.internal.run(_send, request, _TIMEOUT_S)
         except DwsError as error:
             # The backup reports any version that it loses, and a claim that is not released expires.
             _log.info("cannot update the backup's claim: %s", error)
 
 
 async def _send(client: ClientCalls, request: ClaimVersions, timeout_s: float) -> None:
-    await client._runner.result(SimpleRequest(client._directory, time.monotonic() + timeout_s, request))
+    await client.internal.runner.result(
+        SimpleRequest(client.internal.runner.directory, time.monotonic() + timeout_s, request)
+    )

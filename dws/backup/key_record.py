@@ -97,4 +97,4 @@ def _store(client: Client, record: _KeyRecord, action: str, version: int, stored
         {BACKUP_KEY_PAGE: rewritten_json(stored, record)},
         AuditEntry(time.time(), "", action, record.key.id),
     )
-    client._complete(put_audited, pages, entry, conditions={BACKUP_KEY_PAGE: version})
+    client.internal.run(put_audited, pages, entry, conditions={BACKUP_KEY_PAGE: version})

@@ -20,7 +20,6 @@ from dws.protocol.messages import ClusterStatus, ReadSnapshot, Record, SnapshotE
 from dws.protocol.names import TENANCY_PREFIXES
 from dws.protocol.namespace import kind_of
 from dws.runtime.spill import SpilledList, UncompressedList
-from dws.sdk.calls import ClientCalls
 from dws.sdk.client import Client
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.history import folder_of
@@ -179,7 +178,7 @@ def _parts(client: Client, request: ReadSnapshot, reporter: Reporter) -> Iterato
 
 
 def _ask(client: Client, request: ReadSnapshot) -> SnapshotPart:
-    part: SnapshotPart = client._complete(ClientCalls._call, request)
+    part: SnapshotPart = client.internal.call(request)
     return part
 
 

@@ -22,7 +22,9 @@ from dws.sdk.transport.thread_runner import complete
 
 
 def download(client: Client, record: Record, on_progress: OnProgress, target: BinaryIO) -> Page:
-    reader = ChunkReader(client._runner, client.timeout_s, record.name, None, on_progress, record=record)
+    reader = ChunkReader(
+        client.internal.runner, client.timeout_s, record.name, None, on_progress, record=record
+    )
     return complete(reader.write_to(target))
 
 
@@ -34,8 +36,8 @@ def read(client: Client, record: Record) -> bytes:
 def read_group(client: Client, group: list[Record]) -> Iterable[bytes]:
     """Return the contents of one of the `small_groups`, in any order."""
     deadline = time.monotonic() + client.timeout_s
-    reading = ReadPages(client._directory, deadline, [it.name for it in group], group)
-    contents: dict[str, bytes] = complete(client._runner.result(reading))[0]
+    reading = ReadPages(client.internal.runner.directory, deadline, [it.name for it in group], group)
+    contents: dict[str, bytes] = complete(client.internal.runner.result(reading))[0]
     return contents.values()
 
 

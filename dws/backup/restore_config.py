@@ -45,8 +45,6 @@ from dws.protocol.names import (
 from dws.protocol.namespace import Kind, kind_of
 from dws.runtime.spill import SpilledList
 from dws.sdk.audited import OLD_BALANCER, RecordWrite, write_records
-from dws.sdk.client import calls_of
-from dws.sdk.transport.thread_runner import complete
 from dws.tenancy import rewriting
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.bucket_history import HistoryChange, changed
@@ -355,7 +353,7 @@ class ConfigRestore:
     def _with_room(self, bucket: Bucket) -> Bucket:
         """Raise the quota of a missing bucket if its pages would not fit."""
         folders = self._limited_by(bucket.name) if bucket.quota_bytes and self._job.status.dws_version else []
-        usage = zip(folders, complete(calls_of(self._client)._usage_of(folders)), strict=True)
+        usage = zip(folders, self._client.internal.usage_of(folders), strict=True)
         if all(self._sizes[it] + used.charged_bytes <= bucket.quota_bytes for it, used in usage):
             return bucket
         self._job.reporter.say(f"dws: raising the quota of the bucket {bucket.name!r} until the restore ends")
@@ -402,7 +400,7 @@ class ConfigRestore:
             yield self._outcome(name, action, refused)
         present = (name for name in keys if actions[name] in (Outcome.STORE, Outcome.SAME))
         restored = [keys[name] for name in present if name not in refused]
-        public_key = complete(calls_of(self._client)._cluster_public_key()) or b""
+        public_key = self._client.internal.cluster_public_key() or b""
         for finding in foreign_key_findings(restored, public_key.decode(), time.time()):
             self.unusable_keys.append(finding.where)
             self._job.reporter.warn(f"{finding.where}: {finding.text}; {finding.next}")
@@ -463,7 +461,7 @@ class ConfigRestore:
         def put(pages: Sequence[str]) -> None:
             detail = what + ", ".join(page.removeprefix(CONFIG_PREFIX) for page in pages)
             entry = AuditEntry(time.time(), "", "restore", f"backup {self._job.backup}", detail)
-            self._client._complete(write_records, [by_page[page] for page in pages], entry)
+            self._client.internal.run(write_records, [by_page[page] for page in pages], entry)
 
         refused: set[str] = set()
         for pages in grouped(list(by_page), _BATCH_PAGES):

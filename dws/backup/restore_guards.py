@@ -107,7 +107,7 @@ class GuardCheck:
                 return job.client.get(blob_name(site, digest))
 
         try:
-            paths = [] if job.allow_public else job.client._complete(opened_paths, site, state, {}, read)
+            paths = [] if job.allow_public else job.client.internal.run(opened_paths, site, state, {}, read)
         except NotFound:
             return ""  # The restore never activates an incomplete release, and reports that itself.
         return site + paths[0] if paths else ""

@@ -50,7 +50,7 @@ def record_run(
         results = results_in(page.record if page else None, status.cluster).after(run, bucket)
         write = RecordWrite(name, results, results.extra, page.record.version if page else ABSENT)
         try:
-            client._complete(write_status, write, _WRITE_TIMEOUT_S)
+            client.internal.run(write_status, write, _WRITE_TIMEOUT_S)
         except Conflict:
             continue
         return

@@ -61,7 +61,7 @@ async def earlier_run(client: ClientCalls, change: BulkChange) -> BulkChange | N
 
 async def _read(client: ClientCalls) -> _Records:
     """Return the records, without the owners that have expired."""
-    pages, records = await client._records(BULK_CHANGES), {}
+    pages, records = await client.internal.records(BULK_CHANGES), {}
     now = await _balancer_time(client) if pages else 0.0
     for page in pages:
         with suppress(msgspec.DecodeError):  # A stray page must not prevent all changes.
@@ -81,7 +81,7 @@ class Claim:
     """One run's hold on the record of a change."""
 
     def __init__(self, client: ClientCalls, change: BulkChange, warn: Callable[[str], None]) -> None:
-        self._client = ClientCalls(client._runner, timeout_s=client.timeout_s)
+        self._client = ClientCalls(client.internal.runner, timeout_s=client.timeout_s)
         self._change = replace(change.shortened(), owner=secrets.token_hex(8))
         self._warn = warn
         self._is_held = self._is_lost = False
@@ -96,7 +96,7 @@ class Claim:
         is_new = all(it.id != self._change.id for it in records)
         if is_large or not is_new:
             await self._take()
-        renewal = self._client._runner.spawn(self._renew()) if self._is_held else None
+        renewal = self._client.internal.runner.spawn(self._renew()) if self._is_held else None
         try:
             yield
         except BaseException as error:
@@ -135,7 +135,7 @@ class Claim:
             # Two changes began at the same moment. Both withdraw, and try again at different times.
             page = self._change.page
             await (self._store(0.0, version) if earlier else self._client.remove([page]))
-            await self._client._runner.sleep(random.uniform(0, 2 * _POLL_S))
+            await self._client.internal.runner.sleep(random.uniform(0, 2 * _POLL_S))
         raise Busy("other changes to the same pages keep starting; try again later")
 
     def _rivals(self, records: _Records) -> _Records:
@@ -147,7 +147,7 @@ class Claim:
         if self._rivals(records):
             self._warn(f"waiting up to {OWNED_S:g} s to see if an earlier change of these pages still runs")
         while rivals := self._rivals(records):
-            await self._client._runner.sleep(_POLL_S)
+            await self._client.internal.runner.sleep(_POLL_S)
             records = await _read(self._client)
             for rival in (it for it in rivals if rivals[it] not in records.values()):
                 # Customers see this text, so it names neither the other change's pages nor its author.
@@ -178,7 +178,7 @@ class Claim:
         return self._is_held and not self._is_lost
 
     async def _renew(self) -> None:
-        await self._client._runner.sleep(_RENEW_S)
+        await self._client.internal.runner.sleep(_RENEW_S)
         while self._needs_renewal():
             try:
                 records = await _read(self._client)
@@ -189,7 +189,7 @@ class Claim:
                     await self._store(OWNED_S, self._own_version(records))
             except DwsError as error:
                 _log.debug("cannot renew the record of a bulk change: %s", error)
-            await self._client._runner.sleep(_RENEW_S)
+            await self._client.internal.runner.sleep(_RENEW_S)
 
     async def _release(self, undone_to: float | None) -> None:
         """Remove the records that this change has settled. With None, mark its own as interrupted."""

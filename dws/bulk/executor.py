@@ -78,7 +78,7 @@ async def _pipelined(
     try:
         while True:
             for batch in islice(waiting, 0 if failure else plan.window - len(running)):
-                running.append((batch, client._runner.spawn(_commit(client, plan, batch))))
+                running.append((batch, client.internal.runner.spawn(_commit(client, plan, batch))))
             if not running:
                 break
             batch, task = running.popleft()
@@ -104,7 +104,7 @@ async def _commit(client: ClientCalls, plan: Plan[Batch], batch: Batch) -> None:
         except Full as error:
             if RETRY_AFTER_UPLOADS not in str(error) or time.monotonic() > deadline:
                 raise
-        await client._runner.sleep(_QUOTA_POLL_S)
+        await client.internal.runner.sleep(_QUOTA_POLL_S)
 
 
 async def fit_to_quota(client: ClientCalls, plan: EditPlan, buckets: Mapping[str, Bucket]) -> None:
@@ -122,7 +122,7 @@ async def fit_to_quota(client: ClientCalls, plan: EditPlan, buckets: Mapping[str
             (sizes if is_freed else lasting)[folder] += copy.size
         passing |= sizes
     folders = [it for it in lasting + passing if it != ROOT and quota_of(buckets, it)]
-    for folder, usage in zip(folders, await client._usage_of(folders), strict=True):
+    for folder, usage in zip(folders, await client.internal.usage_of(folders), strict=True):
         freed_bytes = 0 if keeps_versions(folder) else plan.freed_bytes[folder]
         free_bytes = max(0, quota_of(buckets, folder) - usage.charged_bytes + freed_bytes)
         check_room(folder, lasting[folder] + passing[folder], free_bytes)

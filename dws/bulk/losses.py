@@ -111,7 +111,7 @@ class Acceptance(EditPlan):
     async def check_allowed(self, client: ClientCalls) -> None:
         """Raise a DwsError unless the client is an admin and all web servers are up."""
         # No page has the version 0, so this changes nothing.
-        await client._sibling(VersionCalls).revise([Step(Action.DISCARD, self.change.page, 0)])
+        await client.internal.sibling(VersionCalls).revise([Step(Action.DISCARD, self.change.page, 0)])
 
     async def before(self, client: ClientCalls, stage: Stage) -> None:
         self.audit = _ACTION, self.summary

@@ -84,7 +84,7 @@ class EditPlan(Plan[Sequence[AnyEdit]]):
 
     async def commit(self, client: ClientCalls, batch: Sequence[AnyEdit]) -> None:
         if steps := steps_of(batch):
-            await client._sibling(VersionCalls).revise(steps)
+            await client.internal.sibling(VersionCalls).revise(steps)
         elif copies := [it for it in batch if isinstance(it, Copy)]:
             # The new names are stored before the old ones are removed, so every file always has a name.
             await _copy(client, copies)

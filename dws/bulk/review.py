@@ -67,7 +67,7 @@ class Review:
 
     @classmethod
     async def start(cls, client: ClientCalls, new: NewGuards, reach: Reach) -> Self:
-        return cls(client, await client._config(), await client._app_paths(""), new, reach)
+        return cls(client, await client.internal.config(), await client.internal.app_paths(""), new, reach)
 
     async def transition(self, names: Iterable[str], past: Past | None = None) -> Transition:
         """Return the guards that some pages have now, or had in the past, and those after the change."""

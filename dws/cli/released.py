@@ -130,7 +130,9 @@ def _stored_as(client: "Client", site: str, state: SiteState, release: Release, 
         if page is None or state_page is None:
             return None
         state = state.stored_as(state_page.record.version)
-        return name if was_served(client._config(), state, release, name, page.record.version) else None
+        return (
+            name if was_served(client.internal.config(), state, release, name, page.record.version) else None
+        )
     path = name.removeprefix(site)
     part = read_manifest(client.get(blob_name(site, release.manifest))).part_of(path)
     file = read_part(client.get(blob_name(site, part))).get(path)

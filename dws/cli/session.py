@@ -184,7 +184,7 @@ class Session:
         if self._connect is not None:
             return self._connect(self.address, **options)
         from dws.runtime.dns import look_up
-        from dws.sdk.client import calls_of, connect
+        from dws.sdk.client import connect
         from patterns.zeromq.process import keep_freed_memory
 
         keep_freed_memory()
@@ -193,7 +193,7 @@ class Session:
             output.warn(f"{warning}; trying to connect anyway")
         options.setdefault("on_silence", self._report_silence)
         client = connect(self.address, **options)
-        calls_of(client)._first_uploads = None  # A command warns before its upload begins.
+        client.internal.disable_upload_warnings()  # A command warns before its upload begins.
         _warn_of_hosts_behind(client)
         collector.resume()
         return client
@@ -240,7 +240,7 @@ def _warn_of_hosts_behind(client: "Client") -> None:
     from dws.sdk.transport.hosts_behind import hosts_behind_warnings, may_withdraw
     from dws.sdk.transport.thread_runner import complete
 
-    runner = client._runner
+    runner = client.internal.runner
 
     def check(error: BaseException | None) -> None:
         # Any other failure may have come after a part of the change.
@@ -250,7 +250,8 @@ def _warn_of_hosts_behind(client: "Client") -> None:
 
     def note(request: object) -> None:
         if may_withdraw(request):
-            client._on_exit, runner.on_balancer_request = check, None
+            client.internal.set_exit_hook(check)
+            runner.on_balancer_request = None
 
     runner.on_balancer_request = note
 

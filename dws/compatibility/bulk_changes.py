@@ -24,7 +24,7 @@ class Removal(PageRemoval):
 
     def run(self, session: Session, client: Client) -> int:
         self.timeout_s = session.timeout_s or self.timeout_s
-        client._complete(execute, self)
+        client.internal.run(execute, self)
         return self.removed
 
 

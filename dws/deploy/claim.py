@@ -31,7 +31,7 @@ class DeployClaim:
 
     async def renew(self, secret: str, *, may_begin: bool) -> None:
         """Extend the claim, which may be that of an interrupted deploy."""
-        name, held = self._name, await self._client._record(self._name)
+        name, held = self._name, await self._client.internal.record(self._name)
         if held or may_begin:
             await self._client.put(
                 {name: b""}, conditions={name: held.version if held else ABSENT}, keep_s=await self._keep_s(),
@@ -41,12 +41,12 @@ class DeployClaim:
 
     async def is_inherited(self, secret: str) -> bool:
         """Return True if another deploy began the claim, and so may have left files."""
-        held = await self._client._record(self._name)
+        held = await self._client.internal.record(self._name)
         return held is not None and held.extra != _extra(secret)
 
     async def end(self) -> None:
         """Remove the claim, and keep its files."""
-        if await self._client._record(self._name):
+        if await self._client.internal.record(self._name):
             await self._client.remove([self._name])
 
     async def _keep_s(self) -> float:

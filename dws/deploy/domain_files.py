@@ -64,7 +64,7 @@ async def files_published_by(client: AllCalls, domain: Domain, *, is_deploying: 
     Args:
         is_deploying: Leave out what a new release at the domain's prefix replaces. Sites below it remain.
     """
-    config = await client._config()
+    config = await client.internal.config()
     if not (prefix := domain.prefix) or domain.host in config.domains:
         return DomainFiles(prefix)
     names, is_complete = await served_names(client, prefix, is_deploying=is_deploying)
@@ -77,7 +77,7 @@ async def served_names(client: AllCalls, prefix: str, *, is_deploying: bool = Fa
     deadline = time.monotonic() + _COUNT_MAX_S
     sites = {folder[:-1] for folder in folders_above(prefix)}
     request = List(prefix, "", LIST_MAX_ENTRIES)
-    pager = Pager(client._ask_listing, request, FILES, lambda folder: sites.add(site_of(folder)))
+    pager = Pager(client.internal.ask_listing, request, FILES, lambda folder: sites.add(site_of(folder)))
     while pager.more and len(names) < _NAMES_MAX and time.monotonic() < deadline:
         names.update(record.name for record in await pager.next_records())
     is_complete = not pager.more

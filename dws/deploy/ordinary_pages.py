@@ -25,7 +25,7 @@ class OrdinaryPages:
         return bool((await self._client.listing(f"{self._site}/", kinds=FILES)).records)
 
     async def public_prefixes(self) -> tuple[str, ...]:
-        return public_prefixes(await self._client._config(), self._site)
+        return public_prefixes(await self._client.internal.config(), self._site)
 
     async def as_release(self, now: float) -> Release | None:
         """Describe the public pages as a release without a manifest. Return None if there are none."""
@@ -49,7 +49,7 @@ class OrdinaryPages:
             raise Refused(f"{failure}: its pages, stored under {folder} by `dws put`, were deleted")
         if not state.hides_pages:
             return
-        config = await self._client._config()
+        config = await self._client.internal.config()
         async for record in self._records():
             name = record.name
             if not is_public(config, name):

@@ -17,7 +17,7 @@ async def preview_links(client: AllCalls, site: str, state: SiteState) -> tuple[
     """Return the URLs of a site's previews by release number, and the reasons why some have none."""
     if not any(domain.is_for_previews for domain in await client.domains()):
         return {}, []
-    config = await client._config()
+    config = await client.internal.config()
     budget, _ = await read_preview_budget(client)
     gateway_url = running_gateway_url(await client.status()) or "https://"
     urls, reasons = {}, set()

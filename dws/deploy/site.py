@@ -452,6 +452,6 @@ def search_sites(client: Client) -> Iterator[tuple[list[str], str]]:
     After each request, yield the sites that it found, without a trailing slash, and the name at which the
     search continues, which is "" at the end.
     """
-    for reply in calls_of(client)._pager(List("/", "", LIST_MAX_ENTRIES, suffix=state_name(""))):
+    for reply in calls_of(client).internal.pager(List("/", "", LIST_MAX_ENTRIES, suffix=state_name(""))):
         sites = [site_of(it.name) for it in reply.records if is_state(it.name)]
         yield sites, reply.last if reply.more else ""

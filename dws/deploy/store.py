@@ -306,7 +306,7 @@ class ReleaseStore:
         return StepResult(state, domains=domains, warnings=warnings, preview_urls=urls, redirects=redirects)
 
     async def _acquire_lock(self, step: TakeTurn) -> str:
-        held = await self._client._record(self._lock_page)
+        held = await self._client.internal.record(self._lock_page)
         other = _other_deployer(held, step.secret)
         name = self._waiter_page if other else self._lock_page
         conditions = {} if other else {name: held.version if held else ABSENT}
@@ -320,8 +320,8 @@ class ReleaseStore:
         return other
 
     async def _release_lock(self, step: EndTurn) -> str:
-        held = await self._client._record(self._lock_page)
-        waiting = await self._client._record(self._waiter_page)
+        held = await self._client.internal.record(self._lock_page)
+        waiting = await self._client.internal.record(self._waiter_page)
         if held is not None and _is_owned_by(held, step.secret):
             conditions = {self._lock_page: held.version}
             await self._client.remove([self._lock_page, self._waiter_page], conditions=conditions)
@@ -389,9 +389,9 @@ class ReleaseStore:
 
     async def _open_folder_warning(self) -> str:
         """Return a warning if anyone can read a new site, although nobody has decided that."""
-        if not await self._client._cluster_public_key() or await self._domains():
+        if not await self._client.internal.cluster_public_key() or await self._domains():
             return ""
-        return warning_for(open_folders(await self._client._config(), [f"{self._site}/"]))
+        return warning_for(open_folders(await self._client.internal.config(), [f"{self._site}/"]))
 
     def _check_reviewed(self, reviewed: SiteState, state: SiteState) -> None:
         """Raise TryAgain if another release became active after the comparison."""
@@ -471,7 +471,7 @@ class ReleaseStore:
 
     async def _redirects(self) -> list[Domain]:
         hosts = [it.host for it in await self._domains()]
-        return redirecting_to(redirects_of(await self._client._config()), f"{self._site}/", hosts)
+        return redirecting_to(redirects_of(await self._client.internal.config()), f"{self._site}/", hosts)
 
     async def _remove_preview(self, step: RemovePreview) -> SiteState:
         release = (await self._state())[0].release(step.number)
@@ -544,7 +544,7 @@ class ReleaseStore:
         """Return the site's list of releases and the version of its page, for compare-and-set."""
         # The version is read first, so it is never newer than the state. This stat also evicts an outdated
         # cached location, so the state is current even if stale reads are allowed.
-        record = await self._client._record(state_name(self._site))
+        record = await self._client.internal.record(state_name(self._site))
         if record is None:
             return SiteState(), ABSENT
         state = releases.read_state(await self._client.get(record.name))
@@ -597,7 +597,7 @@ class ReleaseStore:
         return True
 
     async def _tunnel_key_name(self) -> str:
-        identity = await self._client._identity()
+        identity = await self._client.internal.identity()
         return identity.author.removeprefix("access key ") if identity else ""
 
     def _author(self, claimed: str) -> str:

@@ -41,7 +41,7 @@ class SiteVersions:
         self._headers: dict[bytes, PasswordFiles] = {}
 
     async def config(self) -> ClusterConfig:
-        self._config = self._config or await self._client._config()
+        self._config = self._config or await self._client.internal.config()
         return self._config
 
     async def compare(
@@ -62,7 +62,7 @@ class SiteVersions:
         if not change.had_blocking_rules:
             return []
         paths = {it async for it in self._paths(new) if change.opens_file(it, old_paths.get(it, it))}
-        paths.update(change.opened_app_paths(await self._client._app_paths(self.site)))
+        paths.update(change.opened_app_paths(await self._client.internal.app_paths(self.site)))
         if not paths:
             return []
         config = await self.config()

@@ -13,5 +13,5 @@ from dws.sdk.client import Client
 def survey_alerts(client: Client, status: ClusterStatus) -> list[Finding]:
     if not is_at_least(status.dws_version, (0, 6)):
         return []
-    receivers = client._complete(list_receivers, status.cluster)
+    receivers = client.internal.run(list_receivers, status.cluster)
     return list(receiver_findings(receivers, time.time()))

@@ -17,7 +17,7 @@ from dws.errors import TimedOut, TryAgain
 from dws.host.directory import HostDirectory, directory_of_keys
 from dws.host.overview.listing import HostListing, listing_of
 from dws.protocol.messages import ClusterStatus
-from dws.sdk.client import Client, calls_of, connect
+from dws.sdk.client import Client, connect
 
 _TIMEOUT_S: Final = 180.0
 _REQUEST_TIMEOUT_S: Final = 5.0
@@ -42,7 +42,7 @@ class _Connection:
 
     def client(self, *, timeout_s: float = _REQUEST_TIMEOUT_S, on_silence: None = None) -> Client:
         client = connect(self.balancer, key=self.key, timeout_s=timeout_s, on_silence=on_silence)
-        calls_of(client)._directory.is_visitor = False
+        client.internal.runner.directory.is_visitor = False
         with self._lock:
             if self._is_closed:
                 client.close()

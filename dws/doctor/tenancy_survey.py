@@ -14,9 +14,8 @@ from dws.protocol.messages import ClusterStatus
 from dws.protocol.names import IGNORED_ACLS, S3_BUCKETS, folders_above
 from dws.protocol.namespace import OBJECTS, RELEASES
 from dws.protocol.releases import state_name
-from dws.sdk.client import Client, calls_of
+from dws.sdk.client import Client
 from dws.sdk.inputs.guessed_types import is_scriptable_guess
-from dws.sdk.transport.thread_runner import complete
 from dws.tenancy.config import ClusterConfig, top_folder
 
 #: Time limit for checking the domains, each of which costs a request or two.
@@ -27,15 +26,13 @@ def check_tenancy(client: Client, status: ClusterStatus, key: ClientKey | None) 
     """Yield the findings for buckets, access keys and domains. A failed request yields only a notice."""
     try:
         markers = [record.name for record in client.list(S3_BUCKETS)]
-        config = client._config()
+        config = client.internal.config()
         s3_buckets = (name.removeprefix(S3_BUCKETS) for name in markers)
         yield from rules.public_bucket_findings(config, s3_buckets, is_old=not status.dws_version)
         if key is None:
             yield from rules.keyless_findings(config)
         elif status.dws_version:
-            yield from rules.public_folder_findings(
-                config, complete(calls_of(client)._undecided_folders(config))
-            )
+            yield from rules.public_folder_findings(config, client.internal.undecided_folders(config))
         yield from rules.ignored_acl_findings(config, client.list(IGNORED_ACLS), time.time())
         yield from rules.expiring_key_findings(config.keys.values(), time.time())
         yield from rules.foreign_key_findings(

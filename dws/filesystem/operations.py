@@ -342,7 +342,7 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
         options = [Option.ALLOW_PUBLIC] * allow_public
         move = Move(self._scope(path1), self._scope(path2), options)
         with os_errors(str(path1)):
-            is_resumed = self._client._complete(earlier_run, move.as_change("")) is not None
+            is_resumed = self._client.internal.run(earlier_run, move.as_change("")) is not None
             if recursive and not isinstance(path1, list) and self._strip_protocol(path1) + "/" == move.source:
                 # A directory goes into an existing target, unless this very move has created that target.
                 if not (is_resumed or trailing_sep(stringify_path(path1))) and move.target.endswith("/"):
@@ -351,12 +351,12 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
             is_done = is_resumed and not self.exists(move.source)
             names = {} if is_done else self._new_names(path1, path2, recursive, maxdepth)
             try:
-                plan = self._client._complete(plan_renames, move, names)
+                plan = self._client.internal.run(plan_renames, move, names)
             except NeedsOption as error:
                 raise NotAllowed(f"{error}; to move it anyway, pass allow_public=True") from None
             for warning in plan.warnings:
                 plan.warn(warning)
-            self._client._complete(execute, plan)
+            self._client.internal.run(execute, plan)
 
     def _new_names(
         self, path1: _Paths, path2: _Paths, recursive: bool, maxdepth: int | None
@@ -391,7 +391,7 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
             names = [self._changeable(it, OBJECTS) for it in self.expand_path(path, recursive, maxdepth)]
         except FileNotFoundError:
             # An interrupted removal may have left nothing but its record.
-            if not self._client._complete(earlier_run, change):
+            if not self._client.internal.run(earlier_run, change):
                 raise
             self._remove(change, [])
             return
@@ -409,9 +409,9 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
     def _remove(self, change: BulkChange, names: list[str]) -> int:
         plan = PageRemoval(change, set(names) - {self.root_marker})
         with os_errors(change.prefixes[0]):
-            if warning := self._client._complete(publication_warning, plan):
+            if warning := self._client.internal.run(publication_warning, plan):
                 plan.warn(warning)
-            self._client._complete(execute, plan)
+            self._client.internal.run(execute, plan)
         return plan.removed
 
     def rmdir(self, path: LocalPath) -> None:

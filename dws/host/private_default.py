@@ -14,9 +14,8 @@ from dws.errors import TryAgain
 from dws.host.roster import Roster
 from dws.host.roster_store import RosterStore
 from dws.protocol.messages import Apps, AppsAre
-from dws.sdk.client import Client, calls_of
+from dws.sdk.client import Client
 from dws.sdk.inputs.file_scan import names_text
-from dws.sdk.transport.thread_runner import complete
 from dws.tenancy.history import default_history_s
 from dws.tenancy.provisioning import AUTHOR
 from dws.tenancy.records import ROOT, Bucket
@@ -50,12 +49,12 @@ def apply_to_existing(client: Client) -> str:
 
     The change is refused if an operator has configured `/`, or if public files or apps would go offline.
     """
-    config, calls = client._config(), calls_of(client)
+    config = client.internal.config()
     refusal, command = "--private-by-default is refused", "`dws bucket set / --private"
     if root := config.buckets.get(ROOT):
         remedy = f"Run {command}`, or turn the option off"
         return "" if root.public is False else f"{refusal}, because an operator has configured /. {remedy}"
-    if not (names := complete(calls._undecided_folders(config))):
+    if not (names := client.internal.undecided_folders(config)):
         names = sorted(it for it in _app_prefixes(client) if visibility(config, it) is Visibility.UNDECIDED)
     if names:
         return (
@@ -69,7 +68,7 @@ def apply_to_existing(client: Client) -> str:
 def _app_prefixes(client: Client) -> set[str]:
     deadline = time.monotonic() + _SETTLE_MAX_S
     while time.monotonic() < deadline:
-        table: AppsAre = complete(calls_of(client)._call(Apps()))
+        table: AppsAre = client.internal.call(Apps())
         if table.settled:
             return {*(table.reserved or ()), *(app.prefix for app in table.apps or ())}
         time.sleep(_POLL_S)

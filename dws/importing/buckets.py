@@ -17,7 +17,6 @@ from dws.importing.source import SourceBucket
 from dws.importing.source_settings import read_settings
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import ANY, Record, Versions, View
-from dws.sdk.all_calls import AllCalls
 from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.client import Client, calls_of
 from dws.sdk.paging import versions_of
@@ -127,10 +126,10 @@ class BucketImport:
 
     def _load(self) -> None:
         name = self._name
-        self._stored, self._version = self._client._complete(AllCalls._bucket_settings, name)
+        self._stored, self._version = self._client.internal.bucket_settings(name)
         self._current = self._stored.get(name, Bucket(name))
         self._exists = name in self._stored and not self._current.removed_at
-        self._is_new = not (self._exists or self._client._complete(AllCalls._is_folder, name))
+        self._is_new = not (self._exists or self._client.internal.is_folder(name))
         if self._is_new:
             self._current = self._current.with_visibility(False)
         last = self._last_import() if self._exists else None
@@ -159,7 +158,7 @@ class BucketImport:
             return "its versioning was suspended in dws, so versions would be lost; enable versioning again"
         if self._allow_public:
             return ""
-        config = self._client._complete(AllCalls._config)
+        config = self._client.internal.config()
         interim = self._merged(merge.restricted(wanted, self._last.settings))
         exposure = merge.exposure(config, interim, wanted, has_keys=self._has_keys)
         return exposure and f"{exposure}, or pass --allow-public"
@@ -263,7 +262,9 @@ class BucketImport:
         rules = with_rules(self._last.applied_rules, imported.lifecycle, self._last.began_at, time.time())
         content = msgspec.json.encode(replace(self._last, settings=imported, applied_rules=rules))
         writes = [*writes, RecordWrite(_IMPORTS + self._name, None, {}, ANY, content)]
-        self._client._complete(write_records, writes, AuditEntry(time.time(), "", action, self._name, detail))
+        self._client.internal.run(
+            write_records, writes, AuditEntry(time.time(), "", action, self._name, detail)
+        )
         self._load()
 
 

@@ -14,7 +14,7 @@ from dws.protocol.messages import ABSENT
 from dws.protocol.names import CONFIG_PREFIX
 from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.client import Client
-from dws.sdk.config_calls import ConfigCalls
+from dws.sdk.config_calls import ConfigCalls, sealed_credentials
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.passwords import hash_password
@@ -66,7 +66,7 @@ class KeyImport:
 
         `locked` names the buckets that will have Object Lock by then.
         """
-        self._client._complete(ConfigCalls._sealed_credentials, None)
+        self._client.internal.run(sealed_credentials, None)
         return _summary(list(self._changes(locked)))
 
     def apply(self) -> KeyChanges:
@@ -75,7 +75,7 @@ class KeyImport:
         for change in self._changes():
             try:
                 if change.after != change.before:
-                    self._client._complete(_store, change)
+                    self._client.internal.run(_store, change)
                 done.append(change)
             except Conflict:
                 self._omit(change.account.id, "it was changed in dws during the import; run the import again")
@@ -91,7 +91,7 @@ class KeyImport:
         for key_id, reason in planner.deleted_accounts(self._export.accounts).items():
             self._omit(key_id, reason)
         nodes = NodeVersions.of(self._client.status())
-        public_key = self._client._complete(ConfigCalls._cluster_public_key) or b""
+        public_key = self._client.internal.cluster_public_key() or b""
         for account in self._export.accounts:
             own, version = None, ABSENT
             if (stored := keys.get(account.key_name)) and stored.id == account.id and not stored.revoked_at:
@@ -116,7 +116,7 @@ class KeyImport:
 async def _store(calls: ConfigCalls, change: _Change) -> None:
     account, key = change.account, change.after
     if not key.sealed_secret:
-        _, _, sealed, sealed_for = await calls._sealed_credentials((account.id, account.secret))
+        _, _, sealed, sealed_for = await sealed_credentials(calls, (account.id, account.secret))
         key = replace(key, sealed_secret=sealed, sealed_for=sealed_for)
     fingerprint = {_FINGERPRINT: _fingerprint(account, key)}
     action = "access-key set" if change.before else "access-key create"

@@ -17,8 +17,8 @@ from dws.importing.source import Source
 from dws.importing.source_documents import BucketListing
 from dws.protocol.capacity import Capacity
 from dws.protocol.names import S3_BUCKETS
-from dws.sdk.all_calls import AllCalls
 from dws.sdk.client import Client
+from dws.sdk.config_calls import bucket_infos
 from dws.tenancy.records import Bucket
 from dws.web.s3.wire.xml import OWNER_ID
 
@@ -139,8 +139,8 @@ class ImportJob:
         """Count a bucket's new bytes. Raise Refused if they do not fit."""
         if not size_bytes:
             return
-        settings, _ = self._client._complete(AllCalls._bucket_settings, name)
-        [info] = self._client._complete(AllCalls._bucket_infos, [name], settings)
+        settings, _ = self._client.internal.bucket_settings(name)
+        [info] = self._client.internal.run(bucket_infos, [name], settings)
         if 0 < info.quota_bytes < info.size_bytes + size_bytes:
             raise Refused(
                 f"it needs {info.size_bytes + size_bytes:,} bytes, but its quota is {info.quota_bytes:,};"

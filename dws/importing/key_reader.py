@@ -85,7 +85,7 @@ class KeyReader:
         self._named, self._mirrored, self._gone = DigestSet(), DigestSet(), DigestSet()
 
     def refresh(self) -> None:
-        self.config = self.client._config()
+        self.config = self.client.internal.config()
         self.bucket = self.config.bucket(self.source.name) or Bucket(self.source.name)
         self.ledger = StoredLedger(self.client, self.bucket)
         self.origin = hash_of(self.source.identity())

@@ -65,7 +65,7 @@ def objection(keys: KeyReader, plan: KeyPlan) -> str:
                     new = NewGuards(uploaded={plan.name: content.read()})
             except Unreadable as error:
                 return str(error)
-        if found := keys.client._complete(_first_exposure, new, reach):
+        if found := keys.client.internal.run(_first_exposure, new, reach):
             return f"{found}; change this file in dws if that is intended"
     return ""
 

@@ -166,7 +166,7 @@ class ObjectImport:
         with ThreadPoolExecutor(_READER_THREADS) as pool:
             plan = _ImportPlan(change, self._keys, pool, self._found, on_progress)
             plan.warn = warn or plan.warn
-            self._keys.client._complete(execute, plan)
+            self._keys.client.internal.run(execute, plan)
         return plan.writer.done
 
     def compare(self) -> Comparison:

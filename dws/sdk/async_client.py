@@ -84,7 +84,7 @@ class AsyncClient(AllCalls):
         on_skip: OnSkip = None,
     ) -> AsyncIterator[Record]:  # fmt: skip
         """Yield the metadata of the pages whose names start with `prefix`. See `dws.Client.list`."""
-        pager = await self._start_list(self._call, prefix, at, kinds, on_skip)
+        pager = await self._start_list(self.internal.call, prefix, at, kinds, on_skip)
         async for record in pager.records():
             yield record
 

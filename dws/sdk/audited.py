@@ -38,7 +38,7 @@ def local_user() -> str:
 
 async def author_of(client: ClientCalls, claimed: str = "") -> str:
     """Return the author of a client's changes. Through the tunnel, that is always the access key."""
-    identity = await client._identity()
+    identity = await client.internal.identity()
     return identity.author if identity else claimed or local_user()
 
 

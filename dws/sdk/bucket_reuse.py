@@ -72,7 +72,9 @@ async def closing_apps(client: ClientCalls, bucket: str) -> list[tuple[AppGroups
     check_no_apps(folder, min({it.prefix for it in known if it.state != DEAD} - closed, default=""), stored)
     prefixes = {it.prefix for it in known}
     for start in (RESERVATIONS_PREFIX, FORMER_APPS):
-        prefixes.update(f"/{it.name.removeprefix(start)}/" for it in await client._records(start + bucket))
+        prefixes.update(
+            f"/{it.name.removeprefix(start)}/" for it in await client.internal.records(start + bucket)
+        )
     versions = {app.prefix: version for app, version in stored.items()}
     own = sorted(it for it in prefixes - closed if it.startswith(folder))
     return [(closed_prefix(it), versions.get(it, ABSENT)) for it in own]
@@ -96,7 +98,7 @@ async def allow_app(client: ClientCalls, prefix: str, by: str = "") -> None:
 
 async def _app_records(client: ClientCalls, bucket: str) -> dict[AppGroups, int]:
     """Return the records of the apps in a bucket, with the versions of their pages."""
-    records = await client._records(f"{APPS}{bucket}/")
+    records = await client.internal.records(f"{APPS}{bucket}/")
     return {app: it.version for it in records if isinstance(app := setting_of(it), AppGroups)}
 
 
@@ -111,7 +113,7 @@ async def reserve_again(client: ClientCalls, prefixes: Iterable[str]) -> None:
     if markers := list(map(reservation_name, prefixes)):
         for marker in markers:
             await client.put({marker: b""})
-        await client._runner.sleep(_PROPAGATION_S)
+        await client.internal.runner.sleep(_PROPAGATION_S)
         await client.remove(list(map(_record_name, markers)))
 
 

@@ -25,9 +25,8 @@ from dws.client.operation import SimpleRequest
 from dws.client.outbox import PutItem
 from dws.client.page_stream import SelectRange
 from dws.client.results import OnProgress, Progress, PutResult, RemoveResult, UploadResult
-from dws.client.tunnel import Identity
 from dws.client.upload import BatchResult, RemovePages
-from dws.errors import BadRequest, ConfigError, ErrorReason, NotFound, OverBound, Refused
+from dws.errors import BadRequest, ConfigError, NotFound, OverBound
 from dws.primitives.grouping import grouped
 from dws.protocol import messages
 from dws.protocol.limits import (
@@ -40,31 +39,24 @@ from dws.protocol.limits import (
     MIB,
 )
 from dws.protocol.messages import (
-    ABSENT,
     ANY,
     Drain,
-    FolderUsage,
     Forget,
     List,
     NodeStats,
     Pause,
     Ping,
     Rebalance,
-    Record,
     Resume,
     Stat,
     Status,
-    Usage,
     Why,
 )
 from dws.protocol.names import (
-    CONFIG_PREFIX,
-    RESERVATIONS_PREFIX,
     check_name,
     check_sendable,
-    reserved_app_prefix,
 )
-from dws.protocol.namespace import ALL_KINDS, Kinds
+from dws.protocol.namespace import Kinds
 from dws.protocol.urls import is_rules_file
 from dws.sdk.inputs.arguments import (
     LocalPath,
@@ -73,7 +65,6 @@ from dws.sdk.inputs.arguments import (
     check_exclude,
     check_expiry,
     check_is_name,
-    check_listing,
     check_pages,
     check_per_page,
     check_version,
@@ -87,7 +78,7 @@ from dws.sdk.inputs.arguments import (
 from dws.sdk.inputs.content_types import content_type
 from dws.sdk.inputs.file_scan import scan_tree
 from dws.sdk.inputs.open_folders import FirstUploads
-from dws.sdk.paging import Pager, pages_of
+from dws.sdk.internals import Internals
 from dws.sdk.stored_guards import guards_above, local_guards, upload_transition
 from dws.sdk.transfers import (
     BatchWriter,
@@ -102,8 +93,6 @@ from dws.sdk.transfers import (
     set_extra,
 )
 from dws.sdk.transport.dispatcher import Dispatcher
-from dws.tenancy import records
-from dws.tenancy.config import ClusterConfig
 
 #: 0 selects the cluster's configured number of copies.
 _DEFAULT_COPIES: Final = 0
@@ -115,9 +104,7 @@ _HEADERS_EXTRA_KEEP_S: Final = 1.0
 _log = logging.getLogger("dws.client")
 _EMPTY_REPLIES_MAX: Final = 1_000
 
-_Setting = TypeVar("_Setting", bound=records.Setting)
 _File = TypeVar("_File")
-_Calls = TypeVar("_Calls", bound="ClientCalls")
 IsWanted = Callable[[], bool] | None
 #: The content of small pages by name, and the locations of the pages that are too large to read at once.
 _SmallAndLarge = tuple[dict[str, bytes], list[Page]]
@@ -148,6 +135,15 @@ class ClientState:
 
 
 class ClientCalls(ClientState):
+    @property
+    def internal(self) -> Internals:
+        """The interface for the rest of dws.
+
+        :meta private:
+        """
+        # Storing it would create a reference cycle, which would delay the closing of a dropped client.
+        return Internals(self, self._runner)
+
     async def get(
         self, name: str, *, version: int = 0, start: int | None = None, end: int | None = None
     ) -> bytes:
@@ -579,7 +575,7 @@ class ClientCalls(ClientState):
         after the prefix are grouped into `folders`, each of which ends with the delimiter. `kinds` works as
         in `list`. Only the last result can be empty.
         """
-        pager = self._pager(List(prefix, after, limit, delimiter), checked_kinds(prefix, kinds))
+        pager = self.internal.pager(List(prefix, after, limit, delimiter), checked_kinds(prefix, kinds))
         for _ in range(_EMPTY_REPLIES_MAX):
             listing = await pager.next()
             if listing.last or not listing.more:
@@ -589,17 +585,6 @@ class ClientCalls(ClientState):
             " use a longer prefix or a higher limit"
         )
 
-    def _pager(self, request: List, kinds: Kinds = ALL_KINDS) -> Pager:
-        check_listing(request.limit, prefix=request.prefix, after=request.after, delimiter=request.delimiter)
-        return Pager(self._ask_listing, request, kinds)
-
-    async def _ask_listing(self, request: List) -> messages.Listing:
-        listing: messages.Listing = await self._call(request)
-        if listing.delimiter != request.delimiter:
-            text = "the balancer runs an older dws version without folder listings; upgrade it first"
-            raise Refused(text, reason=ErrorReason.OLD_NODE)
-        return listing
-
     async def stat(self, names: Iterable[str]) -> list[messages.PageStat | None]:
         """Return each page's metadata (`record`) and servers (`holders`), or None for a missing page."""
         stats: list[messages.PageStat | None] = []
@@ -608,12 +593,13 @@ class ClientCalls(ClientState):
                 stats += await self._runner.run_coalesced(self._runner.coalescer.stat, some, self.timeout_s)
             else:
                 check_sendable(some)
-                stats += (await self._call(Stat(some))).pages
+                request = SimpleRequest(self._directory, self._deadline(), Stat(some))
+                stats += (await self._runner.result(request)).pages
         return stats
 
     async def status(self) -> messages.ClusterStatus:
         """Return the status of the cluster and its servers, as shown by `dws status`."""
-        status: messages.ClusterStatus = await self._call(Status())
+        status: messages.ClusterStatus = await self.internal.call(Status())
         return status
 
     async def drain(self, server: str, number: int = 0) -> messages.Maintained:
@@ -647,22 +633,22 @@ class ClientCalls(ClientState):
 
         Raises NotFound if there are none, and Refused if all of them are running.
         """
-        forgotten: messages.Maintained = await self._call(messages.ForgetFrontEnd(name))
+        forgotten: messages.Maintained = await self.internal.call(messages.ForgetFrontEnd(name))
         return forgotten
 
     async def rebalance(self, *, stop: bool = False) -> messages.RebalanceStatus:
         """Start evening out the data stored per server, or `stop` doing so. `status` shows the progress."""
-        reply: messages.Rebalancing = await self._call(Rebalance(stop))
+        reply: messages.Rebalancing = await self.internal.call(Rebalance(stop))
         return reply.status
 
     async def _maintain(self, request: Drain | Pause | Resume | Forget) -> messages.Maintained:
-        maintained: messages.Maintained = await self._call(request)
+        maintained: messages.Maintained = await self.internal.call(request)
         return maintained
 
     async def why(self, name: str) -> messages.Because:
         """Return which server a read of this page would use, and why. Raises NotFound."""
         check_is_name(name)
-        because: messages.Because = await self._call(Why(name, self.place))
+        because: messages.Because = await self.internal.call(Why(name, self.place))
         if not because.version:
             raise NotFound(f"no such page: {name}")
         return because
@@ -673,79 +659,24 @@ class ClientCalls(ClientState):
         `number` selects among servers with the same name, by default the newest. Raises NotFound if none
         matches.
         """
-        await self._learn_servers()
+        await self.internal.learn_servers()
         with self._runner.lock:
             same = [each for each, known in self._directory.servers.items() if known.name == server]
         if not same or (number and number not in same):
             raise NotFound(f"no web server named {server}{f' with number {number}' if number else ''}")
-        stats: messages.NodeStatsAre = await self._call(NodeStats(top), number or max(same))
+        stats: messages.NodeStatsAre = await self.internal.call(NodeStats(top), number or max(same))
         return stats
 
     async def ping(self) -> int:
         """Check that the balancer replies. Return a number that grows with each restart or failover."""
-        epoch: int = (await self._call(Ping())).epoch
+        epoch: int = (await self.internal.call(Ping())).epoch
         return epoch
-
-    async def _identity(self) -> Identity | None:
-        """Return what the gateway has verified, or None if the client does not use the tunnel."""
-        if (bridge := self._runner.balancers.bridge) is None:
-            return None
-        if bridge.identity is None:
-            await self.ping()
-        return bridge.identity
-
-    async def _cluster_public_key(self) -> bytes | None:
-        """Return the key for which secrets are encrypted, or None if the cluster has no keys."""
-        identity = await self._identity()
-        return identity.cluster_public_key if identity else self._runner.cluster_public_key()
-
-    async def _learn_servers(self) -> None:
-        """Fetch the addresses of the web servers, which `_call` needs to reach one by its number."""
-        await self._runner.result(ReadPages(self._directory, self._deadline(), []))
-
-    async def _config(self) -> ClusterConfig:
-        return ClusterConfig(await self._records(CONFIG_PREFIX), await self.private_prefixes())
 
     async def private_prefixes(self) -> tuple[str, ...]:
         """Return the balancer's `private` setting, whose prefixes stay closed whatever their buckets say."""
         # The balancer reports the setting together with the addresses of the web servers.
-        await self._learn_servers()
+        await self.internal.learn_servers()
         return self._directory.private
-
-    async def _app_paths(self, site: str) -> list[str]:
-        """Return the site-relative prefix, such as `/api/`, of each running or stopped app in a site."""
-        prefixes = (reserved_app_prefix(it.name) for it in await self._records(RESERVATIONS_PREFIX))
-        return [it.removeprefix(site) for it in prefixes if it.startswith(f"{site}/")]
-
-    async def _usage_of(self, folders: list[str]) -> list[FolderUsage]:
-        """Return the balancer's size counters for each of these top-level folders."""
-        usage: list[FolderUsage] = []
-        for some in grouped(folders, LOCATE_MAX_NAMES):
-            usage += (await self._call(Usage(some))).folders
-        return usage
-
-    async def _setting(self, page: str, kind: type[_Setting]) -> tuple[_Setting | None, int]:
-        """Return the record in a page, if any, and the page's version."""
-        record = await self._record(page)
-        setting = records.setting_of(record) if record else None
-        return setting if isinstance(setting, kind) else None, record.version if record else ABSENT
-
-    async def _settings(self, prefix: str, kind: type[_Setting]) -> list[_Setting]:
-        return [it for it in map(records.setting_of, await self._records(prefix)) if isinstance(it, kind)]
-
-    async def _record(self, name: str) -> Record | None:
-        [stat] = await self.stat([name])
-        return stat.record if stat else None
-
-    async def _records(self, prefix: str, after: str = "") -> list[Record]:
-        return [record async for record in pages_of(self, prefix, after=after).records()]
-
-    def _sibling(self, group: type[_Calls]) -> _Calls:
-        """Return another group of client methods, which uses the same connections."""
-        return group(self._runner, timeout_s=self.timeout_s)
-
-    async def _call(self, message: Any, server: int = 0) -> Any:
-        return await self._runner.result(SimpleRequest(self._directory, self._deadline(), message, server))
 
     def _deadline(self) -> float:
         return time.monotonic() + self.timeout_s

@@ -40,9 +40,9 @@ class CertificateCalls(ClientCalls):
     async def certificates(self) -> list[CertificateInfo]:
         """Return the state of HTTPS for every domain and every other name with a certificate, by name."""
         # Orders come first, so that one that ends meanwhile does not appear to have left no certificate.
-        orders = orders_of(await self._records(ORDERS))
-        config = ClusterConfig(await self._records(CONFIG_PREFIX))
-        public_key = await self._cluster_public_key() or b""
+        orders = orders_of(await self.internal.records(ORDERS))
+        config = ClusterConfig(await self.internal.records(CONFIG_PREFIX))
+        public_key = await self.internal.cluster_public_key() or b""
         return certificate_infos(config, orders, public_key.decode(), time.time())
 
     async def attach_certificate(
@@ -61,7 +61,7 @@ class CertificateCalls(ClientCalls):
         from dws.auth.tls_pair import TlsPair
 
         host, now = validation.checked_host(host), time.time()
-        if (public_key := await self._cluster_public_key()) is None:
+        if (public_key := await self.internal.cluster_public_key()) is None:
             raise ConfigError(
                 "certificates need a cluster with keys, which encrypt their private keys, and a client with"
                 " its admin key (--keys or --key)"
@@ -76,7 +76,7 @@ class CertificateCalls(ClientCalls):
             names = ", ".join(map(ascii, details.names[:_NAMES_SHOWN])) or "no DNS name"
             raise ConfigError(f"the certificate in {chain} is not valid for {host}: it is for {names}")
         await self._runner.offload(pair.verify_chain)
-        domain, _ = await self._setting(records.DOMAINS + host, Domain)
+        domain, _ = await self.internal.setting(records.DOMAINS + host, Domain)
         # A wildcard may also serve other names than the wildcard domain.
         for_domain = domain is not None and not domain.removed_at and not host.startswith("*.")
         for _ in range(_WRITE_TRIES):
@@ -92,7 +92,7 @@ class CertificateCalls(ClientCalls):
         Raises NotFound if the name has neither.
         """
         host = validation.checked_host(host)
-        certificate, _ = await self._setting(records.CERTIFICATES + host, HostCertificate)
+        certificate, _ = await self.internal.setting(records.CERTIFICATES + host, HostCertificate)
         for _ in range(_WRITE_TRIES):
             [(order, version)] = await read_orders(self, [host])
             if not order.account and (certificate is None or certificate.removed_at):
@@ -112,7 +112,7 @@ class CertificateCalls(ClientCalls):
         Raises NotFound if the name has no certificate of its own, and Refused if that one was attached.
         """
         host = validation.checked_host(host)
-        certificate, _ = await self._setting(records.CERTIFICATES + host, HostCertificate)
+        certificate, _ = await self.internal.setting(records.CERTIFICATES + host, HostCertificate)
         if certificate is None or certificate.removed_at:
             raise NotConfigured(f"no certificate is stored for {host}")
         if not certificate.directory:

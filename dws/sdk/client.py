@@ -25,12 +25,13 @@ from dws.sdk.inputs.arguments import (
     checked_place,
 )
 from dws.sdk.inputs.open_folders import FirstUploads
+from dws.sdk.internals import Internals
 from dws.sdk.page_reader import OpenPage
 from dws.sdk.page_writer import PageWriter
 from dws.sdk.paging import OnSkip
 from dws.sdk.password_calls import PasswordCalls
 from dws.sdk.site_calls import SiteCalls
-from dws.sdk.transport.dispatcher import Key, OnSilence, Result
+from dws.sdk.transport.dispatcher import Dispatcher, Key, OnSilence, Result
 from dws.sdk.transport.thread_runner import Runner, complete
 from dws.sdk.transport.trace_hooks import Observer
 from dws.sdk.version_calls import VersionCalls
@@ -41,6 +42,7 @@ __all__ = [
 ]  # fmt: skip
 
 _Arguments = ParamSpec("_Arguments")
+_OnExit = Callable[[BaseException | None], None]
 
 
 class _WriteOptions(TypedDict, total=False):
@@ -116,8 +118,7 @@ class Client(ClientState, ReconnectsAfterFork):
     raise a subclass of `dws.DwsError`.
     """
 
-    _on_exit: Callable[[BaseException | None], None] | None = None
-    """Called at the end of a `with` block, with its exception, while the client is still open."""
+    _on_exit: _OnExit | None = None
 
     def __init__(
         self,
@@ -173,15 +174,13 @@ class Client(ClientState, ReconnectsAfterFork):
     def timeout_s(self, timeout_s: float) -> None:
         self._timeout_s = self._calls.timeout_s = timeout_s
 
-    def _complete(
-        self,
-        call: Callable[Concatenate[AllCalls, _Arguments], Coroutine[object, None, Result]],
-        /,
-        *arguments: _Arguments.args,
-        **options: _Arguments.kwargs,
-    ) -> Result:
-        """Run a coroutine function whose first argument is a client's coroutine API."""
-        return complete(call(calls_of(self), *arguments, **options))
+    @property
+    def internal(self) -> "BlockingInternals":
+        """The interface for the rest of dws.
+
+        :meta private:
+        """
+        return BlockingInternals(self)
 
     get = _blocking(ClientCalls.get)
     get_many = _blocking(ClientCalls.get_many)
@@ -208,7 +207,6 @@ class Client(ClientState, ReconnectsAfterFork):
     reopen_bucket = _blocking(ConfigCalls.reopen_bucket)
     buckets = _blocking(ConfigCalls.buckets)
     bucket = _blocking(ConfigCalls.bucket)
-    _config = _blocking(ClientCalls._config)
     private_prefixes = _blocking(ClientCalls.private_prefixes)
     create_access_key = _blocking(ConfigCalls.create_access_key)
     revoke_access_key = _blocking(ConfigCalls.revoke_access_key)
@@ -282,11 +280,62 @@ class Client(ClientState, ReconnectsAfterFork):
                 configuration and logs are left out, unless `prefix` names them.
             on_skip: Called with each internal folder that is left out.
         """
-        # `calls_of` runs for each request, because the process may fork between two of them.
-        start = calls_of(self)._start_list(lambda it: calls_of(self)._call(it), prefix, at, kinds, on_skip)
-        pager = complete(start)
+        pager = complete(calls_of(self)._start_list(self._ask, prefix, at, kinds, on_skip))
         while pager.more:
             yield from complete(pager.next_records())
+
+    async def _ask(self, request: object) -> object:
+        # `calls_of` runs for each request of a listing, because the process may fork between two of them.
+        return await calls_of(self).internal.call(request)
+
+
+def _blocking_internal(
+    call: Callable[Concatenate[Internals, _Arguments], Coroutine[object, None, Result]],
+) -> Callable[Concatenate["BlockingInternals", _Arguments], Result]:
+    def method(own: "BlockingInternals", /, *given: _Arguments.args, **options: _Arguments.kwargs) -> Result:
+        return own.run(lambda calls: call(calls.internal, *given, **options))
+
+    return method
+
+
+class BlockingInternals:
+    """The blocking form of `dws.sdk.internals.Internals`, with the hooks that the command line needs."""
+
+    __slots__ = ("_client",)
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+
+    @property
+    def runner(self) -> Dispatcher:
+        return calls_of(self._client)._runner
+
+    def run(
+        self,
+        call: Callable[Concatenate[AllCalls, _Arguments], Coroutine[object, None, Result]],
+        /,
+        *arguments: _Arguments.args,
+        **options: _Arguments.kwargs,
+    ) -> Result:
+        """Run a coroutine function whose first argument is a client's coroutine API."""
+        return complete(call(calls_of(self._client), *arguments, **options))
+
+    def set_exit_hook(self, hook: _OnExit | None) -> None:
+        """Call `hook` at the end of the client's `with` block, with its exception, before closing."""
+        self._client._on_exit = hook
+
+    def disable_upload_warnings(self) -> None:
+        """Stop checking whether an upload has created a folder that anyone can read."""
+        calls_of(self._client)._first_uploads = None
+
+    call = _blocking_internal(Internals.call)
+    cluster_public_key = _blocking_internal(Internals.cluster_public_key)
+    setting = _blocking_internal(Internals.setting)
+    config = _blocking_internal(Internals.config)
+    usage_of = _blocking_internal(Internals.usage_of)
+    bucket_settings = _blocking_internal(Internals.bucket_settings)
+    is_folder = _blocking_internal(Internals.is_folder)
+    undecided_folders = _blocking_internal(Internals.undecided_folders)
 
 
 def calls_of(client: Client) -> AllCalls:

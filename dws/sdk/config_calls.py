@@ -13,12 +13,11 @@ from urllib.parse import urlsplit
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.access.visibility import Visibility, published_at, visibility
+from dws.access.visibility import published_at, visibility
 from dws.errors import BadName, BadRequest, ConfigError, Conflict, ErrorReason, NotConfigured, Refused
 from dws.protocol.limits import LIST_MAX_ENTRIES
-from dws.protocol.messages import ABSENT, ANY, FolderUsage, Versions, View
+from dws.protocol.messages import ANY, FolderUsage, Versions, View
 from dws.protocol.names import AUDIT_PREFIX, IMPORT_LEDGERS, KEY_USE_PREFIX, S3_BUCKETS, checked_site
-from dws.protocol.namespace import FILES, RELEASES
 from dws.protocol.public_names import is_reserved_host
 from dws.runtime.optional_dependencies import how_to_install
 from dws.sdk.audited import OLD_BALANCER, RecordWrite, write_records
@@ -148,7 +147,7 @@ class ConfigCalls(ClientCalls):
         and `by_owner`.
         """
         name, now = validation.checked_bucket(name), time.time()
-        before, version = await self._bucket_settings(name)
+        before, version = await self.internal.bucket_settings(name)
         existing = before.get(name)
         if (existing is not None and not existing.removed_at) or name == ROOT:
             raise Refused(f"the bucket {name!r} already exists; change it with `dws bucket set`")
@@ -157,7 +156,7 @@ class ConfigCalls(ClientCalls):
         bucket = await back_in_use(self, existing or Bucket(name), version, by_owner=by_owner)
         if existing and existing.identity != bucket.identity and creator == records.BY_ADMIN:
             bucket = replace(bucket, lock_limits=None)  # they were set for the previous customer
-        if not await self._is_folder(name):
+        if not await self.internal.is_folder(name):
             if not validation.is_dns_bucket(name):
                 raise BadName(f"invalid bucket name {name!r}: it must have {validation.NEW_BUCKET_RULE}")
             public = False if public is None else public
@@ -184,7 +183,7 @@ class ConfigCalls(ClientCalls):
         setting = (await self.status()).default_history
         if (default_s := default_history_s(setting)) > folder_s:
             return default_s
-        if setting and may_shorten and await self._usage_of([name]) == [FolderUsage()]:
+        if setting and may_shorten and await self.internal.usage_of([name]) == [FolderUsage()]:
             return default_s
         return None
 
@@ -219,7 +218,7 @@ class ConfigCalls(ClientCalls):
         change = HistoryChange(history_s, versioning, object_lock, lifecycle, compliance, retention_max_s)
         if public is None and quota_bytes is None and is_site is None and change == HistoryChange():
             raise BadRequest("nothing to change: give the bucket's visibility, quota or history")
-        before, version = await self._bucket_settings(name)
+        before, version = await self.internal.bucket_settings(name)
         await self._require_bucket(name, before.get(name))
         stored = before.get(name)
         if expected not in (None, stored if stored and not stored.removed_at else Bucket(name)):
@@ -251,7 +250,7 @@ class ConfigCalls(ClientCalls):
         name, now = info.name, time.time()
         if name != ROOT:
             await self._check_removable(info)
-        before, version = await self._bucket_settings(name)
+        before, version = await self.internal.bucket_settings(name)
         if name == ROOT:
             root = replace(before.get(ROOT) or Bucket(ROOT), public=None, quota_bytes=0)
             await self._change(root, version, by, audit.BUCKET_REMOVAL_ACTION, name)
@@ -275,7 +274,7 @@ class ConfigCalls(ClientCalls):
         call adds all earlier buckets of the name. Raises Refused if there is no removed bucket.
         """
         name = validation.checked_bucket(name)
-        stored, version = await self._setting(records.bucket_page(name), Bucket)
+        stored, version = await self.internal.setting(records.bucket_page(name), Bucket)
         if stored is None or (bucket := stored.reopened()) == stored:
             raise Refused(f"there is no removed bucket {name!r} to reopen")
         await self._change(bucket, version, by, "bucket reopen", name)
@@ -283,11 +282,11 @@ class ConfigCalls(ClientCalls):
         return bucket
 
     async def _check_removable(self, info: BucketInfo) -> None:
-        name, versions = info.name, self._sibling(VersionCalls)
+        name, versions = info.name, self.internal.sibling(VersionCalls)
         has_versions = bool(info.history.versioning) and await versions.has_versions(f"/{name}/", View.LISTED)
         check_removable(
-            name, info.pages, info.size_bytes - info.kept_bytes, has_pages=await self._has_pages(name),
-            has_s3_versions=has_versions, hosts=(it.host for it in info.domains),
+            name, info.pages, info.size_bytes - info.kept_bytes, has_s3_versions=has_versions,
+            has_pages=await self.internal.has_pages(name), hosts=(it.host for it in info.domains),
         )  # fmt: skip
 
     async def buckets(self) -> list[BucketInfo]:
@@ -295,11 +294,11 @@ class ConfigCalls(ClientCalls):
 
         A removed bucket or an emptied folder is included for as long as it keeps versions.
         """
-        settings = await self._all_bucket_settings()
+        settings = await self.internal.all_bucket_settings()
         names = {it.name for it in settings.values() if not it.removed_at}
-        names |= {it.name.removeprefix(S3_BUCKETS) for it in await self._records(S3_BUCKETS)}
+        names |= {it.name.removeprefix(S3_BUCKETS) for it in await self.internal.records(S3_BUCKETS)}
         names.update(filter(validation.is_bucket, map(top_folder, await self._top_folders(settings))))
-        return await self._bucket_infos(sorted(names), settings)
+        return await bucket_infos(self, sorted(names), settings)
 
     async def _top_folders(self, settings: dict[str, Bucket]) -> list[str]:
         if any(history_of(settings, name).keeps_versions for name in settings):
@@ -307,76 +306,26 @@ class ConfigCalls(ClientCalls):
             return [folder async for reply in versions_of(self, request) for folder in reply.folders]
         return [folder async for reply in pages_of(self, "/", delimiter="/") for folder in reply.folders]
 
-    async def _undecided_folders(self, config: ClusterConfig) -> list[str]:
-        """Return the first thousand or so top-level folders and files that are public only by default."""
-        if visibility(config, ROOT) is not Visibility.UNDECIDED:
-            return []
-        found: list[str] = []
-        async for reply in pages_of(self, "/", FILES | RELEASES, delimiter="/"):
-            names = [ROOT if folder_of(it) == ROOT else it for it in reply.folders]
-            names += (it.name for it in reply.records)
-            found += (it for it in names if visibility(config, it) is Visibility.UNDECIDED)
-            if len(found) >= LIST_MAX_ENTRIES:
-                break
-        return found
-
-    async def _all_bucket_settings(self) -> dict[str, Bucket]:
-        settings = {it.name: it for it in await self._settings(records.BUCKETS, Bucket)}
-        return settings | (await self._bucket_settings(ROOT))[0]
-
-    async def _bucket_settings(self, name: str) -> tuple[dict[str, Bucket], int]:
-        """Return the stored settings of a bucket and of `/` by name, and the version of the bucket's page."""
-        names = list(dict.fromkeys([name, ROOT]))
-        stats = await self.stat(map(records.bucket_page, names))
-        found = {
-            each: records.stored_bucket(each, it.record) for each, it in zip(names, stats, strict=True) if it
-        }
-        return found, stats[0].record.version if stats[0] else ABSENT
-
     async def bucket(self, name: str) -> BucketInfo:
         """Return one bucket or top-level folder. Raises NotFound."""
         name = validation.checked_bucket(name)
-        settings, _ = await self._bucket_settings(name)
+        settings, _ = await self.internal.bucket_settings(name)
         await self._require_bucket(name, settings.get(name))
-        return (await self._bucket_infos([name], settings))[0]
+        return (await bucket_infos(self, [name], settings))[0]
 
     async def history_policy(self, name: str) -> HistoryPolicy:
         """Return the history settings that apply to a page, or to a prefix that ends with a slash."""
         folder = folder_of(name)
-        settings, _ = await self._bucket_settings(folder if validation.is_bucket(folder) else ROOT)
+        settings, _ = await self.internal.bucket_settings(folder if validation.is_bucket(folder) else ROOT)
         return history_of(settings, folder) if can_have_history(name) else NO_HISTORY
 
-    async def _bucket_infos(self, names: list[str], settings: dict[str, Bucket]) -> list[BucketInfo]:
-        try:
-            usage = await self._usage_of(names)
-        except BadRequest:
-            raise Refused(OLD_BALANCER, reason=ErrorReason.OLD_NODE) from None
-        config = ClusterConfig(await self._records(records.DOMAINS), await self.private_prefixes())
-        config.buckets, folders = settings, [ROOT if name == ROOT else f"/{name}/" for name in names]
-        redirects: dict[str, list[Domain]] = {}
-        for redirect in redirects_of(config):
-            redirects.setdefault(top_folder(redirect.folder) or ROOT, []).append(redirect.domain)
-        return [
-            BucketInfo(
-                name, visibility(config, folder).is_open, quota_of(settings, name),
-                used.charged_bytes, used.pages,
-                config.domains_by_folder.get(top_folder(folder), []), settings.get(name),
-                history_of(settings, name), used.kept_bytes - used.inherited_bytes,
-                used.kept_versions - used.inherited_versions, tuple(published_at(config, folder)),
-                used.inherited_bytes, used.inherited_versions, tuple(redirects.get(name, ())),
-            )
-            for name, folder, used in zip(names, folders, usage, strict=True)
-        ]  # fmt: skip
-
     async def _require_bucket(self, name: str, settings: Bucket | None) -> None:
-        if (settings is None or settings.removed_at) and name != ROOT and not await self._is_folder(name):
+        if (
+            (settings is None or settings.removed_at)
+            and name != ROOT
+            and not await self.internal.is_folder(name)
+        ):
             raise NotConfigured(f"no such bucket: {name}")
-
-    async def _is_folder(self, name: str) -> bool:
-        return await self._has_pages(name) or (await self.stat([S3_BUCKETS + name]))[0] is not None
-
-    async def _has_pages(self, name: str) -> bool:
-        return bool((await self.listing(f"/{name}/", limit=1)).records)
 
     # -- access keys ---------------------------------------------------------------------------------
 
@@ -401,8 +350,8 @@ class ConfigCalls(ClientCalls):
             raise BadRequest("an access key needs at least one grant: a prefix to read, write or deploy")
         if valid_s is not None and not 0 < valid_s < float("inf"):
             raise BadRequest(f"valid_s must be None or a positive number of seconds, got {valid_s!r}")
-        key_id, secret, sealed, sealed_for = await self._sealed_credentials(imported)
-        existing, version = await self._setting(records.KEYS + name, AccessKey)
+        key_id, secret, sealed, sealed_for = await sealed_credentials(self, imported)
+        existing, version = await self.internal.setting(records.KEYS + name, AccessKey)
         if existing is not None and not existing.revoked_at:
             raise Refused(f"the access key {name!r} already exists; revoke it first, or choose another name")
         expires_at = now + valid_s if valid_s else 0.0
@@ -410,30 +359,16 @@ class ConfigCalls(ClientCalls):
             name, key_id, sealed, sealed_for, read, write, deploy, admin, now, expires_at, objects=objects
         )
         if imported:
-            check_key_ids([key], {it.name: it for it in await self._settings(records.KEYS, AccessKey)})
+            check_key_ids(
+                [key], {it.name: it for it in await self.internal.settings(records.KEYS, AccessKey)}
+            )
         await self._change(key, version, by, "access-key create", name, key.grants_text)
         return Credentials(key, secret)
-
-    async def _sealed_credentials(self, imported: tuple[str, str] | None) -> tuple[str, str, bytes, str]:
-        """Return an access key's id, its secret, the encrypted secret and the public key used for that."""
-        if (public_key := await self._cluster_public_key()) is None:
-            raise ConfigError(
-                "access keys need a cluster with keys, and a client with its admin key (--keys or --key)."
-                " A cluster without keys checks no credentials"
-            )
-        try:
-            from dws.auth.access_keys import new_credentials
-            from dws.auth.sealing import seal
-        except ImportError:
-            raise ConfigError(how_to_install()) from None
-        key_id, secret = imported or new_credentials()
-        validation.check_credentials(key_id, secret)
-        return key_id, secret, seal(secret, public_key), public_key.decode()
 
     async def revoke_access_key(self, name: str, *, by: str = "") -> AccessKey:
         """End an access key, with its token and its presigned URLs. Raises NotFound."""
         name = validation.checked_key_name(name)
-        key, version = await self._setting(records.KEYS + name, AccessKey)
+        key, version = await self.internal.setting(records.KEYS + name, AccessKey)
         if key is None:
             raise NotConfigured(f"no such access key: {name}")
         if not key.revoked_at:
@@ -441,24 +376,13 @@ class ConfigCalls(ClientCalls):
             await self._change(key, version, by, "access-key revoke", name)
         return key
 
-    async def _amend_access_key(self, name: str, changes: dict[str, object], detail: str) -> AccessKey:
-        """Change fields of a key that is not revoked. `detail` is for the audit log. Raises NotFound."""
-        name = validation.checked_key_name(name)
-        key, version = await self._setting(records.KEYS + name, AccessKey)
-        if key is None or key.revoked_at:
-            raise NotConfigured(
-                f"the access key {name} was revoked" if key else f"no such access key: {name}"
-            )
-        if (changed := replace(key, **changes)) != key:
-            await self._change(changed, version, "", "access-key set", name, detail)
-        return changed
-
     async def access_keys(self) -> list[AccessKeyInfo]:
         """Return all access keys by name, including revoked and expired ones."""
         used = {
-            it.name.removeprefix(KEY_USE_PREFIX): it.modified for it in await self._records(KEY_USE_PREFIX)
+            it.name.removeprefix(KEY_USE_PREFIX): it.modified
+            for it in await self.internal.records(KEY_USE_PREFIX)
         }
-        keys = await self._settings(records.KEYS, AccessKey)
+        keys = await self.internal.settings(records.KEYS, AccessKey)
         return [AccessKeyInfo(key, used.get(key.id, 0.0)) for key in keys]
 
     # -- domains -------------------------------------------------------------------------------------
@@ -484,7 +408,7 @@ class ConfigCalls(ClientCalls):
     async def _as_site(self, folder: str) -> list[tuple[Setting, int]]:
         """Return the change that makes a bucket a site, unless that has been decided already."""
         if validation.is_bucket(folder):
-            bucket, version = await self._setting(records.bucket_page(folder), Bucket)
+            bucket, version = await self.internal.setting(records.bucket_page(folder), Bucket)
             if bucket is not None and bucket.is_site is None:
                 return [(replace(bucket, is_site=True), version)]
         return []
@@ -515,7 +439,7 @@ class ConfigCalls(ClientCalls):
             domain = Domain(host, "", validation.checked_redirect(redirect_to), now)
             if urlsplit(domain.redirect_to).hostname == host:
                 raise BadRequest(f"{host} cannot redirect to itself")
-        existing, version = await self._setting(records.page_of(domain), Domain)
+        existing, version = await self.internal.setting(records.page_of(domain), Domain)
         if existing is None or existing.removed_at:
             for gateway in (await self.status()).front_ends:
                 if not gateway.is_down and is_reserved_host(host, gateway.reserved_hosts):
@@ -557,20 +481,22 @@ class ConfigCalls(ClientCalls):
 
     async def _existing_domain(self, host: str) -> tuple[Domain, int]:
         host = validation.checked_host(host)
-        domain, version = await self._setting(records.DOMAINS + host, Domain)
+        domain, version = await self.internal.setting(records.DOMAINS + host, Domain)
         if domain is None or domain.removed_at:
             raise NotConfigured(f"no such domain: {host}")
         return domain, version
 
     async def domains(self) -> list[Domain]:
         """Return all domains, sorted by host name."""
-        return [it for it in await self._settings(records.DOMAINS, Domain) if not it.removed_at]
+        return [it for it in await self.internal.settings(records.DOMAINS, Domain) if not it.removed_at]
 
     # -- the audit log -------------------------------------------------------------------------------
 
     async def audit_log(self, since: float = 0.0) -> list[AuditEntry]:
         """Return the changes to buckets, access keys, domains and releases from the Unix time `since` on."""
-        return list(map(audit.entry_of, await self._records(AUDIT_PREFIX, audit.first_page_at(since))))
+        return list(
+            map(audit.entry_of, await self.internal.records(AUDIT_PREFIX, audit.first_page_at(since)))
+        )
 
     # -- storage -------------------------------------------------------------------------------------
 
@@ -583,6 +509,65 @@ class ConfigCalls(ClientCalls):
     async def _change_all(self, changes: Sequence[tuple[Setting, int]], entry: AuditEntry) -> None:
         """Store records atomically with an audit entry, provided that their pages have these versions."""
         await write_records(self, [RecordWrite.of(*change) for change in changes], entry)
+
+
+async def bucket_infos(
+    client: ClientCalls, names: list[str], settings: dict[str, Bucket]
+) -> list[BucketInfo]:
+    """Return these top-level folders with their usage and domains, whether or not they exist."""
+    try:
+        usage = await client.internal.usage_of(names)
+    except BadRequest:
+        raise Refused(OLD_BALANCER, reason=ErrorReason.OLD_NODE) from None
+    config = ClusterConfig(await client.internal.records(records.DOMAINS), await client.private_prefixes())
+    config.buckets, folders = settings, [ROOT if name == ROOT else f"/{name}/" for name in names]
+    redirects: dict[str, list[Domain]] = {}
+    for redirect in redirects_of(config):
+        redirects.setdefault(top_folder(redirect.folder) or ROOT, []).append(redirect.domain)
+    return [
+        BucketInfo(
+            name, visibility(config, folder).is_open, quota_of(settings, name),
+            used.charged_bytes, used.pages,
+            config.domains_by_folder.get(top_folder(folder), []), settings.get(name),
+            history_of(settings, name), used.kept_bytes - used.inherited_bytes,
+            used.kept_versions - used.inherited_versions, tuple(published_at(config, folder)),
+            used.inherited_bytes, used.inherited_versions, tuple(redirects.get(name, ())),
+        )
+        for name, folder, used in zip(names, folders, usage, strict=True)
+    ]  # fmt: skip
+
+
+async def sealed_credentials(
+    client: ClientCalls, imported: tuple[str, str] | None
+) -> tuple[str, str, bytes, str]:
+    """Return an access key's id, its secret, the encrypted secret and the public key used for that."""
+    if (public_key := await client.internal.cluster_public_key()) is None:
+        raise ConfigError(
+            "access keys need a cluster with keys, and a client with its admin key (--keys or --key)."
+            " A cluster without keys checks no credentials"
+        )
+    try:
+        from dws.auth.access_keys import new_credentials
+        from dws.auth.sealing import seal
+    except ImportError:
+        raise ConfigError(how_to_install()) from None
+    key_id, secret = imported or new_credentials()
+    validation.check_credentials(key_id, secret)
+    return key_id, secret, seal(secret, public_key), public_key.decode()
+
+
+async def amend_access_key(
+    client: ClientCalls, name: str, changes: dict[str, object], detail: str
+) -> AccessKey:
+    """Change fields of a key that is not revoked. `detail` is for the audit log. Raises NotFound."""
+    name = validation.checked_key_name(name)
+    key, version = await client.internal.setting(records.KEYS + name, AccessKey)
+    if key is None or key.revoked_at:
+        raise NotConfigured(f"the access key {name} was revoked" if key else f"no such access key: {name}")
+    if (changed := replace(key, **changes)) != key:
+        entry = AuditEntry(time.time(), "", "access-key set", name, detail)
+        await write_records(client, [RecordWrite.of(changed, version)], entry)
+    return changed
 
 
 def _checked_flag(name: str, value: bool | None) -> bool | None:

@@ -69,7 +69,7 @@ class EraseCalls(ClientCalls):
 
     async def _poll_erasure(self, request: Erase) -> Erasing:
         try:
-            state: Erasing = await self._call(request)
+            state: Erasing = await self.internal.call(request)
         except BadRequest:
             text = "erasing needs dws 0.4.0 or later; first upgrade the balancer and the web servers"
             raise Refused(text, reason=ErrorReason.OLD_NODE) from None
@@ -81,7 +81,7 @@ async def run_erase(
     bypass_governance: bool = False, by: str = "", on_progress: OnProgress = None,
 ) -> EraseReport:  # fmt: skip
     """Erase like `EraseCalls.erase`, without holding the versions in memory."""
-    history, erasure = client._sibling(HistoryCalls), secrets.token_bytes(16)
+    history, erasure = client.internal.sibling(HistoryCalls), secrets.token_bytes(16)
     # This checks the role and the balancer's release before anything is purged.
     state = await client._poll_erasure(Erase(erasure, ROOT, dry_run=True))
     try:

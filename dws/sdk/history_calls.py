@@ -83,7 +83,7 @@ class PurgeReport(Struct, frozen=True):
     warnings: list[str]
 
 
-class _Coverage:
+class Coverage:
     """Tells which top-level folders have a complete history from the Unix time `at` on."""
 
     def __init__(self, settings: dict[str, Bucket], at: float) -> None:
@@ -112,6 +112,10 @@ class _Coverage:
         return f"the history of {what} reaches back to {start}, and not to {time_text(self._at)}"
 
 
+async def coverage_at(client: ClientCalls, at: float) -> Coverage:
+    return Coverage(await client.internal.all_bucket_settings(), at)
+
+
 class HistoryCalls(ClientCalls):
     """A time is a `datetime` or seconds since 1970. Methods that take one raise Refused if the bucket's
     history does not reach back that far."""
@@ -134,7 +138,7 @@ class HistoryCalls(ClientCalls):
         check_is_name(name)
         check_name(name)
         at = checked_time("at", at)
-        (await self._coverage(at)).require(name)
+        (await coverage_at(self, at)).require(name)
         reply = await versions_of(self, Versions(name, View.AT, 1, at=at, exact=True)).next()
         if not reply.versions or (record := reply.versions[0].record) is None:
             raise NotFound(f"no such page at {time_text(at)}: {name}")
@@ -142,8 +146,8 @@ class HistoryCalls(ClientCalls):
 
     async def folders_without_history(self, at: float | datetime) -> list[str]:
         """Return the top-level folders whose history does not reach a time. `/` is the top-level files."""
-        coverage = await self._coverage(checked_time("at", at))
-        folders = {info.name for info in await self._sibling(ConfigCalls).buckets()} - {ROOT}
+        coverage = await coverage_at(self, checked_time("at", at))
+        folders = {info.name for info in await self.internal.sibling(ConfigCalls).buckets()} - {ROOT}
         if (await self.listing(ROOT, delimiter="/")).records:
             folders.add(ROOT)
         return sorted(folder for folder in folders if not coverage.covers(folder))
@@ -157,7 +161,7 @@ class HistoryCalls(ClientCalls):
         if at is None:
             return Pager(ask, List(prefix, "", LIST_MAX_ENTRIES), kinds, on_skip)
         at = checked_time("at", at)
-        coverage = await self._coverage(at)
+        coverage = await coverage_at(self, at)
         coverage.require(prefix if "/" in prefix[1:] else ROOT)
 
         async def ask_covered(request: Versions) -> VersionList:
@@ -181,9 +185,6 @@ class HistoryCalls(ClientCalls):
             on_progress=on_progress,
         )  # fmt: skip
         return PurgeResult(list(report.purged), list(report.locked), report.warnings)
-
-    async def _coverage(self, at: float) -> _Coverage:
-        return _Coverage(await self._sibling(ConfigCalls)._all_bucket_settings(), at)
 
     async def _each_version(
         self, target: str, take: Callable[[PageVersion, float], None], version: int = 0, per_page: int = 0
@@ -248,7 +249,7 @@ async def run_purge(
     if dry_run:
         return report
     for steps in grouped((Step(Action.PURGE, it.name, it.version) for it in purged), _PURGE_STEPS):
-        await client._sibling(VersionCalls).revise(steps, bypass_governance=bypass_governance)
+        await client.internal.sibling(VersionCalls).revise(steps, bypass_governance=bypass_governance)
         if not done:
             # Only now is it certain that this client may purge.
             entry = AuditEntry(time.time(), by, PURGE_ACTION, target, f"{len(purged):,} versions")

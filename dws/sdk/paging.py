@@ -1,11 +1,12 @@
 """Starts the listings of a client's pages or versions. The iterator is in transport/pager.py."""
 
 from collections.abc import Awaitable, Callable
-from typing import Any, Protocol
+from typing import Any
 
 from dws.protocol.limits import LIST_MAX_ENTRIES
-from dws.protocol.messages import List, VersionList, Versions
+from dws.protocol.messages import List, Versions
 from dws.protocol.namespace import ALL_KINDS, Kinds
+from dws.sdk.calls import ClientCalls
 from dws.sdk.inputs.arguments import check_listing
 from dws.sdk.transport.pager import OnSkip, Pager, VersionPager
 
@@ -15,17 +16,12 @@ __all__ = ["Ask", "OnSkip", "Pager", "VersionPager", "pages_of", "versions_of"]
 Ask = Callable[[List | Versions], Awaitable[Any]]
 
 
-class _Client(Protocol):
-    async def _call(self, message: Versions) -> VersionList: ...
-    def _pager(self, request: List, kinds: Kinds) -> Pager: ...
-
-
 def pages_of(
-    client: _Client, prefix: str, kinds: Kinds = ALL_KINDS, *, after: str = "", delimiter: str = ""
+    client: ClientCalls, prefix: str, kinds: Kinds = ALL_KINDS, *, after: str = "", delimiter: str = ""
 ) -> Pager:
-    return client._pager(List(prefix, after, LIST_MAX_ENTRIES, delimiter), kinds)
+    return client.internal.pager(List(prefix, after, LIST_MAX_ENTRIES, delimiter), kinds)
 
 
-def versions_of(client: _Client, request: Versions, kinds: Kinds = ALL_KINDS) -> VersionPager:
+def versions_of(client: ClientCalls, request: Versions, kinds: Kinds = ALL_KINDS) -> VersionPager:
     check_listing(request.limit, prefix=request.prefix, after=request.after, delimiter=request.delimiter)
-    return VersionPager(client._call, request, kinds)
+    return VersionPager(client.internal.call, request, kinds)

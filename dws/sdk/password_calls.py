@@ -33,12 +33,12 @@ class PasswordCalls(ClientCalls):
         prefix, user = passwords.checked_prefix(prefix), passwords.checked_user(user)
         password, salt = passwords.checked_password(password), os.urandom(passwords.SALT_BYTES)
         hashed = await self._runner.offload(passwords.hash_password, password, salt)
-        config = ClusterConfig(await self._records(CONFIG_PREFIX))
+        config = ClusterConfig(await self.internal.records(CONFIG_PREFIX))
         bucket = config.buckets.get(top_folder(prefix), DEFAULTS)
         # A slow clock must not make this look like a password of an earlier bucket of the same name.
         set_at = max(time.time(), bucket.grants_since)
         record = SitePassword(prefix, user, bool(previews), salt, hashed, set_at)
-        _, version = await self._setting(page_of(record), SitePassword)
+        _, version = await self.internal.setting(page_of(record), SitePassword)
         mark = "" if (prefix, record.previews) in config.passwords else passwords.FIRST_MARK
         entry = AuditEntry(record.set_at, by, "password set", prefix, mark + _detail(user, previews))
         await write_records(self, [RecordWrite.of(record, version)], entry)
@@ -46,7 +46,7 @@ class PasswordCalls(ClientCalls):
 
     async def passwords(self) -> list[PasswordInfo]:
         """Return the users of all protected prefixes. Their passwords cannot be retrieved."""
-        return passwords.password_infos(ClusterConfig(await self._records(CONFIG_PREFIX)))
+        return passwords.password_infos(ClusterConfig(await self.internal.records(CONFIG_PREFIX)))
 
     async def remove_password(
         self, prefix: str, user: str | None = None, *, previews: bool = False, by: str = ""
@@ -58,7 +58,7 @@ class PasswordCalls(ClientCalls):
         prefix = passwords.checked_prefix(prefix)
         user = None if user is None else passwords.checked_user(user)
         entry = AuditEntry(time.time(), by, "password rm", prefix, _detail(user, previews))
-        pages = {it.name: it for it in await self._records(CONFIG_PREFIX)}
+        pages = {it.name: it for it in await self.internal.records(CONFIG_PREFIX)}
         infos = passwords.password_infos(ClusterConfig(pages.values()))
         in_scope = (it for it in infos if (it.prefix, it.previews) == (prefix, previews))
         if not (removed := [it for it in in_scope if user in (None, it.user)]):

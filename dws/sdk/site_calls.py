@@ -85,7 +85,7 @@ class SiteCalls(ClientCalls):
         warnings: list[str] = []
         hosts: dict[str, list[str]] = {}
         redirects: dict[str, list[str]] = {}
-        config = ClusterConfig(await self._records(DOMAINS))
+        config = ClusterConfig(await self.internal.records(DOMAINS))
         for redirect in redirects_of(config):
             redirects.setdefault(redirect.serving.prefix, []).append(redirect.domain.host)
         for domain in config.domains.values():
@@ -133,18 +133,18 @@ class SiteCalls(ClientCalls):
 
     async def _traffic(self, prefix: str, warnings: list[str]) -> Traffic:
         """Return the concatenated shares of the web servers in the traffic at or below `prefix`."""
-        buckets = ClusterConfig(await self._records(BUCKETS)).buckets
+        buckets = ClusterConfig(await self.internal.records(BUCKETS)).buckets
         query = traffic_query(prefix, {name: bucket.grants_since for name, bucket in buckets.items()})
         traffic = Traffic([], [])
         servers = (await self.status()).servers
-        await self._learn_servers()
+        await self.internal.learn_servers()
         for server in servers:
             missing = f"the traffic that {server.name} counted is missing"
             if server.state in (DEAD, SUSPECT):
                 warnings.append(f"{missing}: the server is {server.state}")
                 continue
             try:
-                stats: NodeStatsAre = await self._call(NodeStats(0, query), server.number)
+                stats: NodeStatsAre = await self.internal.call(NodeStats(0, query), server.number)
             except DwsError as error:
                 warnings.append(f"{missing}: {error}")
                 continue
@@ -195,7 +195,7 @@ class SiteCalls(ClientCalls):
                 sizes[folder] += record.size
         # The balancer keeps the total of each top-level folder.
         folders = [top_folder(site) for site in domains if site not in sizes and site.count("/") == 2]
-        usage = await self._usage_of(folders)
+        usage = await self.internal.usage_of(folders)
         return sizes | {f"/{folder}/": used.size_bytes for folder, used in zip(folders, usage, strict=True)}
 
 

@@ -6,6 +6,7 @@
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -28,7 +29,7 @@ from dws.protocol.messages import (
 )
 from dws.protocol.names import make_version
 from dws.protocol.namespace import Kinds
-from dws.sdk.client import Client, Progress
+from dws.sdk.client import BlockingInternals, Progress
 from dws.sdk.inputs.arguments import checked_kinds
 from dws.sdk.paging import OnSkip, Pager
 from dws.tenancy.config import ClusterConfig
@@ -63,6 +64,7 @@ class FakeCalls:
 
     def __init__(self, client: "FakeClient") -> None:
         self._client = client
+        self.internal = self
 
     async def stat(self, names: Sequence[str]) -> Any:
         return self._client.stat(names)
@@ -70,19 +72,19 @@ class FakeCalls:
     async def get(self, name: str, *, version: int, end: int) -> bytes:
         return self._client.get(name, end=end)
 
-    async def _app_paths(self, site: str) -> list[str]:
+    async def app_paths(self, site: str) -> list[str]:
         return []
 
-    async def _config(self) -> ClusterConfig:
-        return self._client._config()
+    async def config(self) -> ClusterConfig:
+        return ClusterConfig()
 
     async def remove(self, names: Sequence[str], **options: Any) -> "Removed":
         return self._client.remove(names, **options)
 
-    async def _records(self, prefix: str) -> list[Record]:
+    async def records(self, prefix: str) -> list[Record]:
         return list(self._client.list(prefix))
 
-    def _pager(self, request: List, kinds: Kinds) -> Pager:
+    def pager(self, request: List, kinds: Kinds) -> Pager:
         async def ask(_: List) -> Listing:
             return Listing(list(self._client.list(request.prefix, kinds=kinds)), False)
 
@@ -94,8 +96,6 @@ class FakeClient:
 
     relay = ""
 
-    _complete = Client._complete
-
     def __init__(self) -> None:
         self.pages: dict[str, tuple[Record, bytes]] = {}
         self.puts: list[dict[str, Any]] = []
@@ -105,12 +105,10 @@ class FakeClient:
         """Each time it was asked for: whether to stop."""
         self.connected: list[tuple[str, dict[str, Any]]] = []
         self._calls = FakeCalls(self)
+        self.internal = SimpleNamespace(run=BlockingInternals(self).run, config=ClusterConfig)
 
     def _reconnect_if_forked(self) -> None:
         pass
-
-    def _config(self) -> ClusterConfig:
-        return ClusterConfig()
 
     def connect(self, balancer: str, **options: Any) -> "FakeClient":
         self.connected.append((balancer, options))

@@ -49,6 +49,6 @@ def test_recovery_from_a_lagging_copy_keeps_removals_and_newer_writes(hosts):
         assert client.get("/docs/replaced") == client.get("/docs/added") == b"new"
         pages = [event.page for event in client.history("/docs/replaced")]
         assert [client.get(page.name, version=page.version) for page in pages] == [b"new", b"old"]
-        assert client._config().buckets["docs"].public is False
+        assert client.internal.config().buckets["docs"].public is False
     assert "could not tell a about" in second.command("rm", "-y", "/docs/added").stderr
     until(lambda: not second.directory.catalog_copy.exists(), "the former copy is deleted")

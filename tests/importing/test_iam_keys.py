@@ -207,7 +207,7 @@ def test_import_encrypts_a_key_from_another_cluster_again(importer, shared_clust
     record = admin.stat([page])[0].record
     restored = replace(setting_of(record), sealed_for="another cluster")
     write = RecordWrite(page, None, record.extra | extra_of(restored), record.version)
-    admin._complete(write_records, [write], AuditEntry(time.time(), "", "restore", importer.user))
+    admin.internal.run(write_records, [write], AuditEntry(time.time(), "", "restore", importer.user))
     importer.run(bucket)
     key = setting_of(admin.stat([page])[0].record)
     assert key.sealed_for == shared_cluster.key().server.decode()

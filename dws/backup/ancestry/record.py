@@ -92,8 +92,8 @@ def _change(client: Client, edit: Callable[[Lineage], Lineage], entry: AuditEntr
         write = RecordWrite(LINEAGE_PAGE, lineage, BACKUP_DEFAULTS.extra_of(lineage), version)
         with suppress(Conflict):
             if entry:
-                client._complete(write_records, [write], entry)
+                client.internal.run(write_records, [write], entry)
             else:
-                client._complete(write_status, write, _WRITE_TIMEOUT_S)
+                client.internal.run(write_status, write, _WRITE_TIMEOUT_S)
             return
     raise Conflict(f"other backups changed {LINEAGE_PAGE} first, {_ATTEMPTS} times in a row; try again")

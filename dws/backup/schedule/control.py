@@ -125,4 +125,4 @@ def _store(
     entry: AuditEntry,
 ) -> None:
     write = RecordWrite(page, record, extra_of(record) if record else {}, version, content)
-    client._complete(write_records, [write], entry)
+    client.internal.run(write_records, [write], entry)

@@ -82,7 +82,7 @@ def _store_run(client: Client, run: Run, version: int) -> int:
     """Replace that version of the run's page, and return the new one. Raises Conflict."""
     run = replace(run, error=run.error[:_ERROR_MAX_CHARS])
     write = RecordWrite(RUN_PAGE, run, extra_of(run), version)
-    return client._complete(write_status, write, _CLIENT_TIMEOUT_S)
+    return client.internal.run(write_status, write, _CLIENT_TIMEOUT_S)
 
 
 def _attempt(

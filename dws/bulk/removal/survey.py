@@ -25,7 +25,7 @@ _SEARCH_MAX_REQUESTS: Final = 20
 
 async def survey(client: ConfigCalls, target: Target) -> RemovalPlan:
     """Return the plan for removing a target, or raise the errors of `plan_removal`."""
-    config = await client._config()
+    config = await client.internal.config()
     contents, obstacles = Contents(), Obstacles()
     await _survey_pages(client, target, contents, obstacles)
     if history_of(config.buckets, target.bucket).versioning:
@@ -47,7 +47,7 @@ async def apps_in(client: ConfigCalls, folder: str) -> list[str]:
 
 async def may_have_sites(client: ConfigCalls, folder: str) -> bool:
     """Return True if a folder contains releases, or has too many pages for a quick search to exclude that."""
-    pager = client._pager(List(folder, "", LIST_MAX_ENTRIES, suffix=state_name("")))
+    pager = client.internal.pager(List(folder, "", LIST_MAX_ENTRIES, suffix=state_name("")))
     for _ in range(_SEARCH_MAX_REQUESTS):
         listing = await pager.next()
         if any(is_state(it.name) for it in listing.records):

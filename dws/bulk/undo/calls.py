@@ -26,7 +26,7 @@ from dws.protocol.messages import (
 )
 from dws.sdk.bucket_reuse import reserve_again
 from dws.sdk.calls import ClientCalls
-from dws.sdk.history_calls import HistoryCalls, folder_in
+from dws.sdk.history_calls import HistoryCalls, coverage_at, folder_in
 from dws.sdk.inputs.arguments import check_version, checked_time
 from dws.sdk.version_calls import VersionCalls
 from dws.tenancy.audit import time_text
@@ -58,7 +58,9 @@ class _Undo(EditPlan):
         if changes := self.result.changes:
             self.audit = "undo", f"to {time_text(self.undone_to)}, {len(changes):,} pages"
         await reserve_again(client, self._survey.former_apps)
-        self.edits = await client._runner.offload(schedule_of, changes, fences, self._survey.transition)
+        self.edits = await client.internal.runner.offload(
+            schedule_of, changes, fences, self._survey.transition
+        )
         for stage in Stage:
             yield self.edits.batches(stage)
         for name, version in fences.items():
@@ -75,7 +77,7 @@ async def run_undo(
 ) -> UndoReport:  # fmt: skip
     """Undo like `UndoCalls.undo`, without holding the changes in memory."""
     to = checked_time("to", to)
-    coverage = await client._coverage(to)
+    coverage = await coverage_at(client, to)
     coverage.require(folder_in(target))
     skipped = await client.folders_without_history(to) if target == ROOT else []
     survey = UndoSurvey(client, target, to, coverage.settings, coverage.covers, max_changes)
@@ -91,9 +93,7 @@ async def run_undo(
         on_plan(result)
     if dry_run:
         return result
-    change = BulkChange(
-        "undo", (target,), (target, "--to", f"@{to}", *["--allow-public"] * allow_public), by
-    )
+    change = BulkChange("undo", (target,), (target, "--to", f"@{to}", *["--allow-public"] * allow_public), by)
     earlier, undo = await earlier_run(client, change), _Undo(change, to, survey, result, plan)
     progress = Progress(0, len(result.changes), 0, None, 0, 0, "")
 
@@ -111,9 +111,7 @@ async def run_undo(
         if not undo.edits:
             raise
         done = f"{progress.pages_done:,} of {progress.pages:,} pages were brought back"
-        raise Conflict(
-            f"another client is changing {target}; {done}; stop it and retry ({error})"
-        ) from None
+        raise Conflict(f"another client is changing {target}; {done}; stop it and retry ({error})") from None
     result = replace(undo.result, warnings=undo.result.warnings + undo.warnings)
     is_resumed = earlier and earlier.arguments[1:3] == change.arguments[1:3]
     return replace(result, started_at=earlier.started_at) if earlier and is_resumed else result
@@ -155,10 +153,10 @@ class UndoCalls(HistoryCalls):
         `allow_public`, if it would lack the protection that it had when it was last current.
         """
         check_version(version)
-        found = await self._sibling(VersionCalls).find_version(name, version) if version else None
+        found = await self.internal.sibling(VersionCalls).find_version(name, version) if version else None
         if found is not None and not found.revision.is_current:
             await check_version_restore(self, found, allow_public=allow_public)
             if found.record and not dry_run:
                 await reserve_again(self, await former_apps_of(self, name, [change_for(found)]))
         if not dry_run:
-            await self._sibling(VersionCalls).revise([Step(Action.RESTORE, name, version)])
+            await self.internal.sibling(VersionCalls).revise([Step(Action.RESTORE, name, version)])

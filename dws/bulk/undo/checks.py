@@ -45,7 +45,7 @@ async def without_copies(client: ClientCalls, versions: Iterable[tuple[str, int]
     lost = set()
     for some in grouped(versions, LOCATE_MAX_NAMES):
         request = Locate([name for name, _ in some], versions=[version for _, version in some])
-        located: Located = await client._call(request)
+        located: Located = await client.internal.call(request)
         for later in located.later:
             name, version = some[later.index]
             if not (later.retry_s and await _is_readable(client, name, version)):

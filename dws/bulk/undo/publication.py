@@ -33,7 +33,7 @@ async def check_unpublished(
         domains_since: Only domains that were added after this Unix time count.
         state: The site's releases. The files that were public before its first deploy do not count.
     """
-    config = ClusterConfig(await client._records(CONFIG_PREFIX))
+    config = ClusterConfig(await client.internal.records(CONFIG_PREFIX))
     hosts = [it for it in published_at(config, site) if config.domains[it].created_at >= domains_since]
     if not hosts:
         return
@@ -84,7 +84,7 @@ async def opened_paths(
         return []  # Going back is how a removed or damaged site is repaired.
     if not before:
         return []
-    config = ClusterConfig(await client._records(CONFIG_PREFIX))
+    config = ClusterConfig(await client.internal.records(CONFIG_PREFIX))
     names: Iterable[str]
     if manifest:
         names, after = await _release_files(site, manifest, read_earlier or read)

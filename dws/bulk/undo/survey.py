@@ -22,7 +22,6 @@ from dws.protocol.namespace import Kind, kind_of
 from dws.protocol.releases import is_state, state_name
 from dws.runtime.spill import SpilledList, SpilledMap
 from dws.sdk.calls import ClientCalls
-from dws.sdk.config_calls import ConfigCalls
 from dws.sdk.history_calls import SKEW_S
 from dws.sdk.inputs.file_scan import names_text
 from dws.sdk.paging import pages_of, versions_of
@@ -123,7 +122,9 @@ class UndoSurvey:
         warnings = [*_left_warnings(left), *check_lifecycle(changes, self._expiring, now)]
         await check_releases(self._client, changes, self._at)
         apps = await _hiding_apps(self._client, self._folder, changes)
-        guards = UndoGuards(self._client, await self._client._config(), self._target, self._at, changes, apps)
+        guards = UndoGuards(
+            self._client, await self._client.internal.config(), self._target, self._at, changes, apps
+        )
         if changes and not allow_public:
             await guards.check_restored(left, trail, self._ended_at)
             await guards.check_staying(left, skipped)
@@ -230,7 +231,7 @@ class UndoSurvey:
 
 async def check_version_restore(client: ClientCalls, page: PageVersion, *, allow_public: bool) -> None:
     """Raise Refused if a kept version cannot be read, or would lack the protection that it last had."""
-    buckets = await client._sibling(ConfigCalls)._all_bucket_settings()
+    buckets = await client.internal.all_bucket_settings()
     what = f"version {format_version(page.version)} of {page.name}"
     history_of(buckets, folder_of(page.name)).check_own(page.version, what)
     if await without_copies(client, [(page.name, page.version)]):
@@ -239,13 +240,13 @@ async def check_version_restore(client: ClientCalls, page: PageVersion, *, allow
         at = nextafter(page.revision.until, 0.0)
         trail = await _audit_trail(client, page.name, buckets, at)
         apps = await _hiding_apps(client, page.name, changes := [change_for(page)])
-        guards = UndoGuards(client, await client._config(), page.name, at, changes, apps)
+        guards = UndoGuards(client, await client.internal.config(), page.name, at, changes, apps)
         await guards.check_restored((), trail, {page.name: at})
 
 
 async def _hiding_apps(client: ClientCalls, target: str, changes: Collection[UndoChange]) -> list[str]:
     """Return the prefixes that are reserved for apps once these changes are made."""
-    return await client._app_paths("") + await former_apps_of(client, target, changes)
+    return await client.internal.app_paths("") + await former_apps_of(client, target, changes)
 
 
 async def _audit_trail(

@@ -165,7 +165,7 @@ def _optional_client(session: Session) -> Client | None:
 
 def _await_tunnel(client: Client) -> None:
     """Wait until the client's gateway, if it has one, has accepted the token. Raises DwsError."""
-    client._complete(author_of)
+    client.internal.run(author_of)
 
 
 def _review_domains(

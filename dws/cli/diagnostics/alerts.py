@@ -53,7 +53,7 @@ def add(session: Session, /, url: str, heartbeat: bool) -> None:
     url = checked_url(_read_url() if url == "-" else url, is_heartbeat=heartbeat)
     with session.client() as client:
         digest = _digest(session, client, url)
-        added = client._complete(add_receiver, url, is_heartbeat=heartbeat, digest=digest)
+        added = client.internal.run(add_receiver, url, is_heartbeat=heartbeat, digest=digest)
     info, verb = added.receiver, "added" if added.is_new else "already added"
     session.print_result(
         to_builtins(added), output.printable(f"{verb} {info.id}: {_use(info)} go to {info.url}")
@@ -71,7 +71,7 @@ def ls(session: Session, /) -> None:
     from dws.doctor.alerts.control import list_receivers
 
     with session.client() as client:
-        receivers = client._complete(list_receivers)
+        receivers = client.internal.run(list_receivers)
     rows = (
         (
             it.id, _use(it), it.url, _last_sent(it),
@@ -93,7 +93,7 @@ def rm(session: Session, /, receiver_id: str) -> None:
     from dws.doctor.alerts.control import remove_receiver
 
     with session.client() as client:
-        old = client._complete(remove_receiver, receiver_id)
+        old = client.internal.run(remove_receiver, receiver_id)
     session.print_result({"id": old.id, "url": old.shown}, output.printable(f"removed {old.id}: {old.shown}"))
 
 
@@ -108,7 +108,7 @@ def test(session: Session, /, receiver_id: str | None) -> int:
     from dws.doctor.alerts.control import send_tests
 
     with session.client() as client:
-        results = client._complete(send_tests, receiver_id)
+        results = client.internal.run(send_tests, receiver_id)
     rows = ((it.id, it.url, f"failed: {it.error}" if it.error else "delivered") for it in results)
     session.print_list(to_builtins(results), ("ID", "URL", "RESULT"), rows, "")
     return exits.FAILED if any(it.error for it in results) else exits.OK
@@ -122,7 +122,7 @@ def _digest(session: Session, client: "Client", url: str) -> str:
     from dws.cli.gateway_reports import fetch_alert_digest
 
     # With the key of the digests, even a revoked caller could check guesses of the receivers' passwords.
-    return fetch_alert_digest(session, client._complete(seal_url, url), client.timeout_s)
+    return fetch_alert_digest(session, client.internal.run(seal_url, url), client.timeout_s)
 
 
 def _read_url() -> str:

@@ -443,7 +443,7 @@ class StatusWatch:
 
     def _raise_refusal(self, client: "Client") -> None:
         """Raise the error with which a gateway has refused or closed the tunnel, if retrying cannot help."""
-        bridge = client._runner.balancers.bridge if self._session.gateway else None
+        bridge = client.internal.runner.balancers.bridge if self._session.gateway else None
         if bridge and (failure := bridge.failure) and not isinstance(failure[1], Unreachable):
             raise failure[1]
 

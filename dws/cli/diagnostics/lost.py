@@ -63,7 +63,7 @@ def ls(session: Session, /, target: str) -> None:
         rows.append(_Row(loss_of(page), format_version(page.version), size_bytes, page.name, site))
 
     with session.client() as client, ProgressBar("find the lost files"):
-        client._complete(each_lost, target, take)
+        client.internal.run(each_lost, target, take)
         rows = SpilledList(list[_Row]).extend(_with_site_files(client, rows))
     if session.json:
         output.emit_json_list(it._asdict() for it in rows)
@@ -127,14 +127,14 @@ def accept(session: Session, /, target: str, yes: bool, dry_run: bool) -> int:
     plan.warn = output.warn
     with session.client() as client:
         with ProgressBar("find the lost files"):
-            client._complete(each_lost, target, plan.add)
-        client._complete(plan.check_allowed)
+            client.internal.run(each_lost, target, plan.add)
+        client.internal.run(plan.check_allowed)
         prompts.preview(session, first_lines(plan.files, len(plan.files)), asks=asks)
         if plan.edits and not dry_run:
             if asks and not prompts.confirm(f"accept the loss of {plan.summary}? This cannot be undone"):
                 return exits.FAILED
             with ProgressBar("accept the losses"):
-                client._complete(execute, plan)
+                client.internal.run(execute, plan)
     _report(session, plan, dry_run)
     return exits.FAILED if plan.left else exits.OK
 

@@ -137,7 +137,7 @@ def _version_of(client: "Client", name: str, at: float | None, version: str) -> 
     """Return the version that --at or --version selects, or 0 for the current one. Raises NotFound."""
     if not version:
         return 0 if at is None else client.version_at(name, at).version
-    if (found := client._complete(find_by_id, name, version)) is None:
+    if (found := client.internal.run(find_by_id, name, version)) is None:
         raise NotFound(f"there is no version {version} of {name}")
     return found.version
 

@@ -21,7 +21,7 @@ def review(
         return True
     try:
         with session.client() as client:
-            warning = client._complete(publication_warning, removed, uploaded, arriving)
+            warning = client.internal.run(publication_warning, removed, uploaded, arriving)
     except DwsError as error:
         # A dry run works without a cluster, and this change may be the one that repairs a damaged file.
         output.warn(f"could not check whether this publishes protected content: {error}")
@@ -41,4 +41,4 @@ def check_hidden_files(client: Client, releases_folder: str) -> None:
     except (IntegrityError, Refused, Unavailable):
         state = None  # A damaged state hides all files too.
     if state is None or state.hides_pages:
-        client._complete(check_unpublished, f"{site}/", {}, state=state)
+        client.internal.run(check_unpublished, f"{site}/", {}, state=state)

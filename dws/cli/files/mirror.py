@@ -86,11 +86,11 @@ class Difference:
         )
         plan.warn, plan.timeout_s = output.warn, session.timeout_s or plan.timeout_s
         with session.client(timeout_s=session.timeout_s or _PUT_TIMEOUT_S) as client:
-            earlier = client._complete(earlier_run, change)
+            earlier = client.internal.run(earlier_run, change)
             note = prepare_note(session, client, [self.prefix], self.surplus_names, earlier)
             try:
                 with note.shown_on_failure():
-                    client._complete(execute, plan)
+                    client.internal.run(execute, plan)
             except DwsError:
                 if info:
                     text = f"all files were stored, but not all of {output.pages_text(len(self.surplus))}"

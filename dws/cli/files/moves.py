@@ -47,7 +47,7 @@ def mv(session: Session, /, source: str, target: str, dry_run: bool, **flags: bo
         plan = _plan(client, move)
         output.warn_of_each(plan.warnings)
         if not dry_run:
-            client._complete(_run, plan)
+            client.internal.run(_run, plan)
             released.warn_if_hidden(client, [move.target])
     document = {"source": move.source, "target": move.target, "moved": plan.count, "dry_run": dry_run}
     text = f"{output.pages_text(plan.count)} from {move.source} to {move.target}"
@@ -67,7 +67,7 @@ def _full_names(client: Client, source: str, target: str) -> tuple[str, str]:
 def _plan(client: Client, move: Move) -> Plan:
     try:
         with ProgressBar("check the pages") as bar:
-            return client._complete(plan_move, move, on_file=lambda *_: bar.advance())
+            return client.internal.run(plan_move, move, on_file=lambda *_: bar.advance())
     except NeedsOption as error:
         raise Refused(f"{error}; to move it anyway, pass {error.option.flag}") from None
     except NotFound:

@@ -59,7 +59,7 @@ def _open_among(session: Session, names: Sequence[str], plan: Sequence[PlannedFi
     from dws.sdk.transport.thread_runner import complete
 
     with session.client() as client:
-        config = client._config()
+        config = client.internal.config()
         headers = (file for file in plan if is_headers_file(file.name))
         uploaded = local_guards(file for file in headers if is_in_site(config.buckets, file.name))
         reader = GuardReader(calls_of(client), config.buckets)

@@ -46,7 +46,7 @@ def _warn_of_sandbox(client: "Client", names: list[str]) -> None:
     if not (pages := [name for name in names if name.count("/") > 1 and content_type(name) == "text/html"]):
         return
     try:
-        config = client._config()
+        config = client.internal.config()
     except DwsError as error:
         output.warn(f"could not check whether the uploaded web pages may run scripts: {error}")
         return
@@ -57,16 +57,16 @@ def _warn_of_sandbox(client: "Client", names: list[str]) -> None:
 def _warn(session: Session, client: "Client", names: list[str], *, only_empty: bool = True) -> None:
     if not names:
         return
-    usual_timeout_s, on_silence = client.timeout_s, client._runner._on_silence
+    usual_timeout_s, on_silence = client.timeout_s, client.internal.runner.on_silence
     client.timeout_s = min(_LOOKUP_MAX_S, usual_timeout_s)
     try:
         if only_empty:
-            folders = client._complete(new_open_folders, names)
+            folders = client.internal.run(new_open_folders, names)
         else:
-            folders = open_folders(client._config(), names)
+            folders = open_folders(client.internal.config(), names)
     except DwsError:
         # A client reports silence only once, but the upload has to announce its own, longer wait.
-        client._runner._on_silence = on_silence
+        client.internal.runner.on_silence = on_silence
         raise
     finally:
         client.timeout_s = usual_timeout_s

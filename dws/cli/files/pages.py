@@ -255,7 +255,7 @@ def rm(
     prefixes = tuple(it.rstrip("/") + "/" * recursive for it in names)
     change = BulkChange("rm", prefixes, (*filter(flags.get, flags), *names), is_partial=not recursive)
     with session.client() as client:
-        earlier = client._complete(earlier_run, change)
+        earlier = client.internal.run(earlier_run, change)
         for name in () if allow_public else filter(is_releases_folder, names):
             check_hidden_files(client, name)
         if recursive:
@@ -276,7 +276,7 @@ def rm(
             note = prepare_note(session, client, names, found, earlier)
         with note.shown_on_failure(), ProgressBar("remove", len(found)) as bar:
             found.warn, found.timeout_s = bar.warn, session.timeout_s or found.timeout_s
-            client._complete(execute, found, lambda batch: bar.advance(len(batch)))
+            client.internal.run(execute, found, lambda batch: bar.advance(len(batch)))
         if found:
             with ProgressBar("check the sites", len(found)) as bar:
                 released.warn_if_hidden(client, bar.counting(found))

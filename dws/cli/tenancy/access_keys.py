@@ -168,9 +168,9 @@ def unrestrict(session: Session, /, name: str) -> None:
 
 
 def _amend(client: "Client", name: str, detail: str, **changes: object) -> "AccessKey":
-    from dws.sdk.config_calls import ConfigCalls  # loaded on demand, so that --help starts faster
+    from dws.sdk.config_calls import amend_access_key  # loaded on demand, so that --help starts faster
 
-    return client._complete(ConfigCalls._amend_access_key, name, changes, detail)
+    return client.internal.run(amend_access_key, name, changes, detail)
 
 
 @access_key.command(epilog="\b\nExamples:\n  dws access-key revoke shop-ci\n")
@@ -188,7 +188,7 @@ def revoke(session: Session, /, name: str) -> None:
             # The gateway may close the tunnel before the reply has passed through it.
             if not is_rejected(session.gateway, session.token):
                 raise
-        client._on_exit = None  # the check of the other hosts would need the key
+        client.internal.set_exit_hook(None)  # the check of the other hosts would need the key
     output.say(f"revoked the access key {name}")
     output.warn(f"this command used that key; to sign in with another one, run `dws login {session.gateway}`")
 

@@ -23,15 +23,15 @@ def remove_with_contents(session: Session, name: str, *, yes: bool, dry_run: boo
         prompts.require_terminal("bucket rm -r")
     with session.client() as client:
         with ProgressBar("find the pages"):
-            plan = client._complete(survey, target)
+            plan = client.internal.run(survey, target)
         prompts.preview(session, _plan_lines(plan), asks=asks)
         if asks and not prompts.confirm(f"remove the bucket {target.bucket} with all of this?"):
             return exits.FAILED
         if not dry_run:
-            confirmed, plan = plan.fingerprint, client._complete(survey, target) if asks else plan
+            confirmed, plan = plan.fingerprint, client.internal.run(survey, target) if asks else plan
             note = _undo_note(session, client, plan)
             with note.shown_on_failure(), ProgressBar("remove", plan.contents.pages) as bar:
-                client._complete(carry_out, plan, confirmed, on_removed=bar.advance)
+                client.internal.run(carry_out, plan, confirmed, on_removed=bar.advance)
     if session.json:
         output.emit_json({"name": target.bucket, "dry_run": dry_run} | plan.document)
     outcome = f"removed the bucket {target.bucket}; its folder stays private"
@@ -42,7 +42,7 @@ def remove_with_contents(session: Session, name: str, *, yes: bool, dry_run: boo
 
 
 def _undo_note(session: Session, client: Client, plan: RemovalPlan) -> UndoNote:
-    target, earlier = plan.target, client._complete(earlier_run, plan.target.as_change())
+    target, earlier = plan.target, client.internal.run(earlier_run, plan.target.as_change())
     if not (plan.history_s and (plan.contents.pages or earlier)):
         return UndoNote()
     # The history has the balancer's times, and this host's clock may differ.

@@ -319,7 +319,7 @@ def allow_app(session: Session, /, prefix: str) -> None:
 
     prefix = f"{checked_site(prefix)}/"
     with session.client() as client:
-        client._complete(bucket_reuse.allow_app, prefix)
+        client.internal.run(bucket_reuse.allow_app, prefix)
     session.print_result({"prefix": prefix}, output.printable(f"apps may serve {prefix} again"))
 
 

@@ -92,7 +92,7 @@ def review_domain(
     from dws.deploy.domain_files import files_published_by
 
     planned = client.check_domain(host, to=prefix)
-    found = client._complete(files_published_by, planned, is_deploying=is_deploying)
+    found = client.internal.run(files_published_by, planned, is_deploying=is_deploying)
     text = output.printable(
         f"{_host_text(planned)} will publish {found.text} to everyone, unless a _headers file protects them"
     )
@@ -109,7 +109,7 @@ def _has_pages(client: "Client", prefix: str) -> bool:
     # Imported late, so that `--help` does not load the client.
     from dws.deploy.domain_files import served_names
 
-    return bool(client.listing(prefix, limit=1).records or client._complete(served_names, prefix)[0])
+    return bool(client.listing(prefix, limit=1).records or client.internal.run(served_names, prefix)[0])
 
 
 def _overrides_policy(client: "Client", prefix: str) -> bool:

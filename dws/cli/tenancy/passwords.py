@@ -56,7 +56,7 @@ def set_(session: Session, /, prefix: str, user: str, previews: bool) -> None:
     secret = _read_password(user)
     with session.client() as client:
         info = client.set_password(prefix, user, secret, previews=previews)
-        config = client._config()
+        config = client.internal.config()
         is_used = _has_content(client, config, info)
     if session.json:
         output.emit_json(default_view(info))
@@ -86,7 +86,7 @@ def _has_content(client: "Client", config: ClusterConfig, info: PasswordInfo) ->
     if client.listing(prefix, limit=1).records or any(prefix.startswith(it) for it in apps):
         return True
     # The prefix may name a file, so its parent folder is searched.
-    names, is_complete = client._complete(served_names, prefix[:-1].rpartition("/")[0] + "/")
+    names, is_complete = client.internal.run(served_names, prefix[:-1].rpartition("/")[0] + "/")
     settings = (setting_for(config, name, info.previews) for name in (*names, *apps))
     return not is_complete or any(it and it.prefix.startswith(prefix) for it in settings)
 
@@ -102,7 +102,7 @@ def _urls(config: ClusterConfig, prefix: str) -> list[str]:
 def ls(session: Session, /) -> None:
     """List the protected prefixes and their users."""
     with session.client() as client:
-        infos = password_infos(config := client._config())
+        infos = password_infos(config := client.internal.config())
     rows = ((it.prefix, it.user, _effect(config, it)) for it in infos)
     empty = "there are no passwords; add one with `dws password set PREFIX USER`"
     session.print_list(map(default_view, infos), ("PREFIX", "USER", "PROTECTS"), rows, empty)
@@ -121,7 +121,7 @@ def rm(session: Session, /, prefix: str, user: str | None, previews: bool, yes: 
     """
     prefix, user = checked_prefix(prefix), None if user is None else checked_user(user)
     with session.client() as client:
-        config = client._config()
+        config = client.internal.config()
         setting = config.passwords.pop((prefix, previews), None)
         if setting and (user is None or set(setting.users) == {user}):
             outer = setting_for(config, prefix, previews)

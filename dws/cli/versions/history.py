@@ -135,7 +135,7 @@ def _newest_first(session: Session, name: str, count: int, *, with_details: bool
             changes.add(change)
 
     with session.client() as client:
-        client._complete(each_event, name, take, count)
+        client.internal.run(each_event, name, take, count)
         policy = client.history_policy(name if is_page else name.removesuffix("/") + "/")
     if name != "/" and not policy.keeps_versions:
         advice = "turn it on with `dws bucket set NAME --history 30d`"

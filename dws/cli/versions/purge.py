@@ -39,7 +39,7 @@ def purge_versions(
         number = _number_of(client, name, version) if version else 0
         run = run_erase if erase else run_purge
         purge: Callable[..., PurgeReport] = partial(
-            client._complete, run, name, version=number, bypass_governance=bypass_governance
+            client.internal.run, run, name, version=number, bypass_governance=bypass_governance
         )
         with exits.looking_in_history(), ProgressBar("find the versions"):
             result = purge(dry_run=True)
@@ -78,7 +78,7 @@ def purge_versions(
 
 def _number_of(client: "Client", name: str, version_id: str) -> int:
     """Return the number of the version with this id. The pages of a folder can share a number."""
-    found = None if name_error(name) else client._complete(find_by_id, name, version_id)
+    found = None if name_error(name) else client.internal.run(find_by_id, name, version_id)
     if (number := found.version if found else own_version(version_id)) in (UNISSUED, NULL_VERSION):
         raise NotFound(f"no such version of {name}: {version_id}")
     return number

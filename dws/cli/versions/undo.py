@@ -87,7 +87,7 @@ def _to_time(
     asks, plan = not (yes or dry_run), None
     if asks or dry_run:
         with ProgressBar("find the changes"):
-            result = plan = client._complete(run_undo, target, to, dry_run=True, allow_public=allow_public)
+            result = plan = client.internal.run(run_undo, target, to, dry_run=True, allow_public=allow_public)
         _show_plan(session, target, to, plan, asks=asks)
         if asks and plan.changes and not prompts.confirm("make these changes?"):
             return exits.FAILED
@@ -140,7 +140,7 @@ def _apply(
     expected = shown.changes if shown and not shown.changes else None
     try:
         with ProgressBar("undo") as bar:
-            result = client._complete(
+            result = client.internal.run(
                 run_undo, target, to, on_progress=bar, expected=expected, allow_public=allow_public,
                 on_plan=show,
             )  # fmt: skip
@@ -158,7 +158,7 @@ def _to_version(
     session: Session, client: "Client", name: str, version_id: str, allow_public: bool, *, yes: bool,
     dry_run: bool,
 ) -> int:  # fmt: skip
-    found, asks = client._complete(find_by_id, name, version_id), not (yes or dry_run)
+    found, asks = client.internal.run(find_by_id, name, version_id), not (yes or dry_run)
     wanted = f"version {version_id} of {name}"
     if found is None or found.record is None:
         raise exits.NotInHistory(f"there is no {wanted}")

@@ -183,7 +183,7 @@ async def send_tests(calls: ClientCalls, receiver_id: str | None = None, by: str
                 f"the cluster did not report the result of the test within {_TEST_WAIT_S:.0f} s;"
                 " run `dws doctor`, and see the log of the leading host or balancer"
             )
-        await calls._runner.sleep(_POLL_S)
+        await calls.internal.runner.sleep(_POLL_S)
     if not results:
         raise NotConfigured("the receiver was removed during the test")
     return results
@@ -213,7 +213,7 @@ def _page_for(new: Receiver, slots: _Slots) -> str:
 
 
 async def _public_key(calls: ClientCalls) -> str:
-    return (await calls._cluster_public_key() or b"").decode()
+    return (await calls.internal.cluster_public_key() or b"").decode()
 
 
 async def _read_slots(calls: ClientCalls, cluster: bytes = b"") -> _Slots:

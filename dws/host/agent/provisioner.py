@@ -118,7 +118,7 @@ class Provisioner:
         detail = ", replaces ".join([root.grants_text, *plan.replaces])
         writes = [RecordWrite.of(key, versions.get(page_of(key), ABSENT)) for key in (root, *revoked)]
         entry = AuditEntry(now, AUTHOR, "access-key create", root.name, detail)
-        client._complete(write_records, writes, entry)
+        client.internal.run(write_records, writes, entry)
         _log.info("set the access key %s from DWS_ROOT_USER and DWS_ROOT_PASSWORD", root.name)
 
     def _digest(self, login: RootLogin) -> str:

@@ -19,9 +19,14 @@ from dws.tenancy.records import ROOT
 _REMEMBERED_FOLDERS_MAX: Final = 10_000
 
 
+class _Internals(Protocol):
+    async def usage_of(self, folders: list[str]) -> list[FolderUsage]: ...
+    async def config(self) -> ClusterConfig: ...
+
+
 class _Client(Protocol):
-    async def _usage_of(self, folders: list[str]) -> list[FolderUsage]: ...
-    async def _config(self) -> ClusterConfig: ...
+    @property
+    def internal(self) -> _Internals: ...
 
 
 async def new_open_folders(
@@ -32,9 +37,13 @@ async def new_open_folders(
     A folder is new if it has only the caller's pages. `own_pages` has their number for each folder.
     """
     folders = sorted(set(map(folder_of, names)))
-    usage = zip(folders, await client._usage_of(folders), strict=True)
+    usage = zip(folders, await client.internal.usage_of(folders), strict=True)
     new = {folder for folder, used in usage if used.pages <= (own_pages or {}).get(folder, 0)}
-    return open_folders(await client._config(), (it for it in names if folder_of(it) in new)) if new else []
+    return (
+        open_folders(await client.internal.config(), (it for it in names if folder_of(it) in new))
+        if new
+        else []
+    )
 
 
 def open_folders(config: ClusterConfig, names: Iterable[str]) -> list[str]:

@@ -98,7 +98,7 @@ class Dispatcher(ABC):
         self.new_id = partial(rng.randbytes, 16)
         self._count = partial(_count, self.served, directory)
         self.coalescer = Coalescer(directory, self.new_id, self._count)
-        self._on_silence = on_silence
+        self.on_silence = on_silence
         self._key = key
         self._pid = os.getpid()
         self._waiters = _Waiters()
@@ -312,7 +312,7 @@ class Dispatcher(ABC):
             return
         if type(message) is Error and message.leader is not None:
             self._update_leader(endpoint, message, None, now)
-        self._on_silence = None
+        self.on_silence = None
         self._silence_check_at = now + self._silence_limit_s
         share = operation.share if type(operation) is StreamPage else None
         data = b"" if frame is None else frame.buffer
@@ -365,8 +365,8 @@ class Dispatcher(ABC):
             self._diagnose_silence(now)
         if now >= self._tick_at:
             self._tick_all()
-        if self._on_silence is not None:
-            self._report_silence(now, self._on_silence)
+        if self.on_silence is not None:
+            self._report_silence(now, self.on_silence)
 
     def _tick_all(self) -> None:
         self._tick_at = inf
@@ -382,7 +382,7 @@ class Dispatcher(ABC):
     def _report_silence(self, now: float, on_silence: Callable[[float], None]) -> None:
         for operation in list(self._running):
             if now - operation.began >= _SILENCE_S:
-                self._on_silence = None
+                self.on_silence = None
                 on_silence(operation.ends_at - operation.began)
                 return
 

@@ -105,6 +105,6 @@ class DeployHandler:
         if isinstance(step, PublishRelease | Show | RemovePreview) and not (
             result.lacking or result.questions
         ):
-            behind = await hosts_behind_warnings(self._client._runner)
+            behind = await hosts_behind_warnings(self._client.internal.runner)
             return msgspec.structs.replace(result, warnings=result.warnings + behind)
         return result

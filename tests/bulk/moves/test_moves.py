@@ -62,7 +62,7 @@ class Shop:
 
     def move_with(self, before_write, *options):
         """Move a/ to b/, and call `before_write` with the number of each put or removal."""
-        calls, numbers = calls_of(self.admin)._sibling(ConfigCalls), count()
+        calls, numbers = calls_of(self.admin).internal.sibling(ConfigCalls), count()
 
         def watched(write):
             def call(client, names, **options):
@@ -236,7 +236,7 @@ def test_tags_and_expiry_that_change_during_a_move_are_not_lost(shop, change, pa
     old, new, content = f"{shop.folder}a/{path}", f"{shop.folder}b/{path}", PROTECTED[f"a/{path}"]
     shop.put(PROTECTED)
     shop.admin.put(dict.fromkeys([old, new] if has_arrived else [old], content), keep_s=9999)
-    calls = calls_of(shop.admin)._sibling(ConfigCalls)
+    calls = calls_of(shop.admin).internal.sibling(ConfigCalls)
     move = Move(f"{shop.folder}a/", f"{shop.folder}b/", [Option.MERGE])
     plan = complete(plan_move(calls, move, on_file=print))
     if change == "tags":

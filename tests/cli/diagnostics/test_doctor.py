@@ -33,7 +33,7 @@ class FakeClient:
         self.silent: set[str] = set()
         self.pages: list[str] = []
         self.changes: list[BulkChange] = []
-        self._calls = self
+        self._calls = self.internal = self
 
     def _reconnect_if_forked(self) -> None:
         pass
@@ -59,7 +59,7 @@ class FakeClient:
         records = [SimpleNamespace(name=name, size=9) for name in names if name in self.pages]
         return [SimpleNamespace(record=record) for record in records]
 
-    def _config(self) -> ClusterConfig:
+    def config(self) -> ClusterConfig:
         return ClusterConfig()
 
     def bulk_changes(self) -> list[BulkChange]:
@@ -79,7 +79,7 @@ class FakeClient:
     def listing(self, prefix: str, limit: int) -> SimpleNamespace:
         return SimpleNamespace(records=[*self.list(prefix)][:limit])
 
-    def _pager(self, request: object) -> Iterator[Listing]:
+    def pager(self, request: object) -> Iterator[Listing]:
         yield Listing([], False)
 
     def node_stats(self, name: str, top: int, number: int) -> NodeStatsAre:

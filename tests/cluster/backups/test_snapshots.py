@@ -17,7 +17,6 @@ from dws.errors import Full
 from dws.protocol.limits import CHUNK_BYTES
 from dws.protocol.messages import Locate
 from dws.protocol.releases import read_state
-from dws.sdk.calls import ClientCalls
 from tests.cluster.actions import RELAXED, Shell, kill_leader
 from tests.cluster.availability.test_several_balancers import needs_etcd
 from tests.cluster.backups.test_backup_of_sites import STATE, SWEPT, deploy
@@ -65,7 +64,7 @@ def after_the_snapshot(monkeypatch, action):
 
 def is_stored(client, name, version):
     request = Locate([name], versions=[version], with_removed=True)
-    return client._complete(ClientCalls._call, request).pages != [None]
+    return client.internal.call(request).pages != [None]
 
 
 def await_garbage_collection(client):

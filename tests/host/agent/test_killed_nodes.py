@@ -49,7 +49,7 @@ def test_host_reports_its_killed_balancer_unless_the_leader_did_so_first(
     monkeypatch.setattr(host_watcher, "time", SimpleNamespace(monotonic=lambda: now, time=time.time))
     for now in range(0, 400, 10):
         sent = (Alert("node-killed", "h", "", "", 0.0),) if now >= leader_reports_at else ()
-        store.client._complete.return_value = AlertState(sent)
+        store.client.internal.run.return_value = AlertState(sent)
         watcher.step(store, roster, roster.hosts[0])
     assert [alert.code for alert in watcher._own.tracker.situation.alerts] == codes
 

@@ -51,7 +51,7 @@ def test_alert_url_is_sealed_and_kept_once(shared_cluster):
         return receivers_of(cluster.admin.list(ALERTS_PREFIX), cluster.admin.status().cluster)
 
     with Webhook() as webhook:
-        cluster.admin._complete(add_receiver, webhook.url, is_heartbeat=False, digest="of a replaced key")
+        cluster.admin.internal.run(add_receiver, webhook.url, is_heartbeat=False, digest="of a replaced key")
         runs = [cluster.command("alert", "add", webhook.url, "--json", env=it) for it in (laptop, {})]
         until(lambda: len(receivers()) == 1, "the replaced key's duplicate is gone")
         [stored] = receivers()

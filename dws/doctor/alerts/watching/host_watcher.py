@@ -107,7 +107,7 @@ class HostWatcher:
         reported = {alert.key for alert in self._leaders_state.alerts}
         if findings and has_leader and self._watcher is None:
             with self._reading.attempt():
-                reported = {alert.key for alert in client._complete(read_state).alerts}
+                reported = {alert.key for alert in client.internal.run(read_state).alerts}
         reported -= {alert.key for alert in self._own.tracker.situation.alerts}
         return [it for it in findings if (it.code, it.where) not in reported]
 

@@ -71,7 +71,7 @@ class Watcher:
         self._channel.deliver(receivers, cluster_name, host_name)
         self._store()
         with self._tidying.attempt():
-            self._client._complete(remove_duplicates, receivers, self._keys)
+            self._client.internal.run(remove_duplicates, receivers, self._keys)
         pause_s = _SENDING_POLL_S if self._channel.notifier.is_sending else POLL_S
         return max(0.0, min(pause_s, self._check_at - time.monotonic()))
 
@@ -88,7 +88,7 @@ class Watcher:
             self._stored = AlertState()  # its copies are gone, so it must be stored again
         elif page.record.version != self._version:
             try:
-                self._stored = self._client._complete(read_state)
+                self._stored = self._client.internal.run(read_state)
             except DwsError as error:
                 if time.monotonic() < self._load_until:
                     raise
@@ -116,5 +116,5 @@ class Watcher:
         self._store_at = time.monotonic() + _STORE_RETRY_S
         write = RecordWrite(ALERT_STATE_PAGE, None, {}, self._version, msgspec.json.encode(state))
         with self._storing.attempt():
-            self._version = self._client._complete(write_status, write, _STORE_TIMEOUT_S)
+            self._version = self._client.internal.run(write_status, write, _STORE_TIMEOUT_S)
             self._stored, self._store_at = state, -inf

@@ -28,7 +28,7 @@ async def doctor(call: Call) -> Diagnosis:
 async def hosts_behind(call: Call) -> Document:
     """Any key may ask, because a customer must know that a removed page may still be served."""
     call.query(Parameters)
-    return {"warnings": await hosts_behind_warnings(call.client._runner)}
+    return {"warnings": await hosts_behind_warnings(call.client.internal.runner)}
 
 
 async def events(call: Call) -> None:

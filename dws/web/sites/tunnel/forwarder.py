@@ -50,7 +50,7 @@ class Forwarder:
         if endpoint == GATEWAYS_BALANCER:
             return self._link.calls.balancer, True
         if not self._is_known(endpoint):
-            await self._link.client._learn_servers()
+            await self._link.client.internal.learn_servers()
             if isinstance(reply := await self._link.lookups.ask(SURVEY), BalancersAre):
                 self._balancers = reply.balancers
             if not self._is_known(endpoint):
