@@ -17,6 +17,7 @@ from dws.doctor.release_survey import CHECK_MAX_S
 from dws.doctor.rules.cluster import examine
 from dws.doctor.rules.findings import Diagnosis, Finding, Observations, ServerProbe, is_unchecked, notice
 from dws.doctor.rules.hosts import adapted_to_hosts
+from dws.doctor.rules.steadiness import is_steady
 from dws.doctor.rules.tenancy import certificate_findings
 from dws.doctor.scans import Scans
 from dws.doctor.surveys import Survey
@@ -24,7 +25,7 @@ from dws.protocol.messages import DEAD, ClusterStatus
 from dws.runtime.endpoints import endpoints_of
 from dws.sdk.client import Client
 
-#: Time between the two status requests. A rejected server retries every second, so this covers a retry.
+#: Time between the two status requests, unless the cluster is steady. A rejected server retries every second.
 _BETWEEN_S: Final = 1.5
 #: Maximum number of app prefixes to check for hidden pages. Each check costs one request.
 _PREFIXES_MAX: Final = 100
@@ -77,7 +78,10 @@ class Checks:
         with session.client() as client:
             first = client.status()
             self._server_survey.start(partial(self._probe_servers, first))
-            time.sleep(_BETWEEN_S)
+            second_due = time.monotonic() + _BETWEEN_S
+            unchecked = self._server_survey.wait(second_due)
+            if unchecked or not is_steady(first, self._probes):
+                time.sleep(max(0.0, second_due - time.monotonic()))
             others = [*self._server_survey.wait(began + limits.probes_s)]
             probes, sent_at = self._probes, time.time()
             last = client.status()

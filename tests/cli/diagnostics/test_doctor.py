@@ -9,6 +9,7 @@ from pathlib import Path
 from threading import Thread
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner
@@ -102,6 +103,33 @@ def test_doctor_exits_0_for_a_healthy_cluster() -> None:
     result = run(FakeClient(status(), status()))
     assert result.exit_code == 0
     assert result.stdout == "healthy: 3 web servers, 10 pages\n"
+
+
+@pytest.mark.parametrize(
+    ("told", "silent", "pauses"),
+    [
+        (status(), "", 0),
+        (status(server(1), copies=1), "", 0),
+        (status(apps=[app(failed=0)]), "", 0),
+        (status(), "web-1", 1),
+        (status(uptime_s=0.5), "", 1),
+        (status(server(1), server(2), server(3, "suspect")), "", 1),
+        (status(apps=[app(failed=0, last_beat_age_s=2.0)]), "", 1),
+        (status(apps=[app(failed=1)]), "", 1),
+        (status(counters={"hello refused: stale": 1}), "", 1),
+        (status(counters={"refused key: unknown key": 1}), "", 1),
+    ],
+)
+def test_doctor_pauses_between_its_samples_only_after_a_sign_of_a_fault(
+    told: ClusterStatus, silent: str, pauses: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = Mock(wraps=time, sleep=Mock(return_value=None))
+    monkeypatch.setattr(diagnosis, "time", clock)
+    monkeypatch.setattr(diagnosis, "_BETWEEN_S", 600.0)
+    client = FakeClient(told, told)
+    client.silent.add(silent)
+    run(client)
+    assert (clock.sleep.call_count, client.told) == (pauses, [])
 
 
 def test_doctor_exits_1_and_suggests_a_remedy_for_a_dead_server() -> None:
