@@ -55,7 +55,6 @@ from dws.protocol.messages import (
     Status,
     encode,
 )
-from dws.tenancy.records import AppGroups
 from patterns.errors import RemoteError
 from patterns.heartbeat import parse
 from patterns.request_reply import HEADER_BYTES, Replier
@@ -194,7 +193,7 @@ class RequestRouter:
         self.apps.leads = isinstance(machine, Balancer)
         self._late = machine.late if isinstance(machine, Balancer) else None
         if isinstance(machine, Balancer):
-            self.apps.app_groups = machine.catalog.tenants.config.of(AppGroups)
+            self.apps.app_groups = machine.catalog.tenants.config.app_groups
             machine.apps = self.apps.status
             machine.app_groups = self.apps.group_status
             machine.front_ends = self.front_ends.status

@@ -76,7 +76,7 @@ class Settings:
     def protecting_pages(self) -> list[str]:
         """Return the names of the records for which `protects_pages` is true."""
         types = (record_type for record_type, kind in KINDS_BY_TYPE.items() if kind.effect is Effect.PROTECTS)
-        return [page for record_type in types for page in self.config.of(record_type)]
+        return [page for record_type in types for page in self.config.by_type[record_type]]
 
     def policy_of(self, folder: str) -> HistoryPolicy:
         """Return the history policy that applies to a top-level folder."""

@@ -37,7 +37,6 @@ from dws.protocol.namespace import SYSTEM, Kind, kind_of
 from dws.tenancy.config import top_folder
 from dws.tenancy.records import (
     Bucket,
-    SitePassword,
     bucket_in,
     bucket_named_by,
     password_in,
@@ -105,10 +104,9 @@ def _limit_error(records: list[PutPage], catalog: Catalog) -> Error | None:
         text = f"too many bucket names, counting removed buckets (limit: {BUCKET_NAMES_MAX:,})"
         return Error(OverBound.code, f"{text}; use the name of a removed bucket")
     # Customers can set passwords, and one of them must not use up the cluster's records.
-    passwords = config.of(SitePassword)
-    unknown = (page.name for page in records if page.name not in passwords)
+    unknown = (page.name for page in records if page.name not in config.passwords)
     added = [password for name in unknown if (password := password_in(name, {}))]
-    counts = Counter(top_folder(it.prefix) for it in (*added, *passwords.values())) if added else {}
+    counts = Counter(top_folder(it.prefix) for it in (*added, *config.passwords.values())) if added else {}
     if any(counts[top_folder(it.prefix)] > FOLDER_PASSWORDS_MAX for it in added):
         text = f"too many passwords in one bucket, counting removed ones (limit: {FOLDER_PASSWORDS_MAX:,})"
         return Error(OverBound.code, f"{text}; use the prefix and user name of a removed one")

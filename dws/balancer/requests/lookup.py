@@ -26,7 +26,7 @@ from dws.protocol.names import normalize_prefix
 from dws.protocol.places import nearness
 from dws.tenancy.config import passwords_in_force
 from dws.tenancy.passwords import protected_prefixes
-from dws.tenancy.records import ROOT, SitePassword
+from dws.tenancy.records import ROOT
 
 _RETRY_S: Final = 0.1
 #: How many more queued pages a server may have and still be preferred because the request already uses it.
@@ -190,7 +190,7 @@ class Lookup:
             for name, it in tenants.buckets.items()
             if it.public is False
         ]
-        passwords = passwords_in_force(tenants.config.of(SitePassword).values(), tenants.buckets)
+        passwords = passwords_in_force(tenants.config.passwords.values(), tenants.buckets)
         protected = self._private + protected_prefixes(passwords)
         lists = [it if len(it) <= PRIVATE_MAX else [ROOT] for it in (protected, protected + buckets)]
         if lists != [self._protected, self._closed]:

@@ -42,7 +42,7 @@ class StateGuard:
             self._check_locks(batch, now)
             self._losses.check_discards(batch.steps)
             if keys := _keys_in(batch):
-                check_key_ids(keys, {it.name: it for it in self._tenants.config.of(AccessKey).values()})
+                check_key_ids(keys, self._tenants.config.keys)
             for name in self._removed_buckets(batch):
                 self._check_removable(name)
             if self._clock.is_checked:
@@ -119,7 +119,7 @@ class StateGuard:
         )  # fmt: skip
         for record_type, kind in KINDS_BY_TYPE.items():
             if not kind.ends_with_bucket:
-                check_bucket_unused(name, config.of(record_type).values())
+                check_bucket_unused(name, config.by_type[record_type].values())
 
 
 def _limited_locks(batch: Batch) -> Iterator[tuple[str, ObjectLock]]:
