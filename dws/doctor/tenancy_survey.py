@@ -29,6 +29,7 @@ def check_tenancy(client: Client, status: ClusterStatus, key: ClientKey | None) 
         config = client.internal.config()
         s3_buckets = (name.removeprefix(S3_BUCKETS) for name in markers)
         yield from rules.public_bucket_findings(config, s3_buckets, is_old=not status.dws_version)
+        yield from rules.withheld_findings(config)
         if key is None:
             yield from rules.keyless_findings(config)
         elif status.dws_version:

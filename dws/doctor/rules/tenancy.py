@@ -2,7 +2,7 @@
 
 Their findings are notices. The cluster works as it was configured, and scripts that wait for a healthy
 cluster, as during an update, must not wait for a customer's full bucket or DNS record. Only an expired
-certificate is a problem, because a site that used to work is then down.
+certificate and an unreadable setting are problems, because a site that used to work is then down.
 """
 
 import shlex
@@ -83,6 +83,16 @@ def public_bucket_findings(
         yield notice(
             "bucket-public", "cluster", text, f"update all nodes; then, {remedy}" if is_old else remedy
         )
+
+
+def withheld_findings(config: ClusterConfig) -> Iterator[Finding]:
+    """Yield a problem for each prefix that is not served, because a required record cannot be read."""
+    for prefix, page in config.withheld.items():
+        text = f"nodes of this version serve nothing here, because they cannot read the setting {page}"
+        remedy = (
+            "upgrade dws on all hosts and on this computer; if that does not help, make the setting again"
+        )
+        yield problem("setting-unreadable", prefix, text, remedy)
 
 
 def keyless_findings(config: ClusterConfig) -> Iterator[Finding]:
