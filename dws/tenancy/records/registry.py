@@ -15,14 +15,15 @@ from dws.tenancy.records.old_nodes import Feature
 #: A decoded record of any declared kind.
 Setting: TypeAlias = Struct
 
-#: A record of a newer release is replicated, backed up and restored with these defaults.
-_UNKNOWN: Final = RecordKind[Struct](prefix=CONFIG_PREFIX, effect=Effect.NONE)
+#: A record of a newer release is backed up and restored with the defaults. It may affect visitors.
+_UNKNOWN: Final = RecordKind[Struct](prefix=CONFIG_PREFIX, effect=Effect.PUBLISHES)
+_NO_RECORD: Final = RecordKind[Struct](prefix="/", effect=Effect.NONE)
 
 
 def record_kind(page: str) -> AnyKind:
     """Return the declaration for a page. Any page without one gets a kind that has only the defaults."""
     if not page.startswith(CONFIG_PREFIX):
-        return _UNKNOWN
+        return _NO_RECORD
     return KINDS.get(page) or KINDS.get(page[: page.find("/", len(CONFIG_PREFIX)) + 1], _UNKNOWN)
 
 
@@ -45,7 +46,7 @@ def extra_of(setting: Setting) -> dict[str, str]:
 
 def view_of(setting: Setting) -> dict[str, object]:
     """Return a record without its secrets, as the command line and the console show it in JSON."""
-    return KINDS_BY_TYPE[type(setting)].view(setting)
+    return _kind_of(setting).view(setting)
 
 
 def setting_of(record: Record) -> Setting | None:

@@ -31,6 +31,7 @@ from dws.tenancy.records import (
 from dws.tenancy.records.kind import KINDS, KINDS_BY_TYPE, REQUIRED, Effect, RecordKind, declare
 from dws.tenancy.records.old_nodes import Feature
 from dws.tenancy.records.restrictions import Restriction, Right
+from dws.web.sites.last_known.rules import why_unusable
 from tests.balancer.requests.test_control_records import Cluster
 from tests.support.launcher.launch import launch
 from tests.tenancy.test_config import stored
@@ -132,6 +133,11 @@ def test_node_that_does_not_know_a_required_record_serves_nothing_below_it(front
     assert reason(page, "/shop/news/a") is Reason.UNKNOWN_RECORD
     assert reason(page, "/shop/a") is None and reason(lifted, "/shop/news/a") is None
     assert reason(replace(page, packed_extra=pack_extra({REQUIRED: "{}"})), "/a") is Reason.UNKNOWN_RECORD
+
+
+def test_last_known_state_is_not_served_after_a_missed_record_of_an_unknown_kind():
+    assert why_unusable(0.0, 60.0, 0.0, [f"{CONFIG_PREFIX}future/a"])
+    assert not why_unusable(0.0, 60.0, 0.0, ["/shop/a", f"{CONFIG_PREFIX}keys/a"])
 
 
 def test_only_new_kinds_that_affect_visitors_are_marked_as_required():
