@@ -104,7 +104,7 @@ class Threads:
 
     def where(self, exchange: AppExchange) -> str:
         ident = self._thread_of(exchange)
-        frame = sys._current_frames().get(ident) if ident is not None else None
+        frame = sys._current_frames().get(ident) if ident is not None else None  # noqa: SLF001
         if frame is None:
             return "; the request was waiting for a free thread"
         return "; current stack:\n" + "".join(traceback.format_stack(frame)).rstrip()

@@ -464,7 +464,7 @@ class _TransferPlan:
 
     def in_safe_order(self) -> tuple[list[LocalPath], list[LocalPath]]:
         """Return the sources and the targets, with `_headers` files before the pages that they protect."""
-        pairs = sorted(self.pairs, key=lambda pair: self._fs._stage(pair[1]))
+        pairs = sorted(self.pairs, key=lambda pair: self._fs._stage(pair[1]))  # noqa: SLF001
         return [source for source, _ in pairs], [target for _, target in pairs]
 
 

@@ -53,5 +53,5 @@ def check_url_in_list(path: LocalPath) -> None:
         if frame is None:
             return
         if frame.f_code is get_fs_token_paths.__code__ and "fs" in frame.f_locals:
-            frame.f_locals["fs"]._strip_protocol(path)
+            frame.f_locals["fs"]._strip_protocol(path)  # noqa: SLF001
         frame = frame.f_back

@@ -152,7 +152,7 @@ class CompressedWriter(io.BufferedIOBase):
             self._writer.close()
 
     def _dealloc_warn(self, source: object, /) -> None:
-        self._writer._dealloc_warn(source)
+        self._writer._dealloc_warn(source)  # noqa: SLF001
 
     def __del__(self) -> None:
         if not self.closed:
@@ -184,7 +184,7 @@ class PageTransaction(Transaction):  # type: ignore[misc]
 
     def __enter__(self) -> "PageTransaction":
         # The base class would forget the files of the outer transaction.
-        if self.fs._intrans:
+        if self.fs._intrans:  # noqa: SLF001
             raise RuntimeError("transactions cannot be nested; end the current transaction first")
         self.start()
         return self

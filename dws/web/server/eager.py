@@ -29,7 +29,7 @@ class EagerRun:
 
     def _resume_after(self, future: "asyncio.Future[object]") -> None:
         # A task resets this flag in the same way, so that others can await the future too.
-        future._asyncio_future_blocking = False
+        future._asyncio_future_blocking = False  # noqa: SLF001
         future.add_done_callback(self._resume)
 
     def _resume(self, future: "asyncio.Future[object]") -> None:
