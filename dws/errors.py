@@ -8,7 +8,7 @@ import re
 from enum import StrEnum
 from typing import Final
 
-#: The advice in a quota error that only unfinished uploads cause. Clients recognize the error by this text.
+#: The advice in a quota error that only unfinished uploads cause. Clients before 0.7.0 match this text.
 RETRY_AFTER_UPLOADS = "Retry when those uploads have ended"
 
 
@@ -29,10 +29,21 @@ class DwsError(Exception):
 
     code = "failed"
     reason = ""
+    address = ""
+    """The address or URL that the failed request went to, if the remedy depends on it.
 
-    def __init__(self, *args: object, reason: str = "") -> None:
+    :meta private:
+    """
+    is_temporary = False
+    """True for a quota error that ends with the uploads in progress.
+
+    :meta private:
+    """
+
+    def __init__(self, *args: object, reason: str = "", address: str = "") -> None:
         super().__init__(*args)
         self.reason = reason
+        self.address = address
 
 
 class BadName(DwsError):
@@ -223,10 +234,14 @@ def space_remedy(kept_bytes: int) -> str:
     )
 
 
-def from_code(code: str, text: str, reason: str = "") -> DwsError:
+def from_code(code: str, text: str, reason: str = "", is_temporary: bool | None = None) -> DwsError:
     """Return the exception for a node's error reply. An unknown code becomes a DwsError that quotes it."""
     if not reason and code in _OLD_TEXTS:
         pattern, meaning = _OLD_TEXTS[code]
         reason = meaning if re.search(pattern, text) else ""
     kind = BY_CODE.get(code)
-    return kind(text, reason=reason) if kind else DwsError(f"{code}: {text}", reason=reason)
+    error = kind(text, reason=reason) if kind else DwsError(f"{code}: {text}", reason=reason)
+    if is_temporary is None:  # Nodes before 0.7.0 say this only in the text.
+        is_temporary = reason == ErrorReason.QUOTA and RETRY_AFTER_UPLOADS in text
+    error.is_temporary = is_temporary
+    return error

@@ -43,12 +43,13 @@ class AuthRule(NamedTuple):
 
     digests: frozenset[bytes] = frozenset()
     error: str = ""
+    file: str = HEADERS
 
     def refusal(self, authorization: Sequence[str]) -> Refusal | None:
         """Check the values of a request's Authorization headers. Return None if access is allowed."""
         if self.error:
-            file = NETLIFY_TOML if self.error.startswith(NETLIFY_TOML) else HEADERS
-            return Refusal(403, f"this page is blocked until the site's {file} file is fixed: {self.error}")
+            text = f"this page is blocked until the site's {self.file} file is fixed: {self.error}"
+            return Refusal(403, text)
         given = _digest(credentials_of(authorization))
         if any(hmac.compare_digest(given, digest) for digest in self.digests):
             return None
@@ -68,9 +69,9 @@ class Passwords:
         )
 
     @classmethod
-    def closed(cls, reason: str) -> "Passwords":
+    def closed(cls, reason: str, file: str = HEADERS) -> "Passwords":
         """Return rules that deny all access (fail closed), used when a `_headers` file cannot be trusted."""
-        return cls([(Pattern("/*"), AuthRule(error=reason))])
+        return cls([(Pattern("/*"), AuthRule(error=reason, file=file))])
 
     def rule_for(self, path: str) -> AuthRule | None:
         """Return the Basic-Auth rule that applies to `path`, or None if the path needs no password."""

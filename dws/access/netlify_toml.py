@@ -180,7 +180,8 @@ def stored_passwords(data: bytes) -> Passwords:
     """Return the passwords that a stored `netlify.toml` gives the pages of its folder."""
     if (headers := password_headers(data)) == _BLOCKING_HEADERS:
         # Visitors see this text, so it must not quote the file.
-        return Passwords.closed(f"{NETLIFY_TOML} has a password but cannot be applied; run `dws doctor`")
+        reason = f"{NETLIFY_TOML} has a password but cannot be applied; run `dws doctor`"
+        return Passwords.closed(reason, NETLIFY_TOML)
     passwords = Rules.parse(headers=headers).passwords
     if passwords is not NO_PASSWORDS:
         passwords.ignores_case = True

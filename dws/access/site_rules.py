@@ -41,7 +41,6 @@ LINES_MAX: Final = 20_000
 LINE_MAX: Final = 8 * KIB
 #: Further errors are counted but not listed. Errors that affect a whole file are listed first.
 ERRORS_MAX: Final = 100
-_TRUNCATED: Final = "the rest is ignored"
 
 REDIRECTS: Final = frozenset({301, 302, 303, 307, 308})
 
@@ -185,6 +184,16 @@ class _Block(NamedTuple):
     removed: set[str]
 
 
+class _Errors(list[str]):
+    """The error messages of a parser, and whether it stopped before the end of a file."""
+
+    is_truncated = False
+
+    def add_truncation(self, reason: str) -> None:
+        self.insert(0, f"{reason}; the rest is ignored")
+        self.is_truncated = True
+
+
 class Rules:
     """The redirect and header rules of one site. Paths are decoded, start with `/` and are site-relative."""
 
@@ -194,6 +203,7 @@ class Rules:
         headers: Sequence[tuple[Pattern, _Block]] = (),
         errors: Sequence[str] = (),
         passwords: Passwords = NO_PASSWORDS,
+        is_truncated: bool = False,
     ) -> None:
         self.passwords = passwords
         self._redirects = RuleIndex((rule.source, rule) for rule in redirects)
@@ -206,7 +216,7 @@ class Rules:
         #: The host names that some rules are limited to.
         self.hosts = {rule.origin.partition("://")[2] for rule in redirects if rule.origin}
         #: True if a file has more rules or lines than are read.
-        self.is_truncated = any(_TRUNCATED in error for error in errors)
+        self.is_truncated = is_truncated
         #: One message for each skipped line, with its file, line number and reason.
         self.errors = list(errors[:ERRORS_MAX])
         if len(errors) > ERRORS_MAX:
@@ -215,10 +225,10 @@ class Rules:
     @classmethod
     def parse(cls, redirects: bytes = b"", headers: bytes = b"") -> "Rules":
         """Parse the contents of `_redirects` and `_headers`. Errors are collected, never raised."""
-        errors: list[str] = []
+        errors = _Errors()
         redirections = _parse_redirects(redirects, errors)
         file = _HeadersFile(headers, errors)
-        return cls(redirections, file.blocks, errors, file.passwords)
+        return cls(redirections, file.blocks, errors, file.passwords, errors.is_truncated)
 
     def target(
         self, path: str, query: str, *, page_exists: bool, origin: str = ""
@@ -387,7 +397,7 @@ def lenient_path(path: str) -> str:
     return normalize_path(_PATH_PARAMETERS.sub("", path.lower().replace("\\", "/")))
 
 
-def _parse_redirects(data: bytes, errors: list[str]) -> list[_RedirectRule]:
+def _parse_redirects(data: bytes, errors: _Errors) -> list[_RedirectRule]:
     rules: list[_RedirectRule] = []
     for where, line in _lines("_redirects", data, errors, lines_left=RULES_MAX):
         try:
@@ -462,7 +472,7 @@ def _target(text: str) -> _Target:
 class _HeadersFile:
     """A parser of `_headers`. It fills `blocks` and `passwords`, and appends errors to the given list."""
 
-    def __init__(self, data: bytes, errors: list[str]) -> None:
+    def __init__(self, data: bytes, errors: _Errors) -> None:
         self.blocks: list[tuple[Pattern, _Block]] = []
         self._errors = errors
         self._block: _Block | None = None
@@ -470,10 +480,10 @@ class _HeadersFile:
         self._path: Pattern | None = None  # the path for the next password; None if it is ambiguous
         self._blocked = ""  # the reason why all pages are blocked, if they are
         self._is_below_password = False
-        unread: list[str] = []
+        unread = _Errors()
         for where, line in _lines("_headers", data, unread, lines_left=LINES_MAX):
             if len(self.blocks) == RULES_MAX and _is_path(line):
-                unread.insert(0, f"{where}: too many paths; {_TRUNCATED}")
+                unread.add_truncation(f"{where}: too many paths")
                 break
             try:
                 self._parse_line(where, line)
@@ -488,6 +498,7 @@ class _HeadersFile:
             self._blocked = "_headers: the file mixes text encodings, so all pages are blocked"
             unread.append(self._blocked)
         errors[:0] = unread
+        errors.is_truncated |= unread.is_truncated
 
     @property
     def passwords(self) -> Passwords:
@@ -576,7 +587,7 @@ def _pattern(text: str, used: Sequence[str] = ()) -> Pattern:
     return pattern
 
 
-def _lines(name: str, data: bytes, errors: list[str], lines_left: int) -> Iterator[tuple[str, str]]:
+def _lines(name: str, data: bytes, errors: _Errors, lines_left: int) -> Iterator[tuple[str, str]]:
     """Yield (location, line) for each line that is neither blank nor a comment."""
     if len(data) > FILE_MAX_BYTES:
         errors.append(too_large(name, len(data)))
@@ -587,7 +598,7 @@ def _lines(name: str, data: bytes, errors: list[str], lines_left: int) -> Iterat
             continue
         where = f"{name}, line {number}"
         if lines_left == 0:
-            errors.insert(0, f"{where}: too many lines; {_TRUNCATED}")
+            errors.add_truncation(f"{where}: too many lines")
             return
         lines_left -= 1
         if len(line) > LINE_MAX:

@@ -16,7 +16,7 @@ from dws.access.exposure import Stage
 from dws.bulk.claim import Claim
 from dws.bulk.edits import Copy
 from dws.bulk.plan import Batch, EditPlan, Plan
-from dws.errors import RETRY_AFTER_UPLOADS, DwsError, ErrorReason, Full
+from dws.errors import DwsError, ErrorReason, Full
 from dws.sdk.audited import log_if_possible
 from dws.sdk.calls import ClientCalls
 from dws.sdk.transport.dispatcher import Task
@@ -102,7 +102,7 @@ async def _commit(client: ClientCalls, plan: Plan[Batch], batch: Batch) -> None:
         try:
             return await plan.commit(client, batch)
         except Full as error:
-            if RETRY_AFTER_UPLOADS not in str(error) or time.monotonic() > deadline:
+            if not error.is_temporary or time.monotonic() > deadline:
                 raise
         await client.internal.runner.sleep(_QUOTA_POLL_S)
 

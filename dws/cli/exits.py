@@ -85,14 +85,14 @@ def line_of(error: BaseException) -> str:
         return where + error.strerror
     hint = next((_HINTS[kind] for kind in type(error).__mro__ if kind in _HINTS), "")
     text = str(error) or type(error).__name__
-    if type(error) is errors.NotFound and "AWS_ENDPOINT_URL" in text:
+    if type(error) is errors.NotFound and error.address:
         hint = ""  # the bucket is missing from another store
     if type(error) is errors.Unreachable:
-        if "http://" in text or "https://" in text:
+        if error.address.lower().startswith(("http://", "https://")):
             hint = ""  # the errors of a gateway's tunnel have their own advice
-        elif FILE in text:
+        elif FILE in error.address:
             hint = "run `dws host ls` to see which hosts are up"
-        elif EXAMPLE in text:
+        elif EXAMPLE in error.address:
             hint = f"sign in to a remote cluster with `dws login URL`, or {hint}"
     return f"{text}{' ' if text.endswith('?') else '; '}{hint}" if hint else text
 

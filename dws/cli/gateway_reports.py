@@ -41,16 +41,18 @@ def _fetch(
     try:
         answer = msgspec.json.decode(_get(url, path, headers, timeout_s), type=kind)
     except GatewayUnreachable as error:
-        raise Unreachable(str(error)) from None  # the hint for GatewayUnreachable is about deploys
+        raise Unreachable(str(error), address=url) from None  # GatewayUnreachable's hint is about deploys
     except (msgspec.DecodeError, UnicodeDecodeError):
         answer = Answer("")
     if error_reply := answer.error:
         error_reply.text = output.printable(error_reply.text)
         # NotConfigured shares its code with a missing page, whose hint would mislead.
         is_missing = error_reply.code == NotConfigured.code
-        raise NotConfigured(error_reply.text) if is_missing else error_reply.exception()
+        failure = NotConfigured(error_reply.text) if is_missing else error_reply.exception()
+        failure.address = url
+        raise failure
     if answer.report is None:
-        raise Unreachable(f"{url} sent an incomplete report")
+        raise Unreachable(f"{url} sent an incomplete report", address=url)
     return answer.gateway, answer.report
 
 

@@ -41,6 +41,10 @@ _BACKOFF_MAX_S: Final = 1.0
 NOT_IN_SYNC: Final = "the servers that may store the page are not in sync with the balancer yet"
 
 
+class Corruption(str):
+    """A read's last error, if content failed its checksum. The read then ends with IntegrityError."""
+
+
 class Replaced(Unavailable):
     """The page version that a caller wanted has been replaced or removed since the caller looked it up."""
 
@@ -185,8 +189,8 @@ class LocatePages(Operation):
     def _late(self, names: list[str], why: str) -> DwsError:
         if not self._heard_balancer or self._asked_balancer:
             return super().late()
-        if why.startswith("wrong"):
-            return IntegrityError(why)
+        if isinstance(why, Corruption):
+            return IntegrityError(str(why))
         if why:
             return Unavailable(why)
         return timed_out(names, self.directory, [*self._silent, *self._pending_servers()])
@@ -326,7 +330,8 @@ class ReadPages(LocatePages):
                     got[page.name] = body
                     delivered += 1
                 else:
-                    self._note_corrupt(page, f"wrong digest: {page.name} from {self.directory.name(server)}")
+                    why = f"wrong digest: {page.name} from {self.directory.name(server)}"
+                    self._note_corrupt(page, Corruption(why))
                     bad.append(page)
                     wrong.append(page)
             elif size == NO_ROOM:
@@ -375,7 +380,8 @@ class ReadPages(LocatePages):
             if not wrong.source:
                 self._enqueue(page)
                 return self._advance(now)
-            self._note_corrupt(page, f"{wrong} from {self.directory.name(server)}")
+            why = f"{wrong} from {self.directory.name(server)}"
+            self._note_corrupt(page, Corruption(why) if wrong.is_content else why)
             return report_corruption(server, [page]) + self._fail_over(server, [page], now, self._last_error)
         self._count_received(len(data), now)
         if reading.done:
@@ -425,7 +431,7 @@ class ReadPages(LocatePages):
         for page in pages:
             page.holders = [holder for holder in page.holders if holder != server]
             if not page.holders:
-                return self.again(now, f"{why} for {page.name}" if "wrong" not in why else why)
+                return self.again(now, why if isinstance(why, Corruption) else f"{why} for {page.name}")
             if page.name in self._readings:
                 self._readings[page.name][1].lost()
                 left = self._sources.get(server)

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from math import inf
 from typing import Any
 
-from dws.client.download import LocatePages, Page, Replaced, report_corruption
+from dws.client.download import Corruption, LocatePages, Page, Replaced, report_corruption
 from dws.client.operation import Directory, Send
 from dws.protocol.messages import DigestList, ReadData, Record
 from dws.protocol.page_reading import PageReading, WrongBytes
@@ -177,7 +177,7 @@ class StreamPage(LocatePages):
             self._ignored.add(wrong.source)
             self._suspects.add(wrong.source)
             if self.share is not None and wrong.source == page.holders[0]:
-                return reports + self._abandon_server(wrong.source, now, str(wrong))
+                return reports + self._abandon_server(wrong.source, now, str(wrong), wrong.is_content)
         if len(reading.ready) > ready:
             self.deadline = now + self._patience_s
             self.sources[holder] = self.sources.get(holder, 0) + len(reading.ready) - ready
@@ -204,12 +204,13 @@ class StreamPage(LocatePages):
     def _pending_servers(self) -> list[int]:
         return self.page.holders[:1] if self.page is not None else []
 
-    def _abandon_server(self, holder: int, now: float, why: str) -> list[Send]:
+    def _abandon_server(self, holder: int, now: float, why: str, is_corrupt: bool = False) -> list[Send]:
         """Give up on this replica and resume from the next, or repeat the lookup if none is left."""
         assert self.page is not None and self._reading is not None
         self.release_links()
         self.directory.penalize(holder, now)
         self.page.holders = [each for each in self.page.holders if each != holder]
         if not self.page.holders:
-            return self.again(now, f"{why}: {self.page.name} from {self.directory.name(holder)}")
+            why = f"{why}: {self.page.name} from {self.directory.name(holder)}"
+            return self.again(now, Corruption(why) if is_corrupt else why)
         return self._begin(self._reading, self.page.holders[0], now)

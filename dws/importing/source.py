@@ -306,7 +306,8 @@ class SourceBucket:
             if refusal_behind(error)[1] != "NoSuchBucket":
                 raise
             where = f"s3://{self.name} does not exist at {self._reader.store_name}"
-            raise NotFound(f"the bucket {where}; check its name and AWS_ENDPOINT_URL") from error
+            text = f"the bucket {where}; check its name and AWS_ENDPOINT_URL"
+            raise NotFound(text, address=self._reader.store_name) from error
 
     def _may_have_versions(self) -> bool:
         try:

@@ -275,16 +275,18 @@ class Error(_Message, tag="error"):
     names: Annotated[list[Name], Meta(max_length=BATCH_MAX_PAGES)] = []
     leader: Text | None = None
     reason: Text = ""  # see dws.errors.ErrorReason
+    is_temporary: bool | None = None
 
     def __post_init__(self) -> None:
         self.text = self.text[:TEXT_MAX]
 
     @classmethod
     def of(cls, error: DwsError, retry_s: float = 0.0) -> "Error":
-        return cls(error.code, str(error), retry_s, reason=error.reason)
+        is_temporary = error.is_temporary or None
+        return cls(error.code, str(error), retry_s, reason=error.reason, is_temporary=is_temporary)
 
     def exception(self) -> DwsError:
-        return from_code(self.code, self.text, self.reason)
+        return from_code(self.code, self.text, self.reason, self.is_temporary)
 
 
 # -- client → balancer ----------------------------------------------------------

@@ -32,11 +32,15 @@ class Version(Protocol):
 
 
 class WrongBytes(IntegrityError):
-    """Received data is corrupt. `source` is the server that sent it, or 0 if it came from several."""
+    """Received data is corrupt. `source` is the server that sent it, or 0 if it came from several.
 
-    def __init__(self, text: str, source: int) -> None:
+    `is_content` is True if a chunk failed its checksum, and False for a wrong length or list of checksums.
+    """
+
+    def __init__(self, text: str, source: int, is_content: bool = False) -> None:
         super().__init__(text)
         self.source = source
+        self.is_content = is_content
 
 
 def chunk_digest(digests: bytes, offset: int) -> bytes:
@@ -131,7 +135,7 @@ class PageReading:
                 continue
             self._transfer.fail(offset)
             text = f"wrong digest: the chunk at offset {offset} of {self._page.name}"
-            wrong = WrongBytes(text, sources.pop() if len(sources) == 1 else 0)
+            wrong = WrongBytes(text, sources.pop() if len(sources) == 1 else 0, is_content=True)
         if wrong is not None:
             raise wrong
 

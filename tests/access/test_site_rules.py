@@ -486,3 +486,9 @@ GONE = Rewrite(404, "/404.html")
 )
 def test_app_gets_the_rules_that_are_meant_for_it(file, path, expected):
     assert Rules.parse(file.encode()).app_target(path, "", "/api") == expected
+
+
+def test_rules_are_truncated_only_if_a_file_is_too_long():
+    assert not Rules.parse(headers=b"/a\n  the rest is ignored: x").is_truncated
+    assert Rules.parse(redirects=b"/a /b\n" * (rules.RULES_MAX + 1)).is_truncated
+    assert Rules.parse(headers=b"/a\n  A: b\n" * (rules.RULES_MAX + 1)).is_truncated

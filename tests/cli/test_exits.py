@@ -162,5 +162,9 @@ def test_put_rejects_the_root_directory_as_a_second_source(run: Run, monkeypatch
 
 
 def test_silent_balancers_from_a_file_suggest_host_ls() -> None:
-    line = exits.line_of(errors.Unreachable("no answer from tcp://a:5600 (from file:///data/balancers)"))
+    line = exits.line_of(errors.Unreachable("no answer", address="file:///data/balancers"))
     assert "dws host ls" in line and "DWS_BALANCER" not in line
+
+
+def test_hint_does_not_depend_on_the_name_of_a_missing_page() -> None:
+    assert "dws ls" in exits.line_of(errors.NotFound("no such page: /AWS_ENDPOINT_URL"))

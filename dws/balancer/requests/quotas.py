@@ -93,7 +93,7 @@ class Quotas:
                 kept_bytes = self._tenants.own_kept_bytes(folder)
                 kept = f" ({kept_bytes:,} of them in its history)" if kept_bytes else ""
                 remedy = "Purge old versions with `dws history --purge`" if kept_bytes else "Remove files"
-                if used_bytes + more_bytes <= quota_bytes:
+                if is_temporary := used_bytes + more_bytes <= quota_bytes:
                     remedy = f"{RETRY_AFTER_UPLOADS} (an interrupted one ends within a minute)"
                 return Error(
                     Full.code,
@@ -101,6 +101,7 @@ class Quotas:
                     f" {used_bytes:,}{kept}{in_progress}, and this write adds {more_bytes:,}. {remedy}, or"
                     " raise the quota with `dws bucket set`",
                     reason=ErrorReason.QUOTA,
+                    is_temporary=is_temporary,
                 )
         return None
 

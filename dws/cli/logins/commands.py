@@ -58,7 +58,7 @@ def login(session: Session, /, url: str, allow_http: bool) -> None:
     try:
         is_admin = is_admin_token(url, token)
     except GatewayUnreachable as error:
-        raise Unreachable(f"could not check the key: {error}") from None
+        raise Unreachable(f"could not check the key: {error}", address=url) from None
     # Another login may have finished while this one waited for the key.
     profiles = load_profiles()
     if not is_admin and name in profiles.logins and profiles.logins[name].opens_tunnel:

@@ -12,7 +12,7 @@ from operator import attrgetter
 from typing import Any
 
 from dws.client.batching.caller import Caller, SharedOperation
-from dws.client.download import NOT_IN_SYNC, Page, ReadPages, no_live_copy, not_found, replaced
+from dws.client.download import NOT_IN_SYNC, Corruption, Page, ReadPages, no_live_copy, not_found, replaced
 from dws.client.locations import PageLocation
 from dws.client.operation import Directory, Send, SimpleRequest
 from dws.errors import BadRequest
@@ -169,7 +169,7 @@ class SharedRead(SharedOperation[ReadCaller], ReadPages):
         lost = {page.name: page for page in pages if set(page.holders) <= {server}}
         stranded = {reader: page for page in lost.values() for reader in self._readers_of(page)}
         for reader, page in stranded.items():
-            if not reader.why.startswith("wrong"):
+            if not isinstance(reader.why, Corruption):
                 reader.why = f"{why} for {page.name}"
         if stranded:
             apart = self._split_off(list(stranded))

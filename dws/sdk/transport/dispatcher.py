@@ -234,7 +234,8 @@ class Dispatcher(ABC):
         if work.error is None:
             return
         if isinstance(work.error, Unreachable):
-            raise Unreachable(self.balancers.no_answer(time.monotonic() - work.began))
+            text = self.balancers.no_answer(time.monotonic() - work.began)
+            raise Unreachable(text, address=self.balancers.given)
         raise work.error
 
     def _begin(self, operation: Operation, now: float) -> None:

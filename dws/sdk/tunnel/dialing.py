@@ -114,9 +114,11 @@ def no_answer(where: str, error: OSError | HTTPException) -> Unreachable:
     """Return the error for a failed connection. It quotes nothing that the server has sent."""
     failure = f"no answer from {where}"
     if isinstance(error, socket.gaierror) and error.errno in UNKNOWN_HOST:
-        return Unreachable(f"{failure}: unknown host; check the name's spelling and its DNS records")
+        text = f"{failure}: unknown host; check the name's spelling and its DNS records"
+        return Unreachable(text, address=where)
     if not isinstance(error, OSError):
-        return Unreachable(f"{failure}: the reply is not valid HTTP; check the URL's scheme and port")
+        text = f"{failure}: the reply is not valid HTTP; check the URL's scheme and port"
+        return Unreachable(text, address=where)
     cause = "timed out" if isinstance(error, TimeoutError) else error.strerror or error
     return GatewayUnreachable(f"{failure}: {cause}; check the URL, your network and the server")
 

@@ -41,9 +41,11 @@ def tls_error(url: str, error: ssl.SSLError) -> DwsError | None:
     if error.reason == "TLSV1_UNRECOGNIZED_NAME":
         return ConfigError(f"{url} has no certificate for that name; {_WRONG_NAME}")
     if error.reason == "TLSV1_ALERT_INTERNAL_ERROR":  # this is how Caddy refuses an unknown name
-        return Unreachable(f"no answer from {url}: it may have no certificate for that name; {_WRONG_NAME}")
+        text = f"no answer from {url}: it may have no certificate for that name; {_WRONG_NAME}"
+        return Unreachable(text, address=url)
     if error.reason in _NOT_TLS:
-        return Unreachable(f"no answer from {url}: the reply is not TLS; check the URL's scheme and port")
+        text = f"no answer from {url}: the reply is not TLS; check the URL's scheme and port"
+        return Unreachable(text, address=url)
     return None
 
 

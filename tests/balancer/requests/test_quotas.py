@@ -244,3 +244,10 @@ def test_only_configuration_changes_wait_for_a_lease_on_the_configuration(shop: 
     assert not lease.covers(known, desk.now)
     desk.ask(lease.poll(desk.now))
     assert desk.get(Locate([])).config != located.config
+
+
+def test_quota_error_is_temporary_if_only_other_uploads_cause_it(shop: Shop) -> None:
+    shop.reserve("/shop/a", 60)
+    refusals = [shop.reserve("/shop/b", size)[1] for size in (100, 101)]
+    assert [(it.reason, it.is_temporary) for it in refusals] == [("quota", True), ("quota", False)]
+    assert "Retry when those uploads have ended" in refusals[0].text  # Released clients match this text.

@@ -105,7 +105,7 @@ class SiteFiles:
             return await asyncio.to_thread(stored_passwords, data), size_bytes
 
         if page.size > FILE_MAX_BYTES:
-            passwords = Passwords.closed(too_large(file, page.size))
+            passwords = Passwords.closed(too_large(file, page.size), file)
         else:
             passwords = await self._passwords.load((file, page.digest), parse)
         if passwords is NO_PASSWORDS:
