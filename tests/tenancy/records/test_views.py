@@ -7,7 +7,8 @@ import pytest
 from msgspec import Struct, inspect
 
 from dws.tenancy.passwords import PasswordInfo
-from dws.tenancy.records import SitePassword, view_of
+from dws.tenancy.records import AccessKey, Bucket, Domain, HostCertificate, SitePassword, view_of
+from dws.tenancy.records.backup_schedule import BackupSchedule, Run
 from dws.tenancy.records.kind import KINDS, AnyKind, Effect, RecordKind
 from dws.tenancy.records.views import default_view
 
@@ -72,3 +73,20 @@ def test_password_info_has_the_same_view_as_its_record() -> None:
     record = SitePassword("/shop/", "ann", salt=b"salt", scrypt=b"hash", set_at=5.0)
     expected = {"prefix": "/shop/", "user": "ann", "previews": False, "set_at": 5.0}
     assert view_of(record) == default_view(PasswordInfo.of(record)) == expected
+
+
+RELEASED_KEYS = {
+    AccessKey: "name id write objects deploy read admin created_at expires_at revoked_at withheld",
+    BackupSchedule: "target at keep_daily keep_weekly keep_monthly",
+    Bucket: "name created_at site public_prefixes public_patterns listable_prefixes tags versioning"
+    " object_lock allows_compliance retention_max_s lifecycle",
+    Domain: "host prefix redirect_to previews hsts_s created_at",
+    HostCertificate: "expires_at issuer automatic",
+    Run: "host attempt started_at ended_at backup error",
+}
+
+
+@pytest.mark.parametrize("record_type", RELEASED_KEYS)
+def test_view_keeps_its_released_keys(record_type: type[Struct]) -> None:
+    view = view_of(example(inspect.type_info(record_type), "secret"))
+    assert view.keys() >= set(RELEASED_KEYS[record_type].split())
