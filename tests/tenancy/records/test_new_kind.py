@@ -174,7 +174,7 @@ def test_record_is_validated_gated_audited_replicated_backed_up_and_restored(tmp
             cluster.admin.create_access_key("ops", admin=1)
         assert visit(cluster) == 200
         store(cluster, EMBARGO)
-        assert visit(cluster) == 503 and f"cannot read '{page}'" in cluster.output()
+        assert visit(cluster) == 503 and f"cannot read '{page}'" in cluster.output
         assert [it.target for it in cluster.admin.audit_log() if it.action == "embargo set"] == [
             EMBARGO.prefix
         ]
