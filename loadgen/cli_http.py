@@ -39,7 +39,7 @@ def url_and_access(typed: str, cacert: Path | None, *, insecure: bool) -> tuple[
     return url and whole_url(url), access
 
 
-def is_any_server(context: click.Context, url: str, timeout_s: float, access: Access) -> bool:
+def is_any_server(context: click.Context, url: str, timeout_s: float, access: Access | None = None) -> bool:
     """Whether to ask for the URL as it stands. PlanError if flags say both, RunError if nobody answers."""
     requests, pages = _given(context, _OF_REQUESTS), _given(context, _OF_PAGES)
     request, choice = context.params["request"], context.params["choice"]
@@ -58,7 +58,7 @@ def is_any_server(context: click.Context, url: str, timeout_s: float, access: Ac
     if requests or pages or not url:
         return bool(requests)
     may_be_gateway = bool(context.params["http"])
-    if may_be_gateway and runner.leads_to_cluster(url, timeout_s, access):
+    if may_be_gateway and runner.leads_to_cluster(url, timeout_s, access or Access()):
         return False
     why = f"no dws gateway responds at {url}" if may_be_gateway else f"{url} is requested exactly as given"
     for flag, is_given in (

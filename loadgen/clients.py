@@ -125,7 +125,7 @@ class Conversation:
             waiting -= {process.number for process, said in self._heard() if isinstance(said, Ready)}
 
     def until_finished(
-        self, start_s: float, on_progress: OnProgress | None, silent_max_s: float
+        self, start_s: float, on_progress: OnProgress | None, silent_max_s: float = float("inf")
     ) -> list[ClientResult]:
         """The results; a signal that is noted ends the load."""
         self._tell(f"go {start_s!r}".encode())

@@ -1,6 +1,7 @@
 """Find the blobs (files stored under their digest) that a site's releases need but a backup lacks."""
 
 from collections.abc import Callable, Iterator
+from typing import cast
 
 from dws.backup.base.interface import BackupReader, Backups
 from dws.backup.base.manifest import BackupEntry
@@ -36,8 +37,14 @@ class SiteBlobs:
             self.digests.add(digest)
         return entry.name == state_name(site)
 
-    def missing(self, archive: Backups, state: SiteState, read: ReadPage) -> dict[int, set[bytes]]:
-        """Return, by release, the digests missing from the backup. A bad manifest raises IntegrityError."""
+    def missing(
+        self, archive: Backups, state: SiteState, read: ReadPage | None = None
+    ) -> dict[int, set[bytes]]:
+        """Return, by release, the digests missing from the backup. A bad manifest raises IntegrityError.
+
+        Only an archive that is not a `BackupReader` needs `read`.
+        """
+        read = read or (lambda name, digest: cast(BackupReader, archive).read(digest))
         present = {digest for digest in self.digests if archive.has(digest.hex())}
         return missing_blobs(
             state, present, lambda some: ((it, read(blob_name(self.site, it), it.hex())) for it in some)
@@ -54,7 +61,7 @@ def check_backup(
             continue
         try:
             state = read_state(archive.read(entry.digest))
-            missing = blobs.missing(archive, state, lambda name, digest: archive.read(digest))
+            missing = blobs.missing(archive, state)
             if found := incomplete_site(blobs.site, state, missing):
                 yield found
         except (IntegrityError, Refused) as error:

@@ -258,7 +258,7 @@ class Operation:
         self._pause_until = now + wait_s
         return []
 
-    def heard_balancer(self, answer: Any) -> None:
+    def heard_balancer(self, answer: object = None) -> None:
         self._heard_balancer = True
         self._asked_balancer = False
         self._why_leaderless = answer.text if type(answer) is Error and answer.leader == "" else ""

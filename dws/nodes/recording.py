@@ -140,7 +140,7 @@ def recorded_webserver(
     endpoints: Endpoints,
     config: Config,
     now: float,
-    balancers: int,
+    balancers: int = 1,
 ) -> tuple[WebServer, Recorder] | None:
     """Return a web server state machine and its event recorder, or None if too many recordings exist."""
     file = open_file(settings, name, store.identity.incarnation >> 32)

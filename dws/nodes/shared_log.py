@@ -118,7 +118,7 @@ class SharedLog:
         count_servers: Callable[[], int],
         lead: Callable[[], None],
         leave: Callable[[EndRun], None],
-        is_preparing: Callable[[], bool],
+        is_preparing: Callable[[], bool] = lambda: False,
     ) -> None:
         self._store = store
         self._election = election

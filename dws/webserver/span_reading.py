@@ -73,8 +73,8 @@ class Piece(Struct):
     offset: int
     data: memoryview
     cost_bytes: int  # the size of the whole chunk that had to be read
-    chunk_digest: bytes
-    origin: Span | None  # where the data is on this server, if the new page may adopt it there
+    chunk_digest: bytes = b""
+    origin: Span | None = None  # where the data is on this server, if the new page may adopt it there
 
 
 class _Chunk(Struct):

@@ -84,9 +84,9 @@ _UP_WITHIN_S: Final = 30.0
 Stages = Sequence[tuple[Sequence[str], Callable[[Run, Path], None]]]
 
 
-def measure_round(run: Run, stages: Stages) -> None:
+def measure_round(run: Run, stages: Stages | None = None) -> None:
     """Every stage once; what is missing is named, and the others are measured."""
-    for keys, stage in stages:
+    for keys, stage in STAGES if stages is None else stages:
         wanted = [key for key in keys if key in run.keys]
         if not wanted:
             continue

@@ -99,13 +99,14 @@ class Links:
     The callback `told(endpoint, is_up)` runs when a connection comes up or goes down. Before it reports a
     loss, each pending request's callback gets None instead of a reply. An endpoint with the wrong server type
     or key is logged and retried. But if all endpoints are wrong and no connection was ever up, the client's
-    event loop ends with a WrongServer error, which is stored in `failure`.
+    event loop ends with a WrongServer error, which is stored in `failure`. Without `wanted`, any type
+    of server is accepted.
 
     The callback `heard(endpoint)` runs when a fragment or a notice arrives, or a reply that is too late.
     """
 
     def __init__(
-        self, loop: Loop, told: Callable[[str, bool], object], wanted: Kind,
+        self, loop: Loop, told: Callable[[str, bool], object], wanted: Kind | None = None,
         heard: Callable[[str], object] = lambda _endpoint: None,
     ) -> None:  # fmt: skip
         self.failure: WrongServer | None = None
@@ -144,11 +145,11 @@ class Links:
 
     def absence(self, endpoint: str) -> str:
         """Return a message that explains why the connection to `endpoint` is down."""
-        link = self._links[endpoint]
+        link, expected = self._links[endpoint], self._expected or "server"
         if link.found:
-            return f"expected a {self._expected} at {endpoint}, but found {link.found}"
+            return f"expected a {expected} at {endpoint}, but found {link.found}"
         if link.is_reached:
-            return f"expected a {self._expected} at {endpoint}; connected, but the peer has not replied yet"
+            return f"expected a {expected} at {endpoint}; connected, but the peer has not replied yet"
         return f"nothing is listening at {endpoint}"
 
     def has_room(self) -> bool:
@@ -289,7 +290,7 @@ class Links:
     def _introduced(self, link: _Link, answer: memoryview | None) -> None:
         if answer is None:
             return  # the connection broke
-        if found := judge_answer(bytes(answer), self._expected):
+        if self._expected and (found := judge_answer(bytes(answer), self._expected)):
             self._drop(link)
             self._refuse(link, found)
         else:

@@ -46,7 +46,7 @@ class Listener(Service):
     """
 
     def __init__(
-        self, loop: Loop, endpoint: str, answer: Answer, owed_max: int, kind: Kind, *,
+        self, loop: Loop, endpoint: str, answer: Answer, owed_max: int, kind: Kind = Kind.SERVICE, *,
         unfinished: Callable[[], str] = lambda: "",
         heard: Callable[[bytes, float], object] = lambda _peer, _now: None,
     ) -> None:  # fmt: skip

@@ -6,7 +6,7 @@ to it. Each run therefore makes sure that every needed object stays locked for t
 
 from collections.abc import Set
 from concurrent.futures import Executor
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Final
 
@@ -42,21 +42,23 @@ class Protection(Struct, frozen=True):
 
 
 def extend_locks(
-    metadata: MetadataStore, names: Set[str], pool: Executor, reporter: Reporter, checks: SideChecks, *,
-    is_complete: bool,
+    metadata: MetadataStore, names: Set[str], pool: Executor, reporter: Reporter,
+    checks: SideChecks | None = None, *, is_complete: bool = True,
 ) -> BucketReport:  # fmt: skip
     """Lock objects for the bucket's default retention period, if it has one. Return what the bucket does.
 
     Args:
+        checks: Collects the errors of the store. Without it, they are raised.
         is_complete: False if `names` may lack needed objects, because a snapshot could not be read.
     """
     report, lock, outages = survey(metadata.store)
     for outage in outages:
         reporter.warn(str(outage))
     protection = Protection()
-    with checks.attempt("reading the record of the locks"), suppress(IntegrityError):
+    attempt = checks.attempt if checks else nullcontext
+    with attempt("reading the record of the locks"), suppress(IntegrityError):
         protection = metadata.get(RETENTION, Protection)
-    with checks.attempt("extending the Object Lock"):
+    with attempt("extending the Object Lock"):
         if isinstance(lock, StoreError):
             # Some credentials, such as R2's object tokens, can never read the settings of a bucket.
             if protection.mode or isinstance(lock, StoreUnavailable):
@@ -68,7 +70,9 @@ def extend_locks(
             if is_complete:
                 report = replace(report, lock=LockState.LOCKED, locked_until=int(protection.until))
             # After a failure, a later run may need objects that this run has left out.
-            metadata.put(RETENTION, replace(protection, stored_before=0.0) if checks.failed else protection)
+            if checks and checks.failed:
+                protection = replace(protection, stored_before=0.0)
+            metadata.put(RETENTION, protection)
         elif protection.mode:
             location = metadata.store.location
             reporter.warn(f"{location} has lost its default retention, so new backups are not locked")

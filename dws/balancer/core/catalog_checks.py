@@ -10,9 +10,10 @@ class CatalogChecks:
     """Runs one check at a time, and numbers the checks from 1.
 
     `is_confirmed` returns False while other balancers are running, but none has the same entries.
+    Without it no check ever passes, so only the deletions that need no check go ahead.
     """
 
-    def __init__(self, is_confirmed: Callable[[], bool]) -> None:
+    def __init__(self, is_confirmed: Callable[[], bool] = lambda: False) -> None:
         self.is_confirmed = is_confirmed
         self._requested = self._begun = self._hurried = self._passed = 0
 

@@ -53,8 +53,8 @@ class Reading(Purpose, frozen=True):
 
     server: int
     comparison: int
-    bucket: int
-    after: bytes
+    bucket: int = 0
+    after: bytes = b""
 
 
 class Catching(Purpose, frozen=True):

@@ -55,9 +55,9 @@ class GarbageCollector:
         head: CatalogHead,
         config: Config,
         is_open: Callable[[int], bool],
-        has_failed: Callable[[int], bool],
-        checks: CatalogChecks,
-        claims: VersionClaims,
+        has_failed: Callable[[int], bool] = lambda version: False,
+        checks: CatalogChecks | None = None,
+        claims: VersionClaims | None = None,
     ) -> None:
         self._catalog = catalog
         self._dispatcher = dispatcher
@@ -66,7 +66,7 @@ class GarbageCollector:
         # Tests whether the upload with this version may still commit.
         self._is_open = is_open
         self._has_failed = has_failed
-        self._checks = checks
+        self.checks = checks or CatalogChecks()
         self._claims = claims
         self._serial = 0
         self._dropping: dict[int, dict[int, list[StoredVersion]]] = {}  # by server and serial
@@ -84,14 +84,16 @@ class GarbageCollector:
         catalog, found_by = self._catalog, now - self._config.garbage_s
         remaining = catalog.inventories[number].strays.scan(this.position)
         strays = list(islice(catalog.paced(remaining), _SWEEP_MAX))
-        old = self._claims.unclaimed(server, [it for it in strays if it.found_at <= found_by], now)
+        old = [it for it in strays if it.found_at <= found_by]
+        if self._claims is not None:
+            old = self._claims.unclaimed(server, old, now)
         catalog.read_ahead(Footprint([stray.copy for stray in old]))
         due: list[StoredVersion] = []
         unexamined = iter(old)
         for stray in catalog.paced(unexamined):
             if self.is_spared(server, *stray.copy):
                 this.spared += 1
-            elif not self.is_wanted(*stray.copy) and self._checks.has_passed(self.check_for(number, stray)):
+            elif not self.is_wanted(*stray.copy) and self.checks.has_passed(self.check_for(number, stray)):
                 due.append(stray.copy)
                 if len(due) == BATCH_MAX_PAGES:
                     break
@@ -108,7 +110,7 @@ class GarbageCollector:
             return stray.check
         if self._has_failed(stray.copy[1]):
             return 0
-        self._catalog.inventories[number].strays.set_check(stray, check := self._checks.request())
+        self._catalog.inventories[number].strays.set_check(stray, check := self.checks.request())
         return check
 
     def drop(self, number: int, due: list[StoredVersion], decision: int) -> None:

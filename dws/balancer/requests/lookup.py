@@ -49,7 +49,7 @@ class Lookup:
         config: Config,
         counters: Counter[str],
         rng: Random,
-        shown: Callable[[], Mark | None],
+        shown: Callable[[], Mark | None] = lambda: None,
     ) -> None:
         self._catalog = catalog
         self._members = members
@@ -232,7 +232,7 @@ class Lookup:
         self._live_of[holders] = found = tuple(server.number for server in preferred or live)
         return found
 
-    def preview(self, holders: tuple[int, ...], place: str, now: float) -> list[int]:
+    def preview(self, holders: tuple[int, ...], place: str = "", now: float = 0.0) -> list[int]:
         """Return a page's live servers in the order that the next lookup would use, without side effects."""
         live = self.find_live(holders)
         if len(live) < 2:

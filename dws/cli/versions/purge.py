@@ -29,7 +29,7 @@ _NOT_ERASED: Final = (
 
 def purge_versions(
     session: Session, name: str, version: str, bypass_governance: bool, *, yes: bool, dry_run: bool,
-    erase: bool,
+    erase: bool = False,
 ) -> int:  # fmt: skip
     """Show, confirm and purge the kept versions of a page or folder. Return the exit code."""
     asks = not (yes or dry_run)

@@ -63,7 +63,7 @@ def checked_names(names: Iterable[str]) -> list[str]:
     return listed
 
 
-def check_pages(pages: Any, *, can_await: bool) -> None:
+def check_pages(pages: Any, *, can_await: bool = False) -> None:
     """Validate the `pages` argument of `put`. Async sources are allowed only if `can_await` is True."""
     if not isinstance(pages, Mapping):
         raise TypeError(f"pages: expected a mapping of page names to sources, not {_kind(pages)}")

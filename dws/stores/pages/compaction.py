@@ -137,7 +137,7 @@ class Compactor:
             data = (edits.get("inline", inline_key(key)) or b"")[: record.size].ljust(record.size)
         if data is None:
             return False
-        edits.move(key, rows, draft.add(data))
+        edits.move(key, draft.add(data), rows)
         entry.kept.append((rows.encoded, rows.digests))
         if copy is None and needs_second_copy(record) and self.has_room:
             if record.size > INLINE_MAX_BYTES:

@@ -207,10 +207,11 @@ class Edits:
         self._count(key, record, -1)
         return record
 
-    def move(self, key: bytes, rows: PageRows, extent: bytes) -> None:
+    def move(self, key: bytes, extent: bytes, rows: PageRows | None = None) -> None:
         """Record that compaction moved a page to `extent` (segment file, offset, size)."""
-        self._vacate(key, rows)
-        self._occupy(key, rows.record, rows.encoded + rows.digests, extent)
+        if rows := rows or self.rows(key):
+            self._vacate(key, rows)
+            self._occupy(key, rows.record, rows.encoded + rows.digests, extent)
 
     def skip_to(self, number: int) -> None:
         """Continue after change `number`. If changes are missing, empty the log, which must have no gaps."""

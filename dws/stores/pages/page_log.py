@@ -71,7 +71,9 @@ def split_tombstones(joined: bytes) -> Iterator[bytes]:
     return (joined[at : at + _TOMBSTONE_BYTES] for at in range(0, len(joined), _TOMBSTONE_BYTES))
 
 
-def replay_frame(frame: Frame, edits: Edits, read: Callable[[Record, bytes], bytes | None]) -> FrameMetadata:
+def replay_frame(
+    frame: Frame, edits: Edits, read: Callable[[Record, bytes], bytes | None] = lambda record, extent: None
+) -> FrameMetadata:
     """Replay one stored commit into the page index and return its metadata. Earlier commits may be missing.
 
     `read` returns the content of a page, given its extent. Raises msgspec.DecodeError or IndexDamaged.
@@ -87,7 +89,7 @@ def replay_frame(frame: Frame, edits: Edits, read: Callable[[Record, bytes], byt
                 edits.keep_second_copy(key, page.record, read(page.record, page.extent))
         elif rows := edits.rows(key):
             if not page.is_deleted:
-                edits.move(key, rows, page.extent)
+                edits.move(key, page.extent, rows)
             elif rows.place[:POSITION_BYTES] <= page.extent[:POSITION_BYTES]:
                 edits.drop(key)
     for raw, change in zip(entry.changes, changes, strict=True):

@@ -56,9 +56,9 @@ def run_workers(
     settings: Struct,
     listeners: Sequence[socket.socket],
     on_listening: Callable[[int], None],
-    shared: tuple[int, ...],
-    extra: Mapping[str, socket.socket],
-    is_ready: Callable[[], bool],
+    shared: tuple[int, ...] = (),
+    extra: Mapping[str, socket.socket] = {},
+    is_ready: Callable[[], bool] = lambda: True,
     drain_s: float = 0.0,
 ) -> int:
     """Run one worker per listener until SIGINT or SIGTERM, then close the listeners.

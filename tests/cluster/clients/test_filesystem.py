@@ -314,6 +314,13 @@ def test_a_copy_of_an_open_file_never_reads_another_version(fs, folder: str, siz
             second.read()
 
 
+def test_cp_file_reports_the_source_and_the_name_of_its_copy(fs, folder: str) -> None:
+    source, target, copies = f"{folder}/a", f"{folder}/b", []
+    fs.pipe(source, b"a")
+    fs.cp_file(source, target, on_copied=lambda page, name: copies.append((page.name, fs.cat(name), name)))
+    assert copies == [(source, b"a", target)]
+
+
 #: fsspec's block cache does not close the local file that it maps.
 UNCLOSED_CACHE_FILE = pytest.mark.filterwarnings("ignore:unclosed file:ResourceWarning")
 

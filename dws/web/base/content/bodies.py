@@ -41,11 +41,11 @@ class Bodies:
     """
 
     def __init__(
-        self, cache: Cache, lookups: LookupBatcher, fetcher: PageFetcher, files: LocalFiles,
-        transfers: Transfers,
+        self, cache: Cache, lookups: LookupBatcher, fetcher: PageFetcher, files: LocalFiles | None = None,
+        transfers: Transfers | None = None,
     ) -> None:  # fmt: skip
-        self._files = files
-        self._chunks = HeldChunks(transfers, fetcher)
+        self._files = files or LocalFiles(lambda server: None)
+        self._chunks = HeldChunks(transfers or Transfers(), fetcher)
         self._lookups = lookups
         self._fetcher = fetcher
         self.local: LocalStore | None = None

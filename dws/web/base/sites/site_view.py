@@ -77,7 +77,7 @@ class ReleasedFile(Struct, frozen=True, gc=False):
     pins_visitors: bool
     has_previews: bool
     precompressed: dict[str, str] | None
-    is_hashed: bool
+    is_hashed: bool = False
 
 
 class _Choice(NamedTuple):

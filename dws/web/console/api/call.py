@@ -45,7 +45,7 @@ class Services(Struct, frozen=True, kw_only=True):
     sites: SiteRunner
     monitoring: MonitoringRoutes
     doctor: Doctor
-    key_file: Path | None
+    key_file: Path | None = None
     gateway_url: str
     spool: Path | None
 

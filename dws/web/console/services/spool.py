@@ -96,11 +96,12 @@ async def receive_file(reader: BodyReader, directory: Path) -> Path:
 
 async def receive_zip(
     reader: BodyReader, site: str, directory: Path, tell: Callable[[str], None],
-    before_unpacking: Callable[[], Awaitable[None]],
+    before_unpacking: Callable[[], Awaitable[None]] | None = None,
 ) -> list[PlannedFile]:  # fmt: skip
     """Unpack the zip in a request body to `directory`. `tell` receives messages for the user."""
     packed, limits = await receive_file(reader, directory), ZipLimits(DEPLOY_MAX_FILES, DEPLOY_MAX_BYTES)
-    await before_unpacking()
+    if before_unpacking is not None:
+        await before_unpacking()
     with _writing():
         return await asyncio.to_thread(unpack, packed, site, directory, limits, tell)
 

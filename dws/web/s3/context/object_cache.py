@@ -41,7 +41,7 @@ class CachedObject(Struct, frozen=True, gc=False):
     record: Record
     fields: dict[str, str]
     lookup: Lookup
-    rules: tuple[LifecycleRule, ...]
+    rules: tuple[LifecycleRule, ...] = ()
     """The bucket's lifecycle rules at the time when `fields` were made."""
 
 
@@ -83,7 +83,7 @@ class ObjectCache:
 
 
 def fields_of(
-    record: Record, revision: Revision | None, bucket: Bucket, former_id: str = ""
+    record: Record, revision: Revision | None, bucket: Bucket | None = None, former_id: str = ""
 ) -> dict[str, str]:
     """Return the headers of a response with a whole object. Versioning and expiry need `revision`."""
     fields = stored_metadata(record).pairs | {
@@ -97,8 +97,8 @@ def fields_of(
     }
     if tags := stored_tags(record):
         fields[TAG_COUNT] = str(len(tags))
-    if revision and revision.is_current:
+    if revision and revision.is_current and bucket:
         fields |= expiration_header(bucket.lifecycle, Candidate.of(record), age_start(revision, time.time()))
-    if revision and bucket.versioning:
+    if revision and (bucket is None or bucket.versioning):
         fields |= {VERSION_ID: id_of(revision, former_id)} | lock_headers(revision.lock)
     return fields

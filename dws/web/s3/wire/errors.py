@@ -53,7 +53,7 @@ class S3Error(Exception):
         self.status = status or STATUS[code]
         self.headers = headers
 
-    def document(self, request_id: str, resource: str) -> bytes:
+    def document(self, request_id: str = "", resource: str = "") -> bytes:
         """Return the S3 `<Error>` element. It omits `<?xml ...?>`, which may already have been sent."""
         values = {"Code": self.code, "Message": str(self), "Resource": resource, "RequestId": request_id}
         elements = "".join(f"<{name}>{_text(value)}</{name}>" for name, value in values.items())

@@ -86,7 +86,7 @@ class StatsSnapshot(Struct):
     stats: list[NodeStatsAre]
     buckets: list[BucketSize]
     certificates: list[CertificateInfo]
-    backups: BackupHealth | None
+    backups: BackupHealth | None = None
 
 
 class MonitoringRoutes:
