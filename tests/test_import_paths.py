@@ -15,7 +15,6 @@ import pytest
 
 import dws
 from dws.moved import _RENAMED, MOVED
-from tests.support.released_modules import released_modules
 
 ROOT = Path(__file__).resolve().parents[1]
 
@@ -74,9 +73,17 @@ def is_there(name: str) -> bool:
     return True
 
 
+def lines_of(file: str) -> list[str]:
+    lines = (ROOT / "tests" / "support" / file).read_text("utf-8").splitlines()
+    return [line for line in lines if not line.startswith("#")]
+
+
+def released_modules() -> dict[str, list[str]]:
+    return {path: names for path, *names in map(str.split, lines_of("released_modules.txt"))}
+
+
 def test_released_names_resolve_unless_marked_as_removed() -> None:
-    lines = (ROOT / "tests" / "support" / "released_names.txt").read_text().splitlines()
-    names = [line for line in lines if not line.startswith("#")]
+    names = lines_of("released_names.txt")
     missing = [name for name in names if not is_there(name.removeprefix("-"))]
     assert missing == [name for name in names if name.startswith("-")]
 

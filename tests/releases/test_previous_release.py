@@ -15,27 +15,23 @@ from dws.cli import exits
 from dws.runtime.processes import node_environment
 from dws.stores.catalog.catalog_store import LmdbCatalogStore
 from tests.host.load import Load
+from tests.releases.history import PREVIOUS, PREVIOUS_VERSION, extract
 from tests.support.launcher.commands import finish
-from tests.support.launcher.supervised import ROOT
 from tests.support.waiting import WITHIN_S, until
 
 pytestmark = pytest.mark.slow
 
-COMMIT, VERSION = "db2afade", "0.6.0"
 BEFORE_PASSWORDS = "773fb8e6"
 
 
 @pytest.fixture(scope="module")
 def previous(tmp_path_factory):
-    return install(COMMIT, tmp_path_factory.mktemp("previous"))
+    return install(PREVIOUS, tmp_path_factory.mktemp("previous"))
 
 
 def install(commit: str, directory: Path) -> dict[str, str]:
     """Return the variables with which a process runs this release, on today's dependencies."""
-    archive = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True, check=False)
-    if archive.returncode:
-        pytest.skip(f"needs the git history: {archive.stderr.decode()}")
-    subprocess.run(["tar", "-x", "--exclude=tests"], input=archive.stdout, cwd=directory, check=True)
+    extract(commit, directory)
     words = ["install", "-q", "--no-deps", "--no-compile", "--target", directory / "installed", directory]
     subprocess.run([sys.executable, "-m", "pip", *words], check=True)
     return {"PYTHONPATH": str(directory / "installed")}
@@ -64,7 +60,7 @@ def test_previous_client_stores_and_reads_pages(shared_cluster, previous):
     output = subprocess.check_output(
         [sys.executable, program, shared_cluster.endpoint, bucket], env=variables
     )
-    assert output.decode().strip() == VERSION != dws.__version__
+    assert output.decode().strip() == PREVIOUS_VERSION != dws.__version__
     assert shared_cluster.admin.get(f"/{bucket}/small") == b"small"
 
 
@@ -160,7 +156,7 @@ def test_three_hosts_are_upgraded_one_by_one_under_load(hosts, previous, old_dws
         host.start(*(["--join", old_dws(first, "host", "invite").stdout.strip()] if host in others else []))
     first.wait_until_highly_available()
     old_dws(first, "deploy", site(tmp_path, "shop"), "--to", "/shop", "--domain", "shop.test")
-    assert [host.entry.version for host in members] == [VERSION] * 3
+    assert [host.entry.version for host in members] == [PREVIOUS_VERSION] * 3
 
     with first.client(timeout_s=WITHIN_S) as client:
         pages = {"/large": os.urandom(3 << 20)}

@@ -35,7 +35,11 @@ def is_among(name: str, objects: list[object]) -> bool:
 
 
 def broken_since(commit: str, directory: Path) -> dict[str, list[str]]:
-    """Return the changes since a release that need an entry in the list of exceptions."""
+    """Return the changes since a release that need an entry in the list of exceptions.
+
+    Every change to the public API counts. So does every change to an internal name of 0.6.0, and a newly
+    required argument of an older internal name. The internal names of later releases are not promised.
+    """
     extract(commit, directory)
     output = subprocess.check_output([sys.executable, "-BP", signatures.__file__], cwd=directory)
     listed, defined = map(json.loads, output.splitlines())
@@ -45,7 +49,7 @@ def broken_since(commit: str, directory: Path) -> dict[str, list[str]]:
         public = [owner_of(it) for it in signatures.listed_names(ROOT)]
         for name, reasons in broken(defined).items():
             only_requires_more = all(it.startswith("requires") for it in reasons)
-            if commit == PREVIOUS or only_requires_more or is_among(name, public):
+            if commit == BEFORE_0_7[-1] or only_requires_more or is_among(name, public):
                 found[name] = reasons
     return found
 
