@@ -5,6 +5,7 @@ PYTHON ?=
 BENCH  ?=
 TESTS  ?=
 FUZZ_S ?= 600
+ORDER  ?= 1
 VENV   := .venv
 BIN    := $(VENV)/bin
 STAMPS := $(VENV)/.stamps
@@ -83,8 +84,8 @@ docs: $(STAMPS)/docs ## build the manual as a web site in dist/docs; a broken li
 bench: $(STAMPS)/bench ## benchmark against Caddy, MinIO, nginx and SeaweedFS
 	@$(BIN)/python -m loadgen bench --rounds 3 --seconds 2 --json bench.json --html bench.html $(BENCH)
 
-test: $(STAMPS)/collected ## run the fast tests in four processes
-	@$(PYTEST) $(SPREAD) -m 'not slow'
+test: $(STAMPS)/collected ## run the fast tests in four processes, shuffled; ORDER=2 picks another order
+	@$(PYTEST) $(SPREAD) -m 'not slow' -p randomly --randomly-seed $(ORDER) --randomly-dont-reset-seed
 
 test-slow: $(STAMPS)/collected $(STAMPS)/test-slow ## run the slow tests in four processes; needs chromium, chromium-driver, curl and wget
 	@$(PYTEST) $(SPREAD) -m slow

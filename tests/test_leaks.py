@@ -62,7 +62,7 @@ def test_leak_fixtures_fail_only_the_tests_that_leak(tmp_path: Path) -> None:
     shutil.copy(CONFTEST, tmp_path)
     (tmp_path / "test_them.py").write_text(TESTS, "utf-8")
     done = subprocess.run(
-        [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "-rA", "--rootdir", tmp_path, tmp_path],
+        [sys.executable, "-m", "pytest", "-pno:cacheprovider", "-pno:randomly", "-rA", "--rootdir=.", "."],
         cwd=tmp_path, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False,
     )  # fmt: skip
     errors = re.findall(r"^ERROR test_them\.py::test_(\w+) - Failed: (\w+) left ", done.stdout, re.M)
