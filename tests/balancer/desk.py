@@ -74,7 +74,7 @@ ME = b"\x01" * 16
 #: Slow clocks run faster than in production, so that tests have fewer beats to go through.
 HASTY = Config(down_dead_s=1.0, dead_s=2.0, repair_after_s=0.0, garbage_s=5.0, job_reissue_s=2.0)
 
-RELEASE_OF_LEVEL = {0: "", 5: "0.4.0", 6: "0.5.0", LEVEL: __version__}
+RELEASE_OF_LEVEL = {0: "", 4: "0.2.0", 5: "0.4.0", 6: "0.5.0", LEVEL: __version__}
 
 
 def batch_id(number: int) -> bytes:
