@@ -471,6 +471,7 @@ MOVED_NAMES = {
     "dws.sdk.history_calls": {"UndoResult": "dws.bulk.undo.survey"},
     "dws.sim.cluster": {"current_after": _ADAPTED},
     "dws.sim.fuzz": {"count_good_copies": _ADAPTED},
+    "dws.stores": dict.fromkeys(("CatalogStore", "PageChecker", "PageStore"), "dws.stores.interface"),
     "dws.stores.backup_archive": {"BackupLock": "dws.backup.base.manifest"},
     "dws.stores.interface": {"MapWrite": "dws.compatibility.replica_map.entries"},
     "dws.stores.pages.disk_reads": {"evict_from_cache": "dws.stores.checked_files"},

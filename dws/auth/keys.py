@@ -15,7 +15,6 @@ import stat
 import sys
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from os import urandom  # `secrets` would load OpenSSL into every web server, which takes 4 MiB
 from pathlib import Path
@@ -23,6 +22,8 @@ from typing import Any, Final, Self
 
 import zmq
 from blake3 import blake3
+from msgspec import Struct
+from msgspec.structs import replace
 from zmq.utils import z85
 
 from dws.errors import ConfigError, Refused
@@ -46,8 +47,7 @@ _HEADING: Final = """\
 """
 
 
-@dataclass(frozen=True)
-class ClientKey:
+class ClientKey(Struct, frozen=True):
     """A client's credentials for one role, such as admin. `server` is the public key of the cluster."""
 
     role: str
@@ -85,8 +85,7 @@ class ClientKey:
         return f"{self.role}-{urlsafe_b64encode(body + _check(self.role, body)).decode()}"
 
 
-@dataclass(frozen=True)
-class RotatingKey:
+class RotatingKey(Struct, frozen=True):
     """A key that changes when the cluster's keys are rotated. Calling it returns the current key."""
 
     current: Callable[[], ClientKey]
@@ -100,13 +99,16 @@ class RotatingKey:
         return Rotating(self.current().server, lambda: self.current().pair)
 
 
-@dataclass(frozen=True)
-class Secret:
+class Secret(Struct, frozen=True):
     """A secret from which cluster keys are derived. Nodes use it from `used_from`; it expires at `until`."""
 
-    value: bytes = field(repr=False)
+    value: bytes
     used_from: datetime
     until: datetime = _NEVER_EXPIRES
+
+    def __repr__(self) -> str:
+        """Return a text without the secret value, which must not reach a log."""
+        return f"Secret(used_from={self.used_from!r}, until={self.until!r})"
 
     def pair(self, role: str) -> KeyPair:
         return KeyPair.of(_derived(self.value, role))
@@ -124,8 +126,7 @@ class Secret:
         return _derived(self.value, "key id").hex()[:16]
 
 
-@dataclass(frozen=True)
-class ClusterKeys:
+class ClusterKeys(Struct, frozen=True):
     """The contents of the cluster key file: the cluster's key pair and one or more secrets, newest first."""
 
     identity: KeyPair

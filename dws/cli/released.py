@@ -9,7 +9,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import filterfalse
 from typing import TYPE_CHECKING, Final
 
-from dws.access.replaced_pages import was_served
 from dws.cli import output
 from dws.errors import DwsError, NotFound
 from dws.protocol.names import RELEASES_FOLDER, name_error, site_of
@@ -23,7 +22,6 @@ from dws.protocol.releases import (
     read_state,
     state_name,
 )
-from dws.web.base.content.release_affinity import Visitor, releases_for
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client
@@ -107,6 +105,8 @@ def resolve_served_page(client: "Client", name: str, others: Sequence[str]) -> s
 
     Raise NotFound if `name` is in a deployed site that lacks it. `others` are candidates for "did you mean".
     """
+    from dws.web.base.content.release_affinity import Visitor, releases_for
+
     nearest = next(_deployed(client, _states_above(client, [name, *others])), None)
     if nearest is None:
         return name
@@ -125,6 +125,8 @@ def resolve_served_page(client: "Client", name: str, others: Sequence[str]) -> s
 
 
 def _stored_as(client: "Client", site: str, state: SiteState, release: Release, name: str) -> str | None:
+    from dws.access.replaced_pages import was_served
+
     if not release.manifest:
         page, state_page = client.stat([name, state_name(site)])
         if page is None or state_page is None:

@@ -48,8 +48,6 @@ from dws.protocol.messages import (
     Step,
     Unstage,
 )
-from dws.tenancy.config import top_folder
-from dws.tenancy.records import ROOT
 from patterns.line import Share
 
 _COMMIT_TIMEOUT_S: Final = 5.0
@@ -378,6 +376,10 @@ class PutBatch(BatchOperation):
             self._on_staged(outbox.bytes_done + outbox.spans.bytes_done)
             room_bytes = self._reserved.room_bytes if self._reserved is not None else -1
             if 0 <= room_bytes < outbox.bytes_done:
+                # Imported here, because nothing else in this package needs the configuration records.
+                from dws.tenancy.config import top_folder
+                from dws.tenancy.records import ROOT
+
                 bucket = top_folder(self._items[0].name) or ROOT
                 room = f"the bucket {bucket!r} has room for only {room_bytes:,} more bytes"
                 advice = "Remove files, or raise the quota with `dws bucket set`"

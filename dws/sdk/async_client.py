@@ -16,8 +16,7 @@ from dws.protocol.messages import Record
 from dws.protocol.namespace import Kinds
 from dws.sdk.all_calls import AllCalls
 from dws.sdk.inputs.arguments import checked_key, checked_place
-from dws.sdk.inputs.open_folders import FirstUploads
-from dws.sdk.paging import OnSkip
+from dws.sdk.paging import OnSkip, Pager, VersionPager, start_list
 from dws.sdk.transfers import ChunkReader
 from dws.sdk.transport.asyncio_runner import LoopRunner
 from dws.sdk.transport.dispatcher import OnSilence
@@ -53,7 +52,7 @@ def connect_async(
     )  # fmt: skip
     runner = LoopRunner(calls, key=own, rng=rng, on_silence=on_silence)
     client = AsyncClient(runner, timeout_s=timeout_s)
-    client._first_uploads = FirstUploads() if key or calls.balancers.bridge else None
+    client._checks_uploads = bool(key or calls.balancers.bridge)
     _close_if_dropped(client, f"client of {balancer}", lambda: not runner.closed, runner.close)
     return client
 
@@ -84,7 +83,10 @@ class AsyncClient(AllCalls):
         on_skip: OnSkip = None,
     ) -> AsyncIterator[Record]:  # fmt: skip
         """Yield the metadata of the pages whose names start with `prefix`. See `dws.Client.list`."""
-        pager = await self._start_list(self.internal.call, prefix, at, kinds, on_skip)
+        if at is None:
+            pager: Pager | VersionPager = start_list(self.internal.call, prefix, kinds, on_skip)
+        else:
+            pager = await self._start_list_at(self.internal.call, prefix, at, kinds, on_skip)
         async for record in pager.records():
             yield record
 

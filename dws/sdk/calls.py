@@ -2,22 +2,23 @@
 
 The methods are coroutines that await only their I/O driver (the runner). The asyncio client's driver suspends
 them. The blocking client's driver blocks the thread instead, and needs no event loop.
+
+The methods that write import the rules about protected content themselves, so that readers start sooner.
 """
 
 import logging
-import secrets
+import os
 import time
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
-from functools import partial
+from functools import cached_property, partial
 from itertools import filterfalse, islice
 from math import ceil
 from operator import itemgetter
 from pathlib import Path
-from typing import Any, BinaryIO, Final, TypeVar
+from typing import TYPE_CHECKING, Any, BinaryIO, Final, TypeVar
 
-from dws.access.exposure import removal_order, storing_stages
 from dws.client.batching.coalescer import can_share
 from dws.client.batching.spreading import governs_others, parts_wanted
 from dws.client.download import Page, ReadPages
@@ -75,11 +76,7 @@ from dws.sdk.inputs.arguments import (
     checked_target,
     range_selector,
 )
-from dws.sdk.inputs.content_types import content_type
-from dws.sdk.inputs.file_scan import scan_tree
-from dws.sdk.inputs.open_folders import FirstUploads
 from dws.sdk.internals import Internals
-from dws.sdk.stored_guards import guards_above, local_guards, upload_transition
 from dws.sdk.transfers import (
     BatchWriter,
     ChunkReader,
@@ -93,6 +90,9 @@ from dws.sdk.transfers import (
     set_extra,
 )
 from dws.sdk.transport.dispatcher import Dispatcher
+
+if TYPE_CHECKING:
+    from dws.sdk.inputs.open_folders import FirstUploads
 
 #: 0 selects the cluster's configured number of copies.
 _DEFAULT_COPIES: Final = 0
@@ -121,7 +121,7 @@ class ClientState:
         """The number of pages (or chunks of large pages) that each web server delivered to this client."""
         self._runner = runner
         self._directory = runner.directory
-        self._first_uploads: FirstUploads | None = None
+        self._checks_uploads = False
 
     @property
     def leader(self) -> str:
@@ -135,6 +135,12 @@ class ClientState:
 
 
 class ClientCalls(ClientState):
+    @cached_property
+    def _first_uploads(self) -> "FirstUploads":
+        from dws.sdk.inputs.open_folders import FirstUploads
+
+        return FirstUploads()
+
     @property
     def internal(self) -> Internals:
         """The interface for the rest of dws.
@@ -260,7 +266,7 @@ class ClientCalls(ClientState):
             with await self._runner.offload(lambda: path.open("wb")) as file:
                 return await self.download(name, file, on_progress, version=version)
         # The temporary name omits the target's name, which may already have the maximum length.
-        part = path.with_name(f".{secrets.token_hex(4)}.part")
+        part = path.with_name(f".{os.urandom(4).hex()}.part")
         try:
             with part.open("wb") as file:
                 page = await self.download(name, file, on_progress, version=version)
@@ -312,6 +318,8 @@ class ClientCalls(ClientState):
             ConfigError: `conditions`, `expires`, `extras` or `locks` has a name that is not in `pages`.
             OutcomeUnknown: The balancer stopped replying, so the put may or may not have taken effect.
         """
+        from dws.sdk.inputs.content_types import content_type
+
         runner = self._runner
         check_pages(pages, can_await=runner.can_await)
         check_batch(pages)
@@ -322,7 +330,7 @@ class ClientCalls(ClientState):
         if not atomic and (on_progress or is_wanted):
             raise ConfigError("on_progress and is_wanted apply to one batch, so they need atomic=True")
         copies, keep_s = copies or _DEFAULT_COPIES, keep_s or 0.0
-        unchecked = self._first_uploads.begin(pages) if self._first_uploads else []
+        unchecked = self._first_uploads.begin(pages) if self._checks_uploads else []
         with ExitStack() as held, IsWantedGuard(is_wanted) as guard:
             items = await items_of(runner, pages, held, has_expiry=bool(keep_s))
             for item in items:
@@ -354,7 +362,7 @@ class ClientCalls(ClientState):
         return PutResult(stored.version, len(items), size_bytes, stored.skipped, stored.copies, stored.new)
 
     async def _warn_of_open_folders(self, unchecked: list[str], are_all_new: bool) -> None:
-        if unchecked and self._first_uploads:
+        if unchecked:
             if warning := await self._first_uploads.warning(self, unchecked, are_all_new):
                 _log.warning("%s", warning)
 
@@ -391,6 +399,8 @@ class ClientCalls(ClientState):
         Raises:
             BadName: Some files cannot be stored. The error lists them all, and nothing was sent.
         """
+        from dws.sdk.inputs.file_scan import scan_tree
+
         directory = checked_directory(directory)
         check_exclude(exclude)
         scan = partial(scan_tree, directory, to, follow_links=follow_links, exclude=exclude)
@@ -419,7 +429,7 @@ class ClientCalls(ClientState):
         result = UploadResult(0, 0, 0, 0, total.copies)
         conditions = {name: messages.ABSENT for name, _, _ in files} if if_absent else {}
         store = partial(self._store_files, conditions=conditions, copies=total.copies, timeout_s=timeout_s)
-        unchecked = self._first_uploads.begin(it[0] for it in files) if self._first_uploads else []
+        unchecked = self._first_uploads.begin(it[0] for it in files) if self._checks_uploads else []
         new_pages = 0
 
         def on_stored(items: list[PutItem], stored: BatchResult) -> None:
@@ -457,6 +467,9 @@ class ClientCalls(ClientState):
         self, files: list[tuple[str, Path, int]], parts: int, timeout_s: float
     ) -> list[list[tuple[str, Path, int]]]:
         """Split an upload into the files that precede its `_headers` files, those files, and later stages."""
+        from dws.access.exposure import storing_stages
+        from dws.sdk.stored_guards import guards_above, local_guards, upload_transition
+
         fits_one_batch = len(list(upload_batches(files, itemgetter(2)))) == 1
         if fits_one_batch and parts == 1:
             return [files, []]  # A single batch is atomic, so it needs no order.
@@ -523,6 +536,8 @@ class ClientCalls(ClientState):
         self, files: list[tuple[str, Path, int]], held: ExitStack, conditions: Mapping[str, int],
         has_expiry: bool,
     ) -> list[PutItem]:  # fmt: skip
+        from dws.sdk.inputs.content_types import content_type
+
         paths = {name: path for name, path, _ in files}
         if len(paths) < len(files):
             [(twice, _)] = Counter(name for name, _, _ in files).most_common(1)
@@ -553,6 +568,8 @@ class ClientCalls(ClientState):
 
         Configuration records and logs below /_dws/ are skipped, unless an admin sets `with_config`.
         """
+        from dws.access.exposure import removal_order
+
         removed = 0
         unique = removal_order(dict.fromkeys(checked_names(names)))
         check_per_page(set(unique), conditions=conditions)

@@ -1,47 +1,57 @@
-"""The blocking, thread-safe client, and `dws.connect`, which creates it."""
+"""The blocking, thread-safe client, and `dws.connect`, which creates it.
+
+Most programs only read and write pages. The other groups of methods need many more modules, so they are
+imported on first use.
+"""
 
 import random
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from datetime import datetime
-from functools import partial, wraps
-from typing import Any, Concatenate, Literal, ParamSpec, TypedDict, Unpack, overload
+from functools import cache, partial, wraps
+from types import MethodType
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Concatenate,
+    Literal,
+    ParamSpec,
+    TypedDict,
+    TypeVar,
+    Unpack,
+    cast,
+    overload,
+)
 
 import zmq
 
 from dws.auth.keys import ClientKey
-from dws.bulk.claim import BulkCalls
-from dws.bulk.undo.calls import UndoCalls
 from dws.client.results import Progress, PutResult, RemoveResult, UploadResult
 from dws.protocol import messages
 from dws.protocol.namespace import Kinds
-from dws.sdk.all_calls import AllCalls
 from dws.sdk.calls import ClientCalls, ClientState
-from dws.sdk.certificate_calls import CertificateCalls
-from dws.sdk.config_calls import ConfigCalls
-from dws.sdk.erase_calls import EraseCalls
-from dws.sdk.history_calls import HistoryCalls
 from dws.sdk.inputs.arguments import (
     checked_key,
     checked_place,
 )
-from dws.sdk.inputs.open_folders import FirstUploads
 from dws.sdk.internals import Internals
 from dws.sdk.page_reader import OpenPage
 from dws.sdk.page_writer import PageWriter
-from dws.sdk.paging import OnSkip
-from dws.sdk.password_calls import PasswordCalls
-from dws.sdk.site_calls import SiteCalls
+from dws.sdk.paging import OnSkip, Pager, VersionPager, start_list
 from dws.sdk.transport.dispatcher import Dispatcher, Key, OnSilence, Result
 from dws.sdk.transport.thread_runner import Runner, complete
 from dws.sdk.transport.trace_hooks import Observer
-from dws.sdk.version_calls import VersionCalls
 from patterns.zeromq.forks import ReconnectsAfterFork
+
+if TYPE_CHECKING:
+    from dws.sdk.all_calls import AllCalls
 
 __all__ = [
     "Client", "OpenPage", "PageWriter", "Progress", "PutResult", "RemoveResult", "UploadResult", "connect",
 ]  # fmt: skip
 
 _Arguments = ParamSpec("_Arguments")
+_Calls = TypeVar("_Calls", bound=ClientCalls)
+_Call = Callable[Concatenate[_Calls, _Arguments], Coroutine[Any, Any, Result]]
 _OnExit = Callable[[BaseException | None], None]
 
 
@@ -101,14 +111,55 @@ def connect(
     )
 
 
+def _page_calls(client: "Client") -> ClientCalls:
+    client._reconnect_if_forked()
+    return client._calls
+
+
 def _blocking(
-    call: Callable[Concatenate[AllCalls, _Arguments], Coroutine[Any, Any, Result]],
+    call: "_Call[ClientCalls, _Arguments, Result]",
+) -> Callable[Concatenate["Client", _Arguments], Result]:
+    return _wrapped(call, _page_calls)
+
+
+def _wrapped(
+    call: "_Call[_Calls, _Arguments, Result]", calls: Callable[["Client"], _Calls]
 ) -> Callable[Concatenate["Client", _Arguments], Result]:
     @wraps(call)
     def method(client: "Client", /, *arguments: _Arguments.args, **options: _Arguments.kwargs) -> Result:
-        return complete(call(calls_of(client), *arguments, **options))
+        return complete(call(calls(client), *arguments, **options))
 
     return method
+
+
+@cache
+def _all_calls() -> "type[AllCalls]":
+    from dws.sdk.all_calls import AllCalls
+
+    return AllCalls
+
+
+class _LazyMethod:
+    """A method that is created when it is first looked up."""
+
+    def __init__(self, create: Callable[[], Callable[..., object]]) -> None:
+        self._create = create
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        self._owner, self._name = owner, name
+
+    def __get__(self, instance: object, owner: type | None = None) -> object:
+        method = self._create()
+        setattr(self._owner, self._name, method)
+        return method if instance is None else MethodType(method, instance)
+
+
+def _lazy(
+    select: Callable[["type[AllCalls]"], "_Call[AllCalls, _Arguments, Result]"],
+) -> Callable[Concatenate["Client", _Arguments], Result]:
+    """Return the blocking form of a method of `AllCalls`, without importing that class yet."""
+    method = _LazyMethod(lambda: _wrapped(select(_all_calls()), calls_of))
+    return cast("Callable[Concatenate[Client, _Arguments], Result]", method)
 
 
 class Client(ClientState, ReconnectsAfterFork):
@@ -147,8 +198,8 @@ class Client(ClientState, ReconnectsAfterFork):
         runner = self._make_runner(self._context, random.Random(self._seed))
         # A forked process cannot use this context, and with this seed it would repeat its parent's batch ids.
         self._context, self._seed = None, None
-        self._calls = AllCalls(runner)
-        self._calls._first_uploads = FirstUploads() if self._has_key or runner.balancers.bridge else None
+        self._calls = ClientCalls(runner)
+        self._calls._checks_uploads = self._has_key or runner.balancers.bridge is not None
         ClientState.__init__(self, runner, timeout_s=self._timeout_s)
 
     def __enter__(self) -> "Client":
@@ -201,48 +252,48 @@ class Client(ClientState, ReconnectsAfterFork):
     why = _blocking(ClientCalls.why)
     node_stats = _blocking(ClientCalls.node_stats)
     ping = _blocking(ClientCalls.ping)
-    create_bucket = _blocking(ConfigCalls.create_bucket)
-    set_bucket = _blocking(ConfigCalls.set_bucket)
-    remove_bucket = _blocking(ConfigCalls.remove_bucket)
-    reopen_bucket = _blocking(ConfigCalls.reopen_bucket)
-    buckets = _blocking(ConfigCalls.buckets)
-    bucket = _blocking(ConfigCalls.bucket)
+    create_bucket = _lazy(lambda calls: calls.create_bucket)
+    set_bucket = _lazy(lambda calls: calls.set_bucket)
+    remove_bucket = _lazy(lambda calls: calls.remove_bucket)
+    reopen_bucket = _lazy(lambda calls: calls.reopen_bucket)
+    buckets = _lazy(lambda calls: calls.buckets)
+    bucket = _lazy(lambda calls: calls.bucket)
     private_prefixes = _blocking(ClientCalls.private_prefixes)
-    create_access_key = _blocking(ConfigCalls.create_access_key)
-    revoke_access_key = _blocking(ConfigCalls.revoke_access_key)
-    access_keys = _blocking(ConfigCalls.access_keys)
-    add_domain = _blocking(ConfigCalls.add_domain)
-    check_domain = _blocking(ConfigCalls.check_domain)
-    set_domain = _blocking(ConfigCalls.set_domain)
-    remove_domain = _blocking(ConfigCalls.remove_domain)
-    domains = _blocking(ConfigCalls.domains)
-    set_password = _blocking(PasswordCalls.set_password)
-    passwords = _blocking(PasswordCalls.passwords)
-    remove_password = _blocking(PasswordCalls.remove_password)
-    certificates = _blocking(CertificateCalls.certificates)
-    attach_certificate = _blocking(CertificateCalls.attach_certificate)
-    remove_certificate = _blocking(CertificateCalls.remove_certificate)
-    renew_certificate = _blocking(CertificateCalls.renew_certificate)
-    retry_certificate = _blocking(CertificateCalls.retry_certificate)
-    audit_log = _blocking(ConfigCalls.audit_log)
-    sites = _blocking(SiteCalls.sites)
-    site_traffic = _blocking(SiteCalls.site_traffic)
-    history_policy = _blocking(ConfigCalls.history_policy)
-    version_listing = _blocking(VersionCalls.version_listing)
-    has_versions = _blocking(VersionCalls.has_versions)
-    find_version = _blocking(VersionCalls.find_version)
-    revise = _blocking(VersionCalls.revise)
-    set_retention = _blocking(VersionCalls.set_retention)
-    set_legal_hold = _blocking(VersionCalls.set_legal_hold)
-    history = _blocking(HistoryCalls.history)
-    version_at = _blocking(HistoryCalls.version_at)
-    folders_without_history = _blocking(HistoryCalls.folders_without_history)
-    undo = _blocking(UndoCalls.undo)
-    restore_version = _blocking(UndoCalls.restore_version)
-    bulk_changes = _blocking(BulkCalls.bulk_changes)
-    abandon_bulk_change = _blocking(BulkCalls.abandon_bulk_change)
-    purge = _blocking(HistoryCalls.purge)
-    erase = _blocking(EraseCalls.erase)
+    create_access_key = _lazy(lambda calls: calls.create_access_key)
+    revoke_access_key = _lazy(lambda calls: calls.revoke_access_key)
+    access_keys = _lazy(lambda calls: calls.access_keys)
+    add_domain = _lazy(lambda calls: calls.add_domain)
+    check_domain = _lazy(lambda calls: calls.check_domain)
+    set_domain = _lazy(lambda calls: calls.set_domain)
+    remove_domain = _lazy(lambda calls: calls.remove_domain)
+    domains = _lazy(lambda calls: calls.domains)
+    set_password = _lazy(lambda calls: calls.set_password)
+    passwords = _lazy(lambda calls: calls.passwords)
+    remove_password = _lazy(lambda calls: calls.remove_password)
+    certificates = _lazy(lambda calls: calls.certificates)
+    attach_certificate = _lazy(lambda calls: calls.attach_certificate)
+    remove_certificate = _lazy(lambda calls: calls.remove_certificate)
+    renew_certificate = _lazy(lambda calls: calls.renew_certificate)
+    retry_certificate = _lazy(lambda calls: calls.retry_certificate)
+    audit_log = _lazy(lambda calls: calls.audit_log)
+    sites = _lazy(lambda calls: calls.sites)
+    site_traffic = _lazy(lambda calls: calls.site_traffic)
+    history_policy = _lazy(lambda calls: calls.history_policy)
+    version_listing = _lazy(lambda calls: calls.version_listing)
+    has_versions = _lazy(lambda calls: calls.has_versions)
+    find_version = _lazy(lambda calls: calls.find_version)
+    revise = _lazy(lambda calls: calls.revise)
+    set_retention = _lazy(lambda calls: calls.set_retention)
+    set_legal_hold = _lazy(lambda calls: calls.set_legal_hold)
+    history = _lazy(lambda calls: calls.history)
+    version_at = _lazy(lambda calls: calls.version_at)
+    folders_without_history = _lazy(lambda calls: calls.folders_without_history)
+    undo = _lazy(lambda calls: calls.undo)
+    restore_version = _lazy(lambda calls: calls.restore_version)
+    bulk_changes = _lazy(lambda calls: calls.bulk_changes)
+    abandon_bulk_change = _lazy(lambda calls: calls.abandon_bulk_change)
+    purge = _lazy(lambda calls: calls.purge)
+    erase = _lazy(lambda calls: calls.erase)
 
     @overload
     def open(self, name: str, mode: Literal["rb"] = "rb", *, version: int = 0) -> OpenPage: ...
@@ -262,9 +313,9 @@ class Client(ClientState, ReconnectsAfterFork):
         if mode == "rb":
             if unknown := sorted(options.keys() - {"version"}):
                 raise TypeError(f"{unknown[0]} is not an option for reading; to write, pass the mode 'wb'")
-            return OpenPage(partial(calls_of, self), name, **options)
+            return OpenPage(partial(_page_calls, self), name, **options)
         if mode == "wb":
-            calls_of(self)._runner.check_usable()
+            _page_calls(self)._runner.check_usable()
             return PageWriter(self.put, name, **options)
         raise ValueError(f"mode must be 'rb' or 'wb', got {mode!r}; for text, use io.TextIOWrapper")
 
@@ -280,20 +331,23 @@ class Client(ClientState, ReconnectsAfterFork):
                 configuration and logs are left out, unless `prefix` names them.
             on_skip: Called with each internal folder that is left out.
         """
-        pager = complete(calls_of(self)._start_list(self._ask, prefix, at, kinds, on_skip))
+        if at is None:
+            pager: Pager | VersionPager = start_list(self._ask, prefix, kinds, on_skip)
+        else:
+            pager = complete(calls_of(self)._start_list_at(self._ask, prefix, at, kinds, on_skip))
         while pager.more:
             yield from complete(pager.next_records())
 
     async def _ask(self, request: object) -> object:
-        # `calls_of` runs for each request of a listing, because the process may fork between two of them.
-        return await calls_of(self).internal.call(request)
+        # `_page_calls` runs for each request of a listing, because the process may fork between two of them.
+        return await _page_calls(self).internal.call(request)
 
 
 def _blocking_internal(
     call: Callable[Concatenate[Internals, _Arguments], Coroutine[object, None, Result]],
 ) -> Callable[Concatenate["BlockingInternals", _Arguments], Result]:
     def method(own: "BlockingInternals", /, *given: _Arguments.args, **options: _Arguments.kwargs) -> Result:
-        return own.run(lambda calls: call(calls.internal, *given, **options))
+        return complete(call(_page_calls(own._client).internal, *given, **options))
 
     return method
 
@@ -308,11 +362,11 @@ class BlockingInternals:
 
     @property
     def runner(self) -> Dispatcher:
-        return calls_of(self._client)._runner
+        return _page_calls(self._client)._runner
 
     def run(
         self,
-        call: Callable[Concatenate[AllCalls, _Arguments], Coroutine[object, None, Result]],
+        call: Callable[Concatenate["AllCalls", _Arguments], Coroutine[object, None, Result]],
         /,
         *arguments: _Arguments.args,
         **options: _Arguments.kwargs,
@@ -326,7 +380,7 @@ class BlockingInternals:
 
     def disable_upload_warnings(self) -> None:
         """Stop checking whether an upload has created a folder that anyone can read."""
-        calls_of(self._client)._first_uploads = None
+        _page_calls(self._client)._checks_uploads = False
 
     call = _blocking_internal(Internals.call)
     cluster_public_key = _blocking_internal(Internals.cluster_public_key)
@@ -338,7 +392,10 @@ class BlockingInternals:
     undecided_folders = _blocking_internal(Internals.undecided_folders)
 
 
-def calls_of(client: Client) -> AllCalls:
+def calls_of(client: Client) -> "AllCalls":
     """Return the coroutine API behind a blocking client, so that code can be shared with the asyncio one."""
-    client._reconnect_if_forked()
-    return client._calls
+    calls = _page_calls(client)
+    if type(calls) is ClientCalls:
+        # The subclass adds only methods. Other threads may be using the object, so it is not replaced.
+        calls.__class__ = _all_calls()
+    return cast("AllCalls", calls)

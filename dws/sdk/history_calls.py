@@ -20,7 +20,6 @@ from dws.primitives.grouping import grouped
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import (
     Action,
-    List,
     LivePeriod,
     PageVersion,
     Record,
@@ -36,7 +35,7 @@ from dws.sdk.audited import log_if_possible
 from dws.sdk.calls import ClientCalls
 from dws.sdk.config_calls import ConfigCalls
 from dws.sdk.inputs.arguments import check_is_name, check_listing, check_version, checked_kinds, checked_time
-from dws.sdk.paging import Ask, OnSkip, Pager, VersionPager, versions_of
+from dws.sdk.paging import Ask, OnSkip, VersionPager, versions_of
 from dws.sdk.version_calls import VersionCalls
 from dws.tenancy.audit import PURGE_ACTION, AuditEntry, time_text
 from dws.tenancy.history import folder_of, history_of
@@ -152,14 +151,12 @@ class HistoryCalls(ClientCalls):
             folders.add(ROOT)
         return sorted(folder for folder in folders if not coverage.covers(folder))
 
-    async def _start_list(
-        self, ask: Ask, prefix: str, at: float | datetime | None, kinds: Kinds | None, on_skip: OnSkip
-    ) -> Pager | VersionPager:
-        """Check the arguments of `list`, and return a pager that sends its requests with `ask`."""
+    async def _start_list_at(
+        self, ask: Ask, prefix: str, at: float | datetime, kinds: Kinds | None, on_skip: OnSkip
+    ) -> VersionPager:
+        """Return a pager like `start_list`, but for the pages of an earlier time."""
         check_listing(LIST_MAX_ENTRIES, prefix=prefix)
         kinds = checked_kinds(prefix, kinds)
-        if at is None:
-            return Pager(ask, List(prefix, "", LIST_MAX_ENTRIES), kinds, on_skip)
         at = checked_time("at", at)
         coverage = await coverage_at(self, at)
         coverage.require(prefix if "/" in prefix[1:] else ROOT)

@@ -3,12 +3,13 @@
 This interface is not public, and can change in any release. Code outside `dws.sdk` uses no private member of
 a client, which ruff's rule SLF001 enforces. An operation that only one feature needs is not added here. It is
 a coroutine function that takes the client, and blocking code calls it with `client.internal.run`.
+
+Methods import the configuration records themselves, so that a client that only reads pages starts sooner.
 """
 
 from collections.abc import Iterable
-from typing import Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
-from dws.access.visibility import Visibility, visibility
 from dws.client.download import ReadPages
 from dws.client.operation import SimpleRequest
 from dws.client.tunnel import Identity
@@ -21,11 +22,12 @@ from dws.protocol.namespace import ALL_KINDS, FILES, RELEASES, Kinds
 from dws.sdk.inputs.arguments import check_listing
 from dws.sdk.transport.dispatcher import Dispatcher
 from dws.sdk.transport.pager import Pager
-from dws.tenancy.config import ClusterConfig
-from dws.tenancy.history import folder_of
-from dws.tenancy.records import BUCKETS, ROOT, Bucket, Setting, bucket_page, setting_of, stored_bucket
 
-_Setting = TypeVar("_Setting", bound=Setting)
+if TYPE_CHECKING:
+    from dws.tenancy.config import ClusterConfig
+    from dws.tenancy.records import Bucket, Setting
+
+_Setting = TypeVar("_Setting", bound="Setting")
 _Calls_co = TypeVar("_Calls_co", covariant=True)
 
 
@@ -106,16 +108,22 @@ class Internals:
 
     async def setting(self, page: str, kind: type[_Setting]) -> tuple[_Setting | None, int]:
         """Return the record in a page, if any, and the page's version."""
+        from dws.tenancy.records import setting_of
+
         record = await self.record(page)
         setting = setting_of(record) if record else None
         return setting if isinstance(setting, kind) else None, record.version if record else ABSENT
 
     async def settings(self, prefix: str, kind: type[_Setting]) -> list[_Setting]:
         """Return the configuration records of one type below a prefix."""
+        from dws.tenancy.records import setting_of
+
         return [it for it in map(setting_of, await self.records(prefix)) if isinstance(it, kind)]
 
-    async def config(self) -> ClusterConfig:
+    async def config(self) -> "ClusterConfig":
         """Return the cluster's whole configuration."""
+        from dws.tenancy.config import ClusterConfig
+
         return ClusterConfig(await self.records(CONFIG_PREFIX), await self._client.private_prefixes())
 
     async def app_paths(self, site: str) -> list[str]:
@@ -130,15 +138,19 @@ class Internals:
             usage += (await self.call(Usage(some))).folders
         return usage
 
-    async def bucket_settings(self, name: str) -> tuple[dict[str, Bucket], int]:
+    async def bucket_settings(self, name: str) -> "tuple[dict[str, Bucket], int]":
         """Return the stored settings of a bucket and of `/` by name, and the version of the bucket's page."""
+        from dws.tenancy.records import ROOT, bucket_page, stored_bucket
+
         names = list(dict.fromkeys([name, ROOT]))
         stats = await self._client.stat(map(bucket_page, names))
         found = {each: stored_bucket(each, it.record) for each, it in zip(names, stats, strict=True) if it}
         return found, stats[0].record.version if stats[0] else ABSENT
 
-    async def all_bucket_settings(self) -> dict[str, Bucket]:
+    async def all_bucket_settings(self) -> "dict[str, Bucket]":
         """Return the stored settings of every bucket and of `/` by name."""
+        from dws.tenancy.records import BUCKETS, ROOT, Bucket
+
         settings = {it.name: it for it in await self.settings(BUCKETS, Bucket)}
         return settings | (await self.bucket_settings(ROOT))[0]
 
@@ -149,8 +161,12 @@ class Internals:
     async def has_pages(self, name: str) -> bool:
         return bool((await self._client.listing(f"/{name}/", limit=1)).records)
 
-    async def undecided_folders(self, config: ClusterConfig) -> list[str]:
+    async def undecided_folders(self, config: "ClusterConfig") -> list[str]:
         """Return the first thousand or so top-level folders and files that are public only by default."""
+        from dws.access.visibility import Visibility, visibility
+        from dws.tenancy.history import folder_of
+        from dws.tenancy.records import ROOT
+
         if visibility(config, ROOT) is not Visibility.UNDECIDED:
             return []
         found: list[str] = []

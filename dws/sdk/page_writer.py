@@ -7,7 +7,6 @@ and take any amount of time, and the put can start again on another server if on
 import io
 import os
 import sys
-import tempfile
 import warnings
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -35,6 +34,8 @@ class PageWriter(io.BufferedRandom):
         extra: Mapping[str, str] | None = None, copies: int | None = None, keep_s: float | None = None,
         if_version: int | None = None, timeout_s: float = 60.0,
     ) -> None:  # fmt: skip
+        import tempfile
+
         # Check the arguments now, so that a mistake does not surface only after all the data is written.
         check_page_name(name)
         check_copies(copies)

@@ -4,7 +4,3 @@ Start with interface.py, which states the guarantees of each store. The state ma
 interfaces. catalog_store.py and page_store.py implement them on files and LMDB. The simulator implements them
 in memory, with fault injection.
 """
-
-from dws.stores.interface import CatalogStore, PageChecker, PageStore
-
-__all__ = ["CatalogStore", "PageChecker", "PageStore"]

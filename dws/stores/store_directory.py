@@ -3,7 +3,6 @@
 import errno
 import logging
 import os
-import shutil
 import stat
 import sys
 from collections.abc import Iterator
@@ -67,6 +66,8 @@ def sync_directory(path: Path) -> None:
 
 
 def free_disk_bytes(path: Path) -> int:
+    import shutil
+
     return shutil.disk_usage(path).free
 
 

@@ -6,7 +6,6 @@ parts, which are batches of their own. The balancer places each part by the serv
 
 from typing import Final
 
-from dws.access.exposure import guarded_prefix
 from dws.client.outbox import PutItem
 from dws.protocol.limits import MIB
 from dws.protocol.messages import ClusterStatus
@@ -48,6 +47,8 @@ def parts_wanted(status: ClusterStatus, copies: int) -> int:
 
 def governs_others(name: str) -> bool:
     """Return True for a page that decides how other pages are served, such as a `_headers` file."""
+    from dws.access.exposure import guarded_prefix
+
     return bool(guarded_prefix(name)) or is_rules_file(name)
 
 

@@ -9,22 +9,23 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-_FORBIDDEN: Final = re.compile(r'[<>:"\\|?*]')
-_DEVICE: Final = re.compile(r"(?i)(CON|PRN|AUX|NUL|CONIN\$|CONOUT\$|(COM|LPT)[0-9¹²³]) *(\..*)?")
+# These patterns are compiled on first use, because only Windows needs them.
+_FORBIDDEN: Final = r'[<>:"\\|?*]'
+_DEVICE: Final = r"(?i)(CON|PRN|AUX|NUL|CONIN\$|CONOUT\$|(COM|LPT)[0-9¹²³]) *(\..*)?"
 #: An 8.3 name, such as PROGRA~1, which Windows gives to a file in addition to its long name.
-_SHORT_NAME: Final = re.compile(r"(?=[^.]{3,8}(\.|$))[^. ]+~[1-9][0-9]*(\.[^.]{1,3})?")
+_SHORT_NAME: Final = r"(?=[^.]{3,8}(\.|$))[^. ]+~[1-9][0-9]*(\.[^.]{1,3})?"
 _WINDOWS_NAME_MAX: Final = 255
 
 
 def windows_name_error(name: str) -> str:
     """Return the reason why Windows cannot safely use a segment of a page name as a file name, or ""."""
-    if found := _FORBIDDEN.search(name):
+    if found := re.search(_FORBIDDEN, name):
         return f"Windows does not allow {found[0]} in a file name"
     if name.endswith((".", " ")):
         return "Windows does not allow a dot or a space at the end of a file name"
-    if found := _DEVICE.fullmatch(name):
+    if found := re.fullmatch(_DEVICE, name):
         return f"Windows reserves the name {found[1]} for a device"
-    if _SHORT_NAME.fullmatch(name):
+    if re.fullmatch(_SHORT_NAME, name):
         return f"on Windows, {name} can be the short name of another file"
     if (length := len(name.encode("utf-16-le")) // 2) > _WINDOWS_NAME_MAX:
         return f"file name too long: {name[:20]}… has {length:,} characters (limit: {_WINDOWS_NAME_MAX})"

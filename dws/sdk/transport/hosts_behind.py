@@ -3,7 +3,6 @@
 import time
 from typing import Final
 
-from dws.access.exposure import controls_access
 from dws.client.operation import SimpleRequest
 from dws.errors import DwsError
 from dws.protocol.messages import HostsBehind, Ping, Remove, Reserve, Revise
@@ -17,6 +16,8 @@ _TIMEOUT_S: Final = 5.0
 def may_withdraw(request: object) -> bool:
     """Return True if a request to the balancer can remove or close something that visitors could read."""
     if isinstance(request, Reserve):
+        from dws.access.exposure import controls_access
+
         return any(controls_access(page.name) for page in request.pages)
     return isinstance(request, Remove | Revise)
 

@@ -1,0 +1,29 @@
+"""Imports take most of a short command's time, so a command must not load what it does not use."""
+
+import re
+
+import pytest
+
+from tests.support.launcher.commands import finish
+from tests.support.launcher.transports import both_transports
+
+#: Modules and packages that a listing has no use for.
+UNUSED = """
+    asyncio cryptography lmdb mimetypes psutil rich
+    dws.access dws.backup dws.balancer dws.bulk dws.deploy dws.doctor dws.sdk.all_calls dws.stores.interface
+    dws.tenancy dws.web
+"""
+ONLY_FOR_THE_TUNNEL = "encodings.idna hashlib http shutil ssl tempfile websockets"
+
+
+@pytest.mark.slow
+@both_transports
+def test_ls_loads_only_what_a_listing_needs(shared_cluster, uses_tunnel):
+    name = f"/{shared_cluster.bucket()}/a.txt"
+    shared_cluster.admin.put({name: b"a"})
+    result = finish(shared_cluster.spawn("ls", name, env={"PYTHONVERBOSE": "1"}))
+    assert result.stdout.split() == [name]
+    # The modules before `site` are those of the environment.
+    loaded = set(re.findall(r"^import '(\S+)'", result.stderr.partition("import 'site'")[2], re.MULTILINE))
+    assert "dws.sdk.client" in loaded
+    assert not loaded & {*UNUSED.split(), *(() if uses_tunnel else ONLY_FOR_THE_TUNNEL.split())}
