@@ -70,7 +70,7 @@ def run_with_peers(settings: BalancerSettings) -> bool:
         return _copy_from(settings, incarnation.leader)
     if left.error:
         raise Refused(left.text)
-    return not left.copy or _copy_from(settings, incarnation.leader)
+    return not left.copy or _copy_from(settings, incarnation.leader, is_first=incarnation.is_new)
 
 
 def _is_followed(settings: BalancerSettings, leader: str) -> bool:
@@ -88,12 +88,12 @@ def _is_followed(settings: BalancerSettings, leader: str) -> bool:
     return any(server.state == ALIVE for server in status.servers)
 
 
-def _copy_from(settings: BalancerSettings, leader: str) -> bool:
+def _copy_from(settings: BalancerSettings, leader: str, *, is_first: bool = False) -> bool:
     """Replace this balancer's catalog with the leader's. Return False if the process should exit."""
     stopped = threading.Event()
     interrupts.take(lambda *_: stopped.set())
-    if leader:
-        _download(settings, leader, lambda: not stopped.is_set())
+    if leader and _download(settings, leader, lambda: not stopped.is_set()) and is_first:
+        return not stopped.is_set()  # only copies that may repeat need a pause
     # Start over after a failure too, because the leader may have changed by then.
     return not stopped.wait(_RETRY_S)
 
@@ -152,6 +152,7 @@ class _Incarnation:
         with _holding_log(settings):
             self._store = store = SharedLmdbCatalogStore(settings.data)
         try:
+            self.is_new = not store.head.epoch
             self._working = working = WorkingCatalog(store, store.write_checkpoint)
             self._standby = Standby(store.head, working.catalog, settings.config, time.monotonic())
             self._node = BalancerNode(
@@ -194,9 +195,8 @@ class _Incarnation:
         store, head = self._store, self._store.head
         name = self._settings.name or socket.gethostname()
         me = FollowerStatus(os.urandom(16), name, endpoint, store.position.number)
-        is_new = not head.epoch
         self._election = LeaderElection(
-            me, store.position, head.cluster, head.epoch, is_new, random.Random(), lease_clock()
+            me, store.position, head.cluster, head.epoch, self.is_new, random.Random(), lease_clock()
         )
         self._election.comparison = self._standby.comparison
         self._etcd = Etcd.parse(self._settings.peers)
