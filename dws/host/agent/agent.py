@@ -181,8 +181,8 @@ class Agent:
                 with self._applying.attempt():
                     self._adopt(roster)
                     round_at = 0.0
-            has_news = self._is_provisioned != self._provisioner.is_done
-            if time.monotonic() >= round_at or not self.nodes.are_up or has_news:
+            has_news = self._is_provisioned != self._provisioner.is_done or self._is_up != self._report.is_up
+            if time.monotonic() >= round_at or has_news or self.nodes.need_matching():
                 round_at = time.monotonic() + _ROUND_S
                 with self._checking.attempt():
                     self._reconcile(coordinator.waiting_for or self._rollout.waiting_for)

@@ -146,6 +146,12 @@ class HostNodes:
         are_wanted = self._running.keys() <= self._wanted.keys()
         return are_wanted and all(node.is_running() and node.endpoint for node in self._group)
 
+    def need_matching(self) -> bool:
+        """Return True if a node is down, is unwanted or has just come up. A starting node needs nothing."""
+        return not self._running.keys() <= self._wanted.keys() or any(
+            not node.is_running() or (not node.endpoint and node.announced()) for node in self._group
+        )
+
     @property
     def etcd(self) -> EtcdNode | None:
         return next((node for node in self._group if isinstance(node, EtcdNode)), None)
