@@ -1,6 +1,7 @@
 """The agent's exchange with the cluster. It has its own thread, so that no request delays a restart."""
 
 import logging
+import time
 from typing import Final
 
 from msgspec.structs import replace
@@ -13,6 +14,7 @@ from dws.host.directory import HostDirectory, SavedSettings, load_saved_settings
 from dws.host.disks import Disks
 from dws.host.link.client import newest_roster
 from dws.host.moving.address_book import AddressBook
+from dws.host.pace import Pace
 from dws.host.roster import Host, Roster
 from dws.host.roster_store import RosterStore
 from dws.host.shared_settings import differing, settings_of
@@ -21,7 +23,6 @@ from dws.supervisor.etcd_members import installed_version
 
 _log = logging.getLogger("dws.host")
 
-_POLL_S: Final = 1.0
 _ASK_AGENTS_S: Final = 1.0
 #: Shorter failures are normal during a start or a failover.
 _QUIET_S: Final = 10.0
@@ -46,6 +47,7 @@ class RosterFeed:
         self._given = given
         self._servers: list[ServerStatus] | None = None
         self._has_published = False
+        self._pace = Pace()
         self._reading = FailureLog("read the list of hosts", _QUIET_S)
         self._writing = FailureLog("update the list of hosts", _QUIET_S)
         self._asking = FailureLog("ask the balancer about this host's disks", _QUIET_S)
@@ -77,13 +79,14 @@ class RosterFeed:
         """Make one round of requests, and return the pause before the next one."""
         with self._reading.attempt():
             stored = self._read(store)
+            self._pace.note(stored, time.monotonic())
             with self._writing.attempt():
                 self._publish(store, stored)
         if self._disks.needs_status:
             with self._asking.attempt():
                 status = store.client.status()
                 self._servers = None if status.closed else status.servers
-        return _POLL_S
+        return self._pace.pause_s(time.monotonic())
 
     def _read(self, store: RosterStore) -> Roster:
         store.known = self.roster

@@ -2,7 +2,6 @@
 
 import logging
 import time
-from contextlib import closing
 from typing import Final
 
 from dws.auth.keys import ClusterKeys
@@ -18,6 +17,7 @@ from dws.host.etcd.member import Member
 from dws.host.etcd.seats import peers_of
 from dws.host.link.client import fetch_reports
 from dws.host.moving.rules import locations_in, with_locations
+from dws.host.pace import POLL_S, Pace
 from dws.host.report import HostReport
 from dws.host.roster import Host, Roster
 from dws.host.roster_store import RosterStore
@@ -26,7 +26,6 @@ from dws.protocol.messages import LEADING, ClusterStatus
 _log = logging.getLogger("dws.hosts")
 
 _AFTER_STEP_S: Final = 0.05
-_POLL_S: Final = 1.0
 #: How often a cluster with nothing to do is examined, unless its roster changes.
 _IDLE_S: Final = 10.0
 _LOG_WAITING_S: Final = 60.0
@@ -47,6 +46,8 @@ class Coordinator:
         self._silent: set[str] = set()
         """The leaving hosts that did not answer. Steps in quick succession do not wait for them again."""
         self._obstacles = Obstacles()
+        self._pace = Pace()
+        self._admin: EtcdAdmin | None = None
         self._idle_generation = 0
         self._idle_until = 0.0
         self._log_at = 0.0
@@ -69,11 +70,15 @@ class Coordinator:
         if has_acted:
             return _AFTER_STEP_S
         self._silent.clear()
-        return _POLL_S
+        pause_s = self._pace.pause_s(now) if reasons else POLL_S
+        if pause_s == POLL_S:
+            self._disconnect()
+        return pause_s
 
     def _step(self, reasons: dict[str, str]) -> bool:
         """Return True if a step was taken. Record each obstacle in `reasons`, mapped to its error or ""."""
         roster = self._store.read()
+        self._pace.note(roster, time.monotonic())
         host = roster.host(self._host_id)
         is_idle = roster.generation == self._idle_generation and time.monotonic() < self._idle_until
         if host is None or not host.runs_balancer or is_idle:
@@ -95,10 +100,10 @@ class Coordinator:
 
     def _members(self, roster: Roster, reasons: dict[str, str]) -> tuple[Member, ...]:
         if not roster.etcd_id:
+            self._disconnect()  # a later etcd may have the addresses of a discarded one
             return ()
         try:
-            with self._etcd(roster) as etcd:
-                return etcd.members()
+            return self._etcd(roster).members()
         except DwsError as error:
             reasons[ETCD_MAJORITY] = str(error)
             return ()
@@ -124,14 +129,11 @@ class Coordinator:
             case steps.Save(roster=changed):
                 self._store.change(lambda current: changed if current == roster else current)
             case steps.AddLearner():
-                with self._etcd(roster) as etcd:
-                    etcd.add_learner(step.peer_url)
+                self._etcd(roster).add_learner(step.peer_url)
             case steps.PromoteLearner():
-                with self._etcd(roster) as etcd:
-                    etcd.promote(step.member.id)
+                self._etcd(roster).promote(step.member.id)
             case steps.RemoveMember():
-                with self._etcd(roster) as etcd:
-                    etcd.remove(step.member.id)
+                self._etcd(roster).remove(step.member.id)
             case steps.DrainServer():
                 client.drain(step.server.name, step.server.number)
             case steps.ForgetNode():
@@ -139,10 +141,20 @@ class Coordinator:
             case steps.ForgetGateway():
                 client.forget_front_end(step.name)
 
-    def _etcd(self, roster: Roster) -> closing[EtcdAdmin]:
+    def _etcd(self, roster: Roster) -> EtcdAdmin:
+        """Return the administrator of etcd. Steps in quick succession share its TLS connections."""
         # The stored roster may not have this host's new address yet, for which its certificate is made.
         saved = locations_in(self._directory.roster() or roster, self._host_id)
-        return closing(EtcdAdmin(peers_of(self._directory, with_locations(roster, saved.hosts))))
+        peers = peers_of(self._directory, with_locations(roster, saved.hosts))
+        if self._admin is None or self._admin.peers != peers:
+            self._disconnect()
+            self._admin = EtcdAdmin(peers)
+        return self._admin
+
+    def _disconnect(self) -> None:
+        if self._admin is not None:
+            self._admin.close()
+            self._admin = None
 
 
 def _leads(host: Host, status: ClusterStatus) -> bool:

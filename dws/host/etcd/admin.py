@@ -20,6 +20,7 @@ class EtcdAdmin:
     """An administrator of the etcd at `peers`, which has the form of a balancer's --peers. For one thread."""
 
     def __init__(self, peers: str) -> None:
+        self.peers = peers
         self._cluster = parse_etcd_address(peers)
         self._surveyor = Surveyor(self._cluster)
 
