@@ -5,7 +5,7 @@ Both cgroup v1 and v2 are read. A limit on any ancestor of the process's cgroup 
 
 import os
 import re
-from collections.abc import Iterator
+from functools import lru_cache
 from math import ceil
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -76,16 +76,23 @@ def kills_in(group: Path) -> int | None:
     return (_counters(group / "memory.events") or _counters(group / "memory.oom_control")).get("oom_kill")
 
 
-def _groups(root: Path, controller: str) -> Iterator[Path]:
-    """Yield the directories of this process's cgroup and of its ancestors. Some of them may not exist,
-    because a container often sees its own cgroup mounted at the top."""
-    for line in _text(root / "proc/self/cgroup").splitlines():
+def _groups(root: Path, controller: str) -> tuple[Path, ...]:
+    """Return the directories of this process's cgroup and of its ancestors."""
+    return _visible_groups(root, controller, _text(root / "proc/self/cgroup"))
+
+
+@lru_cache(maxsize=2)
+def _visible_groups(root: Path, controller: str, memberships: str) -> tuple[Path, ...]:
+    groups: list[Path] = []
+    for line in memberships.splitlines():
         _, controllers, name = line.split(":", 2)
         # cgroup v2 has a single hierarchy, which lists no controllers.
         if not controllers or controller in controllers.split(","):
             mount = root / "sys/fs/cgroup" / (controller if controllers else "")
             group = Path(name.lstrip("/"))
-            yield from (mount / each for each in (group, *group.parents))
+            groups += (mount / each for each in (group, *group.parents))
+    # A container often sees only its own cgroup, mounted at the top.
+    return tuple(filter(os.path.isdir, groups))
 
 
 def _numbers(path: Path) -> list[int]:
