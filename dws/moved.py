@@ -418,6 +418,8 @@ MOVED_NAMES = {
     "dws.cli.tenancy.bucket_retention": {"settings_json": _ADAPTED},
     "dws.cli.times": {"seconds": _ADAPTED},
     "dws.cli.trees": {"is_tenancy_name": _ADAPTED, "reject_tenancy_names": _ADAPTED},
+    "dws.host.agent.catalog_copy": {"last_known_hosts": "dws.host.agent.nodes"},
+    "dws.stores.catalog.catalog_rebuild": {"REBUILD_COST": "dws.stores.catalog.archive"},
     "dws.stores.etcd": {
         **dict.fromkeys(("EtcdAddress", "NO_PEERS", "parse_etcd_address"), "dws.stores.etcd.address"),
         "Etcd": "dws.stores.etcd.store",

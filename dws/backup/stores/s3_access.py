@@ -5,7 +5,6 @@ Importing this module does not need botocore.
 
 import os
 import re
-import ssl
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Self
 from urllib.parse import urlsplit
@@ -151,6 +150,8 @@ def _without_password(url: str) -> str:
 
 def _read_certificates(path: str) -> str:
     """Return only the certificates of a PEM file, which may also hold a private key."""
+    import ssl  # every host loads this module for its options, and few need TLS
+
     try:
         pem = "\n".join(_CERTIFICATE.findall(Path(path).expanduser().read_text("latin-1"))) + "\n"
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=pem)

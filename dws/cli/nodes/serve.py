@@ -17,7 +17,7 @@ from dws.cli.nodes.node_settings import Values, build, check_http_files, node_op
 from dws.cli.nodes.unused_variables import warn_of_unused
 from dws.cli.option_groups import NODE_GROUPS, grouped
 from dws.cli.session import Decorator, Session, pass_session, stacked
-from dws.cli.tenancy.app_groups import hash_by_option
+from dws.cli.tenancy.group_options import group_option, hash_by_option
 from dws.errors import ConfigError
 from dws.primitives.units import parse_duration
 from dws.protocol.addresses import host_error, is_loopback, is_wildcard
@@ -27,7 +27,6 @@ from dws.runtime.log_format import log_to
 from dws.runtime.optional_dependencies import has_proxy, has_s3, has_tokens, how_to_install, is_installed
 from dws.settings.declarations import declared_for, is_unused
 from dws.supervisor.options import check_announced, check_private
-from dws.tenancy.app_groups import checked_group
 from dws.web.certificates.settings import HttpsSettings
 
 if TYPE_CHECKING:
@@ -58,10 +57,7 @@ _app_options = stacked(
         "--workers", type=click.IntRange(1, 256), default=1, metavar="N",
         help="The number of processes.  [default 1]",
     ),
-    click.option(
-        "--group", type=checked_group, metavar="NAME",
-        help="Serve only this group's share of the accounts. See --hash-by and `dws app-group`.",
-    ),
+    group_option,
     hash_by_option,
 )  # fmt: skip
 

@@ -6,29 +6,18 @@ import click
 
 from dws.cli import output, windows
 from dws.cli.session import Decorator, Session, client_command, client_options, pass_session
+from dws.cli.tenancy.group_options import hash_by_option
 from dws.errors import NotConfigured
 from dws.protocol.messages import to_plain
 from dws.protocol.names import normalize_prefix
-from dws.tenancy.accounts import checked_hash_by, owner_of
+from dws.tenancy.accounts import owner_of
 from dws.tenancy.app_groups import checked_group, without_groups
-from dws.web.server.forwarding import HOP_BY_HOP
 
 
 def _prefix(text: str) -> str:
     return normalize_prefix(windows.page_prefix(text))
 
 
-def _hash_by(text: str) -> str:
-    hash_by = checked_hash_by(text)
-    if (header := hash_by.removeprefix("header:")) in {*HOP_BY_HOP, "forwarded", "via"}:
-        raise ValueError(f"gateways change the header {header}, so it cannot name an account")
-    return hash_by
-
-
-hash_by_option: Decorator = click.option(
-    "--hash-by", metavar="SOURCE:NAME", type=_hash_by,
-    help="Where a request names its account: header:NAME, cookie:NAME or query:NAME.",
-)  # fmt: skip
 _prefix_argument: Decorator = click.argument("prefix", type=_prefix)
 _groups_argument: Decorator = click.argument("groups", nargs=-1, required=True, type=checked_group)
 

@@ -11,15 +11,15 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack, nullcontext
 from functools import partial
+from importlib import import_module
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
 
 import dws
 from dws.auth.keyring import Keyring
 from dws.errors import Refused
-from dws.host.agent.catalog_copy import CatalogCopy
 from dws.host.agent.etcd_node import SeatMonitor
 from dws.host.agent.formation import Formation
 from dws.host.agent.memory import MemoryMonitor
@@ -35,12 +35,9 @@ from dws.host.agent.scrubber import Scrubber
 from dws.host.agent.server import AgentServer
 from dws.host.agent.wanted import Situation, wanted_nodes
 from dws.host.coordinator.runner import Coordinator
-from dws.host.copy_recovery import promote_copy
 from dws.host.directory import HostDirectory
 from dws.host.disks import Disks
 from dws.host.etcd import seats
-from dws.host.etcd.relay import Relay
-from dws.host.etcd.upkeep import Upkeep
 from dws.host.joining.discovery import discovery_server
 from dws.host.private_default import finish_founding, is_pending
 from dws.host.recovery_record import unfinished_recovery
@@ -48,12 +45,16 @@ from dws.host.report import HostReport
 from dws.host.roster import VOTERS, Host, HostState, Roster
 from dws.host.roster_store import RosterStore
 from dws.sdk.client import Client
-from dws.stores.catalog.catalog_store import LmdbCatalogStore
+from dws.stores.catalog.archive import catalog_exists
 from dws.stores.repairs import report_repair
 from dws.stores.store_directory import if_space
 from dws.supervisor.options import address
 from patterns.address import Address
 from patterns.zeromq import interrupts
+
+if TYPE_CHECKING:
+    from dws.host.agent.catalog_copy import CatalogCopy
+    from dws.host.etcd.upkeep import Upkeep
 
 _log = logging.getLogger("dws.host")
 
@@ -86,7 +87,7 @@ class Agent:
         saved = settle_address(directory, options, saved, _own_entry(directory, saved))
         self._host = _own_entry(directory, saved)
         self._seat_monitor = SeatMonitor(directory)
-        self._upkeep = Upkeep(directory)
+        self._upkeep: Upkeep | None = None
         self._scrubber = Scrubber(directory)
         self._scrub_at = 0.0
         self._memory = MemoryMonitor()
@@ -111,9 +112,9 @@ class Agent:
         self._are_files_current = True
         self.roster = self._rollout.in_effect(saved)
         """The saved roster, with the shared settings that are in effect on this host."""
-        self._copy = CatalogCopy(directory, self._keyring.secure, lambda: (self.roster, self._host))
+        self._copy: CatalogCopy | None = None
         # A rebuild from the disks alone would bring deleted files back.
-        is_promoted = self._host.runs_balancer and promote_copy(directory)
+        is_promoted = self._host.runs_balancer and _promote_copy(directory)
         self.nodes = HostNodes(options.rebuild and not is_promoted)
 
     @property
@@ -147,9 +148,7 @@ class Agent:
             self._repeat("dws-rollout", partial(self._rollout.step, self._new_store()))
             self._repeat("dws-coordinator", coordinator.step)
             self._repeat("dws-addresses", lambda: self._feed.addresses.step(self._feed.roster))
-            self._repeat("dws-etcd-relay", Relay(self._directory).step)
-            self._repeat("dws-etcd-upkeep", self._upkeep.step)
-            self._repeat("dws-catalog-copy", self._copy.step)
+            self._repeat("dws-replication", self._start_replication)
             self._repeat("dws-provisioner", self._provision)
             self._repeat("dws-formation", partial(self._formation.step, self._new_store()))
             if watch:
@@ -162,6 +161,24 @@ class Agent:
     def stop(self) -> None:
         """Make `run` return. Any thread may call this."""
         self._stopping.set()
+
+    def _start_replication(self) -> float | None:
+        """Start the threads for etcd and for the copy of the catalog, whose code a lone host never loads."""
+        directory, is_alone = self._directory, len(self.roster.hosts) == 1 and self._host.runs_balancer
+        if is_alone and not (self.roster.etcd_id or directory.catalog_copy.exists()):
+            return _ROUND_S
+        from dws.host.agent.catalog_copy import CatalogCopy
+        from dws.host.etcd.relay import Relay
+        from dws.host.etcd.upkeep import Upkeep
+
+        # The coordinator may first need this in an upgrade, when the files belong to another release.
+        import_module("dws.host.etcd.admin")
+        self._upkeep = Upkeep(directory)
+        self._copy = CatalogCopy(directory, self._keyring.secure, lambda: (self.roster, self._host))
+        self._repeat("dws-etcd-relay", Relay(directory).step)
+        self._repeat("dws-etcd-upkeep", self._upkeep.step)
+        self._repeat("dws-catalog-copy", self._copy.step)
+        return None
 
     def _provision(self) -> float | None:
         # A restore never replaces a record, so new buckets would shadow those of the backup.
@@ -236,7 +253,8 @@ class Agent:
         directory, seat = self._directory, self._host.seat
         if self.nodes.is_rebuilding and self._feed.has_read:
             self.nodes.finish_rebuild()
-        member = self._seat_monitor.check(self.roster, self._host, self.nodes.etcd, self._upkeep.damaged_seat)
+        damaged_seat = self._upkeep.damaged_seat if self._upkeep else ""
+        member = self._seat_monitor.check(self.roster, self._host, self.nodes.etcd, damaged_seat)
         if self._unfinished_recovery:
             self._unfinished_recovery = unfinished_recovery(directory)
         # This is read first, so that the host is never up before its front ends have started.
@@ -260,9 +278,9 @@ class Agent:
         self._is_provisioned = is_provisioned
         self._report = HostReport(
             host_id=self._host.id, version=dws.__version__, generation=self.roster.generation,
-            copy_problem=self._copy.problem, memory=self._memory.report(time.monotonic()),
+            copy_problem=self._copy.problem if self._copy else "", repairs=repairs,
             nodes=member.explained(self.nodes.reports()), lost_seat=member.lost_seat,
-            waiting_for=waiting_for, is_up=self._is_up, repairs=repairs,
+            waiting_for=waiting_for, is_up=self._is_up, memory=self._memory.report(time.monotonic()),
         )  # fmt: skip
         seats.remove_former_seats(directory, seat)
 
@@ -314,9 +332,17 @@ def _own_changes(directory: HostDirectory, options: HostOptions, roster: Roster,
     )  # fmt: skip
 
 
+def _promote_copy(directory: HostDirectory) -> bool:
+    if not directory.catalog_copy.exists():
+        return False
+    from dws.host.copy_recovery import promote_copy
+
+    return promote_copy(directory)
+
+
 def _has_lost_catalog(directory: HostDirectory) -> bool:
     """Return True if the balancer has no catalog and may not create one. It may do so only once."""
-    if LmdbCatalogStore.exists(directory.balancer):
+    if catalog_exists(directory.balancer):
         directory.founding_file.unlink(missing_ok=True)
         return False
     return not directory.founding_file.exists()

@@ -17,11 +17,10 @@ from dws.host.agent.copy_process import CopyProcess
 from dws.host.agent.output import FailureLog
 from dws.host.copy_recovery import cancel_promotion
 from dws.host.directory import HostDirectory
-from dws.host.roster import Host, HostState, Roster
+from dws.host.roster import Host, Roster
 from dws.host.shared_settings import scrub_config
 from dws.nodes.catalog_snapshots import OLD_LEADER_RETRY_S, NodeRequests, fetch_catalog
 from dws.primitives.stored_times import credible
-from dws.primitives.versions import is_at_least
 from dws.protocol.messages import Error, Follow, Followed
 from dws.runtime.endpoints import SERVERS_OFFSET, with_offset
 from dws.runtime.processes import Backoff
@@ -35,7 +34,6 @@ from patterns.zeromq.curve import Secure
 
 _log = logging.getLogger("dws.host")
 
-_COPIES_SINCE: Final = (0, 6)
 _IDLE_S: Final = 0.25
 _RETRY_S: Final = 0.1
 _AFTER_FAILURE_S: Final = 5.0
@@ -44,15 +42,6 @@ _TIMEOUT_MIN_S: Final = 1.5
 _TIMEOUT_MAX_S: Final = 6.0
 #: A copy is reported as behind after this long.
 _BEHIND_S: Final = 15.0
-
-
-def last_known_hosts(roster: Roster) -> tuple[str, ...]:
-    """Return the names of the hosts that may serve from their own catalog while no balancer answers.
-
-    `last_known_s` makes no difference, because a host that is cut off may still have an earlier value.
-    """
-    serving = (host for host in roster.hosts if host.state is not HostState.STOPPING)
-    return tuple(host.name for host in serving if is_at_least(host.version, _COPIES_SINCE))
 
 
 class CatalogCopy:

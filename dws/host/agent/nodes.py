@@ -9,7 +9,6 @@ from typing import Final
 
 import msgspec
 
-from dws.host.agent.catalog_copy import last_known_hosts
 from dws.host.agent.etcd_node import EtcdNode
 from dws.host.agent.kills import RecentKills
 from dws.host.agent.options import HostOptions
@@ -19,9 +18,10 @@ from dws.host.directory import HostDirectory
 from dws.host.etcd import seats
 from dws.host.report import NodeReport
 from dws.host.rollout.rules import NodeState
-from dws.host.roster import Host, Roster
+from dws.host.roster import Host, HostState, Roster
 from dws.host.shared_settings import ACME_CA
 from dws.nodes.directives import Directives
+from dws.primitives.versions import is_at_least
 from dws.runtime.listener_store import VARIABLE, new_store
 from dws.runtime.prefork import DRAIN_S
 from dws.runtime.processes import Backoff, ChildProcess
@@ -32,6 +32,7 @@ from dws.supervisor.node_group import BALANCER, ETCD, WEBSERVER, NodeGroup, sign
 
 _log = logging.getLogger("dws.host")
 
+_COPIES_SINCE: Final = (0, 6)
 _REBUILD: Final = "--rebuild"
 _RESTART_FIRST_S: Final = 1.0
 _RESTART_MOST_S: Final = 15.0
@@ -42,6 +43,15 @@ _PROBLEM_MAX_CHARS: Final = 500
 _RETIRE_S: Final = DRAIN_S + 15.0
 #: Each replaced gateway keeps its memory, so the oldest is killed if there are more than this.
 _RETIRING_MAX: Final = 3
+
+
+def last_known_hosts(roster: Roster) -> tuple[str, ...]:
+    """Return the names of the hosts that may serve from their own catalog while no balancer answers.
+
+    `last_known_s` makes no difference, because a host that is cut off may still have an earlier value.
+    """
+    serving = (host for host in roster.hosts if host.state is not HostState.STOPPING)
+    return tuple(host.name for host in serving if is_at_least(host.version, _COPIES_SINCE))
 
 
 def write_node_files(directory: HostDirectory, options: HostOptions, roster: Roster, host: Host) -> list[str]:

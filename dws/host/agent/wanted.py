@@ -20,7 +20,7 @@ from dws.host.roster import Host, HostState, Roster
 from dws.host.shared_settings import ACME_CA, config_pairs, gateway_values, is_read_by
 from dws.protocol.addresses import is_wildcard
 from dws.settings.declarations import flags_for, uses_cluster_certificates
-from dws.stores.catalog.catalog_rebuild import REBUILD_COST
+from dws.stores.catalog.archive import REBUILD_COST
 from dws.supervisor.node_group import BALANCER, CONSOLE, ETCD, GATEWAY, S3, WEBSERVER
 
 _DASHBOARD_PORT: Final = 8080

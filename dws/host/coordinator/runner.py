@@ -2,7 +2,7 @@
 
 import logging
 import time
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from dws.auth.keys import ClusterKeys
 from dws.errors import DwsError
@@ -12,7 +12,6 @@ from dws.host.coordinator.plan import plan
 from dws.host.coordinator.steps import REPORT_TIMEOUT_S
 from dws.host.coordinator.votes import ETCD_MAJORITY
 from dws.host.directory import HostDirectory
-from dws.host.etcd.admin import EtcdAdmin
 from dws.host.etcd.member import Member
 from dws.host.etcd.seats import peers_of
 from dws.host.link.client import fetch_reports
@@ -22,6 +21,9 @@ from dws.host.report import HostReport
 from dws.host.roster import Host, Roster
 from dws.host.roster_store import RosterStore
 from dws.protocol.messages import LEADING, ClusterStatus
+
+if TYPE_CHECKING:
+    from dws.host.etcd.admin import EtcdAdmin
 
 _log = logging.getLogger("dws.hosts")
 
@@ -141,8 +143,10 @@ class Coordinator:
             case steps.ForgetGateway():
                 client.forget_front_end(step.name)
 
-    def _etcd(self, roster: Roster) -> EtcdAdmin:
+    def _etcd(self, roster: Roster) -> "EtcdAdmin":
         """Return the administrator of etcd. Steps in quick succession share its TLS connections."""
+        from dws.host.etcd.admin import EtcdAdmin
+
         # The stored roster may not have this host's new address yet, for which its certificate is made.
         saved = locations_in(self._directory.roster() or roster, self._host_id)
         peers = peers_of(self._directory, with_locations(roster, saved.hosts))

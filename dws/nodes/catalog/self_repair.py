@@ -9,7 +9,7 @@ import lmdb
 
 from dws.errors import DwsError, Refused
 from dws.stores.catalog import freshness
-from dws.stores.catalog.catalog_rebuild import REBUILD_COST
+from dws.stores.catalog.archive import REBUILD_COST
 from dws.stores.catalog.checks import check_at_start
 from dws.stores.catalog.findings import clear_findings, damage_in, finding, record_finding
 from dws.stores.catalog.repair import repair_from_archive, repair_from_rows

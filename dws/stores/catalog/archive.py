@@ -21,9 +21,11 @@ from msgspec.structs import replace
 from dws.errors import IntegrityError
 from dws.protocol.messages import encode
 from dws.stores.catalog.checked_records import checked_record, read_checked, write_at
-from dws.stores.store_directory import make_directory, sync_directory, sync_file
+from dws.stores.store_directory import CATALOG_NAME, make_directory, sync_directory, sync_file
 
 ARCHIVE_NAME: Final = "archive"
+#: The warning for operators who have lost both the catalog and its archive.
+REBUILD_COST: Final = "A rebuild can bring removed files back, and cannot restore history and locks exactly"
 _LOG_NAME: Final = re.compile(r"decisions-([0-9]+)")
 _END_KEY: Final = b"end"
 
@@ -126,3 +128,8 @@ class ArchiveWriter:
         os.close(self._log)
         if self._end >= 0:
             os.close(self._end)
+
+
+def catalog_exists(path: Path) -> bool:
+    """Return True if the directory has a catalog, or an archive from which it can be restored."""
+    return (path / CATALOG_NAME).exists() or Archive(path).snapshot.exists()

@@ -29,7 +29,6 @@ from dws.stores.preallocation import is_out_of_space
 from dws.stores.store_directory import CATALOG_NAME, DirectoryLock, make_directory, sync_directory
 
 _REBUILDING: Final = f"{CATALOG_NAME}.rebuilding"
-REBUILD_COST: Final = "A rebuild can bring removed files back, and cannot restore history and locks exactly"
 
 
 def write_rebuilt(

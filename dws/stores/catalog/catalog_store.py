@@ -26,7 +26,7 @@ from dws.errors import Full, Refused, Stale
 from dws.protocol.limits import KIB, MIB
 from dws.protocol.messages import encode
 from dws.stores.atomic_files import retire
-from dws.stores.catalog.archive import Archive, ArchivePosition
+from dws.stores.catalog.archive import ArchivePosition, catalog_exists
 from dws.stores.catalog.archiving import Archiving
 from dws.stores.catalog.catalog_file import MAP_BYTES, CatalogFile, preload
 from dws.stores.catalog.catalog_rebuild import clear_rebuilding
@@ -139,10 +139,7 @@ class LmdbCatalogStore:
             sync_directory(path)
             undo.pop_all()
 
-    @staticmethod
-    def exists(path: Path) -> bool:
-        """Return True if the directory has a catalog, or an archive from which it can be restored."""
-        return (path / CATALOG_NAME).exists() or Archive(path).snapshot.exists()
+    exists = staticmethod(catalog_exists)
 
     def close(self) -> None:
         """Close the catalog and unlock its directory. Call this after the other threads have stopped."""
