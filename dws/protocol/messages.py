@@ -7,9 +7,7 @@ decoding. The envelopes (request ids, heartbeat and job numbers) are defined in 
 The protocol reference's tables are generated from this module. tests/vectors/ has a golden frame per message.
 """
 
-from collections.abc import Callable
 from enum import StrEnum
-from functools import cache
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -2003,26 +2001,18 @@ encode = _encoder.encode
 # The exceptions that a decoder can raise. Invalid UTF-8 and excessive nesting (even in ignored fields) raise
 # built-in exceptions instead of msgspec's own.
 MalformedMessage: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
-
-
-def _lazy_decoder(union: object) -> Callable[[bytes | bytearray | memoryview], Any]:
-    """Return a decoder that is built on first use. Building takes milliseconds, and a process needs few."""
-    decoder = cache(lambda: msgspec.msgpack.Decoder(union))
-    return lambda data: decoder().decode(data)
-
-
-decode_client_request = _lazy_decoder(ClientRequest)
-decode_balancer_reply = _lazy_decoder(BalancerReply)
-decode_server_request = _lazy_decoder(ServerRequest)
-decode_server_reply = _lazy_decoder(ServerReply)
-decode_page_request = _lazy_decoder(PageRequest)
-decode_page_reply = _lazy_decoder(PageReply)
-decode_reply = _lazy_decoder(BalancerReply | PageReply)
-decode_job = _lazy_decoder(Job)
-decode_any_beat = _lazy_decoder(Beat | AppBeat)
+decode_client_request = msgspec.msgpack.Decoder(ClientRequest).decode
+decode_balancer_reply = msgspec.msgpack.Decoder(BalancerReply).decode
+decode_server_request = msgspec.msgpack.Decoder(ServerRequest).decode
+decode_server_reply = msgspec.msgpack.Decoder(ServerReply).decode
+decode_page_request = msgspec.msgpack.Decoder(PageRequest).decode
+decode_page_reply = msgspec.msgpack.Decoder(PageReply).decode
+decode_reply = msgspec.msgpack.Decoder(BalancerReply | PageReply).decode
+decode_job = msgspec.msgpack.Decoder(Job).decode
+decode_any_beat = msgspec.msgpack.Decoder(Beat | AppBeat).decode
 decode_front_end_beat = msgspec.msgpack.Decoder(FrontEndBeat).decode
 decode_talk = msgspec.msgpack.Decoder(AppTalk).decode
-decode_app_reply = _lazy_decoder(AppReply)
+decode_app_reply = msgspec.msgpack.Decoder(AppReply).decode
 decode_record = msgspec.msgpack.Decoder(Record).decode
 decode_change = msgspec.msgpack.Decoder(Change).decode
 
