@@ -10,7 +10,7 @@ ROOT = Path(__file__).resolve().parents[2]
 #: Loads the machines of the two nodes, and prints the files of all modules of ours that came with them.
 LOAD = """
 import sys
-import dws.balancer, dws.webserver
+import dws.balancer.balancer, dws.webserver
 for name, module in sorted(sys.modules.items()):
     if name.partition(".")[0] in ("dws", "patterns"):
         print(module.__file__)
