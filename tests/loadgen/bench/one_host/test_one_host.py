@@ -126,6 +126,7 @@ def test_missing_programs_are_named_with_packages(tmp_path: Path, monkeypatch: p
         pytest.param("laptop", ["aws", "mc"], marks=pytest.mark.release),
         pytest.param("import", ["minio", "mc", "time"], marks=pytest.mark.release),
         pytest.param("catalog-speed", [], marks=pytest.mark.release),
+        pytest.param("startup", [], marks=pytest.mark.release),
         pytest.param("bulk", ["time"], marks=pytest.mark.release),
         pytest.param("backup-speed", ["minio", "mc", "time"], marks=pytest.mark.release),
         *(
