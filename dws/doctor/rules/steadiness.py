@@ -4,6 +4,7 @@ The pause shows whether a fault lasts and whether an error counter still rises. 
 sample has no trace of a fault.
 """
 
+from collections.abc import Mapping
 from typing import Final
 
 from dws.doctor.rules.cluster import examine
@@ -19,7 +20,7 @@ _HEARD_WITHIN_S: Final = 1.5
 
 def is_steady(status: ClusterStatus, probes: dict[int, ServerProbe]) -> bool:
     """Return True if there is neither a finding that may change, nor an early sign of one."""
-    counters = (status.counters, *(probe.counters for probe in probes.values()))
+    counters: list[Mapping[str, float]] = [status.counters, *(it.counters for it in probes.values())]
     nodes = (status.servers, status.front_ends, status.apps)
     beats = [(it.state, it.last_beat_age_s) for each in nodes for it in each]
     return not (
