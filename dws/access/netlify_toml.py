@@ -7,6 +7,7 @@ file. No message quotes a header's value, which may be a password.
 
 import posixpath
 import re
+import tomllib
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Collection, Iterator
@@ -206,8 +207,6 @@ def password_headers(data: bytes) -> bytes:
 
 
 def _load(data: bytes) -> _Table:
-    import tomllib
-
     if len(data) > FILE_MAX_BYTES:
         raise ValueError(f"the file exceeds the limit of {FILE_MAX_BYTES:,} bytes")
     if _DEEP_KEY.search(text := decode_text(data)):

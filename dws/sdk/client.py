@@ -4,10 +4,13 @@ Most programs only read and write pages. The other groups of methods need many m
 imported on first use.
 """
 
+import os
 import random
+import sys
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from datetime import datetime
 from functools import cache, partial, wraps
+from importlib import import_module
 from types import MethodType
 from typing import (
     TYPE_CHECKING,
@@ -137,6 +140,17 @@ def _all_calls() -> "type[AllCalls]":
     from dws.sdk.all_calls import AllCalls
 
     return AllCalls
+
+
+def _finish_imports() -> None:
+    """Import the modules that calls import on first use, or wait for the threads that are doing so."""
+    for name in ("all_calls", "inputs.content_types", "inputs.open_folders"):
+        import_module(f"dws.sdk.{name}")
+
+
+if sys.platform != "win32":
+    # A child would wait forever for a module that another thread was importing during the fork.
+    os.register_at_fork(before=_finish_imports)
 
 
 class _LazyMethod:
