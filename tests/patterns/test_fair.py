@@ -17,6 +17,7 @@ from hypothesis import strategies as st
 from patterns import fair
 from patterns.errors import LocalError
 from patterns.fair import BACKLOGGED, IDLE, REFUSING, TRANSITIONS, FairQueue
+from tests.patterns.tables import without
 
 EVERYTHING = 1 << 40
 
@@ -74,7 +75,7 @@ def test_queue_raises_if_a_transition_is_missing_from_its_table(
 ) -> None:
     costs, event = REACHED[pair]
     queue = queue_of(*costs)
-    monkeypatch.delitem(fair.TRANSITIONS, pair)
+    monkeypatch.setattr(fair, "TRANSITIONS", without(TRANSITIONS, pair))
     with pytest.raises(KeyError):
         event(queue)
 

@@ -31,6 +31,7 @@ from patterns.heartbeat import (
     Watcher,
     parse,
 )
+from tests.patterns.tables import without
 
 REALM, PEER, OTHER = b"R" * 16, b"P" * 16, b"Q" * 16
 SUSPECT_S, DOWN_DEAD_S, DEAD_S, ASLEEP_S = 3, 6, 20, 4
@@ -92,7 +93,7 @@ def test_watcher_ignores_a_transition_that_is_removed_from_its_table(
 ) -> None:
     watching = watcher()
     TO_STATE[pair[0]](watching)
-    monkeypatch.delitem(heartbeat.TRANSITIONS, pair)
+    monkeypatch.setattr(heartbeat, "TRANSITIONS", without(TRANSITIONS, pair))
     EVENTS[pair[1]](watching)
     assert watching.state(PEER) == pair[0]
 

@@ -19,6 +19,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from patterns import jobs
 from patterns.errors import LocalError, RemoteError
 from patterns.jobs import HEADER, HEADER_BYTES, ISSUED, TRANSITIONS, WAITING, Dispatcher, Gate
+from tests.patterns.tables import without
 
 REALM = b"R" * 16
 EPOCH, INCARNATION = 3, 8
@@ -85,7 +86,7 @@ def test_dispatcher_raises_if_a_transition_is_missing_from_its_table(
 ) -> None:
     dispatching = dispatcher(window=1)
     TO_STATE[pair[0]](dispatching)
-    monkeypatch.delitem(jobs.TRANSITIONS, pair)
+    monkeypatch.setattr(jobs, "TRANSITIONS", without(TRANSITIONS, pair))
     with pytest.raises(KeyError):
         EVENTS[pair[1]](dispatching)
 

@@ -33,6 +33,7 @@ from patterns.pool import (
     Probe,
     Send,
 )
+from tests.patterns.tables import without
 
 DEADLINE = 100.0
 #: Times of the pools below, in whole numbers.
@@ -117,7 +118,7 @@ def test_pool_raises_if_a_transition_is_missing_from_its_table(
 ) -> None:
     pooled = pool_for(pair[1])
     TO_STATE[pair[0]](pooled)
-    monkeypatch.delitem(pool.TRANSITIONS, pair)
+    monkeypatch.setattr(pool, "TRANSITIONS", without(TRANSITIONS, pair))
     with pytest.raises(KeyError):
         EVENTS[pair[1]](pooled)
 

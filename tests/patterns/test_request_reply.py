@@ -22,6 +22,7 @@ from patterns.request_reply import (
     Requester,
     request_id_of,
 )
+from tests.patterns.tables import without
 
 REALM = bytes(range(16))
 OTHER_REALM = bytes(range(1, 17))
@@ -380,7 +381,7 @@ def test_requester_raises_if_a_transition_is_missing_from_its_table(
 ) -> None:
     requester: Requester[str] = Requester(first_id=7)
     frame = requester.request(b"", "tag", deadline=1.0)[1]
-    monkeypatch.delitem(request_reply.TRANSITIONS, pair)
+    monkeypatch.setattr(request_reply, "TRANSITIONS", without(TRANSITIONS, pair))
     with pytest.raises(KeyError):
         EVENTS[pair[1]](requester, frame)
     assert len(requester) == 1

@@ -33,6 +33,7 @@ from patterns.snapshot import (
     Feed,
     Follower,
 )
+from tests.patterns.tables import without
 
 BEHIND_S = 3
 
@@ -89,7 +90,7 @@ def test_follower_raises_if_a_transition_is_missing_from_its_table(
     pair: tuple[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     following = follower(pair[0])
-    monkeypatch.delitem(snapshot.TRANSITIONS, pair)
+    monkeypatch.setattr(snapshot, "TRANSITIONS", without(TRANSITIONS, pair))
     with pytest.raises(LocalError):
         EVENTS[pair[1]](following)
 
@@ -225,7 +226,7 @@ def test_feed_ignores_a_transition_that_is_removed_from_its_table(
     pair: tuple[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     feeding = feed_in(pair[0])
-    monkeypatch.delitem(snapshot.FEED_TRANSITIONS, pair)
+    monkeypatch.setattr(snapshot, "FEED_TRANSITIONS", without(FEED_TRANSITIONS, pair))
     FEED_EVENTS[pair[1]](feeding)
     assert feeding.state == pair[0]
 

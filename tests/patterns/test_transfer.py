@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from patterns import transfer
 from patterns.errors import LocalError, PatternError, RemoteError
 from patterns.transfer import ARRIVED, HANDED_ON, ON_THE_WAY, PAST_THE_END, TRANSITIONS, WANTED, Transfer
+from tests.patterns.tables import without
 
 CHUNK = 10
 
@@ -74,7 +75,7 @@ def test_transfer_raises_if_a_transition_is_missing_from_its_table(
 ) -> None:
     moving = Transfer(None, CHUNK, 3 * CHUNK)
     TO_STATE[pair[0]](moving)
-    monkeypatch.delitem(transfer.TRANSITIONS, pair)
+    monkeypatch.setattr(transfer, "TRANSITIONS", without(TRANSITIONS, pair))
     with pytest.raises(PatternError):
         EVENTS[pair[1]](moving)
 

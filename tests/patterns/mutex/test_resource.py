@@ -8,6 +8,7 @@ from patterns.errors import LocalError, RemoteError
 from patterns.mutex import resource
 from patterns.mutex.interface import FENCE_MAX
 from patterns.mutex.resource import IN_USE, OPEN, TRANSITIONS, Resource
+from tests.patterns.tables import without
 
 EVENTS = {
     "newer number": lambda made: made.use(made.highest + 1),
@@ -43,7 +44,7 @@ def test_resource_refuses_a_transition_that_is_missing_from_its_table(
     pair: tuple[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     made = in_state(pair[0])
-    monkeypatch.delitem(resource.TRANSITIONS, pair)
+    monkeypatch.setattr(resource, "TRANSITIONS", without(TRANSITIONS, pair))
     assert not EVENTS[pair[1]](made)
 
 

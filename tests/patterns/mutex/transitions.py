@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from copy import deepcopy
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -23,7 +24,7 @@ def check_transition(
     event(machine)
     assert getattr(machine, attribute) == (ends_in or table[pair])
     machine.check()
-    with pytest.MonkeyPatch.context() as patched:
-        patched.delitem(table, pair)
+    with patch.dict(table):
+        del table[pair]
         with pytest.raises(error):
             event(twin)
