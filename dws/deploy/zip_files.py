@@ -90,6 +90,8 @@ class _BoundedReader(io.FileIO):
     def read(self, size: int | None = -1, /) -> bytes:
         if self.has_read_directory:
             return super().read(size)
+        # Newer versions of `ZipFile` ask for the last 64 KiB, even if the file is shorter.
+        size = size and min(size, self.size_bytes)
         if (size or 0) <= self._files_max * _DIRECTORY_BYTES_PER_FILE:
             data = super().read(size)
             if data.count(_ENTRY_SIGNATURE) <= self._files_max * _ENTRIES_PER_FILE:
