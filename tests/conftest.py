@@ -4,6 +4,7 @@
   policy than it found. Fixtures of a wider scope are set up before the check looks for the first time, so
   their threads and processes, and those processes' children, are no leaks. A fixture of wider scope that a
   test asks for by `request.getfixturevalue` would be.
+- Signal handlers and the root logger are restored after each test.
 - `context` fails a test whose sockets are still open at its end; `sockets` makes ones that close themselves.
 - DWS_TEST_SEED, by default 1, seeds the `seed` fixture, Hypothesis and the `random` module.
 - HYPOTHESIS_PROFILE is `dev` (20 examples, the default), `ci` (40, if CI is set) or `release` (200).
@@ -13,6 +14,7 @@
 from __future__ import annotations
 
 import gc
+import logging
 import os
 import random
 import re
@@ -27,6 +29,7 @@ from itertools import groupby
 from pathlib import Path
 from time import monotonic
 from typing import Any
+from zlib import crc32
 
 import pytest
 import zmq
@@ -42,6 +45,7 @@ PROCESSES_END_WITHIN_S = 30.0
 TERM_WITHIN_S = 30.0
 SOCKET_TIMEOUT_MS = 30_000
 
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 COLLECT_EVERY_OBJECTS = 20_000
 FAILURE_MAX_CHARACTERS = 2_000
 #: Single tests in these folders take minutes.
@@ -77,7 +81,7 @@ os.environ[FAMILY_VARIABLE] = FAMILY
 
 # Whoever runs the tests in the background or by nohup has signals ignored, and every process that they start
 # would inherit that. What has a handler is as usual in a new program; here the signal goes on doing nothing.
-for _number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+for _number in STOP_SIGNALS:
     if signal.getsignal(_number) is signal.SIG_IGN:
         signal.signal(_number, lambda *_: None)
 
@@ -124,6 +128,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if not config.option.release:
         config.hook.pytest_deselected(items=[it for it in items if it.get_closest_marker("release")])
         items[:] = [it for it in items if not it.get_closest_marker("release")]
+    if (order := config.getoption("randomly_seed", None)) is not None:
+        # The modules of a folder share clusters, so they stay together in a shuffled run.
+        items.sort(key=lambda it: crc32(f"{os.path.dirname(it.nodeid.partition('::')[0])} {order}".encode()))
     # Each change of the transport restarts a module's cluster.
     modules = groupby(items, lambda it: it.path)
     items[:] = [it for _, tests in modules for it in sorted(tests, key=is_tunnel_run)]
@@ -270,13 +277,25 @@ def check_scheduling(before: int) -> None:
         pytest.fail(f"scheduling policy changed from {before} to {after}{text}", pytrace=False)
 
 
-# All three
+# Global settings
+
+
+def restore_settings_on_exit(stack: ExitStack) -> None:
+    """Make `stack` undo the process-wide settings of a command or a node that runs inside a test."""
+    for number in STOP_SIGNALS:
+        stack.callback(signal.signal, number, signal.getsignal(number))
+    stack.callback(logging.root.setLevel, logging.root.level)
+    stack.callback(setattr, logging.root, "handlers", logging.root.handlers.copy())
+
+
+# All of the above
 
 
 @pytest.fixture(autouse=True)
 def nothing_left_behind() -> Iterator[None]:
     """One fixture, since each costs every test. A check runs also when another has failed."""
     with ExitStack() as checks:
+        restore_settings_on_exit(checks)
         if sys.platform == "linux":
             checks.callback(check_scheduling, os.sched_getscheduler(0))
         if psutil:

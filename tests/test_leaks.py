@@ -9,7 +9,7 @@ from pathlib import Path
 CONFTEST = Path(__file__).with_name("conftest.py")
 
 TESTS = """
-import subprocess, sys, threading
+import logging, signal, subprocess, sys, threading
 import conftest
 import psutil
 import pytest
@@ -46,6 +46,12 @@ def test_leaves_a_thread():
 def test_leaves_a_socket(context):
     kept.append(context.socket(zmq.DEALER))
 
+@pytest.mark.parametrize("repeat", range(2))
+def test_changes_global_settings(repeat):
+    assert signal.signal(signal.SIGTERM, print) is not print
+    assert logging.root.level == logging.WARNING and logging.lastResort not in logging.root.handlers
+    logging.basicConfig(level="INFO", handlers=[logging.lastResort], force=True)
+
 def test_ends_what_it_starts():
     with start(WAIT) as process:
         process.communicate()
@@ -72,4 +78,4 @@ def test_leak_fixtures_fail_only_the_tests_that_leak(tmp_path: Path) -> None:
         ("leaves_a_thread", "threads"),
         ("leaves_a_socket", "sockets"),
     ], done.stdout + done.stderr
-    assert "6 passed, 4 errors" in done.stdout
+    assert "8 passed, 4 errors" in done.stdout

@@ -16,14 +16,13 @@ from patterns.zeromq import interrupts
 
 @pytest.fixture
 def settings(tmp_path):
-    handlers = {number: signal.getsignal(number) for number in interrupts.SIGNALS}
     with socket.socket() as etcd:
         # It refuses connections, so the balancer stays on standby.
         etcd.bind(("127.0.0.1", 0))
         yield BalancerSettings(tmp_path, port=0, peers=f"etcd://127.0.0.1:{etcd.getsockname()[1]}")
     gc.unfreeze()
-    for number, handler in handlers.items():
-        signal.signal(number, handler)
+    gc.collect()
+    gc.freeze()  # as in conftest.py, or every later collection would walk all modules and tests
 
 
 def step_down_at_once(monkeypatch):
