@@ -65,6 +65,8 @@ class Team:
         for thread in self._threads:
             thread.prepared.wait()
         self._prepared_in_s = time.monotonic() - began_s
+        gc.collect()
+        gc.freeze()
         return self.fault()
 
     def fault(self) -> Exception | None:
@@ -73,8 +75,6 @@ class Team:
 
     def go(self, start_s: float) -> None:
         """Count from this moment of the clock on; the warm-up comes before it."""
-        gc.collect()
-        gc.freeze()
         self._shared.start_s = start_s
         self._shared.go.set()
 
