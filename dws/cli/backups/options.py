@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from dws.backup.stores.s3_access import S3Location
-from dws.backup.targets import Target, check_libraries
 from dws.cli.local_path import LocalPath
 from dws.cli.moments import parse_moment
 from dws.cli.session import stacked
@@ -19,16 +18,17 @@ if TYPE_CHECKING:
     from click.shell_completion import CompletionItem
 
     from dws.backup.encrypted.keys import RecoveryKey
+    from dws.backup.targets import Target
 
 _DIRECTORY: Final = LocalPath(path_type=Path, file_okay=False)
 
 
-class _TargetType(click.ParamType[Target]):
+class _TargetType(click.ParamType["Target"]):
     """A local directory, or `s3://bucket/prefix`."""
 
     name = "target"
 
-    def convert(self, value: str, param: click.Parameter | None, ctx: click.Context | None) -> Target:
+    def convert(self, value: str, param: click.Parameter | None, ctx: click.Context | None) -> "Target":
         if value.strip().lower().startswith(("s3:", "http://", "https://")):
             return S3Location.parse(value)
         try:
@@ -84,6 +84,8 @@ def recovery_key(file: Path | None) -> "RecoveryKey | None":
             text = credential_text(stream, str(file))
     elif not (text := os.environ.get(BACKUP_KEY_VARIABLE, "")):
         return None
+    from dws.backup.targets import check_libraries
+
     check_libraries()
     from dws.backup.encrypted.keys import RecoveryKey
 

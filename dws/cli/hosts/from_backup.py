@@ -1,18 +1,21 @@
-"""The flag --from-backup, which `dws setup` and `dws host run` share."""
+"""The flag --from-backup, which `dws setup` and `dws host run` share. Only a recovery loads its code."""
 
 import os
 import shlex
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
-from dws.backup.recovery.plan import RecoveryPlan, RecoveryRequest, earlier_recovery, plan_recovery
-from dws.backup.targets import Target
 from dws.cli import output
 from dws.cli.backups.options import TARGET, reading_options, recovery_key
 from dws.cli.session import stacked
 from dws.host.directory import HostDirectory
 from dws.host.shared_settings import ACME_CA, PRIVATE
+
+if TYPE_CHECKING:
+    from dws.backup.recovery.plan import RecoveryPlan, RecoveryRequest
+    from dws.backup.targets import Target
 
 recovery_options = stacked(
     click.option(
@@ -27,18 +30,28 @@ recovery_options = stacked(
 
 
 def recovery_request(
-    target: Target | None, at: str | None, as_of: float | None, key_file: Path | None, allow_incomplete: bool
-) -> RecoveryRequest | None:
+    target: "Target | None",
+    at: str | None,
+    as_of: float | None,
+    key_file: Path | None,
+    allow_incomplete: bool,
+) -> "RecoveryRequest | None":
     """Return what the flags ask for, or None without --from-backup."""
     if target is not None:
+        from dws.backup.recovery.plan import RecoveryRequest
+
         return RecoveryRequest(target, at or "", as_of, key_file, allow_incomplete)
     if allow_incomplete or (at, as_of, key_file) != (None, None, None):
         raise click.UsageError("--at, --as-of, --backup-key and --allow-incomplete need --from-backup")
     return None
 
 
-def pending_recovery(directory: HostDirectory, request: RecoveryRequest, keys: Path) -> RecoveryPlan | None:
+def pending_recovery(
+    directory: HostDirectory, request: "RecoveryRequest", keys: Path
+) -> "RecoveryPlan | None":
     """Check the backup and announce its recovery. Return None if this host has already recovered it."""
+    from dws.backup.recovery.plan import earlier_recovery, plan_recovery
+
     earlier = earlier_recovery(directory, request)
     if earlier and earlier.is_finished:
         output.say(f"backup {earlier.backup} is already recovered here, so you can leave out --from-backup")
@@ -53,14 +66,14 @@ def pending_recovery(directory: HostDirectory, request: RecoveryRequest, keys: P
     return plan
 
 
-def _settings_text(plan: RecoveryPlan) -> str:
+def _settings_text(plan: "RecoveryPlan") -> str:
     if plan.settings.keys() <= {PRIVATE}:
         return "the backup lacks the hosts' settings, so give flags such as --acme again, and any [config]"
     values = (f"{key}={text}" for key, text in plan.settings.items() if key != ACME_CA)
     return f"the backup's settings apply unless you change or unset them: {', '.join(values)}"
 
 
-def report_recovered(plan: RecoveryPlan) -> None:
+def report_recovered(plan: "RecoveryPlan") -> None:
     command = "backup" if isinstance(plan.request.target, Path) else "backup-schedule set"
     output.say(f"recovered backup {plan.record.backup}")
     output.say("access keys that were revoked after this backup work again; see `dws access-key ls`")

@@ -4,11 +4,10 @@ import shlex
 import sys
 from collections.abc import Callable
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
-from dws.backup.recovery.plan import RecoveryPlan, RecoveryRequest
-from dws.backup.targets import Target
 from dws.cli import exits, output
 from dws.cli.hosts.from_backup import pending_recovery, recovery_options, recovery_request
 from dws.cli.hosts.run_checks import check_address, check_directory, check_new_host, check_settings
@@ -41,6 +40,10 @@ from dws.supervisor.node_group import CONSOLE, GATEWAY, S3, lock_directory
 from patterns.address import Address
 from patterns.zeromq import interrupts
 
+if TYPE_CHECKING:
+    from dws.backup.recovery.plan import RecoveryPlan, RecoveryRequest
+    from dws.backup.targets import Target
+
 
 @click.command(
     cls=grouped("--data --hostname --acme --private-by-default --join --disk", NODE_GROUPS),
@@ -60,7 +63,7 @@ Examples:
 @recovery_options
 @pass_session
 def run(
-    session: Session, /, rebuild: bool, pairs: tuple[str, ...], from_backup: Target | None, at: str | None,
+    session: Session, /, rebuild: bool, pairs: tuple[str, ...], from_backup: "Target | None", at: str | None,
     as_of: float | None, backup_key: Path | None, allow_incomplete: bool,
 ) -> int:  # fmt: skip
     """Run everything that this host needs.
@@ -109,8 +112,8 @@ def run(
 
 
 def _recovery(
-    directory: HostDirectory, request: RecoveryRequest | None, is_new: bool, is_joining: bool
-) -> RecoveryPlan | None:
+    directory: HostDirectory, request: "RecoveryRequest | None", is_new: bool, is_joining: bool
+) -> "RecoveryPlan | None":
     if request and is_joining:
         raise ConfigError(
             "--from-backup starts a cluster, so it excludes --join and --hosts; recover one host without"
@@ -123,7 +126,7 @@ def _recovery(
 
 
 def _serve(
-    agent: Agent, recovery: RecoveryPlan | None, on_up: Callable[[], None], watcher: HostWatcher
+    agent: Agent, recovery: "RecoveryPlan | None", on_up: Callable[[], None], watcher: HostWatcher
 ) -> int:
     """Run the host until it stops, and return the exit code."""
     thread = RecoveryThread(recovery, agent.stop) if recovery else None

@@ -4,12 +4,14 @@ import logging
 import threading
 import time
 from collections.abc import Callable
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
-from dws.backup.recovery.plan import RecoveryPlan
 from dws.cli import output
 from dws.cli.hosts.from_backup import report_recovered
 from dws.sdk.client import Progress
+
+if TYPE_CHECKING:
+    from dws.backup.recovery.plan import RecoveryPlan
 
 _log = logging.getLogger("dws.host")
 
@@ -19,7 +21,7 @@ _PROGRESS_INTERVAL_S: Final = 10.0
 class RecoveryThread(threading.Thread):
     """Completes a recovery. If that fails, it keeps the exception in `error` and calls `stop_host`."""
 
-    def __init__(self, plan: RecoveryPlan, stop_host: Callable[[], None]) -> None:
+    def __init__(self, plan: "RecoveryPlan", stop_host: Callable[[], None]) -> None:
         super().__init__(name="dws-recovery", daemon=True)
         self._plan = plan
         self._stop_host = stop_host
