@@ -35,6 +35,10 @@ from dws.stores.interface import CatalogHead
 _SWEEP_MAX = 2_000
 #: The pause after a pass, for each stray that it has left. Waiting strays then cost little time.
 _PAUSE_PER_STRAY_S = 1e-4
+#: A pass that leaves `_MANY_STRAYS` is repeated at most this often per grace period. A smaller pass is
+#: repeated proportionally more often.
+_PASSES_MAX = 30
+_MANY_STRAYS = 1_000
 
 
 class _Pass(Struct):
@@ -100,7 +104,7 @@ class GarbageCollector:
         this.position = next((stray.position for stray in chain(unexamined, remaining)), b"")
         if not this.position:
             left = len(catalog.inventories[number].strays) - len(due)
-            self._passes[number] = _Pass(now + min(left * _PAUSE_PER_STRAY_S, self._config.garbage_s))
+            self._passes[number] = _Pass(now + self._pause_s(left))
             self.spared[number] = this.spared
         self.drop(number, due, decision)
 
@@ -139,6 +143,11 @@ class GarbageCollector:
     def is_spared(self, server: Server, name: str, version: int) -> bool:
         """Return True if a version that the catalog lacks must stay, because it may still be valid."""
         return epoch_of(version) > self._head.epoch or self._from_before_rebuild(server, name, version)
+
+    def _pause_s(self, strays: int) -> float:
+        grace_s = self._config.garbage_s
+        shortest_s = grace_s / _PASSES_MAX * min(1, strays / _MANY_STRAYS)
+        return min(max(strays * _PAUSE_PER_STRAY_S, shortest_s), grace_s)
 
     def _is_busy(self, number: int) -> bool:
         return bool(self._dropping.get(number)) or not self._dispatcher.has_room(number)

@@ -4,6 +4,7 @@ On a whole balancer (desk.py). MINUTE is `garbage_s`, in production a minute.
 """
 
 from random import Random
+from unittest.mock import patch
 
 import pytest
 
@@ -219,6 +220,18 @@ def test_bounded_sweep_finds_garbage_behind_many_retained_records(monkeypatch: p
     desk.store_on(figure, drop=(("/named", make_version(7, 4)),))
     desk.wait(2)
     assert desk.balancer.garbage.spared == {figure.no: 35}
+
+
+def test_waiting_garbage_is_not_scanned_at_every_tick() -> None:
+    desk = Desk("web-1", config=Config())
+    figure = desk.figures["web-1"]
+    desk.store_on(figure, *(record(f"/{number}", make_version(1, 77)) for number in range(500)))
+    strays = desk.balancer.catalog.inventories[figure.no].strays
+    with patch.object(strays, "scan", wraps=strays.scan) as scan:
+        desk.wait(5)
+    assert 0 < scan.call_count <= 5
+    desk.wait(desk.config.garbage_s)
+    assert len(desk.take_drops()["web-1"]) == 500
 
 
 # -- against the wrong picture ---------------------------------------------------------
