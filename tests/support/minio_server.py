@@ -6,9 +6,11 @@ import shutil
 import subprocess
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import botocore.session
 import pytest
 
 from dws.backup.stores.s3_access import S3Access
@@ -17,6 +19,9 @@ from loadgen.bench.peers import answers
 from tests.support.launcher.cluster import Cluster, new_name
 from tests.support.ports import free_port
 from tests.support.waiting import until
+
+# Each S3Client has its own session, which would spend most of its time on parsing the same service models.
+botocore.session.create_loader = cache(botocore.session.create_loader)
 
 
 class S3Server(NamedTuple):
