@@ -5,6 +5,8 @@ PYTHON ?=
 BENCH  ?=
 TESTS  ?=
 FUZZ_S ?= 600
+# A directory for the files of the fast tests. pytest empties it first.
+FAST_TMP :=
 ORDER  ?= 1
 VENV   := .venv
 BIN    := $(VENV)/bin
@@ -85,7 +87,8 @@ bench: $(STAMPS)/bench ## benchmark against Caddy, MinIO, nginx and SeaweedFS
 	@$(BIN)/python -m loadgen bench --rounds 3 --seconds 2 --json bench.json --html bench.html $(BENCH)
 
 test: $(STAMPS)/collected ## run the fast tests in four processes, shuffled; ORDER=2 picks another order
-	@$(PYTEST) $(SPREAD) -m 'not slow' -p randomly --randomly-seed $(ORDER) --randomly-dont-reset-seed
+	@$(PYTEST) $(SPREAD) -m 'not slow' -p randomly --randomly-seed $(ORDER) --randomly-dont-reset-seed \
+	    $(if $(FAST_TMP),--basetemp='$(FAST_TMP)')
 
 test-slow: $(STAMPS)/collected $(STAMPS)/test-slow ## run the slow tests in four processes; needs chromium, chromium-driver, curl and wget
 	@$(PYTEST) $(SPREAD) -m slow
@@ -100,9 +103,9 @@ test-lowest: $(STAMPS)/lowest ## run a short end-to-end test with the lowest ver
 
 # The tests run in a copy, so that they import the installed wheel instead of the checkout.
 test-newest: wheel ## run the same test with the wheel on the newest supported Python, or on NEWEST_PYTHON
-	@$(NEWEST_PYTHON) -m venv --clear $(NEWEST)
-	@$(NEWEST)/bin/python $(INSTALL) $(PINNED) "$$(ls -t dist/dws_cluster-*.whl | head -n 1)[reload,fsspec]" \
-	    pytest pytest-timeout boto3 aiosmtpd
+	@$(NEWEST_PYTHON) -m venv --clear --without-pip $(NEWEST)
+	@$(BIN)/python -m pip --python $(NEWEST) install -q --disable-pip-version-check $(PINNED) \
+	    "$$(ls -t dist/dws_cluster-*.whl | head -n 1)[reload,fsspec]" pytest pytest-timeout boto3 aiosmtpd
 	@cp -r tests pyproject.toml $(NEWEST)
 	@cd $(NEWEST) && $(call pytest,.) tests/releases/test_installation.py
 

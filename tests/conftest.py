@@ -109,6 +109,16 @@ def without_own_logins(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Non
         yield
 
 
+@pytest.fixture(scope="session", autouse=True)
+def without_needless_work(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        # A pytest that a test starts would otherwise spend minutes on deleting the files of earlier runs.
+        patch.setenv("PYTEST_DEBUG_TEMPROOT", str(tmp_path_factory.mktemp("nested")))
+        # Each backup and import would parse this machine's certificate authorities, which no test needs.
+        patch.delenv("AWS_CA_BUNDLE", raising=False)
+        yield
+
+
 @pytest.fixture(scope="session")
 def is_release_run(request: pytest.FixtureRequest) -> bool:
     """Return True under `make test-release`, where tests use their full sizes and repetitions."""
