@@ -5,8 +5,10 @@ command runs, so `dws --help` loads no socket library. `dws --version`, which ot
 does not even load click.
 """
 
+import atexit
 import gc
 import sys
+import threading
 from collections.abc import Sequence
 from typing import NoReturn
 
@@ -32,11 +34,21 @@ def main(argv: Sequence[str] | None = None) -> NoReturn:
     except SystemExit as end:
         if argv is None and end.code == interrupts.INTERRUPTED:
             interrupts.leave(interrupts.INTERRUPTED)
-        # Skip the interpreter's last garbage collection, which takes a fifth of a short command's time.
         # A failed command, or an app that `dws serve` has loaded, may still need its finalizers.
         if argv is None and not end.code and "serve" not in sys.argv:
-            gc.freeze()
+            _skip_teardown()
         raise
+
+
+def _skip_teardown() -> None:
+    """Exit without freeing each object, which takes a fifth of a short command's time.
+
+    If the interpreter must still wait for a thread, only skip its last garbage collection.
+    """
+    gc.freeze()
+    if all(it.daemon or it is threading.current_thread() for it in threading.enumerate()):
+        atexit._run_exitfuncs()  # noqa: SLF001
+        interrupts.exit_at_once(0)
 
 
 def handle_version_flag(program: str, argv: Sequence[str]) -> bool:

@@ -176,8 +176,11 @@ class Session:
         """Return the user's timeout, if there is one, as keyword arguments for a client call."""
         return {} if self.timeout_s is None else {"timeout_s": self.timeout_s}
 
-    def client(self, **options: Any) -> "Client":
-        """Connect to the cluster. Use the result as a context manager."""
+    def client(self, *, transfers: bool = True, **options: Any) -> "Client":
+        """Connect to the cluster. Use the result as a context manager.
+
+        A command that transfers no content passes `transfers=False`, which saves the tuning of malloc.
+        """
         options = {**self.timeout_options(), **self._credentials(), **options}
         if self.place:
             options.setdefault("place", self.place)
@@ -185,9 +188,11 @@ class Session:
             return self._connect(self.address, **options)
         from dws.runtime.dns import look_up
         from dws.sdk.client import connect
-        from patterns.zeromq.process import keep_freed_memory
 
-        keep_freed_memory()
+        if transfers:
+            from patterns.zeromq.process import keep_freed_memory
+
+            keep_freed_memory()
         look_up_s = min(_LOOK_UP_S, self.timeout_s or _LOOK_UP_S)
         if not self.gateway and (warning := look_up(self.balancer, look_up_s)):
             output.warn(f"{warning}; trying to connect anyway")

@@ -91,6 +91,11 @@ def leave(code: int) -> NoReturn:
     """Exit with `code`. If the program was interrupted, do not wait for threads that are still running."""
     if code != INTERRUPTED:
         sys.exit(code)
+    exit_at_once(code)
+
+
+def exit_at_once(code: int) -> NoReturn:
+    """Flush the standard streams and exit, without waiting for threads or freeing any object."""
     for stream in (sys.stdout, sys.stderr):
         try:
             stream.flush()

@@ -105,7 +105,7 @@ def test_a_short_command_loads_nothing_that_it_does_not_need(
 
 
 def test_completion_loads_no_command() -> None:
-    code = f"import sys\ntry: {DWS}\nfinally: print(*sys.modules, file=sys.stderr)"
+    code = f"import atexit, sys; atexit.register(lambda: print(*sys.modules, file=sys.stderr)); {DWS}"
     environ = os.environ | {"_DWS_COMPLETE": "bash_complete", "COMP_WORDS": "dws st", "COMP_CWORD": "1"}
     done = subprocess.run(
         [sys.executable, "-c", code], cwd=ROOT, env=environ, capture_output=True, text=True, check=False

@@ -9,7 +9,7 @@ from tests.support.launcher.transports import both_transports
 
 #: Modules and packages that a listing has no use for.
 UNUSED = """
-    asyncio cryptography lmdb mimetypes psutil rich
+    asyncio cryptography ctypes lmdb mimetypes psutil rich
     dws.access dws.backup dws.balancer dws.bulk dws.deploy dws.doctor dws.sdk.all_calls dws.stores.interface
     dws.tenancy dws.web
 """

@@ -96,7 +96,7 @@ def ls(session: Session, /, prefix: str, long: bool, at: float | None) -> None:
     trees.check_name_or_prefix(prefix, is_prefix=True)
     if at is not None:
         trees.reject_tenancy_history([prefix])
-    with session.client() as client, ProgressBar("ls", prints_data=True) as bar:
+    with session.client(transfers=False) as client, ProgressBar("ls", prints_data=True) as bar:
         released.note_active_release(client, [prefix.rstrip("/")])
         records = bar.counting(pages_within(client, prefix, at=at))
         if session.json:
@@ -142,7 +142,7 @@ def stat(session: Session, /, names: tuple[str, ...], recursive: bool) -> int:
             elif not recursive:
                 missing.append(name)
 
-    with session.client() as client, ProgressBar("stat", prints_data=True) as bar:
+    with session.client(transfers=False) as client, ProgressBar("stat", prints_data=True) as bar:
         released.note_active_release(client, names)
         if session.json:
             output.emit_json_list(map(_stat_json, bar.counting(found())))

@@ -41,5 +41,5 @@ def open_roster(session: Session, **client_options: object) -> Iterator[RosterSt
     session.flags.setdefault("keys", str(session.keys))
     saved = own.roster() if (own := session.host_of_keys) else None
     generation = saved.generation if saved else 0
-    with session.client(**client_options) as client:
+    with session.client(transfers=False, **client_options) as client:
         yield RosterStore(client, ClusterKeys.load(session.keys), awaited_generation=generation)
