@@ -43,10 +43,9 @@ class Lan:
         self._sites = sites or {}
         self._wan: Wan | None = None
         self._hosts: dict[int, int] = {}
+        self._inside = namespaces.new()
         self._outside = os.open(namespaces.OWN, os.O_RDONLY)
-        self._inside = -1
         try:
-            self._inside = namespaces.new()
             namespaces.enter(self._inside)
             ip("link", "add", _BRIDGE, "type", "bridge")
             ip("address", "add", f"{_NETWORK}.{_DRILL}/24", "dev", _BRIDGE)

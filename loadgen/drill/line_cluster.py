@@ -29,8 +29,8 @@ class LineCluster(DrillCluster):
         self._far: Far | None = None
 
     def _start_all(self) -> None:
-        self._outside = os.open(namespaces.OWN, os.O_RDONLY)
         home = namespaces.new()
+        self._outside = os.open(namespaces.OWN, os.O_RDONLY)
         try:
             namespaces.enter(home)
         finally:
