@@ -103,7 +103,8 @@ STUCK = {
 @pytest.mark.parametrize("is_told_again", [False, True])
 def test_stuck_program_is_terminated_by_a_timeout_or_a_second_signal(stuck: str, is_told_again: bool) -> None:
     """When its time is over, or as soon as it is told again."""
-    again = "threading.Timer(0.3, tell).start()" if is_told_again else "pass"
+    # At exit, Python 3.14 postpones a signal that arrives just as a thread that it waits for ends.
+    again = "timer = threading.Timer(0.3, tell); timer.daemon = True; timer.start()" if is_told_again else "pass"
     in_order_s = 1000 if is_told_again else 0.3
     done = play(f"with interrupts.noted({in_order_s}):\n    {STUCK[stuck].format(again=again)}\n")
     assert (done.returncode, done.stderr) == (130, "program: interrupted\n")
