@@ -104,7 +104,8 @@ STUCK = {
 def test_stuck_program_is_terminated_by_a_timeout_or_a_second_signal(stuck: str, is_told_again: bool) -> None:
     """When its time is over, or as soon as it is told again."""
     # At exit, Python 3.14 postpones a signal that arrives just as a thread that it waits for ends.
-    again = "timer = threading.Timer(0.3, tell); timer.daemon = True; timer.start()" if is_told_again else "pass"
+    timer = "timer = threading.Timer(0.3, tell); timer.daemon = True; timer.start()"
+    again = timer if is_told_again else "pass"
     in_order_s = 1000 if is_told_again else 0.3
     done = play(f"with interrupts.noted({in_order_s}):\n    {STUCK[stuck].format(again=again)}\n")
     assert (done.returncode, done.stderr) == (130, "program: interrupted\n")
