@@ -14,7 +14,13 @@ from dws.backup.stores.s3_access import S3Access
 from dws.cli.moments import parse_daily_time
 from dws.errors import ConfigError, Refused
 from dws.protocol.messages import BalancerStatus
-from dws.tenancy.records.backup_schedule import BackupSchedule, DailyTime, extra_of, schedule_of
+from dws.tenancy.records.backup_schedule import (
+    SCHEDULE_PAGE,
+    BackupSchedule,
+    DailyTime,
+    extra_of,
+    schedule_of,
+)
 
 NOW = datetime(2026, 1, 1, tzinfo=UTC)
 KEYS = ClusterKeys.new(NOW)
@@ -56,7 +62,7 @@ def test_host_that_lacks_the_time_zone_uses_the_stored_offset():
 
 
 def test_schedule_copied_from_another_cluster_is_ignored():
-    page = SimpleNamespace(extra=extra_of(SCHEDULE), version=1)
+    page = SimpleNamespace(name=SCHEDULE_PAGE, extra=extra_of(SCHEDULE), version=1)
     assert (schedule_of(page, b"ours"), schedule_of(page, b"another")) == (SCHEDULE, None)
 
 
