@@ -15,6 +15,7 @@ import stat
 import sys
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from os import urandom  # `secrets` would load OpenSSL into every web server, which takes 4 MiB
 from pathlib import Path
@@ -22,8 +23,6 @@ from typing import Any, Final, Self
 
 import zmq
 from blake3 import blake3
-from msgspec import Struct
-from msgspec.structs import replace
 from zmq.utils import z85
 
 from dws.errors import ConfigError, Refused
@@ -47,7 +46,8 @@ _HEADING: Final = """\
 """
 
 
-class ClientKey(Struct, frozen=True):
+@dataclass(frozen=True)
+class ClientKey:
     """A client's credentials for one role, such as admin. `server` is the public key of the cluster."""
 
     role: str
@@ -85,7 +85,8 @@ class ClientKey(Struct, frozen=True):
         return f"{self.role}-{urlsafe_b64encode(body + _check(self.role, body)).decode()}"
 
 
-class RotatingKey(Struct, frozen=True):
+@dataclass(frozen=True)
+class RotatingKey:
     """A key that changes when the cluster's keys are rotated. Calling it returns the current key."""
 
     current: Callable[[], ClientKey]
@@ -99,16 +100,13 @@ class RotatingKey(Struct, frozen=True):
         return Rotating(self.current().server, lambda: self.current().pair)
 
 
-class Secret(Struct, frozen=True):
+@dataclass(frozen=True)
+class Secret:
     """A secret from which cluster keys are derived. Nodes use it from `used_from`; it expires at `until`."""
 
-    value: bytes
+    value: bytes = field(repr=False)
     used_from: datetime
     until: datetime = _NEVER_EXPIRES
-
-    def __repr__(self) -> str:
-        """Return a text without the secret value, which must not reach a log."""
-        return f"Secret(used_from={self.used_from!r}, until={self.until!r})"
 
     def pair(self, role: str) -> KeyPair:
         return KeyPair.of(_derived(self.value, role))
@@ -126,7 +124,8 @@ class Secret(Struct, frozen=True):
         return _derived(self.value, "key id").hex()[:16]
 
 
-class ClusterKeys(Struct, frozen=True):
+@dataclass(frozen=True)
+class ClusterKeys:
     """The contents of the cluster key file: the cluster's key pair and one or more secrets, newest first."""
 
     identity: KeyPair

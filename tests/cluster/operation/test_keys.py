@@ -9,6 +9,7 @@ import sys
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
@@ -17,7 +18,6 @@ from typing import Any, Final, Self, get_args
 
 import pytest
 import zmq
-from msgspec.structs import replace
 
 import dws
 from dws.auth.key_mismatch import refusal
