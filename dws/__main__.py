@@ -1,6 +1,6 @@
 """The entry point for `python -m dws`, which is equivalent to the `dws` command."""
 
-from dws.cli import main
+from dws.cli import run_process
 
 if __name__ == "__main__":
-    main()
+    run_process()

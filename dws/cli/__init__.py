@@ -34,21 +34,28 @@ def main(argv: Sequence[str] | None = None) -> NoReturn:
     except SystemExit as end:
         if argv is None and end.code == interrupts.INTERRUPTED:
             interrupts.leave(interrupts.INTERRUPTED)
-        # A failed command, or an app that `dws serve` has loaded, may still need its finalizers.
-        if argv is None and not end.code and "serve" not in sys.argv:
-            _skip_teardown()
+        # Skip the interpreter's last garbage collection, which takes a fifth of a short command's time.
+        if argv is None and _needs_no_finalizers(end):
+            gc.freeze()
         raise
 
 
-def _skip_teardown() -> None:
-    """Exit without freeing each object, which takes a fifth of a short command's time.
+def run_process() -> NoReturn:
+    """Run `main` as the whole process. Unlike `main`, this may exit without raising SystemExit."""
+    try:
+        main()
+    except SystemExit as end:
+        is_last_thread = all(it.daemon or it is threading.current_thread() for it in threading.enumerate())
+        if is_last_thread and _needs_no_finalizers(end):
+            # The interpreter would free each object, which the operating system does faster.
+            atexit._run_exitfuncs()  # noqa: SLF001
+            interrupts.exit_at_once(0)
+        raise
 
-    If the interpreter must still wait for a thread, only skip its last garbage collection.
-    """
-    gc.freeze()
-    if all(it.daemon or it is threading.current_thread() for it in threading.enumerate()):
-        atexit._run_exitfuncs()  # noqa: SLF001
-        interrupts.exit_at_once(0)
+
+def _needs_no_finalizers(end: SystemExit) -> bool:
+    """Return False after a failed command, and after `dws serve`, which may have loaded an app."""
+    return not end.code and "serve" not in sys.argv
 
 
 def handle_version_flag(program: str, argv: Sequence[str]) -> bool:
