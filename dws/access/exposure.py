@@ -34,8 +34,7 @@ from dws.protocol.names import (
 from dws.protocol.namespace import Kind, kind_of
 from dws.protocol.releases import is_state, read_state
 from dws.protocol.urls import is_rules_file
-from dws.tenancy.records.kind import Effect
-from dws.tenancy.records.registry import record_kind
+from dws.tenancy.records import Effect, record_kind
 
 _Page = TypeVar("_Page")
 _blocking: Final = lru_cache(8)(BlockingChange)

@@ -4,7 +4,8 @@ A record is a page below CONFIG_PREFIX whose user metadata holds a JSON document
 backed up and rebuilt like any page, and the balancer can read it without fetching any content. Revoking or
 removing one only marks its record, so that an older copy can never take its place.
 
-Importing a kind's module here registers the kind in every process.
+Importing a kind's module here registers the kind in every process. A module that threads load on first use
+imports from this package, and not only from its modules, so that it waits until all kinds are registered.
 """
 
 from dws.tenancy.records import alerts, backup_results, backup_schedule, opaque
@@ -45,7 +46,7 @@ from dws.tenancy.records.buckets import (
 )
 from dws.tenancy.records.certificates import CERTIFICATES, HostCertificate, SealedPair
 from dws.tenancy.records.domains import DOMAINS, Domain
-from dws.tenancy.records.kind import DOCUMENT
+from dws.tenancy.records.kind import DOCUMENT, Effect
 from dws.tenancy.records.passwords import PASSWORDS, SitePassword, password_in
 from dws.tenancy.records.registry import (
     Setting,
@@ -53,6 +54,7 @@ from dws.tenancy.records.registry import (
     extra_of,
     page_of,
     protects_pages,
+    record_kind,
     setting_of,
     view_of,
 )
@@ -60,10 +62,10 @@ from dws.tenancy.records.registry import (
 __all__ = [
     "APPS", "BUCKETS", "BY_ADMIN", "BY_KEY", "CERTIFICATES", "DOCUMENT", "DOMAINS", "ENABLED", "FOREVER",
     "KEYS", "PASSWORDS", "PATTERN_MARK", "ROOT", "SELECTIVE", "SUSPENDED", "TOKEN_PREFIX", "UNKNOWN_SERVER",
-    "AccessKey", "AppGroups", "BadToken", "Bucket", "CorsRule", "Domain", "Grant", "HostCertificate",
-    "Identity", "LifecycleRule", "Lineage", "LockLimits", "LockSettings", "SealedPair", "Setting",
-    "SitePassword", "alerts", "app_groups_page", "backup_results", "backup_schedule", "bucket_in",
+    "AccessKey", "AppGroups", "BadToken", "Bucket", "CorsRule", "Domain", "Effect", "Grant",
+    "HostCertificate", "Identity", "LifecycleRule", "Lineage", "LockLimits", "LockSettings", "SealedPair",
+    "Setting", "SitePassword", "alerts", "app_groups_page", "backup_results", "backup_schedule", "bucket_in",
     "bucket_named_by", "bucket_page", "check_bucket_size", "checksum_of", "extra_of", "key_in", "opaque",
-    "page_of", "password_in", "protects_pages", "setting_of", "stored_bucket", "token_of",
+    "page_of", "password_in", "protects_pages", "record_kind", "setting_of", "stored_bucket", "token_of",
     "view_of", "writer_knows_selective_rules",
 ]  # fmt: skip
