@@ -45,9 +45,11 @@ def decide(
         name: A page, a route below /_dws/, or the start of the names to list. Folders end with a slash.
         bucket: The settings of the name's bucket, if the caller has newer ones than `config`.
     """
-    if config.withheld and action is not Action.ADMINISTER and config.withheld_by(name):
-        text = f"{name} has a setting that this node cannot read; upgrade dws on it, and run `dws doctor`"
-        return Denial(Reason.UNKNOWN_RECORD, text)
+    if config.withheld and action is not Action.ADMINISTER:
+        # Only the list of buckets and the listings over HTTP check each of their entries.
+        shows_all = action is Action.LIST and principal.front_end is not FrontEnd.HTTP and "/" in name[1:]
+        if denial := _check_withheld(name, config, with_contents=shows_all):
+            return denial
     if action in _READS and _is_open(principal, action, name, config):
         return None
     if principal.is_anonymous:
@@ -93,6 +95,8 @@ def decide_release(
 
     Whoever may deploy a site may read what was deployed. A reader gets neither previews nor passwords.
     """
+    if denial := _check_withheld(site, config, with_contents=True):
+        return denial
     if not release.manifest:  # This release consists of the plain files.
         return decide(principal, Action.READ, site, config)
     if not (denial := decide(principal, Action.DEPLOY, site, config)):
@@ -124,6 +128,14 @@ def has_ended(principal: Principal, prefix: str, config: ClusterConfig) -> bool:
     """Return True if the grant of a prefix was meant for a bucket that has been removed since."""
     bucket = config.buckets.get(top_folder(prefix.removeprefix(DEPLOY)), DEFAULTS)
     return bucket.lineage is not None and principal.issued_at < bucket.grants_since
+
+
+def _check_withheld(name: str, config: ClusterConfig, *, with_contents: bool) -> Denial | None:
+    """Deny a name that an unreadable record covers, or with `with_contents` the start of any such name."""
+    if config.withheld_by(name) or (with_contents and any(it.startswith(name) for it in config.withheld)):
+        text = f"{name} has a setting that this node cannot read; upgrade dws on it, and run `dws doctor`"
+        return Denial(Reason.UNKNOWN_RECORD, text)
+    return None
 
 
 def _is_open(principal: Principal, action: Action, name: str, config: ClusterConfig) -> bool:

@@ -10,7 +10,7 @@ A restored bucket deletes nothing that its folder already has, and its history b
 
 import time
 from collections import Counter
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cache
 from typing import Final
 
@@ -196,14 +196,15 @@ class ConfigRestore:
         for name, action in actions.items():
             yield self._outcome(name, action, refused)
 
-    def _require_protections(self, present: Container[str]) -> None:
+    def _require_protections(self, records: Mapping[str, Record]) -> None:
         """Raise Refused if pages would lack a required record, whose effect `GuardCheck` cannot judge."""
         for name, entry in self._entries.items():
-            if name not in present and _precedes_pages(entry):
+            is_in_force = name in records and REQUIRED in records[name].extra
+            if not is_in_force and _precedes_pages(entry):
                 for prefix in filter(self._job.overlaps, required_prefixes(entry.extra)):
                     if top_folder(prefix) not in self._foreign:
                         raise Refused(
-                            f"cannot restore pages of {prefix} without the setting {name}; restore that first"
+                            f"cannot restore pages of {prefix} without the setting {name}; set that again"
                         )
 
     def _store_missing(self, actions: dict[str, Outcome]) -> set[str]:

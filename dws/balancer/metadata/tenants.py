@@ -19,6 +19,7 @@ from dws.protocol.namespace import Kind, kind_of
 from dws.tenancy.history import NO_HISTORY, HistoryPolicy, folder_of, history_of
 from dws.tenancy.records import ROOT, Bucket, bucket_named_by, checksum_of, setting_of
 from dws.tenancy.records.kind import KINDS_BY_TYPE, Effect
+from dws.tenancy.records.registry import required_prefixes
 
 #: The kept versions that one step of a recount examines.
 _RECOUNT_ROWS: Final = 200
@@ -46,6 +47,8 @@ class Settings:
         self.checksum = 0
         """The checksum of all configuration records, by which gateways notice a change."""
         self.config = ConfigIndex()
+        self.withheld: dict[str, tuple[str, ...]] = {}
+        """The prefixes of each required record that this release cannot read, by page name."""
         self.tracked: dict[str, HistoryPolicy] = {}
         """The policies of the buckets, including `/`, whose own settings use history or lifecycle rules."""
         self._policies: dict[str, HistoryPolicy] = {}
@@ -56,6 +59,8 @@ class Settings:
     def add(self, record: Record) -> None:
         self.checksum ^= checksum_of(record.name, record.version)
         self.config.add(record.name, setting := setting_of(record))
+        if setting is None and (prefixes := required_prefixes(record.extra)):
+            self.withheld[record.name] = prefixes
         if isinstance(bucket := setting, Bucket):
             self.buckets[bucket.name] = bucket
             self._policies.clear()
@@ -67,6 +72,7 @@ class Settings:
     def remove(self, name: str, version: int) -> None:
         self.checksum ^= checksum_of(name, version)
         self.config.remove(name)
+        self.withheld.pop(name, None)
         if (bucket := bucket_named_by(name)) is not None:
             del self.buckets[bucket]
             self.buckets_with_quota.discard(bucket)

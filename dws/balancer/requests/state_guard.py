@@ -6,6 +6,7 @@ may be slow or gone. The upload fails instead.
 """
 
 from collections.abc import Collection, Iterator
+from itertools import chain
 
 from dws.balancer.core.clock import Clock
 from dws.balancer.core.commit_queue import CommitQueue
@@ -117,9 +118,9 @@ class StateGuard:
             has_pages=bool(catalog.names_from(folder, "", 1)[0]),
             has_s3_versions=bool(self._tenants.policy_of(name).versioning and listed),
         )  # fmt: skip
-        for record_type, kind in KINDS_BY_TYPE.items():
-            if not kind.ends_with_bucket:
-                check_bucket_unused(name, config.by_type[record_type].values())
+        types = (record_type for record_type, kind in KINDS_BY_TYPE.items() if not kind.ends_with_bucket)
+        settings = (it for record_type in types for it in config.by_type[record_type].values())
+        check_bucket_unused(name, settings, chain(*self._tenants.withheld.values()))
 
 
 def _limited_locks(batch: Batch) -> Iterator[tuple[str, ObjectLock]]:

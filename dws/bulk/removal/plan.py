@@ -160,7 +160,8 @@ def plan_removal(
     check_no_apps(prefix, obstacles.running_app, ())
     if target.is_bucket:
         # The plan removes the domains by itself.
-        check_bucket_unused(target.bucket, (it for it in config.records.values() if type(it) is not Domain))
+        others = (it for it in config.records.values() if type(it) is not Domain)
+        check_bucket_unused(target.bucket, others, config.withheld)
     domains, redirects = hosts_in(prefix, config)
     keys, shared_keys = _keys_of(prefix, config) if target.revokes_keys else ([], [])
     has_record = target.is_bucket and config.bucket(target.bucket)

@@ -76,7 +76,7 @@ class RecordKind(Struct, Generic[_R], frozen=True, kw_only=True, eq=False):
     # Buckets.
     effect: Effect
     covers: Callable[[_R], Iterable[str]] = lambda record: ()
-    """Returns the prefixes that a record applies to. Their top-level folders are its buckets."""
+    """Returns the folders that a record applies to, with trailing slashes. They determine its buckets."""
     ends_with_bucket: bool = False
     """True if readers ignore the records of a removed bucket. Other records prevent the removal."""
     removal_refusal: Callable[[_R, str], str] | None = None

@@ -105,11 +105,20 @@ def protects_pages(page: str) -> bool:
     return record_kind(page).effect is Effect.PROTECTS
 
 
-def check_bucket_unused(bucket: str, settings: Iterable[Setting]) -> None:
-    """Raise Refused if one of these records would outlast a bucket, and apply to the next one of its name."""
+def check_bucket_unused(bucket: str, settings: Iterable[Setting], withheld: Iterable[str]) -> None:
+    """Raise Refused if one of these records would outlast a bucket, and apply to the next one of its name.
+
+    `withheld` has the prefixes of the required records that this release cannot read.
+    """
+
+    def is_inside(prefix: str) -> bool:
+        return f"{prefix}/".startswith(f"/{bucket}/")
+
+    if any(map(is_inside, withheld)):
+        raise Refused(f"the bucket {bucket!r} has a setting that this version cannot read; run `dws doctor`")
     for setting in settings:
         kind = _kind_of(setting)
-        if kind.ends_with_bucket or not any(it.startswith(f"/{bucket}/") for it in covered_prefixes(setting)):
+        if kind.ends_with_bucket or not any(map(is_inside, covered_prefixes(setting))):
             continue
         if kind.removal_refusal is None:
             raise Refused(

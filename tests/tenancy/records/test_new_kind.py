@@ -2,13 +2,14 @@
 
 import json
 import time
+from types import SimpleNamespace
 
 import pytest
 import requests
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.access.policy import Reason, decide
+from dws.access.policy import Reason, decide, decide_release
 from dws.access.principal import Action, FrontEnd, Principal
 from dws.bulk.removal.plan import Contents, Obstacles, Target, plan_removal
 from dws.errors import BadRequest, Refused
@@ -32,6 +33,7 @@ from dws.tenancy.records.kind import KINDS, KINDS_BY_TYPE, REQUIRED, Effect, Rec
 from dws.tenancy.records.old_nodes import Feature
 from dws.tenancy.records.restrictions import Restriction, Right
 from dws.web.sites.last_known.rules import why_unusable
+from tests.balancer.desk import record as plain_page
 from tests.balancer.requests.test_control_records import Cluster
 from tests.support.launcher.launch import launch
 from tests.tenancy.test_config import stored
@@ -135,6 +137,32 @@ def test_node_that_does_not_know_a_required_record_serves_nothing_below_it(front
     assert reason(replace(page, packed_extra=pack_extra({REQUIRED: "{}"})), "/a") is Reason.UNKNOWN_RECORD
 
 
+def test_unknown_record_closes_the_listings_and_releases_that_contain_its_prefix():
+    page, admin = stored(EMBARGO), Principal.of_key(FrontEnd.S3, AccessKey("key", "id", admin=True))
+    forget_kind()
+    config, release = ClusterConfig([page]), SimpleNamespace(manifest=b"digest", shown_at=1.0)
+    denied = [
+        it for it in ("/", "/shop/", "/shop/ne", "/shop/old/") if decide(admin, Action.LIST, it, config)
+    ]
+    assert denied == ["/shop/", "/shop/ne"]
+    assert decide_release(admin, "/shop/", release, "/news/a", config).reason is Reason.UNKNOWN_RECORD
+    assert decide_release(admin, "/blog/", release, "/news/a", config) is None
+
+
+def test_unknown_record_prevents_the_removal_of_its_bucket():
+    page, lifted = stored(EMBARGO), stored(LIFTED)
+    forget_kind()
+    with pytest.raises(Refused, match="cannot read"):
+        plan_removal(Target.of_bucket("shop"), ClusterConfig([page]), Contents(), Obstacles())
+    cluster, removed = Cluster(), Bucket("shop", removed_at=1.0)
+    assert (cluster.change(Bucket("shop")), cluster.write(page), cluster.change(removed)) == (
+        "",
+        "",
+        "refused",
+    )
+    assert not cluster.write(lifted, plain_page("/_dws/audit/lifted", 0, b"")) and not cluster.change(removed)
+
+
 def test_last_known_state_is_not_served_after_a_missed_record_of_an_unknown_kind():
     assert why_unusable(0.0, 60.0, 0.0, [f"{CONFIG_PREFIX}future/a"])
     assert not why_unusable(0.0, 60.0, 0.0, ["/shop/a", f"{CONFIG_PREFIX}keys/a"])
@@ -200,3 +228,4 @@ def test_record_is_validated_gated_audited_replicated_backed_up_and_restored(tmp
         assert cluster.admin.internal.config().in_use(Embargo) == [EMBARGO]
         store(cluster, LIFTED)
         assert visit(cluster) == 200
+        assert "without the setting" in cluster.command("restore", backup, "/shop", check=False).stderr
