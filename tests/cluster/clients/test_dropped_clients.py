@@ -17,12 +17,16 @@ pytestmark = pytest.mark.slow
 WITHIN_S = 300.0
 
 BEGIN = """
-    import gc, os, sys, warnings
+    import gc, os, sys, time, warnings
     import dws
     endpoint, token = sys.argv[1:]
 
     def lent():
-        return len(os.listdir("/proc/self/fd")), len(os.listdir("/proc/self/task"))
+        descriptors, deadline = len(os.listdir("/proc/self/fd")), time.monotonic() + 60
+        # Linux still lists a thread for a moment after it has been joined.
+        while (threads := len(os.listdir("/proc/self/task"))) > 1 and time.monotonic() < deadline:
+            time.sleep(0.01)
+        return descriptors, threads
 """
 
 
