@@ -127,6 +127,7 @@ def _testbed(run: Run, directory: Path, source: Path | None = None) -> Iterator[
         DwsHost(run, directory / "host", source=source) as host,
         host.client(_TIMEOUT_S) as client,
     ):
+        client.internal.disable_upload_warnings()  # It would name each of the 100 public folders.
         yield _Testbed(run, directory, host, client, store)
 
 
