@@ -152,6 +152,7 @@ _TABLES = (
 
 #: Modules that were renamed, merged or split. Several new modules are separated by spaces.
 _RENAMED = {
+    "dws.apps.upstream": "dws.protocol.upstreams",
     "dws.backup.importing.omission_log": "dws.importing.omissions",
     "dws.balancer.appending": "dws.balancer.ha.log_writer",
     "dws.balancer.decisions": "dws.balancer.core.commit_queue",

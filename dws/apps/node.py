@@ -33,7 +33,6 @@ from dws import __version__
 from dws.apps.exchange import ROOM_BYTES, AppExchange
 from dws.apps.overflow import Overflow, temporary_space
 from dws.apps.running import STREAM_THREADS_MAX, Executor, Threads
-from dws.apps.upstream import Upstream
 from dws.auth.keyring import NODES
 from dws.auth.socket_security import SocketSecurity
 from dws.errors import BadRequest, ConfigError
@@ -68,6 +67,7 @@ from dws.protocol.messages import (
     Error,
     encode,
 )
+from dws.protocol.upstreams import Upstream
 from dws.runtime.endpoints import advertised, bind, endpoints_of
 from dws.runtime.memory_budget import own_budget
 from dws.tenancy.accounts import group_of

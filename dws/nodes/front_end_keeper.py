@@ -101,4 +101,4 @@ class FrontEndKeeper:
 
 def _lasting(listed: list[FrontEndStatus]) -> list[FrontEndStatus]:
     """Return the statuses without the fields that may change with every heartbeat."""
-    return [msgspec.structs.replace(each, last_beat_age_s=0.0, trouble="") for each in listed]
+    return [msgspec.structs.replace(each, last_beat_age_s=0.0, trouble="", proxies=()) for each in listed]

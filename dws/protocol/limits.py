@@ -106,6 +106,13 @@ HELD_MAX_FOLDERS: Final = 256
 APPS_MAX: Final = 4096
 #: The maximum number of gateways, S3 gateways and consoles that a balancer tracks.
 FRONT_ENDS_MAX: Final = 256
+#: Each gateway reports on every upstream in its heartbeats, so their number and the reports are limited.
+PROXIES_MAX: Final = 256
+UPSTREAMS_MAX: Final = 16
+UPSTREAM_TEXT_MAX: Final = 200
+ERROR_PAGE_MAX_BYTES: Final = 64 * KIB
+#: How long a proxy waits for a response by default. Long polls and Git pushes take minutes.
+PROXY_TIMEOUT_S: Final = 3600.0
 #: The maximum number of S3 and console host names that one front end reports.
 RESERVED_HOSTS_MAX: Final = 64
 #: The maximum number of partitioned web server pairs that a balancer tracks and reports.

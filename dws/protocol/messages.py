@@ -40,6 +40,7 @@ from dws.protocol.limits import (
     PERIODS_MAX,
     PLACE_MAX,
     PRIVATE_MAX,
+    PROXIES_MAX,
     REFUSED_MAX,
     RESERVED_HOSTS_MAX,
     RESPONSE_BOUNDS_S,
@@ -47,6 +48,7 @@ from dws.protocol.limits import (
     TEXT_MAX,
     TIME_MAX,
     UPLOADS_MAX,
+    UPSTREAMS_MAX,
     VERIFY_MAX_RECORDS,
     VERSION_ID_MAX,
     VISITS_MAX_PAGES,
@@ -930,6 +932,31 @@ class AppGroupStatus(_Message):
     processes: Count
 
 
+class UpstreamReport(_Value):
+    """What a gateway knows about one upstream of a proxy.
+
+    Attributes:
+        state: `up`, `down`, `forbidden` if dws refuses its address, or `unknown` before the first probe.
+        text: Why it is not up, or else what it answered to its first probe.
+    """
+
+    state: Text
+    text: Text = ""
+
+
+class ProxyReport(_Value):
+    """A gateway's report on a proxy. `upstreams` has the order of the record with this `changed_at`."""
+
+    name: Text
+    changed_at: float
+    upstreams: Annotated[tuple[UpstreamReport, ...], Meta(max_length=UPSTREAMS_MAX)]
+
+
+ProxyReports = Annotated[tuple[ProxyReport, ...], Meta(max_length=PROXIES_MAX)]
+#: The states of an upstream.
+UP, DOWN, FORBIDDEN, UNKNOWN = "up", "down", "forbidden", "unknown"
+
+
 class FrontEndStatus(_Message):
     """The status of a gateway, S3 gateway or console: `alive`, `dead`, `stopped`, or `joining` while the
     balancer waits for its first heartbeat. The other fields are those of its last FrontEndBeat."""
@@ -944,6 +971,8 @@ class FrontEndStatus(_Message):
     last_beat_age_s: float
     trouble: Text = ""
     reserved_hosts: ReservedHosts = ()
+    host_id: Text = ""
+    proxies: ProxyReports = ()
 
     @property
     def is_down(self) -> bool:
@@ -1806,6 +1835,9 @@ class AppRequest(_Message, tag="app-request"):
         websocket: True for a WebSocket upgrade. After a 101 response, both bodies carry the raw connection.
         is_screened: True if the sender has applied the site's passwords and removed any token of dws.
             `dws serve proxy` refuses other requests.
+        target: For a proxy, the path and query as received, if the sender has authorized every way to read
+            them. Otherwise "".
+        upgrade: The value of the Upgrade header, if `websocket` is set for a proxy. It can name any protocol.
     """
 
     call: U64
@@ -1824,6 +1856,8 @@ class AppRequest(_Message, tag="app-request"):
     raw_path: str = ""
     websocket: bool = False
     is_screened: bool = False
+    target: str = ""
+    upgrade: str = ""
 
 
 class AppGo(_Message, tag="app-go"):
@@ -1968,6 +2002,8 @@ class FrontEndBeat(_Message, tag="front-end-beat"):
     trouble: Text = ""  # why its health check fails, if it does
     reserved_hosts: ReservedHosts = ()
     is_stopping: bool = False
+    host_id: Text = ""  # the id of its host, if it is the gateway of `dws host run`
+    proxies: ProxyReports = ()
 
 
 # -- codecs --------------------------------------------------------------------------------

@@ -16,6 +16,7 @@ from dws.tenancy.records import (
     Bucket,
     Domain,
     HostCertificate,
+    Proxy,
     Setting,
     SitePassword,
     bucket_page,
@@ -97,6 +98,11 @@ class ClusterConfig:
         self.keys = {it.id: it for it in (*self._all(AccessKey), *self.in_use(AccessKey))}
         """The access keys by id. A revoked key is listed unless a valid one has taken over its id."""
         self.domains = {it.host: it for it in self.in_use(Domain)}
+        self.proxies: dict[str, list[Proxy]] = {}
+        """The proxies in force by the name of their domain, the longest path first."""
+        for proxy in sorted(self.in_use(Proxy), key=lambda it: -len(it.path)):
+            if (domain := self.domains.get(proxy.host)) and (domain.prefix or domain.is_for_proxies):
+                self.proxies.setdefault(proxy.host, []).append(proxy)
         self.app_groups = {it.prefix: it for it in self.in_use(AppGroups) if it.groups}
         """The apps that have groups, by URL prefix."""
         self.passwords: dict[tuple[str, bool], PasswordSetting] = {}

@@ -12,7 +12,7 @@ from dws.apps.proxy.http_relay import relay_request
 from dws.apps.proxy.translate import is_looping, upstream_headers, upstream_path
 from dws.apps.proxy.websocket_relay import relay_websocket
 from dws.apps.reply import UpstreamDown, UpstreamFailed
-from dws.apps.upstream import Upstream
+from dws.protocol.upstreams import Upstream
 
 #: A stalled connection outlives its request's timeout by this much, so that the visitor gets 504, not 502.
 _STALL_MARGIN_S: Final = 30.0

@@ -9,7 +9,7 @@ from typing import Final
 from yarl import URL
 
 from dws.apps.proxy.client import CONNECT_TIMEOUT_S
-from dws.apps.upstream import Upstream
+from dws.protocol.upstreams import Upstream
 
 _PROBE_S: Final = 0.5
 

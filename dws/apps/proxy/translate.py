@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 from urllib.parse import quote, unquote
 
-from dws.apps.upstream import Upstream
+from dws.protocol.upstreams import Upstream
 
 #: The characters that a path may contain without percent-encoding.
 _IN_PATH: Final = "/:@!$&'()*+,;=[]"

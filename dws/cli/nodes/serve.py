@@ -296,7 +296,7 @@ def proxy(
     default name is proxy-HOST-PID.
     """
     from dws.apps.master import run_master
-    from dws.apps.upstream import parse_upstream
+    from dws.protocol.upstreams import parse_upstream
 
     try:
         upstream = parse_upstream(url, strip_prefix)

@@ -15,13 +15,15 @@ PREVIEW_DOMAINS: Final = Feature("a preview domain needs", (0, 5))
 class Domain(Struct, frozen=True, omit_defaults=True):
     """A host name that serves the pages below `prefix`, or else redirects to the URL `redirect_to`.
 
-    A wildcard that has neither is a preview domain, which gives each preview its own host name.
+    A domain that has neither has only proxies, or is a preview domain: a wildcard that gives each preview its
+    own host name.
 
     Attributes:
         host: The name in lower-case ASCII. A leading `*.` stands for any one label.
         prefix: A page name prefix with a trailing slash, or "" for a redirect.
         hsts_s: How long browsers must insist on HTTPS for this host. 0 makes them forget an earlier period,
             and None sends no such header.
+        is_for_proxies: True if the domain has no folder, and only its proxies answer.
     """
 
     host: str
@@ -30,14 +32,15 @@ class Domain(Struct, frozen=True, omit_defaults=True):
     created_at: float = 0.0
     removed_at: float = 0.0
     hsts_s: Annotated[int, Meta(ge=0)] | None = None
+    is_for_proxies: bool = False
 
     @property
     def is_for_previews(self) -> bool:
-        return not (self.prefix or self.redirect_to)
+        return not (self.prefix or self.redirect_to or self.is_for_proxies)
 
     @property
     def target(self) -> str:
-        return self.prefix or self.redirect_to or "previews"
+        return self.prefix or self.redirect_to or ("proxies" if self.is_for_proxies else "previews")
 
 
 def domain_in_use(bucket: str, host: str) -> str:
@@ -52,6 +55,7 @@ def _view(domain: Domain) -> dict[str, object]:
         "prefix": domain.prefix or None,
         "redirect_to": domain.redirect_to or None,
         "previews": domain.is_for_previews,
+        "proxies": domain.is_for_proxies,
         "hsts_s": domain.hsts_s,
         "created_at": domain.created_at,
     }

@@ -19,8 +19,8 @@ from dws.apps.exchange import ROOM_BYTES
 from dws.apps.proxy import client, http_relay
 from dws.apps.proxy.app import ProxyApp
 from dws.apps.proxy.translate import upstream_headers, upstream_path
-from dws.apps.upstream import parse_upstream
 from dws.protocol.limits import MIB
+from dws.protocol.upstreams import parse_upstream
 from dws.protocol.urls import normalize_path
 from tests.apps.exchanges import Visitor, request
 from tests.support.waiting import until
