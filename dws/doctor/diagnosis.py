@@ -7,7 +7,7 @@ from math import inf
 from typing import Final, NamedTuple
 
 from dws.doctor.alert_survey import survey_alerts
-from dws.doctor.app_survey import check_reservations
+from dws.doctor.app_survey import check_reservations, hidden_pages
 from dws.doctor.backup_survey import survey_backups
 from dws.doctor.bulk_survey import survey_bulk_changes
 from dws.doctor.connection import Connection
@@ -21,14 +21,12 @@ from dws.doctor.rules.steadiness import is_steady
 from dws.doctor.rules.tenancy import certificate_findings
 from dws.doctor.scans import Scans
 from dws.doctor.surveys import Survey
-from dws.protocol.messages import DEAD, ClusterStatus
+from dws.protocol.messages import ClusterStatus
 from dws.runtime.endpoints import endpoints_of
 from dws.sdk.client import Client
 
 #: Time between the two status requests, unless the cluster is steady. A rejected server retries every second.
 _BETWEEN_S: Final = 1.5
-#: Maximum number of app prefixes to check for hidden pages. Each check costs one request.
-_PREFIXES_MAX: Final = 100
 
 
 class TimeLimits(NamedTuple):
@@ -57,7 +55,7 @@ class Checks:
     def __init__(self, session: Connection, sites: Mapping[str, str], limits: TimeLimits) -> None:
         self.is_conclusive = False
         """True if the last run completed every check other than the scans."""
-        self._session, self._limits = session, limits
+        self._session, self._sites, self._limits = session, sites, limits
         self._probes: dict[int, ServerProbe] = {}
         self._hosts = HostSurvey()
         self._hidden: dict[str, str] = {}
@@ -129,14 +127,5 @@ class Checks:
         return certificate_findings(client.certificates()) if status.pages and self._session.key else ()
 
     def _check_apps(self, client: Client, status: ClusterStatus) -> Iterable[Finding]:
-        self._hidden = _hidden_pages(client, status)
+        self._hidden = hidden_pages(client, status, self._sites)
         return check_reservations(client, status) if status.pages else ()
-
-
-def _hidden_pages(client: Client, status: ClusterStatus) -> dict[str, str]:
-    """Return, for each app's URL prefix, one stored page that visitors cannot reach because of the app.
-
-    An app at `/` hides no pages, because stored pages take precedence there.
-    """
-    prefixes = sorted({app.prefix for app in status.apps if app.state != DEAD} - {"/"})[:_PREFIXES_MAX]
-    return {prefix: page.name for prefix in prefixes for page in client.listing(prefix, limit=1).records}

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from dws.auth.keys import ClientKey
+from dws.doctor.app_survey import check_app_buckets
 from dws.doctor.rules import tenancy as rules
 from dws.doctor.rules.findings import Finding, notice
 from dws.doctor.rules.sites import may_be_meant_as_site, scripts_blocked
@@ -48,6 +49,7 @@ def check_tenancy(client: Client, status: ClusterStatus, key: ClientKey | None) 
                 yield history_finding(status, {it.name: it.kept_bytes + it.inherited_bytes for it in infos})
         yield from _sandboxed_sites(client, config)
         yield from rules.reserved_domain_findings(status, config)
+        yield from check_app_buckets(client, status, config)
         yield from _empty_domains(client, status, config)
     except DwsError as error:
         yield _unchecked(str(error))
