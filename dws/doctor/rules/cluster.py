@@ -13,6 +13,7 @@ from dws.doctor.rules.findings import Finding, Observations, ServerProbe, notice
 from dws.doctor.rules.front_ends import front_end_findings
 from dws.doctor.rules.keys import COPY_KEYS, key_findings, may_be_locked_out
 from dws.doctor.rules.losses import loss_findings
+from dws.doctor.rules.served_proxies import failing_proxies, served_proxy_findings
 from dws.doctor.rules.space import cluster_space_findings, more_space_remedy, server_space_findings
 from dws.protocol.addresses import host_port, is_loopback, split_list
 from dws.protocol.capacity import is_emptied, lacks_space_for
@@ -402,12 +403,14 @@ def _apps(seen: Observations) -> Iterator[Finding]:
                 f"bring it back, or give its accounts to the other groups without their data: {removal}",
             )  # fmt: skip
     grouped = {group.prefix for group in seen.later.app_groups}
+    failing = {(it.prefix, it.name) for it in failing_proxies(seen.later)}
+    yield from served_proxy_findings(seen.later)
     for app in apps:
         name, other = app.name, serving.get(app.prefix)
         if not app.live and other is None:
             step = "check its log and restart it"
             yield problem("app-dead", name, f"all its processes are dead: nothing serves {app.prefix}", step)
-        elif app.live and app.text:
+        elif app.live and app.text and (app.prefix, name) not in failing:
             text, step = f"gets no requests: {app.text}", "start it at another prefix (--at)"
             if app.group or app.prefix in grouped:
                 step = "correct that, or stop it"
