@@ -63,6 +63,8 @@ if TYPE_CHECKING:
     from dws.tenancy.certificates import CertificateState as CertificateState
     from dws.tenancy.history import HistoryPolicy as HistoryPolicy
     from dws.tenancy.passwords import PasswordInfo as PasswordInfo
+    from dws.tenancy.proxy_health import ProxyInfo as ProxyInfo
+    from dws.tenancy.proxy_health import UpstreamInfo as UpstreamInfo
     from dws.tenancy.records import AccessKey as AccessKey
     from dws.tenancy.records import Bucket as Bucket
     from dws.tenancy.records import Domain as Domain
@@ -70,6 +72,8 @@ if TYPE_CHECKING:
     from dws.tenancy.records import LifecycleRule as LifecycleRule
     from dws.tenancy.records import LockLimits as LockLimits
     from dws.tenancy.records import LockSettings as LockSettings
+    from dws.tenancy.records.proxies import Proxy as Proxy
+    from dws.tenancy.records.proxies import ProxyUpstream as ProxyUpstream
 
 __version__ = "0.7.0"
 
@@ -95,7 +99,9 @@ _EXPORTS = {
     "dws.tenancy.certificates": "CertificateInfo CertificateState",
     "dws.tenancy.history": "HistoryPolicy",
     "dws.tenancy.passwords": "PasswordInfo",
+    "dws.tenancy.proxy_health": "ProxyInfo UpstreamInfo",
     "dws.tenancy.records": "AccessKey Bucket Domain HostCertificate LifecycleRule LockLimits LockSettings",
+    "dws.tenancy.records.proxies": "Proxy ProxyUpstream",
 }
 
 

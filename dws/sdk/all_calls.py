@@ -6,11 +6,11 @@ from dws.sdk.certificate_calls import CertificateCalls
 from dws.sdk.config_calls import ConfigCalls
 from dws.sdk.erase_calls import EraseCalls
 from dws.sdk.password_calls import PasswordCalls
-from dws.sdk.site_calls import SiteCalls
+from dws.sdk.proxy_calls import ProxyCalls
 from dws.sdk.version_calls import VersionCalls
 
 
 class AllCalls(
-    BulkCalls, CertificateCalls, ConfigCalls, EraseCalls, PasswordCalls, SiteCalls, UndoCalls, VersionCalls
+    BulkCalls, CertificateCalls, ConfigCalls, EraseCalls, PasswordCalls, ProxyCalls, UndoCalls, VersionCalls
 ):
     """The coroutines behind both the blocking client and the asyncio client."""

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from dws.access.visibility import published_at, visibility
 from dws.errors import BadName, BadRequest, ConfigError, Conflict, ErrorReason, NotConfigured, Refused
 from dws.protocol.limits import LIST_MAX_ENTRIES
-from dws.protocol.messages import ANY, FolderUsage, Versions, View
+from dws.protocol.messages import ANY, ClusterStatus, FolderUsage, Versions, View
 from dws.protocol.names import AUDIT_PREFIX, IMPORT_LEDGERS, KEY_USE_PREFIX, S3_BUCKETS, checked_site
 from dws.protocol.public_names import is_reserved_host
 from dws.runtime.optional_dependencies import how_to_install
@@ -441,12 +441,7 @@ class ConfigCalls(ClientCalls):
                 raise BadRequest(f"{host} cannot redirect to itself")
         existing, version = await self.internal.setting(records.page_of(domain), Domain)
         if existing is None or existing.removed_at:
-            for gateway in (await self.status()).front_ends:
-                if not gateway.is_down and is_reserved_host(host, gateway.reserved_hosts):
-                    raise Refused(
-                        f"{host} cannot be a domain, because the gateway {gateway.name} serves deploys, S3 or"
-                        " the console at that name; choose another name, or change the gateway's --hostname"
-                    )
+            check_unreserved(host, await self.status())
             return domain, version
         if existing.target != domain.target:
             advice = f"remove it first with `dws domain rm {host}`"
@@ -509,6 +504,16 @@ class ConfigCalls(ClientCalls):
     async def _change_all(self, changes: Sequence[tuple[Setting, int]], entry: AuditEntry) -> None:
         """Store records atomically with an audit entry, provided that their pages have these versions."""
         await write_records(self, [RecordWrite.of(*change) for change in changes], entry)
+
+
+def check_unreserved(host: str, status: ClusterStatus) -> None:
+    """Raise Refused if a running gateway needs a host name for itself."""
+    for gateway in status.front_ends:
+        if not gateway.is_down and is_reserved_host(host, gateway.reserved_hosts):
+            raise Refused(
+                f"{host} cannot be a domain, because the gateway {gateway.name} serves deploys, S3 or"
+                " the console at that name; choose another name, or change the gateway's --hostname"
+            )
 
 
 async def bucket_infos(

@@ -28,7 +28,9 @@ from dws.protocol.traffic import DAY_S, DAYS, INTERVAL_S, INTERVALS, TrafficInte
 from dws.sdk.calls import ClientCalls
 from dws.sdk.paging import pages_of
 from dws.tenancy.config import ClusterConfig, top_folder
-from dws.tenancy.records import BUCKETS, DOMAINS
+from dws.tenancy.proxy_health import ProxyInfo, proxy_infos
+from dws.tenancy.records import BUCKETS, DOMAINS, PROXIES
+from dws.tenancy.records.proxies import DOMAIN_SCOPES
 from dws.tenancy.redirects import redirects_of
 
 #: The most listing requests in one search.
@@ -58,10 +60,16 @@ class SiteInfo(Struct, frozen=True):
 
 
 class SiteListing(Struct, frozen=True):
-    """The sites, sorted by prefix. `warnings` has a sentence for each reason why something may be missing."""
+    """The sites, sorted by prefix.
+
+    Attributes:
+        warnings: A sentence for each reason why something may be missing.
+        proxies: The proxies on these sites' domains. The listing of `/` has all proxies.
+    """
 
     sites: list[SiteInfo]
     warnings: list[str]
+    proxies: list[ProxyInfo] = []
 
 
 class TrafficReport(Struct, frozen=True):
@@ -85,7 +93,7 @@ class SiteCalls(ClientCalls):
         warnings: list[str] = []
         hosts: dict[str, list[str]] = {}
         redirects: dict[str, list[str]] = {}
-        config = ClusterConfig(await self.internal.records(DOMAINS))
+        config = ClusterConfig(await self.internal.records(DOMAINS) + await self.internal.records(PROXIES))
         for redirect in redirects_of(config):
             redirects.setdefault(redirect.serving.prefix, []).append(redirect.domain.host)
         for domain in config.domains.values():
@@ -120,7 +128,15 @@ class SiteCalls(ClientCalls):
                     sent_bytes[site], redirects.get(site, []),
                 )
             )  # fmt: skip
-        return SiteListing(sites, warnings)
+        return SiteListing(sites, warnings, await self._proxy_infos(config, prefix))
+
+    async def _proxy_infos(self, config: ClusterConfig, prefix: str) -> list[ProxyInfo]:
+        """Return the proxies whose domain's folder is at or below `prefix`. No folder counts as `/`."""
+        hosts = {it for it in config.proxies if (config.domains[it].prefix or "/").startswith(prefix)}
+        if not hosts:
+            return []
+        infos = proxy_infos(config, await self.status(), (await self._traffic(DOMAIN_SCOPES, [])).totals)
+        return [it for it in infos if it.proxy.host in hosts]
 
     async def site_traffic(self, site: str) -> TrafficReport:
         """Return the requests for a site and the bytes sent, by day and in intervals of five minutes."""

@@ -8,10 +8,12 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.errors import BadRequest
+from dws.errors import BadName, BadRequest
 from dws.protocol.names import check_path
 from dws.tenancy.config import ClusterConfig
+from dws.tenancy.proxies import checked_name
 from dws.tenancy.records import ROOT, SitePassword
+from dws.tenancy.records.proxies import DOMAIN_SCOPES
 from dws.tenancy.validation import checked_prefixes
 
 SALT_BYTES: Final = 16
@@ -50,6 +52,19 @@ def checked_prefix(text: str) -> str:
     if prefix != ROOT:
         check_path("", prefix[:-1])
     return prefix
+
+
+def host_and_path(text: str) -> tuple[str, str]:
+    """Split `HOST/PATH` as the name of a proxy. Return two empty strings for any other text."""
+    try:
+        return checked_name(text)
+    except BadName:
+        return "", ""
+
+
+def shown_prefix(prefix: str) -> str:
+    """Return a stored prefix as people type it: `git.example.org/admin/` if it belongs to a domain."""
+    return prefix.removeprefix(DOMAIN_SCOPES)
 
 
 def checked_user(text: str) -> str:

@@ -80,6 +80,16 @@ class Proxy(Struct, frozen=True, omit_defaults=True):
         """The prefix under which its traffic is counted."""
         return domain_scope(self.host, self.path)
 
+    def removed(self, at: float) -> "Proxy":
+        """Return the record that marks this proxy's removal. It keeps no header values."""
+        return Proxy(self.host, self.path, removed_at=at)
+
+
+def _view(proxy: Proxy) -> dict[str, object]:
+    # The value of a request header may be a secret.
+    hidden = {name: value and "(hidden)" for name, value in proxy.request_headers.items()}
+    return {"name": proxy.name, **default_view(proxy), "request_headers": hidden}
+
 
 PROXY_KIND: Final[RecordKind[Proxy]] = declare(
     RecordKind(
@@ -90,6 +100,6 @@ PROXY_KIND: Final[RecordKind[Proxy]] = declare(
         effect=Effect.PUBLISHES,
         is_disposable=True,
         describe=lambda it: f"record of the proxy {it.name!r}",
-        view=lambda it: {"name": it.name, **default_view(it)},
+        view=_view,
     )
 )

@@ -1,0 +1,214 @@
+"""Validation of a proxy's name, options and upstreams. Invalid values raise BadName or BadRequest."""
+
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from ipaddress import ip_address
+from typing import Final
+from urllib.parse import quote, unquote
+
+from msgspec.structs import replace
+
+from dws.errors import BadName, BadRequest, Refused
+from dws.protocol.limits import ERROR_PAGE_MAX_BYTES, EXTRA_MAX_BYTES, UPSTREAMS_MAX
+from dws.protocol.messages import ALIVE, ClusterStatus
+from dws.protocol.names import check_path
+from dws.protocol.upstreams import Upstream, parse_upstream, why_forbidden
+from dws.protocol.urls import normalize_path
+from dws.tenancy.records import DOCUMENT, Proxy, ProxyUpstream, extra_of
+from dws.tenancy.validation import checked_host
+
+HeaderRules = Mapping[str, str | None]
+
+TIMEOUT_MAX_S: Final = 7 * 86_400
+#: The name is a part of the names of the proxy's page and of its passwords.
+_NAME_MAX_BYTES: Final = 512
+#: The page's other metadata entries need the rest.
+_DOCUMENT_MAX_BYTES: Final = EXTRA_MAX_BYTES - 96
+_HEADER_NAME: Final = re.compile(r"[a-z0-9][a-z0-9_.-]*")
+_CADDY_PLACEHOLDER: Final = re.compile(r"\{[a-zA-Z$>][\w.$-]*\}")
+_CONNECTION_HEADERS: Final = frozenset({
+    "connection", "content-length", "keep-alive", "proxy-connection", "te", "trailer", "transfer-encoding",
+    "upgrade",
+})  # fmt: skip
+
+
+def checked_name(text: str) -> tuple[str, str]:
+    """Return the host and the decoded path of `HOST` or `HOST/PATH`, which may be written as a URL."""
+    host, _, path = re.sub(r"(?i)^https?://", "", text.strip()).partition("/")
+    invalid = f"invalid proxy name {text[:80]!r}"
+    path = path.removesuffix("*")
+    if not host or ":" in host or re.search(r"[*?#]", path):
+        example = "such as git.example.org or shop.example.org/api"
+        raise BadName(f"{invalid}: expected HOST or HOST/PATH without a port, query or pattern, {example}")
+    try:
+        path = normalize_path(f"/{unquote(path, errors='strict')}").removesuffix("/")
+    except UnicodeDecodeError:
+        raise BadName(f"{invalid}: its percent-encoding is not UTF-8") from None
+    host = checked_host(host)
+    if path:
+        check_path("", path)
+    if len((host + path).encode()) > _NAME_MAX_BYTES:
+        raise BadName(f"{invalid}: it is too long (limit: {_NAME_MAX_BYTES} bytes)")
+    return host, path
+
+
+def checked_proxy(proxy: Proxy) -> Proxy:
+    """Return a proxy with normalized options, and without repeated upstreams."""
+    if not 0 < proxy.timeout_s <= TIMEOUT_MAX_S:
+        raise BadRequest(f"a proxy's timeout must be above 0 s and at most 7 days, got {proxy.timeout_s!r}")
+    if type(limit := proxy.body_max_bytes) is not int or not 0 <= limit < 1 << 63:
+        raise BadRequest(f"a body limit must be a whole number of bytes, or 0 for none, got {limit!r}")
+    upstreams = tuple({(it.url, it.host_id): it for it in proxy.upstreams}.values())
+    if not upstreams:
+        raise BadRequest("a proxy needs at least one upstream; `dws proxy rm` removes the whole proxy")
+    if len(upstreams) > UPSTREAMS_MAX:
+        raise BadRequest(f"{proxy.name} would have {len(upstreams)} upstreams (limit: {UPSTREAMS_MAX})")
+    if not proxy.request_headers.get("host", "unchanged"):
+        raise BadRequest("every request needs a Host header: you can set it, but not remove it")
+    proxy = replace(proxy, upstreams=upstreams, health_path=_checked_health_path(proxy.health_path))
+    if (size_bytes := len(extra_of(proxy)[DOCUMENT].encode())) > _DOCUMENT_MAX_BYTES:
+        raise BadRequest(
+            f"the settings of {proxy.name} take {size_bytes:,} bytes (limit: {_DOCUMENT_MAX_BYTES:,}); use"
+            " fewer or shorter headers and upstreams"
+        )
+    return proxy
+
+
+def _checked_health_path(text: str) -> str:
+    if not (path := text.strip()):
+        return ""
+    if "://" in path.partition("?")[0] or "#" in path or not path.isprintable():
+        raise BadRequest(f"invalid health check {text[:80]!r}: expected only a path, such as /health")
+    return quote(f"/{path.removeprefix('/')}", safe="/?%:@!$&'()*+,;=")
+
+
+def checked_headers(rules: HeaderRules) -> dict[str, str | None]:
+    """Return header rules by lower-case name. The errors never quote a value, which may be a secret."""
+    checked: dict[str, str | None] = {}
+    for given, value in rules.items():
+        if not _HEADER_NAME.fullmatch(name := given.strip().lower()):
+            raise BadRequest("a header name must be one word of letters, digits and hyphens, such as X-Team")
+        if name in _CONNECTION_HEADERS:
+            raise BadRequest(f"the header {name} cannot be changed: dws manages it for each connection")
+        if value and not (value.isascii() and value.isprintable()):
+            raise BadRequest(f"the value of the header {name} must be one line of ASCII text")
+        if value and _CADDY_PLACEHOLDER.search(value):
+            raise BadRequest(
+                f"the value of the header {name} has a placeholder in braces, which dws does not expand;"
+                " X-Real-IP, X-Forwarded-For, X-Forwarded-Host and X-Forwarded-Proto are set already"
+            )
+        checked[name] = value and value.strip()
+    return checked
+
+
+def without_header_rules(proxy: Proxy, names: Sequence[str]) -> Proxy:
+    """Return a proxy that leaves these headers alone, in both directions."""
+    forgotten = {name.strip().lower() for name in _listed(names)}
+    if unknown := forgotten.difference(proxy.request_headers, proxy.response_headers):
+        raise BadRequest(f"{proxy.name} has no rule for the header {min(unknown)[:80]!r}; see `dws proxy ls`")
+    request, response = (
+        {name: value for name, value in rules.items() if name not in forgotten}
+        for rules in (proxy.request_headers, proxy.response_headers)
+    )
+    return replace(proxy, request_headers=request, response_headers=response)
+
+
+def check_error_page(content: bytes) -> None:
+    if len(content) > ERROR_PAGE_MAX_BYTES:
+        raise BadRequest(f"the error page is too large (limit: {ERROR_PAGE_MAX_BYTES:,} bytes)")
+    if b"\0" in content or content.decode(errors="replace").encode() != content:
+        raise BadRequest("the error page must be HTML in UTF-8")
+
+
+def checked_upstreams(texts: Sequence[str], host: str) -> list[Upstream]:
+    """Parse the upstreams for a proxy on the domain `host`. Gateways check the names that they resolve."""
+    try:
+        upstreams = [parse_upstream(text) for text in _listed(texts)]
+    except ValueError as error:
+        raise BadRequest(str(error)) from None
+    for upstream in upstreams:
+        if upstream.host.removesuffix(".") == host and upstream.port in (80, 443):
+            advice = "give the application's own address, such as localhost:3000"
+            raise BadRequest(f"the upstream {upstream.url} is the proxy itself; {advice}")
+        if _is_address(upstream.host) and (reason := why_forbidden(upstream.host, upstream.port)):
+            raise BadRequest(f"the upstream {upstream.url} is not allowed: {reason}")
+    return upstreams
+
+
+def _is_address(host: str) -> bool:
+    try:
+        ip_address(host)
+    except ValueError:
+        return False
+    return True
+
+
+def without_upstreams(proxy: Proxy, removed: Iterable[Upstream], on: Sequence[str]) -> Proxy:
+    """Return a proxy without these upstreams: on the hosts that `on` names, or else on all hosts."""
+    gone: list[ProxyUpstream] = []
+    for url in (it.url for it in removed):
+        if not (found := [it for it in proxy.upstreams if it.url == url and (not on or it.host_name in on)]):
+            labels = ", ".join(it.label for it in proxy.upstreams)
+            raise BadRequest(f"{proxy.name} has no such upstream: {url}. It has {labels}")
+        gone += found
+    return replace(proxy, upstreams=tuple(it for it in proxy.upstreams if it not in gone))
+
+
+def host_ids(status: ClusterStatus) -> dict[str, str]:
+    """Return the id of each host whose gateway the balancer lists, by the host's name."""
+    # A reinstalled host has the name of its predecessor, so the latest heartbeat decides.
+    gateways = sorted(status.front_ends, key=lambda it: -it.last_beat_age_s)
+    return {it.name: it.host_id for it in gateways if it.host_id}
+
+
+def lists_hosts(status: ClusterStatus, wanted: Sequence[str]) -> bool:
+    """Return True if the gateways of the wanted hosts are listed, or by default those of all hosts."""
+    ids = host_ids(status)
+    if wanted:
+        return ids.keys() >= set(wanted)
+    # A host's web servers are named after the host, and may be listed before its gateway.
+    return bool(ids) and all(it.name.startswith(tuple(ids)) for it in status.servers if it.state == ALIVE)
+
+
+def pinned(
+    upstreams: Iterable[Upstream], ids: Mapping[str, str], on: Sequence[str], default: str = ""
+) -> tuple[ProxyUpstream, ...]:
+    """Return each upstream once for each host in `on`. Raises Refused if its host is unknown.
+
+    Without `on`, only a local address belongs to a host: to `default`, or else to the only host.
+    """
+    hosts = f"the hosts are {', '.join(sorted(ids))}" if ids else "this cluster has none, so leave out --on"
+    found: list[ProxyUpstream] = []
+    for upstream in upstreams:
+        names = _listed(on) or (([default] if default else list(ids)) if upstream.is_local else [])
+        if len(names) > 1 and not on:
+            advice = "say where the application runs with --on HOST"
+            raise Refused(f"{upstream.url} means something else on each host, so {advice}; {hosts}")
+        if unknown := [name for name in names if name not in ids]:
+            raise Refused(f"there is no host named {unknown[0][:80]!r} with a gateway; {hosts}")
+        found += [ProxyUpstream(upstream.url, ids[it], it) for it in names] or [ProxyUpstream(upstream.url)]
+    return tuple(found)
+
+
+def _listed(texts: Sequence[str]) -> Sequence[str]:
+    if isinstance(texts, str):
+        raise TypeError(f"expected a list, such as [{texts[:80]!r}], not a str")
+    return texts
+
+
+def describe_options(proxy: Proxy) -> list[str]:
+    """Return the options that differ from their defaults. The values of headers may be secrets."""
+    options = {
+        f"health check {proxy.health_path}": proxy.health_path,
+        f"timeout {proxy.timeout_s:g} s": proxy.timeout_s != Proxy(proxy.host).timeout_s,
+        "strips its prefix": proxy.strip_prefix,
+        "no compression": not proxy.compress,
+        f"bodies up to {proxy.body_max_bytes:,} bytes": proxy.body_max_bytes,
+        "no TLS verification": not proxy.verify_tls,
+        "own error page": proxy.has_error_page,
+    }
+    return [text for text, is_set in options.items() if is_set] + [
+        f"{'removes' if value is None else 'sets'} {side} header {name}"
+        for side, rules in (("request", proxy.request_headers), ("response", proxy.response_headers))
+        for name, value in rules.items()
+    ]
