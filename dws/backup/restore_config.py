@@ -50,11 +50,16 @@ from dws.tenancy.audit import AuditEntry
 from dws.tenancy.bucket_history import HistoryChange, changed
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
 from dws.tenancy.history import can_have_history, folder_of, history_of
+from dws.tenancy.proxies import host_ids
+from dws.tenancy.proxy_domains import covers_proxy
 from dws.tenancy.records import (
+    DOMAINS,
     ROOT,
     AccessKey,
     Bucket,
+    Domain,
     LockSettings,
+    Proxy,
     SitePassword,
     bucket_named_by,
     bucket_page,
@@ -186,7 +191,7 @@ class ConfigRestore:
             elif (
                 isinstance(setting, SitePassword)
                 and setting_for(live, setting.prefix, setting.previews)
-                and has_pages(setting.prefix)
+                and (has_pages(setting.prefix) or covers_proxy(live, setting.prefix))
             ):
                 # The backup's user would gain access to the cluster's own pages.
                 actions[name] = Outcome.KEPT
@@ -396,6 +401,8 @@ class ConfigRestore:
             actions[name] = Outcome.SAME if name in same else Outcome.KEPT if is_taken else Outcome.STORE
             if actions[name] == Outcome.STORE:
                 actions[name] = self._missing_action(entry, is_too_old)
+            if actions[name] == Outcome.STORE and isinstance(setting, Proxy) and not setting.removed_at:
+                actions[name] = self._proxy_action(setting, current)
         refused = self._store_missing(actions)
         for name, action in actions.items():
             yield self._outcome(name, action, refused)
@@ -405,6 +412,23 @@ class ConfigRestore:
         for finding in foreign_key_findings(restored, public_key.decode(), time.time()):
             self.unusable_keys.append(finding.where)
             self._job.reporter.warn(f"{finding.where}: {finding.text}; {finding.next}")
+
+    def _proxy_action(self, proxy: Proxy, current: Mapping[str, Record]) -> Outcome:
+        """Return what to do with a missing proxy. It must not take over a domain that has another use now."""
+        saved, page = self._saved_config.domains.get(proxy.host), current.get(DOMAINS + proxy.host)
+        own = setting_of(page) if page else saved
+        if saved and not page and top_folder(saved.prefix) in self._foreign:
+            return Outcome.FOREIGN
+        if not (saved and isinstance(own, Domain) and own.target == saved.target and not own.removed_at):
+            self._job.warn_once(f"the proxy {proxy.name} is not restored, because its domain has changed")
+            return Outcome.REFUSED
+        hosts = {"", *host_ids(self._job.status).values()}
+        if missing := [it.label for it in proxy.upstreams if it.host_id not in hosts]:
+            self._job.warn_once(
+                f"the upstream {missing[0]} of {proxy.name} belongs to a host that is not in this cluster;"
+                f" move it with `dws proxy set {proxy.name} --on HOST`"
+            )
+        return Outcome.STORE
 
     def _missing_action(self, entry: BackupEntry, is_too_old: bool) -> Outcome:
         """Return what to do with a record, other than a bucket, that the cluster lacks."""

@@ -65,7 +65,8 @@ async def files_published_by(client: AllCalls, domain: Domain, *, is_deploying: 
         is_deploying: Leave out what a new release at the domain's prefix replaces. Sites below it remain.
     """
     config = await client.internal.config()
-    if not (prefix := domain.prefix) or domain.host in config.domains:
+    existing = config.domains.get(domain.host)
+    if not (prefix := domain.prefix) or (existing and not existing.is_for_proxies):
         return DomainFiles(prefix)
     names, is_complete = await served_names(client, prefix, is_deploying=is_deploying)
     return DomainFiles(prefix, *_count(config, domain, names), is_complete)

@@ -38,6 +38,7 @@ from dws.tenancy.history import (
     history_of,
 )
 from dws.tenancy.preview_hosts import check_preview_domain
+from dws.tenancy.proxy_domains import check_may_get_folder, check_no_upstream
 from dws.tenancy.records import ROOT, AccessKey, Bucket, Domain, LifecycleRule, LockSettings, Setting
 from dws.tenancy.records.domains import PREVIEW_DOMAINS
 from dws.tenancy.records.old_nodes import require_features
@@ -394,16 +395,28 @@ class ConfigCalls(ClientCalls):
 
         `host` may contain Unicode, or start with `*.` for any one label. Raises Refused if it is taken. The
         prefix's bucket becomes a site, unless `set_bucket` has said that it is none. With `previews`, the
-        wildcard `host` instead gives each preview of every site its own host name.
+        wildcard `host` instead gives each preview of every site its own host name. A domain that has only
+        proxies for some paths can get a prefix for the other paths.
         """
         domain, version = await self._planned_domain(host, to, redirect_to, previews)
         if version is not None:
             # In the same write, so that the domain never serves the site without its passwords.
             changes = [(domain, version), *await self._as_site(top_folder(domain.prefix))]
+            if not await self._is_for_proxies(domain.host):
+                # A client before 0.7.0 removes a domain without its proxies, which must not return.
+                changes += await self._proxy_removals(domain.host, domain.created_at)
             await self._change_all(
                 changes, AuditEntry(time.time(), by, "domain add", domain.host, domain.target)
             )
         return domain
+
+    async def _is_for_proxies(self, host: str) -> bool:
+        domain, _ = await self.internal.setting(records.DOMAINS + host, Domain)
+        return bool(domain and domain.is_for_proxies and not domain.removed_at)
+
+    async def _proxy_removals(self, host: str, now: float) -> list[tuple[Setting, int]]:
+        proxies = await self.internal.settings(f"{records.PROXIES}{host}/", records.Proxy)
+        return [(it.removed(now), ANY) for it in proxies if not it.removed_at]
 
     async def _as_site(self, folder: str) -> list[tuple[Setting, int]]:
         """Return the change that makes a bucket a site, unless that has been decided already."""
@@ -433,6 +446,7 @@ class ConfigCalls(ClientCalls):
             require_features(await self.status(), PREVIEW_DOMAINS)
             domain = Domain(host, created_at=now)
         elif to:
+            check_no_upstream(host, to)
             [prefix] = validation.checked_prefixes([to])
             domain = Domain(host, f"{checked_site(prefix)}/", created_at=now)
         else:
@@ -443,6 +457,9 @@ class ConfigCalls(ClientCalls):
         if existing is None or existing.removed_at:
             check_unreserved(host, await self.status())
             return domain, version
+        if existing.is_for_proxies and to:
+            check_may_get_folder(await self.internal.config(), host, domain.prefix)
+            return replace(domain, hsts_s=existing.hsts_s), version
         if existing.target != domain.target:
             advice = f"remove it first with `dws domain rm {host}`"
             raise Refused(f"the domain {host} already leads to {existing.target}; {advice}")
@@ -461,13 +478,14 @@ class ConfigCalls(ClientCalls):
         return domain
 
     async def remove_domain(self, host: str, *, by: str = "", with_certificate: bool = False) -> Domain:
-        """Stop serving a domain, and return it. Raises NotFound.
+        """Stop serving a domain and its proxies, and return the domain. Raises NotFound.
 
         `with_certificate` deletes its certificate in the same write, so that no gateway orders another.
         """
         domain, version = await self._existing_domain(host)
         entry = AuditEntry(time.time(), by, "domain rm", domain.host, domain.target)
         changes: list[tuple[Setting, int]] = [(replace(domain, removed_at=entry.at), version)]
+        changes += await self._proxy_removals(domain.host, entry.at)
         if with_certificate:
             changes.append((records.HostCertificate(domain.host, removed_at=entry.at), ANY))
             entry = replace(entry, detail=f"{entry.detail}, with its certificate")

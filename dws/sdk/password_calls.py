@@ -4,7 +4,7 @@ import os
 import time
 from typing import Final
 
-from dws.errors import NotConfigured
+from dws.errors import BadRequest, NotConfigured
 from dws.primitives.grouping import grouped
 from dws.protocol.names import CONFIG_PREFIX
 from dws.sdk.audited import RecordWrite, write_records
@@ -13,6 +13,7 @@ from dws.tenancy import passwords
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
 from dws.tenancy.passwords import PasswordInfo
+from dws.tenancy.proxy_domains import check_target, resolved_prefix
 from dws.tenancy.records import SitePassword, page_of
 
 _BATCH_RECORDS: Final = 500
@@ -28,21 +29,27 @@ class PasswordCalls(ClientCalls):
 
         Visitors then need a password for the files, releases, previews and apps below the prefix, or with
         `previews` only for its previews. The longest prefix with passwords decides, and passwords in files
-        are ignored there. Raises BadName, BadRequest, or Refused if a node is too old.
+        are ignored there. For a domain that has proxies, `prefix` may also be `HOST` or `HOST/PATH`. Raises
+        BadName, BadRequest, or Refused if a node is too old.
         """
-        prefix, user = passwords.checked_prefix(prefix), passwords.checked_user(user)
+        check_target(prefix)
+        user = passwords.checked_user(user)
         password, salt = passwords.checked_password(password), os.urandom(passwords.SALT_BYTES)
         hashed = await self._runner.offload(passwords.hash_password, password, salt)
         config = ClusterConfig(await self.internal.records(CONFIG_PREFIX))
+        prefix = resolved_prefix(config, prefix)
+        if previews and not passwords.is_folder_prefix(prefix):
+            raise BadRequest("a proxy has no previews; leave out --previews")
         bucket = config.buckets.get(top_folder(prefix), DEFAULTS)
         # A slow clock must not make this look like a password of an earlier bucket of the same name.
         set_at = max(time.time(), bucket.grants_since)
         record = SitePassword(prefix, user, bool(previews), salt, hashed, set_at)
         _, version = await self.internal.setting(page_of(record), SitePassword)
         mark = "" if (prefix, record.previews) in config.passwords else passwords.FIRST_MARK
-        entry = AuditEntry(record.set_at, by, "password set", prefix, mark + _detail(user, previews))
+        info = PasswordInfo.of(record)
+        entry = AuditEntry(record.set_at, by, "password set", info.prefix, mark + _detail(user, previews))
         await write_records(self, [RecordWrite.of(record, version)], entry)
-        return PasswordInfo.of(record)
+        return info
 
     async def passwords(self) -> list[PasswordInfo]:
         """Return the users of all protected prefixes. Their passwords cannot be retrieved."""
@@ -55,15 +62,18 @@ class PasswordCalls(ClientCalls):
 
         A prefix is no longer protected once its last user is removed. Raises NotFound.
         """
-        prefix = passwords.checked_prefix(prefix)
+        check_target(prefix)
         user = None if user is None else passwords.checked_user(user)
-        entry = AuditEntry(time.time(), by, "password rm", prefix, _detail(user, previews))
         pages = {it.name: it for it in await self.internal.records(CONFIG_PREFIX)}
-        infos = passwords.password_infos(ClusterConfig(pages.values()))
-        in_scope = (it for it in infos if (it.prefix, it.previews) == (prefix, previews))
+        config = ClusterConfig(pages.values())
+        shown = passwords.shown_prefix(prefix := resolved_prefix(config, prefix, is_removal=True))
+        entry = AuditEntry(time.time(), by, "password rm", shown, _detail(user, previews))
+        in_scope = (
+            it for it in passwords.password_infos(config) if (it.prefix, it.previews) == (shown, previews)
+        )
         if not (removed := [it for it in in_scope if user in (None, it.user)]):
             advice = "see `dws password ls`, and pass --previews for one that protects only previews"
-            raise NotConfigured(f"no such password: {prefix} ({entry.detail}); {advice}")
+            raise NotConfigured(f"no such password: {shown} ({entry.detail}); {advice}")
         marks = (SitePassword(prefix, it.user, it.previews, removed_at=entry.at) for it in removed)
         writes = [RecordWrite.of(it, pages[page_of(it)].version) for it in marks]
         for batch in grouped(writes, _BATCH_RECORDS):

@@ -8,10 +8,9 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.errors import BadName, BadRequest
+from dws.errors import BadRequest
 from dws.protocol.names import check_path
 from dws.tenancy.config import ClusterConfig
-from dws.tenancy.proxies import checked_name
 from dws.tenancy.records import ROOT, SitePassword
 from dws.tenancy.records.proxies import DOMAIN_SCOPES
 from dws.tenancy.validation import checked_prefixes
@@ -24,7 +23,10 @@ _PASSWORD_MAX_BYTES: Final = 1024
 
 
 class PasswordInfo(Struct, frozen=True, order=True):
-    """A user who has a password for a prefix, or with `previews` only for its previews."""
+    """A user who has a password for a prefix, or with `previews` only for its previews.
+
+    The prefix is a folder such as `/shop/`, or `git.example.org/admin/` on a domain that has only proxies.
+    """
 
     prefix: str
     user: str
@@ -33,7 +35,7 @@ class PasswordInfo(Struct, frozen=True, order=True):
 
     @classmethod
     def of(cls, record: SitePassword) -> "PasswordInfo":
-        return cls(record.prefix, record.user, record.previews, record.set_at)
+        return cls(shown_prefix(record.prefix), record.user, record.previews, record.set_at)
 
 
 def password_infos(config: ClusterConfig) -> list[PasswordInfo]:
@@ -43,7 +45,7 @@ def password_infos(config: ClusterConfig) -> list[PasswordInfo]:
 
 def protected_prefixes(passwords: Iterable[PasswordInfo | SitePassword]) -> list[str]:
     """Return the prefixes that programs before 0.6.0, which know no passwords, must treat as private."""
-    return sorted({it.prefix for it in passwords if not it.previews})
+    return sorted({it.prefix for it in passwords if not it.previews and is_folder_prefix(it.prefix)})
 
 
 def checked_prefix(text: str) -> str:
@@ -54,17 +56,14 @@ def checked_prefix(text: str) -> str:
     return prefix
 
 
-def host_and_path(text: str) -> tuple[str, str]:
-    """Split `HOST/PATH` as the name of a proxy. Return two empty strings for any other text."""
-    try:
-        return checked_name(text)
-    except BadName:
-        return "", ""
-
-
 def shown_prefix(prefix: str) -> str:
     """Return a stored prefix as people type it: `git.example.org/admin/` if it belongs to a domain."""
     return prefix.removeprefix(DOMAIN_SCOPES)
+
+
+def is_folder_prefix(prefix: str) -> bool:
+    """Return False for the stored or shown prefix of a password that belongs to a domain."""
+    return shown_prefix(prefix).startswith("/")
 
 
 def checked_user(text: str) -> str:

@@ -1,14 +1,17 @@
 """How proxies share a domain with a site and with passwords. No domain changes its purpose silently."""
 
+import re
 import shlex
 from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from dws.errors import Refused
+from dws.errors import BadName, Refused
 from dws.protocol.limits import PROXIES_MAX
-from dws.tenancy.config import ClusterConfig
-from dws.tenancy.passwords import host_and_path
+from dws.protocol.names import folders_above
+from dws.tenancy.config import ClusterConfig, top_folder
+from dws.tenancy.passwords import checked_prefix
+from dws.tenancy.proxies import checked_name
 from dws.tenancy.records import Domain, Proxy, SitePassword
 from dws.tenancy.records.proxies import domain_scope
 
@@ -44,7 +47,18 @@ def domain_for(config: ClusterConfig, proxy: Proxy) -> Domain:
 
 
 def _overlap(first: str, second: str) -> bool:
+    """Return True if one of two prefixes contains the other."""
     return first.startswith(second) or second.startswith(first)
+
+
+def check_no_upstream(host: str, prefix: str) -> None:
+    """Raise BadName if the folder for a domain is really the address of a server."""
+    if re.fullmatch(r"(?i)(https?://|unix:).*|[^/]*:\d+/?", address := prefix.strip()):
+        command = shlex.join(["dws", "proxy", "add", host, address[:300]])
+        raise BadName(
+            f"{address[:80]!r} is a URL or a server's address, not a folder; to pass the requests to that"
+            f" server, run `{command}`. To send visitors there, use --redirect-to"
+        )
 
 
 def check_may_get_folder(config: ClusterConfig, host: str, prefix: str) -> None:
@@ -53,7 +67,7 @@ def check_may_get_folder(config: ClusterConfig, host: str, prefix: str) -> None:
     if any(not it.path for it in config.proxies.get(host, ())):
         advice = f"remove it first with `dws proxy rm {quoted}`"
         raise Refused(f"a proxy answers all requests for {host}; {advice}")
-    if any(it.startswith(domain_scope(host)) for it, _ in config.passwords):
+    if _has_passwords(config, host):
         raise Refused(
             f"the passwords of {host} would stop protecting its proxies, because a site has those of its"
             f" folder; set them below {prefix} with `dws password set`, then remove the old ones with"
@@ -66,16 +80,55 @@ def password_prefix(domain: Domain, path: str) -> str:
     return f"{domain.prefix[:-1]}{path}/" if domain.prefix else domain_scope(domain.host, path)
 
 
+def covers_proxy(config: ClusterConfig, prefix: str) -> bool:
+    """Return True if a stored prefix covers a proxy, or a part of one."""
+    proxies = (it for each in config.proxies.values() for it in each)
+    return any(_overlap(prefix, password_prefix(config.domains[it.host], it.path)) for it in proxies)
+
+
+def resolved_prefix(config: ClusterConfig, text: str, *, is_removal: bool = False) -> str:
+    """Return the stored prefix for the target of a password: a folder, or HOST/PATH of a domain with proxies.
+
+    A domain's passwords outlast its proxies, so they can still be changed, and removed from a site's domain.
+    """
+    host, path = _host_and_path(text)
+    if not host or not (host in config.proxies or _has_passwords(config, host)):
+        return checked_prefix(text)
+    domain, scope = config.domains.get(host), domain_scope(host, path)
+    if domain is None or (is_removal and (scope, False) in config.passwords):
+        return scope
+    return password_prefix(domain, path)
+
+
+def check_target(text: str) -> None:
+    """Raise BadName unless the target of a password could be a folder or the name of a proxy."""
+    if not _host_and_path(text)[0]:
+        checked_prefix(text)
+
+
+def _host_and_path(text: str) -> tuple[str, str]:
+    """Split `HOST/PATH` as the name of a proxy. Return two empty strings for any other text."""
+    try:
+        return checked_name(text)
+    except BadName:
+        return "", ""
+
+
+def _has_passwords(config: ClusterConfig, host: str) -> bool:
+    return any(it.startswith(domain_scope(host)) for it, _ in config.passwords)
+
+
 def early_passwords(config: ClusterConfig, domain: Domain, proxy: Proxy) -> Iterator[SitePassword]:
     """Yield the passwords that were set for `HOST/PATH` while that still meant a folder, for the new proxy.
 
-    A prefix that has passwords of its own gets no further users.
+    A prefix that has passwords gets no further users, and a bucket's users never replace outer passwords.
     """
     for (prefix, previews), setting in config.passwords.items():
-        host, path = host_and_path(prefix[1:])
+        host, path = _host_and_path(prefix[1:])
         if previews or host != domain.host:
             continue
         target = password_prefix(domain, path)
         is_meant = f"{path}/".startswith(f"{proxy.path}/") or domain.host not in config.domains
-        if is_meant and (target, False) not in config.passwords:
+        rivals = folders_above(target) if config.bucket(top_folder(prefix)) else [target]
+        if is_meant and not any((it, False) in config.passwords for it in rivals):
             yield from (replace(it, prefix=target, set_at=proxy.created_at) for it in setting.users.values())

@@ -100,6 +100,7 @@ class RemovalPlan(Struct, frozen=True, kw_only=True):
         keys: The access keys to revoke, because they grant nothing else.
         shared_keys: The access keys that lose their grants for this bucket, and keep their others.
         redirects: The domains that redirect to the target. Each comes after the one to which it redirects.
+        proxies: The names of the proxies on `domains`, which are removed with them.
         certificates: The attached certificates to delete. An ordered one falls out of use with its domain.
         kept_certificates: The wildcard certificates of the domains. They may also cover other host names.
         history_s: How long the bucket's history keeps the removed files.
@@ -115,11 +116,13 @@ class RemovalPlan(Struct, frozen=True, kw_only=True):
     certificates: list[str]
     kept_certificates: list[str]
     history_s: float
+    proxies: list[str] = []
 
     @property
     def fingerprint(self) -> str:
         """A digest of what a user confirms. It leaves out the numbers, which change in a busy bucket."""
-        names = (self.keys, self.domains, self.redirects, self.certificates, self.contents.sites)
+        domains = self.domains + self.proxies
+        names = (self.keys, domains, self.redirects, self.certificates, self.contents.sites)
         bucket = self.settings and self.settings.created_at
         kinds = (bool(self.contents.files), self.contents.apps, self.history_s)
         return blake3(msgspec.json.encode((self.target, bucket, names, kinds))).hexdigest(16)
@@ -138,7 +141,7 @@ class RemovalPlan(Struct, frozen=True, kw_only=True):
             "prefix": self.target.prefix, **msgspec.structs.asdict(self.contents), "keys": self.keys,
             "shared_keys": self.shared_keys, "domains": self.domains, "redirects": self.redirects,
             "certificates": self.certificates, "kept_certificates": self.kept_certificates,
-            "history_s": None if self.history_s == inf else int(self.history_s),
+            "history_s": None if self.history_s == inf else int(self.history_s), "proxies": self.proxies,
         }  # fmt: skip
 
 
@@ -176,6 +179,7 @@ def plan_removal(
         certificates=[host for host in attached if not host.startswith("*.")],
         kept_certificates=[host for host in attached if host.startswith("*.")],
         history_s=history_of(config.buckets, target.bucket).keep_s,
+        proxies=sorted(it.name for host in domains for it in config.proxies.get(host, ())),
     )  # fmt: skip
 
 

@@ -64,6 +64,7 @@ def _plan_lines(plan: RemovalPlan) -> Iterator[str]:
     rows = {
         "revoke key": plan.keys,
         "remove domain": plan.domains,
+        "remove proxy": plan.proxies,
         "remove redirect": plan.redirects,
         "remove certificate": plan.certificates,
         "remove site": contents.sites,

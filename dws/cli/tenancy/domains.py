@@ -1,5 +1,6 @@
 """The `dws domain` commands, which publish a prefix on a host name or redirect a host name."""
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 import click
@@ -12,12 +13,12 @@ from dws.cli.tenancy.certificates import explain_certificates
 from dws.cli.times import keep_seconds
 from dws.tenancy.certificates import CertificateInfo, CertificateState, certificate_document
 from dws.tenancy.config import ClusterConfig, top_folder
-from dws.tenancy.records import BUCKETS, view_of
+from dws.tenancy.records import BUCKETS, DOMAINS, PROXIES, view_of
 from dws.tenancy.validation import unicode_host
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client
-    from dws.tenancy.records import Domain
+    from dws.tenancy.records import Domain, Proxy
 
 
 @click.group(
@@ -130,8 +131,12 @@ def ls(session: Session, /) -> None:
             (it, infos.get(it.host, CertificateInfo(it.host, CertificateState.NONE)))
             for it in client.domains()
         ]
+        proxies = _proxies(client)
     documents = ({**view_of(it), "certificate": certificate_document(info)} for it, info in rows)
-    cells = ((_host_text(it), _target_text(it), info.state, _hsts_text(it)) for it, info in rows)
+    cells = (
+        (_host_text(it), _target_text(it, proxies.get(it.host, ())), info.state, _hsts_text(it))
+        for it, info in rows
+    )
     empty = "there are no domains; add one with `dws domain add HOST --to PREFIX`"
     session.print_list(documents, ("DOMAIN", "TARGET", "CERTIFICATE", "HSTS"), cells, empty)
     if not session.json:
@@ -172,9 +177,16 @@ def set_(session: Session, /, host: str, hsts: int) -> None:
 @client_options
 @pass_session
 def rm(session: Session, /, host: str) -> None:
-    """Remove a domain. Its pages stay."""
+    """Remove a domain with its proxies. Its pages stay."""
     with session.client() as client:
-        output.say(f"removed the domain {_host_text(client.remove_domain(host))}")
+        proxies, removed = _proxies(client), client.remove_domain(host)
+        output.say(f"removed the domain {_host_text(removed)}")
+        for proxy in proxies.get(removed.host, ()):
+            output.say(output.printable(f"removed the proxy {proxy.name}"))
+
+
+def _proxies(client: "Client") -> "dict[str, list[Proxy]]":
+    return ClusterConfig([*client.list(DOMAINS), *client.list(PROXIES)]).proxies
 
 
 def _host_text(domain: "Domain") -> str:
@@ -182,8 +194,10 @@ def _host_text(domain: "Domain") -> str:
     return output.printable(domain.host if readable == domain.host else f"{readable} ({domain.host})")
 
 
-def _target_text(domain: "Domain") -> str:
-    return f"redirects to {domain.redirect_to}" if domain.redirect_to else f"serves {domain.target}"
+def _target_text(domain: "Domain", proxies: "Sequence[Proxy]" = ()) -> str:
+    own = f"redirects to {domain.redirect_to}" if domain.redirect_to else f"serves {domain.target}"
+    passed = [f"proxies {it.path}/ to {', '.join(up.label for up in it.upstreams)}" for it in proxies[::-1]]
+    return "; ".join(passed if domain.is_for_proxies and passed else [own, *passed])
 
 
 def _hsts_text(domain: "Domain") -> str:

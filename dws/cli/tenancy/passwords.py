@@ -11,7 +11,8 @@ from dws.cli import output, prompts, windows
 from dws.cli.session import Session, client_command
 from dws.cli.tenancy.credential_files import credential_text
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
-from dws.tenancy.passwords import PasswordInfo, checked_prefix, checked_user, password_infos
+from dws.tenancy.passwords import PasswordInfo, checked_user, is_folder_prefix, password_infos, shown_prefix
+from dws.tenancy.proxy_domains import check_target, covers_proxy, resolved_prefix
 from dws.tenancy.records.views import default_view
 
 if TYPE_CHECKING:
@@ -40,6 +41,7 @@ def password() -> None:
 Examples:
   dws password set /shop/members ann
   dws password set /shop reviewer --previews
+  dws password set git.example.org/admin ann
 """,
 )
 @_prefix_argument
@@ -50,23 +52,27 @@ def set_(session: Session, /, prefix: str, user: str, previews: bool) -> None:
     """Add a user to a prefix, or change the user's password.
 
     The password is read from a prompt, or from standard input. It covers the files, releases, previews and
-    apps below PREFIX under every host name. No deploy or rollback changes it.
+    apps below PREFIX under every host name. No deploy or rollback changes it. For a domain that has proxies,
+    PREFIX may also be HOST or HOST/PATH.
     """
-    prefix, user = checked_prefix(prefix), checked_user(user)
+    check_target(prefix)
+    user = checked_user(user)
     secret = _read_password(user)
     with session.client() as client:
         info = client.set_password(prefix, user, secret, previews=previews)
         config = client.internal.config()
-        is_used = _has_content(client, config, info)
+        prefix = resolved_prefix(config, prefix)
+        is_proxied = covers_proxy(config, prefix)
+        is_used = is_proxied or (is_folder_prefix(prefix) and _has_content(client, config, info))
     if session.json:
         output.emit_json(default_view(info))
     output.say(output.printable(f"set the password of {user}; visitors need a password for {_scope(info)}"))
-    for url in [] if previews else _urls(config, prefix):
+    for url in [] if previews or not is_folder_prefix(prefix) else _urls(config, prefix):
         output.say(output.printable(f"  {url}"))
     output.say("it takes the place of any passwords of outer folders, and of those in _headers files")
     if not is_used:
-        output.warn(output.printable(f"nothing is served under {prefix} yet; check its spelling"))
-    elif not public_prefixes(config, prefix[:-1]):
+        output.warn(output.printable(f"nothing is served under {info.prefix} yet; check its spelling"))
+    elif not (is_proxied or public_prefixes(config, prefix[:-1])):
         advice = "a password does not open it, so publish it with `dws domain add`"
         output.say(output.printable(f"{prefix} is private; {advice}"))
 
@@ -119,14 +125,18 @@ def rm(session: Session, /, prefix: str, user: str | None, previews: bool, yes: 
 
     Removing the last user ends the protection, so that needs confirmation.
     """
-    prefix, user = checked_prefix(prefix), None if user is None else checked_user(user)
+    check_target(prefix)
+    user = None if user is None else checked_user(user)
     with session.client() as client:
         config = client.internal.config()
-        setting = config.passwords.pop((prefix, previews), None)
+        stored = resolved_prefix(config, prefix, is_removal=True)
+        setting = config.passwords.pop((stored, previews), None)
         if setting and (user is None or set(setting.users) == {user}):
-            outer = setting_for(config, prefix, previews)
-            need = f"only a password of {outer.prefix}" if outer else "no password, unless a file sets one"
-            output.warn(output.printable(f"without its last user, visitors of {prefix} need {need}"))
+            outer = setting_for(config, stored, previews)
+            need = "no password, unless a file sets one" if is_folder_prefix(stored) else "no password"
+            need = f"only a password of {shown_prefix(outer.prefix)}" if outer else need
+            text = f"without its last user, visitors of {shown_prefix(stored)} need {need}"
+            output.warn(output.printable(text))
             if not yes:
                 prompts.require_terminal("removing the last user")
                 if not prompts.confirm("End this protection?"):
@@ -139,6 +149,9 @@ def rm(session: Session, /, prefix: str, user: str | None, previews: bool, yes: 
 
 
 def _effect(config: ClusterConfig, info: PasswordInfo) -> str:
+    if not is_folder_prefix(info.prefix):
+        domain = config.domains.get(info.prefix.partition("/")[0])
+        return "everything" if domain and domain.is_for_proxies else "only future proxies of that domain"
     if config.buckets.get(top_folder(info.prefix), DEFAULTS).removed_at > info.set_at:
         return "only the removed bucket, and no new one"
     return "previews" if info.previews else "everything"

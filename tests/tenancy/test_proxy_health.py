@@ -1,0 +1,58 @@
+"""The gateways' reports on a proxy are merged into one state."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from dws.protocol.messages import FrontEndStatus, ProxyReport, UpstreamReport
+from dws.tenancy.proxy_health import proxy_info, proxy_infos
+from dws.tenancy.records import Domain, Proxy, ProxyUpstream
+from tests.tenancy.test_config import config_of
+
+PROXY = Proxy("git.test", "", (ProxyUpstream("http://a:1"), ProxyUpstream("http://b:1")), changed_at=2.0)
+
+
+def gateway(name, states, *, changed_at=2.0, state="alive", service="gateway"):
+    upstreams = tuple(UpstreamReport(it, "refused" * (it == "down")) for it in states.split())
+    reports = (ProxyReport(PROXY.name, changed_at, upstreams),)
+    return FrontEndStatus(name, service, "", "", {service: ""}, "0.7.0", state, 0.0, proxies=reports)
+
+
+def status_of(*gateways):
+    return SimpleNamespace(front_ends=gateways)
+
+
+@pytest.mark.parametrize(
+    ("gateways", "states", "state", "is_settled"),
+    [
+        ([], "unknown unknown", "unknown", True),
+        ([gateway("one", "up up")], "up up", "up", True),
+        ([gateway("one", "up down")], "up down", "degraded", True),
+        ([gateway("one", "down unknown")], "down unknown", "degraded", False),
+        ([gateway("one", "down forbidden")], "down forbidden", "down", True),
+        ([gateway("one", "up up"), gateway("two", "down down")], "down down", "down", True),
+        ([gateway("one", "up down"), gateway("two", "down up")], "down down", "degraded", True),
+        ([gateway("one", "up up"), gateway("two", "unknown up")], "up up", "up", False),
+        ([gateway("one", "down down", changed_at=1.0)], "unknown unknown", "unknown", False),
+        ([gateway("one", "down")], "unknown unknown", "unknown", False),
+        ([gateway("one", "up up"), gateway("two", "down down", state="dead")], "up up", "up", True),
+        ([gateway("one", "up up"), gateway("two", "", service="s3")], "up up", "up", True),
+    ],
+)
+def test_only_current_reports_of_running_gateways_count(gateways, states, state, is_settled):
+    info = proxy_info(PROXY, status_of(*gateways))
+    assert [it.state for it in info.upstreams] == states.split()
+    assert (info.state, info.is_down, info.is_settled) == (state, state == "down", is_settled)
+
+
+def test_text_names_the_gateways_only_if_they_disagree():
+    info = proxy_info(PROXY, status_of(gateway("one", "up down"), gateway("two", "down down")))
+    assert [it.text for it in info.upstreams] == ["up from one; down from two (refused)", "refused"]
+    assert info.down_at == ("two",)
+
+
+def test_traffic_of_all_web_servers_is_added_up():
+    config = config_of(PROXY, Domain("git.test", is_for_proxies=True), Proxy("no-domain.test"))
+    traffic = [(PROXY.scope, 1, 10), (PROXY.scope, 2, 20), (f"{PROXY.scope}api/", 4, 40)]
+    [info] = proxy_infos(config, status_of(), traffic)
+    assert (info.document["requests"], info.document["sent_bytes"]) == (3, 30)
