@@ -35,6 +35,7 @@ _SECTIONS: Final = {
         "rollback": ("deploys.releases", "Roll a site back to an earlier release."),
         "sites": ("deploys.sites", "List the sites with their domains, releases, sizes and traffic."),
         "domain": ("tenancy.domains", "Add, list, change and remove the domains of sites."),
+        "proxy": ("deploys.proxies", "Put web applications behind domains, balanced and health-checked."),
         "cert": ("tenancy.certificates", "List, attach, renew and remove TLS certificates."),
         "app-group": ("tenancy.app_groups", "List, add and remove the groups that share an app's accounts."),
     },

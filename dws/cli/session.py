@@ -293,6 +293,11 @@ client_options = stacked(
     *(setting_option(DECLARED[key]) for key in ("balancer", "timeout_s", "place", "key", "keys", "profile")),
     gateway_option,
 )
+#: The same options without --timeout, for a command that gives that flag another meaning.
+connection_options = stacked(
+    *(setting_option(DECLARED[key]) for key in ("balancer", "place", "key", "keys", "profile")),
+    gateway_option,
+)
 json_option = click.option(
     "--json", is_flag=True, default=None, expose_value=False, callback=partial(_remember, "json"),
     help="Print data as JSON.",

@@ -3,8 +3,10 @@
 import click
 
 from dws.cli import output, windows
+from dws.cli.deploys.proxies import proxy_table
 from dws.cli.session import Session, client_command
 from dws.sdk.site_calls import SiteInfo
+from dws.tenancy.proxy_health import ProxyInfo
 
 
 @click.command(epilog="\b\nExamples:\n  dws sites\n  dws sites /customers --json\n")
@@ -15,14 +17,23 @@ def sites(session: Session, /, prefix: str) -> None:
 
     A site is a prefix that has a domain or releases. With PREFIX, only the sites at or below it are listed.
     The size is that of the active release, or else of the pages below the site's prefix. Traffic is the HTTP
-    requests for the site's pages in the last 31 days.
+    requests for the site's pages in the last 31 days. Proxies follow, with their upstreams and health.
     """
     with session.client() as client:
         listing = client.sites(prefix)
     output.warn_of_each(listing.warnings)
     headings = ["site", ">release", ">size", ">requests", ">sent", "domains"]
     empty = "no sites found; create one with `dws deploy` or `dws domain add`"
-    session.print_list(map(_site_json, listing.sites), headings, map(_row, listing.sites), empty)
+    documents = [*map(_site_json, listing.sites), *map(_proxy_json, listing.proxies)]
+    if session.json or listing.sites or not listing.proxies:
+        session.print_list(documents, headings, map(_row, listing.sites), empty)
+    if listing.proxies and not session.json:
+        output.data("\n" * bool(listing.sites) + proxy_table(listing.proxies))
+
+
+def _proxy_json(info: ProxyInfo) -> dict[str, object]:
+    site = SiteInfo(info.name, [info.proxy.host], None, None, info.requests, info.sent_bytes)
+    return _site_json(site) | {"proxy": info.document}
 
 
 def _site_json(site: SiteInfo) -> dict[str, object]:

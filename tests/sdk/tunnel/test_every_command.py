@@ -28,18 +28,19 @@ THROUGH_TUNNEL = {
         "history /shop/a", "host ls", "lost accept --yes", "lost ls", "ls", "password ls",
         "password set /shop ann", "put site --to /shop", "rebalance", "releases /blog", "restore {backup}",
         "sites", "stat /shop/a", "status", "trace get /shop/a", "trace put site/index.html", "why /shop/a",
+        "proxy ls",
     ],
     exits.NOT_FOUND: [
         "access-key revoke none", "alert rm none", "alert test none", "app-group rm /none east",
         "app-group which /none ann", "backup-schedule run", "backup-schedule show", "bucket allow-app /none",
         "bucket rm none", "bulk abandon none", "cert renew none.test", "cert rm none.test",
         "domain rm none.test", "mv /shop/none /shop/b", "password rm /none --yes", "rm /shop/none",
-        "access-key unrestrict none",
+        "access-key unrestrict none", "proxy rm none.test", "proxy set none.test :3000",
     ],
     exits.FAILED: [
         "bucket reopen none --yes", "cert retry none.test", "node drain none", "node forget none",
         "node pause none", "node resume none", "release /none 1", "rollback /none",
-        "undo /none --to 1s --yes",
+        "undo /none --to 1s --yes", "proxy add shop.test app.test:3000",
     ],
     exits.USAGE: ["app-group add /none east", "import s3://shop --yes"],
 }  # fmt: skip

@@ -1,0 +1,309 @@
+"""The `dws proxy` commands, which put HTTP servers behind a domain."""
+
+import codecs
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, TypedDict, Unpack
+
+import click
+
+from dws.access.password_settings import setting_for
+from dws.cli import output
+from dws.cli.local_path import LocalPath
+from dws.cli.option_groups import grouped
+from dws.cli.session import Session, client_command, connection_options, json_option, pass_session, stacked
+from dws.cli.times import seconds_up_to
+from dws.primitives.units import parse_size
+from dws.protocol.limits import ERROR_PAGE_MAX_BYTES, PROXY_TIMEOUT_S
+from dws.protocol.messages import UNKNOWN, UP
+from dws.tenancy.config import ClusterConfig
+from dws.tenancy.passwords import shown_prefix
+from dws.tenancy.proxies import TIMEOUT_MAX_S, describe_options
+from dws.tenancy.proxy_domains import password_prefix
+from dws.tenancy.proxy_health import ProxyInfo
+from dws.tenancy.records import Domain, Proxy, view_of
+
+if TYPE_CHECKING:
+    from dws.sdk.client import Client
+
+
+class _Options(TypedDict):
+    """The options that `add` and `set` share. None stands for an option that was not given."""
+
+    on: tuple[str, ...]
+    health: str | None
+    timeout: float | None
+    strip_prefix: bool | None
+    compress: bool | None
+    max_body: int | None
+    request_header: tuple[str, ...]
+    remove_request_header: tuple[str, ...]
+    response_header: tuple[str, ...]
+    remove_response_header: tuple[str, ...]
+    error_page: Path | None
+    verify_tls: bool | None
+
+
+def _body_limit(text: str) -> int:
+    return 0 if text.strip().lower() in ("off", "none") else parse_size(text)
+
+
+def _health_path(text: str) -> str:
+    return "" if text.strip().lower() in ("off", "none") else text
+
+
+_GROUPS: Final = {
+    "Headers": "--request-header --remove-request-header --response-header --remove-response-header"
+    " --forget-header",
+    "Connection": "--profile --gateway --balancer --key --keys --place",
+}
+# Here, --timeout is the proxy's. That of the client can precede the command.
+_options = stacked(
+    click.option(
+        "--on", metavar="HOST", multiple=True,
+        help="The host that runs the upstreams, for an address such as localhost. Repeatable.",
+    ),
+    click.option(
+        "--health", metavar="PATH|off", type=_health_path,
+        help="Request PATH every 5 s, and avoid an upstream that fails.",
+    ),
+    click.option(
+        "--timeout", metavar="TIME", type=seconds_up_to(TIMEOUT_MAX_S, "7 days"),
+        help="How long an upstream may take to start its response.  [default 1h]",
+    ),
+    click.option(
+        "--strip-prefix/--no-strip-prefix", default=None, help="Remove the proxy's path from each URL."
+    ),
+    click.option("--compress/--no-compress", default=None, help="Compress text.  [default on]"),
+    click.option("--max-body", metavar="SIZE|off", type=_body_limit, help="Refuse larger request bodies."),
+    click.option("--request-header", metavar="'NAME: VALUE'", multiple=True, help="Set a request header."),
+    click.option("--remove-request-header", metavar="NAME", multiple=True, help="Remove a request header."),
+    click.option("--response-header", metavar="'NAME: VALUE'", multiple=True, help="Set a response header."),
+    click.option("--remove-response-header", metavar="NAME", multiple=True, help="Remove a response header."),
+    click.option(
+        "--error-page", metavar="FILE", type=LocalPath(exists=True, dir_okay=False, path_type=Path),
+        help="The HTML page that visitors get when no upstream answers.",
+    ),
+    click.option(
+        "--verify-tls/--no-verify-tls", default=None,
+        help="Check the certificate of an https:// upstream.  [default on]",
+    ),
+    json_option, connection_options, pass_session,
+)  # fmt: skip
+
+
+@click.group(
+    epilog="""\b
+Examples:
+  dws proxy add git.example.org localhost:3000
+  dws proxy ls
+"""
+)
+def proxy() -> None:
+    """Put web applications behind domains, balanced and health-checked.
+
+    A proxy's NAME is a domain, or a domain with a path. Changes need the admin key, if the cluster has keys.
+    """
+
+
+@proxy.command(
+    cls=grouped("--on --health --strip-prefix", _GROUPS),
+    epilog="""\b
+Examples:
+  dws proxy add git.example.org localhost:3000
+  dws proxy add shop.example.org/api unix:/run/api.sock --strip-prefix
+  dws proxy add app.example.org 10.0.0.7:8000 10.0.0.8:8000 --health /health
+""",
+)
+@click.argument("name")
+@click.argument("upstreams", metavar="UPSTREAM...", nargs=-1, required=True)
+@_options
+def add(session: Session, /, name: str, upstreams: tuple[str, ...], **given: Unpack[_Options]) -> None:
+    """Pass the requests for a domain, or for a path of it, to HTTP servers.
+
+    An UPSTREAM is a URL, HOST:PORT, :PORT, a container's name or unix:PATH. Several upstreams take turns. The
+    command adds the domain if it is new, and says what each upstream answered.
+    """
+    # Imported late, so that `--help` does not load the client.
+    from dws.cli.deploys.certificate_wait import wait_for_certificates
+    from dws.cli.deploys.site_urls import SiteUrls
+
+    with session.client() as client:
+        info = client.add_proxy(
+            name, upstreams, on=given["on"], health_path=given["health"] or "",
+            timeout_s=given["timeout"] or PROXY_TIMEOUT_S, strip_prefix=bool(given["strip_prefix"]),
+            compress=given["compress"] is not False, body_max_bytes=given["max_body"] or 0,
+            request_headers=_rules(given["request_header"], given["remove_request_header"]),
+            response_headers=_rules(given["response_header"], given["remove_response_header"]),
+            verify_tls=given["verify_tls"] is not False, error_page=_html(given["error_page"]) or b"",
+            default_host=_own_host(session),
+        )  # fmt: skip
+        _report(info)
+        _report_surroundings(client, client.internal.config(), info.proxy)
+    wait_for_certificates(session, [info.proxy.host])
+    urls = SiteUrls(session, info.proxy.path, [Domain(info.proxy.host)]).live()
+    if session.json:
+        output.emit_json(info.document | {"urls": urls})
+    else:
+        output.data_lines(urls)
+
+
+@proxy.command(
+    "set",
+    cls=grouped("--add --remove --on --health", _GROUPS),
+    epilog="""\b
+Examples:
+  dws proxy set git.example.org localhost:3001
+  dws proxy set app.example.org --add 10.0.0.9:8000 --remove 10.0.0.7:8000
+  dws proxy set git.example.org --max-body 2GiB --health off
+""",
+)
+@click.argument("name")
+@click.argument("upstreams", metavar="[UPSTREAM]...", nargs=-1)
+@click.option("--add", "added", metavar="UPSTREAM", multiple=True, help="Add an upstream. Repeatable.")
+@click.option("--remove", metavar="UPSTREAM", multiple=True, help="Remove an upstream. Repeatable.")
+@click.option("--forget-header", metavar="NAME", multiple=True, help="Stop setting or removing a header.")
+@click.option("--no-error-page", is_flag=True, help="Use the default error page again.")
+@_options
+def set_(
+    session: Session, /, name: str, upstreams: tuple[str, ...], added: tuple[str, ...],
+    remove: tuple[str, ...], forget_header: tuple[str, ...], no_error_page: bool, **given: Unpack[_Options],
+) -> None:  # fmt: skip
+    """Change a proxy. The settings that you leave out stay as they are.
+
+    UPSTREAM replaces all upstreams. Without any upstream, --on moves the existing ones to other hosts.
+    """
+    is_given = any(value not in (None, ()) for value in given.values())
+    if not (is_given or upstreams or added or remove or forget_header or no_error_page):
+        raise click.UsageError("nothing to change: give upstreams or an option")
+    if no_error_page and given["error_page"]:
+        raise click.UsageError("pass either --error-page or --no-error-page")
+    with session.client() as client:
+        info = client.set_proxy(
+            name, upstreams or None, add=added, remove=remove, on=given["on"], health_path=given["health"],
+            timeout_s=given["timeout"], strip_prefix=given["strip_prefix"], compress=given["compress"],
+            body_max_bytes=given["max_body"], verify_tls=given["verify_tls"], forget_headers=forget_header,
+            request_headers=_rules(given["request_header"], given["remove_request_header"]),
+            response_headers=_rules(given["response_header"], given["remove_response_header"]),
+            error_page=b"" if no_error_page else _html(given["error_page"]), default_host=_own_host(session),
+        )  # fmt: skip
+    if session.json:
+        output.emit_json(info.document)
+    _report(info)
+
+
+@proxy.command(epilog="\b\nExamples:\n  dws proxy ls\n")
+@client_command
+def ls(session: Session, /) -> None:
+    """List the proxies with their upstreams, health and traffic."""
+    with session.client() as client:
+        infos = client.proxies()
+    if session.json:
+        output.emit_json_list(it.document for it in infos)
+    elif infos:
+        output.data(proxy_table(infos))
+        output.data_lines(output.printable(line) for info in infos for line in _details(info))
+    else:
+        output.say("there are no proxies; add one with `dws proxy add NAME UPSTREAM`")
+
+
+@proxy.command(epilog="\b\nExamples:\n  dws proxy rm git.example.org\n")
+@click.argument("name")
+@client_command
+def rm(session: Session, /, name: str) -> None:
+    """Remove a proxy. A domain that serves no folder is removed with its last proxy."""
+    with session.client() as client:
+        removed = client.remove_proxy(name)
+        config = client.internal.config()
+    domain = config.domains.get(removed.host)
+    if session.json:
+        output.emit_json(view_of(removed))
+    output.say(output.printable(f"removed the proxy {removed.name}{'' if domain else ' and its domain'}"))
+    others = config.proxies.get(removed.host, ())
+    if domain and domain.prefix and not any(removed.path.startswith(f"{it.path}/") for it in others):
+        output.say(output.printable(f"that path belongs to the site {domain.prefix} again"))
+
+
+def proxy_table(infos: Iterable[ProxyInfo]) -> str:
+    """Return a table with one row for each upstream."""
+
+    def rows(info: ProxyInfo) -> Iterator[list[str]]:
+        first = [info.name, info.state, f"{info.requests:,}", output.bytes_text(info.sent_bytes)]
+        for number, it in enumerate(info.upstreams):
+            yield [*([""] * len(first) if number else first), f"{it.upstream.label} ({it.state})"]
+
+    headings = ["proxy", "state", ">requests", ">sent", "upstreams"]
+    return output.table(headings, [row for info in infos for row in rows(info)])
+
+
+def _details(info: ProxyInfo) -> Iterator[str]:
+    if options := describe_options(info.proxy):
+        yield f"{info.name}: {', '.join(options)}"
+    for it in info.upstreams:
+        if it.state != UP and it.text:
+            yield f"{info.name}: {it.upstream.label} is {it.state}: {it.text}"
+
+
+def _report(info: ProxyInfo) -> None:
+    """Say what the gateways found when they tried the upstreams."""
+    settings = ", ".join([output.counted(len(info.upstreams), "upstream"), *describe_options(info.proxy)])
+    output.say(output.printable(f"the proxy {info.name}: {settings}"))
+    for it in info.upstreams:
+        found = output.printable(f"{it.upstream.label} is {it.state}" + (f": {it.text}" if it.text else ""))
+        if it.state == UP:
+            output.say(found)
+        elif it.state == UNKNOWN:
+            output.warn(output.printable(f"no gateway has tried {it.upstream.label} yet; see `dws status`"))
+        else:
+            output.warn(found)
+    if info.is_down:
+        output.say("visitors get an error page until an upstream answers; the gateways keep trying")
+    for notice in info.notices:
+        output.say(output.printable(notice))
+
+
+def _report_surroundings(client: "Client", config: ClusterConfig, added: Proxy) -> None:
+    """Say which password applies to a new proxy, and which stored files it hides."""
+    from dws.deploy.domain_files import served_names
+
+    if (domain := config.domains.get(added.host)) is None:
+        return
+    prefix = password_prefix(domain, added.path)
+    if setting := setting_for(config, prefix):
+        output.say(output.printable(f"visitors need a password of {shown_prefix(setting.prefix)}"))
+    if domain.prefix and (names := client.internal.run(served_names, prefix)[0]):
+        output.warn(output.printable(f"the proxy hides the stored files in {prefix}, such as {min(names)}"))
+
+
+def _own_host(session: Session) -> str:
+    """Return the name of the host on which the command runs, or "" on any other computer."""
+    if session.gateway or (directory := session.host_of_keys) is None:
+        return ""
+    roster, identity = directory.roster(), directory.identity()
+    host = roster.host(identity.host_id) if roster and identity else None
+    return host.name if host else ""
+
+
+def _rules(lines: Iterable[str], removed: Iterable[str]) -> dict[str, str | None]:
+    """Return header rules from the options. No error quotes a line, whose value may be a secret."""
+    rules: dict[str, str | None] = dict.fromkeys(name.strip().lower() for name in removed)
+    for name, colon, value in (line.partition(":") for line in lines):
+        if not colon:
+            raise click.UsageError("write a header with a colon, and in quotes: 'Name: value'")
+        if name.strip().lower() in rules:
+            raise click.UsageError("a header is named twice; give it one rule, with commas between values")
+        rules[name.strip().lower()] = value
+    return rules
+
+
+def _html(file: Path | None) -> bytes | None:
+    """Return a file in UTF-8 or UTF-16 as UTF-8. A file above the limit is cut, but stays above it."""
+    if file is None:
+        return None
+    with file.open("rb") as stream:
+        data = stream.read(4 * ERROR_PAGE_MAX_BYTES)
+    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        data = data.decode("utf-16", "replace").encode()
+    if not (data := data.removeprefix(codecs.BOM_UTF8)):
+        raise click.UsageError(f"the error page {file} is empty")
+    return data
