@@ -34,6 +34,8 @@ _SECTIONS: Final = {
         "release": ("deploys.releases", "Activate a preview or another release of a site."),
         "rollback": ("deploys.releases", "Roll a site back to an earlier release."),
         "sites": ("deploys.sites", "List the sites with their domains, releases, sizes and traffic."),
+    },
+    "Domains and apps": {
         "domain": ("tenancy.domains", "Add, list, change and remove the domains of sites."),
         "proxy": ("deploys.proxies", "Put web applications behind domains, balanced and health-checked."),
         "cert": ("tenancy.certificates", "List, attach, renew and remove TLS certificates."),
