@@ -116,7 +116,8 @@ class ProxyCalls(SiteCalls):
             leftovers = (it for it in config.in_use(Proxy) if it.host == proxy.host and it.path != proxy.path)
             records += (it.removed(proxy.created_at) for it in leftovers)
             if wildcard := config.domain_of(domain.host):
-                notices.append(f"{domain.host} no longer leads to {wildcard.target}, as {wildcard.host} does")
+                taken_from = f"the wildcard {wildcard.host}, which leads to {wildcard.target}"
+                notices.append(f"the proxy took over {domain.host} from {taken_from}")
         copies = list(early_passwords(config, domain, proxy))
         notices += (f"the password of {it.user} now protects {shown_prefix(it.prefix)}" for it in copies)
         writes = [stored.write_of(proxy, error_page), *map(stored.write_of, (*records, *copies))]

@@ -141,11 +141,13 @@ def add(session: Session, /, name: str, upstreams: tuple[str, ...], **given: Unp
         _report(info)
         _report_surroundings(client, client.internal.config(), info.proxy)
     wait_for_certificates(session, [info.proxy.host])
-    urls = SiteUrls(session, info.proxy.path, [Domain(info.proxy.host)]).live()
+    urls = SiteUrls(session, info.proxy.path, [Domain(info.proxy.host)])
     if session.json:
-        output.emit_json(info.document | {"urls": urls})
+        output.emit_json(info.document | {"urls": urls.live()})
     else:
-        output.data_lines(urls)
+        output.data_lines(urls.live())
+        if advice := urls.port_advice():
+            output.say(output.printable(advice))
 
 
 @proxy.command(
