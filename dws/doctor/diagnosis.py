@@ -13,6 +13,7 @@ from dws.doctor.bulk_survey import survey_bulk_changes
 from dws.doctor.connection import Connection
 from dws.doctor.host_survey import HostSurvey, survey_hosts
 from dws.doctor.probes import clock_skew_s, probe_servers
+from dws.doctor.proxy_survey import survey_proxies
 from dws.doctor.release_survey import CHECK_MAX_S
 from dws.doctor.rules.cluster import examine
 from dws.doctor.rules.findings import Diagnosis, Finding, Observations, ServerProbe, is_unchecked, notice
@@ -65,6 +66,7 @@ class Checks:
         self._catalog_surveys: dict[Survey, Callable[[Client, ClusterStatus], Iterable[Finding]]] = {
             Survey("certificates-unchecked", "the certificates"): self._check_certificates,
             Survey("apps-unchecked", "the prefixes of apps"): self._check_apps,
+            Survey("proxies-unchecked", "the proxies"): survey_proxies,
             Survey("backup-unchecked", "the backups"): lambda *it: survey_backups(*it).findings,
             Survey("bulk-unchecked", "unfinished changes"): lambda *it: survey_bulk_changes(*it).findings,
             Survey("alerts-unchecked", "the receivers of alerts"): survey_alerts,
