@@ -215,7 +215,7 @@ class ProxyCalls(SiteCalls):
         return proxies.pinned(upstreams, proxies.host_ids(status), on, default_host)
 
     async def _tried(self, proxy: Proxy) -> ProxyInfo:
-        """Wait until the running gateways have tried all upstreams, but not longer than _TRIAL_S."""
+        """Wait until the running gateways agree on the upstreams, but not longer than _TRIAL_S."""
         deadline = time.monotonic() + _TRIAL_S
         while True:
             info = proxy_info(proxy, await self.status())

@@ -40,7 +40,7 @@ class ProxyInfo(Struct, frozen=True):
 
     Attributes:
         down_at: The names of the gateways that have no usable upstream.
-        is_settled: True if every running gateway has tried every upstream.
+        is_settled: True if all running gateways have tried every upstream, and agree on which are up.
         requests: The requests in the last 31 days, with their `sent_bytes`.
         notices: Sentences about the side effects of `add_proxy`. Other calls return none.
     """
@@ -108,7 +108,11 @@ def proxy_info(proxy: Proxy, status: ClusterStatus, requests: int = 0, sent_byte
         for number, upstream in enumerate(proxy.upstreams)
     )
     down_at = tuple(name for name, reports in views if not any(it.state in (UP, UNKNOWN) for it in reports))
-    is_settled = sum(all(it.state != UNKNOWN for it in reports) for _, reports in views) == len(gateways)
+    # A gateway may try another host's upstream before that host has learned of the proxy.
+    tried = [
+        tuple(it.state == UP for it in each) for _, each in views if UNKNOWN not in (it.state for it in each)
+    ]
+    is_settled = len(tried) == len(gateways) and len(set(tried)) <= 1
     return ProxyInfo(proxy, upstreams, down_at, is_settled, requests, sent_bytes)
 
 
