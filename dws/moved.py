@@ -5,6 +5,7 @@ The import hooks in `dws/__init__.py` keep the old paths importable. The project
 
 #: Packages that moved with all their modules.
 MOVED_PACKAGES = {
+    "dws.apps.proxy": "dws.compatibility.asgi_proxy",
     "dws.combined": "dws.web.gateway",
     "dws.console": "dws.web.console",
     "dws.diagnostics": "dws.doctor.rules",
@@ -152,7 +153,7 @@ _TABLES = (
 
 #: Modules that were renamed, merged or split. Several new modules are separated by spaces.
 _RENAMED = {
-    "dws.apps.upstream": "dws.protocol.upstreams",
+    "dws.apps.upstream": "dws.tenancy.upstreams",
     "dws.backup.importing.omission_log": "dws.importing.omissions",
     "dws.balancer.appending": "dws.balancer.ha.log_writer",
     "dws.balancer.decisions": "dws.balancer.core.commit_queue",

@@ -56,14 +56,14 @@ PURE_IN_IO_PACKAGES = (
     "dws.web.sites.last_known.rules", "dws.bulk.edits", "dws.bulk.record", "dws.sdk.batching",
     "dws.doctor.rules", "dws.doctor.alerts.messages", "dws.doctor.alerts.state",
     "dws.doctor.alerts.watching.tracker", "dws.doctor.alerts.watching.notifier",
-    "dws.doctor.alerts.receivers",
+    "dws.doctor.alerts.receivers", "dws.web.relay.upstream_set",
 )  # fmt: skip
 #: The components of `dws`, from the lowest layer up. The components of one layer do not import each other.
 LAYERS = (
     ("stores", "tenancy"), ("access",),
     ("client", "balancer", "webserver", "auth", "runtime"), ("stores.pages",),
     ("stores.catalog", "recording", "settings", "sdk", "web.server"), ("bulk",), ("sdk.client",),
-    ("sim", "nodes", "deploy", "supervisor", "web.certificates"), ("apps", "host"), ("doctor",),
+    ("sim", "nodes", "deploy", "supervisor", "web.certificates", "web.relay"), ("apps", "host"), ("doctor",),
     ("backup", "web.base"), ("web.sites", "web.s3"), ("importing", "web.console", "filesystem"),
     ("web.gateway",), ("cli",), ("compatibility",),
 )  # fmt: skip

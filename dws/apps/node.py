@@ -35,7 +35,7 @@ from dws.apps.overflow import Overflow, temporary_space
 from dws.apps.running import STREAM_THREADS_MAX, Executor, Threads
 from dws.auth.keyring import NODES
 from dws.auth.socket_security import SocketSecurity
-from dws.errors import BadRequest, ConfigError
+from dws.errors import BadRequest, ConfigError, DwsError
 from dws.nodes.bad_frames import refuse
 from dws.nodes.balancer_links import BalancerLinks
 from dws.nodes.reactor_calls import reactor_calls
@@ -67,10 +67,10 @@ from dws.protocol.messages import (
     Error,
     encode,
 )
-from dws.protocol.upstreams import Upstream
 from dws.runtime.endpoints import advertised, bind, endpoints_of
 from dws.runtime.memory_budget import own_budget
 from dws.tenancy.accounts import group_of
+from dws.tenancy.upstreams import Upstream
 from dws.webserver.events import BalancerEvent, BalancerUp
 from patterns.address import Address
 from patterns.heartbeat import Beater
@@ -123,6 +123,7 @@ class AppNodeSettings(Struct, frozen=True, kw_only=True):
     `timeout_s` limits the wait for a response to start, and `stop_s` is the grace period at shutdown. `since`
     is when the app was first started on this host, which may be before this process started. A proxy has an
     `upstream`, and its `app` is that server's URL. `group` and `hash_by` are both set or both empty.
+    With `follows_host`, `bind` is the address of the host that has the key file, and can change.
     """
 
     app: str
@@ -141,6 +142,7 @@ class AppNodeSettings(Struct, frozen=True, kw_only=True):
     upstream: Upstream | None = None
     group: str = ""
     hash_by: str = ""
+    follows_host: bool = False
 
 
 class _Proxy:
@@ -223,7 +225,11 @@ class _AppCall(AppExchange):
 
 
 class AppNode:
-    def __init__(self, settings: AppNodeSettings, trouble: Callable[[], str] = str) -> None:
+    def __init__(
+        self, settings: AppNodeSettings, trouble: Callable[[], str] = str,
+        host_address: Callable[[], str] = str,
+    ) -> None:  # fmt: skip
+        self._host_address = host_address
         self.groups: tuple[str, ...] = ()
         """All groups of the app. A worker in a group must know them before it runs."""
         self.trouble = trouble
@@ -239,6 +245,8 @@ class AppNode:
                 self._context, zmq.ROUTER, frame_max_bytes=FRAME_MAX_BYTES, secure=guard.listening(NODES)
             )
             self.endpoint = Address(host, bind(socket, settings.bind, settings.port)).endpoint
+            self._bound = {settings.bind: self.endpoint}
+            """The endpoint for each address that the worker has tried to listen on."""
             self._beats = make_socket(
                 self._context, zmq.PUB, frame_max_bytes=FRAME_MAX_BYTES, hwm=16, secure=guard.connecting
             )
@@ -709,7 +717,21 @@ class AppNode:
         self._dirty.add(exchange.proxy)
         self._drop(exchange)
 
+    def _follow_host(self) -> None:
+        """Listen at the host's new address too. A first host gets one when it invites a second."""
+        if not (address := self._host_address()):
+            return
+        if address not in self._bound:
+            try:
+                port = bind(self._service.socket, address, self._settings.port)
+                self._bound[address] = Address(address, port).endpoint
+            except DwsError as error:
+                _log.error("%s cannot move to its host's new address: %s", self._settings.name, error)
+                self._bound[address] = self.endpoint
+        self._hello.endpoint = self.endpoint = self._bound[address]
+
     def _report(self, now: float) -> None:
+        self._follow_host()
         self._hello.trouble = self.trouble()[:TEXT_MAX]
         hello = encode(self._hello)
         for number in self._links.numbers:

@@ -61,7 +61,7 @@ class UpstreamFailed(Exception):
 
 
 class UpstreamDown(Exception):
-    """A proxy in a group could not connect to its upstream, so another proxy should get the request."""
+    """A proxy could not connect to its upstream, so another proxy should get the request."""
 
 
 class InvalidResponse(Exception):

@@ -30,18 +30,20 @@ _JOIN_RETRY_S: Final = 2.0
 
 
 def run_worker(
-    settings: AppNodeSettings, built_in: LoadedApp | None = None, trouble: Callable[[], str] = str
-) -> int:
+    settings: AppNodeSettings, built_in: LoadedApp | None = None, trouble: Callable[[], str] = str,
+    host_address: Callable[[], str] = str,
+) -> int:  # fmt: skip
     """Serve requests until stopped, and return the exit code. Raises ConfigError if the app cannot start.
 
-    Without a `built_in` app, the app is imported by its name. While `trouble` returns a reason, the worker
-    leaves all requests to other workers.
+    Without a `built_in` app, a proxy is relayed, and any other app is imported by its name. While `trouble`
+    returns a reason, the worker leaves all requests to other workers. It moves to each new `host_address`.
     """
     set_host_cluster(settings.balancer, keyring_of(settings.keys), settings.place)
     collector.resume()
-    loaded = built_in or load(settings.app)
-    settings = msgspec.structs.replace(settings, room=settings.room or (TASKS if loaded.is_asgi else THREADS))
-    with closing(AppNode(settings, trouble)) as node:
+    loaded = built_in or (None if settings.upstream else load(settings.app))
+    room = settings.room or (THREADS if loaded and not loaded.is_asgi else TASKS)
+    settings = msgspec.structs.replace(settings, room=room)
+    with closing(AppNode(settings, trouble, host_address)) as node:
         code = _run(node, loaded, settings)
     if code == STUCK:
         # Exit immediately, without waiting for the stuck app.
@@ -50,14 +52,22 @@ def run_worker(
     return code
 
 
-def _run(node: AppNode, loaded: LoadedApp, settings: AppNodeSettings) -> int:
-    address = Address.parse(node.endpoint)
+def _run(node: AppNode, loaded: LoadedApp | None, settings: AppNodeSettings) -> int:
+    address, upstream = Address.parse(node.endpoint), settings.upstream
     server = address.host, address.port
-    if not loaded.is_asgi:
+    if loaded is None:
+        # Imported lazily, so that Python apps do not load the HTTP client.
+        from dws.apps.relaying import RelayLoop
+
+        assert upstream is not None
+        relay = RelayLoop(upstream, settings.timeout_s, settings.name)
+        loop: Asgi = relay
+        node.trouble = relay.trouble
+    elif loaded.is_asgi:
+        loop = Asgi(loaded.call, settings.name, server, settings.room, cancels=upstream is not None)
+    else:
         wsgi = Wsgi(loaded.call, settings.name, server, settings.room)
         return _serve(node, Threads(wsgi.handle, settings.room), settings)
-    upstream = settings.upstream
-    loop = Asgi(loaded.call, settings.name, server, settings.room, cancels=upstream is not None)
     loop.start()
     try:
         code = _serve(node, Tasks(loop, upstream.url if upstream else ""), settings)

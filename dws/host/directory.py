@@ -74,6 +74,14 @@ class HostDirectory:
         """Return the last roster that this host saw, or None if it has not founded or joined a cluster."""
         return load_document(self.roster_file, Roster)
 
+    def own_address(self) -> str:
+        """Return the host's address in its roster, or "" while that is missing or awaits a repair."""
+        try:
+            roster, identity = self.roster(), self.identity()
+        except (OSError, Refused):
+            return ""
+        return host.address if roster and identity and (host := roster.host(identity.host_id)) else ""
+
     def requested_changes(self) -> dict[str, str]:
         """Return the settings that were changed on this host without a balancer, and are unpublished."""
         return load_saved_settings(self.requested_file) or {}

@@ -932,7 +932,7 @@ class AppGroupStatus(_Message):
     processes: Count
 
 
-class UpstreamReport(_Value):
+class UpstreamReport(_Value, frozen=True):
     """What a gateway knows about one upstream of a proxy.
 
     Attributes:
@@ -944,7 +944,7 @@ class UpstreamReport(_Value):
     text: Text = ""
 
 
-class ProxyReport(_Value):
+class ProxyReport(_Value, frozen=True):
     """A gateway's report on a proxy. `upstreams` has the order of the record with this `changed_at`."""
 
     name: Text

@@ -30,7 +30,7 @@ def has_acme() -> bool:
 
 
 def has_proxy() -> bool:
-    """Return True if the HTTP client of `dws serve proxy` is installed."""
+    """Return True if aiohttp is installed, which `dws.compatibility.asgi_proxy` needs."""
     return importlib.util.find_spec("aiohttp") is not None
 
 

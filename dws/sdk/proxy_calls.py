@@ -10,7 +10,6 @@ from dws.errors import BadRequest, NotConfigured, Refused
 from dws.protocol.limits import PROXY_TIMEOUT_S
 from dws.protocol.messages import ABSENT, FORBIDDEN, Record
 from dws.protocol.names import CONFIG_PREFIX, ROSTER_PAGE
-from dws.protocol.upstreams import Upstream
 from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.config_calls import check_unreserved
 from dws.sdk.site_calls import SiteCalls
@@ -24,6 +23,7 @@ from dws.tenancy.proxy_health import ProxyInfo, proxy_info
 from dws.tenancy.records import DOMAINS, PROXIES, Proxy, ProxyUpstream, Setting, page_of
 from dws.tenancy.records.old_nodes import require_features
 from dws.tenancy.records.proxies import PROXIES_FEATURE
+from dws.tenancy.upstreams import Upstream
 
 #: How long a change waits for the gateways to try the upstreams.
 _TRIAL_S: Final = 8.0

@@ -12,9 +12,9 @@ from dws.errors import BadName, BadRequest, Refused
 from dws.protocol.limits import ERROR_PAGE_MAX_BYTES, EXTRA_MAX_BYTES, UPSTREAMS_MAX
 from dws.protocol.messages import ALIVE, ClusterStatus
 from dws.protocol.names import check_path
-from dws.protocol.upstreams import Upstream, parse_upstream, why_forbidden
 from dws.protocol.urls import normalize_path
 from dws.tenancy.records import DOCUMENT, Proxy, ProxyUpstream, extra_of
+from dws.tenancy.upstreams import Upstream, parse_upstream, why_forbidden
 from dws.tenancy.validation import checked_host
 
 HeaderRules = Mapping[str, str | None]

@@ -242,8 +242,8 @@ class AppRegistry:
 def _claim(owners: dict[tuple[str, str], AppHello], hello: AppHello) -> str:
     """Give a process its prefix, or its group there, and return "". If another app has it, return why not."""
     owner = owners.setdefault((hello.prefix, hello.group), hello)
-    # The proxies of a group stand for replicas of one backend, each of which has its own URL.
-    if owner.app == hello.app or (hello.group and is_upstream(owner.app) and is_upstream(hello.app)):
+    # Proxies stand for replicas of one backend, each of which has its own URL.
+    if owner.app == hello.app or (is_upstream(owner.app) and is_upstream(hello.app)):
         return ""
     remedy = "drain that app, or choose another prefix"
     return f"{hello.prefix} is already served by {owner.app} ({owner.name}): {remedy}"

@@ -21,10 +21,11 @@ from dws.cli.tenancy.group_options import group_option, hash_by_option
 from dws.errors import ConfigError
 from dws.primitives.units import parse_duration
 from dws.protocol.addresses import host_error, is_loopback, is_wildcard
+from dws.protocol.limits import PROXY_TIMEOUT_S
 from dws.protocol.names import normalize_prefix
 from dws.runtime.child_command import decode_argument
 from dws.runtime.log_format import log_to
-from dws.runtime.optional_dependencies import has_proxy, has_s3, has_tokens, how_to_install, is_installed
+from dws.runtime.optional_dependencies import has_s3, has_tokens, how_to_install, is_installed
 from dws.settings.declarations import declared_for, is_unused
 from dws.supervisor.options import check_announced, check_private
 from dws.web.certificates.settings import HttpsSettings
@@ -51,7 +52,7 @@ _app_options = stacked(
     ),
     click.option(
         "--timeout", type=parse_duration, metavar="TIME",
-        help="How long the app may take to start a response.  [default 60s]",
+        help="How long the app may take to start a response.  [default 60s; 1h for proxies]",
     ),
     click.option(
         "--workers", type=click.IntRange(1, 256), default=1, metavar="N",
@@ -293,19 +294,20 @@ def proxy(
     """Serve an HTTP backend in any language as a part of a site.
 
     The proxy is an app that forwards the requests and WebSockets below its prefix to the server at URL. Its
-    default name is proxy-HOST-PID.
+    default name is proxy-HOST-PID. On a domain, `dws proxy add` does the same without a process of its own.
     """
     from dws.apps.master import run_master
-    from dws.protocol.upstreams import parse_upstream
+    from dws.tenancy.upstreams import parse_upstream
 
     try:
         upstream = parse_upstream(url, strip_prefix)
     except ValueError as error:
         raise click.UsageError(str(error)) from None
-    if not has_proxy():
+    if not is_installed():
         raise ConfigError(how_to_install())
     values = _app_values(session, "proxy", pairs, at, "proxy") | _group_values(group, hash_by)
-    node = _prepare_app(values, lifeline, threads, timeout, app=upstream.url, upstream=upstream)
+    timeout_s = timeout or PROXY_TIMEOUT_S
+    node = _prepare_app(values, lifeline, threads, timeout_s, app=upstream.url, upstream=upstream)
     return run_master(node, workers, None)
 
 
@@ -315,18 +317,12 @@ def app_worker(settings: str, log_level: str, lifeline: int | None) -> int:
     """Run one worker process of an app. `dws serve app` and `dws serve proxy` start these."""
     from dws.apps.node import AppNodeSettings
     from dws.apps.worker import run_worker
+    from dws.host.directory import directory_of_keys
 
     node = decode_argument(settings, AppNodeSettings)
     _prepare_process(log_level, lifeline, node.balancer)
-    if node.upstream is None:
-        return run_worker(node)
-    from dws.apps.loading import LoadedApp
-    from dws.apps.proxy.app import ProxyApp
-    from dws.apps.proxy.health import UpstreamHealth
-
-    health = UpstreamHealth(node.upstream)
-    relay = ProxyApp(node.upstream, node.timeout_s, health if node.group else None)
-    return run_worker(node, LoadedApp(relay, is_asgi=True), health.trouble)
+    directory = directory_of_keys(node.keys) if node.keys and node.follows_host else None
+    return run_worker(node, host_address=directory.own_address if directory else str)
 
 
 @serve.command(hidden=True)
@@ -490,10 +486,11 @@ def _on_host(session: Session) -> Values:
         return {}
     values: Values = {"balancer": session.balancer, "keys": session.keys}
     if not session.settings.of("app").given("serve.bind", session.flags.get("serve.bind")):
-        from dws.host.etcd.seats import own_entry
-
-        if (roster := directory.roster()) and (host := own_entry(directory, roster)):
-            values["bind"] = host.address
+        if address := directory.own_address():
+            values["bind"] = address
+            values["follows_host"] = not session.settings.of("app").given(
+                "serve.advertise", session.flags.get("serve.advertise")
+            )
     return values
 
 

@@ -10,9 +10,9 @@ from yarl import URL
 
 from dws.apps.asgi_http import Message, Receive, Send, decoded
 from dws.apps.exchange import ClientDisconnected, Headers
-from dws.apps.proxy.client import describe
-from dws.apps.proxy.read_limit import limit_reads
 from dws.apps.reply import UpstreamFailed
+from dws.compatibility.asgi_proxy.client import describe
+from dws.compatibility.asgi_proxy.read_limit import limit_reads
 from dws.web.server.forwarding import SAFE_METHODS, filter_response_headers
 
 #: How often the connection of a silent response is checked.

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 from urllib.parse import quote, unquote
 
-from dws.protocol.upstreams import Upstream
+from dws.tenancy.upstreams import Upstream
 
 #: The characters that a path may contain without percent-encoding.
 _IN_PATH: Final = "/:@!$&'()*+,;=[]"

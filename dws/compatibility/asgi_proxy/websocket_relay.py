@@ -11,10 +11,10 @@ from yarl import URL
 
 from dws.apps.asgi_http import Message, Receive, Send
 from dws.apps.exchange import ClientDisconnected, Headers
-from dws.apps.proxy.client import new_session
-from dws.apps.proxy.http_relay import relay_response, response_headers
 from dws.apps.reply import UpstreamFailed
 from dws.apps.websocket import MESSAGE_MAX_BYTES
+from dws.compatibility.asgi_proxy.client import new_session
+from dws.compatibility.asgi_proxy.http_relay import relay_response, response_headers
 
 
 class _Refused(Exception):

@@ -6,13 +6,13 @@ import aiohttp
 from yarl import URL
 
 from dws.apps.asgi_http import PART_SIZE, Message, Receive, Send
-from dws.apps.proxy.client import describe, is_connect_failure, new_connector, new_session
-from dws.apps.proxy.health import UpstreamHealth
-from dws.apps.proxy.http_relay import relay_request
-from dws.apps.proxy.translate import is_looping, upstream_headers, upstream_path
-from dws.apps.proxy.websocket_relay import relay_websocket
 from dws.apps.reply import UpstreamDown, UpstreamFailed
-from dws.protocol.upstreams import Upstream
+from dws.compatibility.asgi_proxy.client import describe, is_connect_failure, new_connector, new_session
+from dws.compatibility.asgi_proxy.health import UpstreamHealth
+from dws.compatibility.asgi_proxy.http_relay import relay_request
+from dws.compatibility.asgi_proxy.translate import is_looping, upstream_headers, upstream_path
+from dws.compatibility.asgi_proxy.websocket_relay import relay_websocket
+from dws.tenancy.upstreams import Upstream
 
 #: A stalled connection outlives its request's timeout by this much, so that the visitor gets 504, not 502.
 _STALL_MARGIN_S: Final = 30.0

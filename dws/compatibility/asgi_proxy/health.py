@@ -8,8 +8,8 @@ from typing import Final
 
 from yarl import URL
 
-from dws.apps.proxy.client import CONNECT_TIMEOUT_S
-from dws.protocol.upstreams import Upstream
+from dws.compatibility.asgi_proxy.client import CONNECT_TIMEOUT_S
+from dws.tenancy.upstreams import Upstream
 
 _PROBE_S: Final = 0.5
 

@@ -1,0 +1,269 @@
+"""One connection to an upstream: HTTP/1.1 responses, or plain bytes, with backpressure in both directions.
+
+httptools does the strict parsing, so a response whose framing is ambiguous is refused. Reading pauses while
+a part waits for its consumer, so a connection holds about one part however large its response is.
+"""
+
+import asyncio
+import os
+import select
+import socket
+import struct
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final, cast
+
+import httptools
+
+from dws.protocol.app_streams import PART_MIN_BYTES
+from dws.protocol.limits import HEAD_MAX_BYTES, KIB
+from dws.web.server.headers import WITHOUT_BODY, Headers
+
+#: Most responses fit into one read of this size, and are then passed on in one piece.
+_FIRST_READ_BYTES: Final = 64 * KIB
+_NO_LINGER: Final = struct.pack("ii", 1, 0)
+SWITCHING_PROTOCOLS: Final = 101
+
+
+class UpstreamError(Exception):
+    """An upstream gave no complete response. The message is for the log, and `status` for the visitor."""
+
+    def __init__(self, text: str, status: int = 502) -> None:
+        super().__init__(text)
+        self.status = status
+
+
+class ClosedEarly(UpstreamError):
+    """The connection ended before the first byte of a response."""
+
+
+class UpstreamConnection(asyncio.BufferedProtocol):
+    """A connection that carries plain bytes until `send_request`, and again after a 101 response.
+
+    One coroutine may read while another one writes. `buffer` may be shared within a thread.
+
+    Attributes:
+        status: The status of the response, or 0 until its head is complete.
+        is_complete: True if the response, or the input of plain bytes, has ended as it should.
+        is_reusable: True if nothing so far forbids another request after this response.
+        on_open: Called when an accepted connection has completed its handshake.
+    """
+
+    _transport: asyncio.Transport
+    _descriptor: int
+
+    def __init__(self, buffer: memoryview) -> None:
+        self.status = 0
+        self.headers: Headers = []
+        self.is_complete = self.is_reusable = False
+        self.on_open: Callable[[asyncio.BaseTransport], None] | None = None
+        self._buffer = buffer
+        self._read_bytes = PART_MIN_BYTES
+        self._parser: httptools.HttpResponseParser | None = None
+        self._parts: list[bytes] = []
+        self._parts_bytes = 0
+        self._framing_bytes = 0
+        """The bytes received since the last part of a body. httptools buffers a header until it ends."""
+        self._is_head = self._ends_with_close = self._is_paused = self._is_closed = False
+        self._error: Exception | None = None
+        self._readable: asyncio.Future[None] | None = None
+        self._writable: asyncio.Future[None] | None = None
+
+    @property
+    def is_idle(self) -> bool:
+        """True if the connection is open, and has neither unread input nor unsent output."""
+        return not (self._is_closed or self._parts or self._transport.get_write_buffer_size())
+
+    def has_pending_input(self) -> bool:
+        """Return True if the kernel has bytes or a close that the event loop has not delivered yet."""
+        poll = select.poll()
+        poll.register(self._descriptor, select.POLLIN)
+        return bool(poll.poll(0))
+
+    def send_request(self, data: bytes, *, is_head: bool) -> None:
+        """Send the start of a request, and parse the input as its response."""
+        self.status, self.headers, self.is_complete, self._framing_bytes = 0, [], False, 0
+        self._is_head, self._read_bytes = is_head, _FIRST_READ_BYTES
+        self._parser = httptools.HttpResponseParser(self)
+        self.write(data)
+
+    def write(self, data: bytes) -> None:
+        if not self._transport.is_closing():
+            self._transport.write(data)
+
+    async def drained(self) -> bool:
+        """Wait until the kernel has taken all output. Return False if the connection has closed instead."""
+        if self._writable is not None:
+            await asyncio.shield(self._writable)
+        return not self._is_closed
+
+    def end_output(self) -> None:
+        """Tell the peer that no more bytes follow. With TLS, that closes the connection."""
+        if not self._transport.is_closing():
+            (self._transport.write_eof if self._transport.can_write_eof() else self._transport.close)()
+
+    async def response(self) -> None:
+        """Wait for `status` and `headers`. Raises UpstreamError, or the error given to `abort`."""
+        while not self.status:
+            await self._wait()
+
+    def take(self) -> bytes:
+        """Return the bytes that have arrived, without waiting."""
+        parts, self._parts, self._parts_bytes = self._parts, [], 0
+        return b"".join(parts)
+
+    async def read(self, max_bytes: int) -> bytes:
+        """Return about `max_bytes` or fewer, or b"" at the end. Raises like `response`."""
+        self._read_bytes = max_bytes
+        while not (self._parts or self.is_complete):
+            await self._wait()
+        return self.take()
+
+    def close(self) -> None:
+        """Close the connection after its output. The input counts as complete."""
+        self._finish(None)
+        self._transport.close()
+
+    def abort(self, error: Exception | None = None) -> None:
+        """Drop the connection and its output. A reader gets `error`, or by default the end of the input."""
+        self._finish(error)
+        self._transport.abort()
+
+    def reset(self) -> None:
+        """Abort with a TCP reset, which the peer cannot take for the end of a body."""
+        if not self._transport.is_closing():
+            its_socket = self._transport.get_extra_info("socket")
+            its_socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
+        self.abort()
+
+    async def _wait(self) -> None:
+        if self._is_closed:
+            raise self._error or UpstreamError("the connection was closed")
+        self.resume()
+        self._readable = asyncio.get_running_loop().create_future()
+        await self._readable
+
+    def resume(self) -> None:
+        if self._is_paused and not self._transport.is_closing():
+            self._is_paused = False
+            self._transport.resume_reading()
+
+    def _wake(self) -> None:
+        if self._readable is not None and not self._readable.done():
+            self._readable.set_result(None)
+
+    def _finish(self, error: Exception | None) -> None:
+        if not self._is_closed:
+            self._is_closed, self._error, self._parser, self.is_reusable = True, error, None, False
+            self.is_complete |= error is None
+            self._wake()
+            self.resume_writing()
+
+    # -- called by the transport ---------------------------------------------------------------------
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+        self._descriptor = transport.get_extra_info("socket").fileno()
+        self._transport.set_write_buffer_limits(PART_MIN_BYTES)
+        if self.on_open is not None:
+            self.on_open(transport)
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        return self._buffer[: self._read_bytes]
+
+    def buffer_updated(self, nbytes: int) -> None:
+        self._receive(self._buffer[:nbytes])
+        if self._parts_bytes >= self._read_bytes // 2 and not (self.is_complete or self._is_closed):
+            self._is_paused = True
+            self._transport.pause_reading()
+
+    def eof_received(self) -> None:
+        self._on_end(None)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        if self._parser is not None and not self.status and not self._transport.get_extra_info("sslcontext"):
+            # An upstream that refuses an upload closes early, so a write fails before its response is read.
+            with suppress(OSError):
+                self._receive(os.read(self._descriptor, _FIRST_READ_BYTES))
+        self._on_end(exc)
+
+    def pause_writing(self) -> None:
+        if not self._is_closed:
+            self._writable = asyncio.get_running_loop().create_future()
+
+    def resume_writing(self) -> None:
+        if self._writable is not None:
+            self._writable.set_result(None)
+            self._writable = None
+
+    def _on_end(self, cause: Exception | None) -> None:
+        if self._parser is not None and not self.status:
+            kind = UpstreamError if self._framing_bytes else ClosedEarly
+            self._finish(kind("it closed the connection without a response"))
+        elif self.is_complete or (cause is None and (self._parser is None or self._ends_with_close)):
+            self._finish(None)
+        else:
+            self._finish(UpstreamError("its response body is incomplete"))
+
+    def _receive(self, data: bytes | memoryview) -> None:
+        if self._is_closed:
+            return
+        if self.is_complete:
+            self.abort()  # nothing may follow a response
+        elif self._parser is None:
+            self.on_body(bytes(data))
+        else:
+            self._parse(self._parser, data)
+        self._wake()
+
+    def _parse(self, parser: httptools.HttpResponseParser, data: bytes | memoryview) -> None:
+        self._framing_bytes += len(data)
+        try:
+            parser.feed_data(data)
+        except httptools.HttpParserUpgrade as upgrade:
+            self._parser, self.is_complete, self.is_reusable = None, False, False
+            self.on_body(bytes(data[upgrade.args[0] :]))
+        except httptools.HttpParserError as error:
+            cause = error.__context__ if isinstance(error, httptools.HttpParserCallbackError) else error
+            self.abort(UpstreamError(f"its response is not valid HTTP/1.1: {cause}"))
+        else:
+            if self.is_complete:
+                self._parser = None  # this breaks a reference cycle
+            elif self._framing_bytes > HEAD_MAX_BYTES:
+                self.abort(UpstreamError(f"its headers are too large (limit: {HEAD_MAX_BYTES:,} bytes)"))
+
+    # -- called by httptools -------------------------------------------------------------------------
+
+    def on_message_begin(self) -> None:
+        if self.is_complete:
+            raise ValueError("a second response follows")
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        if not self.status:  # later fields are trailers
+            self.headers.append((name.decode("latin-1").lower(), value.decode("latin-1").rstrip(" \t")))
+
+    def on_headers_complete(self) -> None:
+        assert self._parser is not None
+        status, fields = self._parser.get_status_code(), dict(self.headers)
+        if status < 100 or (status == SWITCHING_PROTOCOLS and not self._parser.should_upgrade()):
+            raise ValueError(f"unexpected status {status}")
+        if status < 200 and status != SWITCHING_PROTOCOLS:
+            self.headers = []
+            return
+        if "transfer-encoding" in fields:
+            if [it.lower() for name, it in self.headers if name == "transfer-encoding"] != ["chunked"]:
+                raise ValueError("its Transfer-Encoding is not chunked")
+        self._ends_with_close = "transfer-encoding" not in fields and "content-length" not in fields
+        self.status, self.is_reusable, self._framing_bytes = status, self._parser.should_keep_alive(), 0
+        self.is_complete = self._is_head or status in WITHOUT_BODY
+
+    def on_body(self, part: bytes) -> None:
+        if self.is_complete:
+            raise ValueError("it has a body where none is allowed")
+        if part:
+            self._parts.append(part)
+            self._parts_bytes += len(part)
+            self._framing_bytes = 0
+
+    def on_message_complete(self) -> None:
+        self.is_complete = bool(self.status)

@@ -1,0 +1,263 @@
+"""Forwards the requests of one proxy to its upstreams, over connections that it reuses.
+
+Guarantees
+  - A request that could not connect goes to the next upstream.
+  - A request that an upstream may have received is not repeated. The exception is a GET, HEAD or OPTIONS
+    request without a body whose reused connection closes before any response (RFC 9112, 9.3.1).
+  - Bodies are streamed at the speed of the slower side, and a truncated body never looks complete.
+  - A change of the settings interrupts no request.
+"""
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Awaitable, Coroutine, Sequence
+from math import inf
+from time import monotonic
+from typing import Final, TypeVar
+
+from msgspec import Struct
+
+from dws.protocol.messages import UNKNOWN, UP, AppRequest, UpstreamReport
+from dws.tenancy.records import Proxy, ProxyUpstream
+from dws.tenancy.upstreams import parse_upstream
+from dws.web.relay.call import Call, Visitor
+from dws.web.relay.connection import ClosedEarly, UpstreamConnection, UpstreamError
+from dws.web.relay.dialer import NotConnected
+from dws.web.relay.probes import Connect, probe
+from dws.web.relay.request_head import request_head
+from dws.web.relay.upstream_set import UpstreamSet
+from dws.web.server.forwarding import SAFE_METHODS
+from patterns.pool import Effect, Probe, Send
+
+_log = logging.getLogger("dws.proxy")
+
+#: Servers close idle connections, gunicorn after 2 s and Node.js after 5 s. A request that is sent at that
+#: moment is lost, so connections are not reused for as long.
+REUSE_S: Final = 1.0
+#: How often requests are checked for their timeout and for a visitor who has left.
+CHECK_EVERY_S: Final = 0.5
+#: A request may try each upstream, and then this many more connections, as after a restart.
+_SPARE_TRIES: Final = 2
+
+_T = TypeVar("_T")
+
+
+class _Server(Struct, eq=False):
+    """An upstream, with its idle connections and the times until which each may be reused, oldest first."""
+
+    upstream: ProxyUpstream
+    idle: deque[tuple[UpstreamConnection, float]]
+    answer: str = ""
+    """What it answered to the last probe that sent a request."""
+
+
+class Relay:
+    """The relay of one proxy. `name` is for the log. Use it only on the event loop's thread."""
+
+    def __init__(self, proxy: Proxy, connect: Connect, name: str = "") -> None:
+        self.proxy = proxy
+        self._name = name or proxy.name
+        self._connect = connect
+        self._loop = asyncio.get_running_loop()
+        self._upstreams: UpstreamSet[Call, _Server] = UpstreamSet()
+        self._calls: set[Call] = set()
+        self._assigned: dict[Call, _Server | None] = {}
+        self._waiting: dict[Call, asyncio.Future[None]] = {}
+        self._tasks: set[asyncio.Task[object]] = set()
+        self._timer: asyncio.TimerHandle | None = None
+        self._wake_at = inf
+        self._is_ending = False
+        self.configure(proxy)
+
+    def configure(self, proxy: Proxy) -> None:
+        """Use new settings for all later requests. An upstream is probed anew if its probes change."""
+        is_alike = _probe_settings(proxy) == _probe_settings(self.proxy)
+        known = {it.upstream: it for it in self._upstreams.reports if is_alike}
+        servers = [known.get(it) or _Server(it, deque()) for it in proxy.upstreams]
+        for server in self._upstreams.reports.keys() - set(servers):
+            _close_idle(server, inf)
+        self.proxy = proxy
+        self._addresses = {it.url: parse_upstream(it.url, proxy.strip_prefix) for it in proxy.upstreams}
+        self._apply(self._upstreams.configure(servers, monotonic()))
+        self._schedule(monotonic())
+
+    def reports(self) -> tuple[UpstreamReport, ...]:
+        """Return the health of the upstreams, in the order of the settings."""
+        return tuple(self._upstreams.reports.values())
+
+    async def first_probes(self) -> None:
+        """Wait until the health of each upstream is known. Call this before the first request."""
+        self._apply(self._upstreams.tick(monotonic()))
+        await asyncio.wait(self._tasks)
+
+    async def forward(self, request: AppRequest, visitor: Visitor, *, may_wait: bool = True) -> None:
+        """Relay a request and its response. This needs no asyncio task.
+
+        Raises UpstreamError, HttpError for an invalid request, and the visitor's errors. The error is
+        NotConnected only if no upstream has received the request. Without `may_wait`, that is raised at once.
+        """
+        call = Call(request, visitor, self.proxy.timeout_s)
+        self._calls.add(call)
+        if self._wake_at > (now := monotonic()) + CHECK_EVERY_S:
+            self._schedule(now)
+        try:
+            for _ in range(len(self.proxy.upstreams) + _SPARE_TRIES):
+                if await self._try(call, await self._choose(call, may_wait)):
+                    return
+            raise self._outage()
+        finally:
+            self._calls.discard(call)
+            self._upstreams.ended(call, monotonic())
+
+    def end_streams(self) -> None:
+        """End the present and future streams whose clients can reconnect, because they would delay a stop."""
+        self._is_ending = True
+        for call in self._calls:
+            call.end_stream()
+
+    def close(self) -> None:
+        """Stop the probes, and drop all connections."""
+        if self._timer is not None:
+            self._timer.cancel()
+        self._wake_at = -inf
+        for task in self._tasks:
+            task.cancel()
+        for server in self._upstreams.reports:
+            _close_idle(server, inf)
+        for call in self._calls:
+            if call.connection is not None:
+                call.connection.abort(UpstreamError("the proxy has stopped", 503))
+        for waiting in self._waiting.values():
+            if not waiting.done():
+                waiting.set_result(None)
+
+    @property
+    def is_busy(self) -> bool:
+        return bool(self._calls)
+
+    async def _choose(self, call: Call, may_wait: bool) -> _Server:
+        self._apply(self._upstreams.submit(call, now := monotonic()))
+        if call not in self._assigned and may_wait and self._wake_at > -inf:
+            self._waiting[call] = self._loop.create_future()
+            self._schedule(now)
+            try:
+                await self._waiting[call]
+            finally:
+                del self._waiting[call]
+        if (server := self._assigned.pop(call, None)) is None:
+            raise self._outage()
+        return server
+
+    def _outage(self) -> NotConnected:
+        causes = (f"{it.upstream.label}: {report.text}" for it, report in self._upstreams.reports.items())
+        return NotConnected(f"no upstream is available ({'; '.join(causes)})", status=503)
+
+    async def _try(self, call: Call, server: _Server) -> bool:
+        """Send a request to one upstream. Return False if it should be sent again."""
+        request, proxy, is_reused = call.request, self.proxy, False
+        is_safe = request.method in SAFE_METHODS and not request.size
+        try:
+            if (address := self._addresses.get(server.upstream.url)) is None:
+                return False  # the settings have just changed
+            head = request_head(request, address, proxy.request_headers)
+            is_reused = (connection := _take_idle(server, checks=not is_safe)) is not None
+            connection = connection or await self._start(self._connect(proxy, server.upstream))
+            await call.send(connection, head)
+            if call.is_stream:
+                # An idle stream is no load, and must not turn all other requests away from its upstream.
+                self._upstreams.ended(call, monotonic())
+                if self._is_ending:
+                    call.end_stream()
+            await call.relay_response(connection)
+        except NotConnected as error:
+            self._log_change(server, error.report)
+            self._upstreams.failed(server, error.report, now := monotonic())
+            self._schedule(now)
+            return False
+        except UpstreamError as error:
+            if isinstance(error, ClosedEarly):
+                self._upstreams.suspect(server, monotonic())
+                if is_reused and is_safe:
+                    _close_idle(server, inf)
+                    return False
+            text = f"the upstream {server.upstream.label} failed: {error}"
+            raise UpstreamError(text, error.status) from None
+        finally:
+            self._upstreams.ended(call, now := monotonic())
+            used = call.connection
+            if call.finish() and used is not None:
+                server.idle.append((used, now + REUSE_S))
+                if server not in self._upstreams.reports or self._wake_at == -inf:
+                    _close_idle(server, inf)
+        return True
+
+    def _apply(self, effects: Sequence[Effect[Call, _Server]]) -> None:
+        for effect in effects:
+            if isinstance(effect, Probe):
+                self._start(self._probe(effect.worker))
+                continue
+            self._assigned[effect.request] = effect.worker if isinstance(effect, Send) else None
+            if (waiting := self._waiting.get(effect.request)) is not None and not waiting.done():
+                waiting.set_result(None)
+
+    async def _probe(self, server: _Server) -> None:
+        # Nobody would read the answer of an upstream that has no domain.
+        asks = bool(self.proxy.host) and not server.answer
+        report = await probe(self.proxy, server.upstream, self._connect, asks=asks)
+        if report.state == UP:
+            server.answer = report.text or server.answer
+            report = UpstreamReport(UP, server.answer)
+        self._log_change(server, report)
+        self._apply(self._upstreams.probed(server, report, now := monotonic()))
+        self._schedule(now)
+
+    def _log_change(self, server: _Server, report: UpstreamReport) -> None:
+        before = self._upstreams.reports.get(server, report).state
+        name, label = self._name, server.upstream.label
+        if report.state not in (UP, before):
+            _log.warning("%s: the upstream %s is %s: %s", name, label, report.state, report.text)
+        elif report.state == UP and before not in (UP, UNKNOWN):
+            _log.info("%s: the upstream %s is up again", name, label)
+
+    def _start(self, work: Coroutine[object, None, _T]) -> Awaitable[_T]:
+        task = self._loop.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    def _schedule(self, now: float) -> None:
+        is_in_use = self._calls or any(it.idle for it in self._upstreams.reports)
+        wake_at = min(self._upstreams.wake_at(), now + CHECK_EVERY_S if is_in_use else inf)
+        if wake_at < self._wake_at:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._wake_at, self._timer = wake_at, self._loop.call_later(max(wake_at - now, 0.001), self._tick)
+
+    def _tick(self) -> None:
+        now, self._wake_at = monotonic(), inf
+        self._apply(self._upstreams.tick(now))
+        for call in self._calls:
+            call.check(now)
+        for server in self._upstreams.reports:
+            _close_idle(server, now)
+        self._schedule(now)
+
+
+def _take_idle(server: _Server, *, checks: bool) -> UpstreamConnection | None:
+    """Return the most recently used connection. With `checks`, also ask the kernel whether it has closed."""
+    while server.idle:
+        connection, until = server.idle.pop()
+        if monotonic() < until and connection.is_idle and not (checks and connection.has_pending_input()):
+            return connection
+        connection.close()
+    return None
+
+
+def _close_idle(server: _Server, now: float) -> None:
+    while server.idle and server.idle[0][1] <= now:
+        server.idle.popleft()[0].close()
+
+
+def _probe_settings(proxy: Proxy) -> object:
+    return proxy.health_path, proxy.verify_tls, proxy.request_headers
