@@ -24,6 +24,7 @@ _ETCD_CLIENT_OFFSET: Final = 4
 _ETCD_PEER_OFFSET: Final = 5
 #: The port at which the hosts in --hosts find each other.
 DISCOVERY_OFFSET: Final = 6
+_PROXY_LINK_OFFSET: Final = 7
 #: The first disk's two ports begin here, and those of the other disks follow.
 DISKS_OFFSET: Final = 10
 
@@ -104,6 +105,11 @@ class Host(Struct, frozen=True, kw_only=True):
     @property
     def etcd_peer(self) -> Address:
         return Address(self.address, self.port + _ETCD_PEER_OFFSET)
+
+    @property
+    def proxy_link(self) -> Address:
+        """Where other hosts reach the upstreams that belong to this host."""
+        return Address(self.address, self.port + _PROXY_LINK_OFFSET)
 
 
 class OpenInvitation(Struct, frozen=True):

@@ -32,7 +32,7 @@ def ensure_certificates(directory: HostDirectory, etcd_id: str, address: str) ->
             fcntl.flock(lock, fcntl.LOCK_EX)
             bodies = {file: _read(file) for file in files}
             if not all(body.startswith(heading.encode()) for body in bodies.values()):
-                for file, text in zip(files, _issue(identity.secret, etcd_id, address), strict=True):
+                for file, text in zip(files, issue_in_child(identity.secret, etcd_id, address), strict=True):
                     _write(file, (heading + text).encode())
                     if not bodies[file] and any(bodies.values()):
                         report_repair(directory.path, f"etcd/{file.name} was damaged, and was issued again")
@@ -55,8 +55,8 @@ def _write(file: Path, body: bytes) -> None:
     write_atomic(file, TEXT.with_checksum(file, body), mode=0o600, keep_owner=True)
 
 
-def _issue(secret: bytes, etcd_id: str, address: str) -> list[str]:
-    """Issue the certificates in a child process, because the library would stay in the agent's memory."""
+def issue_in_child(secret: bytes, etcd_id: str, address: str) -> list[str]:
+    """Issue the certificates in a child process, because the library would stay in the caller's memory."""
     done = subprocess.run(
         [sys.executable, "-P", "-m", "dws.host.etcd.authority"],
         input=json.dumps([secret.decode(), etcd_id, address]),
@@ -64,5 +64,5 @@ def _issue(secret: bytes, etcd_id: str, address: str) -> list[str]:
     )  # fmt: skip
     if done.returncode:
         reason = done.stderr.strip().rpartition("\n")[2] or f"exit status {done.returncode}"
-        raise Refused(f"cannot issue the certificates for etcd: {reason}")
+        raise Refused(f"cannot issue this host's certificates: {reason}")
     return list(json.loads(done.stdout))

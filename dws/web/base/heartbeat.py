@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+from collections.abc import Callable
 from typing import Final
 
 import zmq
@@ -80,9 +81,15 @@ class _Publisher:
 
 
 class Heartbeat:
-    """Publishes `beat` from the event loop that serves requests, so a hung process falls silent."""
+    """Publishes `beat` from the event loop that serves requests, so a hung process falls silent.
 
-    def __init__(self, link: ClusterLink, beat: FrontEndBeat) -> None:
+    `update` may change the heartbeat each time before it is sent.
+    """
+
+    def __init__(
+        self, link: ClusterLink, beat: FrontEndBeat, update: Callable[[FrontEndBeat], None] = lambda _: None
+    ) -> None:
+        self._update = update
         self._link = link
         self._beat = beat
         self._publishers: dict[str, _Publisher] = {}
@@ -118,6 +125,7 @@ class Heartbeat:
             self._beat.trouble = (await readiness_problem(self._link))[:TEXT_MAX]
 
     def _send(self) -> None:
+        self._update(self._beat)
         for publisher in self._publishers.values():
             publisher.send(self._beat)
 

@@ -4,6 +4,7 @@ import asyncio
 import time
 
 from dws.auth.keyring import Keyring
+from dws.host.directory import directory_of_keys
 from dws.primitives.cache import Cache
 from dws.runtime.heap import HeapTrimmer
 from dws.runtime.scheduling import Preemption
@@ -34,6 +35,11 @@ class ClusterLink:
         self.memory = settings.memory
         self.keyring = keyring
         self.key = keyring.key if keyring else None
+        self.host_directory = directory = directory_of_keys(settings.keys) if settings.keys else None
+        """The data directory of the host that this process runs on, if it uses that host's key file."""
+        self.host_id = identity.host_id if directory and (identity := directory.identity()) else ""
+        self.listeners: list[tuple[str, int]] = []
+        """The addresses and ports at which this process serves HTTP."""
         self.calls = LocalCalls(self.loop, self.balancer, keyring, settings.max_stale_s, settings.place)
         leader = self.calls.balancers
         leader.watch = BalancerWatch(self.calls.context, leader.addresses, self.key, settings.data)

@@ -62,6 +62,13 @@ class FrontEndApp(ABC):
         """Return the application for one of the process's extra ports."""
         return self
 
+    def is_busy(self) -> bool:
+        """Return True if a shutdown should still wait for work that has no HTTP connection."""
+        return False
+
+    def report(self, beat: FrontEndBeat) -> None:  # noqa: B027
+        """Update the front end's part of the next heartbeat."""
+
     def close(self) -> None:  # noqa: B027
         """Release resources after the last response, before the link is closed."""
 
@@ -217,10 +224,11 @@ class Process(ABC, Generic[_Settings]):
             access_log_of(settings.access_log) as access_log,
             closing(ClusterLink(settings, self.keyring)) as link,
             closing(self.front_end(link, port)) as front_end,
-            closing(Heartbeat(link, self._beat(port))) as heartbeat,
+            closing(Heartbeat(link, self._beat(port), front_end.report)) as heartbeat,
             ExitStack() as tasks,
         ):
             front_end.access_log = access_log
+            link.listeners = [it.getsockname()[:2] for it in (listener, *self.extra_listeners.values())]
             redirects = RedirectApplication(
                 link.client, lambda host: bool(certificate or https.context_for(host)),
                 self.public_port(port), front_end.__rsgi__, access_log,

@@ -11,6 +11,7 @@ from typing import Final
 
 from dws.errors import DwsError
 from dws.protocol.addresses import host_name
+from dws.protocol.messages import FrontEndBeat
 from dws.web.base.process import FrontEndApp
 from dws.web.certificates.plain_http import CHALLENGES, answer_challenge
 from dws.web.gateway.settings import CombinedSettings
@@ -62,6 +63,12 @@ class Router(FrontEndApp):
 
     def on_certificate(self, expiry: datetime) -> None:
         self._sites.on_certificate(expiry)
+
+    def report(self, beat: FrontEndBeat) -> None:
+        self._sites.report(beat)
+
+    def is_busy(self) -> bool:
+        return self._sites.is_busy()
 
     def ending(self) -> None:
         for front_end in (self._sites, *self._apis.values()):

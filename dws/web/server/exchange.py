@@ -99,6 +99,8 @@ class Exchange(Struct, eq=False):
         status: The response's status, or 0 until the response begins.
         wanted_bytes: How much of the body the handler is waiting for.
         sent_bytes: The bytes of the response body that were queued so far, except those sent from files.
+        has_empty_query: True if the target ends with a question mark that starts no query.
+        is_forwarded: True once an app or a proxy has taken the request over. The application sets it.
     """
 
     connection: Channel
@@ -125,6 +127,8 @@ class Exchange(Struct, eq=False):
     _headers: HeaderFields | None = None
     _is_broken: bool = False
     _arrived: asyncio.Event | None = None
+    has_empty_query: bool = False
+    is_forwarded: bool = False
 
     @property
     def headers(self) -> HeaderFields:

@@ -30,7 +30,7 @@ def exchange_of(request: RequestReceived, channel: Channel) -> Exchange:
         pseudo[fields[start]] = fields[start + 1]
         start += 2
     fields, method = fields[start:], pseudo[b":method"]
-    path, _, query = quoted_target(pseudo.get(b":path", b"")).decode().partition("#")[0].partition("?")
+    path, mark, query = quoted_target(pseudo.get(b":path", b"")).decode().partition("#")[0].partition("?")
     try:
         if request.size_bytes > HEAD_MAX_BYTES:
             fields = []
@@ -47,6 +47,7 @@ def exchange_of(request: RequestReceived, channel: Channel) -> Exchange:
     return Exchange(
         channel, method.decode("latin-1"), _VERSION, path, unquote(path) if "%" in path else path, query,
         known, fields, refusal=refusal, is_received=not request.has_body,
+        has_empty_query=bool(mark) and not query,
     )  # fmt: skip
 
 

@@ -181,11 +181,13 @@ class RequestParser:
             raise HttpError(501, _UNKNOWN_METHOD)
         if target[0] != _SLASH:
             target = origin_form(method, target, known)
-        path, _, query = target.decode("latin-1").partition("#")[0].partition("?")
+        path, mark, query = target.decode("latin-1").partition("#")[0].partition("?")
         self.incoming = exchange = Exchange(
             self._connection, method, version, path, unquote(path) if "%" in path else path, query, known,
             fields, parser.should_keep_alive(),
         )  # fmt: skip
+        if mark and not query:
+            exchange.has_empty_query = True
         self.requests.append(exchange)
         self._is_upgrade = parser.should_upgrade()
         self._fields, self._buffered_bytes = [], 0

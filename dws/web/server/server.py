@@ -235,7 +235,7 @@ async def serve_http(
         on_ending()
         # This lets the application end responses that would otherwise never finish.
         getattr(app, "ending", lambda: None)()
-        await _finish(loop, list(services.values()), grace_s)
+        await _finish(loop, list(services.values()), grace_s, getattr(app, "is_busy", bool))
         if bulk is not None:
             await bulk.wait(ended_at + grace_s + _BULK_FLUSH_S)
     finally:
@@ -279,13 +279,16 @@ def _selecting(
     return selecting
 
 
-async def _finish(loop: asyncio.AbstractEventLoop, services: Sequence[HttpService], grace_s: float) -> None:
+async def _finish(
+    loop: asyncio.AbstractEventLoop, services: Sequence[HttpService], grace_s: float,
+    is_busy: Callable[[], bool],
+) -> None:  # fmt: skip
     def connections() -> list[Connection]:
         return [connection for service in services for connection in service.connections]
 
     _end(connections())
     deadline = loop.time() + grace_s
-    while connections() and loop.time() < deadline:
+    while (connections() or is_busy()) and loop.time() < deadline:
         for service in services:
             service.tick(loop.time())
         await asyncio.sleep(_GRACE_TICK_S)

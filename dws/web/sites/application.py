@@ -45,7 +45,9 @@ from dws.web.server.writer import ClientGone
 from dws.web.sites.app_proxy.memory import AppMemory
 from dws.web.sites.app_proxy.reservations import AppReservations
 from dws.web.sites.app_proxy.router import AppRouter
+from dws.web.sites.app_proxy.routes import proxy_route
 from dws.web.sites.deploys import DeployHandler
+from dws.web.sites.proxies.table import ProxyTable
 from dws.web.sites.static.pipeline import ONLY_READS, Pipeline, refuse_method
 from dws.web.sites.uploads import UploadHandler
 
@@ -81,18 +83,23 @@ class Application(FrontEndApp):
         self._uploads = UploadHandler(link.client, self.name, link.transfers, self.permission)
         self._deploys = DeployHandler(link.client, link.transfers)
         self._reservations = AppReservations(link.loop, link.client)
+        memory = AppMemory(link.memory.apps_bytes, link.transfers.admit)
         self.apps = AppRouter(
-            link.loop, link.calls, link.balancer, own_hosts, self._reservations.reserve, self.proxies,
-            AppMemory(link.memory.apps_bytes, link.transfers.admit),
-        )  # fmt: skip
-        self.apps.configure(link.watch.config)
-        link.watch.listeners.append(self.apps.configure)
+            link.loop, link.calls, link.balancer, own_hosts, self._reservations.reserve, self.proxies, memory
+        )
+        self.relays = ProxyTable(link, own_hosts, self.proxies, memory, self.count_proxied)
+        for configure in (self.apps.configure, self.relays.configure):
+            configure(link.watch.config)
+            link.watch.listeners.append(configure)
         self._key_mismatches = KeyMismatchLog(link.key)
         self._expired = 0
         self._timer = link.loop.call_soon(self._tick)
 
     def tick(self, now: float) -> None:
         """Run periodic work. Called once a second."""
+
+    def count_proxied(self, site: str, size_bytes: int) -> None:
+        """Count a request that a proxy has answered."""
 
     async def check_health(self, request: Exchange, path: str) -> None:
         """Respond to a request for one of HEALTH_PATHS."""
@@ -104,11 +111,16 @@ class Application(FrontEndApp):
 
     def ending(self) -> None:
         self.apps.ending()
+        self.relays.ending()
         self._uploads.ending()
+
+    def is_busy(self) -> bool:
+        return self.relays.is_busy()
 
     def close(self) -> None:
         self._timer.cancel()
         self.apps.close()
+        self.relays.close()
         self._reservations.close()
 
     def _tick(self) -> None:
@@ -116,6 +128,7 @@ class Application(FrontEndApp):
         self.pipeline.visits.flush()
         self.tick(now)
         self.apps.tick(now)
+        self.relays.tick()
         self._check_key_mismatch()
         self._timer = self.link.loop.call_later(_TICK_S, self._tick)
 
@@ -127,15 +140,31 @@ class Application(FrontEndApp):
             self.link.calls.drop(self.link.calls.balancer)
 
     def begin(self, request: Exchange, _: Exchange) -> bool:
-        """Pass a read of site content to the pipeline, without a task. Return False for other requests."""
+        """Pass reads of site content and a domain's proxied requests to the pipeline, without a task.
+
+        Return False for other requests.
+        """
         path = normalize_path(request.path)
-        if request.method not in READS or not is_content(path) or CHALLENGES in path:
+        if not ((request.method in READS and is_content(path)) or self._is_proxied(request, path)):
+            return False
+        if CHALLENGES in path:
             return False
         if (fallback := self.fallback) is not None and fallback.is_outage:
             run_eagerly(fallback.serve_or(self.pipeline, request, path))
         elif (waiting := run_eagerly(self.pipeline.serve(request, path))) and fallback is not None:
             fallback.watch(request, path, waiting)
         return True
+
+    def _is_proxied(self, request: Exchange, path: str) -> bool:
+        """Return True if the newest known configuration gives a request for a domain to a proxy."""
+        config, apps = self.relays.config, self.apps
+        if not (config.proxies or apps) or not request.raw_path.startswith("/"):
+            return False
+        root, host, domain = self.pipeline.site_of(request, config)
+        if domain is None:
+            return False
+        app = proxy_route(config, root, host, path) or apps.route(root, path) or apps.root_route(root, path)
+        return app is not None and app.app.may_be_proxy
 
     async def __rsgi__(self, request: Exchange, _: Exchange) -> None:
         try:
@@ -181,9 +210,12 @@ class Application(FrontEndApp):
 
     def _may_be_for_app(self, request: Exchange, path: str) -> bool:
         """Return True if the path is below an app's prefix, or only an app could handle the method."""
-        if not self.apps:
+        config = self.link.watch.config
+        if not (self.apps or config.proxies):
             return False
         root, _, domain = self.pipeline.site_of(request)
+        if domain and config.proxies and (domain.host in config.proxies or domain.is_for_previews):
+            return request.raw_path.startswith("/")
         if domain is None and is_reserved(path):
             return False
         # A domain accepts no uploads, so its root app or the target of a rewrite gets those methods too.

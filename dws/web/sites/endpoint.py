@@ -62,13 +62,17 @@ class Endpoint(Application):
         self._lag = LoopLag(link.loop, self._report)
         self._local = link.bodies.local = LocalStore(link.loop, self._reader, self._reporter.tally.damage)
         self.pipeline = Pipeline(
-            link, self.apps, self.permission, self.proxies, self, listings=settings.listings
-        )
+            link, self.apps, self.permission, self.proxies, self, listings=settings.listings,
+            relays=self.relays,
+        )  # fmt: skip
 
     def tick(self, now: float) -> None:
         self._report()
         self._local.tick(now)
         self._reader.close_deleted()
+
+    def count_proxied(self, site: str, size_bytes: int) -> None:
+        self._reporter.tally.visit_site(site, 1, size_bytes)
 
     def _report(self) -> None:
         self._reporter.tally.lag_s = min(self._lag.lag_s, DELAY_MAX_S)

@@ -20,11 +20,10 @@ import msgspec
 
 from dws.client.tunnel import PATH as TUNNEL
 from dws.errors import DwsError
-from dws.host.directory import directory_of_keys
 from dws.protocol.addresses import host_name
 from dws.protocol.config import REDIRECT
 from dws.protocol.limits import NAME_MAX_BYTES
-from dws.protocol.messages import Because, Ping, Why, to_plain
+from dws.protocol.messages import Because, FrontEndBeat, Ping, Why, to_plain
 from dws.protocol.names import format_version
 from dws.protocol.public_names import is_local_name, public_names
 from dws.protocol.urls import INDEX, METRICS, REPORTS, TLS_ASK, WHY, name_error_status, page_name_error
@@ -41,6 +40,7 @@ from dws.web.base.settings import ProcessSettings
 from dws.web.certificates.previews import PreviewCertificates
 from dws.web.certificates.settings import HTTPS_PORT
 from dws.web.server.certificates import url_of
+from dws.web.server.eager import run_eagerly
 from dws.web.server.exchange import Exchange
 from dws.web.server.headers import ANY_ORIGIN, NO_STORE, READS, TEXT_HEADERS, Headers, HttpError
 from dws.web.server.server import listen
@@ -134,17 +134,19 @@ class Gateway(Application):
         self._reporters: dict[int, VisitReporter] = {}
         self._tunnels: TunnelHandler | None = None
         self.reports: Reports | None = None
+        self._has_reported = False
 
         def make_pipeline(source: ClusterLink, permission: Permission) -> Pipeline:
             return Pipeline(
                 source, self.apps, permission, self.proxies, self,
                 redirector=self._redirect_headers if settings.mode == REDIRECT else None,
                 sites=settings.sites, listings=settings.listings, url=url, hostname=settings.hostname,
+                relays=self.relays,
             )  # fmt: skip
 
         self.pipeline = make_pipeline(link, self.permission)
-        if settings.keys and (host := directory_of_keys(settings.keys)) and host.gateway == settings.data:
-            self.fallback = LastKnownFallback(host, link, self.apps, make_pipeline)
+        if (host := link.host_directory) and host.gateway == settings.data:
+            self.fallback = LastKnownFallback(host, link, self.apps, make_pipeline, self.relays.configure)
             self.pipeline.fallback = self.fallback.serve
         self._choices = ChoiceSampler(self._directory)
         self._monitoring = MonitoringRoutes(
@@ -180,7 +182,27 @@ class Gateway(Application):
         except DwsError as error:
             on_reply(error)
 
+    def report(self, beat: FrontEndBeat) -> None:
+        if not self._has_reported:
+            # Only one worker of a gateway sends heartbeats, and it needs the health of every upstream.
+            self._has_reported = True
+            self.relays.watch_all()
+        beat.host_id, beat.proxies = self.link.host_id if self.fallback else "", self.relays.reports()
+
+    async def _follow_config(self) -> None:
+        """Learn of new proxies without a visitor, from the last known state if no balancer has answered."""
+        await self.link.watch.recent()
+        if self.fallback is not None and not self.link.watch.generation:
+            await self.fallback.refresh()
+
+    def count_proxied(self, site: str, size_bytes: int) -> None:
+        # Any web server will do, because the counts of all of them are added up.
+        if tally := self._tally_for(next(iter(self._directory.servers), -1)):
+            tally.visit_site(site, 1, size_bytes)
+
     def tick(self, now: float) -> None:
+        if self._has_reported or not self.link.watch.generation:
+            run_eagerly(self._follow_config())
         if self.fallback is not None:
             self.fallback.pipeline.visits.flush()
         servers = self._directory.servers

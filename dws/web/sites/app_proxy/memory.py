@@ -10,10 +10,13 @@ from typing import Final
 
 from dws.protocol.app_streams import PART_MIN_BYTES
 from dws.protocol.limits import KIB, MIB
+from dws.web.server.bodies import BodyLimits
 from dws.web.server.budget import Claim, SharedBudget
 from dws.web.server.exchange import Exchange
 from dws.web.sites.app_proxy.pace import Pace
 
+#: Only a stalled request body times out here. The app decides how large a body may be.
+BODY_LIMITS: Final = BodyLimits(page_max_bytes=1 << 62)
 #: What an open WebSocket or event stream counts. Most are idle and buffer nothing.
 STREAM_BYTES: Final = 16 * KIB
 #: What a request in a queue counts, with its headers and a small part of its body.

@@ -20,7 +20,7 @@ from collections.abc import Callable, Collection, Coroutine, Sequence
 from functools import partial
 from math import inf
 from time import monotonic
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from dws.errors import BadRequest, DwsError, TryAgain, Unreachable
 from dws.protocol.app_streams import (
@@ -54,17 +54,18 @@ from dws.tenancy.history import folder_of
 from dws.tenancy.records import AppGroups
 from dws.web.base.content import builtin_pages
 from dws.web.base.content.builtin_pages import PAGE_HEADERS, RETRY_AFTER
-from dws.web.server.bodies import BodyLimits, BodyReader
+from dws.web.server.bodies import BodyReader
 from dws.web.server.budget import Claim
 from dws.web.server.exchange import Exchange
 from dws.web.server.forwarding import filter_response_headers
-from dws.web.server.headers import TEXT_HEADERS, HttpError, url_path
+from dws.web.server.headers import TEXT_HEADERS, HttpError
 from dws.web.server.trusted_proxies import TrustedProxies
 from dws.web.server.writer import ClientGone
+from dws.web.sites.app_proxy.compression import compress_stream, compress_whole
 from dws.web.sites.app_proxy.dispatcher import ANY_GROUP, Dispatcher
-from dws.web.sites.app_proxy.header_rules import HeaderRules
-from dws.web.sites.app_proxy.memory import STREAM_BYTES, AppMemory, PartSize
-from dws.web.sites.app_proxy.translate import app_request, is_retryable
+from dws.web.sites.app_proxy.memory import BODY_LIMITS, STREAM_BYTES, AppMemory, PartSize
+from dws.web.sites.app_proxy.routes import AppRoute
+from dws.web.sites.app_proxy.translate import is_retryable
 from dws.web.sites.app_proxy.upstream import AppConnection
 from dws.web.sites.app_proxy.websocket_tunnel import Tunnel
 from patterns.pool import FULL, LOST, Effect, Fail, Pool, Probe, Send
@@ -86,8 +87,6 @@ _APP_EXPIRY_S: Final = 600.0
 _WATCHED_AFTER_S: Final = 1.0
 #: The grace period for responses in progress at shutdown.
 _SHUTDOWN_GRACE_S: Final = 5.0
-#: Only a stalled request body times out here. The app decides how large a body may be.
-_BODY_LIMITS: Final = BodyLimits(page_max_bytes=1 << 62)
 
 
 class _App:
@@ -111,21 +110,6 @@ class _App:
         return bool(self.processes or self.groups) or now - self.gone_at < _APP_EXPIRY_S
 
 
-class AppRoute(NamedTuple):
-    """The app that handles a URL path, and the path split at the app's prefix."""
-
-    app: _App
-    root: str
-    """The app's prefix in the client's URL, without the trailing slash."""
-    path: str
-    """The rest of the URL path."""
-    is_rewritten: bool = False
-    """True if a rule has replaced the path that the client requested."""
-    query: str = ""
-    """The query string that replaces the client's, if a rule has one."""
-    header_rules: HeaderRules | None = None
-
-
 class _AppCall:
     """The state of one HTTP request that is being forwarded to an app.
 
@@ -136,18 +120,19 @@ class _AppCall:
 
     __slots__ = (
         "answered", "app", "began", "body", "body_claim", "claim", "deadline", "exchange", "group",
-        "has_slot", "header_rules", "is_answered", "is_stream", "outcome", "process", "request",
+        "has_slot", "is_answered", "is_stream", "outcome", "process", "request", "route",
         "stream_claim", "unacked", "waiting", "watch", "window_open",
     )  # fmt: skip
 
     def __init__(
-        self, app: _App, exchange: Exchange, request: AppRequest, answered: asyncio.Future[None]
+        self, route: AppRoute, exchange: Exchange, request: AppRequest, answered: asyncio.Future[None]
     ) -> None:
-        self.app = app
+        assert isinstance(route.app, _App)
+        self.app = route.app
+        self.route = route
         self.exchange = exchange
         self.request = request
         self.answered = answered
-        self.header_rules: HeaderRules | None = None
         self.body: BodyReader | None = None
         self.process: AppConnection | None = None
         self.began = monotonic()
@@ -372,6 +357,10 @@ class AppRouter:
         """Return True if an app is at a site's root or below it."""
         return any(prefix.startswith(f"{site}/") for prefix in self._prefixes)
 
+    def reserved_root_route(self, site: str, path: str) -> AppRoute | None:
+        """Return the route to the app for which a site's root is reserved, however long it has been down."""
+        return AppRoute(self._apps[f"{site}/"], "", path) if f"{site}/" in self._reserved else None
+
     def root_route(self, site: str, path: str) -> AppRoute | None:
         """Return the route to the app at the site's root, or None if there is no such app."""
         app = self._apps.get(f"{site}/")
@@ -380,20 +369,12 @@ class AppRouter:
     def serve(self, request: Exchange, route: AppRoute, *, hides_token: bool = False) -> asyncio.Future[None]:
         """Start to forward a request. Return a future that is done when the app has no more to send."""
         answered = self._loop.create_future()
-        message = app_request(request, route.root, route.path, self._own_origins, self._proxies)
-        message.is_screened = route.app.may_be_proxy
-        if hides_token:
-            message.headers = [it for it in message.headers if it[0] != "authorization"]
-        if route.is_rewritten:
-            message.raw_path = url_path(route.root + route.path)
-        if route.query:
-            message.query = route.query
-        visit = _AppCall(route.app, request, message, answered)
-        visit.header_rules = route.header_rules
+        message = route.request(request, self._own_origins, self._proxies, hides_token)
+        visit = _AppCall(route, request, message, answered)
         try:
-            visit.claim = self._memory.admit(request, route.app.bucket)
+            visit.claim = self._memory.admit(request, visit.app.bucket)
             if asks_for_stream(message):
-                visit.stream_claim = Claim(self._memory.streams, STREAM_BYTES, route.app.bucket)
+                visit.stream_claim = Claim(self._memory.streams, STREAM_BYTES, visit.app.bucket)
         except TryAgain as error:
             visit.refuse(str(error))
             return answered
@@ -405,7 +386,7 @@ class AppRouter:
 
     async def _with_body(self, visit: _AppCall) -> None:
         request = visit.request
-        visit.body = body = BodyReader(visit.exchange, request.size, _BODY_LIMITS)
+        visit.body = body = BodyReader(visit.exchange, request.size, BODY_LIMITS)
         visit.body_claim = Claim(self._memory.buffers, 0, visit.app.bucket)
         try:
             request.data = await self._read_first_part(body, visit.body_claim)
@@ -521,8 +502,10 @@ class AppRouter:
         if head.status == 101 and visit.request.websocket:
             self._open_tunnel(visit, head)
             return
-        if visit.header_rules is not None:
-            head.headers = visit.header_rules.apply(head.status, head.headers)
+        # For HEAD and 304, Content-Length does not describe the (empty) body that is sent.
+        keeps_length = head.more or (not head.data and (visit.request.method == "HEAD" or head.status == 304))
+        headers = filter_response_headers(head.headers, keeps_length=keeps_length)
+        head.headers = visit.route.response_headers(head.status, headers)
         if head.more:
             self._leave_slot(visit)
             visit.is_stream = is_event_stream(head.headers)
@@ -534,10 +517,8 @@ class AppRouter:
             self._begin_task(self._stream(visit, head))
             return
         self._end(visit)
-        # For HEAD and 304, Content-Length does not describe the (empty) body that is sent.
-        keeps_length = not head.data and (visit.request.method == "HEAD" or head.status == 304)
-        headers = filter_response_headers(head.headers, keeps_length=keeps_length)
-        visit.exchange.response_bytes(head.status, headers, head.data)
+        headers, body = compress_whole(visit.exchange, head.status, head.headers, head.data)
+        visit.exchange.response_bytes(head.status, headers, body)
         visit.settle()
 
     def _leave_slot(self, visit: _AppCall) -> None:
@@ -575,7 +556,7 @@ class AppRouter:
             return
         effects, failure = visit.pool.refused(visit, monotonic()), Fail(visit, LOST)
         # The pool has given up, but the request never ran, so it can still wait.
-        may_wait = failure in effects and visit.app.groups is not None
+        may_wait = failure in effects and (visit.app.groups is not None or visit.app.may_be_proxy)
         self._apply(visit.app, [it for it in effects if not (may_wait and it == failure)])
         if may_wait:
             self._detach(visit)
@@ -666,9 +647,9 @@ class AppRouter:
 
     async def _relay_response(self, visit: _AppCall, head: AppHead, size: PartSize) -> None:
         exchange = visit.exchange
-        headers = filter_response_headers(head.headers, keeps_length=True)
+        headers, encoder = compress_stream(exchange, head.status, head.headers)
         part: AppHead | AppPart = head
-        if any(name.lower() == "content-length" for name, _ in head.headers):
+        if any(name == "content-length" for name, _ in head.headers):
             # Most files fit into the socket's buffer, so they start with large parts.
             size.moved(PART_MAX_BYTES)
         with exchange.response_stream(head.status, headers) as stream:
@@ -676,7 +657,7 @@ class AppRouter:
                 # Only a fast visitor's next part is requested while this one is being sent.
                 is_fast = size.size_bytes > PART_MIN_BYTES
                 early = self._request_part(visit, size.size_bytes) if is_fast else None
-                await stream.send_bytes(part.data)
+                await stream.send_bytes(await encoder.encode(part.data, True) if encoder else part.data)
                 sent_bytes, part.data = len(part.data), b""
                 await exchange.connection.writer.drained()
                 # An event stream would keep the memory for large parts while it is idle.
@@ -688,7 +669,7 @@ class AppRouter:
                 if outcome.broken:
                     raise Unreachable(f"the app at {visit.app.prefix} aborted its response")
                 part = outcome
-            await stream.send_bytes(part.data)
+            await stream.send_bytes(await encoder.encode(part.data, False) if encoder else part.data)
 
     def _open_tunnel(self, visit: _AppCall, head: AppHead) -> None:
         self._count_as_stream(visit)

@@ -9,10 +9,12 @@ from dws.protocol.messages import AppRequest
 from dws.web.server.exchange import Exchange
 from dws.web.server.forwarding import HOP_BY_HOP, PLAIN_OPTIONS, SAFE_METHODS, end_to_end
 from dws.web.server.trusted_proxies import TrustedProxies, says_https
+from dws.web.sites.app_proxy.compression import ETAG_SUFFIXES
 from patterns.address import bracketed
 
 _VIA: Final = ("via", "1.1 dws")
-_WEBSOCKET: Final = frozenset({("connection", "upgrade"), ("upgrade", "websocket")})
+#: After a switch to one of these, further requests would reach the upstream without being authorized.
+_CARRY_HTTP: Final = ("h2", "http", "tls")
 
 
 def app_request(
@@ -47,6 +49,8 @@ def app_request(
             size = -1
     if connection and connection not in PLAIN_OPTIONS:
         kept = end_to_end(kept, connection)
+    if request.known.if_none_match or request.known.if_match:
+        kept = [(name, _own_etags(it) if name in ("if-none-match", "if-match") else it) for name, it in kept]
     scheme = request.scheme
     if proxies and (proto := request.known.x_forwarded_proto) and proxies.trusts(request.connection.host):
         scheme = "https" if says_https(proto) else "http"
@@ -74,15 +78,26 @@ def _client_behind(proxies: TrustedProxies, request: Exchange) -> str:
     return client if host == peer else f"{host}:0"
 
 
+def _own_etags(condition: str) -> str:
+    for suffix in ETAG_SUFFIXES.values():
+        condition = condition.replace(suffix, '"')
+    return condition
+
+
+def upgrade_of(request: Exchange) -> str:
+    """Return the protocols to which a request asks to switch and may switch, or ""."""
+    offered, options = (
+        [it.strip() for value in request.headers.get_all(name) for it in value.split(",")]
+        for name in ("upgrade", "connection")
+    )
+    if request.http_version != "1.1" or "upgrade" not in map(str.lower, options):
+        return ""
+    return ", ".join(it for it in offered if it and not it.lower().startswith(_CARRY_HTTP))
+
+
 def is_websocket_upgrade(request: Exchange) -> bool:
     """Return True for a WebSocket handshake (RFC 6455, 4.2.1). The app process checks key and version."""
-    options = {
-        (name, option.strip().lower())
-        for name, value in request.headers.items()
-        if name in ("connection", "upgrade")
-        for option in value.split(",")
-    }
-    return options >= _WEBSOCKET and request.method == "GET" and request.http_version == "1.1"
+    return request.method == "GET" and "websocket" in upgrade_of(request).lower().split(", ")
 
 
 def is_retryable(request: AppRequest) -> bool:

@@ -1,7 +1,8 @@
 """Hands a visit over to the last known state when the balancer does not answer.
 
 A second instance of the request pipeline resolves the visit, so the site's rules have one implementation.
-It takes the visit over only if the result is public. Until then the visit keeps waiting for the balancer.
+It takes the visit over only if the result is public, or is a proxy that needs no token. Until then the visit
+keeps waiting for the balancer.
 """
 
 import asyncio
@@ -14,6 +15,7 @@ from dws.errors import DwsError, TryAgain, Unreachable
 from dws.host.directory import HostDirectory
 from dws.protocol.messages import Locate, Located
 from dws.protocol.names import CONFIG_PREFIX, ROSTER_PAGE
+from dws.tenancy.config import ClusterConfig
 from dws.web.base.auth.permission import Permission, authorization
 from dws.web.base.content.release_affinity import is_previewing, visitor_of
 from dws.web.base.link import ClusterLink
@@ -21,6 +23,7 @@ from dws.web.server.eager import EagerRun, run_eagerly
 from dws.web.server.exchange import Exchange
 from dws.web.server.headers import READS, HttpError
 from dws.web.sites.app_proxy.router import AppRouter
+from dws.web.sites.app_proxy.routes import AppRoute
 from dws.web.sites.last_known.link import last_known_link
 from dws.web.sites.last_known.rules import PROBE_EVERY_S, OutageDetector
 from dws.web.sites.last_known.state import HostState
@@ -40,15 +43,20 @@ class _Visit(NamedTuple):
 
 
 class LastKnownFallback:
-    """The fallback of one gateway worker. `make_pipeline` builds the gateway's pipeline on another link."""
+    """The fallback of one gateway worker. `make_pipeline` builds the gateway's pipeline on another link.
+
+    `on_config` gets the last known configuration, as long as the worker has had none from a balancer.
+    """
 
     def __init__(
         self, directory: HostDirectory, link: ClusterLink, apps: AppRouter,
         make_pipeline: Callable[[ClusterLink, Permission], Pipeline],
+        on_config: Callable[[ClusterConfig], None] = lambda config: None,
     ) -> None:  # fmt: skip
         self.is_outage = False
         self._link = link
         self._apps = apps
+        self._on_config = on_config
         self._state = HostState(directory, link)
         self._known_link = last_known_link(link, self._state)
         self.pipeline = make_pipeline(self._known_link, self._known_link.permission())
@@ -74,23 +82,31 @@ class LastKnownFallback:
             await ordinary.serve(request, path)
 
     async def serve(self, request: Exchange, path: str, rival: EagerRun | None = None) -> bool:
-        """Respond to an anonymous read of a public page on a domain. Return False for any other request.
+        """Respond to an anonymous read of a public page on a domain, or to a request for one of its proxies.
+
+        Return False for any other request.
 
         Args:
             rival: The request's ordinary handler, which is cancelled unless it responds first.
         """
-        if request.method not in READS or authorization(request) or is_previewing(visitor_of(request.known)):
-            return False
-        if not await self._refresh():
+        is_anonymous_read = request.method in READS and not (
+            authorization(request) or is_previewing(visitor_of(request.known))
+        )
+        if request.is_forwarded or not await self.refresh():
             return False
         root, host, domain = self.pipeline.site_of(request)
-        if domain is None or not (domain.prefix or domain.redirect_to):
+        if domain is None or domain.is_for_previews:
             return False
+        if domain.is_for_proxies and self._link.watch.generation:
+            return False  # the ordinary pipeline needs no balancer for it, and may know a later password
         is_taken = False
 
         def take(route: Route) -> None:
             nonlocal is_taken
-            if _has_response(request) or not self._is_public(route, root, host):
+            is_proxied = isinstance(route.target, AppRoute) and route.target.app.may_be_proxy
+            is_allowed = is_proxied or (is_anonymous_read and self._is_page_for_all(route, root))
+            is_open = all(visibility(self._state.config, name, host).is_open for name in route.names)
+            if _has_response(request) or not (is_allowed and is_open):
                 raise Unreachable("this page needs a balancer")
             is_taken = True
             if rival is not None:
@@ -107,15 +123,14 @@ class LastKnownFallback:
                 _log.exception("cannot resolve %s in the last known state", ascii(path[:200]))
         return is_taken
 
-    def _is_public(self, route: Route, root: str, host: str) -> bool:
+    def _is_page_for_all(self, route: Route, root: str) -> bool:
         if route.passwords or not isinstance(route.target, PageTarget | Reply):
             return False
-        if route.target.status == 404 and not self._apps.are_known and f"{root}/" in self._state.app_prefixes:
-            # The path may belong to the site's app.
-            return False
-        return all(visibility(self._state.config, name, host).is_open for name in route.names)
+        may_be_for_app = not self._apps.are_known and f"{root}/" in self._state.app_prefixes
+        return not (route.target.status == 404 and may_be_for_app)
 
-    async def _refresh(self) -> bool:
+    async def refresh(self) -> bool:
+        """Take in the host's latest state, and return False if nothing may be served from it."""
         state, watch = self._state, self._known_link.watch
         try:
             await state.refresh()
@@ -127,6 +142,8 @@ class LastKnownFallback:
         if watch.generation != state.generation:
             watch.config, watch.generation = state.config, state.generation
             self._apps.hide(state.app_prefixes)
+            if not self._link.watch.generation:
+                self._on_config(state.config)
         return True
 
     def _tick(self) -> None:
@@ -165,4 +182,4 @@ class LastKnownFallback:
 
 
 def _has_response(request: Exchange) -> bool:
-    return bool(request.status) or request.is_answered
+    return bool(request.status) or request.is_answered or request.is_forwarded

@@ -19,9 +19,11 @@ last known state (dws/web/sites/last_known/).
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from time import monotonic, time
 from typing import Final, Protocol
+
+from msgspec.structs import replace
 
 from dws.client.download import Replaced, replaced
 from dws.client.lookup import NotInSync
@@ -29,9 +31,11 @@ from dws.errors import DwsError, TimedOut, TryAgain, Unavailable, Unreachable, W
 from dws.primitives.cache import Section
 from dws.protocol.error_table import FAILED_READ_STATUS
 from dws.protocol.urls import STATE, VERSIONS, is_content, is_reserved, is_rules_file
+from dws.tenancy.config import ClusterConfig
 from dws.tenancy.history import folder_of
 from dws.tenancy.preview_hosts import parse_preview_host
 from dws.tenancy.records import Domain
+from dws.tenancy.records.proxies import DOMAIN_SCOPES
 from dws.web.base.auth.password_checks import PasswordChecks
 from dws.web.base.auth.permission import Permission, authorization, has_access_key, send_error
 from dws.web.base.content import builtin_pages
@@ -55,8 +59,10 @@ from dws.web.server.headers import (
 from dws.web.server.request_fields import NO_FIELDS, host_of
 from dws.web.server.trusted_proxies import TrustedProxies, says_https
 from dws.web.server.writer import ClientGone
-from dws.web.sites.app_proxy.router import AppRoute, AppRouter
+from dws.web.sites.app_proxy.router import AppRouter
+from dws.web.sites.app_proxy.routes import AppRoute, MountedProxy
 from dws.web.sites.app_proxy.translate import is_websocket_upgrade
+from dws.web.sites.proxies.table import ProxyTable
 from dws.web.sites.static.attribution import assign_site, site_of_host
 from dws.web.sites.static.preview_gate import admit_to_preview
 from dws.web.sites.static.resolver import Resolver
@@ -121,12 +127,14 @@ class Pipeline:
         listings: If True, a folder without an index page gets a directory listing.
         url: The public URL of this process.
         hostname: The name for uploads and deploys, which no domain can take.
+        relays: The relays of the domains' proxies. Without them, those proxies answer 503.
     """
 
     def __init__(
         self, link: ClusterLink, apps: AppRouter, permission: Permission, proxies: TrustedProxies,
         metrics: MetricsRecorder, *, redirector: Redirector | None = None,
         sites: Mapping[str, str] | None = None, listings: bool = False, url: str = "", hostname: str = "",
+        relays: ProxyTable | None = None,
     ) -> None:  # fmt: skip
         self.visits = VisitLog(metrics.observe, metrics.visited)
         self.resolver = Resolver(link, apps, listings=listings, url=url)
@@ -140,6 +148,7 @@ class Pipeline:
         self._directory = link.calls.directory
         self._proxies = proxies
         self._apps = apps
+        self._relays = relays
         self._permission = permission
         self._passwords = PasswordChecks(link.cache)
         self._metrics = metrics
@@ -148,16 +157,21 @@ class Pipeline:
         self._hostname = hostname
         self._warned_at = -_WARN_EVERY_S
 
-    def site_of(self, request: Exchange) -> tuple[str, str, Domain | None]:
+    def site_of(
+        self, request: Exchange, config: ClusterConfig | None = None
+    ) -> tuple[str, str, Domain | None]:
         """Return the page name prefix that a request's host name maps to, that name, and its domain.
 
-        The name is "" unless it is one of the cluster's domains. The prefix is "" for all pages.
+        The name is "" unless it is one of the cluster's domains. The prefix is "" for all pages. A domain
+        that has only proxies gets a prefix below which no page can exist.
         """
-        config = self._watch.config
+        config = config or self._watch.config
         if not (config.domains or self._sites):
             return "", "", None
         host = host_of(request.known)
         if (domain := config.domain_of(host)) and host != self._hostname:
+            if domain.is_for_proxies:
+                return DOMAIN_SCOPES + domain.host, host, domain
             if not domain.prefix and (preview := parse_preview_host(config, host)):
                 return preview.root, host, domain
             return domain.prefix[:-1], host, domain
@@ -170,7 +184,7 @@ class Pipeline:
         known configuration. A request with a named access key fails instead, because the key may be revoked.
         """
         root, host, _ = self.site_of(request)
-        is_page = (bool(host) or not is_reserved(path)) and not self._apps.route(root, path)
+        is_page = (bool(host) or not is_reserved(path)) and not self.resolver.app_at(root, host, path)
         if (is_page and self._directory.locations is None) or has_access_key(request):
             await self._watch.current()
         elif self._watch.generation or not (is_content(path) or self._permission.has_keys):
@@ -208,7 +222,7 @@ class Pipeline:
                             gate(_DOMAIN_REDIRECT)
                         redirect_domain(request, domain)
                         return
-                    if not domain.prefix:
+                    if not (domain.prefix or domain.is_for_proxies):
                         # The check takes the secret out of the query, so a retry must not repeat it.
                         if previewer is None:
                             previewer = await self._admit_to_preview(request, path, visitor)
@@ -247,10 +261,7 @@ class Pipeline:
                         refuse_method(request, is_domain=domain is not None)
                     else:
                         assert isinstance(target, AppRoute)
-                        # An upstream may be a customer's, and must not learn the operator's token.
-                        hides = target.app.may_be_proxy and self._permission.has_token(request)
-                        await apps.serve(request, target, hides_token=hides)
-                        request.finish()
+                        await self._forward(request, key, route, target, gate)
                     return
                 except Unavailable as error:
                     self._routes.drop(key)
@@ -267,19 +278,53 @@ class Pipeline:
             if not (self.fallback and _is_outage(error, bool(target)) and await self.fallback(request, path)):
                 self.send_failure(request, error)
 
+    async def _forward(
+        self, request: Exchange, key: RouteKey, route: Route, app: AppRoute,
+        gate: Callable[[Route], None] | None,
+    ) -> None:  # fmt: skip
+        """Pass a request on to its app or proxy. A proxy's upstream may read the path in other ways."""
+        is_private, may_be_proxy = route.is_private, app.app.may_be_proxy
+        readings: Iterable[str] = ()
+        if may_be_proxy:
+            app, readings = app.with_readings(request)
+        for reading in readings:
+            other = await self._resolve(request, replace(key, path=reading, query=request.query_string), None)
+            if gate:
+                gate(other)
+            await self.authorize(request, other, key.host)
+            is_private |= other.is_private
+            if isinstance(other.target, Reply | PageTarget) and other.target.status >= 400:
+                raise HttpError(other.target.status, "this URL is not available")
+        if is_private:
+            app = app._replace(is_private=True)
+        # An upstream may be a customer's, and must not learn the operator's token.
+        hides = may_be_proxy and self._permission.has_token(request)
+        request.is_forwarded = True
+        if type(app.app) is not MountedProxy:
+            await self._apps.serve(request, app, hides_token=hides)
+        elif self._relays is None:
+            raise TryAgain("this process relays no proxies")
+        else:
+            await self._relays.serve(request, app, app.app.record.name, hides_token=hides)
+        request.finish()
+
     async def _admit_to_preview(self, request: Exchange, path: str, visitor: Visitor) -> Visitor | None:
         """Check a preview's secret. If that fails and no app accepts the method either, return None."""
         root, host, _ = self.site_of(request)
         try:
             return await admit_to_preview(self._link, request, host, visitor)
         except HttpError:
-            if request.method in READS or self._apps.route(root, path) or self._apps.root_route(root, path):
+            has_app = self.resolver.app_at(root, host, path) or self._apps.root_route(root, path)
+            if request.method in READS or has_app:
                 raise
             return None
 
     async def _resolve(self, request: Exchange, key: RouteKey, cached: Route | None) -> Route:
         """Return the route for a request whose cached route, if there is one, the lease does not cover."""
-        app = self._apps.route(key.root, key.path) if key.host or not key.path.startswith(VERSIONS) else None
+        is_version_url = not key.host and key.path.startswith(VERSIONS)
+        app = None if is_version_url else self.resolver.app_at(key.root, key.host, key.path)
+        if key.root.startswith(DOMAIN_SCOPES):
+            return self.resolver.resolve_without_folder(key, app)
         if app and not app.app.may_be_proxy:
             route = Route(app, (key.root + key.path,), site=site_of_host(key.root, key.host))
             access = self.resolver.settings_access(key.root + key.path, key.host)

@@ -10,7 +10,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from dws.access.basic_auth import AuthFiles
-from dws.access.password_settings import protection_of
+from dws.access.password_settings import protection_of, setting_for
 from dws.access.site_rules import NO_RULES, Redirect, Rules
 from dws.access.visibility import visibility
 from dws.client.lookup import LocatedPage
@@ -21,6 +21,7 @@ from dws.protocol.urls import (
     VERSIONS,
     WHY,
     candidates,
+    is_reserved,
     is_rules_file,
     name_error_status,
     names_read_by,
@@ -38,10 +39,11 @@ from dws.web.base.link import ClusterLink
 from dws.web.base.sites.listing import hide_protected, list_folder, render_listing
 from dws.web.base.sites.site_view import Found, SiteView
 from dws.web.server.headers import ANY_ORIGIN, NO_STORE, Headers, url_path
-from dws.web.sites.app_proxy.router import AppRoute, AppRouter
+from dws.web.sites.app_proxy.router import AppRouter
+from dws.web.sites.app_proxy.routes import AppRoute
 from dws.web.sites.static.route_builder import RouteBuilder, html_reply, name_of
 from dws.web.sites.static.routes import PageTarget, Reply, Route, RouteKey
-from dws.web.sites.static.rule_targets import RuleTargets, SiteRules, Target, rule_redirect
+from dws.web.sites.static.rule_targets import RuleTargets, SiteRules, Target, rule_redirect, stricter_spelling
 
 #: The expiry time of a route that depends on more than its lookups, and so cannot be reused.
 _UNCACHEABLE: Final = 0.0
@@ -63,6 +65,7 @@ class Resolver:
         self._cluster = ""
         self._builder = RouteBuilder(link)
         self._rules = RuleTargets(link, apps, self._builder)
+        self.app_at = self._rules.app_at
 
     async def resolve(self, key: RouteKey, *, ignores_case: bool = True) -> Route:
         """Return the route of a URL that is not below the prefix of an app."""
@@ -76,6 +79,8 @@ class Resolver:
         if not (reason := page_name_error(name)):
             route.target = await self._site_url(key, name, view, route, ignores_case)
         elif kind_of(name) not in (Kind.RELEASE, Kind.LOCK):
+            if (app := self._apps.root_route(key.root, key.path)) and (key.host or not is_reserved(name)):
+                return await self.resolve_proxy(key, app)
             route.target = html_reply(name_error_status(name), builtin_pages.bad_name(reason))
         elif headers := await view.preview(key.path, key.query):
             route.target, route.uses_query = _switch_release(key.visitor, headers), True
@@ -92,6 +97,18 @@ class Resolver:
         # A grant for the URL is enough, because the app has no index page to read.
         route.names = (key.root + key.path,)
         route.target = await self._rules.proxy_target(key, route, site, app)
+        return route
+
+    def resolve_without_folder(self, key: RouteKey, app: AppRoute | None) -> Route:
+        """Return the route of a URL on a domain that has only proxies. It depends on no page."""
+        config, name = self._link.watch.config, key.root + key.path
+        route = Route(app or html_reply(404, builtin_pages.not_on_domain(key.path)), site=f"{key.root}/")
+        if config.withheld and config.withheld_by(name):
+            route.names = (name,)
+        if config.passwords:
+            names = filter(None, (name, stricter_spelling(config, key.root, key.path, name)))
+            route.passwords = [setting for it in names if (setting := setting_for(config, it))]
+            route.is_private = bool(route.passwords)
         return route
 
     def settings_access(self, path: str, host: str) -> Route:
@@ -165,7 +182,7 @@ class Resolver:
             return await self._builder.page(key, view, route, rules, found, first, 200, own)
         elif first is not None:
             return _redirect(key, route, f"{path}/")
-        if key.has_root_app and (app := self._apps.root_route(root, path)):
+        if self._apps and (app := await self._rules.root_app(key, view)):
             if not app.app.may_be_proxy:
                 return app
             return await self._rules.proxy_target(
@@ -191,7 +208,7 @@ class Resolver:
             route.expires_at = min(route.expires_at, other.expires_at)
             route.uses_query |= other.uses_query
             page, config = other.target, self._link.watch.config
-            if type(page) is not PageTarget or page.is_substitute or self._apps.route(key.root, path):
+            if type(page) is not PageTarget or page.is_substitute or self.app_at(key.root, key.host, path):
                 continue
             is_open = all(visibility(config, it, key.host).is_open for it in other.names)
             if is_open and all(it in route.passwords for it in other.passwords):

@@ -6,9 +6,10 @@ from msgspec.structs import replace
 
 from dws.access.password_settings import setting_for
 from dws.access.site_rules import NO_RULES, FolderRules, Redirect, Rewrite, Rules, lenient_path
+from dws.protocol.limits import NAME_MAX_BYTES
 from dws.protocol.names import folders_above
-from dws.protocol.urls import candidates, name_error_status, normalize_path, page_name_error
-from dws.tenancy.config import DEFAULTS, top_folder
+from dws.protocol.urls import candidates, normalize_path, page_name_error
+from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
 from dws.web.base.content import builtin_pages
 from dws.web.base.content.conditional import private_headers
 from dws.web.base.content.release_affinity import NEW_VISITOR
@@ -16,7 +17,8 @@ from dws.web.base.link import ClusterLink
 from dws.web.base.sites.site_view import Found, SiteView
 from dws.web.server.headers import ANY_ORIGIN, NO_STORE, HttpError
 from dws.web.sites.app_proxy.header_rules import header_rules
-from dws.web.sites.app_proxy.router import AppRoute, AppRouter
+from dws.web.sites.app_proxy.router import AppRouter
+from dws.web.sites.app_proxy.routes import AppRoute, proxy_route
 from dws.web.sites.static.attribution import domain_site
 from dws.web.sites.static.route_builder import RouteBuilder, html_reply, name_of
 from dws.web.sites.static.routes import PageTarget, Reply, Route, RouteKey
@@ -40,6 +42,11 @@ class RuleTargets:
         self._apps = apps
         self._builder = builder
 
+    def app_at(self, root: str, host: str, path: str) -> AppRoute | None:
+        """Return the route to the app or proxy whose prefix is the longest match for a URL path, or None."""
+        app, proxy = self._apps.route(root, path), proxy_route(self._link.watch.config, root, host, path)
+        return app if proxy is None or (app and len(app.root) > len(proxy.root)) else proxy
+
     async def other_method(self, key: RouteKey) -> Route:
         """Return the route of a request that only the target of a rewrite or the root app can accept."""
         name = name_of(key.root + key.path)
@@ -54,13 +61,23 @@ class RuleTargets:
             route.expires_at, route.uses_query = view.expires_at, site.rules.matches_queries
             rule = site.rules.target(key.path, key.query, page_exists=False, origin=key.origin)
             if isinstance(rule, Rewrite) and rule.status == 200:
-                if app := self._apps.route(key.root, rule.path):
+                if app := self.app_at(key.root, key.host, rule.path):
                     self._builder.require_access(view, route, name, found.auth, key.host)
                     route.target = await self._rewrite_to_app(key, route, site, app, rule)
-        if route.target is None and (app := self._apps.root_route(key.root, key.path)):
+        if route.target is None and (app := await self.root_app(key, view)):
             site = await self.site_of_app(key, route, app)
             route.target = await self.proxy_target(key, route, site, app) if app.app.may_be_proxy else app
         return route
+
+    async def root_app(self, key: RouteKey, view: SiteView) -> AppRoute | None:
+        """Return the route to the app at a site's root, or None.
+
+        An app that has been down for long still counts if the site has no home page of its own.
+        """
+        if app := self._apps.root_route(key.root, key.path):
+            return app
+        app, home = self._apps.reserved_root_route(key.root, key.path), name_of(f"{key.root}/")
+        return app if app and key.host and home not in (await view.locate([home])).pages else None
 
     async def site_of_app(self, key: RouteKey, route: Route, app: AppRoute) -> SiteRules:
         """Return the site of an app's path, and add the path's access rules to `route`.
@@ -85,18 +102,14 @@ class RuleTargets:
     ) -> tuple[str, SiteView, Found]:
         """Add the access rules of an app's path to `route`, and return its page name with its lookup."""
         name = name_of(key.root + app.root + (app.path or "/"))
-        if reason := page_name_error(name):
-            raise HttpError(name_error_status(name), f"the path {reason}")
-        view = self._builder.view(NEW_VISITOR, key.root, name)
+        # A URL need not be a valid page name, but only the folders with valid names can hold rules.
+        located = name if not page_name_error(name) else _valid_page_above(name)
+        view = self._builder.view(NEW_VISITOR, key.root, located)
         view.lookups = route.lookups
-        found = await view.locate([name])
+        found = await view.locate([located])
         self._builder.require_access(view, route, name, found.auth, key.host)
-        if (config := self._link.watch.config).passwords:
-            # The app may read this path as another spelling of a folder that has a password of its own.
-            spelling = key.root + app.root + lenient_path(app.path or "/")
-            own_setting, other = setting_for(config, name), setting_for(config, spelling)
-            if other and (own_setting is None or len(other.prefix) > len(own_setting.prefix)):
-                self._builder.require_access(view, route, spelling, {}, key.host)
+        if spelling := stricter_spelling(self._link.watch.config, key.root + app.root, app.path, name):
+            self._builder.require_access(view, route, spelling, {}, key.host)
         return name, view, found
 
     async def _check_outer_rules(self, key: RouteKey, route: Route, app: AppRoute) -> None:
@@ -128,7 +141,7 @@ class RuleTargets:
         A proxy at the site's root has no prefix of its own, so only the Accept header tells the two apart.
         """
         app = self._apps.root_route(key.root, key.path) if key.is_api_call else None
-        if not (app and app.app.may_be_proxy) or self._apps.route(key.root, rule.path):
+        if not (app and app.app.may_be_proxy) or self.app_at(key.root, key.host, rule.path):
             return False
         # A catch-all also leads any other path of the same depth to this page.
         other_path = "/*" * key.path.count("/")
@@ -144,7 +157,7 @@ class RuleTargets:
             # The app at the root gets all requests that a page cannot accept.
             if app.root:
                 return Reply(405, [("allow", "GET, HEAD"), NO_STORE])
-        elif isinstance(rule, Rewrite) and not (app.root or self._apps.route(key.root, rule.path)):
+        elif isinstance(rule, Rewrite) and not (app.root or self.app_at(key.root, key.host, rule.path)):
             if target := await self._rewrite_to_app(key, route, site, app._replace(path=rule.path), rule):
                 return target
         return app._replace(header_rules=header_rules(site.rules, key.path, app.root, route.is_private))
@@ -154,7 +167,7 @@ class RuleTargets:
     ) -> Target | None:
         """Return the page or app that a rewrite leads to, if any. Rewrites are never chained."""
         path = normalize_path(rule.path)
-        if app := self._apps.route(key.root, path):
+        if app := self.app_at(key.root, key.host, path):
             return await self._rewrite_to_app(key, route, site, app, rule) if rule.status == 200 else None
         found = await site.view.locate(names := candidates(key.root + path))
         if (name := found.first(names)) is None:
@@ -195,7 +208,7 @@ class RuleTargets:
         closing = live.rules.app_target(path, rule.query or key.query, app.root, key.origin)
         if closing and closing.status != 200:
             return await self._instead_of_app(key, route, live, closing)
-        if not self._apps.route(key.root, key.path):
+        if not self.app_at(key.root, key.host, key.path):
             # The app may also read the requested path as another spelling of a closed one.
             closing = site.rules.app_target(key.path, key.query, "", key.origin)
             if closing and closing.status != 200:
@@ -203,6 +216,25 @@ class RuleTargets:
         headers = header_rules(site.rules, key.path, app.root, route.is_private)
         is_rewritten = path.rstrip("/") != key.path.rstrip("/")
         return app._replace(is_rewritten=is_rewritten, query=rule.query, header_rules=headers)
+
+
+def stricter_spelling(config: ClusterConfig, prefix: str, path: str, name: str) -> str:
+    """Return another spelling of an app's path that has a password of its own, or "" if none has."""
+    if not config.passwords:
+        return ""
+    spelling = prefix + lenient_path(path or "/")
+    own_setting, other = setting_for(config, name), setting_for(config, spelling)
+    return spelling if other and (own_setting is None or len(other.prefix) > len(own_setting.prefix)) else ""
+
+
+def _valid_page_above(name: str) -> str:
+    """Return the index page of the deepest folder above `name` that can have one."""
+    folder = "/"
+    for segment in name[:NAME_MAX_BYTES].split("/")[1:-1]:
+        if page_name_error(name_of(f"{folder}{segment}/")):
+            break
+        folder += f"{segment}/"
+    return name_of(folder)
 
 
 def _path_below(prefix: str, path: str) -> str | None:

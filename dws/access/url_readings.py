@@ -1,0 +1,62 @@
+"""The paths that servers may take one request target for.
+
+A proxy passes the target on unchanged, and servers disagree on `..`: whether they resolve it at all, and
+whether `%2F`, `%2E`, a backslash, `;parameters` and empty segments count. A request must therefore be allowed
+under every reading.
+"""
+
+import re
+from collections.abc import Iterator
+from typing import Final
+from urllib.parse import unquote
+
+from dws.protocol.urls import normalize_path
+
+_AMBIGUOUS: Final = re.compile(r"[/\\]\.\.([/\\;]|$)|^/[/\\]")
+_READINGS_MAX: Final = 16
+_PATH_MAX_CHARS: Final = 2048
+#: What some servers replace before they resolve `..`. The last takes `//host/path` for a URL.
+_VARIANTS: Final = tuple(
+    (re.compile(pattern, re.IGNORECASE), replacement)
+    for pattern, replacement in (
+        ("%2e", "."), ("%2f", "/"), (r"\\|%5c", "/"), ("(;|%3b)[^/]*", ""), ("^//+[^/]*/?", "/"),
+    )
+)  # fmt: skip
+
+
+def other_readings(raw_path: str, path: str) -> set[str] | None:
+    """Return the normalized paths that a server could take a path for, apart from its own normalized form.
+
+    `path` is `raw_path` after percent-decoding. Return None if there are too many readings to check.
+    """
+    if not _AMBIGUOUS.search(path):
+        return set()
+    if len(raw_path) > _PATH_MAX_CHARS:
+        return None
+    spellings, readings = {raw_path}, set()
+    for pattern, replacement in _VARIANTS:
+        spellings |= {pattern.sub(replacement, it) for it in spellings}
+    for spelling in spellings:
+        segments = spelling.split("/")[1:]
+        merged = [*filter(None, segments[:-1]), *segments[-1:]]
+        for reading in (*_paths_passed(segments), *_paths_passed(merged)):
+            readings.add(normalize_path(unquote(reading)))
+            if len(readings) > _READINGS_MAX:
+                return None
+    return readings - {normalize_path(path)}
+
+
+def _paths_passed(segments: list[str]) -> Iterator[str]:
+    """Yield each folder that a `..` leaves, in which a server that ignores `..` stays, and the result."""
+    resolved: list[str] = []
+    has_descended = False
+    for segment in segments:
+        if segment == "..":
+            if has_descended:
+                yield "/".join(["", *resolved, ""])
+            del resolved[-1:]
+            has_descended = False
+        elif segment != ".":
+            resolved.append(segment)
+            has_descended = True
+    yield "/" + "/".join(resolved)

@@ -1,0 +1,177 @@
+"""The proxies of one HTTP process: their relays, their error pages and their reports."""
+
+import asyncio
+import logging
+from collections.abc import Callable
+from math import inf
+from time import monotonic
+from typing import Final
+
+from msgspec import Struct
+
+from dws.errors import DwsError, TryAgain
+from dws.protocol.limits import PROXIES_MAX
+from dws.protocol.messages import ProxyReport
+from dws.tenancy.config import ClusterConfig
+from dws.tenancy.records import Proxy, page_of
+from dws.web.base.content import builtin_pages
+from dws.web.base.content.builtin_pages import PAGE_HEADERS, RETRY_AFTER
+from dws.web.base.link import ClusterLink
+from dws.web.relay.connection import UpstreamError
+from dws.web.relay.dialer import NotConnected
+from dws.web.relay.relay import Relay
+from dws.web.server.exchange import Exchange
+from dws.web.server.headers import NO_STORE, NOSNIFF, Headers
+from dws.web.server.trusted_proxies import TrustedProxies
+from dws.web.sites.app_proxy.memory import AppMemory
+from dws.web.sites.app_proxy.routes import AppRoute
+from dws.web.sites.proxies.connector import Connector
+from dws.web.sites.proxies.visitor import HttpVisitor
+
+_log = logging.getLogger("dws.proxy")
+
+#: A broken upstream fails every request for the same reason, so each proxy logs at most this often.
+_WARN_EVERY_S: Final = 1.0
+_ERROR_PAGE_RETRY_S: Final = 5.0
+#: A site's page may load its own styles and images, which the policy of the built-in pages would forbid.
+_OWN_PAGE_HEADERS: Final[Headers] = [("content-type", "text/html; charset=utf-8"), NO_STORE, NOSNIFF]
+_TITLES: Final = {502: "Bad gateway", 503: "Service unavailable", 504: "Gateway timeout"}
+
+
+class _Entry(Struct):
+    relay: Relay
+    error_page: bytes = b""
+    loading: "asyncio.Task[None] | None" = None
+    warned_at: float = -inf
+
+
+class ProxyTable:
+    """The relays of one process, by the name of their proxy. Use it only on the event loop's thread.
+
+    Args:
+        own_origins: Like `proxies`, this determines the scheme and the client's address that upstreams see.
+        count: Gets a proxy's scope and the bytes sent, for each request.
+    """
+
+    def __init__(
+        self, link: ClusterLink, own_origins: frozenset[str], proxies: TrustedProxies, memory: AppMemory,
+        count: Callable[[str, int], None],
+    ) -> None:  # fmt: skip
+        self.config = ClusterConfig()
+        """The newest known configuration, which may be from the host's last known state."""
+        self._link = link
+        self._own_origins = own_origins
+        self._proxies = proxies
+        self._memory = memory
+        self._count = count
+        self._records: dict[str, Proxy] = {}
+        self._entries: dict[str, _Entry] = {}
+        self._removed: list[Relay] = []
+        """The relays of removed proxies that still have requests."""
+        self._connector = Connector(link, memory, self._records.get)
+        self._watches_all = False
+
+    def watch_all(self) -> None:
+        """Probe all proxies, and serve other hosts. Otherwise a relay starts with its first request."""
+        self._watches_all = True
+        self.configure(self.config)
+
+    def configure(self, config: ClusterConfig) -> None:
+        self.config = config
+        self._records.clear()
+        self._records |= {it.name: it for proxies in config.proxies.values() for it in proxies}
+        for name, entry in list(self._entries.items()):
+            if (record := self._records.get(name)) is None:
+                self._load_error_page(entry, None)
+                self._removed.append(self._entries.pop(name).relay)
+                entry.relay.end_streams()
+            elif record != entry.relay.proxy:
+                entry.relay.configure(record)
+                self._load_error_page(entry, record)
+        for record in self._records.values() if self._watches_all else ():
+            self._entry(record)
+        self.tick()
+
+    def tick(self) -> None:
+        for relay in [it for it in self._removed if not it.is_busy]:
+            self._removed.remove(relay)
+            relay.close()
+        self._connector.tick(self._records.values(), serves_hosts=self._watches_all)
+
+    def reports(self) -> tuple[ProxyReport, ...]:
+        relays = [it.relay for it in self._entries.values()][:PROXIES_MAX]
+        return tuple(ProxyReport(it.proxy.name, it.proxy.changed_at, it.reports()) for it in relays)
+
+    async def serve(self, exchange: Exchange, route: AppRoute, name: str, *, hides_token: bool) -> None:
+        """Relay an authorized request. This needs no asyncio task. Raises HttpError or ClientGone."""
+        if (record := self._records.get(name)) is None:
+            _send_error_page(exchange, 503, b"")  # the proxy was removed just now
+            return
+        entry, visitor = self._entry(record), None
+        request = route.request(exchange, self._own_origins, self._proxies, hides_token)
+        try:
+            visitor = HttpVisitor(exchange, route, record, self._memory)
+            visitor.take_body(request)
+            await entry.relay.forward(request, visitor)
+        except NotConnected as error:
+            # The relay has logged why each upstream is down.
+            _send_error_page(exchange, error.status, entry.error_page)
+        except (UpstreamError, TryAgain) as error:
+            if (now := monotonic()) >= entry.warned_at + _WARN_EVERY_S:
+                entry.warned_at = now
+                _log.warning("%s: %s %s: %s", name, exchange.method, ascii(exchange.path[:200]), error)
+            # If the response has begun, this aborts it.
+            status = error.status if isinstance(error, UpstreamError) else 503
+            _send_error_page(exchange, status, entry.error_page)
+        finally:
+            if visitor is not None:
+                visitor.close()
+            self._count(record.scope, exchange.sent_bytes)
+
+    def ending(self) -> None:
+        self._watches_all = False
+        self._connector.ending()
+        for entry in self._entries.values():
+            entry.relay.end_streams()
+
+    def is_busy(self) -> bool:
+        """Return True while other hosts still use their connections to this host's upstreams."""
+        return self._connector.is_busy()
+
+    def close(self) -> None:
+        for entry in self._entries.values():
+            self._load_error_page(entry, None)
+        for relay in (*self._removed, *(it.relay for it in self._entries.values())):
+            relay.close()
+        self._connector.close()
+
+    def _entry(self, record: Proxy) -> _Entry:
+        if (entry := self._entries.get(record.name)) is None:
+            entry = self._entries[record.name] = _Entry(Relay(record, self._connector.connect))
+            self._load_error_page(entry, record)
+        return entry
+
+    def _load_error_page(self, entry: _Entry, record: Proxy | None) -> None:
+        """Keep the page in memory, so that showing it depends on no other node."""
+
+        async def load(page: str) -> None:
+            while True:
+                try:
+                    entry.error_page = await self._link.client.get(page)
+                    return
+                except DwsError as error:
+                    _log.debug("cannot read the error page in %s yet: %s", page, error)
+                    await asyncio.sleep(_ERROR_PAGE_RETRY_S)
+
+        if entry.loading is not None:
+            entry.loading.cancel()
+        if record is not None and record.has_error_page:
+            entry.loading = self._link.loop.create_task(load(page_of(record)))
+        else:
+            entry.error_page = b""
+
+
+def _send_error_page(exchange: Exchange, status: int, own_page: bytes) -> None:
+    headers = [*(_OWN_PAGE_HEADERS if own_page else PAGE_HEADERS), *[RETRY_AFTER] * (status == 503)]
+    text = "<p>This site's backend did not respond.</p>\n<p>Please try again in a moment.</p>"
+    exchange.response_bytes(status, headers, own_page or builtin_pages.page(_TITLES[status], text).encode())

@@ -1,0 +1,121 @@
+"""A client of this process as the visitor of a relay, with the proxy's limits and header rules."""
+
+from dws.protocol.app_streams import PART_MAX_BYTES, PART_MIN_BYTES, is_event_stream
+from dws.protocol.messages import AppRequest
+from dws.tenancy.records import Proxy
+from dws.web.relay.request_head import changed_headers
+from dws.web.server.bodies import BodyReader
+from dws.web.server.budget import Claim
+from dws.web.server.exchange import Exchange, Stream
+from dws.web.server.headers import Headers, HttpError
+from dws.web.server.writer import ClientGone
+from dws.web.sites.app_proxy.compression import GzipStream, compress_stream, compress_whole
+from dws.web.sites.app_proxy.memory import BODY_LIMITS, STREAM_BYTES, AppMemory, PartSize
+from dws.web.sites.app_proxy.routes import AppRoute
+
+
+class HttpVisitor:
+    """The `Visitor` of one request. Raises TryAgain if the proxy has no memory left for it."""
+
+    # Most requests never change most of these, so class attributes save time per request.
+    part_bytes = PART_MIN_BYTES
+    _body: BodyReader | None = None
+    _stream: Stream | None = None
+    _encoder: GzipStream | None = None
+    _upload_size: PartSize | None = None
+    _download_size: PartSize | None = None
+    _is_switched = False
+
+    def __init__(self, exchange: Exchange, route: AppRoute, proxy: Proxy, memory: AppMemory) -> None:
+        self._exchange = exchange
+        self._route = route
+        self._proxy = proxy
+        self._memory = memory
+        self._claims = [memory.admit(exchange, proxy.name)]
+
+    def take_body(self, request: AppRequest) -> None:
+        """Put a body that has arrived into the request, or prepare to stream it. Raises HttpError."""
+        exchange = self._exchange
+        self._check_size(max(request.size, exchange.received_bytes))
+        if exchange.is_received:
+            request.data, exchange.unread = bytes(exchange.unread), b""
+            request.size = len(request.data)
+        elif request.size:
+            request.more, self._body = True, BodyReader(exchange, request.size, BODY_LIMITS)
+
+    def close(self) -> None:
+        for claim in self._claims:
+            claim.release()
+
+    def is_gone(self) -> bool:
+        exchange = self._exchange
+        if exchange.is_answered or self._is_switched:
+            return exchange.is_answered
+        # A connection is not read while its upload waits, so only the kernel knows that it has closed.
+        return exchange.connection.left.is_set() if exchange.is_received else not exchange.is_awaited()
+
+    async def read(self) -> bytes:
+        if self._is_switched:
+            try:
+                return await anext(self._exchange, b"")
+            except ClientGone:
+                return b""  # after a switch, the input ends only in this way
+        assert self._body is not None
+        size = self._upload_size = self._upload_size or self._new_part_size()
+        part = await self._body.next(size.size_bytes)
+        self._check_size(self._body.received)
+        size.moved(len(part))
+        return part
+
+    async def respond(self, status: int, headers: Headers, part: bytes, more: bool) -> None:
+        exchange, compresses = self._exchange, self._proxy.compress
+        headers = self._changed(status, headers)
+        if not more:
+            if compresses:
+                headers, part = compress_whole(exchange, status, headers, part)
+            exchange.response_bytes(status, headers, part)
+            return
+        if is_event_stream(headers):
+            self._count_as_stream()
+        else:
+            self._download_size = self._new_part_size()
+            if any(name == "content-length" for name, _ in headers):
+                # Most files fit into the socket's buffer, so they start with large parts.
+                self._download_size.moved(PART_MAX_BYTES)
+        if compresses:
+            headers, self._encoder = compress_stream(exchange, status, headers)
+        self._stream = exchange.response_stream(status, headers)
+        await self.write(part, more)
+
+    def switch(self, protocol: str, headers: Headers) -> None:
+        self._count_as_stream()
+        self._stream = self._exchange.switch_protocols(protocol, self._changed(101, headers))
+        self._is_switched, self.part_bytes = True, 4 * PART_MIN_BYTES
+
+    async def write(self, part: bytes, more: bool) -> None:
+        assert self._stream is not None
+        await self._stream.send_bytes(await self._encoder.encode(part, more) if self._encoder else part)
+        if not more:
+            self._stream.end()
+        await self._exchange.connection.writer.drained()
+        if self._download_size is not None:
+            self._download_size.moved(len(part))
+            self.part_bytes = self._download_size.size_bytes
+
+    def _changed(self, status: int, headers: Headers) -> Headers:
+        if changes := self._proxy.response_headers:
+            headers = changed_headers(headers, changes)
+        return self._route.response_headers(status, headers)
+
+    def _check_size(self, size_bytes: int) -> None:
+        if 0 < (limit_bytes := self._proxy.body_max_bytes) < size_bytes:
+            raise HttpError(413, f"request body too large (limit: {limit_bytes:,} bytes)")
+
+    def _new_part_size(self) -> PartSize:
+        self._claims.append(claim := Claim(self._memory.buffers, 0, self._proxy.name))
+        return PartSize(claim)
+
+    def _count_as_stream(self) -> None:
+        """Move the request to the budget for streams. Raises TryAgain."""
+        self._claims.append(Claim(self._memory.streams, STREAM_BYTES, self._proxy.name))
+        self._claims[0].release()
