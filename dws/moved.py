@@ -5,7 +5,6 @@ The import hooks in `dws/__init__.py` keep the old paths importable. The project
 
 #: Packages that moved with all their modules.
 MOVED_PACKAGES = {
-    "dws.apps.proxy": "dws.compatibility.asgi_proxy",
     "dws.combined": "dws.web.gateway",
     "dws.console": "dws.web.console",
     "dws.diagnostics": "dws.doctor.rules",
@@ -33,6 +32,8 @@ _REGROUPED = {
         roles temporary_pages""",
     ("dws", "dws.sim.consistency"): "history linearization operations",
     ("dws", "dws.webserver"): "copying integrity readback staging",
+    ("dws.apps.proxy", "dws.compatibility.asgi_proxy"): """
+        app client health http_relay read_limit translate websocket_relay""",
     ("dws.backup", "dws"): "importing",
     ("dws.backup", "dws.backup.base"): "reporter",
     ("dws.backup.importing", "dws.importing"): """
@@ -153,6 +154,7 @@ _TABLES = (
 
 #: Modules that were renamed, merged or split. Several new modules are separated by spaces.
 _RENAMED = {
+    "dws.apps.proxy": "dws.compatibility.asgi_proxy",
     "dws.apps.upstream": "dws.tenancy.upstreams",
     "dws.backup.importing.omission_log": "dws.importing.omissions",
     "dws.balancer.appending": "dws.balancer.ha.log_writer",

@@ -4,8 +4,10 @@ A proxy is a process, so one bucket goes through all states. A cell of site_tabl
 of a 200 response: "live", "draft" from the preview, or "app" with the credentials that the upstream received.
 """
 
+import re
 from base64 import b64encode
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
@@ -32,9 +34,11 @@ RULES = """
 """
 PROXY_REQUESTS = (
     "GET /api/f", "PUT /api/f", "GET /api/members/f", "PUT /api/members/f", "PUT /api/members/hook",
-    "GET /api/closed/f",
+    "GET /api/closed/f", "GET /api/members/../f", "GET /api/x%2Fy/../members/f", "GET /api/members/%E9",
+    "GET /api/..;/f",
 )  # fmt: skip
 PAGE_REQUESTS = ("GET /f", "GET /members/f", "GET /closed/f", "GET /_headers", "GET /_dws-releases/state")
+IN_OUTAGE = ("GET /api/f", "GET /api/members/f", "GET /api/members/../f", "GET /api/closed/f")
 ONE_OF_EACH = ("GET /f", "GET /api/f")
 
 
@@ -73,20 +77,30 @@ def credentials_of(cluster):
     return {"none": {}} | {name: {"Authorization": value} for name, value in values.items()}
 
 
-def bucket_states(admin):
-    """Put the bucket into each state, and yield the name that the access table has for that state."""
+def bucket_states(admin, upstream):
+    """Put the bucket into each state, and yield the name that the access table has for that state.
+
+    With an `upstream`, the domain gets a proxy for it.
+    """
     yield "public"
     admin.set_bucket("shop", public=False)
     yield "private"
     admin.add_domain("shop.test", to="/shop/")
+    if upstream:
+        admin.add_proxy("shop.test/api", [upstream])
     yield "domain"
+
+
+def is_on_domain(state, label):
+    """Return True for the rows that a proxy of `dws proxy add` must answer like a proxy process."""
+    return state == "domain" and not label.startswith("gateway")
 
 
 def outage_rows(url, link, credentials):
     """Return the rows for a host without a balancer. Most requests wait, so all are sent at the same time."""
     domain = {"Host": "shop.test"}
     until(lambda: fetch(f"{url}/f", "GET", None, domain).headers.get("dws-last-known"), "the outage to begin")
-    requests = {f"domain: {it}": (it.split()[1], domain) for it in (*PAGE_REQUESTS, "GET /api/f")}
+    requests = {f"domain: {it}": (it.split()[1], domain) for it in (*PAGE_REQUESTS, *IN_OUTAGE)}
     requests["gateway: GET /f"] = "/shop/f", {}
     requests["preview, link: GET /f"] = f"/f?{link.query}", {"Host": link.hostname}
 
@@ -102,10 +116,14 @@ def outage_rows(url, link, credentials):
     return [["outage", label, *(it.result() for it in row)] for label, row in cells.items()]
 
 
-@pytest.mark.parametrize("flags", [(), ("--group", "a", "--hash-by", "header:host")], ids=["plain", "group"])
+@pytest.mark.parametrize(
+    "flags", [(), ("--group", "a", "--hash-by", "header:host"), None], ids=["plain", "group", "record"]
+)
 def test_preview_and_proxy_responses_match_the_site_table(tmp_path, flags):
+    is_process = flags is not None
     with running_upstream() as upstream, launch(tmp_path / "data", private=CLOSED) as cluster:
-        cluster.add("proxy", upstream, "--at", "/shop/api", *flags, role="proxy").start()
+        if is_process:
+            cluster.add("proxy", upstream, "--at", "/shop/api", *flags, role="proxy").start()
         admin = cluster.admin
         admin.create_bucket("shop", public=True)
         admin.add_domain("*.preview.test", previews=True)
@@ -115,15 +133,23 @@ def test_preview_and_proxy_responses_match_the_site_table(tmp_path, flags):
         links = [urlsplit(it.preview_url) for it in previews]
         site.remove_preview("removed")
         credentials = credentials_of(cluster)
-        until(lambda: fetch(f"{url}/shop/api/f").body == BACKEND, "the gateway to find the proxy")
+        if is_process:
+            until(lambda: fetch(f"{url}/shop/api/f").body == BACKEND, "the gateway to find the proxy")
 
         rows = [["bucket", "request", *credentials]]
-        for state in bucket_states(admin):
+        for state in bucket_states(admin, "" if is_process else upstream):
             for label, method, target, headers in requests_for(*links):
-                if state == "domain" or not label.startswith("domain"):
+                if is_process or is_on_domain(state, label):
+                    if state != "domain" and label.startswith("domain"):
+                        continue
                     replies = (fetch(url + target, method, None, headers | it) for it in credentials.values())
                     cells = (it.body.decode() if it.status == 200 else str(it.status) for it in replies)
                     rows.append([state, label, *cells])
         cluster.hosts[0].nodes()["balancer"].suspend()
         rows += outage_rows(url, links[0], credentials)
-    assert_table("site_table.txt", rows)
+    if is_process:
+        assert_table("site_table.txt", rows)
+    else:
+        lines = Path(__file__).with_name("site_table.txt").read_text("utf-8").splitlines()
+        table = (re.split(" {2,}", line) for line in lines[1:])
+        assert rows[1:] == [it for it in table if it[0] == "outage" or is_on_domain(*it[:2])]

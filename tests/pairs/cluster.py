@@ -57,7 +57,7 @@ class FaultyCluster(HostCluster):
         self.is_full = False
         self.is_private = is_private
         self.webhook = self._resources.enter_context(Webhook())
-        self._upstream = upstream
+        self.upstream = upstream
 
     @property
     def host(self) -> Host:
@@ -190,7 +190,7 @@ class FaultyCluster(HostCluster):
         self.command("bucket", "allow-app", f"/{bucket}/{PROXY}", check=False)  # a removal may have closed it
         group = ["--group", "east", "--hash-by", "header:host"] if bucket == GROUPED_BUCKET else []
         self.add(
-            f"proxy-{bucket}", self._upstream, "--at", f"/{bucket}/{PROXY}", *group, role="proxy"
+            f"proxy-{bucket}", self.upstream, "--at", f"/{bucket}/{PROXY}", *group, role="proxy"
         ).start()
         reservation = reservation_name(f"/{bucket}/{PROXY}/")
         until(lambda: all(self.admin.stat([reservation])), "the reservation of the proxy's prefix")

@@ -306,7 +306,14 @@ SAMPLES: list[tuple[str, Any, bytes | None]] = [
     (REQUEST, Resume("web-1"), None),
     (REQUEST, Forget("web-2", 2, True), None),
     (REQUEST, messages.ForgetFrontEnd("dws-1"), None),
-    (TOPIC, messages.FrontEndBeat(*GATEWAY, reserved_hosts=("s3.example.org",)), None),
+    (
+        TOPIC,
+        messages.FrontEndBeat(
+            *GATEWAY, reserved_hosts=("s3.example.org",), host_id="5f0c",
+            proxies=(messages.ProxyReport("git.example.org", 90.0, (messages.UpstreamReport("up"),)),),
+        ),
+        None,
+    ),
     (REPLY, Maintained(1, "web-1", "draining", True, 2, 131072, 90.0), None),
     (REQUEST, Rebalance(True), None),
     (REPLY, Rebalancing(SPREAD), None),
@@ -401,7 +408,7 @@ SAMPLES: list[tuple[str, Any, bytes | None]] = [
             AppRequest(
                 CALL, "POST", "https", "example.org", "192.0.2.99:50000", "/shop", "/cart", "item=7",
                 [("host", "example.org"), ("content-type", "text/html")], 30, SMALL_BODY, True, True,
-                "/shop/c%61rt", is_screened=True,
+                "/shop/c%61rt", is_screened=True, target="/shop/c%61rt?item=7",
             ),
             AppGo(CALL - 1), AppBody(CALL - 2, SMALL_BODY, False), AppNext(CALL - 3), AppLeave(CALL - 4),
         ]),

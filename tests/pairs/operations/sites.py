@@ -142,3 +142,14 @@ def remove_domain(step: Step) -> None:
 def start_proxy(step: Step) -> None:
     step.cluster.start_proxy(step.bucket_name)
     until(lambda: visit(step.cluster, step.bucket, PROXY).body.startswith(BACKEND), "the proxy to answer")
+
+
+@operation(2, bucket_exists, accepts_uploads, lambda step: step.bucket.has_domain)
+def add_and_remove_proxy(step: Step) -> None:
+    """A domain's proxy hides the stored files below its path at once, and has the site's password."""
+    cluster, bucket = step.cluster, step.bucket
+    name = f"{bucket.domain}/{MEMBERS_PAGE.rpartition('/')[0]}"
+    cluster.admin.add_proxy(name, [cluster.upstream])
+    assert answer_to(lambda: visit(cluster, bucket, MEMBERS_PAGE)).body.startswith(BACKEND)
+    assert not bucket.has_password or is_refused(step, MEMBERS_PAGE), "the proxy bypasses the password"
+    cluster.admin.remove_proxy(name)

@@ -28,6 +28,7 @@ from dws.protocol.messages import (
 )
 from dws.web.server.budget import Claim
 from dws.web.server.exchange import Stream
+from dws.web.server.request_fields import NO_FIELDS
 from dws.web.sites.app_proxy.memory import STREAM_BYTES, AppMemory
 from dws.web.sites.app_proxy.router import AppRouter
 from patterns.pool import LOST
@@ -85,6 +86,7 @@ class Visitor:
     """The server's side of a request."""
 
     scheme, client, query_string, path, raw_path = "http", "192.0.2.7:5001", "", "/shop/", "/shop/"
+    known, has_empty_query = NO_FIELDS, False
 
     def __init__(self, method: str = "GET", body: bytes = b"") -> None:
         self.method = method

@@ -7,17 +7,17 @@ from urllib.parse import unquote
 import pytest
 
 from dws.web.server.forwarding import filter_response_headers
-from dws.web.server.request_fields import HeaderFields, known_fields
+from dws.web.server.request_fields import HeaderFields, header_fields, known_fields
 from dws.web.server.trusted_proxies import TrustedProxies
-from dws.web.sites.app_proxy.translate import app_request, is_retryable
+from dws.web.sites.app_proxy.translate import app_request, is_retryable, upgrade_of
 
 
 def scope(*fields: tuple[str, str], method: str = "GET", raw_path: str = "/") -> Any:
-    headers = SimpleNamespace(items=lambda: list(fields))
+    headers = header_fields([it.encode("latin-1") for field in fields for it in field])
     return SimpleNamespace(
         headers=headers, method=method, scheme="http", client="192.0.2.7:5001", query_string="a=1&a=2",
         raw_path=raw_path, path=unquote(raw_path), known=known_fields(dict(fields)),
-        connection=SimpleNamespace(host="192.0.2.7"),
+        connection=SimpleNamespace(host="192.0.2.7"), http_version="1.1",
     )  # fmt: skip
 
 
@@ -31,7 +31,7 @@ def test_raw_path_is_forwarded_unless_it_has_dot_segments(raw_path: str, is_told
 
 
 def test_app_request_keeps_client_headers_and_adds_via_and_forwarded() -> None:
-    fields = [("host", "www.example.org"), ("cookie", "a=1"), ("cookie", "b=2"), ("accept", "*/*")]
+    fields = [("host", "www.example.org"), ("accept", "*/*"), ("cookie", "a=1"), ("cookie", "b=2")]
     request = app_request(scope(*fields), "/shop", "/cart", frozenset())
     assert (request.method, request.root, request.path) == ("GET", "/shop", "/cart")
     assert (request.query, request.scheme, request.client) == ("a=1&a=2", "http", "192.0.2.7:5001")
@@ -129,3 +129,23 @@ def test_x_forwarded_proto_is_accepted_only_from_a_trusted_proxy(
     request = app_request(asked, "", "/", frozenset({own_origin}), TrustedProxies([proxy]))
     assert request.scheme == scheme
     assert request.headers[-1][1].endswith(f";proto={scheme}")
+
+
+@pytest.mark.parametrize(
+    ("connection", "upgrade", "passed"),
+    [
+        ("keep-alive, Upgrade", "WebSocket", "WebSocket"),
+        ("upgrade", "tailscale-control-protocol", "tailscale-control-protocol"),
+        ("Upgrade, HTTP2-Settings", "h2c", ""),
+        ("Upgrade", "TLS/1.2, HTTP/1.1, SPDY/3.1", "SPDY/3.1"),
+        ("keep-alive", "websocket", ""),
+    ],
+)
+def test_any_upgrade_passes_unless_it_would_carry_unchecked_requests(connection, upgrade, passed) -> None:
+    assert upgrade_of(scope(("connection", connection), ("upgrade", upgrade))) == passed
+
+
+def test_app_sees_its_own_etags_in_conditions() -> None:
+    fields = [("if-match", '"a-dws-gzip"'), ("if-none-match", 'W/"b-dws-zstd", "c"')]
+    headers = app_request(scope(*fields), "", "/", frozenset()).headers
+    assert headers[:2] == [("if-match", '"a"'), ("if-none-match", 'W/"b", "c"')]

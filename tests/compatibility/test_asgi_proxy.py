@@ -1,4 +1,4 @@
-"""The app of `dws serve proxy`, between a visitor without a socket and an upstream that each test plays."""
+"""The released ASGI proxy, between a visitor without a socket and an upstream that each test plays."""
 
 import gzip
 import socket
@@ -16,12 +16,12 @@ from websockets.utils import accept_key
 
 from dws.apps.asgi import Asgi
 from dws.apps.exchange import ROOM_BYTES
-from dws.apps.proxy import client, http_relay
-from dws.apps.proxy.app import ProxyApp
-from dws.apps.proxy.translate import upstream_headers, upstream_path
+from dws.compatibility.asgi_proxy import client, http_relay
+from dws.compatibility.asgi_proxy.app import ProxyApp
+from dws.compatibility.asgi_proxy.translate import upstream_headers, upstream_path
 from dws.protocol.limits import MIB
-from dws.protocol.upstreams import parse_upstream
 from dws.protocol.urls import normalize_path
+from dws.tenancy.upstreams import parse_upstream
 from tests.apps.exchanges import Visitor, request
 from tests.support.waiting import until
 from tests.web.sites.certificates import made
@@ -122,38 +122,6 @@ def finished(visitor: Visitor) -> Visitor:
 
 def wait_for_bytes(visitor: Visitor, expected: bytes) -> None:
     until(lambda: b"".join(visitor.parts) == expected, f"the visitor to receive {expected!r}")
-
-
-@pytest.mark.parametrize(
-    ("text", "url"),
-    [
-        (" HTTP://Backend_1:3000/\r\n", "http://backend_1:3000"),
-        ("https://api.test", "https://api.test"),
-        ("api.test:443", "https://api.test:443"),
-        ("[::1]:3000", "http://[::1]:3000"),
-        (":3000", "http://localhost:3000"),
-        ("3000", "http://localhost:3000"),
-    ],
-)
-def test_upstream_address_is_parsed_in_common_forms(text: str, url: str) -> None:
-    assert parse_upstream(text).url == url
-
-
-@pytest.mark.parametrize(
-    ("text", "reason"),
-    [
-        *(
-            (it, "expected")
-            for it in ("", "shop:app", "server.js", "ftp://a", "a b:1", "a:0", "a:70000", "[::1")
-        ),
-        ("http://a/api", "path or query: use http://a"),
-        ("http://a?b", "path or query"),
-        ("http://me:secret@a", "user or password"),
-    ],
-)
-def test_invalid_upstream_is_refused(text: str, reason: str) -> None:
-    with pytest.raises(ValueError, match=reason):
-        parse_upstream(text)
 
 
 @pytest.mark.parametrize(

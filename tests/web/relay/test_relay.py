@@ -1,0 +1,449 @@
+"""The relay, between a visitor without a socket and upstreams that each test plays."""
+
+import asyncio
+import socket
+import ssl
+import struct
+from contextlib import suppress
+from functools import wraps
+from inspect import signature
+
+import pytest
+from msgspec.structs import replace
+
+from dws.protocol.limits import KIB, MIB
+from dws.protocol.messages import AppRequest
+from dws.tenancy.records import Proxy, ProxyUpstream
+from dws.tenancy.upstreams import parse_upstream
+from dws.web.relay import relay as relay_module
+from dws.web.relay import upstream_set
+from dws.web.relay.connection import UpstreamError
+from dws.web.relay.dialer import Dialer, NotConnected
+from dws.web.relay.probes import probe
+from dws.web.relay.relay import Relay
+from dws.web.server.server import run_loop
+from dws.web.server.writer import ClientGone
+from tests.web.sites.certificates import made
+
+OK = b"HTTP/1.1 200 OK\r\n"
+EMPTY = OK + b"Content-Length: 0\r\n\r\n"
+CHUNKED = OK + b"Transfer-Encoding: chunked\r\n\r\n"
+SWITCH = b"HTTP/1.1 101 OK\r\nUpgrade: tcp\r\nConnection: Upgrade\r\n\r\n"
+
+
+@pytest.fixture(autouse=True)
+def timing(monkeypatch):
+    monkeypatch.setattr(relay_module, "REUSE_S", 60.0)
+    monkeypatch.setattr(relay_module, "CHECK_EVERY_S", 0.02)
+    monkeypatch.setattr(upstream_set, "RESTART_S", 60.0)
+
+
+class Upstream:
+    """A server whose `requests` are the heads that it has received, each with its connection."""
+
+    def __init__(self):
+        self.requests = asyncio.Queue()
+        self.socket = socket.socket()
+        self.socket.bind(("127.0.0.1", 0))  # it refuses connections until `start`
+        self.url = f"http://127.0.0.1:{self.socket.getsockname()[1]}"
+        self.server, self.writers = None, []
+
+    async def start(self, tls=None):
+        self.server = await asyncio.start_server(self.accept, sock=self.socket.dup(), ssl=tls)
+        return self
+
+    async def accept(self, reader, writer):
+        self.writers.append(writer)
+        if not self.server.is_serving():
+            writer.close()
+        with suppress(asyncio.IncompleteReadError, ConnectionError):  # a probe sends nothing
+            self.requests.put_nowait((await reader.readuntil(b"\r\n\r\n"), reader, writer))
+
+    async def answer(self, response):
+        _, reader, writer = await self.requests.get()
+        writer.write(response)
+        return reader, writer
+
+    def close(self):
+        for each in (self.socket, self.server, *self.writers):
+            if each is not None:
+                each.close()
+
+
+class Visitor:
+    part_bytes = 16 * KIB
+
+    def __init__(self, relay, method="GET", **fields):
+        self.status, self.headers, self.body, self.has_left = 0, [], b"", False
+        self.upload, self.accepts = asyncio.Queue(), asyncio.Event()
+        self.accepts.set()
+        request = AppRequest(0, method, "http", "a.test", "", "", "/", "", [], target="/", **fields)
+        self.done = asyncio.ensure_future(relay.forward(request, self))
+
+    def is_gone(self):
+        return self.has_left
+
+    async def read(self):
+        if isinstance(part := await self.upload.get(), Exception):
+            raise part
+        return part
+
+    async def respond(self, status, headers, part, more):
+        self.status, self.headers = status, headers
+        await self.write(part, more)
+
+    def switch(self, protocol, headers):
+        self.status, self.headers = 101, [("upgrade", protocol), *headers]
+
+    async def write(self, part, more):
+        self.body += part
+        await self.accepts.wait()
+
+
+class Stage:
+    def __init__(self):
+        self.dialer, self.closing = Dialer(), []
+
+    def upstream(self):
+        self.closing.append(upstream := Upstream())
+        return upstream
+
+    async def connect(self, proxy, upstream):
+        return await self.dialer.connect(parse_upstream(upstream.url), verify_tls=proxy.verify_tls)
+
+    def relay(self, *upstreams, **settings):
+        proxy = Proxy("", upstreams=tuple(ProxyUpstream(it.url) for it in upstreams), **settings)
+        self.closing.append(relay := Relay(proxy, self.connect))
+        return relay
+
+    async def pair(self, **settings):
+        upstream = await self.upstream().start()
+        return self.relay(upstream, **settings), upstream
+
+
+def staged(test):
+    """Run an async test on the server's event loop, with a `Stage` as its first argument."""
+
+    @wraps(test)
+    def run(**arguments):
+        async def main():
+            stage = Stage()
+            try:
+                await asyncio.wait_for(test(stage, **arguments), 30)
+            finally:
+                for each in reversed(stage.closing):
+                    each.close()
+                while others := asyncio.all_tasks() - {asyncio.current_task()}:
+                    await asyncio.wait(others)
+                await asyncio.sleep(0.002)  # for the connections that were being accepted
+
+        run_loop(main())
+
+    run.__signature__ = signature(test).replace(parameters=list(signature(test).parameters.values())[1:])
+    return run
+
+
+async def until(condition):
+    while not condition():
+        await asyncio.sleep(0.002)
+
+
+@pytest.mark.parametrize(
+    ("method", "response", "body"),
+    [
+        ("GET", b"HTTP/1.1 103 Hints\r\nLink: a\r\n\r\n" + OK + b"Content-Length: 2\r\n\r\nab", b"ab"),
+        ("GET", CHUNKED + b"1\r\na\r\n1\r\nb\r\n0\r\nTrailer: 1\r\n\r\n", b"ab"),
+        ("HEAD", OK + b"Content-Length: 2\r\n\r\n", b""),
+        ("GET", b"HTTP/1.1 304 Same\r\nContent-Length: 2\r\n\r\n", b""),
+    ],
+)
+@staged
+async def test_complete_response_leaves_its_connection_reusable(stage, method, response, body):
+    relay, upstream = await stage.pair()
+    visitor = Visitor(relay, method)
+    reader, writer = await upstream.answer(response)
+    await visitor.done
+    assert (visitor.body, [it for it, _ in visitor.headers if it != "content-length"]) == (body, [])
+    second = Visitor(relay, "POST", size=2, data=b"xy")
+    assert (await reader.readuntil(b"\r\n\r\nxy")).startswith(b"POST / ")
+    writer.write(EMPTY)
+    await second.done
+
+
+@pytest.mark.parametrize("surplus", [b"x", EMPTY])
+@staged
+async def test_surplus_bytes_never_reach_the_next_visitor(stage, surplus):
+    relay, upstream = await stage.pair()
+    visitor = Visitor(relay)
+    reader, _ = await upstream.answer(EMPTY + surplus)
+    await visitor.done
+    assert (visitor.status, await reader.read()) == (200, b"")
+
+
+@pytest.mark.parametrize(
+    ("response", "reason"),
+    [
+        (b"", "closed the connection"),
+        (b"SSH-2.0\r\n\r\n", "not valid HTTP"),
+        (OK + b"Content-Length: 1\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n", "not valid HTTP"),
+        (OK + b"Content-Length: 1\r\nContent-Length: 2\r\n\r\nab", "not valid HTTP"),
+        (OK + b"Transfer-Encoding: gzip, chunked\r\n\r\n0\r\n\r\n", "not chunked"),
+        pytest.param(OK + b"A: " + b"a" * 200_000, "too large", id="endless header"),
+        pytest.param(b"HTTP/1.1 100 Continue\r\n\r\n" * 9000, "too large", id="endless interim responses"),
+        (SWITCH, "switched protocols"),
+    ],
+)
+@staged
+async def test_broken_response_is_502_and_its_request_is_not_repeated(stage, response, reason):
+    first, second = await stage.upstream().start(), await stage.upstream().start()
+    visitor = Visitor(stage.relay(first, second))
+    (await first.answer(response))[1].close()
+    with pytest.raises(UpstreamError, match=reason) as failure:
+        await visitor.done
+    assert (failure.value.status, visitor.status, second.requests.qsize()) == (502, 0, 0)
+
+
+@pytest.mark.parametrize(
+    ("start", "end"),
+    [
+        (OK + b"Content-Length: 2\r\n\r\na", b""),
+        (CHUNKED + b"1\r\na\r\n", b""),
+        (CHUNKED + b"1\r\na\r\n", b"no size\r\n"),
+        (OK + b"\r\na", None),
+    ],
+)
+@staged
+async def test_incomplete_body_raises(stage, start, end):
+    relay, upstream = await stage.pair()
+    visitor = Visitor(relay)
+    _, writer = await upstream.answer(start)
+    await until(lambda: visitor.body == b"a")
+    if end is None:
+        no_linger = struct.pack("ii", 1, 0)
+        writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, no_linger)
+    else:
+        writer.write(end)
+    writer.close()
+    with pytest.raises(UpstreamError):
+        await visitor.done
+
+
+@staged
+async def test_body_without_a_length_ends_with_its_connection(stage):
+    relay, upstream = await stage.pair()
+    visitor = Visitor(relay)
+    (await upstream.answer(b"HTTP/1.0 200 OK\r\n\r\na"))[1].close()
+    await visitor.done
+    assert visitor.body == b"a"
+
+
+@staged
+async def test_upload_whose_connection_fails_goes_whole_to_the_next_upstream(stage):
+    dead, alive = stage.upstream(), await stage.upstream().start()
+    relay = stage.relay(dead, alive)
+    visitor = Visitor(relay, "POST", size=2, more=True)
+    for part in (b"xy", b""):
+        visitor.upload.put_nowait(part)
+    reader, _ = await alive.answer(b"")
+    assert await reader.readexactly(2) == b"xy"
+    assert relay.reports()[0].text == "cannot connect: Connection refused"
+    visitor.done.cancel()
+
+
+@staged
+async def test_request_waits_until_the_only_upstream_has_started(stage):
+    upstream = stage.upstream()
+    relay = stage.relay(upstream)
+    visitor = Visitor(relay, "POST")
+    await until(lambda: relay.reports()[0].state == "down")
+    await (await upstream.start()).answer(EMPTY)
+    await visitor.done
+    assert (visitor.status, relay.reports()[0].state) == (200, "up")
+
+
+@staged
+async def test_request_fails_with_503_if_no_upstream_returns(stage, monkeypatch):
+    monkeypatch.setattr(upstream_set, "RESTART_S", 0.05)
+    with pytest.raises(NotConnected, match="Connection refused") as failure:
+        await Visitor(stage.relay(stage.upstream())).done
+    assert failure.value.status == 503
+
+
+@pytest.mark.parametrize("method", ["GET", "PUT", "DELETE", "POST"])
+@staged
+async def test_only_a_safe_request_is_repeated_after_a_reused_connection_closes(stage, method):
+    relay, upstream = await stage.pair()
+    first = Visitor(relay)
+    reader, writer = await upstream.answer(EMPTY)
+    await first.done
+    second = Visitor(relay, method)
+    await reader.readuntil(b"\r\n\r\n")
+    writer.close()
+    if method == "GET":
+        await upstream.answer(EMPTY)
+        await second.done
+    else:
+        with pytest.raises(UpstreamError, match="without a response"):
+            await second.done
+
+
+@staged
+async def test_both_bodies_stream_at_the_same_time(stage):
+    relay, upstream = await stage.pair()
+    visitor = Visitor(relay, "POST", size=-1, more=True)
+    visitor.upload.put_nowait(b"one")
+    reader, writer = await upstream.answer(CHUNKED + b"5\r\nevent\r\n")
+    await until(lambda: visitor.body == b"event")
+    visitor.upload.put_nowait(b"")
+    assert await reader.readuntil(b"0\r\n\r\n") == b"3\r\none\r\n0\r\n\r\n"
+    writer.write(b"0\r\n\r\n")
+    await visitor.done
+
+
+@staged
+async def test_interrupted_upload_never_looks_complete(stage):
+    relay, upstream = await stage.pair()
+    visitor = Visitor(relay, "PUT", size=-1, more=True)
+    visitor.upload.put_nowait(b"one")
+    reader, _ = await upstream.answer(b"")
+    await reader.readuntil(b"one\r\n")
+    visitor.upload.put_nowait(ClientGone())
+    with pytest.raises(ClientGone):
+        await visitor.done
+    assert await reader.read() == b""
+
+
+@staged
+async def test_early_refusal_of_an_upload_reaches_the_visitor(stage):
+    relay, upstream = await stage.pair()
+    visitor = Visitor(relay, "PUT", size=-1, more=True)
+    for _ in range(64):
+        visitor.upload.put_nowait(bytes(256 * KIB))
+    (await upstream.answer(b"HTTP/1.1 413 No\r\nContent-Length: 0\r\n\r\n"))[1].close()
+    await visitor.done
+    assert visitor.status == 413
+
+
+@staged
+async def test_slow_visitor_makes_the_upstream_wait(stage):
+    relay, upstream = await stage.pair()
+    visitor = Visitor(relay)
+    visitor.accepts.clear()
+    _, writer = await upstream.answer(OK + b"\r\n")
+    with pytest.raises(TimeoutError):
+        for _ in range(256):
+            writer.write(bytes(MIB))
+            await asyncio.wait_for(writer.drain(), 0.2)
+    visitor.done.cancel()
+
+
+@pytest.mark.parametrize("response", [b"", CHUNKED])
+@staged
+async def test_upstream_connection_closes_when_the_visitor_leaves(stage, response):
+    relay, upstream = await stage.pair()
+    visitor = Visitor(relay)
+    reader, _ = await upstream.answer(response)
+    visitor.has_left = True
+    with pytest.raises(ClientGone):
+        await visitor.done
+    with suppress(ConnectionResetError):
+        assert await reader.read() == b""
+
+
+@staged
+async def test_head_that_trickles_times_out_with_504(stage):
+    relay, upstream = await stage.pair(timeout_s=0.1)
+    visitor = Visitor(relay)
+    _, writer = await upstream.answer(OK + b"A: ")
+    while not (visitor.done.done() or writer.is_closing()):
+        writer.write(b"a")
+        await asyncio.sleep(0.01)
+    with pytest.raises(UpstreamError, match="did not respond within") as failure:
+        await visitor.done
+    assert failure.value.status == 504
+
+
+@staged
+async def test_upgraded_connection_carries_plain_bytes_and_a_half_close(stage):
+    relay, upstream = await stage.pair()
+    visitor = Visitor(relay, "POST", websocket=True, upgrade="tcp")
+    reader, writer = await upstream.answer(SWITCH + b"early")
+    for part in (b"\xffraw", b""):
+        visitor.upload.put_nowait(part)
+    assert await reader.read() == b"\xffraw"
+    writer.write(b" late")
+    writer.close()
+    await visitor.done
+    assert (visitor.headers, visitor.body) == ([("upgrade", "tcp")], b"early late")
+
+
+@staged
+async def test_change_of_upstreams_interrupts_no_request_and_a_stop_ends_event_streams(stage):
+    relay, old = await stage.pair()
+    new, stream = await stage.upstream().start(), Visitor(relay)
+    _, writer = await old.answer(OK + b"Content-Type: text/event-stream\r\n\r\n")
+    relay.configure(replace(relay.proxy, upstreams=(ProxyUpstream(new.url),)))
+    later = Visitor(relay)
+    await new.answer(EMPTY)
+    await later.done
+    writer.write(b"event")
+    await until(lambda: stream.body == b"event")
+    relay.end_streams()
+    await stream.done
+
+
+@pytest.mark.parametrize(
+    ("health_path", "response", "state", "text"),
+    [
+        ("/health", EMPTY, "up", "GET /health with status 200"),
+        ("/health", b"HTTP/1.1 503 No\r\n\r\n", "down", "status 503"),
+        ("/health", b"SSH\r\n", "down", "not valid HTTP"),
+        ("", b"HTTP/1.1 500 No\r\n\r\n", "up", "GET /api/ with status 500"),
+    ],
+)
+@staged
+async def test_only_the_status_of_a_health_path_decides_health(stage, health_path, response, state, text):
+    upstream, proxy = await stage.upstream().start(), Proxy("a.test", "/api", health_path=health_path)
+    probing = asyncio.create_task(probe(proxy, ProxyUpstream(upstream.url), stage.connect, asks=True))
+    await upstream.answer(response)
+    report = await probing
+    assert report.state == state
+    assert text in report.text
+
+
+@staged
+async def test_port_that_closes_each_connection_is_down(stage):
+    async def connect(proxy, address):
+        connection = await stage.connect(proxy, address)
+        await until(lambda: upstream.writers)
+        upstream.writers[0].close()
+        return connection
+
+    upstream = await stage.upstream().start()
+    report = await probe(Proxy("a.test"), ProxyUpstream(upstream.url), connect, asks=False)
+    assert (report.state, report.text) == ("down", "it closes each connection at once")
+
+
+@staged
+async def test_certificate_is_verified_unless_the_proxy_says_otherwise(stage, tmp_path):
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(made(tmp_path) / "one.pem", tmp_path / "one.key")
+    upstream = await stage.upstream().start(context)
+    upstream.url = upstream.url.replace("http", "https")
+    with pytest.raises(NotConnected, match="certificate verify failed"):
+        await stage.connect(Proxy(""), ProxyUpstream(upstream.url))
+    visitor = Visitor(stage.relay(upstream, verify_tls=False))
+    await upstream.answer(OK + b"Content-Length: %d\r\n\r\n" % MIB + bytes(MIB))
+    await visitor.done
+    assert len(visitor.body) == MIB
+
+
+@staged
+async def test_guard_sees_resolved_addresses_and_the_paths_of_sockets(stage):
+    seen = []
+    for text in ("localhost:1", "/no/such.sock"):
+        with pytest.raises(NotConnected) as failure:
+            await stage.dialer.connect(parse_upstream(text), lambda *it: seen.append(it) or "not that one")
+        assert failure.value.report.state == "forbidden"
+    assert seen[0] in [("127.0.0.1", 1), ("::1", 1)]
+    assert seen[1] == ("/no/such.sock", 0)

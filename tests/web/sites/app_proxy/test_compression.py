@@ -1,0 +1,59 @@
+"""The compression of responses that pass through."""
+
+import asyncio
+import gzip
+import zlib
+from types import SimpleNamespace
+
+import pytest
+import zstandard
+
+from dws.web.server.request_fields import known_fields
+from dws.web.sites.app_proxy.compression import compress_stream, compress_whole
+
+TEXT, JSON = b"a line of text\n" * 100, ("content-type", "application/json")
+
+
+def request(accepted="gzip, deflate, br, zstd"):
+    return SimpleNamespace(known=known_fields({"accept-encoding": accepted}))
+
+
+@pytest.mark.parametrize(("encoding", "decode"), [("gzip", gzip.decompress), ("zstd", zstandard.decompress)])
+def test_text_is_compressed_and_gets_an_etag_of_its_own(encoding, decode):
+    given = [JSON, ("etag", '"7"'), ("accept-ranges", "bytes"), ("vary", "Cookie")]
+    headers, body = compress_whole(request(encoding), 200, given, TEXT)
+    assert decode(body) == TEXT
+    assert dict(headers) == {
+        "content-type": JSON[1], "etag": f'"7-dws-{encoding}"', "vary": "Cookie, Accept-Encoding",
+        "content-encoding": encoding,
+    }  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    ("status", "headers", "body"),
+    [
+        (200, [("content-type", "image/png")], TEXT),
+        (200, [JSON], b"{}"),
+        (200, [JSON, ("content-encoding", "br")], TEXT),
+        (200, [JSON, ("cache-control", "No-Transform")], TEXT),
+        (206, [JSON, ("content-range", "bytes 0-1499/9000")], TEXT),
+    ],
+)
+def test_other_responses_stay_as_they_are(status, headers, body):
+    assert compress_whole(request(), status, headers, body) == (headers, body)
+
+
+def test_client_that_accepts_no_encoding_gets_plain_text_that_varies():
+    assert compress_whole(request(None), 200, [JSON], TEXT) == ([JSON, ("vary", "Accept-Encoding")], TEXT)
+
+
+def test_each_part_of_a_stream_can_be_decoded_at_once():
+    async def main():
+        headers, encoder = compress_stream(request(), 200, [JSON, ("content-length", "999999")])
+        assert dict(headers).keys() == {"content-type", "vary", "content-encoding"}
+        decoder = zlib.decompressobj(wbits=31)
+        for part, more in [(b"", True), (b"a", True), (TEXT * 100, True), (TEXT, False)]:
+            assert decoder.decompress(await encoder.encode(part, more)) == part
+        assert decoder.eof
+
+    asyncio.run(main())
