@@ -31,6 +31,7 @@ from loadgen.bench.one_host.laptop import LAPTOP_STAGES
 from loadgen.bench.one_host.large_files import LARGE_FILE_STAGES
 from loadgen.bench.one_host.many_files import MANY_FILES_STAGES
 from loadgen.bench.one_host.page_loads import PAGE_LOAD_STAGES
+from loadgen.bench.one_host.proxies import PROXY_STAGES
 from loadgen.bench.one_host.startup import STARTUP_STAGES
 from loadgen.bench.run import SMALL, Run, Say, Sizes, make_machine, write_noise
 from loadgen.bench.s3 import S3_STAGES
@@ -45,7 +46,7 @@ ALL_STAGES: Final = (
     *STAGES, *BROWSER_STAGES, *LONG_TAIL_STAGES, *TENANT_STAGES, *CERTIFICATE_STAGES, *PAGE_LOAD_STAGES,
     *HTTP2_STAGES, *LARGE_FILE_STAGES, *S3_STAGES, *S3_TRANSFER_STAGES, *HISTORY_STAGES, *BACKUP_STAGES,
     *CROWD_STAGES, *BUSY_HOST_STAGES, *BULK_STAGES, *LAPTOP_STAGES, *IMPORT_STAGES, *THREE_HOST_STAGES,
-    *MANY_FILES_STAGES, *CATALOG_SPEED_STAGES, *STARTUP_STAGES,
+    *MANY_FILES_STAGES, *CATALOG_SPEED_STAGES, *STARTUP_STAGES, *PROXY_STAGES,
 )  # fmt: skip
 
 

@@ -248,6 +248,19 @@ STARTUP: Final = {
     for task, title in _STARTUP_TASKS.items()
     for side, release in (("startup", "dws"), ("baseline", "baseline"))
 }
+_PROXY_JOBS: Final = {"gets": "4,000 GETs", "posts": "4,000 POSTs", "down": "200 MB down", "up": "200 MB up"}
+PROXIES: Final = {
+    "proxy-memory": ("dws host: memory added by ten proxies", "MiB"),
+    **{
+        f"{side}-proxy-{job}": (f"{name}: CPU time for {title}", "s")
+        for job, title in _PROXY_JOBS.items()
+        for side, name in (("host", "dws proxy"), ("caddy", "Caddy"))
+    },
+    "proxy-failed-get": ("dws proxy: failed GETs while an upstream restarts", "requests"),
+    "proxy-failed-post": ("dws proxy: failed POSTs while an upstream restarts", "requests"),
+    "proxy-site-alone": ("dws host: a static site alone", "requests/s"),
+    "proxy-site-beside": ("dws host: a static site beside a proxied download", "requests/s"),
+}
 #: Each task's title, the program to compare with, and the highest acceptable ratio of their times.
 _LAPTOP_TASKS: Final = {
     "ls": ("listing of 100 files", "aws", 2.0),
@@ -384,7 +397,7 @@ ROUNDS: Final = {
 ALL: Final = {
     **ROUNDS, **KEYED, **S3_DWS, **S3_WEED, **_S3_TRANSFERS, **S3_HUGE, **HISTORY, **VERSIONS, **_BACKUPS,
     **PHOTOS, **IDLE_MEMORY, **SLOW_CROWDS, **BUSY_HOST, **BULK, **LAPTOP, **IMPORT, **THREE_HOSTS,
-    **MANY_FILES, **CATALOG_SPEED, **STARTUP, **BACKUP_BASELINE, **IMPORT_BASELINE, **GROWTH,
+    **MANY_FILES, **CATALOG_SPEED, **STARTUP, **BACKUP_BASELINE, **IMPORT_BASELINE, **PROXIES, **GROWTH,
 }  # fmt: skip
 _BACKUP_SPEED_GOALS: Final = (
     *(
@@ -465,6 +478,17 @@ _STARTUP_GOALS: Final = tuple(
     Goal(f"startup-{task}", f"baseline-{task}", 1.1, f"{title}: CPU time vs the baseline", at_most=True)
     for task, title in _STARTUP_TASKS.items()
 )
+_PROXY_GOALS: Final = (
+    Goal("proxy-memory", "", 40, "MiB added by ten proxies", at_most=True),
+    *(
+        Goal(f"host-proxy-{job}", f"caddy-proxy-{job}", 1.5, f"proxy, {title}: CPU vs Caddy", at_most=True)
+        for job, title in _PROXY_JOBS.items()
+    ),
+    Goal("proxy-failed-get", "", 0, "failed GETs while an upstream restarts", at_most=True),
+    # A POST is never repeated, so each of the 32 connections may lose the one that it had in flight.
+    Goal("proxy-failed-post", "", 32, "failed POSTs while an upstream restarts", at_most=True),
+    Goal("proxy-site-beside", "proxy-site-alone", 0.8, "a site beside a proxied 1 Gbit/s vs alone", aim=True),
+)
 _BULK_GOALS: Final = tuple(
     Goal(
         f"bulk-{command}{suffix}", f"baseline-{command}{suffix}", wanted,
@@ -538,6 +562,7 @@ GOALS: Final = (
     *_MANY_FILES_GOALS,
     *_CATALOG_GOALS,
     *_STARTUP_GOALS,
+    *_PROXY_GOALS,
     *_LAPTOP_GOALS,
     Goal("import-time", "mirror-time", 1, "import from MinIO: time vs mc mirror", at_most=True),
     Goal("lookup-1", "weed-lookup", 1.5, "lookups, one name per request, vs SeaweedFS"),
@@ -660,6 +685,7 @@ GROUPS: Final = {
     **{f"many-{kind}": tuple(rows) for kind, rows in MANY_FILES_ROWS.items()},
     "catalog-speed": tuple(CATALOG_SPEED),
     "startup": tuple(STARTUP),
+    "proxies": tuple(PROXIES),
     "laptop": tuple(LAPTOP),
     "import": tuple(IMPORT),
     "versions": tuple(VERSIONS),

@@ -1,0 +1,225 @@
+"""The cost of a dws host's proxies beside Caddy's, and their failover. nginx is the upstream."""
+
+import filecmp
+import os
+import signal
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+from statistics import median
+from typing import Final
+
+from dws.protocol.limits import MIB
+from loadgen.bench import table
+from loadgen.bench.comparison import CONNECTIONS, Sender, compare, in_turn, turn_count
+from loadgen.bench.driving import DriverFailed
+from loadgen.bench.one_host.http2 import parse_h2load
+from loadgen.bench.one_host.large_files import write_random
+from loadgen.bench.one_host.servers import LOOPBACK, Caddy, DwsHost, private_environment
+from loadgen.bench.peers import Asked, Nginx, Wrk, answers, find, output_of
+from loadgen.bench.process_usage import family_memory
+from loadgen.bench.quiet import cpu_of
+from loadgen.bench.response_checks import fetch
+from loadgen.bench.run import Run
+from loadgen.bench.self_signed import self_signed
+from loadgen.bench.stages import Stages
+from loadgen.bench.traffic import Traffic
+from patterns.zeromq import interrupts
+
+_DOMAINS: Final = [f"app{number}.test" for number in range(10)]
+_REQUESTS: Final = 4_000
+_FORM_BYTES: Final = 400
+_LARGE_BYTES: Final = 191 * MIB  # 200 MB
+#: At 1 Gbit/s, the large file takes this long, which covers one turn of the site's visitors.
+_PACED_S: Final = 1.6
+_SETTLE_S: Final = 3.0
+_TIMEOUT_S: Final = 60.0
+#: An upstream stops after one second of load, and starts again a second later.
+_OUTAGE_LOAD_S: Final = 5
+
+_NGINX_HTTP: Final = "keepalive_requests 100000000; client_max_body_size 0; dav_methods PUT;"
+_NGINX_SERVER: Final = f'location ~ ^/(api|pool)/ {{ return 200 "$server_port {"x" * 2_000}"; }}'
+# By default Caddy keeps fewer idle connections, and asks its upstream for gzip.
+_CADDY_PROXY: Final = """\
+reverse_proxy {upstream} {{
+        transport http {{
+            keepalive_idle_conns_per_host 128
+            compression off
+        }}
+    }}
+"""
+
+
+class _Upstream(Nginx):
+    """An nginx that serves and stores files, and answers below /api and /pool with its port and 2 kB."""
+
+    def __init__(self, directory: Path, root: Path) -> None:
+        super().__init__(directory, root, http_config=_NGINX_HTTP, server_config=_NGINX_SERVER)
+
+    def stop_and_return(self) -> None:
+        interrupts.sleep(1)
+        process, log = self._processes[0], self._directory / "nginx.log"
+        process.send_signal(signal.SIGQUIT)  # nginx first finishes the requests that it has begun
+        process.wait(_TIMEOUT_S)
+        self._processes.clear()
+        interrupts.sleep(1)
+        assert isinstance(process.args, list)
+        self._run(process.args, log, self._directory)
+        self._await(lambda: answers(f"{self.url}/"), log)
+
+
+class _Visitor:
+    """The requests to one server's first domain. Each method raises an error if a response is wrong."""
+
+    def __init__(self, server: DwsHost | Caddy, directory: Path, certificate: Path) -> None:
+        self.server = server
+        self._directory = directory
+        self._large = directory / "root" / "large"
+        self._h2load = [find("h2load", "Debian package nghttp2-client"), "-H", f":authority: {_DOMAINS[0]}"]
+        self._curl = [find("curl", "Debian package curl"), "-sSf", "--http2", "--cacert", str(certificate)]
+        self._curl += ["-H", f"Host: {_DOMAINS[0]}", "-o", os.devnull]
+
+    def request(self, *flags: str) -> None:
+        """Send small requests over HTTP/2. Each has a new URL, so that no cached route applies."""
+        urls = self._directory / "urls"
+        lines = (f"{self.server.url}/api/{os.urandom(6).hex()}\n" for _ in range(_REQUESTS))
+        urls.write_text("".join(lines), "utf-8")
+        parse_h2load(output_of([*self._h2load, f"-n{_REQUESTS}", "-m16", "-i", str(urls), *flags]))
+
+    def download(self, *, is_paced: bool = False) -> float:
+        """Download the large file, and return the bytes per second."""
+        size_bytes = self._large.stat().st_size
+        pace = ["--limit-rate", str(round(size_bytes / _PACED_S))] if is_paced else []
+        received, rate = self._transfer("/large", "-w", "%{size_download} %{speed_download}", *pace).split()
+        if int(received) != size_bytes:
+            raise DriverFailed(f"{self.server.url} sent {int(received):,} of {size_bytes:,} bytes")
+        return float(rate)
+
+    def upload(self) -> None:
+        self._transfer("/uploaded", "-T", str(self._large))
+        if not filecmp.cmp(self._large, uploaded := self._large.with_name("uploaded"), shallow=False):
+            raise DriverFailed(f"the file uploaded through {self.server.url} differs from the original")
+        uploaded.unlink()
+
+    def cpu_s(self, job: Callable[["_Visitor"], object]) -> float:
+        """Return the CPU time of all of the server's processes for one job."""
+        before = cpu_of(self.server.processes)
+        job(self)
+        if not (after := cpu_of(self.server.processes)):
+            raise DriverFailed(f"a process of the server at {self.server.url} exited during the measurement")
+        return sum(after.values()) - sum(before.values())
+
+    def failures(self, method: str, pool: Sequence[_Upstream]) -> int:
+        """Return how many requests fail while one upstream of the pool stops and returns."""
+        size_bytes = _FORM_BYTES if method == "POST" else 0
+        head = [f"{method} /pool/ HTTP/1.1", f"Host: {_DOMAINS[0]}", f"Content-Length: {size_bytes}"]
+        with ThreadPoolExecutor(1) as thread:
+            outage = thread.submit(pool[-1].stop_and_return)
+            load = Wrk(self._directory).send(self.server.url, [head], size_bytes, _OUTAGE_LOAD_S, CONNECTIONS)
+            outage.result()
+        if len(used := set(_bodies(self.server.url, "/pool/", _DOMAINS[:1] * 100))) != len(pool):
+            raise DriverFailed(f"{self.server.url} uses {len(used)} of {len(pool)} upstreams after an outage")
+        return load.status + load.failed
+
+    def _transfer(self, path: str, *flags: str) -> str:
+        return output_of([*self._curl, *flags, self.server.url + path], private_environment(self._directory))
+
+
+class _SenderBesideDownload(Sender):
+    """A sender of a site's traffic, during each of whose turns `visitor` downloads the large file."""
+
+    def __init__(self, key: str, traffic: Traffic, visitor: _Visitor, directory: Path) -> None:
+        super().__init__(key, visitor.server.url, traffic, visitor.server.processes, directory)
+        self.download_rates: list[float] = []
+        self._visitor = visitor
+
+    def send(self, connections: int, count: int = 0) -> Asked:
+        with ThreadPoolExecutor(1) as thread:
+            download = thread.submit(self._visitor.download, is_paced=True)
+            result = super().send(connections, count)
+            self.download_rates.append(download.result())
+        return result
+
+
+def _get(path: str, domain: str) -> str:
+    return f"GET {path} HTTP/1.1\r\nHost: {domain}\r\n\r\n"
+
+
+def _bodies(url: str, path: str, domains: Sequence[str]) -> list[bytes]:
+    """Request a path on each domain. Raises DriverFailed unless every status is 200."""
+    responses = fetch(url, [_get(path, domain) for domain in domains])
+    if wrong := {response.status for response in responses} - {200}:
+        raise DriverFailed(f"{url}{path} returned status {min(wrong)}, expected 200")
+    return [response.body for response in responses]
+
+
+def _add_proxies(host: DwsHost, pool: Sequence[_Upstream]) -> float:
+    """Add the proxies, and return the MiB that the first ten have added once each has served a request."""
+    with host.client(_TIMEOUT_S) as client:
+        interrupts.sleep(_SETTLE_S)
+        before_bytes = family_memory(host.processes).total()
+        for domain in _DOMAINS:
+            client.add_proxy(domain, [pool[0].url])
+        _bodies(host.url, "/api/", _DOMAINS)
+        added_bytes = family_memory(host.processes).total() - before_bytes
+        client.add_proxy(f"{_DOMAINS[0]}/pool", [upstream.url for upstream in pool])
+    return added_bytes / MIB
+
+
+def _measure_site(run: Run, host: DwsHost, visitor: _Visitor, directory: Path) -> None:
+    """Measure the rate of a stored page alone, and beside a proxied download."""
+    with host.client(_TIMEOUT_S) as client:
+        client.create_bucket("site")
+        client.put({"/site/photo.jpg": os.urandom(20_000)})
+        client.add_domain("site.test", to="/site")
+    _bodies(host.url, "/photo.jpg", ["site.test"])
+    traffic = Traffic(([_get("/photo.jpg", "site.test")],))
+    alone = Sender("proxy-site-alone", host.url, traffic, host.processes, directory)
+    beside = _SenderBesideDownload("proxy-site-beside", traffic, visitor, directory)
+    alone.send(CONNECTIONS)
+    compare(run, [sender for sender in (alone, beside) if run.wants(sender.key)])
+    if beside.download_rates:
+        run.say(f"  those downloads ran at {median(beside.download_rates) / 1e6:.0f} MB/s")
+
+
+def measure_proxies(run: Run, directory: Path) -> None:
+    run.say("a dws host and Caddy pass requests to nginx")
+    root, form = directory / "root", directory / "form"
+    root.mkdir()
+    form.write_bytes(b"a=1&" * (_FORM_BYTES // 4))
+    write_random(root / "large", run.sizes.http_large_bytes if run.result.small else _LARGE_BYTES)
+    certificate = self_signed(directory / "server", LOOPBACK)
+    jobs: dict[str, Callable[[_Visitor], object]] = {
+        "gets": _Visitor.request, "posts": lambda visitor: visitor.request("-d", str(form)),
+        "down": _Visitor.download, "up": _Visitor.upload,
+    }  # fmt: skip
+    samples: dict[str, list[float]] = defaultdict(list)
+    with ExitStack() as stack:
+        pool = [stack.enter_context(_Upstream(directory / f"nginx-{number}", root)) for number in range(3)]
+        run.result.versions["nginx"] = pool[0].version
+        directives = _CADDY_PROXY.format(upstream=pool[0].url)
+        caddy = Caddy(run, directory / "caddy", root, certificate, directives=directives, one_thread=True)
+        stack.enter_context(caddy)
+        host = stack.enter_context(DwsHost(run, directory / "host", certificate))
+        servers: dict[str, DwsHost | Caddy] = {"host": host, "caddy": caddy}
+        visitors = {side: _Visitor(server, directory, certificate[0]) for side, server in servers.items()}
+        samples["proxy-memory"].append(_add_proxies(host, pool))
+        os.sync()
+        with run.watched():
+            for name, job in jobs.items():
+                for turn in range(turn_count(run)):
+                    for side in in_turn(run, list(visitors), turn):
+                        if run.wants(key := f"{side}-proxy-{name}"):
+                            samples[key].append(visitors[side].cpu_s(job))
+            for method in ("GET", "POST"):
+                if run.wants(key := f"proxy-failed-{method.lower()}"):
+                    samples[key].append(visitors["host"].failures(method, pool))
+        if run.wants("proxy-site-alone", "proxy-site-beside"):
+            _measure_site(run, host, visitors["host"], directory)
+    for key in filter(run.wants, samples):
+        run.note(key, median(samples[key]))
+
+
+PROXY_STAGES: Final[Stages] = ((tuple(table.PROXIES), measure_proxies),)
