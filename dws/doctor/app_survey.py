@@ -1,6 +1,7 @@
 """The `dws doctor` checks for the stored files and the reserved prefixes of apps."""
 
-from collections.abc import Iterator, Mapping
+import time
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import islice
 from typing import Final
 
@@ -26,7 +27,8 @@ _FOLDERS_MAX: Final = 5
 
 def check_reservations(client: Client, status: ClusterStatus) -> Iterator[Finding]:
     """Yield a notice for each URL prefix that is reserved for an app that the balancer does not list."""
-    yield from reservation_findings(status, client.list(RESERVATIONS_PREFIX))
+    if reservations := list(client.list(RESERVATIONS_PREFIX)):
+        yield from reservation_findings(status, reservations, {it.prefix for it in client.domains()})
 
 
 def hidden_pages(client: Client, status: ClusterStatus, sites: Mapping[str, str]) -> dict[str, str]:
@@ -48,16 +50,17 @@ def check_app_buckets(client: Client, status: ClusterStatus, config: ClusterConf
     """Yield a finding for each domain that publishes the private files of the app at its root."""
     prefixes = {reserved_app_prefix(it.name) for it in client.list(RESERVATIONS_PREFIX)}
     prefixes |= {app.prefix for app in status.apps}
+    writers = app_buckets.writable_folders(config, time.time())
     domains = (it for it in config.domains.values() if it.prefix in prefixes - {ROOT})
     for domain in islice((it for it in domains if not visibility(config, it.prefix).is_open), _PREFIXES_MAX):
-        files = app_buckets.published_files(config, domain, prefixes, _sample(client, config, domain.prefix))
+        files = app_buckets.published_files(config, domain, prefixes, _sample(client, domain.prefix, writers))
         urls = {it.app for it in status.apps if it.prefix == domain.prefix and is_upstream(it.app)}
-        yield from app_buckets.app_bucket_findings(config, domain, _unguarded(client, files), sorted(urls))
+        yield from app_buckets.app_bucket_findings(domain, _unguarded(client, files), writers, sorted(urls))
 
 
-def _sample(client: Client, config: ClusterConfig, root: str) -> list[str]:
+def _sample(client: Client, root: str, writable: Iterable[str]) -> list[str]:
     """Return a folder's first files, those after its static files, and those where access keys write."""
-    written = sorted(it for it in app_buckets.writable_folders(config) if is_below(it, root))[:_FOLDERS_MAX]
+    written = sorted(it for it in writable if is_below(it, root))[:_FOLDERS_MAX]
     # In byte order, "0" follows the slash.
     starts = [(root, ""), (root, f"{root}{app_buckets.STATIC_FOLDER[:-1]}0"), *((it, "") for it in written)]
     listings = (client.listing(it, after=after, limit=_SAMPLE_NAMES, kinds=FILES) for it, after in starts)

@@ -70,7 +70,7 @@ def _empty_domains(client: Client, status: ClusterStatus, config: ClusterConfig)
             return
         prefix = domain.prefix
         has_app = any(prefix.startswith(app.prefix) or app.prefix.startswith(prefix) for app in status.apps)
-        if prefix and not has_app and not _has_pages(client, prefix):
+        if prefix and not (has_app or domain.host in config.proxies or _has_pages(client, prefix)):
             yield rules.empty_domain_finding(domain.host, prefix)
 
 

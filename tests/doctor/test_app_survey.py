@@ -4,7 +4,8 @@ import pytest
 from msgspec.structs import replace
 
 from dws import Site
-from dws.doctor.app_survey import check_app_buckets, hidden_pages
+from dws.doctor.app_survey import check_app_buckets, check_reservations, hidden_pages
+from dws.protocol.names import reservation_name
 from tests.support.app_processes import app
 from tests.support.launcher.cluster import new_name
 
@@ -28,6 +29,11 @@ def test_files_beside_a_root_app_are_published_until_a_release_hides_them(shared
     client.put({f"{root}uploads/salaries.csv": b"confidential"})
     [text] = texts()
     assert "such as /uploads/salaries.csv" in text
+
+    client.put({reservation_name(root): b""})
+    [absent] = (it for it in check_reservations(client, client.status()) if it.where == root)
+    client.remove([reservation_name(root)])
+    assert "hidden" not in absent.text
 
     (tmp_path / "about.html").write_bytes(b"about")
     Site(client, root).deploy(tmp_path)

@@ -5,8 +5,7 @@ for static files, but an application's uploads are then served past its login.
 """
 
 import shlex
-import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 from dws.access.password_settings import setting_for
@@ -21,9 +20,9 @@ STATIC_FOLDER: Final = "static/"
 HOME_PAGE: Final = "index.html"
 
 
-def writable_folders(config: ClusterConfig) -> dict[str, str]:
+def writable_folders(config: ClusterConfig, now: float) -> dict[str, str]:
     """Return each prefix in which a key other than an admin's can store files, with that key's name."""
-    keys = (it for it in config.keys.values() if not (it.admin or it.why_invalid(time.time())))
+    keys = (it for it in config.keys.values() if not (it.admin or it.why_invalid(now)))
     return {prefix: key.name for key in keys for prefix in (*key.write, *key.objects)}
 
 
@@ -46,7 +45,7 @@ def published_files(
 
 
 def app_bucket_findings(
-    config: ClusterConfig, domain: Domain, files: Sequence[str], upstreams: Sequence[str]
+    domain: Domain, files: Sequence[str], writers: Mapping[str, str], upstreams: Sequence[str]
 ) -> Iterator[Finding]:
     """Yield a finding if the files that a domain publishes beside its app look like that app's data.
 
@@ -54,9 +53,9 @@ def app_bucket_findings(
     notice, and both give a problem.
 
     Args:
+        writers: The result of `writable_folders`.
         upstreams: The URLs of `dws serve proxy` at the domain's root. A Python app has none.
     """
-    writers = writable_folders(config)
     written = [(name, key) for name in files for prefix, key in writers.items() if name.startswith(prefix)]
     is_site = domain.prefix + HOME_PAGE in files
     if not files or (is_site and not written):

@@ -6,7 +6,7 @@ certificate and an unreadable setting are problems, because a site that used to 
 """
 
 import shlex
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from math import ceil
 from typing import Final
 
@@ -170,13 +170,22 @@ def empty_domain_finding(host: str, prefix: str) -> Finding:
     return notice("domain-empty", host, f"the domain serves {prefix}, which has no pages", remedy)
 
 
-def reservation_findings(status: ClusterStatus, reservations: Iterable[Record]) -> Iterator[Finding]:
-    """Yield a finding for each reserved URL prefix whose app is not running."""
+def reservation_findings(
+    status: ClusterStatus, reservations: Iterable[Record], roots: Container[str] = ()
+) -> Iterator[Finding]:
+    """Yield a finding for each reserved URL prefix whose app is not running.
+
+    Args:
+        roots: The prefixes of the domains, at which a reservation hides no pages.
+    """
     known = {app.prefix for app in status.apps}
     for record in reservations:
         if (prefix := reserved_app_prefix(record.name)) not in known:
-            text = "is reserved for an app that is not running: visitors get 503, and its pages stay hidden"
-            remedy = f"start the app, or make the pages public: dws rm {shlex.quote(record.name)}"
+            effect, step = "visitors get 503, and its pages stay hidden", "make the pages public"
+            if prefix in roots:
+                effect, step = "its domain serves only the stored files", "release the prefix"
+            text = f"is reserved for an app that is not running: {effect}"
+            remedy = f"start the app, or {step}: dws rm {shlex.quote(record.name)}"
             yield notice("app-absent", prefix, text, remedy)
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dws.doctor.rules.app_buckets import app_bucket_findings, published_files
+from dws.doctor.rules.app_buckets import app_bucket_findings, published_files, writable_folders
 from dws.tenancy.config import ClusterConfig, PasswordSetting
 from dws.tenancy.records import AccessKey, Bucket, Domain, Proxy
 
@@ -15,7 +15,7 @@ def findings(names, upstreams=(), **fields):
     config.buckets, config.domains = {"wiki": Bucket("wiki", public=False)}, {DOMAIN.host: DOMAIN}
     vars(config).update(fields)
     files = published_files(config, DOMAIN, ["/wiki/", "/wiki/inner/"], names)
-    return list(app_bucket_findings(config, DOMAIN, files, upstreams))
+    return list(app_bucket_findings(DOMAIN, files, writable_folders(config, 1e9), upstreams))
 
 
 def keys(**grants):
