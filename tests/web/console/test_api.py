@@ -86,6 +86,8 @@ FOR_CUSTOMER_B = {
     "GET audit": {}, "GET backup": {}, "GET doctor": {}, "GET events": {},
     "GET alerts": {}, "POST alerts": {"url": ""}, "DELETE alerts": {"id": "0"},
     "POST alert-tests": {"id": "0"},
+    "GET proxies": {}, "POST proxies": {"name": "ooo.test/api", "upstreams": []},
+    "PATCH proxies": {"name": "ooo.test/api"}, "DELETE proxies": {"name": "ooo.test/api"},
 }  # fmt: skip
 ALL_ROUTES = [f"{method} {path[len('/api/') :]}" for path, handlers in ROUTES.items() for method in handlers]
 

@@ -13,6 +13,7 @@ from dws.errors import NotConfigured
 from dws.sdk.config_calls import BucketInfo
 from dws.tenancy.config import DEFAULTS, top_folder
 from dws.tenancy.history import HistoryPolicy, folder_of, history_of
+from dws.tenancy.passwords import is_folder_prefix
 from dws.tenancy.records import ENABLED, ROOT
 from dws.tenancy.records.views import selected
 from dws.tenancy.redirects import redirecting_to, redirects_of
@@ -85,7 +86,8 @@ def folder_document(call: Call, folder: str) -> Document:
         "listable": any(is_listable(config, name) for name in (folder, *inner)),
         "password_for": password_for(call, folder),
         "has_inner_passwords": any(
-            it != folder and it.startswith(folder) and not previews for it, previews in config.passwords
+            it != folder and it.startswith(folder) and not previews and is_folder_prefix(it)
+            for it, previews in config.passwords
         ),
         "history_s": _period(policy),
         "is_versioned": policy.versioning == ENABLED,

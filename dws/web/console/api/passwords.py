@@ -1,8 +1,9 @@
-"""The API for the passwords that visitors need for a site or a folder."""
+"""The API for the passwords that visitors need for a site, a folder or a domain that has only proxies."""
 
 from dws.access.principal import Action
 from dws.errors import BadName
 from dws.tenancy.passwords import PasswordInfo, checked_prefix, password_infos
+from dws.tenancy.records import ROOT
 from dws.tenancy.records.views import default_view
 from dws.web.console.api.buckets import folder_document
 from dws.web.console.api.call import Call, Document
@@ -22,11 +23,12 @@ class _NewPassword(_User):
 async def list_passwords(call: Call) -> Document:
     """Return the passwords of a folder, and of the folders within and around it."""
     path, caller = call.query(Folder).path, call.caller
-    caller.check_folder(path, Action.DEPLOY if caller.may(Action.DEPLOY, path) else Action.LIST)
+    if not (is_domain := _is_proxied_domain(caller, path)):
+        caller.check_folder(path, Action.DEPLOY if caller.may(Action.DEPLOY, path) else Action.LIST)
     found: list[Document] = []
     withheld: set[tuple[str, bool]] = set()
     for it in password_infos(caller.config):
-        if not (it.prefix.startswith(path) or path.startswith(it.prefix)):
+        if not (it.prefix.startswith(path) or path.startswith(it.prefix) or it.prefix == ROOT):
             continue
         # A user name is half of a credential, so only those who may change it see it.
         if caller.may(Action.CHANGE_PASSWORD, it.prefix):
@@ -35,7 +37,8 @@ async def list_passwords(call: Call) -> Document:
             withheld.add((it.prefix, it.previews))
             found.append(_document(it) | {"user": None, "set_at": None})
     may_change = caller.may(Action.CHANGE_PASSWORD, path)
-    return {"passwords": found, "may_change": may_change, "folder": folder_document(call, path)}
+    folder = None if is_domain else folder_document(call, path)
+    return {"passwords": found, "may_change": may_change, "folder": folder}
 
 
 async def set_password(call: Call) -> Document:
@@ -52,7 +55,15 @@ async def remove_password(call: Call) -> Document:
     return _document(info)
 
 
+def _is_proxied_domain(caller: Caller, path: str) -> bool:
+    """Return True if an admin names `HOST/PATH/` of a domain that has no folder. No grant covers that."""
+    domain = caller.config.domains.get(path.partition("/")[0])
+    return bool(domain and domain.is_for_proxies) and path.endswith("/") and caller.may(Action.ADMINISTER)
+
+
 def _check_change(caller: Caller, path: str) -> None:
+    if _is_proxied_domain(caller, path):
+        return
     caller.check_folder(path, Action.CHANGE_PASSWORD)
     # The client normalizes a prefix, and the grant was checked only for this spelling.
     if (prefix := checked_prefix(path)) != path:

@@ -13,6 +13,7 @@ from dws.web.console.api import (
     history,
     moves,
     passwords,
+    proxies,
     removals,
     sites,
 )
@@ -60,6 +61,12 @@ ROUTES: Final[dict[str, dict[str, Handler]]] = {
     "/api/domain-files": {"GET": sites.count_domain_files},
     "/api/domains": {"POST": sites.add_domain, "DELETE": sites.remove_domain},
     "/api/certificate-retries": {"POST": sites.retry_certificate},
+    "/api/proxies": {
+        "GET": proxies.list_proxies,
+        "POST": proxies.add_proxy,
+        "PATCH": proxies.set_proxy,
+        "DELETE": proxies.remove_proxy,
+    },
     "/api/keys": {"GET": access.list_keys, "POST": access.create_key, "DELETE": access.revoke_key},
     "/api/audit": {"GET": access.audit_log},
     "/api/alerts": {

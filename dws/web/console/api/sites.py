@@ -192,19 +192,25 @@ def site_url(call: Call, domains: list[Domain], path: str) -> str | None:
     return gateway_url + path if gateway_url else None
 
 
-def _domain_document(call: Call, domain: Domain, site: str, info: CertificateInfo | None) -> Document:
-    certificate = info and {
+def certificate_summary(info: CertificateInfo | None) -> Document | None:
+    if info is None:
+        return None
+    return {
         **selected(certificate_document(info), "state", "expires_at", "retry_at"),
         "reason": info.reason,
         "remedy": info.remedy,
     }
+
+
+def _domain_document(call: Call, domain: Domain, site: str, info: CertificateInfo | None) -> Document:
     url = None if domain.host.startswith("*.") else site_url(call, [domain], quote(site))
     return {
         "host": unicode_host(domain.host),
         "prefix": domain.prefix,
         **selected(view_of(domain), "redirect_to"),
         "url": url,
-        "certificate": certificate,
+        "certificate": certificate_summary(info),
+        "proxies": sorted(it.name for it in call.caller.config.proxies.get(domain.host, ())),
     }
 
 

@@ -19,6 +19,8 @@ export const shell = (...words) => session.is_admin ? lineOf(words) : "";
 
 export const dws = (...words) => shell("dws", ...words);
 
+export const flagsFor = (flag, values) => values.flatMap(each => [flag, each]);
+
 // A local name that starts with a dash would be taken for a flag.
 export const localPath = name => name.startsWith("-") ? `./${name}` : name;
 

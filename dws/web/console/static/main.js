@@ -13,6 +13,8 @@ import {filePage} from "./pages/file.js";
 import {folderPage} from "./pages/folder.js";
 import {historyPage} from "./pages/history.js";
 import {loginPage} from "./pages/login.js";
+import {proxiesPage} from "./pages/proxies.js";
+import {proxyPage} from "./pages/proxy.js";
 import {sitePage} from "./pages/site.js";
 import {sitesPage} from "./pages/sites.js";
 import {currentRoute, hrefOf} from "./routing.js";
@@ -24,13 +26,15 @@ const PAGES = new Map([
   ["files", context => (context.parameters.name ? filePage : context.parameters.path ? folderPage : bucketsPage)(context)],
   ["history", historyPage],
   ["sites", context => (context.parameters.site ? sitePage : sitesPage)(context)],
+  ["proxies", context => (context.parameters.name ? proxyPage : proxiesPage)(context)],
   ["access", accessPage],
   ["cluster", clusterPage],
 ]);
+const ADMIN_PAGES = ["proxies", "cluster"];
 
 let leaving = new AbortController();
 
-const pagesFor = session => [...PAGES.keys()].filter(page => page !== "cluster" || session.is_admin);
+const pagesFor = session => [...PAGES.keys()].filter(page => !ADMIN_PAGES.includes(page) || session.is_admin);
 const focusHeading = () => document.querySelector("h1")?.focus({preventScroll: true});
 
 function show(session) {

@@ -5,20 +5,26 @@ import {dws} from "../commands.js";
 import {openDialog} from "../dialog.js";
 import {BUTTONS, table} from "../lists.js";
 import {refresh} from "../routing.js";
-import {actions, button, card, command, el, field, input, message, note, notify, pill, siteLink, sub, text} from "../ui.js";
+import {actions, button, card, command, el, field, input, link, message, note, notify, pill, siteLink, sub, text} from "../ui.js";
 import {date} from "../wording.js";
 
 export const TONES = {valid: "good", pending: "warn", expiring: "warn", failed: "bad", expired: "bad"};
 
+export const certificatePill = certificate => pill(certificate?.state ?? "none", TONES[certificate?.state]);
+
+export const certificateDetails = (session, certificate) => certificate && [
+  certificate.expires_at && `valid until ${date(certificate.expires_at)}`, sub(certificate.reason),
+  certificate.remedy && sub(session.is_admin ? certificate.remedy : "Ask your administrator for help."),
+];
+
+export const retryButton = (host, certificate) => certificate?.retry_at && button("Retry", () => retry(host), "quiet", host);
+
 export function domainsCard(session, site) {
-  const row = ({host, url, prefix, redirect_to: target, certificate}) => [
-    [url ? siteLink(host, url) : text(host), sub(target && `redirects to ${target}`)],
-    pill(certificate?.state ?? "none", TONES[certificate?.state]),
-    certificate && [certificate.expires_at && `valid until ${date(certificate.expires_at)}`, sub(certificate.reason),
-      certificate.remedy && sub(session.is_admin ? certificate.remedy : "Ask your administrator for help.")],
-    session.is_admin && actions(
-      certificate?.retry_at && button("Retry", () => retry(host), "quiet", host),
-      button("Remove", () => removeDialog(host, target ?? prefix), "quiet red", host)),
+  const proxyNote = name => sub(["a proxy answers ", session.is_admin ? link(name, "proxies", {name}) : name]);
+  const row = ({host, url, prefix, redirect_to: target, certificate, proxies}) => [
+    [url ? siteLink(host, url) : text(host), sub(target && `redirects to ${target}`), proxies.map(proxyNote)],
+    certificatePill(certificate), certificateDetails(session, certificate),
+    session.is_admin && actions(retryButton(host, certificate), button("Remove", () => removeDialog(host, target ?? prefix, proxies), "quiet red", host)),
   ];
   return card("Domains", session.is_admin && button("Add domain", () => addDialog(site.site)),
     table(["Domain", "Certificate", "Details", BUTTONS], [...site.domains, ...site.redirects].map(row), "This site has no domain."),
@@ -54,10 +60,13 @@ function addDialog(site) {
   });
 }
 
-function removeDialog(host, target) {
+function removeDialog(host, target, proxies) {
   const line = () => dws("domain", "rm", host);
   openDialog(`Remove ${host}?`, {
-    body: el("p", {class: "text"}, `Visitors will no longer reach ${target} on this domain. No files are deleted, and you can add it again.`),
+    body: [
+      el("p", {class: "text"}, `Visitors will no longer reach ${target} on this domain. No files are deleted, and you can add it again.`),
+      proxies.length > 0 && message("warn", text(`These proxies and their settings are removed with it: ${proxies.join(", ")}.`)),
+    ],
     line, submit: "Remove", isDestructive: true,
     run: async () => {
       await remove("domains", {host});

@@ -1,4 +1,4 @@
-// The passwords that visitors need for a site or a folder.
+// The passwords that visitors need for a site, a folder or a proxy.
 
 import {get, post, remove} from "../api.js";
 import {dws} from "../commands.js";
@@ -12,29 +12,30 @@ const COLUMNS = ["Protects", "User", ["Set", DATE], BUTTONS];
 
 const scopeOf = ({path, previews}) => previews ? `the previews of ${path}` : path;
 
-export function passwordsCard(path, {isSite}) {
+export function passwordsCard(path, {isSite = false, isProxy = false}) {
   const controls = actions();
   const list = loader(() => get("passwords", {path}), ({passwords, folder, may_change: mayChange}) => {
-    fill(controls, mayChange && button("Set password", () => setDialog(folder, passwords, isSite)));
+    fill(controls, mayChange && button("Set password", () => setDialog(path, passwords, {isSite, isProxy, isPrivate: !isProxy && !hasVisitors(folder)})));
     const row = each => [
       text(each.previews ? `${each.path} (only previews)` : each.path), text(each.user ?? "not shown to your key"), each.set_at && date(each.set_at),
       each.user && actions(button("Remove", () => removeDialog(each, passwords), "quiet red", `the password of ${each.user} for ${scopeOf(each)}`)),
     ];
-    return passwords.length ? table(COLUMNS, passwords.map(row)) : note("None is set here. Any passwords in _headers or netlify.toml files still apply.");
+    return passwords.length ? table(COLUMNS, passwords.map(row)) : note("None is set here. ", folder && "Any passwords in _headers or netlify.toml files still apply.");
   });
   return card("Passwords", controls, list, isSite && command(dws("password", "ls")));
 }
 
-function setDialog(folder, passwords, isSite) {
-  const {path} = folder, user = input("user", {required: true}), previews = input("previews", {type: "checkbox"});
+function setDialog(path, passwords, {isSite, isProxy, isPrivate}) {
+  const user = input("user", {required: true}), previews = input("previews", {type: "checkbox"});
   const password = input("password", {type: "password", required: true, autocomplete: "new-password"});
   const isShown = input("show", {type: "checkbox", onchange: () => password.type = isShown.checked ? "text" : "password"});
   const wanted = () => ({path, user: user.value.trim(), previews: previews.checked});
   const line = () => dws("password", "set", path, wanted().user || "USER", previews.checked && "--previews");
   openDialog(`Set a password for ${path}`, {
     body: [
-      el("p", {}, "Visitors will need it for everything in this folder. Deploys and rollbacks keep it. It takes the place of passwords in _headers files and of those for outer folders."),
-      !hasVisitors(folder) && message("warn", "This folder is private, and a password does not open it. Visitors can use the password once the folder has a domain or is public."),
+      el("p", {}, isProxy ? "Visitors will need it for every request to this proxy, in addition to the application's own login."
+        : "Visitors will need it for everything in this folder. Deploys and rollbacks keep it. It takes the place of passwords in _headers files and of those for outer folders."),
+      isPrivate && message("warn", "This folder is private, and a password does not open it. Visitors can use the password once the folder has a domain or is public."),
       field("User", user, passwords.some(each => each.path === path) && "Enter an existing user to change that user's password."),
       field("Password", password, "It cannot be shown again later."), checkbox("Show the password", isShown),
       isSite && checkbox("Only for previews", previews, "The live site stays as it is."),
@@ -50,7 +51,7 @@ function setDialog(folder, passwords, isSite) {
 
 function removeDialog(removed, passwords) {
   const {path, user, previews} = removed, line = () => dws("password", "rm", path, user, previews && "--previews");
-  const isLast = !passwords.some(each => each !== removed && path.startsWith(each.path) && (previews || !each.previews));
+  const isLast = !passwords.some(each => each !== removed && (each.path === "/" || path.startsWith(each.path)) && (previews || !each.previews));
   openDialog(`Remove the password of ${user}?`, {
     body: [
       el("p", {class: "text"}, `This password will no longer open ${scopeOf(removed)}.`),

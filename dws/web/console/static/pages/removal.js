@@ -40,7 +40,7 @@ function summary(plan) {
   const names = (label, values) => values.length > 0 && [label, values.map(each => el("div", {}, each))];
   const number = (label, value) => value > 0 && [label, count(value)];
   return details([
-    names("Access keys", plan.keys), names("Domains", plan.domains), names("Redirects", plan.redirects),
+    names("Access keys", plan.keys), names("Domains", plan.domains), names("Redirects", plan.redirects), names("Proxies", plan.proxies),
     names("Certificates", plan.certificates), names("Sites", plan.sites), names("Data of apps", plan.apps),
     number("Releases", plan.releases), number("Previews", plan.previews), number("Uploaded files", plan.files),
     number("Earlier S3 versions", plan.versions), number("Unfinished uploads", plan.uploads), ["Size", bytes(plan.size_bytes)],

@@ -1,0 +1,106 @@
+// One proxy: its upstreams, settings and passwords.
+
+import {get, patch, remove} from "../api.js";
+import {dws, flagsFor} from "../commands.js";
+import {bytes, many} from "../dashboard/format.js";
+import {openDialog} from "../dialog.js";
+import {BUTTONS, emptyState, loader, table} from "../lists.js";
+import {hrefOf, navigate, refresh} from "../routing.js";
+import {actions, button, card, details, el, fill, heading, link, message, notify, siteLink, text} from "../ui.js";
+import {period} from "../wording.js";
+import {certificateDetails, certificatePill, retryButton} from "./domains.js";
+import {passwordsCard} from "./passwords.js";
+import {reportTrial, statePill, upstreamLabel, upstreamsForm} from "./proxies.js";
+import {headerLines, optionsForm} from "./proxy_options.js";
+
+export function proxyPage({session, parameters: {name}}) {
+  const buttons = actions();
+  const content = loader(() => get("proxies"), ({proxies, hosts}) => {
+    const proxy = proxies.find(each => each.name === name);
+    if (!proxy) return emptyState("There is no such proxy.");
+    fill(buttons, button("Remove proxy", () => removeDialog(proxy, proxies), "red"), proxy.url && siteLink("Visit", proxy.url, "button"));
+    return [
+      proxy.down_at.length > 0 && message("bad", text(`No upstream is healthy, so visitors get an error page from ${proxy.down_at.join(", ")}.`)),
+      upstreamsCard(proxy, hosts), settingsCard(proxy), passwordsCard(proxy.password_path, {isProxy: true}), domainCard(session, proxy),
+    ];
+  });
+  return [heading(name, {crumbs: link("Proxies", "proxies"), buttons}), content];
+}
+
+// Open a dialog for a change of a proxy. `parameters` and `flags` are functions of the form's current values.
+function changeDialog(title, {name}, {parameters, flags, ...dialog}) {
+  const line = () => dws("proxy", "set", name, flags());
+  openDialog(title, {
+    ...dialog, line,
+    run: async () => {
+      const changed = await patch("proxies", {name, ...await parameters()});
+      refresh();
+      reportTrial(`Changed the proxy ${name}.`, changed, line());
+    },
+  });
+}
+
+function upstreamsDialog(proxy, hosts, {replaces = false} = {}) {
+  const form = upstreamsForm(hosts);
+  changeDialog(`${replaces ? "Replace the upstream of" : "Add upstreams to"} ${proxy.name}`, proxy, {
+    body: form.body, submit: replaces ? "Replace" : "Add",
+    parameters: () => ({[replaces ? "upstreams" : "add"]: form.upstreams(), on: form.on()}),
+    flags: () => [replaces ? form.upstreams() : flagsFor("--add", form.upstreams()), flagsFor("--on", form.on())],
+  });
+}
+
+function removeUpstreamDialog(proxy, upstream) {
+  const on = upstream.host ? [upstream.host] : [];
+  changeDialog("Remove this upstream?", proxy, {
+    body: el("p", {class: "text"}, `${upstreamLabel(upstream)} will get no more requests.`), submit: "Remove", isDestructive: true,
+    parameters: () => ({remove: [upstream.url], on}), flags: () => ["--remove", upstream.url, flagsFor("--on", on)],
+  });
+}
+
+function upstreamsCard(proxy, hosts) {
+  const row = each => [
+    text(upstreamLabel(each)), statePill(each), each.text && text(each.text),
+    actions(proxy.upstreams.length > 1 ? button("Remove", () => removeUpstreamDialog(proxy, each), "quiet red", upstreamLabel(each))
+      : button("Replace", () => upstreamsDialog(proxy, hosts, {replaces: true}), "quiet", upstreamLabel(each))),
+  ];
+  return card("Upstreams", actions(button("Check again", refresh), button("Add upstream", () => upstreamsDialog(proxy, hosts))),
+    table(["Upstream", "State", ["Details", "over"], BUTTONS], proxy.upstreams.map(row)));
+}
+
+function settingsCard(proxy) {
+  const change = () => changeDialog(`Settings of ${proxy.name}`, proxy, {...optionsForm(proxy, {isOpen: true}), submit: "Save"});
+  const headers = (label, rules) => Object.keys(rules).length > 0 && [label, headerLines(rules)];
+  return card("Settings", button("Change", change, "", "the settings"), details([
+    ["Health check", proxy.health_path || "only connects"],
+    proxy.path && ["Prefix", `${proxy.path} is ${proxy.strip_prefix ? "stripped" : "passed on"}`],
+    ["Compression", proxy.compress ? "on" : "off"],
+    ["Timeout", Number.isInteger(proxy.timeout_s) ? period(proxy.timeout_s) : `${proxy.timeout_s} seconds`],
+    ["Largest body", proxy.body_max_bytes ? bytes(proxy.body_max_bytes) : "no limit"],
+    !proxy.verify_tls && ["Upstream certificates", "not verified"],
+    headers("Request headers", proxy.request_headers), headers("Response headers", proxy.response_headers),
+    ["Error page", proxy.has_error_page ? "its own" : "the default"],
+  ]));
+}
+
+const domainCard = (session, {host, site, certificate, requests, sent_bytes: sentBytes}) =>
+  card("Domain and traffic", retryButton(host, certificate), details([
+    ["Domain", [host, site && [", which also serves ", link(site, "sites", {site})]]],
+    ["Certificate", [certificatePill(certificate), " ", certificateDetails(session, certificate)]],
+    ["Last 31 days", `${many(requests, "request", "requests")}, ${bytes(sentBytes)} sent`],
+  ]));
+
+function removeDialog({name, host, site}, proxies) {
+  const line = () => dws("proxy", "rm", name), isLast = proxies.filter(each => each.host === host).length === 1;
+  openDialog(`Remove the proxy ${name}?`, {
+    body: [
+      el("p", {class: "text"}, "Visitors will no longer reach its upstreams. ", !site && isLast && `The domain ${host} is removed with it.`),
+      site && message("warn", text(`Any files that the site ${site} has at this path will be served again.`)),
+    ],
+    line, submit: "Remove", isDestructive: true,
+    run: async () => {
+      await remove("proxies", {name});
+      navigate(hrefOf("proxies"));
+      notify(`Removed the proxy ${name}.`, {line: line()});
+    },
+  });
+}
