@@ -461,6 +461,8 @@ MOVED_NAMES = {
     "dws.web.sites.uploads": {"UploadBounds": _ADAPTED},
     "dws.web.server.bodies": {"BodyFailed": "dws.web.server.headers:HttpError"},
     "dws.web.server.headers": {"HttpProtocolError": "dws.web.server.headers:HttpError"},
+    "dws.runtime.optional_dependencies": {"has_proxy": "dws.compatibility.asgi_proxy"},
+    "dws.web.server.parser": {"check_method": _ADAPTED},
     "dws.web.server.server": {"PlainPort": "dws.web.server.server:ExtraPort"},
     "dws.web.server.writer": {"send_stream": _ADAPTED},
     "dws.moves.execution": {"run_move": "dws.bulk.executor:committed_batches"},

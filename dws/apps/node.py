@@ -392,12 +392,12 @@ class AppNode:
         refuse(self._service, peer, frame, reason)
 
     def _begin(self, proxy: _Proxy, request: AppRequest) -> None:
-        if self._ends_at is not None or self._is_full() or self.trouble() or self._is_foreign(request):
-            proxy.ready.append(AppRefused(request.call))
-            return
         if self._settings.upstream is not None and not request.is_screened:
             text = "the gateway or web server at this address needs dws 0.5.0 or later to serve a proxy\n"
             proxy.ready.append(AppHead(request.call, 503, _TEXT_HEADERS, text.encode()))
+            return
+        if self._ends_at is not None or self._is_full() or self.trouble() or self._is_foreign(request):
+            proxy.ready.append(AppRefused(request.call))
             return
         if len(self._streams) >= self._streams_max and asks_for_stream(request):
             limit = f"limit: {self._streams_max:,} per app worker"

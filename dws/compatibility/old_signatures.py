@@ -51,7 +51,8 @@ from dws.web.s3.wire.policy_documents import public_access
 from dws.web.server.bodies import BodyLimits
 from dws.web.server.budget import SharedBudget
 from dws.web.server.exchange import Exchange
-from dws.web.server.headers import TEXT_HEADERS, Headers
+from dws.web.server.headers import TEXT_HEADERS, Headers, HttpError
+from dws.web.server.parser import OTHER_METHOD, is_known_method
 from dws.web.server.workers import Worker
 from dws.web.sites.endpoint import HttpEndpointProcess
 from dws.web.sites.gateway import GatewaySettings
@@ -223,3 +224,9 @@ def settings_json(info: BucketInfo) -> dict[str, object]:
         info.document, "history_s", "kept_versions", "kept_bytes", "inherited_versions", "inherited_bytes",
         "versioning", "object_lock", "allows_compliance", "retention_max_s", "lifecycle",
     )  # fmt: skip
+
+
+def check_method(method: bytes) -> None:
+    """Raise HttpError for a method that httptools does not know."""
+    if not is_known_method(method):
+        raise HttpError(OTHER_METHOD.status, OTHER_METHOD.text)

@@ -29,11 +29,6 @@ def has_acme() -> bool:
     return importlib.util.find_spec("acme") is not None
 
 
-def has_proxy() -> bool:
-    """Return True if aiohttp is installed, which `dws.compatibility.asgi_proxy` needs."""
-    return importlib.util.find_spec("aiohttp") is not None
-
-
 def has_backups() -> bool:
     """Return True if the packages for encrypted backups are installed."""
     return all(importlib.util.find_spec(it) is not None for it in ("botocore", "pyrage", "nacl", "zstandard"))

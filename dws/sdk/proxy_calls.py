@@ -22,7 +22,7 @@ from dws.tenancy.proxy_domains import domain_for, early_passwords
 from dws.tenancy.proxy_health import ProxyInfo, proxy_info
 from dws.tenancy.records import DOMAINS, PROXIES, Proxy, ProxyUpstream, Setting, page_of
 from dws.tenancy.records.old_nodes import require_features
-from dws.tenancy.records.proxies import PROXIES_FEATURE
+from dws.tenancy.records.proxies import HIDDEN, PROXIES_FEATURE
 from dws.tenancy.upstreams import Upstream
 
 #: How long a change waits for the gateways to try the upstreams.
@@ -53,6 +53,8 @@ class _Stored:
 
     def removal(self, proxy: Proxy, now: float) -> list[RecordWrite]:
         """Return the writes that remove a proxy, and its domain if nothing else uses that."""
+        if proxy.host not in self.config.proxies:
+            return [self.write_of(proxy.removed(now))]
         domain = self.config.domains[proxy.host]
         if domain.is_for_proxies and self.config.proxies[proxy.host] == [proxy]:
             domain = replace(domain, removed_at=now)
@@ -93,16 +95,19 @@ class ProxyCalls(SiteCalls):
         pinned, stored, now = await self._pinned(parsed, on, default_host), await self._stored(), time.time()
         proxy = Proxy(
             host, path, pinned, health_path, timeout_s, strip_prefix, compress, body_max_bytes,
-            proxies.checked_headers(request_headers or {}), proxies.checked_headers(response_headers or {}),
-            verify_tls, bool(error_page), now, now,
+            {}, proxies.checked_headers(response_headers or {}), verify_tls, bool(error_page), now, now,
         )  # fmt: skip
-        proxy = proxies.checked_proxy(proxy)
+        proxy = proxies.checked_proxy(await self._with_request_headers(proxy, request_headers or {}))
         if existing := stored.find(host, path):
-            same = replace(proxy, created_at=existing.created_at, changed_at=existing.changed_at)
+            same = replace(
+                proxy, created_at=existing.created_at, changed_at=existing.changed_at,
+                sealed_headers=existing.sealed_headers,
+            )  # fmt: skip
             if same != existing or error_page != await self._error_page(existing):
                 advice = "change it with `dws proxy set`"
                 raise Refused(f"the proxy {proxy.name} already exists with other settings; {advice}")
-            return await self._tried(existing)
+            # Encrypted values cannot be compared, so they are stored again.
+            return await self.set_proxy(name, request_headers=request_headers, by=by)
         return await self._create(stored, proxy, error_page, by)
 
     async def _create(self, stored: _Stored, proxy: Proxy, error_page: bytes, by: str) -> ProxyInfo:
@@ -155,6 +160,7 @@ class ProxyCalls(SiteCalls):
             upstreams = [it.url for it in before.upstreams]
         proxy = proxies.without_upstreams(before, proxies.checked_upstreams(remove, before.host), on)
         proxy = proxies.without_header_rules(proxy, forget_headers)
+        proxy = await self._with_request_headers(proxy, request_headers or {})
         added = await self._pinned(proxies.checked_upstreams(upstreams or add, proxy.host), on, default_host)
         page = await self._error_page(before) if error_page is None else error_page
         proxies.check_error_page(page)
@@ -162,7 +168,6 @@ class ProxyCalls(SiteCalls):
             "upstreams": (proxy.upstreams if upstreams is None else ()) + added, "health_path": health_path,
             "timeout_s": timeout_s, "strip_prefix": strip_prefix, "compress": compress,
             "body_max_bytes": body_max_bytes, "verify_tls": verify_tls, "has_error_page": bool(page),
-            "request_headers": proxy.request_headers | proxies.checked_headers(request_headers or {}),
             "response_headers": proxy.response_headers | proxies.checked_headers(response_headers or {}),
         }  # fmt: skip
         proxy = proxies.checked_proxy(replace(proxy, **{k: v for k, v in options.items() if v is not None}))
@@ -183,7 +188,10 @@ class ProxyCalls(SiteCalls):
 
     async def remove_proxy(self, name: str, *, by: str = "") -> Proxy:
         """Remove and return a proxy. A domain without a folder ends with its last one. Raises NotFound."""
-        proxy = (stored := await self._stored()).existing(name)
+        stored, (host, path) = await self._stored(), proxies.checked_name(name)
+        # A client before 0.7.0 removes a domain without its proxies, which are then not in force.
+        records = (it for it in stored.config.in_use(Proxy) if (it.host, it.path) == (host, path))
+        proxy = next(records, None) or stored.existing(name)
         await write_records(self, stored.removal(proxy, time.time()), _entry("proxy rm", proxy, by))
         return proxy
 
@@ -197,6 +205,17 @@ class ProxyCalls(SiteCalls):
 
     async def _error_page(self, proxy: Proxy) -> bytes:
         return await self.get(page_of(proxy)) if proxy.has_error_page else b""
+
+    async def _with_request_headers(self, proxy: Proxy, rules: HeaderRules) -> Proxy:
+        """Add rules to a proxy. With keys, their values are encrypted, as every client can read records."""
+        checked = proxies.checked_headers(rules)
+        sealed = {name: value for name, value in proxy.sealed_headers.items() if name not in checked}
+        if any(checked.values()) and (public_key := await self.internal.cluster_public_key()):
+            from dws.auth.sealing import seal  # imported lazily, because most commands need no cryptography
+
+            sealed |= {name: seal(value, public_key) for name, value in checked.items() if value}
+            checked = {name: value and HIDDEN for name, value in checked.items()}
+        return replace(proxy, request_headers=proxy.request_headers | checked, sealed_headers=sealed)
 
     async def _pinned(
         self, upstreams: list[Upstream], on: Sequence[str], default_host: str

@@ -110,7 +110,8 @@ def without_header_rules(proxy: Proxy, names: Sequence[str]) -> Proxy:
         {name: value for name, value in rules.items() if name not in forgotten}
         for rules in (proxy.request_headers, proxy.response_headers)
     )
-    return replace(proxy, request_headers=request, response_headers=response)
+    sealed = {name: value for name, value in proxy.sealed_headers.items() if name not in forgotten}
+    return replace(proxy, request_headers=request, response_headers=response, sealed_headers=sealed)
 
 
 def check_error_page(content: bytes) -> None:

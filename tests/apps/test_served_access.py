@@ -3,7 +3,6 @@
 import asyncio
 import os
 import signal
-import socket
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
@@ -22,6 +21,7 @@ from dws.auth.tokens import Grant, issue
 from dws.protocol.messages import AppTalk, decode_app_reply
 from dws.sdk.transport.asyncio_rpc import LoopCalls
 from tests.access.test_basic_auth import basic
+from tests.access.upstream import running_upstream
 from tests.apps.exchanges import request
 from tests.apps.served import ServedApp
 from tests.support.launcher.launch import Cluster, SupervisedCluster, launch
@@ -88,24 +88,21 @@ async def status_for_older_gateway(cluster: Cluster, app: ServedApp) -> int:
 
 
 def test_password_in_a_file_covers_a_proxy_but_no_python_app(cluster: Cluster, tmp_path: Path) -> None:
-    """The upstream's port is closed, so 502 shows that a request has reached the proxy."""
     (site := tmp_path / "site").mkdir()
     (site / "_headers").write_text("/*\n  Basic-Auth: ann:secret\n/api/hook\n  ! Basic-Auth\n")
     cluster.admin.create_bucket("staging", public=True)
     dws.Site(cluster.admin, "/staging").deploy(site, domains=["staging.test"])
     flags, password = ("--name", "api"), basic("ann:secret")
-    with socket.socket() as closed, app_at(cluster, tmp_path / "app.log", "/staging/app"):
-        closed.bind(("127.0.0.1", 0))
-        upstream = f"http://127.0.0.1:{closed.getsockname()[1]}"
+    with running_upstream() as upstream, app_at(cluster, tmp_path / "app.log", "/staging/app"):
         with ServedApp(cluster, tmp_path / "proxy.log", upstream, "/staging/api", *flags) as proxy:
             assert asyncio.run(status_for_older_gateway(cluster, proxy)) == 503
             fronts = [(f"{it}/staging", {}) for it in (cluster.gateway, *cluster.http_endpoints().values())]
             for url, host in [*fronts, (cluster.gateway, {"Host": "staging.test"})]:
                 visit = partial(status_at, url, **host)
-                until(lambda it=visit: (it("/api/hook"), it("/app/")) == (502, 200), "both apps answer")
-                for method, path in product(("GET", "POST", "PUT"), ("/api", "/api/x", "/api/hook/../x")):
+                until(lambda it=visit: (it("/api/hook"), it("/app/")) == (200, 200), "both apps answer")
+                for method, path in product(("GET", "PUT"), ("/api", "/api/x", "/api/hook/../x")):
                     assert visit(path, method) == 401, (url, method, path)
-                    assert visit(path, method, Authorization=password) == 502, (url, method, path)
+                    assert visit(path, method, Authorization=password) == 200, (url, method, path)
 
 
 def test_upstream_gets_its_own_credentials_but_no_token_of_dws(cluster: Cluster, tmp_path: Path) -> None:

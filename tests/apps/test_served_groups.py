@@ -124,7 +124,7 @@ def test_instances_that_disagree_or_cannot_start_add_no_group(cluster):
     with ExitStack() as stack:
         proxy = instance(cluster, "b-1", "/blog/new", f"http://127.0.0.1:{free_port()}").start()
         stack.callback(proxy.close)
-        until(lambda: "waiting to join the group b: cannot connect" in proxy.output, "the proxy to wait")
+        until(lambda: "waiting to join the group b: the upstream" in proxy.output, "the proxy to wait")
     assert [it.name for it in cluster.status().app_groups if it.prefix.startswith("/blog/")] == ["a"]
 
 

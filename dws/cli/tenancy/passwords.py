@@ -14,6 +14,7 @@ from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
 from dws.tenancy.passwords import PasswordInfo, checked_user, is_folder_prefix, password_infos, shown_prefix
 from dws.tenancy.proxy_domains import check_target, covers_proxy, resolved_prefix
 from dws.tenancy.records.views import default_view
+from dws.tenancy.validation import could_be_domain
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client
@@ -71,7 +72,9 @@ def set_(session: Session, /, prefix: str, user: str, previews: bool) -> None:
         output.say(output.printable(f"  {url}"))
     output.say("it takes the place of any passwords of outer folders, and of those in _headers files")
     if not is_used:
-        output.warn(output.printable(f"nothing is served under {info.prefix} yet; check its spelling"))
+        host = top_folder(prefix)
+        later = f", or go on with `dws proxy add {host} URL`" if could_be_domain(host) else ""
+        output.warn(output.printable(f"nothing is served under {info.prefix} yet; check its spelling{later}"))
     elif not (is_proxied or public_prefixes(config, prefix[:-1])):
         advice = "a password does not open it, so publish it with `dws domain add`"
         output.say(output.printable(f"{prefix} is private; {advice}"))

@@ -19,7 +19,7 @@ def proxy_findings(config: ClusterConfig, status: ClusterStatus) -> Iterator[Fin
         if proxy.host not in config.proxies:
             text = f"the proxy has no effect, because its domain {proxy.host} was removed or replaced"
             add = shlex.join(["dws", "proxy", "add", proxy.name, *(it.url for it in proxy.upstreams)])
-            remedy = f"add it again with `{add}`; if it is not needed, then remove it with `dws proxy rm`"
+            remedy = f"add it again with `{add}`, or remove it: dws proxy rm {shlex.quote(proxy.name)}"
             yield notice("proxy-unused", proxy.name, text, remedy)
 
 

@@ -14,6 +14,8 @@ PROXIES: Final = f"{CONFIG_PREFIX}proxies/"
 PROXIES_FEATURE: Final = Feature("`dws proxy` needs", (0, 7))
 #: The names below this prefix stand for URLs that have no folder. No page can have such a name.
 DOMAIN_SCOPES: Final = f"{RESERVED_PREFIX}domains/"
+#: Stands for the value of a request header, which may be a secret.
+HIDDEN: Final = "(hidden)"
 
 
 def domain_scope(host: str, path: str = "") -> str:
@@ -50,6 +52,7 @@ class Proxy(Struct, frozen=True, omit_defaults=True):
         body_max_bytes: The size limit for request bodies, or 0 for none.
         request_headers: The headers to set, by lower-case name. None removes a header. `response_headers`
             does the same for responses.
+        sealed_headers: The encrypted values of those `request_headers` that are HIDDEN.
         verify_tls: False if an `https://` upstream may present any certificate.
         changed_at: The time of the last change. Gateways name it in their reports.
     """
@@ -69,6 +72,7 @@ class Proxy(Struct, frozen=True, omit_defaults=True):
     created_at: float = 0.0
     changed_at: float = 0.0
     removed_at: float = 0.0
+    sealed_headers: dict[str, bytes] = {}
 
     @property
     def name(self) -> str:
@@ -86,9 +90,9 @@ class Proxy(Struct, frozen=True, omit_defaults=True):
 
 
 def _view(proxy: Proxy) -> dict[str, object]:
-    # The value of a request header may be a secret.
-    hidden = {name: value and "(hidden)" for name, value in proxy.request_headers.items()}
-    return {"name": proxy.name, **default_view(proxy), "request_headers": hidden}
+    hidden = {name: value and HIDDEN for name, value in proxy.request_headers.items()}
+    view = {name: value for name, value in default_view(proxy).items() if name != "sealed_headers"}
+    return {"name": proxy.name, **view, "request_headers": hidden}
 
 
 PROXY_KIND: Final[RecordKind[Proxy]] = declare(

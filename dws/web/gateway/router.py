@@ -47,6 +47,8 @@ class Router(FrontEndApp):
         sites = self._sites
         return self._for_host(request.known.host) is sites and sites.begin(request, request)
 
+    begin_other_method = begin
+
     async def __rsgi__(self, request: Exchange, _: Exchange) -> None:
         front_end = self._for_host(request.known.host)
         is_challenge = front_end is not self._sites and request.path.startswith(CHALLENGES)

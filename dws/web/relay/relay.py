@@ -26,7 +26,7 @@ from dws.web.relay.connection import ClosedEarly, UpstreamConnection, UpstreamEr
 from dws.web.relay.dialer import NotConnected
 from dws.web.relay.probes import Connect, probe
 from dws.web.relay.request_head import request_head
-from dws.web.relay.upstream_set import UpstreamSet
+from dws.web.relay.upstream_set import PROBE_EVERY_S, UpstreamSet
 from dws.web.server.forwarding import SAFE_METHODS
 from patterns.pool import Effect, Probe, Send
 
@@ -50,6 +50,8 @@ class _Server(Struct, eq=False):
     idle: deque[tuple[UpstreamConnection, float]]
     answer: str = ""
     """What it answered to the last probe that sent a request."""
+    responded_at: float = -inf
+    """When it last began a response, unless a connection has failed since."""
 
 
 class Relay:
@@ -164,6 +166,7 @@ class Relay:
             is_reused = (connection := _take_idle(server, checks=not is_safe)) is not None
             connection = connection or await self._start(self._connect(proxy, server.upstream))
             await call.send(connection, head)
+            server.responded_at = monotonic()
             if call.is_stream:
                 # An idle stream is no load, and must not turn all other requests away from its upstream.
                 self._upstreams.ended(call, monotonic())
@@ -171,12 +174,14 @@ class Relay:
                     call.end_stream()
             await call.relay_response(connection)
         except NotConnected as error:
+            server.responded_at = -inf
             self._log_change(server, error.report)
             self._upstreams.failed(server, error.report, now := monotonic())
             self._schedule(now)
             return False
         except UpstreamError as error:
             if isinstance(error, ClosedEarly):
+                server.responded_at = -inf
                 self._upstreams.suspect(server, monotonic())
                 if is_reused and is_safe:
                     _close_idle(server, inf)
@@ -204,7 +209,10 @@ class Relay:
     async def _probe(self, server: _Server) -> None:
         # Nobody would read the answer of an upstream that has no domain.
         asks = bool(self.proxy.host) and not server.answer
-        report = await probe(self.proxy, server.upstream, self._connect, asks=asks)
+        if not (asks or self.proxy.health_path) and monotonic() < server.responded_at + PROBE_EVERY_S / 2:
+            report = UpstreamReport(UP)  # an idle connection would hold up a server that has one thread
+        else:
+            report = await probe(self.proxy, server.upstream, self._connect, asks=asks)
         if report.state == UP:
             server.answer = report.text or server.answer
             report = UpstreamReport(UP, server.answer)

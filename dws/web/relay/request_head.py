@@ -26,9 +26,9 @@ HeaderChanges = Mapping[str, str | None]
 
 
 def changed_headers(headers: Headers, changes: HeaderChanges) -> Headers:
-    """Return the headers after a proxy's rules. A rule's text is sent as UTF-8."""
+    """Return the headers after a proxy's rules. CGI and WSGI read "_" and "-" alike."""
     kept = [it for it in headers if it[0] not in changes and it[0].replace("_", "-") not in changes]
-    return kept + [(name, it.encode().decode("latin-1")) for name, it in changes.items() if it is not None]
+    return kept + [(name, it) for name, it in changes.items() if it is not None]
 
 
 def upstream_target(request: AppRequest, strip_prefix: bool) -> str:

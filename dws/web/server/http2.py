@@ -45,6 +45,9 @@ _TURN_MIN_BYTES: Final = 16 * KIB
 #: The writes to one client, and the turns in one write, before the connection yields to the others.
 _WRITES_AT_ONCE: Final = 8
 _TURNS_PER_WRITE: Final = 128
+#: A client that has taken this much since the last tick gets larger writes, which save CPU time.
+_FAST_CLIENT_BYTES: Final = 8 * MIB
+_LARGE_WRITE_BYTES: Final = 256 * KIB
 #: The events of one client that are handled before the connection yields to the others.
 _EVENTS_AT_ONCE: Final = 64
 #: The most that an upload's receive window grows by. It fills 300 Mbit/s at a round trip of 100 ms.
@@ -80,6 +83,8 @@ class Http2:
         #: The rate at which the client opens its windows, and the body bytes sent since the last tick.
         self._rate = MinimumRate()
         self._ticked_at, self._sent_bytes = service.now, 0
+        #: The right to large writes, one of which stays in memory if the client then stalls.
+        self._large_writes = Claim(service.spare_buffers)
         self._idle_since, self._idle_s = service.now, IDLE_S
         self._announcement_deadline: float | None = None
         self._is_ending = False
@@ -203,7 +208,7 @@ class Http2:
             self._write()
             if session.has_ended:
                 self.connection.stop_input()
-            if not self._ready:
+            if not self._ready or self._large_writes.amount:
                 break
         return bool(self._ready or self.unparsed)
 
@@ -211,10 +216,13 @@ class Http2:
         """Serialize the responses in turn, until there is enough for one write."""
         ready, size_bytes = self._ready, 0
         window_bytes = self._session.connection_window_bytes()
+        is_fast = self._sent_bytes >= _FAST_CLIENT_BYTES
+        may_write_more = is_fast and (self._large_writes.amount or self._large_writes.try_add(1))
+        write_bytes = _LARGE_WRITE_BYTES if may_write_more else PIECE_BYTES
         for _ in range(_TURNS_PER_WRITE):
-            if not ready or size_bytes >= PIECE_BYTES:
+            if not ready or size_bytes >= write_bytes:
                 return
-            turn_bytes = min(max(_TURN_MIN_BYTES, PIECE_BYTES // len(ready)), window_bytes - size_bytes)
+            turn_bytes = min(max(_TURN_MIN_BYTES, write_bytes // len(ready)), window_bytes - size_bytes)
             del ready[stream_id := next(iter(ready))]
             size_bytes += self._take_turn(*self._open[stream_id], turn_bytes)
 
@@ -322,6 +330,7 @@ class Http2:
             self._terminate(ErrorCode.NO_ERROR)
         is_too_slow = not self._rate.update(now - self._ticked_at, self._sent_bytes)
         self._ticked_at, self._sent_bytes = now, 0
+        self._large_writes.release()
         for stream, exchange in list(self._open.values()):
             stream.recent_bytes = 0
             if stream.id not in self._blocked:
@@ -357,5 +366,6 @@ class Http2:
     def stop(self) -> None:
         for stream, exchange in list(self._open.values()):
             self._cancel(stream, exchange)
+        self._large_writes.release()
         self._unstarted.clear()
         self.unparsed.clear()

@@ -11,7 +11,7 @@ from dws.protocol.limits import HEAD_MAX_BYTES, KIB
 from dws.web.server.exchange import Channel, Exchange
 from dws.web.server.headers import HttpError
 from dws.web.server.nghttp2.session import PackedFields, RequestReceived
-from dws.web.server.parser import check_method, quoted_target
+from dws.web.server.parser import OTHER_METHOD, is_known_method, quoted_target
 from dws.web.server.request_fields import NO_FIELDS, RawFields, checked_fields, head_too_large
 
 _VERSION: Final = "2.0"
@@ -35,12 +35,12 @@ def exchange_of(request: RequestReceived, channel: Channel) -> Exchange:
         if request.size_bytes > HEAD_MAX_BYTES:
             fields = []
             raise head_too_large()
-        check_method(method)
+        refusal = None if is_known_method(method) else OTHER_METHOD
         if pseudo[b":scheme"].lower() not in (b"https", b"http"):
             # The library checks the path only for these schemes.
             raise HttpError(400, "the request's scheme is neither https nor http")
         fields = _http1_fields(fields, pseudo.get(b":authority"), has_body=request.has_body)
-        known, refusal = checked_fields("1.1", fields), None
+        known = checked_fields("1.1", fields)
     except HttpError as error:
         # The original's traceback would form a reference cycle that holds the whole connection.
         known, refusal = NO_FIELDS, HttpError(error.status, error.text)

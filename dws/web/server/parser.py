@@ -6,7 +6,7 @@ ignores Upgrade offers until `switch` is called, and percent-encodes non-ASCII r
 
 import re
 from collections import deque
-from functools import cache
+from functools import lru_cache
 from typing import Final
 from urllib.parse import unquote
 
@@ -20,8 +20,10 @@ from dws.web.server.request_fields import NO_FIELDS, RawFields, checked_fields, 
 #: The overhead counted for each name and each value.
 _OVERHEAD_BYTES: Final = FIELD_OVERHEAD_BYTES // 2
 _UNKNOWN_METHOD: Final = "unsupported HTTP method"
-_REQUEST_LINE: Final = re.compile(rb"[A-Z-]+ ")
+#: The refusal of a valid request with a method such as LIST, unless the application takes it.
+OTHER_METHOD: Final = HttpError(501, _UNKNOWN_METHOD)
 _METHOD_MAX_BYTES: Final = 20
+_REQUEST_LINE: Final = re.compile(rb"[A-Z_-]{1,%d} " % _METHOD_MAX_BYTES)
 _SLASH: Final = ord("/")
 _NON_ASCII: Final = re.compile(rb"[\x80-\xff]")
 
@@ -31,16 +33,16 @@ def quoted_target(target: bytes) -> bytes:
     return target if target.isascii() else _NON_ASCII.sub(lambda byte: b"%%%02X" % ord(byte[0]), target)
 
 
-# Only the few methods that httptools knows are cached, because the others raise an error.
-@cache
-def check_method(method: bytes) -> None:
-    """Raise HttpError for a method that the parser refuses."""
+@lru_cache(64)
+def is_known_method(method: bytes) -> bool:
+    """Return True if httptools knows a method, and False if only a proxy may take it. Raises HttpError."""
     if method == b"CONNECT" or not _REQUEST_LINE.fullmatch(method + b" "):
         raise HttpError(501, _UNKNOWN_METHOD)
     try:
         httptools.HttpRequestParser(None).feed_data(method + b" / HTTP/1.1\r\n")
     except httptools.HttpParserError:
-        raise HttpError(501, _UNKNOWN_METHOD) from None
+        return False
+    return True
 
 
 class RequestParser:
@@ -55,6 +57,7 @@ class RequestParser:
         self._connection = connection
         self._parser = httptools.HttpRequestParser(self)
         self._target = self._line_start = b""
+        self._other_method = ""
         self._fields: RawFields = []
         #: Bytes fed since the last head or body part. httptools buffers a header until it is complete.
         self._buffered_bytes = 0
@@ -112,7 +115,7 @@ class RequestParser:
                     raise
                 self.refuse(error.__context__)
             except httptools.HttpParserInvalidMethodError:
-                self.refuse(HttpError(501, _UNKNOWN_METHOD))
+                data = self._with_known_method(data)
             except httptools.HttpParserError as error:
                 self.refuse(HttpError(400, f"malformed HTTP/1.1 request: {error}"))
             else:
@@ -125,7 +128,7 @@ class RequestParser:
     def refuse(self, refusal: HttpError) -> None:
         """Stop parsing and queue an error response. In mid-body, mark the body as truncated instead."""
         if self.incoming is None and not self._has_ended:
-            method = self._parser.get_method().decode() if self._target else "-"
+            method = self._other_method or (self._parser.get_method().decode() if self._target else "-")
             # The access log shows some headers of a refused request, unless they are too large to keep.
             fields = [] if refusal.status == 431 else self._fields
             path, _, query = self._target.decode("latin-1").partition("?")
@@ -145,6 +148,19 @@ class RequestParser:
         if self.incoming is not None:
             self.incoming.break_body()
             self.incoming = None
+
+    def _with_known_method(self, data: bytes) -> bytes:
+        """Replace the parser, and return its input with PUT in place of a method that it does not know.
+
+        The request is refused unless it starts exactly where `data` does.
+        """
+        line = _REQUEST_LINE.match(data)
+        if line is None or self._buffered_bytes != len(data) or self._target:
+            self.refuse(HttpError(501, _UNKNOWN_METHOD))
+            return b""
+        self._parser, self._buffered_bytes = httptools.HttpRequestParser(self), 0
+        self._other_method = line[0].decode().rstrip()
+        return b"PUT " + data[line.end() :]
 
     def _without_upgrade(self) -> bytes:
         """Make httptools read the body of a request with an Upgrade header, which it would otherwise skip.
@@ -186,6 +202,8 @@ class RequestParser:
             self._connection, method, version, path, unquote(path) if "%" in path else path, query, known,
             fields, parser.should_keep_alive(),
         )  # fmt: skip
+        if self._other_method:
+            exchange.method, exchange.refusal, self._other_method = self._other_method, OTHER_METHOD, ""
         if mark and not query:
             exchange.has_empty_query = True
         self.requests.append(exchange)

@@ -4,6 +4,7 @@ An error in one request or connection does not affect the others. An application
 
     async __rsgi__(scope, proto)     responds before it returns; both arguments are the request's exchange
     begin(scope, proto) -> bool      optional, tried first: True if it handles the request without a task
+    begin_other_method(scope, proto) the same for a method that the parser does not know, which else gets 501
     access_log                       optional
 """
 
@@ -23,6 +24,7 @@ from dws.web.server.budget import SharedBudget
 from dws.web.server.connection import Connection
 from dws.web.server.exchange import Exchange
 from dws.web.server.headers import ALLOW, TEXT_HEADERS
+from dws.web.server.parser import OTHER_METHOD
 from dws.web.server.writer import ClientGone
 
 _log = logging.getLogger("dws.http.service")
@@ -57,6 +59,7 @@ class HttpService:
         self.read_buffer = memoryview(mmap.mmap(-1, _READ_MAX_BYTES, mmap.MAP_PRIVATE))
         self._app = app
         self._begin: Callable[[Exchange, Exchange], bool] = getattr(app, "begin", lambda scope, proto: False)
+        self._begin_other_method = getattr(app, "begin_other_method", lambda scope, proto: False)
         self._loop = loop
         self._due: list[Connection] = []
         self._tasks: set[asyncio.Task[None]] = set()
@@ -110,15 +113,19 @@ class HttpService:
 
     def begin(self, exchange: Exchange) -> None:
         """Pass a request to the application, or send the error response if it could not be parsed."""
-        if (refusal := exchange.refusal) is not None:
-            exchange.response_str(refusal.status, [*TEXT_HEADERS, ALLOW], f"{refusal.text}\n")
-            return
+        refusal = exchange.refusal
         try:
-            if self._begin(exchange, exchange):
+            if refusal is None and self._begin(exchange, exchange):
+                return
+            if refusal is OTHER_METHOD and self._begin_other_method(exchange, exchange):
                 return
         except Exception:
             _log.exception("%s %s", exchange.method, ascii(exchange.path[:200]))
             exchange.fail()
+            return
+        if refusal is not None:
+            exchange.keep_alive = False
+            exchange.response_str(refusal.status, [*TEXT_HEADERS, ALLOW], f"{refusal.text}\n")
             return
         task = self._loop.create_task(self._respond(exchange))
         # The event loop holds only weak references to tasks.

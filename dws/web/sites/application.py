@@ -155,6 +155,9 @@ class Application(FrontEndApp):
             fallback.watch(request, path, waiting)
         return True
 
+    #: Of the requests that are no reads, `begin` takes only those for proxies.
+    begin_other_method = begin
+
     def _is_proxied(self, request: Exchange, path: str) -> bool:
         """Return True if the newest known configuration gives a request for a domain to a proxy."""
         config, apps = self.relays.config, self.apps

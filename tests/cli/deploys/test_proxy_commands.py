@@ -34,7 +34,8 @@ def test_proxy_is_added_changed_protected_and_removed(shared_cluster, upstream, 
     changed = run("proxy", "set", name, "--no-compress", "--max-body", "1MiB", "--json")
     [proxy] = (it.proxy for it in admin.proxies() if it.name == name)
     assert (proxy.compress, proxy.body_max_bytes, proxy.timeout_s) == (False, 1 << 20, 300)
-    assert (proxy.request_headers, admin.get(page_of(proxy))) == ({"x-key": "secret"}, "<p>Später".encode())
+    assert (list(proxy.sealed_headers), admin.get(page_of(proxy))) == (["x-key"], "<p>Später".encode())
+    assert "secret" not in str(admin.stat([page_of(proxy)])[0].record.extra)
     assert json.loads(changed.stdout)["upstreams"][0]["host"] == proxy.upstreams[0].host_name
     for command in ("proxy ls", "proxy ls --json", "sites", "sites --json", "domain ls", "audit"):
         listing = run(*command.split()).stdout

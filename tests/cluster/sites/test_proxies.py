@@ -43,6 +43,8 @@ class Echo(BaseHTTPRequestHandler):
     def do_PUT(self):
         self.answer(self.rfile.read(int(self.headers.get("Content-Length", 0))), "application/octet-stream")
 
+    do_LIST = do_PUT
+
     def answer(self, body, content_type):
         self.send_response_only(200)
         fields = {"Content-Type": content_type, "Content-Length": len(body), "Cache-Control": "s-maxage=60"}
@@ -105,6 +107,8 @@ def test_proxy_applies_its_options_and_passwords_and_serves_no_file(shared_clust
         assert [*map(seen["headers"].get, ("x-key", "cookie", "x-real-ip"))] == ["k", None, "127.0.0.1"]
         assert [reply.headers[it] for it in ("x-powered-by", "x-a")] == [None, "b"]
         assert visit("/api/", "PUT", bytes(MIB)).body == bytes(MIB)
+        assert visit("/api/", "LIST", b"any method").body == b"any method"
+        assert visit("/other", "LIST").status == 501
         assert visit("/api/", "PUT", None, Content_Length=str(MIB + 1)).status == 413
         assert {visit(it).status for it in (f"/{bucket}/f", "/_dws/", f"/api/../{bucket}/f")} == {404}
 

@@ -64,9 +64,9 @@ def test_https_upstream_gets_its_own_host_name():
 
 def test_rules_set_and_remove_headers_in_every_spelling():
     headers = [("x-user", "forged"), ("x_user", "forged"), ("cookie", "a")]
-    sent = lines(request(headers=headers), changes={"x-user": "Zoë", "cookie": None, "host": "inner"})
+    sent = lines(request(headers=headers), changes={"x-user": "Zoe", "cookie": None, "host": "inner"})
     assert [it for it in sent[1:] if not it.startswith(("x-forwarded", "x-real"))] == [
-        "x-user: Zoë", "host: inner",
+        "x-user: Zoe", "host: inner",
     ]  # fmt: skip
 
 

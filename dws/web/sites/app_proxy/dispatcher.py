@@ -39,7 +39,8 @@ class Dispatcher(Generic[Request, Worker]):
 
     def add(self, worker: Worker, room: int, now: float) -> list[Effect[Request, Worker]]:
         self._serving[worker.group].add(worker)
-        self._awaited_until.pop(worker.group, None)
+        for group in (worker.group, ANY_GROUP):
+            self._awaited_until.pop(group, None)
         return [effect for pool in self._pools_of(worker) for effect in pool.add(worker, room, now)]
 
     def drain(self, worker: Worker) -> None:
@@ -66,7 +67,7 @@ class Dispatcher(Generic[Request, Worker]):
     def submit(self, request: Request, deadline: float, now: float) -> list[Effect[Request, Worker]]:
         """Send or queue a request. Once a request has waited for its group in vain, the next fail at once."""
         group = request.group
-        if group != ANY_GROUP and not self._serving[group]:
+        if self._is_down(group):
             if now >= self._awaited_until.setdefault(group, deadline):
                 return [Fail(request, LATE)]
         for each in [group] if group != ANY_GROUP else filter(None, self._serving):
@@ -84,7 +85,7 @@ class Dispatcher(Generic[Request, Worker]):
     def tick(self, now: float) -> list[Effect[Request, Worker]]:
         effects = [effect for pool in self._pools.values() for effect in pool.tick(now)]
         for group in {it.request.group for it in effects if isinstance(it, Fail) and it.reason == LATE}:
-            if not self._serving[group]:
+            if self._is_down(group):
                 self._awaited_until[group] = now
         for group, pool in list(self._pools.items()):
             if group != ANY_GROUP and not len(pool) and not self._serving[group]:
@@ -93,6 +94,9 @@ class Dispatcher(Generic[Request, Worker]):
 
     def wake_at(self) -> float | None:
         return min((at for pool in self._pools.values() if (at := pool.wake_at()) is not None), default=None)
+
+    def _is_down(self, group: str) -> bool:
+        return not (any(self._serving.values()) if group == ANY_GROUP else self._serving[group])
 
     def _share_loads(self, group: str) -> None:
         """Let both pools of a group's workers count the requests that the other pool has sent them."""

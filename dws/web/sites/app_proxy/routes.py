@@ -83,7 +83,9 @@ class AppRoute(NamedTuple):
             query = f"?{message.query}" if message.query or exchange.has_empty_query else ""
             message.target = (message.raw_path if self.is_rewritten else exchange.raw_path) + query
             message.is_screened = True
-            if exchange.known.upgrade and not message.size:
+            # An app process could not tell a body from the first bytes of the new protocol.
+            is_sent_whole = not message.size or (exchange.is_received and type(self.app) is MountedProxy)
+            if exchange.known.upgrade and is_sent_whole:
                 message.upgrade = upgrade_of(exchange)
                 message.websocket = bool(message.upgrade)
         return message

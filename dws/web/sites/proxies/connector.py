@@ -41,6 +41,9 @@ class Connector:
 
     async def connect(self, proxy: Proxy, upstream: ProxyUpstream) -> UpstreamConnection:
         """Open a connection. Raises NotConnected."""
+        if proxy.sealed_headers:
+            remedy = f"give them again with `dws proxy set {proxy.name} --request-header`"
+            raise NotConnected(f"the proxy's request headers were encrypted for another key file; {remedy}")
         self._read_roster()
         if upstream.host_id in ("", self._link.host_id):
             address = parse_upstream(upstream.url)

@@ -8,8 +8,9 @@ from time import monotonic
 from typing import Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
-from dws.errors import DwsError, TryAgain
+from dws.errors import DwsError, IntegrityError, TryAgain
 from dws.protocol.limits import PROXIES_MAX
 from dws.protocol.messages import ProxyReport
 from dws.tenancy.config import ClusterConfig
@@ -79,7 +80,7 @@ class ProxyTable:
     def configure(self, config: ClusterConfig) -> None:
         self.config = config
         self._records.clear()
-        self._records |= {it.name: it for proxies in config.proxies.values() for it in proxies}
+        self._records |= {it.name: self._unsealed(it) for each in config.proxies.values() for it in each}
         for name, entry in list(self._entries.items()):
             if (record := self._records.get(name)) is None:
                 self._load_error_page(entry, None)
@@ -144,6 +145,18 @@ class ProxyTable:
         for relay in (*self._removed, *(it.relay for it in self._entries.values())):
             relay.close()
         self._connector.close()
+
+    def _unsealed(self, proxy: Proxy) -> Proxy:
+        """Return a proxy with its request headers decrypted, or unchanged if they are for other keys."""
+        if not proxy.sealed_headers or (keyring := self._link.keyring) is None:
+            return proxy
+        from dws.auth.sealing import unseal  # imported lazily, because clusters without keys never need it
+
+        try:
+            values = {name: unseal(it, keyring.identity) for name, it in proxy.sealed_headers.items()}
+        except IntegrityError:
+            return proxy  # the connector reports this
+        return replace(proxy, request_headers=proxy.request_headers | values, sealed_headers={})
 
     def _entry(self, record: Proxy) -> _Entry:
         if (entry := self._entries.get(record.name)) is None:

@@ -95,3 +95,14 @@ def test_each_request_ends_once_and_reaches_only_serving_workers_of_its_group(se
         apply(dispatcher.remove(worker, now))
     apply(dispatcher.tick(now + 10.0))
     assert ended == Counter(submitted)
+
+
+def test_requests_stop_waiting_for_an_app_that_stays_down_until_it_returns():
+    dispatcher = dispatcher_with(WEST)
+    dispatcher.drain(WEST)
+    assert submit(dispatcher, ANY_GROUP, 1) == []
+    assert dispatcher.tick(10.0) == [Fail((ANY_GROUP, 1), LATE)]
+    assert submit(dispatcher, ANY_GROUP, 2, 11.0) == [Fail((ANY_GROUP, 2), LATE)]
+    dispatcher.add(WEST, 4, 12.0)
+    dispatcher.drain(WEST)
+    assert submit(dispatcher, ANY_GROUP, 3, 13.0) == []
