@@ -93,16 +93,19 @@ def test_password_in_a_file_covers_a_proxy_but_no_python_app(cluster: Cluster, t
     cluster.admin.create_bucket("staging", public=True)
     dws.Site(cluster.admin, "/staging").deploy(site, domains=["staging.test"])
     flags, password = ("--name", "api"), basic("ann:secret")
-    with running_upstream() as upstream, app_at(cluster, tmp_path / "app.log", "/staging/app"):
-        with ServedApp(cluster, tmp_path / "proxy.log", upstream, "/staging/api", *flags) as proxy:
-            assert asyncio.run(status_for_older_gateway(cluster, proxy)) == 503
-            fronts = [(f"{it}/staging", {}) for it in (cluster.gateway, *cluster.http_endpoints().values())]
-            for url, host in [*fronts, (cluster.gateway, {"Host": "staging.test"})]:
-                visit = partial(status_at, url, **host)
-                until(lambda it=visit: (it("/api/hook"), it("/app/")) == (200, 200), "both apps answer")
-                for method, path in product(("GET", "PUT"), ("/api", "/api/x", "/api/hook/../x")):
-                    assert visit(path, method) == 401, (url, method, path)
-                    assert visit(path, method, Authorization=password) == 200, (url, method, path)
+    with (
+        running_upstream() as upstream,
+        app_at(cluster, tmp_path / "app.log", "/staging/app"),
+        ServedApp(cluster, tmp_path / "proxy.log", upstream, "/staging/api", *flags) as proxy,
+    ):
+        assert asyncio.run(status_for_older_gateway(cluster, proxy)) == 503
+        fronts = [(f"{it}/staging", {}) for it in (cluster.gateway, *cluster.http_endpoints().values())]
+        for url, host in [*fronts, (cluster.gateway, {"Host": "staging.test"})]:
+            visit = partial(status_at, url, **host)
+            until(lambda it=visit: (it("/api/hook"), it("/app/")) == (200, 200), "both apps answer")
+            for method, path in product(("GET", "PUT"), ("/api", "/api/x", "/api/hook/../x")):
+                assert visit(path, method) == 401, (url, method, path)
+                assert visit(path, method, Authorization=password) == 200, (url, method, path)
 
 
 def test_upstream_gets_its_own_credentials_but_no_token_of_dws(cluster: Cluster, tmp_path: Path) -> None:
