@@ -7,7 +7,7 @@ import msgspec
 from msgspec import Struct
 
 from dws.errors import Refused
-from dws.host.roster import Roster
+from dws.host.roster import Host, Roster
 from dws.stores.checked_files import SourceFile
 
 _Document = TypeVar("_Document", bound=Struct)
@@ -74,13 +74,16 @@ class HostDirectory:
         """Return the last roster that this host saw, or None if it has not founded or joined a cluster."""
         return load_document(self.roster_file, Roster)
 
-    def own_address(self) -> str:
-        """Return the host's address in its roster, or "" while that is missing or awaits a repair."""
+    def own_host(self) -> Host | None:
+        """Return the host's entry in its roster, or None while that is missing or awaits a repair."""
         try:
             roster, identity = self.roster(), self.identity()
         except (OSError, Refused):
-            return ""
-        return host.address if roster and identity and (host := roster.host(identity.host_id)) else ""
+            return None
+        return roster.host(identity.host_id) if roster and identity else None
+
+    def own_address(self) -> str:
+        return host.address if (host := self.own_host()) else ""
 
     def requested_changes(self) -> dict[str, str]:
         """Return the settings that were changed on this host without a balancer, and are unpublished."""

@@ -281,9 +281,7 @@ def _own_host(session: Session) -> str:
     """Return the name of the host on which the command runs, or "" on any other computer."""
     if session.gateway or (directory := session.host_of_keys) is None:
         return ""
-    roster, identity = directory.roster(), directory.identity()
-    host = roster.host(identity.host_id) if roster and identity else None
-    return host.name if host else ""
+    return host.name if (host := directory.own_host()) else ""
 
 
 def _rules(lines: Iterable[str], removed: Iterable[str]) -> dict[str, str | None]:
