@@ -124,7 +124,10 @@ def serve_calls(lifeline: int, log_level: str) -> None:
     tie(lifeline)
     log_to(sys.stderr, log_level)
     while True:
-        call = _receive(sys.stdin.buffer, _Call)
+        try:
+            call = _receive(sys.stdin.buffer, _Call)
+        except EOFError:
+            return  # the parent has exited
         try:
             function = resolve_name(call.function)
             arguments = {name: _decode(raw, function, name) for name, raw in call.arguments.items()}
