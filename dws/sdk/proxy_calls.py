@@ -148,7 +148,8 @@ class ProxyCalls(SiteCalls):
 
         Args:
             upstreams: Replaces all upstreams. `add` and `remove` change single ones.
-            on: The hosts of those upstreams. Without any, the existing upstreams move to these hosts.
+            on: The hosts of those upstreams, by default the proxy's present ones. Without any upstream, the
+                existing ones move to these hosts.
             request_headers: Rules that are added to the existing ones, as are `response_headers`.
             forget_headers: The headers whose rules end, in both directions.
             error_page: The new error page. An empty one restores the default.
@@ -161,7 +162,8 @@ class ProxyCalls(SiteCalls):
         proxy = proxies.without_upstreams(before, proxies.checked_upstreams(remove, before.host), on)
         proxy = proxies.without_header_rules(proxy, forget_headers)
         proxy = await self._with_request_headers(proxy, request_headers or {})
-        added = await self._pinned(proxies.checked_upstreams(upstreams or add, proxy.host), on, default_host)
+        parsed = proxies.checked_upstreams(upstreams or add, proxy.host)
+        added = await self._pinned(parsed, on, default_host, before.upstreams)
         page = await self._error_page(before) if error_page is None else error_page
         proxies.check_error_page(page)
         options = {
@@ -218,11 +220,12 @@ class ProxyCalls(SiteCalls):
         return replace(proxy, request_headers=proxy.request_headers | checked, sealed_headers=sealed)
 
     async def _pinned(
-        self, upstreams: list[Upstream], on: Sequence[str], default_host: str
-    ) -> tuple[ProxyUpstream, ...]:
+        self, upstreams: list[Upstream], on: Sequence[str], default_host: str,
+        earlier: Sequence[ProxyUpstream] = (),
+    ) -> tuple[ProxyUpstream, ...]:  # fmt: skip
         """Assign upstreams to their hosts. A host whose gateway is still starting gets a few seconds."""
         if not upstreams or not (on or any(it.is_local for it in upstreams)):
-            return proxies.pinned(upstreams, {}, on)
+            return proxies.pinned(upstreams, {}, on, earlier=earlier)
         status, deadline = await self.status(), time.monotonic() + _HEARTBEAT_S
         if default_host or await self.internal.record(ROSTER_PAGE):
             wanted = on or ([default_host] if default_host else [])
@@ -231,7 +234,7 @@ class ProxyCalls(SiteCalls):
                 status = await self.status()
             if not proxies.host_ids(status):
                 raise Refused("no host's gateway is running, so the upstream has no host; see `dws status`")
-        return proxies.pinned(upstreams, proxies.host_ids(status), on, default_host)
+        return proxies.pinned(upstreams, proxies.host_ids(status), on, default_host, earlier)
 
     async def _tried(self, proxy: Proxy) -> ProxyInfo:
         """Wait until the running gateways agree on the upstreams, but not longer than _TRIAL_S."""

@@ -9,7 +9,8 @@ from urllib.parse import quote, unquote
 from msgspec.structs import replace
 
 from dws.errors import BadName, BadRequest, Refused
-from dws.protocol.limits import ERROR_PAGE_MAX_BYTES, EXTRA_MAX_BYTES, UPSTREAMS_MAX
+from dws.primitives.units import period_text
+from dws.protocol.limits import ERROR_PAGE_MAX_BYTES, EXTRA_MAX_BYTES, MIB, UPSTREAMS_MAX
 from dws.protocol.messages import ALIVE, ClusterStatus
 from dws.protocol.names import check_path
 from dws.protocol.urls import normalize_path
@@ -172,15 +173,23 @@ def lists_hosts(status: ClusterStatus, wanted: Sequence[str]) -> bool:
 
 
 def pinned(
-    upstreams: Iterable[Upstream], ids: Mapping[str, str], on: Sequence[str], default: str = ""
-) -> tuple[ProxyUpstream, ...]:
+    upstreams: Iterable[Upstream], ids: Mapping[str, str], on: Sequence[str], default: str = "",
+    earlier: Sequence[ProxyUpstream] = (),
+) -> tuple[ProxyUpstream, ...]:  # fmt: skip
     """Return each upstream once for each host in `on`. Raises Refused if its host is unknown.
 
-    Without `on`, only a local address belongs to a host: to `default`, or else to the only host.
+    Without `on`, an upstream that is in `earlier` keeps its hosts. Of the others, only a local address
+    belongs to a host: to the hosts of `earlier`, or else to `default`, or else to the only host.
     """
     hosts = f"the hosts are {', '.join(sorted(ids))}" if ids else "this cluster has none, so leave out --on"
     found: list[ProxyUpstream] = []
     for upstream in upstreams:
+        kept = [it for it in earlier if it.url == upstream.url]
+        kept = kept or [replace(it, url=upstream.url) for it in earlier if it.host_id and upstream.is_local]
+        if kept and not on:
+            # A reinstalled host has a new id, and a host that is down is not listed.
+            found += dict.fromkeys(replace(it, host_id=ids.get(it.host_name, it.host_id)) for it in kept)
+            continue
         names = _listed(on) or (([default] if default else list(ids)) if upstream.is_local else [])
         if len(names) > 1 and not on:
             advice = "say where the application runs with --on HOST"
@@ -199,12 +208,15 @@ def _listed(texts: Sequence[str]) -> Sequence[str]:
 
 def describe_options(proxy: Proxy) -> list[str]:
     """Return the options that differ from their defaults. The values of headers may be secrets."""
+    timeout = f"{proxy.timeout_s:g} s" if proxy.timeout_s % 60 else period_text(proxy.timeout_s)
+    limit_mib, rest = divmod(proxy.body_max_bytes, MIB)
+    limit = f"{proxy.body_max_bytes:,} bytes" if rest else f"{limit_mib:,} MiB"
     options = {
         f"health check {proxy.health_path}": proxy.health_path,
-        f"timeout {proxy.timeout_s:g} s": proxy.timeout_s != Proxy(proxy.host).timeout_s,
+        f"timeout {timeout}": proxy.timeout_s != Proxy(proxy.host).timeout_s,
         "strips its prefix": proxy.strip_prefix,
         "no compression": not proxy.compress,
-        f"bodies up to {proxy.body_max_bytes:,} bytes": proxy.body_max_bytes,
+        f"bodies up to {limit}": proxy.body_max_bytes,
         "no TLS verification": not proxy.verify_tls,
         "own error page": proxy.has_error_page,
     }

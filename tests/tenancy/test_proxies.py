@@ -85,6 +85,25 @@ def test_host_of_an_upstream_is_never_guessed(ids, on, reason):
         proxies.pinned(proxies.checked_upstreams([":3000"], "git.test"), ids, on)
 
 
+@pytest.mark.parametrize(
+    ("earlier", "texts", "on", "labels"),
+    [
+        ([(":1", "one")], [":3000"], [], [f"{LOCAL} on one"]),
+        ([(":1", "one"), (":2", "one"), (":1", "two")], [":3000"], [], [f"{LOCAL} on {it}" for it in HOSTS]),
+        ([(":3000", "one"), (":1", "two")], [":3000", REMOTE], [], [f"{LOCAL} on one", REMOTE]),
+        ([(REMOTE, "one")], [REMOTE], [], [f"{REMOTE} on one"]),
+        ([(":3000", "one")], [":3000"], ["two"], [f"{LOCAL} on two"]),
+    ],
+)
+def test_change_keeps_the_hosts_of_a_proxy(earlier, texts, on, labels):
+    before = [
+        it for text, host in earlier
+        for it in proxies.pinned(proxies.checked_upstreams([text], "git.test"), HOSTS, [host])
+    ]  # fmt: skip
+    pinned = proxies.pinned(proxies.checked_upstreams(texts, "git.test"), HOSTS, on, "two", before)
+    assert [it.label for it in pinned] == labels
+
+
 def test_host_is_awaited_if_only_its_web_server_is_listed():
     gateways = [
         SimpleNamespace(name="one", host_id=host_id, last_beat_age_s=age_s)

@@ -173,7 +173,8 @@ def set_(
 ) -> None:  # fmt: skip
     """Change a proxy. The settings that you leave out stay as they are.
 
-    UPSTREAM replaces all upstreams. Without any upstream, --on moves the existing ones to other hosts.
+    UPSTREAM replaces all upstreams, on the proxy's present hosts unless you pass --on. Without any upstream,
+    --on moves the existing ones to other hosts.
     """
     is_given = any(value not in (None, ()) for value in given.values())
     if not (is_given or upstreams or added or remove or forget_header or no_error_page):

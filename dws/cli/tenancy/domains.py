@@ -196,7 +196,10 @@ def _host_text(domain: "Domain") -> str:
 
 def _target_text(domain: "Domain", proxies: "Sequence[Proxy]" = ()) -> str:
     own = f"redirects to {domain.redirect_to}" if domain.redirect_to else f"serves {domain.target}"
-    passed = [f"proxies {it.path}/ to {', '.join(up.label for up in it.upstreams)}" for it in proxies[::-1]]
+    passed = [
+        f"passes {it.path or 'all paths'} to {', '.join(up.label for up in it.upstreams)}"
+        for it in proxies[::-1]
+    ]
     return "; ".join(passed if domain.is_for_proxies and passed else [own, *passed])
 
 

@@ -70,7 +70,10 @@ def set_(session: Session, /, prefix: str, user: str, previews: bool) -> None:
     output.say(output.printable(f"set the password of {user}; visitors need a password for {_scope(info)}"))
     for url in [] if previews or not is_folder_prefix(prefix) else _urls(config, prefix):
         output.say(output.printable(f"  {url}"))
-    output.say("it takes the place of any passwords of outer folders, and of those in _headers files")
+    if is_folder_prefix(prefix):
+        output.say("it takes the place of any passwords of outer folders, and of those in _headers files")
+    if is_proxied:
+        output.say("an application behind it cannot use the Authorization header, as Git and many APIs do")
     if not is_used:
         host = top_folder(prefix)
         later = f", or go on with `dws proxy add {host} URL`" if could_be_domain(host) else ""
