@@ -58,6 +58,9 @@ class FrontEndApp(ABC):
     def ending(self) -> None:
         """Begin a graceful shutdown. Called before the server waits for responses to finish."""
 
+    def stopping(self) -> None:  # noqa: B027
+        """Note that no successor serves the ports, so a long shutdown would prolong an outage."""
+
     def for_port(self, label: str) -> "FrontEndApp":
         """Return the application for one of the process's extra ports."""
         return self
@@ -244,6 +247,7 @@ class Process(ABC, Generic[_Settings]):
                     heartbeat.close()  # the successor has the same name, and is not stopping
                 else:
                     heartbeat.stop()
+                    front_end.stopping()
                 https.stop()
                 link.release_leases()
 

@@ -72,6 +72,9 @@ class Router(FrontEndApp):
     def is_busy(self) -> bool:
         return self._sites.is_busy()
 
+    def stopping(self) -> None:
+        self._sites.stopping()
+
     def ending(self) -> None:
         for front_end in (self._sites, *self._apis.values()):
             front_end.ending()

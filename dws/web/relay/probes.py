@@ -50,7 +50,12 @@ async def probe(proxy: Proxy, upstream: ProxyUpstream, connect: Connect, *, asks
         if not connection.is_idle:
             text = "it does not speak HTTP" if connection.take() else "it closes each connection at once"
             return UpstreamReport(DOWN, text)
-        return UpstreamReport(UP, (await _ask(connection, head, target, _FIRST_TIMEOUT_S))[1] if asks else "")
+        status, text = await _ask(connection, head, target, _FIRST_TIMEOUT_S) if asks else (0, "")
+        if status == 400 and upstream.url.startswith("http://"):
+            text += "; check whether it expects https://, or another Host header"
+        elif status == 502:
+            text += "; check whether it is another proxy, which may lead back to this one"
+        return UpstreamReport(UP, text)
 
 
 async def _ask(connection: UpstreamConnection, head: bytes, path: str, timeout_s: float) -> tuple[int, str]:

@@ -72,7 +72,7 @@ def request_head(request: AppRequest, upstream: Upstream, changes: HeaderChanges
             has_length = True
     hops = ", ".join(via)
     if hops.count(" dws") >= _HOPS_MAX:
-        raise HttpError(502, "it leads back to this proxy; use the backend's address, not a gateway's")
+        raise HttpError(502, "an upstream leads back to this proxy; use the application's own address")
     client = split_netloc(request.client)[0]
     own = (
         # An HTTPS server expects the name that its certificate was checked against.

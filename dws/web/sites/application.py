@@ -44,7 +44,7 @@ from dws.web.server.trusted_proxies import TrustedProxies
 from dws.web.server.writer import ClientGone
 from dws.web.sites.app_proxy.memory import AppMemory
 from dws.web.sites.app_proxy.reservations import AppReservations
-from dws.web.sites.app_proxy.router import AppRouter
+from dws.web.sites.app_proxy.router import SHUTDOWN_GRACE_S, AppRouter
 from dws.web.sites.app_proxy.routes import proxy_route
 from dws.web.sites.deploys import DeployHandler
 from dws.web.sites.proxies.table import ProxyTable
@@ -113,6 +113,9 @@ class Application(FrontEndApp):
         self.apps.ending()
         self.relays.ending()
         self._uploads.ending()
+
+    def stopping(self) -> None:
+        self.link.loop.call_later(SHUTDOWN_GRACE_S, self.relays.close)
 
     def is_busy(self) -> bool:
         return self.relays.is_busy()

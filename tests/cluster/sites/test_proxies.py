@@ -11,6 +11,7 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from queue import SimpleQueue
 from threading import Thread
 from urllib.parse import urlsplit
 
@@ -30,7 +31,13 @@ LOGIN = {"Authorization": f"Basic {b64encode(b'ann:secret').decode()}"}
 class Echo(BaseHTTPRequestHandler):
     """Describes a GET, returns the body of a PUT, and echoes the bytes of an upgraded connection."""
 
+    polls = SimpleQueue()
+
     def do_GET(self):
+        if self.path == "/poll":
+            self.polls.put(self.path)
+            self.rfile.read1()
+            return
         if self.headers["Upgrade"]:
             self.wfile.write(b"HTTP/1.1 101 OK\r\nConnection: Upgrade\r\nUpgrade: echo\r\n\r\n")
             while data := self.rfile.read1():
@@ -116,6 +123,8 @@ def test_proxy_applies_its_options_and_passwords_and_serves_no_file(shared_clust
         for target in ("/api/admin", "/api/ADMIN/x", "/api/admin/../x", "/api/x/..;/admin/", "/api//admin/"):
             assert (target, visit(target).status) == (target, 401)
             assert visit(target, **LOGIN).headers["cache-control"] == "private, no-cache"
+        for target, passes_login in (("/api/admin", False), ("/api/open", True)):
+            assert ("authorization" in json.loads(visit(target, **LOGIN).body)["headers"]) == passes_login
         assert visit("/api/open").headers["cache-control"] == "s-maxage=60"
         assert json.loads(visit("/x/../api/open").body)["target"] == "/open"
         admin.remove_password(f"{host}/api/admin")
@@ -156,9 +165,16 @@ def test_upstreams_of_a_host_take_turns_at_every_gateway_even_without_a_balancer
         servers.enter_context(upstream("c", ("127.0.0.1", urlsplit(f"//{addresses[2]}").port)))
         until(lambda: "c" in served_by(first.url), "the restarted upstream to get requests")
 
-        # The second host reboots while the only balancer is away.
+        with ThreadPoolExecutor() as pool:
+            urls = [f"{it.url}/poll" for it in (first, second)]
+            polls = [pool.submit(fetch, url, headers={"Host": "app.test"}) for url in urls]
+            for _ in polls:
+                Echo.polls.get(timeout=WITHIN_S)
+            assert second.stop() == 0 and "killed nodes" not in second.log
+            assert {it.result().status for it in polls} <= {502, 503}
+
+        # The second host starts while the only balancer is away.
         first.nodes()["balancer"].suspend()
-        second.kill()
         second.start(wait=False)
 
         def answers(url):

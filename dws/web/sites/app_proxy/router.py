@@ -86,7 +86,7 @@ _APP_EXPIRY_S: Final = 600.0
 #: Requests older than this are monitored for a client disconnect.
 _WATCHED_AFTER_S: Final = 1.0
 #: The grace period for responses in progress at shutdown.
-_SHUTDOWN_GRACE_S: Final = 5.0
+SHUTDOWN_GRACE_S: Final = 5.0
 
 
 class _App:
@@ -734,7 +734,7 @@ class AppRouter:
         self._is_ending = True
         for visit in [it for it in self._visits.values() if it.is_stream]:
             self._end_stream(visit)
-        self._loop.call_later(_SHUTDOWN_GRACE_S, self._cancel)
+        self._loop.call_later(SHUTDOWN_GRACE_S, self._cancel)
 
     def _cancel(self) -> None:
         for task in self._tasks:

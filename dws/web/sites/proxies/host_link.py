@@ -38,8 +38,8 @@ _LINE_MAX_BYTES: Final = 4 * KIB
 _PART_BYTES: Final = 64 * KIB
 #: What a connection counts towards the budget for streams. Most of it is the state of TLS.
 _CONNECTION_BYTES: Final = 32 * KIB
-#: A stopping gateway waits for the connections that have carried bytes within this time.
-_QUIET_S: Final = 5.0
+#: A replaced gateway stays until its connections have been quiet for this long, as idle WebSockets are.
+_QUIET_S: Final = 20.0
 _RETRY_S: Final = 5.0
 
 _T = TypeVar("_T")
@@ -157,6 +157,9 @@ class HostLink:
             requests.add_done_callback(lambda _: upstream.close())
             try:
                 await self._copy(upstream, peer)
+            except asyncio.CancelledError:
+                peer.reset()  # a close would look like the end of a response without a length
+                raise
             finally:
                 requests.cancel()
 

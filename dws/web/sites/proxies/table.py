@@ -22,7 +22,7 @@ from dws.web.relay.connection import UpstreamError
 from dws.web.relay.dialer import NotConnected
 from dws.web.relay.relay import Relay
 from dws.web.server.exchange import Exchange
-from dws.web.server.headers import NO_STORE, NOSNIFF, Headers
+from dws.web.server.headers import NO_STORE, NOSNIFF, Headers, HttpError
 from dws.web.server.trusted_proxies import TrustedProxies
 from dws.web.sites.app_proxy.memory import AppMemory
 from dws.web.sites.app_proxy.routes import AppRoute
@@ -44,6 +44,7 @@ class _Entry(Struct):
     error_page: bytes = b""
     loading: "asyncio.Task[None] | None" = None
     warned_at: float = -inf
+    unlogged: int = 0
 
 
 class ProxyTable:
@@ -118,12 +119,14 @@ class ProxyTable:
             # The relay has logged why each upstream is down.
             _send_error_page(exchange, error.status, entry.error_page)
         except (UpstreamError, TryAgain) as error:
-            if (now := monotonic()) >= entry.warned_at + _WARN_EVERY_S:
-                entry.warned_at = now
-                _log.warning("%s: %s %s: %s", name, exchange.method, ascii(exchange.path[:200]), error)
+            _warn(entry, exchange, str(error))
             # If the response has begun, this aborts it.
             status = error.status if isinstance(error, UpstreamError) else 503
             _send_error_page(exchange, status, entry.error_page)
+        except HttpError as error:
+            if error.status >= 500:
+                _warn(entry, exchange, error.text)
+            raise
         finally:
             if visitor is not None:
                 visitor.close()
@@ -182,6 +185,16 @@ class ProxyTable:
             entry.loading = self._link.loop.create_task(load(page_of(record)))
         else:
             entry.error_page = b""
+
+
+def _warn(entry: _Entry, exchange: Exchange, cause: str) -> None:
+    if (now := monotonic()) < entry.warned_at + _WARN_EVERY_S:
+        entry.unlogged += 1
+        return
+    more = f" (after {entry.unlogged:,} failures that were not logged)" if entry.unlogged else ""
+    entry.warned_at, entry.unlogged = now, 0
+    name, path = entry.relay.proxy.name, ascii(exchange.path[:200])
+    _log.warning("%s: %s %s: %s%s", name, exchange.method, path, cause, more)
 
 
 def _send_error_page(exchange: Exchange, status: int, own_page: bytes) -> None:

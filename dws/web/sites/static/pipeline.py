@@ -283,7 +283,7 @@ class Pipeline:
         gate: Callable[[Route], None] | None,
     ) -> None:  # fmt: skip
         """Pass a request on to its app or proxy. A proxy's upstream may read the path in other ways."""
-        is_private, may_be_proxy = route.is_private, app.app.may_be_proxy
+        is_private, has_password, may_be_proxy = route.is_private, bool(route.passwords), app.app.may_be_proxy
         readings: Iterable[str] = ()
         if may_be_proxy:
             app, readings = app.with_readings(request)
@@ -293,6 +293,7 @@ class Pipeline:
                 gate(other)
             await self.authorize(request, other, key.host)
             is_private |= other.is_private
+            has_password |= bool(other.passwords)
             if isinstance(other.target, Reply | PageTarget) and other.target.status >= 400:
                 raise HttpError(other.target.status, "this URL is not available")
         if is_private:
@@ -305,7 +306,8 @@ class Pipeline:
         elif self._relays is None:
             raise TryAgain("this process relays no proxies")
         else:
-            await self._relays.serve(request, app, app.app.record.name, hides_token=hides)
+            # The password may protect other sites too, and the upstream would check it against its own users.
+            await self._relays.serve(request, app, app.app.record.name, hides_token=hides or has_password)
         request.finish()
 
     async def _admit_to_preview(self, request: Exchange, path: str, visitor: Visitor) -> Visitor | None:
