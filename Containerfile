@@ -53,7 +53,8 @@ RUN python3 -m venv --without-pip /opt/dws \
     # No node loads these packages, so they can do without precompiled bytecode.
     && find loadgen dws/sim dws/importing dws/backup/salvage dws/cli/setup dws/cli/simulation \
         patterns/bench patterns/demos patterns/easy rich cffi pycparser \
-        websockets/legacy websockets/sync websockets/trio -name __pycache__ -prune -exec rm -r {} + \
+        aiohttp yarl dws/compatibility/asgi_proxy websockets/legacy websockets/sync websockets/trio \
+        -name __pycache__ -prune -exec rm -r {} + \
     && /opt/dws/bin/python /src/deploy/container/update_records.py \
     && chmod -R a+rX /opt/dws \
     && install -D -m 644 /src/deploy/container/dws.toml /etc/dws/dws.toml
