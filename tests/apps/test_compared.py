@@ -90,6 +90,8 @@ def test_responses_match_those_of_gunicorn_and_uvicorn(ports: dict[str, int]) ->
                 # It had ended before its head went out, so dws knew its length.
                 ours[1].remove(length)
                 theirs[1].remove(("transfer-encoding", "chunked"))
+            # Only dws would compress text for a client that accepts it.
+            ours[1][:] = [it for it in ours[1] if it != ("vary", "Accept-Encoding")]
             assert ours == theirs, (kind, name)
     assert conversation(ports["dws"]) == conversation(ports["asgi"])
 
