@@ -152,4 +152,8 @@ def test_preview_and_proxy_responses_match_the_site_table(tmp_path, flags):
     else:
         lines = Path(__file__).with_name("site_table.txt").read_text("utf-8").splitlines()
         table = (re.split(" {2,}", line) for line in lines[1:])
-        assert rows[1:] == [it for it in table if it[0] == "outage" or is_on_domain(*it[:2])]
+        expected = [it for it in table if it[0] == "outage" or is_on_domain(*it[:2])]
+        # Unlike a proxy process, such a proxy withholds a password that dws has asked for.
+        assert rows[1:] == [
+            [it.replace("+password", "") for it in row] if row[2] == "401" else row for row in expected
+        ]
