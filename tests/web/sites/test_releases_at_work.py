@@ -176,6 +176,9 @@ def go_through_releases(
 
     def opened(address: str = "") -> int:
         browser.get(urljoin(url, address))
+        # A preview's link leads on by a script, and the driver does not always wait for that second page.
+        is_loaded = "return document.readyState == 'complete' && !location.pathname.includes('/preview/')"
+        until(lambda: browser.execute_script(is_loaded), "the page to load")
         return edition_in(browser)
 
     deploy(cluster, build, site, **settings)
