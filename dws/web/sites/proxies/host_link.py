@@ -83,7 +83,8 @@ class HostLink:
     def listen_at(self, address: Address | None) -> None:
         """Accept other hosts at this address, with the current keys, or nowhere. Call this regularly."""
         wanted = address and (address, self._secrets())
-        if self._listening is not None and self._listening[0] != wanted:
+        # After a change of the keys, the port stays open until the new certificates are ready.
+        if self._listening and self._listening[0] != wanted and (not wanted or self._issuing().done()):
             self._listening[1].cancel()
             self._listening = None
         if address is not None and self._listening is None:
@@ -102,13 +103,16 @@ class HostLink:
         accepted = (it.pair(NODE).secret for it in self._keyring.secrets())
         return tuple(dict.fromkeys((self._keyring.key().pair.secret, *accepted)))
 
-    async def _contexts(self) -> _Contexts:
-        """Return the TLS contexts for connecting and for listening. Raises NotConnected."""
+    def _issuing(self) -> asyncio.Task[_Contexts]:
         secrets = self._secrets()
         if self._issued is None or self._issued[0] != secrets:
             self._issued = secrets, asyncio.create_task(asyncio.to_thread(_issue, secrets, self._host_id))
+        return self._issued[1]
+
+    async def _contexts(self) -> _Contexts:
+        """Return the TLS contexts for connecting and for listening. Raises NotConnected."""
         try:
-            return await asyncio.shield(self._issued[1])
+            return await asyncio.shield(self._issuing())
         except (DwsError, OSError, subprocess.TimeoutExpired) as error:
             self._issued = None
             raise NotConnected(str(error)) from None
