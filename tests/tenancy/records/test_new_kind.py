@@ -36,6 +36,7 @@ from dws.web.sites.last_known.rules import why_unusable
 from tests.balancer.desk import record as plain_page
 from tests.balancer.requests.test_control_records import Cluster
 from tests.support.launcher.launch import launch
+from tests.support.waiting import until
 from tests.tenancy.test_config import stored
 
 EMBARGOES = f"{CONFIG_PREFIX}embargoes/"
@@ -202,7 +203,8 @@ def test_record_is_validated_gated_audited_replicated_backed_up_and_restored(tmp
             cluster.admin.create_access_key("ops", admin=1)
         assert visit(cluster) == 200
         store(cluster, EMBARGO)
-        assert visit(cluster) == 503 and f"cannot read '{page}'" in cluster.output
+        assert visit(cluster) == 503
+        until(lambda: f"cannot read '{page}'" in cluster.output, "the host to log the unknown record")
         assert [it.target for it in cluster.admin.audit_log() if it.action == "embargo set"] == [
             EMBARGO.prefix
         ]
