@@ -6,6 +6,7 @@ exception for an invalid port.
 """
 
 import re
+from ipaddress import ip_address
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -83,6 +84,15 @@ def host_port(endpoint: str) -> tuple[str, int]:
     """Return the host and port of a valid endpoint. An IPv6 host keeps its brackets."""
     parsed = Address.parse(endpoint)
     return bracketed(parsed.host), parsed.port
+
+
+def is_valid_ip(host: str) -> bool:
+    """Return True for a well-formed IP address without brackets, and False for a name or `999.1.1.1`."""
+    try:
+        ip_address(host)
+    except ValueError:
+        return False
+    return True
 
 
 def is_loopback(host: str) -> bool:

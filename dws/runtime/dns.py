@@ -9,13 +9,12 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Sequence
-from ipaddress import ip_address
 from math import inf
 from queue import Empty, SimpleQueue
 from typing import Final
 
 from dws.errors import ConfigError, Unreachable
-from dws.protocol.addresses import FILE
+from dws.protocol.addresses import FILE, is_valid_ip
 from dws.runtime.endpoints import endpoints_of
 from patterns.address import Address, is_ip
 from patterns.zeromq.resolver import addresses_of, resolve
@@ -35,7 +34,7 @@ def look_up(endpoints: str, within_s: float) -> str:
     "" as soon as one host resolves, or a description of the problem if the result is inconclusive."""
     results: SimpleQueue[tuple[str, socket.gaierror | None]] = SimpleQueue()
     hosts = _hosts(endpoints)
-    if any(map(_is_valid_address, hosts)):
+    if any(map(is_valid_ip, hosts)):
         return ""
     _start_lookups(hosts, lambda host, failure: results.put((host, failure)))
     until = time.monotonic() + within_s
@@ -123,14 +122,6 @@ class Addresses:
             self.is_pending |= name.is_pending
             found = [Address(each, named.port).endpoint for each in name.addresses]
             self._found[endpoint] = found if len(found) > 1 else [endpoint]
-
-
-def _is_valid_address(host: str) -> bool:
-    try:
-        ip_address(host)
-    except ValueError:
-        return False
-    return True
 
 
 def _hosts(endpoints: str) -> list[str]:

@@ -2,7 +2,6 @@
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from ipaddress import ip_address
 from typing import Final
 from urllib.parse import quote, unquote
 
@@ -10,6 +9,7 @@ from msgspec.structs import replace
 
 from dws.errors import BadName, BadRequest, Refused
 from dws.primitives.units import period_text
+from dws.protocol.addresses import is_valid_ip
 from dws.protocol.limits import ERROR_PAGE_MAX_BYTES, EXTRA_MAX_BYTES, MIB, UPSTREAMS_MAX
 from dws.protocol.messages import ALIVE, ClusterStatus
 from dws.protocol.names import check_path
@@ -21,9 +21,9 @@ from dws.tenancy.validation import checked_host
 HeaderRules = Mapping[str, str | None]
 
 TIMEOUT_MAX_S: Final = 7 * 86_400
-#: The name is a part of the names of the proxy's page and of its passwords.
+#: The page names of the proxy's record and of its passwords contain this name, and must stay valid.
 _NAME_MAX_BYTES: Final = 512
-#: The page's other metadata entries need the rest.
+#: The record is stored in its page's metadata, and leaves 96 bytes for the other entries.
 _DOCUMENT_MAX_BYTES: Final = EXTRA_MAX_BYTES - 96
 _HEADER_NAME: Final = re.compile(r"[a-z0-9][a-z0-9_.-]*")
 _CADDY_PLACEHOLDER: Final = re.compile(r"\{[a-zA-Z$>][\w.$-]*\}")
@@ -132,17 +132,9 @@ def checked_upstreams(texts: Sequence[str], host: str) -> list[Upstream]:
         if upstream.host.removesuffix(".") == host and upstream.port in (80, 443):
             advice = "give the application's own address, such as localhost:3000"
             raise BadRequest(f"the upstream {upstream.url} is the proxy itself; {advice}")
-        if _is_address(upstream.host) and (reason := why_forbidden(upstream.host, upstream.port)):
+        if is_valid_ip(upstream.host) and (reason := why_forbidden(upstream.host, upstream.port)):
             raise BadRequest(f"the upstream {upstream.url} is not allowed: {reason}")
     return upstreams
-
-
-def _is_address(host: str) -> bool:
-    try:
-        ip_address(host)
-    except ValueError:
-        return False
-    return True
 
 
 def without_upstreams(proxy: Proxy, removed: Iterable[Upstream], on: Sequence[str]) -> Proxy:

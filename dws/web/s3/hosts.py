@@ -7,10 +7,9 @@ cases.
 """
 
 from collections.abc import Iterator
-from ipaddress import ip_address
 from typing import Final
 
-from dws.protocol.addresses import host_name
+from dws.protocol.addresses import host_name, is_valid_ip
 from dws.tenancy.validation import is_dns_bucket
 from dws.web.s3.context.request import S3Request
 from dws.web.s3.context.storage import Storage
@@ -38,7 +37,7 @@ class HostCheck:
     async def check(self, request: S3Request) -> None:
         """Raise S3Error if the S3 request may have its bucket in the `Host` header instead of the path."""
         host = host_name(request.exchange.headers.get("host", ""))
-        if request.is_virtual or host in self._own or "." not in host or _is_address(host):
+        if request.is_virtual or host in self._own or "." not in host or is_valid_ip(host):
             return
         if self._is_strict:
             raise _refusal(f"Host {host[:80]!r} is not a configured name of this S3 gateway")
@@ -57,14 +56,6 @@ def suspected_buckets(host: str, path_bucket: str, own_hosts: frozenset[str]) ->
             may_be_gateway = endpoint.count(".") >= 2 or endpoint.endswith(".localhost")
             if is_gateway or (may_be_gateway and bucket != path_bucket):
                 yield bucket
-
-
-def _is_address(host: str) -> bool:
-    try:
-        ip_address(host)
-    except ValueError:
-        return False
-    return True
 
 
 def _refusal(reason: str) -> S3Error:
