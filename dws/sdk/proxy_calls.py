@@ -18,9 +18,9 @@ from dws.tenancy.audit import AuditEntry
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.passwords import shown_prefix
 from dws.tenancy.proxies import HeaderRules
-from dws.tenancy.proxy_domains import domain_for, early_passwords
+from dws.tenancy.proxy_domains import check_keeps_protection, domain_for, early_passwords
 from dws.tenancy.proxy_health import ProxyInfo, proxy_info
-from dws.tenancy.records import DOMAINS, PROXIES, Proxy, ProxyUpstream, Setting, page_of
+from dws.tenancy.records import DOMAINS, PROXIES, Domain, Proxy, ProxyUpstream, Setting, page_of
 from dws.tenancy.records.old_nodes import require_features
 from dws.tenancy.records.proxies import HIDDEN, PROXIES_FEATURE
 from dws.tenancy.upstreams import Upstream
@@ -124,6 +124,10 @@ class ProxyCalls(SiteCalls):
                 taken_from = f"the wildcard {wildcard.host}, which leads to {wildcard.target}"
                 notices.append(f"the proxy took over {domain.host} from {taken_from}")
         copies = list(early_passwords(config, domain, proxy))
+        if domain.host not in config.domains and not copies:
+            removed, _ = await self.internal.setting(page_of(domain), Domain)
+            if removed is not None:
+                check_keeps_protection(config, removed, proxy)
         notices += (f"the password of {it.user} now protects {shown_prefix(it.prefix)}" for it in copies)
         writes = [stored.write_of(proxy, error_page), *map(stored.write_of, (*records, *copies))]
         await write_records(self, writes, _entry("proxy add", proxy, by))

@@ -12,7 +12,7 @@ from dws.protocol.names import folders_above
 from dws.tenancy.config import ClusterConfig, top_folder
 from dws.tenancy.passwords import checked_prefix
 from dws.tenancy.proxies import checked_name
-from dws.tenancy.records import Domain, Proxy, SitePassword
+from dws.tenancy.records import ROOT, Domain, Proxy, SitePassword
 from dws.tenancy.records.proxies import domain_scope
 
 
@@ -44,6 +44,20 @@ def domain_for(config: ClusterConfig, proxy: Proxy) -> Domain:
             f" first give it a domain of its own with `dws {command}`"
         )
     return Domain(proxy.host, created_at=proxy.created_at, is_for_proxies=True)
+
+
+def check_keeps_protection(config: ClusterConfig, removed: Domain, proxy: Proxy) -> None:
+    """Raise Refused if a proxy without passwords would follow a removed domain whose folder has some."""
+    if not removed.prefix or _has_passwords(config, proxy.host):
+        return
+    covered = password_prefix(removed, proxy.path)
+    for prefix, previews in config.passwords:
+        if prefix != ROOT and not previews and _overlap(prefix, covered):
+            raise Refused(
+                f"the passwords of {prefix} protected {proxy.host}, but would not protect the proxy; first"
+                f" run `dws password set {shlex.quote(proxy.name)} USER`. If the proxy is meant to be public,"
+                " remove that password after you have added the proxy"
+            )
 
 
 def _overlap(first: str, second: str) -> bool:

@@ -56,6 +56,18 @@ def test_proxy_is_added_changed_protected_and_removed(shared_cluster, upstream, 
     assert actions == ["proxy add", *["proxy set"] * 3, "proxy rm"]
 
 
+def test_proxy_cannot_follow_a_protected_site_without_a_password(shared_cluster, upstream):
+    admin, bucket = shared_cluster.admin, shared_cluster.bucket()
+    admin.add_domain(host := f"{bucket}.test", to=f"/{bucket}")
+    admin.set_password(f"/{bucket}", "ann", "secret")
+    admin.remove_domain(host)
+    with pytest.raises(dws.Refused, match=f"dws password set {host} USER"):
+        admin.add_proxy(host, [upstream])
+    admin.set_password(host, "bob", "secret")
+    assert admin.add_proxy(host, [upstream]).notices == (f"the password of bob now protects {host}/",)
+    admin.remove_proxy(host)
+
+
 def test_proxy_shares_a_domain_with_a_site_and_only_admins_change_it(shared_cluster, upstream):
     run, admin, bucket = shared_cluster.command, shared_cluster.admin, shared_cluster.bucket()
     host = f"{bucket}.test"
