@@ -7,7 +7,7 @@ from dws.protocol.messages import DEAD, AppStatus, ClusterStatus, is_upstream
 
 
 def failing_proxies(status: ClusterStatus) -> list[AppStatus]:
-    """Return the processes that get no requests because of their upstream, and not because of a conflict."""
+    """Return the proxy processes whose upstream is down, except those that conflict with another app."""
     live = [it for it in status.apps if it.state != DEAD and not it.draining]
     taken = {(it.prefix, it.group) for it in live if not (it.text or is_upstream(it.app))}
     groups = {(it.prefix, it.name) for it in status.app_groups}

@@ -59,7 +59,7 @@ class FrontEndApp(ABC):
         """Begin a graceful shutdown. Called before the server waits for responses to finish."""
 
     def stopping(self) -> None:  # noqa: B027
-        """Note that no successor serves the ports, so a long shutdown would prolong an outage."""
+        """Limit the shutdown's duration. Called before `ending`, unless a successor serves the ports."""
 
     def for_port(self, label: str) -> "FrontEndApp":
         """Return the application for one of the process's extra ports."""

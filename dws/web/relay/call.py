@@ -15,7 +15,7 @@ _LAST_CHUNK: Final = b"0\r\n\r\n"
 
 
 class Visitor(Protocol):
-    """The side of a request that faces its client. Any error of these methods ends the request."""
+    """How the relay reads from a client and responds to it. If a method raises, the request ends."""
 
     @property
     def part_bytes(self) -> int:

@@ -207,7 +207,7 @@ class Relay:
                 waiting.set_result(None)
 
     async def _probe(self, server: _Server) -> None:
-        # Nobody would read the answer of an upstream that has no domain.
+        # Only `dws proxy` shows the first response. `dws serve proxy` has no `host`, and does not ask.
         asks = bool(self.proxy.host) and not server.answer
         if not (asks or self.proxy.health_path) and monotonic() < server.responded_at + PROBE_EVERY_S / 2:
             report = UpstreamReport(UP)  # an idle connection would hold up a server that has one thread

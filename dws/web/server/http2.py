@@ -83,7 +83,7 @@ class Http2:
         #: The rate at which the client opens its windows, and the body bytes sent since the last tick.
         self._rate = MinimumRate()
         self._ticked_at, self._sent_bytes = service.now, 0
-        #: The right to large writes, one of which stays in memory if the client then stalls.
+        #: Large writes need a spare buffer, because one stays in memory if the client stalls.
         self._large_writes = Claim(service.spare_buffers)
         self._idle_since, self._idle_s = service.now, IDLE_S
         self._announcement_deadline: float | None = None

@@ -158,7 +158,7 @@ class Application(FrontEndApp):
             fallback.watch(request, path, waiting)
         return True
 
-    #: Of the requests that are no reads, `begin` takes only those for proxies.
+    #: `begin` accepts methods other than GET and HEAD only for proxies, so it suits unknown methods too.
     begin_other_method = begin
 
     def _is_proxied(self, request: Exchange, path: str) -> bool:

@@ -32,13 +32,13 @@ from patterns.address import Address
 
 _log = logging.getLogger("dws.proxy")
 
-#: This separates the certificate authority from that of etcd.
+#: An input to the key derivation, so that these certificates are not valid for etcd.
 _PURPOSE: Final = "proxies"
 _LINE_MAX_BYTES: Final = 4 * KIB
 _PART_BYTES: Final = 64 * KIB
 #: What a connection counts towards the budget for streams. Most of it is the state of TLS.
 _CONNECTION_BYTES: Final = 32 * KIB
-#: A replaced gateway stays until its connections have been quiet for this long, as idle WebSockets are.
+#: A replaced gateway exits once no connection has carried bytes for this long.
 _QUIET_S: Final = 20.0
 _RETRY_S: Final = 5.0
 
@@ -47,7 +47,10 @@ _Contexts = tuple[ssl.SSLContext, ssl.SSLContext]
 
 
 class HostLink:
-    """Both ends of the link in one process. `connect_own` takes a proxy's name and an upstream's URL."""
+    """Connects to the upstreams of other hosts, and accepts those hosts' connections to this host's.
+
+    `connect_own` opens the connection to a local upstream, given a proxy's name and the upstream's URL.
+    """
 
     def __init__(
         self, keyring: Keyring, host_id: str, dialer: Dialer, budget: SharedBudget,

@@ -306,7 +306,7 @@ class Pipeline:
         elif self._relays is None:
             raise TryAgain("this process relays no proxies")
         else:
-            # The password may protect other sites too, and the upstream would check it against its own users.
+            # Remove dws's password too: it may protect other sites, and the upstream would reject it.
             await self._relays.serve(request, app, app.app.record.name, hides_token=hides or has_password)
         request.finish()
 

@@ -33,7 +33,7 @@ function setDialog(path, passwords, {isSite, isProxy, isPrivate}) {
   const line = () => dws("password", "set", path, wanted().user || "USER", previews.checked && "--previews");
   openDialog(`Set a password for ${path}`, {
     body: [
-      el("p", {}, isProxy ? "Visitors will need it for every request to this proxy, in addition to the application's own login."
+      el("p", {}, isProxy ? "Visitors will need it for every request to this proxy. The application then cannot use the Authorization header, as Git and many APIs do."
         : "Visitors will need it for everything in this folder. Deploys and rollbacks keep it. It takes the place of passwords in _headers files and of those for outer folders."),
       isPrivate && message("warn", "This folder is private, and a password does not open it. Visitors can use the password once the folder has a domain or is public."),
       field("User", user, passwords.some(each => each.path === path) && "Enter an existing user to change that user's password."),
