@@ -9,6 +9,7 @@ import os
 import re
 import stat
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from functools import lru_cache, partial
 from itertools import islice
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -20,13 +21,15 @@ from dws.primitives.printable import printable
 from dws.protocol.limits import CHUNK_BYTES, GIB, PAGE_MAX_BYTES
 from dws.protocol.names import check_name, name_error
 from dws.protocol.namespace import SYSTEM, kind_of
-from dws.sdk.inputs.ignore_patterns import IgnorePatterns
+from dws.sdk.inputs.ignore_patterns import IgnorePatterns, PatternUse
 from dws.sdk.inputs.local_names import composed, is_link
 
 #: The exclude patterns for hidden files: names that start with a dot, except `.well-known`.
 HIDDEN_PATTERNS: Final = (".*", "!.well-known", "**/.well-known/**/.*")
 _HIDDEN: Final = re.compile(r"/\.(?!well-known(/|\Z))[^/]*/?")
 _NAMED_MAX: Final = 10
+#: A pattern that excludes names at any depth, and has no letter or digit.
+_NAME_WILDCARD: Final = re.compile(r"(\*\*/)?[*?._]+/?")
 
 
 class PlannedFile(NamedTuple):
@@ -65,17 +68,25 @@ def names_text(names: Collection[str], limit: int = _NAMED_MAX) -> str:
 
 def scan_tree(
     directory: Path, to: str = "/", *, follow_links: bool = False, exclude: Sequence[str] = (),
-    on_excluded: Callable[[str], None] = lambda path: None,
+    on_excluded: Callable[[str], None] = lambda path: None, use: PatternUse | None = None,
 ) -> list[PlannedFile]:  # fmt: skip
     """Return every file below `directory`, sorted by page name."""
     if not directory.is_dir():
         raise DwsError(f"{directory} is not a directory")
-    return scan([f"{directory}/"], to, follow_links=follow_links, exclude=exclude, on_excluded=on_excluded)
+    paths = [f"{directory}/"]
+    return scan(paths, to, follow_links=follow_links, exclude=exclude, on_excluded=on_excluded, use=use)
+
+
+def folder_name(path: str) -> str:
+    """Return the name that `cp -r` gives to the copy of a directory, or "" if it copies only the contents."""
+    name = os.path.basename(path.rstrip("/" + os.sep))
+    return "" if name in (".", "..") else composed(name)
 
 
 def scan(
     paths: Sequence[str], to: str = "/", *, follow_links: bool = False, exclude: Sequence[str] = (),
-    on_excluded: Callable[[str], None] = lambda path: None,
+    on_excluded: Callable[[str], None] = lambda path: None, use: PatternUse | None = None,
+    with_folders: bool = False,
 ) -> list[PlannedFile]:  # fmt: skip
     """Return the files at these paths, sorted by page name. Raises BadName listing all unusable files.
 
@@ -84,13 +95,17 @@ def scan(
             trailing slash.
         exclude: Patterns in .gitignore syntax, relative to each directory. A listed file is matched by name.
         on_excluded: Receives the relative path of each excluded entry, with a trailing slash for a directory.
+        use: Records which patterns have matched.
+        with_folders: Put each directory under the prefix by its own name.
     """
     prefix = to.rstrip("/")
     if prefix or not to:
         check_name(prefix)
-    scanner = _Scanner(follow_links, IgnorePatterns(exclude), on_excluded)
+    scanner = _Scanner(follow_links, exclude, use, on_excluded)
+    if exclude and (with_folders or len(paths) > 1):
+        scanner.match_from_parent_of(paths, with_wildcards=with_folders)
     for path in paths:
-        scanner.add(path, prefix)
+        scanner.add(path, prefix, folder_name(path) if with_folders else "")
     errors = scanner.errors + list(_duplicate_errors(scanner.files))
     if errors:
         raise BadName("these files cannot be stored, so nothing was sent:\n  " + "\n  ".join(errors))
@@ -101,23 +116,49 @@ class _Scanner:
     """Collects the files and the errors of a scan."""
 
     def __init__(
-        self, follow_links: bool, excluded: IgnorePatterns, on_excluded: Callable[[str], None]
-    ) -> None:
+        self, follow_links: bool, exclude: Sequence[str], use: PatternUse | None,
+        on_excluded: Callable[[str], None],
+    ) -> None:  # fmt: skip
         self.files: list[PlannedFile] = []
         self.errors: list[str] = []
         self._follow_links = follow_links
-        self._excluded = excluded
+        self._exclude = exclude
+        self._use = use
+        self._patterns_in = lru_cache(1)(partial(IgnorePatterns, exclude, use=use))
+        self._excluded = self._excluded_from_parent = IgnorePatterns()
+        self._parent: Path | None = None
         self._on_excluded = on_excluded
         self._ancestors: dict[tuple[int, int], Path] = {}
         """The directories currently being walked, by (device, inode). Used to detect symlink loops."""
 
-    def add(self, path: str, prefix: str) -> None:
-        """Scan a path that the user gave. Raises OSError if it does not exist."""
+    def match_from_parent_of(self, paths: Sequence[str], *, with_wildcards: bool) -> None:
+        """Also apply the patterns in the directory above all paths, so that `site/*` can omit `drafts`.
+
+        Without `with_wildcards`, a pattern such as `.*` does not exclude a directory that the user listed.
+        """
+        parents = {Path(os.path.abspath(it if folder_name(it) else f"{it}/-")).parent for it in paths}
+        if len({it.drive for it in parents}) == 1:
+            self._parent = Path(os.path.commonpath(list(parents)))
+            patterns = [it for it in self._exclude if with_wildcards or not _NAME_WILDCARD.fullmatch(it)]
+            self._excluded_from_parent = IgnorePatterns(patterns, self._parent, self._use)
+
+    def add(self, path: str, prefix: str, folder: str) -> None:
+        """Scan a path that the user gave, a directory into `folder`. Raises OSError if it does not exist."""
         info = os.stat(path) if self._follow_links or path.endswith(("/", os.sep)) else os.lstat(path)
-        if stat.S_ISDIR(info.st_mode) and not is_link(info):
-            self._walk(Path(path), prefix, "", info)
-        elif not self._excluded.names(name := composed(Path(path).name)):
-            self._take(f"{prefix}/{name}", Path(path), info)
+        source, name = Path(path), composed(Path(path).name)
+        is_directory = stat.S_ISDIR(info.st_mode) and not is_link(info)
+        self._excluded = self._patterns_in(source if is_directory else source.parent)
+        if not is_directory:
+            if not (self._excluded.names(name) or self._is_excluded_from_parent(source, False)):
+                self._take(f"{prefix}/{name}", source, info)
+        elif not (folder_name(path) and self._is_excluded_from_parent(source, True)):
+            self._walk(source, f"{prefix}/{folder}" if folder else prefix, "", info)
+
+    def _is_excluded_from_parent(self, path: Path, is_directory: bool) -> bool:
+        if self._parent is None:
+            return False
+        relative = os.path.relpath(path, self._parent).replace(os.sep, "/")
+        return self._excluded_from_parent.names(relative, is_directory=is_directory)
 
     def _walk(self, directory: Path, prefix: str, inside: str, info: os.stat_result) -> None:
         """Add every file below `directory`, including hidden ones. `inside` is the directory's path relative
@@ -139,7 +180,7 @@ class _Scanner:
         for entry in ordered:
             path, name = Path(entry.path), composed(entry.name)
             relative = inside + name + ("/" if self._is_directory(entry) else "")
-            if self._excluded.names(relative):
+            if self._excluded.names(relative) or self._is_excluded_from_parent(path, relative.endswith("/")):
                 self._on_excluded(relative)
                 continue
             try:

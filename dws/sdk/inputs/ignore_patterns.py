@@ -8,47 +8,73 @@
 
 Unlike in .gitignore, a pattern may start with `#`. Nothing below an excluded directory can be included again.
 On Windows, a backslash also separates directories, unless it escapes a bracket.
+
+A pattern may also be a local path into the directory, such as `./drafts`, `site/drafts/` or an absolute one.
 """
 
+import os
 import re
 import sys
 from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
 
 from dws.errors import ConfigError
 from dws.sdk.inputs.local_names import composed
 
+if TYPE_CHECKING:
+    from pathspec import GitIgnoreSpec
 
-def _gitignore_line(pattern: str) -> str:
-    if sys.platform == "win32":
-        # Such a pattern would match nothing, and so the files would be published.
-        if re.match(r"!?[A-Za-z]:", pattern):
-            raise ConfigError(f"cannot exclude {pattern!r}: write it relative to the uploaded directory")
-        pattern = re.sub(r"^\.\\|\\(?![\[\]])", "/", pattern)
-    return composed(f"\\{pattern}" if pattern.startswith("#") else pattern)
+
+class PatternUse:
+    """A record of the user's patterns that have matched nothing so far, or that have two meanings."""
+
+    def __init__(self, patterns: Sequence[str] = ()) -> None:
+        self.unmatched = set(patterns)
+        self.ambiguous: dict[str, str] = {}
+        """For each pattern that is also a local path, the pattern that would match that path."""
+
+    def warnings(self) -> list[str]:
+        return [f"the exclude pattern {it!r} matches nothing" for it in sorted(self.unmatched)] + [
+            f"the exclude pattern {it!r} matches inside the uploaded directory, so it is not read as a local"
+            f" path; for that path, write {other!r}"
+            for it, other in self.ambiguous.items()
+        ]
 
 
 class IgnorePatterns:
-    """A list of exclude patterns, in which later ones win. Raises ConfigError for an invalid pattern."""
+    """A list of exclude patterns, in which later ones win. Raises ConfigError for an invalid pattern.
 
-    def __init__(self, patterns: Sequence[str] = ()) -> None:
-        self._spec = None
-        if not patterns:
-            return
-        from pathspec import GitIgnoreSpec  # imported lazily, because most uploads exclude nothing
+    Args:
+        directory: The directory to which the matched paths are relative.
+        use: Is updated as paths are matched.
+    """
 
-        lines = [_gitignore_line(pattern) for pattern in patterns]
-        for pattern, line in zip(patterns, lines, strict=True):
-            try:
-                is_empty = all(each.include is None for each in GitIgnoreSpec.from_lines([line]).patterns)
-            except ValueError as error:
-                raise ConfigError(f"cannot exclude {pattern!r}: {error}") from None
-            if is_empty:
-                raise ConfigError(f"cannot exclude {pattern!r}: it matches nothing")
-        self._spec = GitIgnoreSpec.from_lines(lines)
+    def __init__(
+        self, patterns: Sequence[str] = (), directory: Path | None = None, use: PatternUse | None = None
+    ) -> None:
+        self._use = use or PatternUse()
+        self.lines: list[str] = []
+        """The patterns in a form that does not depend on the working directory."""
+        self._watched: dict[str, GitIgnoreSpec] = {}
+        for pattern in patterns:
+            negation = "!" * pattern.startswith("!")
+            readings = _readings(pattern, directory, self._use)
+            self.lines += (negation + it for it in readings)
+            spec = _compile(pattern, readings)
+            if pattern in self._use.unmatched:
+                self._watched[pattern] = spec
+        self._spec = _compile("", self.lines) if self.lines else None
 
     def names(self, path: str, *, is_directory: bool = False) -> bool:
         """Return True if the patterns match this relative path itself, ignoring its parent directories."""
-        return self._spec is not None and self._spec.match_file(composed(path) + "/" * is_directory)
+        if self._spec is None:
+            return False
+        path = composed(path) + "/" * is_directory
+        for pattern in [it for it, spec in self._watched.items() if spec.match_file(path)]:
+            self._use.unmatched.discard(pattern)
+            del self._watched[pattern]
+        return self._spec.match_file(path)
 
     def covers(self, path: str) -> bool:
         """Return True if the patterns match this file or one of its parent directories."""
@@ -56,3 +82,47 @@ class IgnorePatterns:
             return False
         ends = [end for end, letter in enumerate(path) if letter == "/"]
         return any(self.names(path[:end], is_directory=True) for end in ends) or self.names(path)
+
+
+def _compile(pattern: str, lines: Sequence[str]) -> "GitIgnoreSpec":
+    from pathspec import GitIgnoreSpec  # imported lazily, because most uploads exclude nothing
+
+    try:
+        spec = GitIgnoreSpec.from_lines(lines)
+    except ValueError as error:
+        raise ConfigError(f"cannot exclude {pattern!r}: {error}") from None
+    if all(each.include is None for each in spec.patterns):
+        raise ConfigError(f"cannot exclude {pattern!r}: it matches nothing")
+    return spec
+
+
+def _readings(pattern: str, directory: Path | None, use: PatternUse) -> list[str]:
+    """Return the .gitignore lines that a pattern stands for, without its `!`."""
+    from glob import iglob
+
+    text = pattern.removeprefix("!")
+    if sys.platform == "win32":
+        text = re.sub(r"\\(?![\[\]])", "/", text)
+    line = re.sub(r"^(\./+)+(?=.)", "/", text)
+    readings = [f"\\{line}" if line.startswith(("#", "!")) else line]
+    local = _anchored(text, directory) if directory and "/" in text.rstrip("/") else ""
+    if local and local.strip("/") != line.strip("/"):
+        if line != text or not any(iglob(line.lstrip("/"), root_dir=directory, include_hidden=True)):
+            readings.append(local)
+        elif os.path.lexists(text):
+            use.ambiguous[pattern] = local
+    if sys.platform == "win32" and re.match(r"[A-Za-z]:", text) and not (local or os.path.lexists(text)):
+        # Git Bash makes such a path of `/drafts`, and the drafts would be published.
+        raise ConfigError(f"cannot exclude {pattern!r}: write it relative to the uploaded directory")
+    # In the name of an existing file, such as `pages/[id].js`, brackets are ordinary characters.
+    literal = [it for it in readings if directory and "[" in it and os.path.lexists(f"{directory}/{it}")]
+    return list(map(composed, readings + [it.replace("[", r"\[") for it in literal]))
+
+
+def _anchored(path: str, directory: Path) -> str:
+    """Return a local path as a pattern for the top of `directory`, or "" if the path is not below it."""
+    named = Path(os.path.abspath(os.path.expanduser(path)))
+    root = os.path.realpath(directory)
+    # Either path may lead through a link, as $PWD often does.
+    top = next((it for it in reversed(named.parents) if os.path.realpath(it) == root), None)
+    return f"/{named.relative_to(top).as_posix()}{'/' * path.endswith('/')}" if top else ""

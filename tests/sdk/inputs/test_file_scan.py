@@ -8,7 +8,7 @@ import pytest
 
 from dws.errors import BadName, ConfigError
 from dws.sdk.inputs.file_scan import scan, scan_tree
-from dws.sdk.inputs.ignore_patterns import IgnorePatterns
+from dws.sdk.inputs.ignore_patterns import IgnorePatterns, PatternUse
 
 
 def make(root: Path, *names: str) -> None:
@@ -109,6 +109,36 @@ def test_exclude_patterns_apply_to_explicitly_listed_files(tmp_path: Path) -> No
     make(tmp_path, "a.html", "b.bak")
     paths = [str(tmp_path / name) for name in ("a.html", "b.bak")]
     assert [page.name for page in scan(paths, exclude=["*.bak"])] == ["/a.html"]
+
+
+@pytest.mark.parametrize("sources", ["site", "./site/", "{}/site", "link/", "site/drafts site/a site/img"])
+@pytest.mark.parametrize(
+    "pattern",
+    "drafts /drafts ./drafts ./drafts/ site/drafts site/drafts/ ./site/drafts site//drafts site/dra*"
+    " site/drafts/* site/drafts/[id].pdf {}/site/drafts {}/link/drafts/ ~/site/drafts".split(),  # noqa: SIM905
+)
+def test_exclude_pattern_may_be_a_local_path(tmp_path, monkeypatch, sources, pattern):
+    make(tmp_path, "site/a", "site/img/b", "site/drafts/[id].pdf")
+    (tmp_path / "link").symlink_to("site")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    use = PatternUse(exclude := [pattern.format(tmp_path)])
+    files = scan(sources.format(tmp_path).split(), exclude=exclude, use=use)
+    assert ([it.path.name for it in files], use.warnings()) == (["a", "b"], [])
+
+
+def test_pattern_that_matches_as_written_is_not_read_as_a_local_path(tmp_path, monkeypatch):
+    make(tmp_path, "app/cache/a", "app/app/cache/b")
+    monkeypatch.chdir(tmp_path)
+    use = PatternUse(exclude := ["app/cache", "draft", "!other"])
+    assert [it.name for it in scan(["app"], exclude=exclude, use=use)] == ["/cache/a"]
+    assert (use.unmatched, use.ambiguous) == ({"draft", "!other"}, {"app/cache": "/cache"})
+
+
+def test_catch_all_pattern_does_not_exclude_a_listed_directory(tmp_path):
+    make(tmp_path, "a/x.html", "a/y", ".b/z.html")
+    files = scan([str(tmp_path / it) for it in ("a", ".b")], exclude=[".*", "*", "!*.html"])
+    assert [it.name for it in files] == ["/x.html", "/z.html"]
 
 
 @pytest.mark.parametrize("pattern", ["", " ", "/", "!"])
