@@ -37,6 +37,8 @@ class UploadResult(Struct):
     skipped: int
     batches: int
     copies: int
+    replaced: list[str] = []
+    """The pages that existed and were stored again."""
 
 
 class RemoveResult(Struct):

@@ -7,7 +7,6 @@ The methods that write import the rules about protected content themselves, so t
 """
 
 import logging
-import os
 import time
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
@@ -248,9 +247,10 @@ class ClientCalls(ClientState):
     ) -> Page:
         """Write a page of any size to a file or binary stream, and return its name, version and size.
 
-        A file is replaced atomically. A stream's `write` receives bytes or memoryviews. `on_progress` is
-        called with a Progress as data arrives. `version` selects a current or kept version. Raises NotFound
-        if the page or that version does not exist.
+        An existing file is replaced once the download is complete. As with `cp`, it keeps its permissions, a
+        link is followed, and a directory receives the page under its own name. A stream's `write` receives
+        bytes or memoryviews. `on_progress` is called with a Progress as data arrives. `version` selects a
+        current or kept version. Raises NotFound if the page or that version does not exist.
         """
         check_is_name(name)
         check_version(version)
@@ -261,18 +261,12 @@ class ClientCalls(ClientState):
         return await reader.write_to(target)
 
     async def _download_file(self, name: str, path: Path, on_progress: OnProgress, version: int) -> Page:
-        if path.exists() and not path.is_file():
-            # Write directly to a device or pipe. A rename would replace it with a regular file.
-            with await self._runner.offload(lambda: path.open("wb")) as file:
-                return await self.download(name, file, on_progress, version=version)
-        # The temporary name omits the target's name, which may already have the maximum length.
-        part = path.with_name(f".{os.urandom(4).hex()}.part")
-        try:
-            with part.open("wb") as file:
-                page = await self.download(name, file, on_progress, version=version)
-            await self._runner.offload(part.replace, path)
-        finally:
-            part.unlink(missing_ok=True)
+        from dws.sdk.inputs.target_file import TargetFile, file_in
+
+        with closing(TargetFile(file_in(path, name) if path.is_dir() else path)) as target:
+            file = await self._runner.offload(target.open) if target.is_stream else target.open()
+            page = await self.download(name, file, on_progress, version=version)
+            await self._runner.offload(target.commit)
         return page
 
     async def put(
@@ -393,18 +387,23 @@ class ClientCalls(ClientState):
 
         Args:
             follow_links: Store the targets of symbolic links. By default, a link is an error.
-            exclude: Patterns in .gitignore syntax, relative to `directory`, for files to leave out.
+            exclude: Patterns in .gitignore syntax, relative to `directory`, or local paths, for files to
+                leave out. A pattern that matches nothing is logged as a warning.
             if_absent: Raise Conflict instead of replacing a page that already exists.
 
         Raises:
             BadName: Some files cannot be stored. The error lists them all, and nothing was sent.
         """
         from dws.sdk.inputs.file_scan import scan_tree
+        from dws.sdk.inputs.ignore_patterns import PatternUse
 
         directory = checked_directory(directory)
         check_exclude(exclude)
-        scan = partial(scan_tree, directory, to, follow_links=follow_links, exclude=exclude)
+        use = PatternUse(exclude := list(exclude))
+        scan = partial(scan_tree, directory, to, follow_links=follow_links, exclude=exclude, use=use)
         files = await self._runner.offload(scan)
+        for warning in use.warnings():
+            _log.warning("%s", warning)
         return await self.upload_files(
             files, copies=copies, keep_s=keep_s, if_absent=if_absent, timeout_s=timeout_s,
             on_progress=on_progress,
@@ -438,6 +437,8 @@ class ClientCalls(ClientState):
             result.pages += len(items)
             result.bytes += sum(item.size for item in items)
             result.skipped += len(stored.skipped)
+            if stored.new is not None:
+                result.replaced += sorted({item.name for item in items} - {*stored.new, *stored.skipped})
             result.copies = stored.copies
             result.batches += 1
             total.text = items[-1].name
