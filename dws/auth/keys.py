@@ -26,6 +26,7 @@ from blake3 import blake3
 from zmq.utils import z85
 
 from dws.errors import ConfigError, Refused
+from dws.primitives import pasted
 from dws.primitives.stored_times import is_misdated
 from dws.protocol.roles import ADMIN, CLIENT_ROLES, NODE, ROLES
 from dws.stores.atomic_files import write_atomic
@@ -57,7 +58,7 @@ class ClientKey:
     @classmethod
     def parse(cls, line: str) -> Self:
         """Parse a one-line key. Raise ConfigError if it is invalid, without quoting the key."""
-        role, _, encoded = line.strip().partition("-")
+        role, _, encoded = pasted.bare_credential(line).partition("-")
         if role not in ROLES:
             raise ConfigError(f"invalid key: it must start with a role ({', '.join(CLIENT_ROLES)}) and '-'")
         try:
@@ -299,7 +300,7 @@ def _secret_text(path: Path, source: SourceFile | None = None) -> str:
                 f"{path} is accessible to other users; mount it with mode 0440 if it is a container's secret,"
                 f" or else run: chmod 600 {path}"
             )
-        return (source.read() or b"").decode() if source else path.read_text("utf-8-sig")
+        return (source.read() or b"").decode() if source else pasted.decoded(path.read_bytes())
     except OSError as error:
         raise ConfigError(f"cannot read the keys in {path}: {error.strerror}") from None
     except Refused as error:

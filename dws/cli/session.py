@@ -95,8 +95,13 @@ class Session:
 
     @property
     def token(self) -> str:
-        """The token to send to the gateway."""
-        return self.destination.token
+        """The token to send to the gateway. The first use warns if the token will travel unencrypted."""
+        from dws.auth.sending import take_http_warning
+
+        token = self.destination.token
+        if token and (warning := take_http_warning(self.gateway)) and not self.settings.get("allow_http"):
+            output.warn(warning)
+        return token
 
     @property
     def balancer(self) -> str:

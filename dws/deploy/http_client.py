@@ -14,6 +14,7 @@ from urllib.parse import quote
 
 import msgspec
 
+from dws.auth.sending import token_to_send
 from dws.deploy.store import Step, StepResult
 from dws.errors import (
     ConfigError,
@@ -45,8 +46,6 @@ class GatewayLink:
     """Sends a deploy's requests to the HTTP gateway at `url`. `token` is empty if authentication is off."""
 
     def __init__(self, url: str, site: str, token: str, timeout_s: float) -> None:
-        if not (token.isascii() and token.isprintable()):
-            raise ConfigError("DWS_TOKEN is not a valid token; set it to the line that `dws token` prints")
         self.timeout_s = timeout_s
         self.outage_s = 0.0
         try:
@@ -56,6 +55,7 @@ class GatewayLink:
             raise ConfigError(f"invalid gateway URL {url[:80]!r}: {error}") from None
         self._site = site
         self._path = f"{DEPLOY}{quote(site)}/"
+        token = token_to_send(self._url, token)
         self._headers = {"authorization": f"Bearer {token}"} if token else {}
 
     def take(self, step: Step) -> StepResult:

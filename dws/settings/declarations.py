@@ -9,8 +9,9 @@ also name CLUSTER. The fields of `Config` declare themselves; only their short f
 from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
+from dws.primitives.pasted import bare_credential
 from dws.primitives.units import parse_size
-from dws.protocol.addresses import EXAMPLE, parse_origin, split_list
+from dws.protocol.addresses import EXAMPLE, split_list
 from dws.protocol.places import parse_place
 from dws.settings import parsers
 from dws.settings.paths import parse_path, parse_path_text, parse_paths
@@ -69,10 +70,12 @@ DECLARATIONS: Final = (
         "A client key from `dws keys show ROLE`. The flag names a file; the variable holds the key itself."),
     Setting("keys", "DWS_KEYS", "--keys FILE", parse_path, None,
         "The cluster's key file, which only the hosts that run nodes should have.", ROLES),
-    Setting("gateway", "DWS_GATEWAY", "--gateway URL", parse_origin, "",
+    Setting("gateway", "DWS_GATEWAY", "--gateway URL", parsers.parse_gateway, "",
         "Connect through this gateway, with the token in DWS_TOKEN or the login saved for this URL."),
-    Setting("token", "DWS_TOKEN", "", str.strip, "",
+    Setting("token", "DWS_TOKEN", "", bare_credential, "",
         "The token to send to `gateway`. Commands other than deploys need that of an admin access key."),
+    Setting("allow_http", "DWS_ALLOW_HTTP", "", parsers.parse_bool, False,
+        "Send tokens to other machines over plain HTTP without a warning, as inside a VPN."),
     Setting("profile", "DWS_PROFILE", "--profile NAME", parsers.parse_profile, "",
         "Use this login from `dws login`, instead of the default one."),
     Setting("place", "DWS_PLACE", "--place PLACE", parse_place, "",

@@ -2,14 +2,12 @@
 
 from collections.abc import Callable, Mapping
 from enum import Enum, auto
-from ipaddress import ip_address
 from typing import Final, NamedTuple
-from urllib.parse import urlsplit
 
 from dws.auth.profiles import Profiles
+from dws.auth.sending import is_on_this_computer
 from dws.errors import ConfigError
 from dws.protocol.addresses import EXAMPLE
-from dws.protocol.public_names import is_local_name
 from dws.settings.declarations import DECLARED
 from dws.settings.resolution import Settings
 
@@ -97,14 +95,6 @@ def choose(given: Given, saved: Callable[[], Profiles], local: Callable[[], Loca
     if given.gateway:
         return _unless_local(_gateway(given.gateway, given, saved), local)
     return _default(given, saved(), local)
-
-
-def is_on_this_computer(url: str) -> bool:
-    host = urlsplit(url).hostname or ""
-    try:
-        return ip_address(host).is_loopback
-    except ValueError:
-        return is_local_name(host)
 
 
 def _profile(profiles: Profiles, name: str) -> Destination:

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
 from dws.errors import ConfigError
+from dws.primitives.pasted import unquoted
 from dws.primitives.units import parse_duration, parse_size
 from dws.protocol.addresses import (
     ascii_url,
@@ -34,6 +35,10 @@ def parse_endpoints(text: str) -> str:
     if reason := endpoints_error(text):
         raise ValueError(reason)
     return ",".join(split_list(text))
+
+
+def parse_gateway(text: str) -> str:
+    return parse_origin(unquoted(text))
 
 
 def parse_port(text: str) -> int:

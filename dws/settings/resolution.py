@@ -15,6 +15,7 @@ import msgspec
 
 from dws.auth.profiles import user_folder
 from dws.errors import ConfigError
+from dws.primitives.pasted import decoded
 from dws.primitives.units import parse_duration, parse_size
 from dws.protocol.config import Config
 from dws.runtime.variables import BACKUP_KEY_VARIABLE, PREFIX, own_variables
@@ -80,8 +81,7 @@ class Settings:
         import tomllib
 
         try:
-            # Some editors put a byte-order mark first.
-            return cls(environ, tomllib.loads(path.read_text("utf-8-sig")), str(path))
+            return cls(environ, tomllib.loads(decoded(path.read_bytes())), str(path))
         except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
             raise ConfigError(f"{path} is not valid TOML: {error}") from None
         except OSError as error:

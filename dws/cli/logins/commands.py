@@ -6,14 +6,15 @@ import click
 from msgspec.structs import replace
 
 from dws.auth.profiles import Login, Profiles, load_profiles, profiles_file, save_profiles
+from dws.auth.sending import is_remote_http, take_http_warning
 from dws.cli import output
 from dws.cli.key_check import is_admin_token
 from dws.cli.logins.key_input import read_token
 from dws.cli.session import Decorator, Session, json_option, pass_session, setting_option
 from dws.errors import ConfigError, GatewayUnreachable, Unreachable
+from dws.primitives.pasted import unquoted
 from dws.protocol.addresses import parse_origin
 from dws.settings.declarations import DECLARED
-from dws.settings.destination import is_on_this_computer
 
 
 def _profile_option(meaning: str) -> Decorator:
@@ -21,7 +22,8 @@ def _profile_option(meaning: str) -> Decorator:
 
 
 def _gateway_url(text: str) -> str:
-    return parse_origin(text if "://" in text else f"https://{text.strip()}")
+    url = unquoted(text)
+    return parse_origin(url if "://" in url else f"https://{url}")
 
 
 def _given_profile(session: Session) -> str:
@@ -47,13 +49,15 @@ def login(session: Session, /, url: str, allow_http: bool) -> None:
     This asks for an access key, or reads it from standard input. It checks the key, and saves it in a file
     that only you can read. A key without --admin works only for deploys. The first login becomes the default.
     """
-    if url.startswith("http:") and not (allow_http or is_on_this_computer(url)):
+    if is_remote_http(url) and not (allow_http or session.settings.get("allow_http")):
         raise click.UsageError(
             f"anyone on the way to {url} could read the key; use https://, or pass --allow-http"
         )
     path, before = profiles_file(), load_profiles()
     name = _given_profile(session) or before.name_for(url) or urlsplit(url).netloc
     before.check_free(name, url)
+    if (warning := take_http_warning(url)) and not session.settings.get("allow_http"):
+        output.warn(warning)
     token = read_token()
     try:
         is_admin = is_admin_token(url, token)

@@ -10,6 +10,7 @@ import click
 from dws.cli import prompts
 from dws.cli.tenancy.credential_files import credential_text, read_credentials
 from dws.errors import ConfigError
+from dws.primitives.pasted import bare_credential, unquoted
 from dws.tenancy.records import TOKEN_PREFIX, token_of
 
 _TOKEN_FIELD: Final = re.compile(r"""(?:\bDWS_TOKEN\s*=|"token"\s*:)\s*(?:(["'])(\S+?)\1|(\S+))""")
@@ -28,12 +29,14 @@ def read_token() -> str:
 
 def token_in(text: str) -> str:
     """Return the token for the output of `dws access-key create`, a bare token, or an id and a secret."""
-    words = [quoted or bare for _, quoted, bare in _TOKEN_FIELD.findall(text)]
+    words = [quoted or unquoted(bare) for _, quoted, bare in _TOKEN_FIELD.findall(unquoted(text))]
     if len(words) > 1:
         raise ConfigError("the input contains several access keys; give only one")
     if not words and TOKEN_PREFIX not in text and _ID_FIELD.search(text):
         words = list(read_credentials(BytesIO(text.encode()), "the input"))
-    words = words or [re.sub(r"""^(["'])(.*)\1$""", r"\2", word) for word in text.split()]
+    if TOKEN_PREFIX in text:
+        text = bare_credential(text)
+    words = words or [unquoted(word) for word in text.split()]
     if len(words) == 1:
         words = words[0].removeprefix(TOKEN_PREFIX).split(":", 1)
     if len(words) != 2 or not all(word and word.isascii() and word.isprintable() for word in words):

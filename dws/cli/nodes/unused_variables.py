@@ -11,7 +11,7 @@ from dws.settings.declarations import DECLARATIONS
 from dws.settings.resolution import Settings
 
 #: A shell often has these for the client commands that follow.
-_CLIENT_KEYS: Final = ("balancer", "timeout_s", "key", "gateway", "token", "profile")
+_CLIENT_KEYS: Final = ("balancer", "timeout_s", "key", "gateway", "token", "allow_http", "profile")
 
 
 def warn_of_unused(

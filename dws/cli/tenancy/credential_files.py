@@ -1,12 +1,12 @@
 """Reads an S3 access key id and secret from the kinds of file in which other systems export them."""
 
-import codecs
 import csv
 import re
 from collections.abc import Iterator
 from typing import IO, Final
 
 from dws.errors import ConfigError
+from dws.primitives.pasted import decoded
 from dws.protocol.limits import KIB
 
 _FILE_MAX_BYTES: Final = 64 * KIB
@@ -29,8 +29,7 @@ def credential_text(file: IO[bytes], description: str) -> str:
     data = file.read(_FILE_MAX_BYTES + 1)
     if len(data) > _FILE_MAX_BYTES:
         raise ConfigError(f"{description} is too large for credentials (limit: {_FILE_MAX_BYTES:,} bytes)")
-    is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    return "\n".join(data.decode("utf-16" if is_utf16 else "utf-8-sig", "replace").splitlines())
+    return "\n".join(decoded(data, "replace").splitlines())
 
 
 def is_placeholder(secret: str) -> bool:

@@ -26,8 +26,6 @@ def bridge_for(address: str, token: str | None, *, has_key: bool) -> "Bridge | N
         raise ConfigError(f"a client key does not work with {url}; pass an admin access key as `token`")
     if not (token := (saved_token(url) if token is None else token).strip()):
         raise NotAllowed(f"{url} requires an admin access key; pass it as `token`, or run `dws login {url}`")
-    if not (token.isascii() and token.isprintable()):
-        raise ConfigError("the token is not valid; use the one that `dws access-key create` prints")
     from dws.sdk.tunnel.bridge import Bridge  # other clients need neither TLS nor WebSockets
 
     return Bridge(url, token)

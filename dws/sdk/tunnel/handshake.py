@@ -10,6 +10,7 @@ from urllib.parse import unquote, unquote_to_bytes, urlsplit
 from websockets.protocol import Protocol, Side
 from websockets.utils import accept_key, generate_key
 
+from dws.auth.sending import token_to_send
 from dws.client.tunnel import AUTHOR_FIELD, PATH, PIECE_MAX_BYTES, PUBLIC_KEY_FIELD, SUBPROTOCOL, Identity
 from dws.errors import DwsError, GatewayUnreachable, NotAllowed
 from dws.protocol.limits import KIB
@@ -38,7 +39,7 @@ class Opener:
     """Opens WebSockets to the gateway at `url`, one at a time."""
 
     def __init__(self, url: str, token: str) -> None:
-        self._url, self._token = url, token
+        self._url, self._token = url, token_to_send(url, token)
         self._dialer = Dialer(url)
         self._has_succeeded = False
 

@@ -5,8 +5,10 @@ Screenshots of every page, wide and narrow, light and dark, are saved in DWS_SCR
 
 import math
 import os
+import re
 import time
 from urllib.parse import urlsplit
+from urllib.request import Request, urlopen
 
 import pytest
 from selenium.webdriver.common.keys import Keys
@@ -31,12 +33,24 @@ def test_sign_in_uses_only_session_storage_and_sign_out_clears_it(console, custo
     console.type("password", "wrong-secret\n")
     console.sees("id or secret is wrong")
     console.type("username", "")
-    console.type("password", f" DWS_TOKEN={customer.token} \n")
+    console.type("password", f" DWS_TOKEN=“{customer.token}” \n")
     console.sees("Sign out", customer.key.name)
     assert console.driver.get_cookies() == [] and console.script("return localStorage.length") == 0
     console.click("Sign out")
     console.sees("Access key id")
     assert console.script("return sessionStorage.length") == 0
+
+
+def test_sign_in_form_warns_of_plain_http_to_another_machine(console):
+    console.open_signed_out()
+    assert not console.all(".message.warn")
+    source = "Object.defineProperty(window, 'isSecureContext', {value: false})"
+    script = console.devtools("Page.addScriptToEvaluateOnNewDocument", source=source)
+    try:
+        console.open_signed_out()
+        console.sees("plain HTTP")
+    finally:
+        console.devtools("Page.removeScriptToEvaluateOnNewDocument", **script)
 
 
 def test_customer_cannot_see_another_customers_data(console, customer, bucket):
@@ -403,10 +417,29 @@ def test_the_cluster_page_has_the_dashboard_and_the_findings(console, cluster, c
     console.sign_in(cluster.admin_key)
     for _ in range(2):
         console.click("Cluster")
-        console.sees(*cluster.servers(), "1 / 1", "empty.test", "dws domain rm empty.test", "not scheduled")
+        console.sees("1 / 1", "empty.test", "dws domain rm empty.test", "not scheduled")
         until(lambda: console.all("#live.good"), "the dashboard is live")
         console.click("Files")
         until(lambda: "Servers alive" not in console.text, "the dashboard is gone")
+
+
+def test_the_cluster_page_lists_urls_and_folds_the_routing(console, cluster, client, bucket, tmp_path):
+    (tmp_path / "index.html").write_text("home")
+    (tmp_path / "film.bin").write_bytes(bytes(3 << 20))
+    cluster.command("deploy", tmp_path, "--to", bucket)
+    client.add_domain("visited.test", to=bucket)
+    files = re.search(r"^files +(\S+)", cluster.command("status").stdout, re.M)[1]
+    for path in ("/", "/film.bin"):
+        with urlopen(Request(cluster.gateway + path, headers={"Host": "visited.test"})) as response:
+            response.read()
+    console.sign_in(cluster.admin_key)
+    console.click("Cluster")
+    console.sees("visited.test/index.html", "visited.test/film.bin", f"Files\n{files} (")
+    assert not re.search("/_dws|epoch|routing decisions|Records", console.all("#live-panels")[0].text)
+    console.photograph("cluster")
+    console.all("#internals > summary")[0].click()
+    console.sees("Recent routing decisions", *cluster.servers())
+    console.photograph("cluster-unfolded")
 
 
 def test_a_list_shows_that_it_is_loading_and_that_it_failed(console, customer):

@@ -23,6 +23,7 @@ export function loginPage(signOutReason, onSignedIn) {
   setTimeout(() => id.focus());
   return el("form", {class: "card login stack", onsubmit},
     el("h1", {tabindex: "-1"}, "Sign in"),
+    !isSecureContext && message("warn", "This page uses plain HTTP, so anyone on the way can read your key. Use https:// instead."),
     outcome,
     field("Access key id", id),
     field("Secret", secret, "You can also paste a token that starts with dwskey: here, and leave the id empty."),
@@ -33,7 +34,8 @@ export function loginPage(signOutReason, onSignedIn) {
 
 // People paste whole lines from the output of `dws access-key create`, such as AWS_ACCESS_KEY_ID=DWK….
 function tokenOf(id, secret) {
-  const value = text => text.trim().replace(/^(export )?(AWS_\w+|DWS_TOKEN)=/, "").replace(/^(['"])(.*)\1$/, "$2");
+  const unquoted = text => text.replaceAll("\u200b", "").trim().replace(/^(['"`])(.*)\1$|^[“„‘](.*)[”“’]$|^<(dwskey:.*)>$/, "$2$3$4");
+  const value = text => unquoted(unquoted(text).replace(/^(export |\$env:)?(AWS_\w+|DWS_TOKEN) *=/, ""));
   const token = `${value(id)} ${value(secret)}`.match(TOKEN)?.[0] ?? `dwskey:${value(id)}:${value(secret)}`;
   if (!/^dwskey:[!-9;-~]+:[!-~]+$/.test(token)) throw new Error("Enter an access key's id and its secret, exactly as you received them.");
   return token;
