@@ -10,7 +10,7 @@ import smtplib
 import sys
 import threading
 from typing import Final
-from urllib.parse import unquote
+from urllib.parse import quote, unquote
 
 import requests
 from apprise import AppriseAsset, NotifyBase, NotifyFormat, NotifyType, PersistentStoreMode
@@ -37,6 +37,7 @@ _UNDECLARED: Final = {
     "workflows": ("sp", "sv"), "google_chat": ("threadkey",),
 }  # fmt: skip
 _MAIL_MAX_BYTES: Final = 30_000
+_ESCAPE_ADVICE: Final = "percent-encode these in a password: %2F for /, %3F for ?, %23 for # and %25 for %"
 
 
 class _Attempt(threading.local):
@@ -110,7 +111,7 @@ def _load(url: str) -> tuple[Service, NotifyBase]:
         raise ConfigError(f"alerts cannot go to this kind of URL; use http, https, {', '.join(SERVICES)}")
     service = SERVICES[scheme]
     kind = pkgutil.resolve_name(f"apprise.plugins.{service.plugin}")
-    url = _apprise_form(url, scheme)
+    url = _with_escaped_login(_apprise_form(url, scheme))
     asset = AppriseAsset(
         app_id="dws", app_desc="dws", app_url="", image_url_mask="", image_url_logo="", image_path_mask=False,
         http_redirects=False, allow_templates=False, storage_mode=PersistentStoreMode.MEMORY,
@@ -129,10 +130,7 @@ def _load(url: str) -> tuple[Service, NotifyBase]:
     except (TypeError, ValueError, AttributeError) as error:
         _attempt.warning = _attempt.warning or str(error)
     reason = f" ({without_secrets(_attempt.warning, url).rstrip('.')})" if _attempt.warning else ""
-    raise ConfigError(
-        f"the URL is not valid{reason}; write {scheme}://{service.form}, "
-        "and percent-encode any / ? # or @ in a password"
-    )
+    raise ConfigError(f"the URL is not valid{reason}; write {scheme}://{service.form}, and {_ESCAPE_ADVICE}")
 
 
 def _plugin(service: Service, kind: type[NotifyBase], settings: dict[str, object]) -> NotifyBase:
@@ -146,6 +144,10 @@ def _plugin(service: Service, kind: type[NotifyBase], settings: dict[str, object
         settings["format"] = "text"  # in a thread, the default is an embed
     plugin = kind(**settings)
     parsed = vars(plugin)
+    if is_mail and not parsed["smtp_host"]:
+        raise ValueError("the mail server is missing")
+    if is_mail and plugin.password and not f"{plugin.user}{plugin.password}".isascii():
+        raise ConfigError("the user and password for mail must be ASCII; create an app password for dws")
     if is_mail and plugin.password and not plugin.secure and "secure_mode" not in settings:
         if parsed["smtp_host"] not in ("localhost", "127.0.0.1"):
             raise ConfigError(
@@ -169,6 +171,24 @@ def _apprise_form(url: str, scheme: str) -> str:
     return url.replace("/#", "/%23")
 
 
+def _with_escaped_login(url: str) -> str:
+    """Escape the USER:PASSWORD of a URL, which Apprise would cut at its first @ or its second colon."""
+    found = re.fullmatch(r"((?:mailto|matrix|ntfy|json|signal|rocket)s?://)([^/?#]*)(.*)", url)
+    if not found:
+        return url
+    start, authority, rest = found.groups()
+    login, at, address = authority.rpartition("@")
+    is_cut = not re.fullmatch(r"(\[.*\]|[^:]*)(:\d*)?", address) or re.match(r"#[^?]*@", rest)
+    # The tokens of Rocket.Chat contain a slash, which its plugin expects.
+    if is_cut and not start.startswith("rocket"):
+        raise ConfigError(f"the URL has no valid host; write USER:PASSWORD@HOST, and {_ESCAPE_ADVICE}")
+    if not unquote(login, errors="surrogateescape").isprintable():
+        raise ConfigError("a % in the URL's user or password starts an invalid escape; write %25 for %")
+    # A user of Matrix, such as @ann:example.org, has a colon of its own.
+    login = re.sub(r"^(@[^:]+):(?=[\w-]+\.[\w.-]+:)", r"\1%3A", login)
+    return start + ":".join(quote(part, safe="%") for part in login.split(":", 1)) + at + address + rest
+
+
 def _check_options(service: Service, kind: type[NotifyBase], options: dict[str, str]) -> None:
     allowed = {*(_OPTIONS & set(kind.template_args)), *_UNDECLARED.get(service.plugin.partition(":")[0], ())}
     if service is SERVICES["matrix"]:
@@ -179,6 +199,8 @@ def _check_options(service: Service, kind: type[NotifyBase], options: dict[str, 
         is_header = service is SERVICES["json"] and name.startswith("+")
         if name not in allowed and not is_header and (name, value) != ("format", _format_of(service).value):
             # An unknown name may be the rest of a password that contains a question mark.
+            if "@" in name:
+                raise ValueError("a question mark precedes the host")
             which = f"the option {name}" if name in kind.template_args else "one of the URL's options"
             raise ConfigError(
                 f"{which} cannot be used for alerts; this service takes {', '.join(sorted(allowed))}"

@@ -9,8 +9,10 @@ from urllib.parse import quote, urlsplit
 
 import idna
 
+from dws.auth.sending import is_on_this_computer
 from dws.doctor.alerts.services import SERVICES, service_scheme
 from dws.errors import ConfigError, TimedOut
+from dws.primitives.pasted import unquoted
 from dws.runtime.optional_dependencies import how_to_install
 from dws.runtime.processes import node_environment
 
@@ -29,13 +31,16 @@ _PUBLIC_PARTS: Final = (
     r"(?:discord:/|https://discord\.com/api/webhooks)/(\d+)/\w",
     r"(?:tgram|telegram)://\w+:[\w-]+/(-?\d+|@\w+)",
 )
+#: An unencrypted URL that has a login, or whose service always takes a token.
+_SECRET_OVER_HTTP: Final = (
+    r"(?:(?:http|json|matrix|ntfy|signal|mmost)://[^/?]*@|rocket://[^?@]*@|(?:gotify|mmost)://)"
+    r"(?P<host>[\w.-]+)"
+)
 
 
 def checked_url(text: str, *, is_heartbeat: bool) -> str:
     """Return the URL to store for what a person typed, or raise DwsError. It blocks, but sends nothing."""
-    text = text.strip().strip("\ufeff\u200b")
-    if text[:1] + text[-1:] in ('""', "''", "<>", "“”"):
-        text = text[1:-1]
+    text = unquoted(text)
     found = re.match(r"([A-Za-z][A-Za-z0-9]{0,19})://(?=.)", text)
     if not found:
         mail = "" if is_heartbeat else f", or for mail mailtos://{SERVICES['mailtos'].form}"
@@ -98,6 +103,17 @@ def _check_with_apprise(url: str) -> None:
         raise ConfigError(
             child.stdout.decode() or f"the check of the URL ended with status {child.returncode}"
         )
+
+
+def url_warnings(url: str) -> tuple[str, ...]:
+    """Return the warnings about a valid URL that may be unsafe, or may not mean what it seems to."""
+    if re.match(r"mailtos?://[^/?]*:[^/?]*/[^?]*@.*[?&]to=", url):
+        return ("the text after / is read as a recipient; if that / belongs to the password, write %2F",)
+    found = re.match(_SECRET_OVER_HTTP, url)
+    if found and not is_on_this_computer(f"//{found['host']}"):
+        scheme = url.partition(":")[0]
+        return (f"{scheme}:// sends the password or token over plain HTTP; use {scheme}s:// instead",)
+    return ()
 
 
 def masked(url: str) -> str:

@@ -3,6 +3,7 @@
 import ssl
 import subprocess
 import sys
+from base64 import b64encode
 from contextlib import closing
 
 import psutil
@@ -70,6 +71,22 @@ def test_mail_and_tls_failures_name_their_cause(tmp_path):
         }  # fmt: skip
         for cause, outcome in zip(causes.values(), delivered(PROBLEM, *causes), strict=True):
             assert cause in outcome.error
+
+
+def test_login_reaches_the_server_as_typed():
+    typed = ("ann@a.localhost:secret", "bob:a:b::c", "cy+1@a.localhost::p@ss@", "di:[a]&=;\\100%")
+    logins = {it: it for it in typed} | {"ed%40a.localhost:a%2Fb%2541": "ed@a.localhost:a/b%41"}
+    seen = set()
+
+    def note(*arguments):
+        seen.add(b":".join(arguments[-1]).decode())
+        return AuthResult(success=False, handled=False)
+
+    with Mailbox(authenticator=note, auth_require_tls=False) as mailbox, Webhook() as hook:
+        urls = [mailbox.url.replace("://", f"://{it}@") for it in logins]
+        delivered(PROBLEM, *urls, f"json://u@a.localhost:a:b@{hook.address}")
+    assert seen == set(logins.values())
+    assert hook.requests[0].headers["Authorization"] == f"Basic {b64encode(b'u@a.localhost:a:b').decode()}"
 
 
 def test_heartbeat_suits_healthchecks_and_uptime_kuma():

@@ -91,6 +91,9 @@ def test_failure_has_a_cause_and_no_secret(remote, url):
     ("mailtos://u:secret@a.test?too=a", "options"), ("mailto://u:secret@a.test", "unencrypted"),
     ("mailtos://u:secret@a.test?+Bcc=a", "options"), ("mailtos://u:secret@a.test?name=a%0Ab", "control"),
     ("mailtos://u:secret@a.test?to=ops", "invalid To"), ("mailtos://u:x/secret@a.test", "percent-encode"),
+    *((f"mailtos://u@a.test:{it}secret@a.test?from=u@a.test", "%2F") for it in ("x/", "x?", "1?", "1#")),
+    ("ntfys://u:x/secret@a.test/topic", "%2F"), ("mailtos://u:%absecret@a.test", "%25"),
+    ("mailtos://u:äsecret@a.test", "ASCII"), ("mailtos://u:secret@?from=u@a.test", "server is missing"),
     ("slack://secret", "slack://TOKEN_A"), ("https://ntfy.sh/", "TOPIC"), ("tgram://1:", "CHAT_ID"),
     ("https://api.telegram.org/bot1:secret/sendMessage", "tgram://BOT_TOKEN"),
 ])  # fmt: skip

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from dws.doctor.alerts.urls import checked_url, masked
+from dws.doctor.alerts.urls import checked_url, masked, url_warnings
 from dws.errors import ConfigError
 
 
@@ -43,6 +43,16 @@ def test_refusal_names_the_cause_but_not_the_url(typed, cause):
 ])  # fmt: skip
 def test_masked_url_has_no_secret(url, shown):
     assert masked(url) == shown
+
+
+@pytest.mark.parametrize(("url", "warning"), [
+    ("http://u:secret@a.test", "https://"), ("gotify://a.test/secret", "gotifys://"),
+    ("mailtos://u:p@ss/secret@a.test?to=ops@a.test", "%2F"), ("mailtos://u:secret@a.test/ops@a.test", ""),
+    ("http://u:secret@127.0.0.1", ""), ("https://u:secret@a.test", ""), ("http://a.test", ""),
+])  # fmt: skip
+def test_doubtful_url_gets_a_warning(url, warning):
+    text = "".join(url_warnings(url))
+    assert warning in text and bool(warning) == bool(text) and "secret" not in text
 
 
 def test_apprise_and_the_command_line_stay_unloaded():
