@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from dws.tenancy.records.backup_schedule import DailyTime
 
 _TICK: Final = timedelta(microseconds=1)
-_EXAMPLES: Final = "10m, '2h ago', 18:00, 'yesterday 18:00' or '2026-12-24 18:00 UTC'"
+_EXAMPLES: Final = "10min, '2h ago', 18:00, 'yesterday 18:00' or '2026-12-24 18:00 UTC'"
 _DAYS_BACK: Final = {"today": 0, "yesterday": 1}
 _CALENDAR: Final = r"""(?ixa)
     (?P<day> \d{4}-\d\d?-\d\d? | today | yesterday )?
@@ -68,7 +68,7 @@ def _parse(text: str, now: float) -> datetime:
     if re.fullmatch(r"@\d{1,11}(\.\d+)?", text):
         return _rounded_up(float(text[1:]))
     if is_plain_number(text):
-        raise ValueError(f"{text!r} has no unit: write {text}m or {text}h, or @{text} for a Unix time")
+        raise ValueError(f"{text!r} has no unit: write {text}min or {text}h, or @{text} for a Unix time")
     match = re.fullmatch(_CALENDAR, text)
     if match and (match["day"] or match["hour"]):
         return _calendar_time(match, now)

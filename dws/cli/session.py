@@ -46,7 +46,7 @@ class Session:
 
     @cached_property
     def settings(self) -> "Settings":
-        """The settings. Loading them prints a warning for each variable that looks misspelled."""
+        """The settings. Loading them warns of misspelled variables and doubtful units."""
         from dws.settings.resolution import Settings
 
         settings = Settings.load()
@@ -266,10 +266,20 @@ def _warn_of_hosts_behind(client: "Client") -> None:
     runner.on_balancer_request = note
 
 
-def _remember(key: str, ctx: click.Context, _param: click.Parameter, value: object) -> None:
+def _remember(key: str, ctx: click.Context, param: click.Parameter, value: object) -> None:
     """Store a flag's value for this run. If it appears before and after the command, the last wins."""
     if value not in (None, ()):
         ctx.ensure_object(Session).flags[key] = value
+        if param.metavar in ("TIME", "SIZE"):
+            warn_of_unit(key, value)
+
+
+def warn_of_unit(key: str, value: object) -> None:
+    """Warn if a setting's value on the command line may have been meant in another unit."""
+    from dws.cli.times import warn_once
+    from dws.settings.resolution import unit_warning
+
+    warn_once(unit_warning(key, value))
 
 
 def stacked(*decorators: Decorator) -> Decorator:

@@ -11,6 +11,7 @@ from typing import Final
 from dws.primitives.years import YEARS_MAX, longest_years_s
 
 _DAY_S: Final = 86_400
+MONTH_S: Final = 28 * _DAY_S
 _YEAR_S: Final = 365 * _DAY_S
 _DURATION_SPELLINGS: Final = {
     1e-6: "us µs",
@@ -49,6 +50,11 @@ def is_plain_number(text: str) -> bool:
     return re.fullmatch(rf"(?:{_NUMBER})(?:e[-+]?\d+)?|inf", text.strip().lower()) is not None
 
 
+def is_off(text: str) -> bool:
+    """Return True for a word that turns a period or a limit off."""
+    return text.strip().lower() in ("off", "none")
+
+
 def parse_duration(text: str) -> float:
     """Return the seconds in a duration such as `50ms`, `1h30m` or `2 weeks`. A plain number means seconds."""
     try:
@@ -74,8 +80,31 @@ def _duration_parts(text: str) -> list[tuple[float, float]]:
 
 def check_no_months(text: str) -> None:
     """Reject a duration that seems to have months, such as `3M`."""
-    if re.search(r"M(?![A-Za-z])|(?i:mo)", text) and not re.search(r"H\s*\d+M", text):
+    if _has_months(text):
         raise ValueError(f"{text!r}: {MONTHS_ADVICE}")
+
+
+def _has_months(text: str) -> bool:
+    return bool(re.search(r"M(?![A-Za-z])|(?i:mo)", text)) and not re.search(r"H\s*\d+M", text)
+
+
+def _is_bare_minutes(text: str) -> bool:
+    return re.fullmatch(r"[\d.]+\s*m", text.strip()) is not None
+
+
+def duration_warning(text: str, *, is_long: bool) -> str:
+    """Return a warning if a duration may have been meant in a larger unit, or "".
+
+    `is_long` is True where days and months are plausible values.
+    """
+    if _has_months(text) or (is_long and _is_bare_minutes(text)):
+        advice = MONTHS_ADVICE
+    elif is_long and is_plain_number(text):
+        advice = "add a unit, as in 30d, 12h or 90s"
+    else:
+        return ""
+    seconds = parse_duration(text)
+    return f"{text.strip()} means {period_text(seconds)}; {advice}" if 1 <= seconds < inf else ""
 
 
 def parse_period(text: str) -> float:
@@ -99,10 +128,10 @@ def leap_days_s(text: str) -> float:
 
 def parse_history(text: str) -> float:
     """Return the seconds in a history setting: a period such as `30d`, 0 for `off`, or inf for `forever`."""
-    if (word := text.strip().lower()) in ("off", "none", "forever"):
+    if (word := text.strip().lower()) == "forever" or is_off(word):
         return inf if word == "forever" else 0
     period_s = parse_period(text)
-    if re.fullmatch(r"[\d.]+\s*m", word):
+    if _is_bare_minutes(word):
         raise ValueError(f"the unit of {text!r} is ambiguous; {MONTHS_ADVICE}")
     if not 1 <= period_s <= YEARS_MAX * _YEAR_S:
         raise ValueError(f"{text!r} is out of range: it must be at least 1s, up to {YEARS_MAX} years")
@@ -120,6 +149,18 @@ def parse_size(text: str) -> int:
     if (size_bytes := parse_number(match[1], unit_bytes)) == inf:
         raise ValueError(f"{text[:40]!r} is too large for a size")
     return int(size_bytes)
+
+
+def parse_rate(text: str) -> int:
+    """Return the bytes per second in a size, which may end with `/s`."""
+    return parse_size(text.strip().removesuffix("/s"))
+
+
+def size_warning(text: str) -> str:
+    """Return a warning if a size is so small that its unit was probably forgotten, or ""."""
+    if is_plain_number(text) and 0 < (size_bytes := parse_number(text.strip())) <= _UNITS_BYTES["kib"]:
+        return f"{text.strip()} means {int(size_bytes)} B; add a unit, as in 512MiB or 10GiB"
+    return ""
 
 
 def period_text(seconds: float) -> str:

@@ -8,6 +8,7 @@ import copy
 import os
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, Self, get_origin
 
@@ -16,7 +17,14 @@ import msgspec
 from dws.auth.profiles import user_folder
 from dws.errors import ConfigError
 from dws.primitives.pasted import decoded
-from dws.primitives.units import parse_duration, parse_size
+from dws.primitives.units import (
+    duration_warning,
+    is_plain_number,
+    parse_duration,
+    parse_rate,
+    parse_size,
+    size_warning,
+)
 from dws.protocol.config import Config
 from dws.runtime.variables import BACKUP_KEY_VARIABLE, PREFIX, own_variables
 from dws.settings.declarations import DECLARED, ROLES, Setting, as_text, config_setting
@@ -29,13 +37,15 @@ SYSTEM_FILE: Final = Path("/etc/dws") / FILE_NAME
 
 #: The similarity at which an unknown variable counts as a typo, such as DWS_COPYS for DWS_COPIES.
 _TYPO_SIMILARITY: Final = 0.7
+#: If a duration's default is at least this long, somebody may want to set it to months.
+_LONG_DEFAULT_S: Final = 86_400
 
 
 def _config_parser(field: msgspec.structs.FieldInfo) -> Callable[[str], Any]:
     if field.name.endswith("_bytes"):
         return parse_size
     if field.name.endswith("_bytes_s"):
-        return lambda text: parse_size(text.strip().removesuffix("/s"))
+        return parse_rate
     if field.name.endswith("_s") and field.type is float:
         return parse_duration
     if field.type is str:
@@ -57,6 +67,20 @@ SETTINGS: Final = DECLARED | {
     f"config.{field.name}": config_setting(field.name, _config_parser(field), field.default)
     for field in msgspec.structs.fields(Config)
 }
+
+
+def unit_warning(key: str, value: object) -> str:
+    """Return a warning if a setting is a time or a size that may have been meant in another unit, or ""."""
+    setting, text, warning = SETTINGS.get(key), as_text(value), ""
+    if setting is None:
+        return ""
+    with suppress(ValueError):  # an invalid value is reported where the setting is used
+        if setting.field.endswith(("_bytes", "_bytes_s")) or setting.usage.endswith("SIZE"):
+            warning = size_warning(text)
+        elif key.endswith("_s") and not is_plain_number(text):  # the name gives a plain number its unit
+            is_long = isinstance(setting.default, float) and setting.default >= _LONG_DEFAULT_S
+            warning = duration_warning(text, is_long=is_long)
+    return warning and f"{key.rpartition('.')[2]}: {warning}"
 
 
 class Settings:
@@ -94,8 +118,11 @@ class Settings:
         return own
 
     def warnings(self) -> list[str]:
-        """Return a warning for each environment variable that looks like a misspelled setting."""
-        return [f"unknown variable {name}; did you mean {near}?" for name, near in self._unknown() if near]
+        """Return a warning for each variable that looks misspelled, and each value with a doubtful unit."""
+        typos = [f"unknown variable {name}; did you mean {near}?" for name, near in self._unknown() if near]
+        values = [(key, self._environ[it.variable]) for key, it in SETTINGS.items() if self.has_variable(key)]
+        values += [(_without_role(key), value) for key, value in self._table.items()]
+        return typos + [warning for key, value in values if (warning := unit_warning(key, value))]
 
     def unknown_variables(self) -> list[str]:
         """Return the `DWS_` variables that neither are a setting nor look like one."""

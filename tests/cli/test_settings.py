@@ -135,7 +135,7 @@ def test_known_and_unrelated_variables_cause_no_warning() -> None:
         "DWS_TEST_SEED", "DWS_TEST_FAMILY", "DWS_SCREENSHOTS", "DWS_WRITE_TRANSCRIPTS", "DWS_WRITE_VECTORS",
         "DWS_SIM_SEEDS", "DWS_SIM_FIRST", *(setting.variable for setting in SETTINGS.values()),
     ]  # fmt: skip
-    assert [variable for variable in variables if Settings({variable: "1"}, {}).warnings()] == []
+    assert [variable for variable in variables if Settings({variable: "0"}, {}).warnings()] == []
 
 
 def test_config_file_in_an_inaccessible_directory_is_ignored(tmp_path: Path) -> None:

@@ -1,15 +1,14 @@
 """The arguments and options that the commands for backups share."""
 
 import os
-import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import click
 
 from dws.backup.stores.s3_access import S3Location
+from dws.cli import times
 from dws.cli.local_path import LocalPath
-from dws.cli.moments import parse_moment
 from dws.cli.session import stacked
 from dws.cli.tenancy.credential_files import credential_text
 from dws.runtime.variables import BACKUP_KEY_VARIABLE
@@ -53,14 +52,6 @@ class _KeyFile(LocalPath):
         return super().convert(value, param, ctx)
 
 
-def _utc_moment(text: str) -> float:
-    """Parse a point in time. Without a zone it is in UTC, like --at and the names of backups."""
-    try:
-        return parse_moment(f"{text} UTC", time.time())
-    except ValueError:
-        return parse_moment(text, time.time())
-
-
 TARGET: Final = _TargetType()
 
 backup_key_option = click.option(
@@ -71,7 +62,7 @@ backup_key_option = click.option(
 reading_options = stacked(
     backup_key_option,
     click.option(
-        "--as-of", metavar="TIME", type=_utc_moment,
+        "--as-of", metavar="TIME", type=times.utc_moment,
         help="Read a bucket with Object Lock as it was at this time (UTC), before its backups were deleted.",
     ),
 )  # fmt: skip

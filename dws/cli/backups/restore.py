@@ -14,7 +14,7 @@ from dws.backup.baseline import doubt_about_newest
 from dws.backup.restore import Restore
 from dws.backup.restore_plan import LEFT_OUT, Outcome, PlannedRestore, RestoreJob
 from dws.backup.targets import Target, is_encrypted, open_reader
-from dws.cli import exits, output, trees
+from dws.cli import exits, output, times, trees
 from dws.cli.backups.backup import history_json, history_text
 from dws.cli.backups.inspection import list_backups, verify_backups
 from dws.cli.backups.options import TARGET, reading_options, recovery_key
@@ -39,7 +39,10 @@ Examples:
 )
 @click.argument("target", type=TARGET)
 @click.argument("prefixes", metavar="[PREFIX...]", nargs=-1)
-@click.option("--at", metavar="TIME", help="Use the newest backup made at or before this date or time (UTC).")
+@click.option(
+    "--at", metavar="TIME", type=times.backup_time,
+    help="Use the newest backup made at or before this time (UTC), such as 2d or 2026-12-18.",
+)  # fmt: skip
 @click.option("--overwrite", is_flag=True, help="Replace pages that differ, and set missing locks.")
 @click.option("--permanent", is_flag=True, help="Restore pages without an expiry, including expired pages.")
 @click.option("--allow-public", is_flag=True, help="Restore private pages even if they become public.")

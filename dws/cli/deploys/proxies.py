@@ -8,12 +8,11 @@ from typing import TYPE_CHECKING, Final, TypedDict, Unpack
 import click
 
 from dws.access.password_settings import setting_for
-from dws.cli import output
+from dws.cli import output, times
 from dws.cli.local_path import LocalPath
 from dws.cli.option_groups import grouped
 from dws.cli.session import Session, client_command, connection_options, json_option, pass_session, stacked
-from dws.cli.times import seconds_up_to
-from dws.primitives.units import parse_size
+from dws.primitives.units import is_off
 from dws.protocol.limits import ERROR_PAGE_MAX_BYTES, PROXY_TIMEOUT_S
 from dws.protocol.messages import UNKNOWN, UP
 from dws.tenancy.config import ClusterConfig
@@ -45,11 +44,11 @@ class _Options(TypedDict):
 
 
 def _body_limit(text: str) -> int:
-    return 0 if text.strip().lower() in ("off", "none") else parse_size(text)
+    return 0 if is_off(text) else times.size(text)
 
 
 def _health_path(text: str) -> str:
-    return "" if text.strip().lower() in ("off", "none") else text
+    return "" if is_off(text) else text
 
 
 _GROUPS: Final = {
@@ -68,7 +67,7 @@ _options = stacked(
         help="Request PATH every 5 s, and avoid an upstream that fails.",
     ),
     click.option(
-        "--timeout", metavar="TIME", type=seconds_up_to(TIMEOUT_MAX_S, "7 days"),
+        "--timeout", metavar="TIME", type=times.seconds_up_to(TIMEOUT_MAX_S, "7 days"),
         help="How long an upstream may take to start its response.  [default 1h]",
     ),
     click.option(

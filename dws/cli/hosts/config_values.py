@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Final
 
 from dws.cli.nodes.https_settings import check_roots
+from dws.cli.session import warn_of_unit
 from dws.errors import ConfigError
 from dws.host.roster import Roster
 from dws.host.shared_settings import (
@@ -71,6 +72,7 @@ def _parsed(key: str, text: str) -> str:
         value = SETTINGS[key].parse(text)
     except ValueError as error:
         raise ConfigError(f"{name}: {error}") from None
+    warn_of_unit(key, text)
     if isinstance(value, Path):
         check_roots(value)
         return value.read_text("utf-8", "replace")

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from dws.cli import output
+from dws.cli import output, times
 from dws.cli.backups.options import TARGET, reading_options, recovery_key
 from dws.cli.session import stacked
 from dws.host.directory import HostDirectory
@@ -23,7 +23,10 @@ recovery_options = stacked(
         help="Recover a lost cluster on this empty host, from s3://BUCKET/PREFIX or a directory. Repeat the"
         " command to continue after an interruption. A finished recovery is not repeated.",
     ),
-    click.option("--at", metavar="TIME", help="Recover the newest backup made at or before this time (UTC)."),
+    click.option(
+        "--at", metavar="TIME", type=times.fixed_backup_time,
+        help="Recover the newest backup made at or before this date or time (UTC).",
+    ),
     reading_options,
     click.option("--allow-incomplete", is_flag=True, help="Serve even if some pages cannot be recovered."),
 )  # fmt: skip

@@ -82,7 +82,7 @@ def show(session: Session, /, role: str) -> None:
     epilog="""\b
 Examples:
   dws keys rotate               the old keys stay valid for another day
-  dws keys rotate --for 10m     revoke the old keys quickly, for example after a leak
+  dws keys rotate --for 10min   revoke the old keys quickly, for example after a leak
 """
 )
 @click.option(
@@ -92,7 +92,7 @@ Examples:
     default="1d",
     show_default=True,
     metavar="TIME",
-    help="How long the old keys stay valid, such as 10m, 12h or 7d.",
+    help="How long the old keys stay valid, such as 10min, 12h or 7d.",
 )
 @keys_option
 @pass_session

@@ -6,7 +6,7 @@ from typing import Any, TypeVar
 import click
 from msgspec import Struct
 
-from dws.cli.session import Decorator, Session, setting_option, stacked
+from dws.cli.session import Decorator, Session, setting_option, stacked, warn_of_unit
 from dws.errors import ConfigError
 from dws.protocol.config import PROXY, REDIRECT
 from dws.runtime.processes import AccessLogSettings
@@ -33,6 +33,12 @@ def node_options(role: str) -> Decorator:
     return setting_flags(settings)
 
 
+def _config_pair(text: str) -> str:
+    name, _, value = text.partition("=")
+    warn_of_unit(f"config.{name}", value)
+    return text
+
+
 def setting_flags(declared: list[Setting]) -> Decorator:
     """Return a decorator that adds the flags of these settings and of the [config] table to a command.
 
@@ -41,7 +47,7 @@ def setting_flags(declared: list[Setting]) -> Decorator:
     settings = [*declared, *map(config_setting, CONFIG_FLAGS)]
     flags = [setting_option(setting) for setting in settings if setting.usage]
     pairs = click.option(
-        "--set", "pairs", metavar="KEY=VALUE", multiple=True,
+        "--set", "pairs", metavar="KEY=VALUE", multiple=True, type=_config_pair,
         help="Set any field of the [config] table, such as beat_s=0.5. Repeatable.",
     )  # fmt: skip
     return stacked(*flags, pairs)

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 import click
 
 from dws.auth.profiles import has_profiles
+from dws.cli import times
 from dws.cli.local_path import LocalPath
 from dws.cli.nodes.https_settings import gateway_port, https_settings
 from dws.cli.nodes.node_settings import Values, build, check_http_files, node_options, resolve
@@ -19,7 +20,6 @@ from dws.cli.option_groups import NODE_GROUPS, grouped
 from dws.cli.session import Decorator, Session, pass_session, stacked
 from dws.cli.tenancy.group_options import group_option, hash_by_option
 from dws.errors import ConfigError
-from dws.primitives.units import parse_duration
 from dws.protocol.addresses import host_error, is_loopback, is_wildcard
 from dws.protocol.limits import PROXY_TIMEOUT_S
 from dws.protocol.names import normalize_prefix
@@ -51,7 +51,7 @@ _app_options = stacked(
         help="The number of concurrent requests per process.  [default 8; 256 for ASGI and proxies]",
     ),
     click.option(
-        "--timeout", type=parse_duration, metavar="TIME",
+        "--timeout", type=times.short_duration, metavar="TIME",
         help="How long the app may take to start a response.  [default 60s; 1h for proxies]",
     ),
     click.option(

@@ -15,12 +15,11 @@ from typing import Any, Final
 
 import click
 
-from dws.cli import exits, output
+from dws.cli import exits, output, times
 from dws.cli.option_groups import grouped
 from dws.cli.progress import ProgressBar
 from dws.cli.session import stacked
 from dws.errors import ConfigError
-from dws.primitives.units import parse_duration
 from dws.sim.environment.options import ALL_FAULTS, FAULTS, PLACES, Options, drawn, mixes_in_history
 from dws.sim.fuzz import EXIT_CODES, OK, RunResult, run
 from dws.sim.narrator import narrate
@@ -46,6 +45,13 @@ Exit codes:
    12  a state machine raised an exception"""
 
 
+def _line_rate(text: str) -> float:
+    try:
+        return float(text)  # the command that replays a failure has values such as 1e+06 and inf
+    except ValueError:
+        return times.rate(text)
+
+
 def _faults(text: str) -> tuple[str, ...]:
     names = () if text == "none" else tuple(FAULTS) if text == "all" else tuple(text.split(","))
     for name in names:
@@ -54,7 +60,7 @@ def _faults(text: str) -> tuple[str, ...]:
     return names
 
 
-_time_option: Final = partial(click.option, metavar="TIME", type=parse_duration)
+_time_option: Final = partial(click.option, metavar="TIME", type=times.short_duration)
 #: Flags that override the values derived from a seed. Their names match dws.sim.environment.options.Options.
 run_options: Final = stacked(
     click.option("--servers", type=int, metavar="N", help="Number of web servers."),
@@ -73,7 +79,7 @@ run_options: Final = stacked(
     _time_option("--late", "late_s", help="Maximum added delay of 10% of messages."),
     _time_option("--far", "far_s", help="Maximum extra latency of remote hosts."),
     click.option(
-        "--line", "line_bytes_s", type=float, metavar="BYTES", help="Slowest network link, in bytes/s."
+        "--line", "line_bytes_s", type=_line_rate, metavar="SIZE", help="Slowest network link, per second."
     ),
     _time_option("--fsync", "fsync_s", help="Maximum duration of an fsync."),
     click.option("--hwm", type=int, metavar="N", help="High-water mark (queue limit) of sockets."),

@@ -6,9 +6,8 @@ import time
 
 import click
 
-from dws.cli import exits, output
+from dws.cli import exits, output, times
 from dws.errors import ConfigError
-from dws.primitives.units import parse_duration
 from dws.sim.environment.observer import BrokenInvariant
 from dws.sim.environment.options import NONE, REGIONS, Options
 from dws.sim.fuzz import BROKEN, EXIT_CODES, NO_CONVERGENCE, NoConvergence
@@ -34,7 +33,7 @@ success, 10 if an invariant was violated, and 11 if the cluster did not converge
 @click.option("--copies", type=int, default=2, show_default=True, help="Number of replicas of each page.")
 @click.option("--clients", type=int, default=10, show_default=True, help="Number of simulated clients.")
 @click.option(
-    "--seconds", default="3s", metavar="TIME", type=parse_duration, show_default=True,
+    "--seconds", default="3s", metavar="TIME", type=times.short_duration, show_default=True,
     help="Virtual duration of client work.",
 )  # fmt: skip
 @click.option("--regions", type=int, default=1, show_default=True, help="Regions to spread the servers over.")

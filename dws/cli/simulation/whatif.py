@@ -6,11 +6,10 @@ from typing import Any, Final
 import click
 import msgspec
 
-from dws.cli import output
+from dws.cli import output, times
 from dws.cli.local_path import LocalPath
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, json_option, pass_session
-from dws.primitives.units import parse_duration, parse_size
 from dws.sim.studies.demand import RequestSchedule, recorded
 from dws.sim.studies.whatif import PolicyResult, Study, StudyResult, run
 
@@ -49,18 +48,18 @@ docs/design/simulation.md lists what the model leaves out.
 )
 @click.option("--workers", type=int, metavar="N", help="Concurrent requests per server.  [default: 1]")
 @click.option(
-    "--service-time", "service_s", metavar="TIME", type=parse_duration,
+    "--service-time", "service_s", metavar="TIME", type=times.short_duration,
     help="Mean time to serve one request, such as 1ms or 50us.  [default: 1ms]",
 )  # fmt: skip
 @click.option(
     "--service", metavar="exponential|constant", help="Distribution of service times.  [default: exponential]"
 )
-@click.option("--page-size", "page_bytes", metavar="SIZE", type=parse_size, help="[default: 16KiB]")
+@click.option("--page-size", "page_bytes", metavar="SIZE", type=times.size, help="[default: 16KiB]")
 @click.option(
     "--batch", type=int, metavar="N", help="Pages per upload, stored on the same servers.  [default: 1,000]"
 )
 @click.option(
-    "--copy-rate", "copy_rate_bytes", metavar="SIZE", type=parse_size,
+    "--copy-rate", "copy_rate_bytes", metavar="SIZE", type=times.rate,
     help="Bytes per second that an idle server copies during repair.  [default: 100MB]",
 )  # fmt: skip
 @click.option("--seed", type=int, metavar="N", help="Random seed.  [default: 1]")

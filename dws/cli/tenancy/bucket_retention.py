@@ -14,7 +14,7 @@ from dws.cli.moments import moment_text
 from dws.cli.session import stacked
 from dws.cli.times import retention_seconds
 from dws.errors import BadRequest, Refused
-from dws.primitives.units import MONTHS_ADVICE, period_text, years_in
+from dws.primitives.units import is_off, period_text, years_in
 from dws.protocol.messages import COMPLIANCE, LOCK_MODES
 from dws.tenancy import bucket_history
 from dws.tenancy.bucket_history import HistoryChange
@@ -25,25 +25,16 @@ if TYPE_CHECKING:
     from dws.sdk.client import Client
     from dws.sdk.config_calls import BucketInfo
 
-_OFF: Final = ("off", "none")
 #: Backslashes, patterns, and spaces or quotes at either end. Page names may have them, but rarely do.
 _MISTYPED: Final = re.compile(r"""[\\?{\[]|^[\s^"'“]|\s$""")
 
 
-def _period(text: str) -> int:
-    """Parse a period into whole seconds, with a warning if its minutes may have been meant as months."""
-    period_s = ceil(retention_seconds(text))
-    if re.fullmatch(r"[\d.]+\s*m", text.strip()):
-        output.warn(f"{text.strip()} means {period_text(period_s)}; {MONTHS_ADVICE}")
-    return period_s
-
-
 def _age(text: str) -> int:
     """Parse a period into whole seconds, or `off` into 0."""
-    if text.strip().lower() in _OFF:
+    if is_off(text):
         return 0
     try:
-        return _period(text)
+        return ceil(retention_seconds(text))
     except ValueError as error:
         raise ValueError(f"{error}; `off` turns it off") from None
 
@@ -55,12 +46,12 @@ def _history(text: str) -> float:
 def _retention(text: str) -> LockSettings:
     mode, _, period = text.partition(":")
     mode = mode.strip().lower()
-    if mode in _OFF and not period:
+    if is_off(mode) and not period:
         return LockSettings()
     if mode not in LOCK_MODES or not period:
         wanted = "governance:30d, compliance:1y or off"
         raise ValueError(f"{text!r} is not a mode and a period: write {wanted}")
-    retain_s = _period(period)
+    retain_s = ceil(retention_seconds(period))
     whole_years = LockSettings.for_years(mode, int(years_in(period)))
     return whole_years if whole_years.retain_s == retain_s else LockSettings(mode, retain_s)
 

@@ -7,13 +7,13 @@ from msgspec.structs import asdict, replace
 
 from dws.access.policy import is_owner
 from dws.access.principal import Action, FrontEnd, Principal
-from dws.cli import exits, output, prompts, windows
+from dws.cli import exits, output, prompts, times, windows
 from dws.cli.option_groups import CLIENT_GROUPS, grouped
 from dws.cli.session import Session, client_command
 from dws.cli.tenancy import bucket_retention
 from dws.cli.tenancy.bucket_retention import RetentionFlags, settings_of
 from dws.errors import NotConfigured
-from dws.primitives.units import parse_size
+from dws.primitives.units import is_off
 from dws.protocol.names import checked_site
 from dws.tenancy.bucket_history import HistoryChange
 from dws.tenancy.history import purge_command
@@ -34,9 +34,9 @@ _SITE_TEXTS: Final = {
 
 
 def _quota(text: str) -> int:
-    if text.strip().lower() == "none":
+    if is_off(text):
         return 0
-    size_bytes = parse_size(text)
+    size_bytes = times.size(text)
     if not size_bytes:
         raise ValueError("a quota must be at least one byte; `none` removes it")
     return size_bytes

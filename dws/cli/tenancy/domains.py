@@ -11,6 +11,7 @@ from dws.cli.history_text import command_text
 from dws.cli.session import Session, client_command, client_options, pass_session
 from dws.cli.tenancy.certificates import explain_certificates
 from dws.cli.times import keep_seconds
+from dws.primitives.units import is_off
 from dws.tenancy.certificates import CertificateInfo, CertificateState, certificate_document
 from dws.tenancy.config import ClusterConfig, top_folder
 from dws.tenancy.records import BUCKETS, DOMAINS, PROXIES, view_of
@@ -144,7 +145,7 @@ def ls(session: Session, /) -> None:
 
 
 def _hsts_seconds(text: str) -> int:
-    if text.strip().lower() in ("off", "0"):
+    if is_off(text) or text.strip() == "0":
         return 0
     return round(keep_seconds(text))
 

@@ -35,7 +35,7 @@ _MEANINGS: Final = {
 @click.command(
     epilog="""\b
 Examples:
-  dws undo /shop/ --to 10m                       bring /shop/ back to ten minutes ago
+  dws undo /shop/ --to 10min                     bring /shop/ back to ten minutes ago
   dws undo /shop/ --to 'yesterday 18:00' --dry-run
   dws undo /shop/ --to 'before 2026-12-24T18:03:07.250113+01:00'
   dws undo /shop/prices.csv --version 3.17       make one version current again
@@ -65,7 +65,7 @@ def undo(
     Without a zone, TIME is local time. With a time from `dws history`, 'before TIME' undoes that change too.
     """
     if (to is None) == (not version):
-        raise click.UsageError("pass either --to TIME, such as --to 10m, or --version V")
+        raise click.UsageError("pass either --to TIME, such as --to 10min, or --version V")
     if version and prefix.endswith("/"):
         raise click.UsageError(f"--version requires one page, but {prefix} is a folder")
     trees.check_name_or_prefix(prefix, is_prefix=True)
