@@ -23,5 +23,5 @@ def unquoted(text: str) -> str:
 
 def bare_credential(text: str) -> str:
     """Return a token or key without quotes, and without a label such as `DWS_TOKEN=` or `Bearer`."""
-    label = r"(?i)^(?:(?:export |\$env:)?DWS_(?:TOKEN|KEY) *=|(?:Authorization: *)?Bearer )(?=.)"
+    label = r"(?i)^(?:(?:export |\$env:)?DWS_(?:TOKEN|KEY|BACKUP_KEY) *=|(?:Authorization: *)?Bearer )(?=.)"
     return unquoted(re.sub(label, "", unquoted(text)))

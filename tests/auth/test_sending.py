@@ -10,6 +10,8 @@ import dws
 from dws.auth.keys import ClientKey, ClusterKeys
 from dws.auth.profiles import Login, Profiles, load_profiles, profiles_file, save_profiles
 from dws.auth.sending import token_to_send
+from dws.backup.encrypted.keys import RecoveryKey
+from dws.backup.stores.s3_access import S3Access
 from dws.cli.logins.key_input import token_in
 from dws.settings.resolution import Settings
 from tests.support.launcher.commands import run_dws
@@ -39,6 +41,16 @@ def test_pasted_token_or_key_is_cleaned(form):
     assert Settings({"DWS_TOKEN": text}, {}).get("token") == TOKEN
     assert token_to_send("https://remote.invalid", text) == token_in(text) == TOKEN
     assert ClientKey.parse(form.format(KEY.line())) == KEY
+    recovery_key = RecoveryKey.generate()
+    assert RecoveryKey.parse(form.format(recovery_key.text)) == recovery_key
+
+
+@pytest.mark.parametrize(("key_id", "secret"), [('"ID"', "secret"), ("ID", '"secret"')])
+def test_s3_secret_loses_its_quotes_together_with_the_id(monkeypatch, key_id, secret):
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", key_id)
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", '"secret"')
+    access = S3Access.from_environment()
+    assert (access.access_key_id, access.secret_access_key) == ("ID", secret)
 
 
 def test_quote_at_the_end_of_a_secret_stays():

@@ -14,6 +14,7 @@ from nacl.exceptions import CryptoError
 from nacl.secret import Aead
 
 from dws.errors import ConfigError, IntegrityError
+from dws.primitives.pasted import bare_credential
 
 _PREFIX: Final = "AGE-SECRET-KEY-1"
 _ALTERED: Final = "it is truncated or altered"
@@ -66,7 +67,7 @@ class RecoveryKey:
     @classmethod
     def parse(cls, text: str) -> Self:
         """Parse a key in any letter case, with any spaces, quotes and comments. Raises ConfigError."""
-        cleaned = re.sub(r"""#[^\r\n]*|[\s"'\ufeff]""", "", text).upper()
+        cleaned = re.sub(r"""#[^\r\n]*|[\s"'\ufeff]""", "", bare_credential(text)).upper()
         if not cleaned.startswith(_PREFIX):
             raise ConfigError(f"invalid recovery key: `dws backup-key` prints one that starts with {_PREFIX}")
         try:

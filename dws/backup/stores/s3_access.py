@@ -12,6 +12,7 @@ from urllib.parse import urlsplit
 from msgspec import Struct
 
 from dws.errors import ConfigError
+from dws.primitives.pasted import unquoted
 
 if TYPE_CHECKING:
     from botocore.session import Session
@@ -90,7 +91,7 @@ class S3Access(Struct, frozen=True, kw_only=True):
             access_key_id=key_id,
             secret_access_key=secret,
             session_token=token,
-            endpoint=_endpoint_url(endpoint.strip()) if endpoint else "",
+            endpoint=_endpoint_url(unquoted(endpoint)) if endpoint else "",
             region=region or _DEFAULT_REGION,
             ca_pem=_read_certificates(ca_bundle) if ca_bundle else "",
         )
@@ -103,11 +104,14 @@ class S3Access(Struct, frozen=True, kw_only=True):
 
 
 def _variable(name: str) -> str:
-    return os.environ.get(name, "").strip()
+    return unquoted(os.environ.get(name, ""))
 
 
 def _key_from_variables() -> tuple[str, str, str] | None:
-    key_id, secret = _variable("AWS_ACCESS_KEY_ID"), _variable("AWS_SECRET_ACCESS_KEY")
+    key_id, secret = _variable("AWS_ACCESS_KEY_ID"), os.environ.get("AWS_SECRET_ACCESS_KEY", "").strip()
+    # A secret may have quotes of its own, so it loses them only together with the id.
+    if key_id != os.environ.get("AWS_ACCESS_KEY_ID", "").strip():
+        secret = unquoted(secret)
     if bool(key_id) != bool(secret):
         missing = "AWS_SECRET_ACCESS_KEY" if key_id else "AWS_ACCESS_KEY_ID"
         raise ConfigError(f"the credentials for the S3 store are incomplete: set {missing} too")

@@ -12,6 +12,7 @@ from typing import Final
 
 from dws.cli import output
 from dws.errors import ConfigError, DwsError
+from dws.primitives.pasted import decoded
 from dws.runtime.optional_dependencies import has_tokens, how_to_install, is_installed
 from dws.stores.atomic_files import write_atomic
 
@@ -71,7 +72,7 @@ def install() -> None:
 
 def read(path: Path) -> str:
     """Return a file's text, or "" if the file does not exist."""
-    return path.read_text("utf-8-sig") if path.exists() else ""
+    return decoded(path.read_bytes()) if path.exists() else ""
 
 
 def write(path: Path, text: str) -> None:
