@@ -8,6 +8,7 @@ from pathlib import Path
 
 import zmq
 
+from patterns.easy.inheritance import PARENT_ONLY
 from patterns.zeromq.endpoints import bind
 from patterns.zeromq.portable import try_lock_path
 
@@ -31,7 +32,7 @@ def _bind_path(listener: "zmq.Socket[bytes]", endpoint: str) -> None:
     in_use = OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE))
     # Without the lock, two servers that start together could both find the path free.
     lock_path = path.with_name(f".{path.name}.binding")
-    with lock_path.open("ab") as lock:
+    with lock_path.open("ab") as lock, PARENT_ONLY.file(lock.fileno()):
         if not try_lock_path(lock.fileno(), lock_path):
             raise in_use
         try:

@@ -25,6 +25,7 @@ from types import MethodType
 from typing import BinaryIO, Final
 
 from patterns.easy.drain import GRACE_S
+from patterns.easy.inheritance import PARENT_ONLY
 from patterns.easy.keys import Key
 from patterns.easy.kinds import Kind
 from patterns.easy.service import AsyncClient, Service
@@ -108,7 +109,7 @@ async def fetch_async(
         size, changed_ns = await client.call("look", name)
         # The name includes mtime and size, so a partial download of another version is never resumed.
         part = to.with_name(f"{to.name}.{changed_ns:x}-{size:x}.part")
-        with part.open("ab") as file:
+        with part.open("ab") as file, PARENT_ONLY.file(file.fileno()):
             if not try_lock_path(file.fileno(), part):
                 raise BlockingIOError(f"another download of {name!r} to {to} is in progress")
             start = file.tell() // CHUNK_BYTES * CHUNK_BYTES if file.tell() < size else size

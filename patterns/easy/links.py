@@ -19,6 +19,7 @@ from typing import Any, Final, NamedTuple, Protocol
 import zmq
 
 from patterns.easy.channel import FRAME_MAX_BYTES, OFFER, Channel, Message
+from patterns.easy.inheritance import PARENT_ONLY
 from patterns.easy.kinds import QUESTION, Kind, WrongServer, judge_answer, judge_greeting
 from patterns.easy.listener import HWM, Absences, Listener
 from patterns.easy.loops import Loop, Socket, earliest
@@ -119,7 +120,7 @@ class Links:
             loop.context, self._requester, self._on_socket, frame_max_bytes=FRAME_MAX_BYTES,
             secure=loop.keys.dial if loop.keys else None,
         )  # fmt: skip
-        loop.before_release.append(self._calls.stop_resolving)
+        loop.before_release.append(self._release)
         self._monitors: dict[Socket, Monitor] = {}
         self._links: dict[str, _Link] = {}
         # `Calls.link` would follow a changed DNS answer, but a session must stay on its working connection.
@@ -178,6 +179,11 @@ class Links:
                 times += link.log_at, link.probe_at, link.dial_at, link.probe.wake_at() if link.probe else inf
         return earliest(*times)
 
+    def _release(self) -> None:
+        self._calls.stop_resolving()
+        for socket in self._monitors:
+            PARENT_ONLY.remove(socket)
+
     def _expire(self, now: float) -> None:
         for _, pending in self._requester.expire(now):
             pending.reply(None)
@@ -207,6 +213,7 @@ class Links:
             self._monitors[socket] = Monitor(socket, also=zmq.EVENT_CONNECTED | zmq.EVENT_CONNECT_RETRIED)
 
         socket = self._sockets[link.endpoint] = self._calls.link(link.endpoint, prepare)
+        PARENT_ONLY.add_connected(socket)
         self._loop.add(socket, partial(self._receive, link, socket))
         self._loop.add(self._monitors[socket].socket, lambda _limit: self._watch(link, socket))
 
@@ -219,6 +226,7 @@ class Links:
     def _on_socket(self, socket: Socket, added: bool) -> None:
         if added:
             return  # `_dial` registers the socket
+        PARENT_ONLY.remove(socket)
         monitor = self._monitors.pop(socket)
         self._loop.remove(monitor.socket)
         monitor.close()
@@ -258,6 +266,7 @@ class Links:
         now = time.monotonic()
         for event in self._monitors[socket].events():
             if event == zmq.EVENT_CONNECTED:
+                PARENT_ONLY.add_connected(socket)  # a host name may have resolved since `_dial`
                 link.probe_at = now + link.handshake_s
                 if not link.is_reached:
                     link.is_reached, link.log_at = True, now + _NO_REPLY_LOG_S

@@ -15,6 +15,7 @@ import zmq
 
 from patterns.easy.binding import bind_exclusively
 from patterns.easy.channel import FRAME_MAX_BYTES, OFFER, Channel, has_channel_header
+from patterns.easy.inheritance import PARENT_ONLY
 from patterns.easy.kinds import QUESTION, Kind, introduction
 from patterns.easy.loops import Loop
 from patterns.errors import RemoteError
@@ -56,6 +57,8 @@ class Listener(Service):
             loop.add(handler.socket, handler.drain)
             loop.keys.listen(socket)
         bind_exclusively(socket, endpoint)
+        PARENT_ONLY.add_bound(socket)
+        loop.before_release.append(lambda: PARENT_ONLY.remove(socket))
         replier: Replier[bytes] = Replier(owed_max=owed_max, owed_max_peer=owed_max)
         super().__init__(socket, replier, self._on_message, _ignore)
         self.clients: dict[bytes, Channel | None] = {}
