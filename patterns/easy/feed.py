@@ -1,4 +1,9 @@
-"""The requests that a subscriber sends to a publisher, and their replies."""
+"""The requests that a subscriber sends to a publisher, and their replies.
+
+A publisher whose file was restored from an older copy uses update numbers a second time. To detect this, the
+file records each start of the publisher as a *run* with a random id. A subscriber remembers the latest runs,
+and shows them to the publisher on each new connection.
+"""
 
 import struct
 from typing import Final
@@ -8,6 +13,13 @@ from patterns.easy.values import pack
 FEED_BYTES: Final = 8
 NUMBER: Final = struct.Struct(">Q")
 PART: Final = struct.Struct(">B")
+POSITION: Final = struct.Struct(f">{FEED_BYTES}sQ")
+#: A run's id, and the number of its first update. A list of runs starts with the newest.
+RUN: Final = struct.Struct(f">{FEED_BYTES}sQ")
+#: How many runs a subscriber remembers.
+RUNS_MAX: Final = 256
+#: The number of the last update that a subscriber and a publisher have in common, or -1 if it is unknown.
+COMMON: Final = struct.Struct(">q")
 
 #: Request types: the first byte of a request.
 NEXT: Final = b"n"
@@ -16,6 +28,9 @@ and that update's number. The reply waits for updates. If it is empty, the subsc
 COMPARE: Final = b"c"
 """A subscriber's request to start resynchronizing. Reply: the publisher's random id, its latest update
 number, and a digest of each hash partition of the topics, so that only differing partitions need reloading.
+
+The optional payload is the subscriber's last update number and its runs. A publisher with a file then appends
+COMMON and its own runs to the reply. Publishers before 0.7.0 ignore the payload.
 """
 LOAD: Final = b"l"
 """A subscriber's request for the latest values in one hash partition of the topics. Payload: u8 partition,

@@ -5,20 +5,26 @@
 
 import secrets
 import sqlite3
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
-FEED_BYTES: Final = 8
+from patterns.easy.feed import FEED_BYTES, RUNS_MAX
+
 _LATER_COLUMNS: Final = {
     "tries": "INTEGER", "start_at": "REAL", "time_limit_s": "REAL", "run": "BLOB", "number": "INTEGER",
     "traceback": "TEXT",
 }  # fmt: skip
 
 
+class _Damaged(Exception):
+    """Raised when a file fails SQLite's integrity check."""
+
+
 class _File:
     """The base class of the SQLite files that persist jobs or published updates. Use it from one thread at a
-    time. The constructor raises OSError if the file cannot be opened, and ValueError if it holds other data.
+    time. The constructor raises OSError if the file cannot be opened, and ValueError if it is damaged or
+    holds other data.
     """
 
     whose: str
@@ -36,8 +42,13 @@ class _File:
             self._database.close()
             is_locked = error.sqlite_errorcode == sqlite3.SQLITE_BUSY
             raise OSError(f"{path}: {'the file is already in use' if is_locked else error}") from None
-        except (sqlite3.DatabaseError, ValueError):
+        except (sqlite3.DatabaseError, ValueError, _Damaged) as error:
             self._database.close()
+            if isinstance(error, _Damaged) or getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_CORRUPT:
+                raise ValueError(
+                    f"{path} is damaged, or was restored beside a newer {path}-wal. "
+                    "Move both files away, and then restore your copy."
+                ) from None
             raise ValueError(f"{path} exists but is not the journal of {self.whose}") from None
 
     def _open(self, path: str | Path) -> None:
@@ -48,6 +59,9 @@ class _File:
         (tables,) = self._database.execute("SELECT count(*) FROM sqlite_schema").fetchone()
         if tables and found != self.application_id:
             raise ValueError(path)
+        # SQLite applies the write-ahead log of a killed process even to a file that was replaced since.
+        if self._database.execute("PRAGMA integrity_check(1)").fetchall() != [("ok",)]:
+            raise _Damaged
         self._database.execute(f"PRAGMA application_id = {self.application_id}")
         self._database.executescript(self.schema)
 
@@ -151,6 +165,7 @@ class UpdatesFile(_File):
     whose = "a publisher"
     schema = """
         CREATE TABLE IF NOT EXISTS feeds (id BLOB NOT NULL);
+        CREATE TABLE IF NOT EXISTS runs (first INTEGER PRIMARY KEY, id BLOB NOT NULL UNIQUE);
         CREATE TABLE IF NOT EXISTS updates (number INTEGER PRIMARY KEY, frame BLOB NOT NULL);
         CREATE TABLE IF NOT EXISTS topics (topic TEXT PRIMARY KEY, frame BLOB NOT NULL);
         """
@@ -163,6 +178,35 @@ class UpdatesFile(_File):
             self._execute("INSERT INTO feeds VALUES (?)", secrets.token_bytes(FEED_BYTES))
             self.commit()
         (self.feed,) = self._database.execute("SELECT id FROM feeds").fetchone()
+
+    def begin_run(self, first: int) -> list[tuple[bytes, int]]:
+        """Record a start of the publisher, whose next update is `first`. Return the latest runs."""
+        # The feed id stands for the updates of older releases, which recorded no runs.
+        self._execute("INSERT INTO runs SELECT 0, ? WHERE NOT EXISTS (SELECT * FROM runs)", self.feed)
+        # This replaces a run that published nothing.
+        self._execute("INSERT OR REPLACE INTO runs VALUES (?, ?)", first, secrets.token_bytes(FEED_BYTES))
+        # Keep the runs of all stored updates, and RUNS_MAX earlier ones.
+        statement = """
+            DELETE FROM runs WHERE first <= (
+                SELECT first FROM runs WHERE first < (SELECT min(number) FROM updates)
+                ORDER BY first DESC LIMIT 1 OFFSET ?)
+            """
+        self._execute(statement, RUNS_MAX)
+        self.commit()
+        statement = "SELECT id, first FROM runs ORDER BY first DESC LIMIT ?"
+        return self._database.execute(statement, [RUNS_MAX]).fetchall()
+
+    def last_common(self, number: int, runs: Iterable[tuple[bytes, int]]) -> int:
+        """Return the last update that this file shares with a subscriber, or -1 if they share no run.
+
+        The subscriber has received the updates up to `number` from `runs`, which start with the newest.
+        """
+        statement = "SELECT (SELECT min(first) FROM runs WHERE first > run.first) FROM runs run WHERE id = ?"
+        for run, first in runs:
+            for (next_first,) in self._database.execute(statement, [run]).fetchall():
+                return number if next_first is None else min(number, int(next_first) - 1)
+            number = min(number, first - 1)
+        return -1
 
     def updates(self) -> Iterator[tuple[int, bytes]]:
         """Yield (update number, encoded update) for each stored update of the publisher, oldest first."""

@@ -15,7 +15,8 @@ Guarantees
   - If the publisher has a file, `publish` returns when the update is on disk. All subscribers then get the
     update, even if the publisher crashes and restarts.
   - A closing publisher waits up to `grace_s` until its connected subscribers have all updates.
-  - A subscriber is told whenever it may have skipped updates.
+  - A subscriber is told whenever it may have skipped updates, and when the publisher has lost updates that
+    the subscriber received, because the publisher's file was restored from an older copy.
 A subscriber that is more than `history_max_bytes` behind gets the latest values instead of every update. This
 also applies to a new position file, which starts at the first update. A killed subscriber may see its last
 update twice, because an update counts as processed only when the next one is requested.
@@ -34,7 +35,19 @@ import zmq
 
 from patterns.easy.arguments import at_least, to_bind
 from patterns.easy.drain import GRACE_S
-from patterns.easy.feed import COMPARE, FEED_BYTES, FILTERED, NEXT, NUMBER, OMITTED, PART, Position
+from patterns.easy.feed import (
+    COMMON,
+    COMPARE,
+    FEED_BYTES,
+    FILTERED,
+    NEXT,
+    NUMBER,
+    OMITTED,
+    PART,
+    RUN,
+    RUNS_MAX,
+    Position,
+)
 from patterns.easy.history import ALL_TOPICS, History, Update
 from patterns.easy.keys import Key
 from patterns.easy.kinds import Kind
@@ -79,6 +92,7 @@ class Publishing:
         self._history = History(history_max_bytes)
         self._feed = secrets.token_bytes(FEED_BYTES)
         self._file: UpdatesFile | None = None
+        self._runs = b""
         self.router: Listener
         # Subscribers that are up to date: the token of the deferred reply, last update number and prefixes.
         self._waiting: dict[bytes, tuple[int, int, tuple[str, ...]]] = {}
@@ -96,6 +110,7 @@ class Publishing:
             self._file = UpdatesFile(self._path)
             self._feed = self._file.feed
             self._history.restore(self._file.topics(), self._file.updates())
+            self._runs = b"".join(RUN.pack(*run) for run in self._file.begin_run(self._history.number + 1))
         if not self._history.number:
             for topic, frame in self._initial.items():
                 self.publish(topic, frame, is_end=False)
@@ -154,12 +169,22 @@ class Publishing:
                 self.router.reply(peer, frame, b"")
         elif kind == COMPARE:
             digests = b"".join(self._history.digests.parts)
-            self.router.reply(peer, frame, self._feed + NUMBER.pack(self._history.number) + digests)
+            state = self._feed + NUMBER.pack(self._history.number) + digests
+            self.router.reply(peer, frame, state + self._compare_runs(rest))
         else:
             (part,) = PART.unpack_from(rest)
             after = str(rest[PART.size :], "utf-8")
             frames, are_all = self._history.page(part, after, _BATCH_BYTES, prefixes)
             self.router.reply(peer, frame, bytes([are_all]) + b"".join(frames))
+
+    def _compare_runs(self, payload: memoryview) -> bytes:
+        """Return the end of the reply to COMPARE, from which a subscriber learns of a restored file."""
+        if self._file is None or not payload:
+            return b""
+        common = min(NUMBER.unpack_from(payload)[0], self._history.number)
+        if runs := payload[NUMBER.size :][: RUNS_MAX * RUN.size]:
+            common = self._file.last_common(common, RUN.iter_unpack(runs))
+        return COMMON.pack(common) + self._runs
 
     def _send_updates(self, peer: bytes, token: int, number: int, prefixes: tuple[str, ...]) -> None:
         """Send a subscriber the updates after update `number`, or defer the reply until there are some."""

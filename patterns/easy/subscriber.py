@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-import os
 import queue
 import time
 from collections import deque
@@ -15,12 +14,13 @@ from typing import Any, Final, Generic, NamedTuple, Self, cast
 
 from patterns import snapshot
 from patterns.easy.arguments import blocking_function, seconds, to_connect
-from patterns.easy.feed import COMPARE, FEED_BYTES, FILTERED, LOAD, NEXT, NUMBER, Position
+from patterns.easy.feed import COMMON, COMPARE, FEED_BYTES, FILTERED, LOAD, NEXT, NUMBER, POSITION, Position
 from patterns.easy.history import ALL_TOPICS, DIGEST_BYTES, PARTS, Digests, Update
 from patterns.easy.keys import Key, keys_of
 from patterns.easy.kinds import Kind
 from patterns.easy.links import Links
 from patterns.easy.loops import AsyncioLoop, Loop, ThreadLoop
+from patterns.easy.position import PositionFile
 from patterns.easy.values import Value, pack, unpack
 from patterns.zeromq.forks import ReconnectsAfterFork
 from patterns.zeromq.portable import wait_steps
@@ -57,7 +57,13 @@ class _Skip(NamedTuple):
     updates: int | None
 
 
-_Delivery = list[Step] | Whole | _Skip
+class _Runs(NamedTuple):
+    """A notice of the publisher's runs, to which all later positions refer."""
+
+    encoded: bytes
+
+
+_Delivery = list[Step] | Whole | _Skip | _Runs
 
 
 class Subscribing:
@@ -67,6 +73,7 @@ class Subscribing:
     loaded at different times, so their values may be inconsistent at first. The callback `whole` runs once,
     when the values delivered so far equal the publisher's state at a single moment. The callback `skipped`
     runs before the first delivery after a gap. Only topics that start with one of `prefixes` are delivered.
+    `runs` holds the publisher's runs that were saved with `position`, and `save_runs` gets each newer list.
     """
 
     _WANTED = Kind.PUBLISHER
@@ -81,6 +88,8 @@ class Subscribing:
         whole: Callable[[Whole], object] | None = None,
         skipped: Callable[[_Skip], object] | None = None,
         prefixes: tuple[str, ...] = ALL_TOPICS,
+        runs: bytes = b"",
+        save_runs: Callable[[_Runs], object] | None = None,
     ) -> None:
         self._endpoint = endpoint
         self._deliver = deliver
@@ -88,6 +97,12 @@ class Subscribing:
         self._whole = whole
         self._skipped = skipped
         self._prefixes = prefixes
+        self._runs = runs
+        self._save_runs = save_runs
+        # False until the publisher on this connection has compared its runs with the subscriber's.
+        self._is_verified = False
+        # The update after which to reload the topics whose values came from updates that the publisher lost.
+        self._repair_at = inf
         # True once the subscriber has a position, after which it expects every update.
         self._has_position = position is not None
         # Partitions are loaded at different times. They are consistent from this update number on, which is
@@ -128,7 +143,7 @@ class Subscribing:
         """Do nothing at shutdown: a separate callback (`on_end`) wakes any caller waiting for an update."""
 
     def _on_link(self, _endpoint: str, stands: bool) -> None:
-        self._is_pending = False
+        self._is_pending = self._is_verified = False
         if stands:
             if self._follower.state != snapshot.LIVE:
                 # Restart the load, because this may be a different publisher.
@@ -146,15 +161,17 @@ class Subscribing:
         self._is_pending = True
         part = self._follower.part
         is_live = self._follower.state == snapshot.LIVE
-        if is_live and self._whole is not None and self._consistent_at is None:
+        if not self._is_verified:
+            self._ask(COMPARE + NUMBER.pack(max(0, self._follower.applied)) + self._runs, self._verified)
+        elif is_live and self._follower.applied >= self._repair_at:
+            self._ask(COMPARE, self._compared_for_repair)
+        elif is_live and self._whole is not None and self._consistent_at is None:
             self._ask(COMPARE, self._compared_after_load)
         elif is_live:
             self._ask(NEXT + self._feed + NUMBER.pack(self._follower.applied), self._updated)
         elif part is not None:
             self._ask(LOAD + bytes([part]) + self._after.encode(), partial(self._loaded, part))
         else:
-            self._follower.begin()
-            self._consistent_at = None
             self._ask(COMPARE, self._compared)
 
     def _ask(self, body: bytes, take: Callable[[memoryview], list[Step]]) -> None:
@@ -172,6 +189,40 @@ class Subscribing:
         if self._prefixes != ALL_TOPICS and self._links.has_channel(self._endpoint):
             body = FILTERED + pack([self._prefixes, body])
         self._links.ask(self._endpoint, body, reply, inf)
+
+    def _verified(self, answer: memoryview) -> list[Step]:
+        """Handle a connection's first reply, which shows whether the publisher's file was restored."""
+        self._is_verified = True
+        feed, number = POSITION.unpack_from(answer)
+        comparison = bytes(answer[POSITION.size + PARTS * DIGEST_BYTES :])
+        runs = comparison[COMMON.size :]
+        common = COMMON.unpack_from(comparison)[0] if comparison else self._follower.applied
+        can_resume = feed == self._feed and self._follower.state == snapshot.LIVE
+        if feed == self._feed and common < self._follower.applied:
+            self._report_skip(None)
+            self._has_position = False  # so that `_compared` does not report the gap again
+            can_resume = can_resume and self._wants_all and common >= 0
+            if can_resume:
+                self._follower.begin()
+                self._follower.compare(common, ())
+                self._repair_at = number
+        has_new_runs, self._runs = runs != self._runs, runs
+        if has_new_runs and self._save_runs is not None:
+            self._unread.append(0)
+            self._save_runs(_Runs(runs))
+        if not can_resume:
+            return self._compared(answer)
+        return self._deliverable([]) if has_new_runs or not self._has_position else []
+
+    def _report_skip(self, updates: int | None) -> None:
+        if self._has_position and self._skipped is not None:
+            self._unread.append(0)
+            self._skipped(_Skip(updates))
+
+    def _compared_for_repair(self, answer: memoryview) -> list[Step]:
+        # Keep the subscriber's own position, so that it skips no update that was published meanwhile.
+        position = POSITION.pack(self._feed, self._follower.applied)
+        return self._compared(memoryview(position + answer[POSITION.size :]))
 
     def _compared_after_load(self, answer: memoryview) -> list[Step]:
         if bytes(answer[:FEED_BYTES]) == self._feed:
@@ -191,13 +242,13 @@ class Subscribing:
             self._whole = None
 
     def _compared(self, answer: memoryview) -> list[Step]:
-        feed = bytes(answer[:FEED_BYTES])
-        (number,) = NUMBER.unpack_from(answer, FEED_BYTES)
-        digests = bytes(answer[FEED_BYTES + NUMBER.size :])
+        self._follower.begin()
+        self._consistent_at, self._repair_at = None, inf
+        feed, number = POSITION.unpack_from(answer)
+        digests = bytes(answer[POSITION.size :])
         missed = number - self._follower.applied
-        if self._has_position and self._skipped is not None and (missed or feed != self._feed):
-            self._unread.append(0)
-            self._skipped(_Skip(missed if feed == self._feed and missed > 0 else None))
+        if missed or feed != self._feed:
+            self._report_skip(missed if feed == self._feed and missed > 0 else None)
         if feed != self._feed:
             # This is a new feed. Start over, and do not report topics that it lacks as deleted.
             self._feed, self._known = feed, Digests()
@@ -273,7 +324,8 @@ def _checked_prefixes(prefix: object) -> tuple[str, ...]:
 
 def _warn_of_skip(updates: int | None) -> None:
     if updates is None:
-        _log.warning("the subscriber may have skipped updates: the publisher restarted without its log")
+        cause = "the publisher restarted without its log, or with an older copy of it"
+        _log.warning("the subscriber may have skipped updates: %s", cause)
     else:
         remedy = "read faster, or raise the publisher's history_max_bytes"
         _log.warning("the subscriber fell too far behind (%s); skipped updates: %d", remedy, updates)
@@ -292,31 +344,32 @@ class _Inbox:
     def __init__(self, path: "str | Path | None", on_skip: OnSkip) -> None:
         blocking_function("on_skip", on_skip)
         self._on_skip = on_skip
-        self._path = None if path is None else Path(path)
-        self._steps: deque[Step | _Skip] = deque()
+        self._file = None if path is None else PositionFile(path)
+        self._steps: deque[Step | _Skip | _Runs] = deque()
         self._position: Position | None = None
         self._whole: Whole | None = None
         self._has_begun = False
 
-    def load(self) -> Position | None:
-        if self._path is None or not self._path.exists():
-            return None
-        content = self._path.read_bytes()
-        if len(content) != FEED_BYTES + NUMBER.size:
-            raise ValueError(f"{self._path} exists but is not a subscriber's position file")
-        return content[:FEED_BYTES], NUMBER.unpack_from(content, FEED_BYTES)[0]
+    def subscribe(
+        self, endpoint: str, prefixes: tuple[str, ...], deliver: Callable[[_Delivery], object]
+    ) -> Subscribing:
+        """Return the socket code that continues from the saved position, if any."""
+        make = partial(Subscribing, whole=deliver, skipped=deliver, prefixes=prefixes)
+        if (file := self._file) is None:
+            return make(endpoint, None, deliver)
+        return make(endpoint, file.start, deliver, wants_all=True, runs=file.runs, save_runs=deliver)
 
     def add(self, delivery: _Delivery) -> None:
         if isinstance(delivery, Whole):
             self._whole = delivery
-        elif isinstance(delivery, _Skip):
+        elif isinstance(delivery, _Skip | _Runs):
             self._steps.append(delivery)
         else:
             self._steps.extend(delivery)
 
     def snapshot(self) -> dict[str, Any] | None:
         """Consume the unread updates and return each topic's value, or None until all topics are loaded."""
-        if self._path is not None:
+        if self._file is not None:
             raise RuntimeError("snapshot() is not available for a subscriber with a position file")
         if self._has_begun:
             raise RuntimeError("snapshot() may be called only once, before the first update is read")
@@ -336,6 +389,10 @@ class _Inbox:
             if isinstance(step, _Skip):
                 self._on_skip(step.updates)
                 continue
+            if isinstance(step, _Runs):
+                assert self._file is not None
+                self._file.runs = step.encoded
+                continue
             update, self._position = step
             if update is not None:
                 self._has_begun = True
@@ -345,11 +402,8 @@ class _Inbox:
 
     def save(self) -> None:
         """Mark the last returned update as processed, and save that progress in the subscriber's file."""
-        if self._path is not None and self._position is not None:
-            feed, number = self._position
-            beside = self._path.with_name(f"{self._path.name}.new")
-            beside.write_bytes(feed + NUMBER.pack(number))
-            os.replace(beside, self._path)
+        if self._file is not None and self._position is not None:
+            self._file.save(self._position)
         self._position = None
 
 
@@ -362,7 +416,8 @@ class Subscriber(ReconnectsAfterFork, Generic[Value]):
     `prefix` selects the topics that start with this string, or with one of these strings.
 
     `on_skip` is called in the reading thread before the first update after a gap. It gets the number of
-    skipped updates of all topics, or None if the publisher restarted without its log. The default warns.
+    skipped updates of all topics, or None if the publisher restarted without its log or with an older copy
+    of it. The default warns.
 
     For type checkers, write `Subscriber[float](…)`, or `float | None` if topics can be deleted.
     """
@@ -381,15 +436,7 @@ class Subscriber(ReconnectsAfterFork, Generic[Value]):
     def _connect(self) -> None:
         self._inbox = _Inbox(self._path, self._on_skip)
         self._deliveries: queue.SimpleQueue[_Delivery | None] = queue.SimpleQueue()
-        self._work = Subscribing(
-            self._endpoint,
-            self._inbox.load(),
-            self._deliveries.put,
-            wants_all=self._path is not None,
-            whole=self._deliveries.put,
-            skipped=self._deliveries.put,
-            prefixes=self._prefixes,
-        )
+        self._work = self._inbox.subscribe(self._endpoint, self._prefixes, self._deliveries.put)
         on_end = partial(self._deliveries.put, None)
         self._loop = ThreadLoop(self._work, "Subscriber", on_end, keys=self._keys).close_with(self)
 
@@ -465,15 +512,8 @@ class AsyncSubscriber(Generic[Value]):
     ) -> None:  # fmt: skip
         self._inbox = _Inbox(path, on_skip)
         self._deliveries: asyncio.Queue[_Delivery | None] = asyncio.Queue()
-        self._work = Subscribing(
-            to_connect(endpoint),
-            self._inbox.load(),
-            self._deliveries.put_nowait,
-            wants_all=path is not None,
-            whole=self._deliveries.put_nowait,
-            skipped=self._deliveries.put_nowait,
-            prefixes=_checked_prefixes(prefix),
-        )
+        deliver = self._deliveries.put_nowait
+        self._work = self._inbox.subscribe(to_connect(endpoint), _checked_prefixes(prefix), deliver)
         self._keys = keys_of(key)
         self._loop: AsyncioLoop | None = None
 
