@@ -4,11 +4,14 @@ was written from it.
 A layout of the document is made into a `struct` format, which must be the module's own.
 """
 
+import json
 import re
 import shutil
 import signal
+import struct
 import subprocess
 import sys
+import threading
 from collections.abc import Callable
 from pathlib import Path
 from types import ModuleType
@@ -17,6 +20,7 @@ import pytest
 import zmq
 
 from patterns import heartbeat, jobs, request_reply
+from patterns.easy import Service
 from patterns.heartbeat import Beater
 from patterns.jobs import Dispatcher
 from patterns.mutex import coordinator, interface, ricart_agrawala, token_ring
@@ -91,6 +95,51 @@ def test_the_service_answers_the_frame_of_the_document(sockets: Callable[..., zm
         assert dealer.recv() == Replier[str]().reply(request, BODY.upper())
         process.send_signal(signal.SIGINT)
     assert process.returncode == 130
+
+
+def values(*items: object) -> bytes:
+    parts = [(b"b", it) if isinstance(it, bytes) else (b"j", json.dumps(it).encode()) for it in items]
+    return b"".join(kind + struct.pack(">I", len(content)) + content for kind, content in parts)
+
+
+def test_easy_service_answers_a_bare_socket_as_documented(sockets: Callable[..., zmq.Socket[bytes]]) -> None:
+    service, released = Service("tcp://127.0.0.1:*", waiting_max=1), threading.Event()
+
+    @service.method
+    def add(a, b):
+        return a + b
+
+    @service.method
+    def fail():
+        raise ValueError("no")
+
+    def header(kind: int) -> bytes:
+        return struct.pack(">BBBBQ16x", 0xD7, 1, kind, 0, 7)
+
+    def ask(dealer: zmq.Socket[bytes], body: bytes) -> bytes:
+        dealer.send(header(1) + body)
+        [reply] = dealer.recv_multipart()
+        assert reply[:28] == header(2)
+        return reply[28:]
+
+    service.method(released.wait)
+    call, result = map(bytes.fromhex, re.findall(r"^(?:call|result) ([0-9a-f ]+)$", TEXT, re.M))
+    assert call == b"c" + values("add", ["b"], 1, 2)
+    idle, large = struct.pack(">BHI", 0, 2, 0), bytes(1 << 20)
+    with service:
+        dealer, other = (sockets(zmq.DEALER, connect=service.endpoint) for _ in range(2))
+        for body, expected in [
+            (call, result),
+            (bytes.fromhex("3f00f48fbfbf"), b"patterns.easy.Service"),
+            (b"c" + values("add", [], large, b"!"), idle + values("value", large + b"!")),
+            (b"c" + values("fail", []), idle + values("error", "ValueError", "no")),
+        ]:
+            assert ask(dealer, body) == expected
+        for _ in range(2):
+            other.send(header(1) + b"c" + values("wait", [], 60))
+        assert ask(other, b"h") == idle
+        assert ask(dealer, call) == struct.pack(">BHI", 1, 2, 2)
+        released.set()
 
 
 #: In place of the npm package: two replies come to each request, the first of them to another one.
