@@ -56,6 +56,12 @@ def review(
     return True
 
 
+def confirm_warnings(warnings: Sequence[str], *, may_ask: bool) -> bool:
+    """Print warnings, and return False if there are any and an interactive user chooses to stop."""
+    output.warn_of_each(warnings)
+    return not (warnings and may_ask and is_interactive()) or prompts.ask("continue anyway?")
+
+
 def finding_line(finding: Finding) -> str:
     """Format a problem in a `_headers` or `_redirects` file as a one-line warning for `dws put`."""
     # The remedy for a syntax error is obvious, so it is left out.

@@ -12,7 +12,7 @@ from blake3 import blake3
 
 from dws.access.site_rules import FILE_MAX_BYTES, NO_RULES, Rules
 from dws.deploy.hashed_assets import is_hashed_asset, overrides_lifetime
-from dws.errors import NotFound, OverBound, SourceChanged
+from dws.errors import BadRequest, NotFound, OverBound, SourceChanged
 from dws.primitives.grouping import grouped
 from dws.protocol import releases
 from dws.protocol.limits import LOCATE_MAX_NAMES
@@ -103,6 +103,17 @@ class ReleaseBlobs:
     async def files(self, manifest: bytes) -> dict[str, File]:
         """Return the files of a release by path."""
         return {path: file async for path, file in self._files(await self._parts(manifest))}
+
+    async def known_files(self, manifest: bytes) -> dict[str, File]:
+        """Validate and return the files of a release whose file list is `known` instead of stored."""
+        if manifest not in self._known or not (parts := await self._parts(manifest)) <= self._known.keys():
+            raise BadRequest("the request lacks a part of the release's file list")
+        files: dict[str, File] = {}
+        async for path, file in self._files(parts):
+            check_path(self._site, path)
+            files[path] = file
+            releases.check_count(len(files))
+        return files
 
     async def paths(self, manifest: bytes) -> AsyncIterator[str]:
         async for path, _ in self._files(await self._parts(manifest)):

@@ -16,7 +16,7 @@ from typing import Final, Protocol
 from blake3 import blake3
 from msgspec.structs import replace
 
-from dws.access.exposure import is_headers_file
+from dws.access.exposure import is_headers_file, is_password_file
 from dws.access.password_lines import missed_folders
 from dws.access.site_rules import FILE_MAX_BYTES
 from dws.client.batching.spreading import SplitBudget
@@ -27,6 +27,7 @@ from dws.deploy.store import (
     STORE_MAX_BYTES,
     TURN_S,
     Adopt,
+    DryRun,
     EndTurn,
     Look,
     PublishRelease,
@@ -41,9 +42,11 @@ from dws.deploy.store import (
 from dws.errors import (
     Conflict,
     DwsError,
+    ErrorReason,
     Full,
     NeverStored,
     OutcomeUnknown,
+    OverBound,
     Refused,
     TimedOut,
     TooFewServers,
@@ -124,6 +127,21 @@ def activate(link: Link, step: PublishRelease | Show, confirm: Confirm | None) -
     return replace(result, warnings=[it for it in result.warnings if it not in first.questions])
 
 
+def rehearse(link: Link, contents: "Contents", step: PublishRelease) -> StepResult:
+    """Return the reply that a deploy would get, and store nothing."""
+    blobs, remedy = contents.reviewed_blobs(), "use an admin key, or deploy a preview instead"
+    if not isinstance(link, ClientLink) and (size_bytes := sum(map(len, blobs.values()))) > STORE_MAX_BYTES:
+        size = f"{size_bytes:,} bytes (limit: {STORE_MAX_BYTES:,})"
+        raise OverBound(f"the site's file list is too large for a dry run at a gateway: {size}; {remedy}")
+    try:
+        return take(link, DryRun(step, blobs))
+    except Refused as error:
+        if error.reason != ErrorReason.OLD_NODE:
+            raise
+        text = f"a dry run needs dws 0.7.0 or later on the gateway; upgrade it, {remedy}"
+        raise Refused(text, reason=error.reason) from None
+
+
 def warn_of_old_gateway(link: Link, tell: Callable[[str], None]) -> None:
     if not isinstance(link, ClientLink) and not take(link, Look()).reviews:
         tell(_OLD_GATEWAY)
@@ -174,6 +192,12 @@ class Contents:
         """The blobs that are not on disk: the manifest, its parts and the generated rule files."""
         self.metadata = {*blobs, *(file.digest for path, file in files.items() if is_rules_file(path))}
         """The blobs that a gateway needs before it can serve any file."""
+
+    def reviewed_blobs(self) -> dict[bytes, bytes]:
+        """Return the blobs that a comparison with the live site reads: the file list and the rule files."""
+        rules = {it.digest for path, it in self.files.items() if is_password_file(path) or path in RULE_PATHS}
+        on_disk = {it: read_rules(self.sources[it].path) for it in rules & self.sources.keys()}
+        return on_disk | self.manifest_blobs
 
     def size_of(self, digest: bytes) -> int:
         return self.sources[digest].size if digest in self.sources else len(self.manifest_blobs[digest])

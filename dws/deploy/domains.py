@@ -15,6 +15,7 @@ from dws.sdk.transport.thread_runner import complete
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.config import top_folder
 from dws.tenancy.records import Domain
+from dws.tenancy.validation import NEW_BUCKET_RULE, is_dns_bucket
 
 #: A page that never exists, so a write that requires a version of it always fails.
 _PROBE: Final = f"{CONFIG_PREFIX}probe"
@@ -26,10 +27,10 @@ def url_on_domain(domain: Domain, path: str, scheme: str, port: int | None) -> s
     return f"{scheme}://{domain.host}{suffix}{path.removeprefix(quote(domain.prefix[:-1]))}"
 
 
-def prepare_domains(client: Client, site: str, hosts: Sequence[str]) -> bool:
+def prepare_domains(client: Client, site: str, hosts: Sequence[str], *, dry_run: bool = False) -> bool:
     """Check that the domains can be added, and create a private bucket if the site's top-level folder is new.
 
-    Return True if a bucket was created. If a check fails, nothing has changed.
+    Return True if the bucket is new. A dry run only checks. If a check fails, nothing has changed.
     """
     for host in hosts:
         client.check_domain(host, to=f"{site}/")
@@ -41,7 +42,10 @@ def prepare_domains(client: Client, site: str, hosts: Sequence[str]) -> bool:
         client.bucket(name)
         return False
     try:
-        client.create_bucket(name)
+        if not dry_run:
+            client.create_bucket(name)
+        elif not (is_dns_bucket(name) or complete(calls_of(client).internal.is_folder(name))):
+            raise BadName(f"invalid bucket name {name!r}: it must have {NEW_BUCKET_RULE}")
     except BadName as error:
         raise BadName(f"a new site with a domain gets a private bucket, but this is an {error}") from None
     return True

@@ -28,9 +28,8 @@ def unwanted_patterns(exclude: Sequence[str], *, include_hidden: bool) -> Sequen
     return exclude if include_hidden else (*HIDDEN_PATTERNS, *exclude)
 
 
-def without(patterns: Sequence[str], site: str, plan: list[PlannedFile]) -> list[PlannedFile]:
-    unwanted = IgnorePatterns(patterns)
-    return [file for file in plan if not unwanted.covers(file.name.removeprefix(f"{site}/"))]
+def without(patterns: IgnorePatterns, site: str, plan: list[PlannedFile]) -> list[PlannedFile]:
+    return [file for file in plan if not patterns.covers(file.name.removeprefix(f"{site}/"))]
 
 
 def filter_files(
@@ -38,7 +37,7 @@ def filter_files(
     exclude: Sequence[str] = (),
 ) -> Selection:  # fmt: skip
     """Return the files to publish. A pattern in `exclude` such as `!.htaccess` includes a hidden file."""
-    plan = without(unwanted_patterns(exclude, include_hidden=include_hidden), site, files)
+    plan = without(IgnorePatterns(unwanted_patterns(exclude, include_hidden=include_hidden)), site, files)
     warn_of_server_code([file.name.removeprefix(site) for file in plan], tell)
     return Selection(plan, hidden_among((file.name for file in set(files).difference(plan)), site))
 

@@ -29,13 +29,16 @@ class OrdinaryPages:
 
     async def as_release(self, now: float) -> Release | None:
         """Describe the public pages as a release without a manifest. Return None if there are none."""
-        if not await self.exist() or not (prefixes := await self.public_prefixes()):
-            return None
         files = size_bytes = 0
-        async for record in self._records():
-            if is_among(prefixes, record.name):
-                files, size_bytes = files + 1, size_bytes + record.size
+        async for record in self.public():
+            files, size_bytes = files + 1, size_bytes + record.size
         return Release(0, b"", secrets.token_hex(16), now, "", files, size_bytes) if files else None
+
+    async def public(self) -> AsyncIterator[Record]:
+        if await self.exist() and (prefixes := await self.public_prefixes()):
+            async for record in self._records():
+                if is_among(prefixes, record.name):
+                    yield record
 
     async def first_private(self) -> str:
         """Return the name of a page that visitors cannot read, or ""."""

@@ -16,7 +16,7 @@ from dws.deploy.rule_files import RULE_PATHS, section_of, unapplied
 from dws.errors import BadRequest, DwsError
 from dws.protocol.urls import NETLIFY_TOML
 from dws.sdk.inputs.file_scan import PlannedFile, names_text, scan_tree
-from dws.sdk.inputs.ignore_patterns import IgnorePatterns
+from dws.sdk.inputs.ignore_patterns import IgnorePatterns, PatternUse
 
 _Tell = Callable[[str], None]
 
@@ -32,19 +32,20 @@ def read_rules(path: Path) -> bytes:
 
 def local_site(
     site: str, directory: Path, tell: _Tell, *, exclude: Sequence[str], follow_links: bool,
-    include_hidden: bool,
+    include_hidden: bool, use: PatternUse | None = None,
 ) -> list[PlannedFile]:  # fmt: skip
     """Return the files to deploy from a directory. `Site.scan` describes the options."""
-    unwanted, left_out = IgnorePatterns(exclude), list[str]()
+    unwanted, left_out = IgnorePatterns(exclude, directory, use), list[str]()
     config = None if unwanted.names(NETLIFY_TOML) else _find_config(directory, tell)
     folder = _local_publish_folder(config, follow_links, tell) if config == directory / NETLIFY_TOML else ""
     plan = scan_tree(
         directory / folder, f"{site}/", follow_links=follow_links, on_excluded=left_out.append,
-        exclude=unwanted_patterns(exclude, include_hidden=include_hidden),
+        exclude=unwanted_patterns(exclude, include_hidden=include_hidden), use=use,
     )  # fmt: skip
     if folder:
         plan = [file for file in plan if not unwanted.covers(folder + file.name.removeprefix(site))]
-    if hidden := [path for path in left_out if not unwanted.names(path)]:
+    excluded = IgnorePatterns(exclude, directory / folder)
+    if hidden := [path for path in left_out if not excluded.names(path)]:
         tell(hidden_files_notice(hidden))
     warn_of_server_code([file.name.removeprefix(site) for file in plan], tell)
     project = config.parent if config else directory.resolve().parent

@@ -2,7 +2,7 @@
 
 from collections.abc import Collection, Iterable, Mapping
 from itertools import islice
-from typing import Final
+from typing import Final, Self
 
 from msgspec import Struct
 
@@ -11,13 +11,27 @@ from dws.access.site_rules import Rules
 from dws.deploy.hashed_assets import is_hashed_asset
 from dws.deploy.versions import UNREADABLE, SiteVersions
 from dws.protocol.names import folders_above
-from dws.protocol.releases import Release
+from dws.protocol.releases import File, Release, SiteState
 from dws.protocol.urls import is_rules_file, uncompressed
 from dws.sdk.inputs.file_scan import hidden_among, names_text
 
 #: Every gateway reads the site's release list, so the edited paths in it must stay short.
 _EDITED_MAX_CHARS: Final = 500
 _LINGERING_MAX: Final = 1_000
+_LINGERING_RELEASES_MAX: Final = 10
+
+
+class Changes(Struct, frozen=True):
+    """The paths that a release adds to a site, gives other content, and removes. Each list is sorted."""
+
+    added: list[str]
+    changed: list[str]
+    removed: list[str]
+
+    @classmethod
+    def between(cls, old: Mapping[str, File], new: Mapping[str, File]) -> Self:
+        changed = (path for path, file in new.items() if old.get(path, file) != file)
+        return cls(sorted(new.keys() - old.keys()), sorted(changed), sorted(old.keys() - new.keys()))
 
 
 class Review(Struct):
@@ -82,9 +96,7 @@ async def review_activation(
         if live and old and manifest:
             written, removed = await versions.blobs.difference(old, manifest)
             review.changed = written.keys() | removed.keys()
-            if candidates := list(islice(filter(_lingers, sorted(removed)), _LINGERING_MAX)):
-                rules = Rules.parse(redirects=await versions.blobs.rule_file(manifest, "/_redirects"))
-                review.lingering = [it for it in candidates if rules.forced_target(it, "") is None]
+            review.lingering = await _lingering_among(versions, removed, manifest)
             if live.edited and old_paths is None and not is_preview:
                 review.replaced_edits = edits_among(review.changed, live.edited)
             if old_paths is None:
@@ -108,6 +120,22 @@ async def review_activation(
         # A damaged release must not prevent the deploy that replaces it.
         review.incomplete = str(error)
     return review
+
+
+async def lingering_files(versions: SiteVersions, state: SiteState, now: float) -> list[str]:
+    """Return the files that the active release lacks, but that the latest replaced releases still serve."""
+    manifest, removed = state.kept_release(state.shown).manifest, set[str]()
+    for old in {it.manifest for it in state.in_grace(now)[:_LINGERING_RELEASES_MAX] if it.manifest}:
+        removed.update(islice(filter(_lingers, await versions.missing_from(manifest, old)), _LINGERING_MAX))
+    return await _lingering_among(versions, removed, manifest)
+
+
+async def _lingering_among(versions: SiteVersions, removed: Iterable[str], manifest: bytes) -> list[str]:
+    candidates = list(islice(filter(_lingers, sorted(removed)), _LINGERING_MAX))
+    if not (candidates and manifest):
+        return candidates
+    rules = Rules.parse(redirects=await versions.blobs.rule_file(manifest, "/_redirects"))
+    return [it for it in candidates if rules.forced_target(it, "") is None]
 
 
 def unblocked_warning(live: int, paths: list[str]) -> str:

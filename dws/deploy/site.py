@@ -2,6 +2,7 @@
 
 import logging
 import secrets
+import shlex
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -14,7 +15,6 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.access.exposure import is_headers_file
 from dws.client.results import Progress
 from dws.deploy.deploy import (
     CLEANUP_FAILED,
@@ -26,6 +26,7 @@ from dws.deploy.deploy import (
     Link,
     activate,
     not_fatal,
+    rehearse,
     take,
     warn_of_old_gateway,
 )
@@ -33,10 +34,9 @@ from dws.deploy.domains import check_no_private_pages, is_site_public, prepare_d
 from dws.deploy.edits import edited_contents, rearranged
 from dws.deploy.file_filter import warn_of_server_code
 from dws.deploy.preview_links import at_gateway
-from dws.deploy.project import local_site, read_rules
+from dws.deploy.project import local_site
 from dws.deploy.release_files import ReleaseFile, download_files, list_files
-from dws.deploy.review import Review
-from dws.deploy.rule_files import RULE_PATHS
+from dws.deploy.review import Changes, Review
 from dws.deploy.store import (
     BY_MAX_CHARS,
     Look,
@@ -46,6 +46,7 @@ from dws.deploy.store import (
     ReleaseStore,
     RemovePreview,
     Show,
+    StepResult,
     Sweep,
     TakeTurn,
     check_active,
@@ -59,7 +60,8 @@ from dws.protocol.names import checked_site, site_of
 from dws.protocol.releases import Release, SiteState, is_state, preview_path, state_name
 from dws.sdk.audited import local_user
 from dws.sdk.client import Client, calls_of
-from dws.sdk.inputs.file_scan import PlannedFile
+from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, PlannedFile
+from dws.sdk.inputs.ignore_patterns import PatternUse
 from dws.sdk.transport.thread_runner import complete
 from dws.tenancy.records import Domain
 
@@ -100,6 +102,7 @@ class DeployResult(Struct, frozen=True):
         lost_front_page: True if the release has no index page, although visitors got one until then.
         before: The site's stored release list before the deploy. Likewise `after`.
         lingering: Up to 1,000 removed files that visitors can still download during the grace period.
+        changes: After a dry run, the paths that the release would have `added`, `changed` and `removed`.
     """
 
     release: ReleaseInfo
@@ -110,13 +113,18 @@ class DeployResult(Struct, frozen=True):
     before: SiteState
     after: SiteState
     lingering: tuple[str, ...] = ()
+    changes: Changes | None = None
 
 
 class Activation(Struct, frozen=True):
-    """The number of the active release after a release or rollback, and of the one before it (0: none)."""
+    """The number of the active release after a release or rollback, and of the one before it (0: none).
+
+    `lingering` has up to 1,000 files of replaced releases that visitors can download until `Site.withdraw`.
+    """
 
     shown: int
     previous: int
+    lingering: tuple[str, ...] = ()
 
 
 class Site:
@@ -158,7 +166,7 @@ class Site:
         self, source: str | Path | list[PlannedFile], *, message: str = "", domains: Sequence[str] = (),
         preview: bool | str = False, keep: int | None = None, grace_s: float | None = None,
         on_progress: Callable[[Progress], None] = lambda progress: None, include_hidden: bool = False,
-        confirm: Confirm | None = None,
+        confirm: Confirm | None = None, dry_run: bool = False,
     ) -> DeployResult:  # fmt: skip
         """Publish a directory as a new release. Raises Full if it does not fit in the bucket's quota.
 
@@ -173,6 +181,7 @@ class Site:
             include_hidden: As in `scan`. It does not apply to a list of files.
             confirm: Is called with the warnings before a release publishes protected pages or replaces edits.
                 If it returns False, Refused is raised and nothing changes.
+            dry_run: Store nothing, and return the expected result. The quota is not checked.
         """
         if isinstance(domains, str):
             raise TypeError(f"domains: expected a list, such as [{domains[:80]!r}], not a str")
@@ -181,7 +190,7 @@ class Site:
             with self.scanning(source, include_hidden=include_hidden) as plan:
                 return self.deploy(
                     plan, message=message, domains=domains, preview=preview, keep=keep, grace_s=grace_s,
-                    on_progress=on_progress, confirm=confirm,
+                    on_progress=on_progress, confirm=confirm, dry_run=dry_run,
                 )  # fmt: skip
         if include_hidden:
             raise ConfigError("include_hidden does not apply to a list of files; pass it to `scan` instead")
@@ -195,8 +204,15 @@ class Site:
         name = checked_preview_name(preview) if isinstance(preview, str) else ""
         step = PublishLabeled(*fields, message, name) if message or name else PublishRelease(*fields)
         _validate(step)
-        if client is not None and prepare_domains(client, self.prefix, domains):
-            self._notify(f"created a private bucket for {self.prefix}/; `dws bucket set` gives it a quota")
+        if client is not None and prepare_domains(client, self.prefix, domains, dry_run=dry_run):
+            created = "would create" if dry_run else "created"
+            self._notify(f"{created} a private bucket for {self.prefix}/; `dws bucket set` gives it a quota")
+        if dry_run:
+            before, reply = take(self._link(), Look()).state, rehearse(self._link(), contents, step)
+            for warning in contents.warnings + reply.warnings:
+                self._notify(warning)
+            result = self._result(step, before, reply, gets_domain=bool(domains))
+            return replace(result, release=replace(result.release, preview_path=""))
         result = self._publish(contents, step, on_progress, confirm, gets_domain=bool(domains))
         if client is not None:
             self._add_domains(client, domains, result.release)
@@ -205,12 +221,8 @@ class Site:
     def review(self, plan: list[PlannedFile]) -> Review:
         """Return what a deploy of the result of `scan` would take from the site. This stores nothing."""
         contents = Contents(self.prefix, plan)
-        rules = {
-            it.digest for path, it in contents.files.items() if is_headers_file(path) or path in RULE_PATHS
-        }
-        known = {it: read_rules(contents.sources[it].path) for it in rules & contents.sources.keys()}
         calls = calls_of(self._client("reviewing a deploy"))
-        store = ReleaseStore(calls, self.prefix, known | contents.manifest_blobs)
+        store = ReleaseStore(calls, self.prefix, contents.reviewed_blobs())
         return replace(complete(store.review(contents.manifest)), paths=contents.files.keys())
 
     def edit(
@@ -256,34 +268,51 @@ class Site:
     @contextmanager
     def scanning(
         self, source: str | Path, *, exclude: Sequence[str] = (), follow_links: bool = False,
-        include_hidden: bool = False,
+        include_hidden: bool = False, confirm: Confirm | None = None,
     ) -> Iterator[list[PlannedFile]]:  # fmt: skip
         """Yield the files of a directory or a zip, as in `scan`. A zip's files exist only in the block."""
         if not Path(source).is_file():
-            yield self.scan(source, exclude=exclude, follow_links=follow_links, include_hidden=include_hidden)
+            yield self.scan(
+                source, exclude=exclude, follow_links=follow_links, include_hidden=include_hidden,
+                confirm=confirm,
+            )  # fmt: skip
             return
         if follow_links:
             raise ConfigError("links in a zip cannot be followed; unpack it and deploy the folder instead")
         with TemporaryDirectory(prefix="dws-zip-") as directory:
-            yield zipped_site(
-                self.prefix, Path(source), Path(directory), self._notify, exclude=exclude,
-                include_hidden=include_hidden,
-            )  # fmt: skip
+            with self._checking_patterns(exclude, confirm) as use:
+                plan = zipped_site(
+                    self.prefix, Path(source), Path(directory), self._notify, exclude=exclude,
+                    include_hidden=include_hidden, use=use,
+                )  # fmt: skip
+            yield plan
 
     def scan(
         self, directory: str | Path, *, exclude: Sequence[str] = (), follow_links: bool = False,
-        include_hidden: bool = False,
+        include_hidden: bool = False, confirm: Confirm | None = None,
     ) -> list[PlannedFile]:  # fmt: skip
         """Return the files of a directory and its project's `netlify.toml`, for `deploy`.
 
         Args:
-            exclude: Patterns in .gitignore syntax. One such as `!.htaccess` includes a hidden file.
+            exclude: Patterns in .gitignore syntax, or local paths. `!.htaccess` includes that hidden file.
             include_hidden: Include all names that start with a dot. By default, only `.well-known` is.
+            confirm: Is called with the warnings about patterns that match nothing, which are otherwise
+                notices. If it returns False, Refused is raised.
         """
-        return local_site(
-            self.prefix, Path(directory), self._notify, exclude=exclude, follow_links=follow_links,
-            include_hidden=include_hidden,
-        )  # fmt: skip
+        with self._checking_patterns(exclude, confirm) as use:
+            return local_site(
+                self.prefix, Path(directory), self._notify, exclude=exclude, follow_links=follow_links,
+                include_hidden=include_hidden, use=use,
+            )  # fmt: skip
+
+    @contextmanager
+    def _checking_patterns(self, exclude: Sequence[str], confirm: Confirm | None) -> Iterator[PatternUse]:
+        yield (use := PatternUse([it for it in exclude if it not in HIDDEN_PATTERNS]))
+        if confirm is None:
+            for warning in use.warnings():
+                self._notify(warning)
+        elif use.warnings() and not confirm(use.warnings()):
+            raise Refused("nothing was deployed")
 
     def releases(self) -> list[ReleaseInfo]:
         """Return the releases that can be activated, oldest first."""
@@ -315,6 +344,10 @@ class Site:
         # Resolve the number once, so that a retried request does not roll back further.
         number = before.rolled_back(None, time.time()).shown if number is None else number
         return self._activate(before, Show(number, True, grace_s, self._by, keep_passwords))
+
+    def withdraw(self) -> Activation:
+        """Stop serving the files of all replaced releases, by ending their grace period."""
+        return self.rollback(self._find(None).number, grace_s=0)
 
     def files(self, release: int | str | None = None) -> list[ReleaseFile]:
         """Return the files of a release, given its number or preview name. The default is the active one."""
@@ -371,15 +404,20 @@ class Site:
         if confirm:
             warn_of_old_gateway(self._link(), self._notify)
         run = Deploy(self._link(contents.manifest_blobs), contents, self._notify, on_progress, confirm)
-        before, after = run.run(step)
-        if run.published.open_folder and not gets_domain:
-            self._notify(run.published.open_folder)
-        new = after.with_secret(step.secret)
-        release = self._describe(after, new or after.kept_release(after.shown))
-        sent, reply = (run.sent_files, run.sent_bytes), run.published
+        before, _ = run.run(step)
+        result = self._result(step, before, run.published, gets_domain=gets_domain)
+        return replace(result, sent_files=run.sent_files, sent_bytes=run.sent_bytes)
+
+    def _result(
+        self, step: PublishRelease, before: SiteState, reply: StepResult, *, gets_domain: bool
+    ) -> DeployResult:
+        if reply.open_folder and not gets_domain:
+            self._notify(reply.open_folder)
+        after, new = reply.state, reply.state.with_secret(step.secret)
         return DeployResult(
-            release, new is not None, *sent, reply.lost_front_page, before, after, tuple(reply.lingering)
-        )
+            self._describe(after, new or after.kept_release(after.shown)), new is not None, 0, 0,
+            reply.lost_front_page, before, after, tuple(reply.lingering), reply.changes,
+        )  # fmt: skip
 
     def _describe(self, state: SiteState, it: Release) -> ReleaseInfo:
         return ReleaseInfo(
@@ -413,7 +451,13 @@ class Site:
                 f"release {step.number} serves all pages stored below {self.prefix}/ by `dws put` or S3,"
                 " including any that were added after the first deploy"
             )
-        return Activation(result.state.shown, before.shown)
+        if not result.reviews and result.state.in_grace(time.time()):
+            command = shlex.join(["dws", "rollback", f"{self.prefix}/", str(result.state.shown)])
+            self._notify(
+                "the files of replaced releases stay downloadable during the grace period; to end that now,"
+                f" run `{command} --grace 0`"
+            )
+        return Activation(result.state.shown, before.shown, tuple(result.lingering))
 
     def _add_domains(self, client: Client, hosts: Sequence[str], release: ReleaseInfo) -> None:
         for host in hosts:

@@ -11,7 +11,7 @@ import logging
 import re
 import secrets
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -24,7 +24,7 @@ from dws.deploy.blobs import ReleaseBlobs
 from dws.deploy.claim import DeployClaim
 from dws.deploy.ordinary_pages import OrdinaryPages
 from dws.deploy.preview_links import preview_links
-from dws.deploy.review import Review, edit_record, review_activation
+from dws.deploy.review import Changes, Review, edit_record, lingering_files, review_activation
 from dws.deploy.rollback import Switch, passwords_not_kept, plan_rollback, republication_warnings
 from dws.deploy.rule_files import RULE_PATHS, check_passwords_kept, lost_section_warnings
 from dws.deploy.versions import SiteVersions
@@ -32,6 +32,7 @@ from dws.errors import (
     BadName,
     BadRequest,
     Conflict,
+    DwsError,
     Full,
     IntegrityError,
     NotAllowed,
@@ -42,11 +43,12 @@ from dws.errors import (
     Unavailable,
 )
 from dws.primitives.grouping import grouped
+from dws.primitives.plurals import counted
 from dws.protocol import releases
 from dws.protocol.limits import BATCH_MAX_PAGES, KIB, MIB
 from dws.protocol.messages import ABSENT, Record
 from dws.protocol.names import LOCKS
-from dws.protocol.releases import METADATA_TYPE, Digest, Release, SiteState, blob_name, state_name
+from dws.protocol.releases import METADATA_TYPE, Digest, File, Release, SiteState, blob_name, state_name
 from dws.protocol.urls import NETLIFY_TOML
 from dws.sdk.all_calls import AllCalls
 from dws.sdk.audited import put_audited
@@ -157,6 +159,16 @@ class PublishEdit(PublishLabeled, frozen=True, tag="PublishEdit"):
     old_paths: dict[str, str] = {}  # the previous path of each renamed file
 
 
+class DryRun(_Step, frozen=True):
+    """A request for the reply that `publish` would get, and for its `changes`. Nothing is stored.
+
+    `blobs` has the release's whole file list and its rule files, by digest.
+    """
+
+    publish: PublishRelease | PublishLabeled
+    blobs: dict[Digest, Annotated[bytes, Meta(max_length=releases.PART_MAX_BYTES + 1)]]
+
+
 def check_active(state: SiteState, based_on: int) -> None:
     """Raise Refused if an edit of this release would undo a later deploy or rollback."""
     if state.shown != based_on:
@@ -202,7 +214,8 @@ class EndTurn(_Step, frozen=True):
 
 Step = (
     Look | TakeTurn | Store | Adopt | PublishRelease | PublishLabeled | RemovePreview | Show | Sweep | EndTurn
-)
+    | DryRun
+)  # fmt: skip
 
 
 class StepResult(Struct, frozen=True):
@@ -215,8 +228,8 @@ class StepResult(Struct, frozen=True):
     `warnings` are other messages for the user about a new or activated release.
     `questions` has the reasons why a step that `asks` has changed nothing. `lingering` has the first removed
     files that stay available for the grace period. `reviews` is True in the reply to `Look`, unless the
-    gateway is too old to ask and to keep passwords. `open_folder` is the warning for a new site that is
-    public only by default.
+    gateway is too old to ask and to keep passwords, and in the reply to `Show` if `lingering` is known.
+    `open_folder` is the warning for a new site that is public only by default.
     """
 
     state: SiteState = SiteState()
@@ -232,6 +245,7 @@ class StepResult(Struct, frozen=True):
     lingering: list[str] = []
     reviews: bool = False
     open_folder: str = ""
+    changes: Changes | None = None
 
 
 class ReleaseStore:
@@ -263,6 +277,9 @@ class ReleaseStore:
                     return StepResult(other=await self._acquire_lock(step))
                 case PublishRelease():
                     return await self._publish(step)
+                case DryRun():
+                    store = ReleaseStore(self._client, self._site, step.blobs, key_name=self._key_name)
+                    return await store.dry_run(step.publish)
                 case Show():
                     return await self._show(step)
                 case RemovePreview():
@@ -292,6 +309,30 @@ class ReleaseStore:
         live = (await self._state())[0].current
         await self._check_lost_rules(manifest, live)
         return await review_activation(self._versions(), live, manifest)
+
+    async def dry_run(self, step: PublishRelease) -> StepResult:
+        """Return the reply that a step would get. The release's file list and rules must be `known`."""
+        before, _ = await self._state()
+        files = await self._blobs.known_files(step.manifest)
+        size_bytes = sum(it.size for it in files.values())
+        result = await self._add_release(step, before, len(files), size_bytes, fence=None)
+        served, warnings = await self._served_files(before, files)
+        return replace(result, changes=Changes.between(served, files), warnings=result.warnings + warnings)
+
+    async def _served_files(self, state: SiteState, new: Container[str]) -> tuple[dict[str, File], list[str]]:
+        """Return the files that visitors get, and a warning if some that `new` lacks are left out."""
+        if state.current and state.hides_pages:
+            return await self._blobs.files(state.current.manifest), []
+        files, unlisted = dict[str, File](), 0
+        async for record in self._pages.public():
+            path = record.name.removeprefix(self._site)
+            # A key that may only deploy must not learn the names of ordinary pages.
+            if path in new or (self._key_name is None and len(files) < releases.FILES_MAX):
+                files[path] = File(record.digest, record.size)
+            else:
+                unlisted += 1
+        warning = f"the release would also hide {counted(unlisted, 'file')} stored with `dws put` or S3"
+        return files, [warning] if unlisted else []
 
     def _versions(self) -> SiteVersions:
         return SiteVersions(self._client, self._site, self._blobs)
@@ -337,6 +378,13 @@ class ReleaseStore:
         if lacking:
             may_adopt = not before.hides_pages and await self._pages.exist()
             return StepResult(lacking=list(lacking), may_adopt=may_adopt)
+        return await self._add_release(step, before, files, size_bytes, fence)
+
+    async def _add_release(
+        self, step: PublishRelease, before: SiteState, files: int, size_bytes: int,
+        fence: dict[str, int] | None,
+    ) -> StepResult:  # fmt: skip
+        """Review a new release, and add it to the site. Without a fence, the new state is only returned."""
         now = time.time()
         new = Release(0, step.manifest, step.secret, now, step.by, files, size_bytes)
         new = replace(new, key_name=self._key_name or await self._tunnel_key_name())
@@ -379,8 +427,11 @@ class ReleaseStore:
                 return f"no new release; keep {state.keep}, grace {state.grace_s:.0f} s"
             return _release_text(made) + (f": {made.message}" if made.message else "")
 
-        state = await self._change(published, step.by, "deploy", detail, fence)
-        await self._claim.end()
+        if fence is None:
+            state = published(before)
+        else:
+            state = await self._change(published, step.by, "deploy", detail, fence)
+            await self._claim.end()
         has_grace = any(it.number == before.shown for it in state.in_grace(now))
         return StepResult(
             state, lost_front_page=lost_front_page, warnings=warnings + review.warnings,
@@ -523,7 +574,12 @@ class ReleaseStore:
         warnings, live, manifest = switch.notices, before.current, switch.release.manifest
         if step.is_rollback and step.keeps_passwords and live and live.manifest and manifest:
             warnings += await republication_warnings(self._versions(), live, manifest)
-        return StepResult(state, warnings=warnings)
+        try:
+            lingering = await lingering_files(self._versions(), state, now)
+        except DwsError as error:
+            _log.info("cannot compare the releases of %a/: %s", self._site, error)
+            return StepResult(state, warnings=warnings)  # The switch has succeeded all the same.
+        return StepResult(state, warnings=warnings, lingering=lingering, reviews=True)
 
     async def _sweep(self, *new_manifests: bytes) -> list[bytes]:
         state, _ = await self._state()

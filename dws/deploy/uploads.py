@@ -11,17 +11,21 @@ from dws.deploy.zip_files import ZipLimits, unpack
 from dws.errors import BadRequest
 from dws.protocol.urls import NETLIFY_TOML
 from dws.sdk.inputs.file_scan import PlannedFile, names_text
-from dws.sdk.inputs.ignore_patterns import IgnorePatterns
+from dws.sdk.inputs.ignore_patterns import IgnorePatterns, PatternUse
 
 
 def select_files(
     site: str, files: list[PlannedFile], tell: Callable[[str], None], *, include_hidden: bool,
-    exclude: Sequence[str] = (),
+    exclude: Sequence[str] = (), folder: Path | None = None, use: PatternUse | None = None,
 ) -> Selection:  # fmt: skip
-    """Apply the options of `Site.scan` to a list of files. Raises BadRequest if no file remains."""
+    """Apply the options of `Site.scan` to a list of files. Raises BadRequest if no file remains.
+
+    `folder` is the local directory that the files came from, if it is known.
+    """
+    unwanted = IgnorePatterns(exclude, folder, use)
     # The patterns apply both to a whole project and to the folder that it publishes.
-    wanted = without(exclude, site, uploaded_site(site, without(exclude, site, files), tell))
-    plan, hidden = filter_files(site, wanted, tell, include_hidden=include_hidden, exclude=exclude)
+    wanted = without(unwanted, site, uploaded_site(site, without(unwanted, site, files), tell))
+    plan, hidden = filter_files(site, wanted, tell, include_hidden=include_hidden, exclude=unwanted.lines)
     if not plan:
         reason = f"left out hidden files: {names_text(hidden)}" if hidden else "all of them are excluded"
         raise BadRequest(f"there are no files to deploy: {reason}")
@@ -30,14 +34,18 @@ def select_files(
 
 def zipped_site(
     site: str, source: Path, directory: Path, tell: Callable[[str], None], *, include_hidden: bool,
-    exclude: Sequence[str],
+    exclude: Sequence[str], use: PatternUse | None = None,
 ) -> list[PlannedFile]:  # fmt: skip
     """Unpack a local zip to `directory`, and return the files to deploy."""
-    files = unpack(source, site, directory, ZipLimits(), tell)
-    plan, hidden = select_files(site, files, tell, include_hidden=include_hidden, exclude=exclude)
+    top = list[str]()
+    files = unpack(source, site, directory, ZipLimits(), tell, top.append)
+    folder = Path(*top) if top else source.with_suffix("")
+    plan, hidden = select_files(
+        site, files, tell, include_hidden=include_hidden, exclude=exclude, folder=folder, use=use
+    )
     if hidden:
         tell(hidden_files_notice(hidden))
-    is_settled = IgnorePatterns(exclude).names(NETLIFY_TOML) or _has_netlify_rules(site, plan)
+    is_settled = IgnorePatterns(exclude, folder, use).names(NETLIFY_TOML) or _has_netlify_rules(site, plan)
     if not is_settled and (config := config_above(source)):
         remedy = f"Add it to the zip, or deploy without it: --exclude {NETLIFY_TOML}"
         tell(unapplied(str(config), NetlifyToml(read_rules(config)), "is not in the zip", remedy))

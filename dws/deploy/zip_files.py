@@ -55,8 +55,9 @@ class ZipLimits(NamedTuple):
 
 
 def unpack(
-    source: Path, site: str, directory: Path, limits: ZipLimits, tell: Callable[[str], None]
-) -> list[PlannedFile]:
+    source: Path, site: str, directory: Path, limits: ZipLimits, tell: Callable[[str], None],
+    on_top_folder: Callable[[str], None] = lambda name: None,
+) -> list[PlannedFile]:  # fmt: skip
     """Write the files of a zip to an empty directory. A single top folder becomes the site's root.
 
     Raises BadRequest, BadName, OverBound or Full. The caller removes the directory in any case.
@@ -65,7 +66,7 @@ def unpack(
         try:
             with ZipFile(file) as archive:
                 file.has_read_directory = True
-                entries = _without_top_folder(_files_by_name(archive, tell))
+                entries = _without_top_folder(_files_by_name(archive, tell), on_top_folder)
                 _check_sizes(list(entries.values()), file.size_bytes, directory, limits)
                 for name in entries:
                     check_path(site, f"/{name}")
@@ -157,13 +158,14 @@ def _check_entry(archive: ZipFile, entry: ZipInfo, name: str) -> None:
     archive.open(entry).close()  # compares the name with its second copy
 
 
-def _without_top_folder(files: dict[str, ZipInfo]) -> dict[str, ZipInfo]:
+def _without_top_folder(files: dict[str, ZipInfo], on_found: Callable[[str], None]) -> dict[str, ZipInfo]:
     wanted = [name for name in files if not _CLUTTER.fullmatch(name)]
     if not wanted:
         raise BadRequest("the zip has no files to deploy")
     top = wanted[0].partition("/")[0] + "/"
     if top.startswith(".") or not all(name.startswith(top) for name in wanted):
         return files
+    on_found(top)
     return {name.removeprefix(top): files[name] for name in wanted}
 
 

@@ -1,13 +1,14 @@
 """The `dws deploy`, `releases`, `release` and `rollback` commands, which switch whole sites atomically."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from functools import wraps
+from functools import partial, wraps
 from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
 import click
+from msgspec.structs import asdict
 
 from dws.cli import exits, exposure, output, prompts, released, times, windows
 from dws.cli.deploys.certificate_wait import wait_for_certificates
@@ -21,6 +22,7 @@ from dws.cli.session import Session, client_command
 from dws.cli.tenancy.domains import review_domain
 from dws.deploy.deploy import Confirm
 from dws.deploy.release_files import ReleaseFile
+from dws.deploy.review import Changes
 from dws.deploy.site import GATEWAY_TIMEOUT_S, Activation, DeployResult, ReleaseInfo, Site
 from dws.doctor import site_checks
 from dws.errors import ConfigError, DwsError, NotAllowed, TimedOut, Unreachable
@@ -53,12 +55,13 @@ def _grace_seconds(text: str) -> float:
 
 @click.command(
     cls=grouped(
-        "--to --domain --preview --message",
+        "--to --domain --preview --message --dry-run",
         {"Files": "--exclude --follow-links --no-hidden --include-hidden", **CLIENT_GROUPS},
     ),
     epilog="""\b
 Examples:
   dws deploy site --to /blog             publish the directory site/ atomically
+  dws deploy site --to /blog --dry-run   list what would be added, changed and removed
   dws deploy site.zip --to /blog         publish the files in a zip
   dws deploy site --to /blog --preview   upload it and print a preview URL
   dws deploy site --to /blog --preview-name feature/x -m "New menu"
@@ -94,12 +97,13 @@ Examples:
 )  # fmt: skip
 @tree_options
 @click.option("--include-hidden", is_flag=True, help="Also publish names that start with a dot, like .env.")
+@prompts.dry_run_option
 @prompts.yes_option
 @_deploy_command
 def deploy(
     session: Session, /, source: Path, to: str, preview: bool, keep: int | None, grace_s: float | None,
     follow_links: bool, exclude: tuple[str, ...], no_hidden: bool, yes: bool, preview_name: str | None,
-    message: str, domains: tuple[str, ...], include_hidden: bool,
+    message: str, domains: tuple[str, ...], include_hidden: bool, dry_run: bool,
 ) -> int:  # fmt: skip
     """Deploy a directory or zip as a new release of a site.
 
@@ -115,23 +119,31 @@ def deploy(
         raise click.UsageError("use only one of --no-hidden and --include-hidden")
     if no_hidden:
         exclude = (*HIDDEN_PATTERNS, *exclude)
-    with _site(session, to, needs_client=bool(domains)) as site:
+    may_ask = not (yes or dry_run or session.json)
+    # With an admin key, a dry run can also name the ordinary pages that a first deploy would hide.
+    needs_client = bool(domains) or (dry_run and _optional_client(session) is not None)
+    with _site(session, to, needs_client=needs_client) as site:
         prefix = site.prefix
-        plan = click.get_current_context().with_resource(
-            site.scanning(source, follow_links=follow_links, exclude=exclude, include_hidden=include_hidden)
-        )
+        scanning = site.scanning(
+            source, follow_links=follow_links, exclude=exclude, include_hidden=include_hidden,
+            confirm=partial(exposure.confirm_warnings, may_ask=may_ask),
+        )  # fmt: skip
+        plan = click.get_current_context().with_resource(scanning)
         sites = site_checks.local_sites(session.settings.get("sites") | {"": prefix})
-        if not exposure.review(plan, prefix, sites, may_ask=not (yes or session.json), command="deploy"):
+        if not exposure.review(plan, prefix, sites, may_ask=may_ask, command="deploy"):
             return exits.FAILED
         is_preview = preview or preview_name is not None
-        if not _review_domains(session, prefix, domains, yes=yes, is_preview=is_preview):
+        if not _review_domains(session, prefix, domains, yes=not may_ask, is_preview=is_preview):
             return exits.FAILED
         with ProgressBar("deploy") as bar:
             result = site.deploy(
                 plan, message=message, domains=domains, keep=keep, grace_s=grace_s, on_progress=bar,
                 preview=preview if preview_name is None else preview_name,
-                confirm=_confirmation(session, yes, bar.close),
+                confirm=_confirmation(session, yes, bar.close), dry_run=dry_run,
             )  # fmt: skip
+        if result.changes is not None:
+            _report_dry_run(session, prefix, result, result.changes, domains)
+            return exits.OK
         serving, redirects = _domains_after_deploy(site)
     if client := _optional_client(session):
         hosts = [*domains, urlsplit(result.release.preview_url).hostname]
@@ -243,6 +255,46 @@ def _report(
         output.say(f"the {pages} stored there by `dws put` became release {old.number}: {fate}")
 
 
+def _report_dry_run(
+    session: Session, site: str, result: DeployResult, changes: Changes, domains: Sequence[str]
+) -> None:
+    made = result.release
+    paths = {"add": changes.added, "change": changes.changed, "remove": changes.removed}
+    if session.json:
+        document = {"site": site or "/", "dry_run": True, "files": made.files, "bytes": made.size_bytes}
+        output.emit_json(document | asdict(changes))
+    else:
+        output.data_lines(f"{verb:<7} {output.printable(it)}" for verb, some in paths.items() for it in some)
+    counts = ", ".join(f"{len(some):,} {name}" for name, some in asdict(changes).items())
+    size = f"{output.counted(made.files, 'file')}, {output.bytes_text(made.size_bytes)}"
+    kind = "a preview" if made.state == "preview" else f"release {made.number}"
+    lines = [f"would publish {size} as {kind} of {site}/: {counts}"]
+    if not result.is_new:
+        lines = [f"would make no release: {kind} of {site}/ has these files already"]
+    lines += (f"would serve the site on {host}" for host in domains)
+    if result.lingering:
+        grace = output.duration_text(result.after.grace_s)
+        lines.append(f"removed files would stay downloadable for {grace}: {names_text(result.lingering)}")
+    if gone := _removed_releases(result):
+        lines.append(f"would remove old releases: {gone}")
+    output.say("\n".join(map(output.printable, lines)))
+    if result.lost_front_page:
+        output.warn("the release has no index.html, although the site has one. Is this the right directory?")
+
+
+def _removed_releases(result: DeployResult) -> str:
+    kept = {each.number for each in result.after.kept}
+    return ", ".join(str(each.number) for each in result.before.kept if each.number not in kept)
+
+
+def _note_lingering(session: Session, site: str, shown: int, paths: Sequence[str], period: str) -> None:
+    command = command_text(session, "rollback", f"{site}/", str(shown), "--grace", "0")
+    _notify(
+        f"removed files stay downloadable {period}: {names_text(paths)}; to end that now and keep this"
+        f" release, run `{command}`"
+    )
+
+
 def _report_side_effects(session: Session, site: str, result: DeployResult, message: str) -> None:
     before, state, made = result.before, result.after, result.release
     if result.lost_front_page:
@@ -252,15 +304,12 @@ def _report_side_effects(session: Session, site: str, result: DeployResult, mess
             f" Is this the right directory?{'' if made.preview_path else undo}"
         )
     if result.lingering:
-        command = command_text(session, "rollback", f"{site}/", str(made.number), "--grace", "0")
-        _notify(
-            f"removed files stay downloadable for {output.duration_text(state.grace_s)}:"
-            f" {names_text(result.lingering)}; to end that now and keep this release, run `{command}`"
-        )
+        period = f"for {output.duration_text(state.grace_s)}"
+        _note_lingering(session, site, made.number, result.lingering, period)
     if message and not result.is_new:
         output.say("the message was not stored, because no release was made")
-    if gone := sorted({each.number for each in before.kept} - {each.number for each in state.kept}):
-        output.say(f"removed old releases: {', '.join(map(str, gone))}")
+    if gone := _removed_releases(result):
+        output.say(f"removed old releases: {gone}")
     if (before.keep, before.grace_s) != (state.keep, state.grace_s):
         output.say(f"from now on {_policy_text(state)}")
 
@@ -374,7 +423,14 @@ def release(session: Session, /, words: tuple[str, ...], yes: bool) -> None:
         _report_activation(session, site.prefix, site.release(number, confirm=_confirmation(session, yes)))
 
 
-@click.command(epilog="\b\nExamples:\n  dws rollback /blog\n  dws rollback /blog 4\n")
+@click.command(
+    epilog="""\b
+Examples:
+  dws rollback /blog
+  dws rollback /blog 4
+  dws rollback /blog --grace 0     also withdraw files that were deployed by mistake
+"""
+)
 @click.argument("prefix", metavar="SITE")
 @click.argument("number", metavar="[N]", type=_NUMBER, required=False)
 @click.option(
@@ -393,19 +449,28 @@ def rollback(
 
     N defaults to the release that was active before the current one. A rollback does not wait for a running
     deploy. It keeps the live passwords: if release N lacks them, a copy of it that has them is activated.
+
+    Files that only the replaced release has stay downloadable during the site's grace period, for pages that
+    are still open in browsers. They are listed. At a terminal and without --grace, you are asked whether to
+    withdraw them.
     """
     with _site(session, prefix) as site:
         change = site.rollback(number, grace_s=grace_s, keep_passwords=not old_passwords)
         _report_activation(session, site.prefix, change)
+        may_ask = grace_s is None and not session.json and exposure.is_interactive()
+        if change.lingering and may_ask and prompts.ask("withdraw them now?"):
+            site.withdraw()
+            grace_s = 0
     if grace_s == 0:
         output.say("the files of replaced releases are no longer served")
 
 
 def _report_activation(session: Session, site: str, change: Activation) -> None:
-    if session.json:
-        return output.emit_json(_change_json(site, change.shown, change.previous))
     text = " already" if change.shown == change.previous else _in_place_of(change.previous)
-    output.data(output.printable(f"release {change.shown} of {site}/ is active{text}"))
+    document = _change_json(site, change.shown, change.previous)
+    session.print_result(document, output.printable(f"release {change.shown} of {site}/ is active{text}"))
+    if change.lingering:
+        _note_lingering(session, site, change.shown, change.lingering, "during the site's grace period")
 
 
 @contextmanager

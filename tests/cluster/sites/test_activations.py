@@ -1,6 +1,8 @@
 """Deploys, edits and rollbacks on a real cluster that would take passwords, edits or files from a site."""
 
+import json
 import re
+import shutil
 import time
 from base64 import b64encode
 from pathlib import Path
@@ -258,3 +260,56 @@ def test_renamed_folder_and_app_do_not_lose_their_rule_silently(shop: Shop, rule
     assert re.search("(password|block).*/(staff|team)/a", told({"staff/a": b"a"} | rules))
     shop.cluster.admin.put({f"/_dws/apps{shop.prefix}/team": b""})
     assert re.search("(password|block).*/team", told({"staff/a": b"a"}))
+
+
+@pytest.mark.parametrize("first", ["deploy", "put"])
+@pytest.mark.parametrize("is_terminal", [False, True])
+def test_rollback_names_a_mistaken_file_and_offers_to_withdraw_it(shop, monkeypatch, first, is_terminal):
+    run, ci = Shell(shop.cluster), job(shop.cluster, shop.name)
+    run(f"{first} {shop.tree('one', {'logo.png': b'1'})} --to {shop.prefix}")
+    shop.deploy("two", {"logo.png": b"2", "dump.sql": b"dump", "new.html": b""})
+    monkeypatch.setattr(exposure, "is_interactive", lambda: is_terminal)
+    told = run(f"rollback {shop.prefix}", stdin="y\n", **ci).stderr
+    [command] = re.findall(r"downloadable.*: /dump\.sql; .* run `(.*)`", told)
+    if not is_terminal:
+        assert shop.visit("/dump.sql") == "dump"
+        assert "dump" not in run(command, **ci).stderr
+    assert (shop.visit(), shop.visit("/dump.sql")) == ("one", 404)
+
+
+@pytest.mark.parametrize("first", ["deploy", "put"])
+@pytest.mark.parametrize("is_admin", [False, True])
+def test_dry_run_lists_the_changes_and_warnings_and_stores_nothing(shop: Shop, first, is_admin):
+    run = Shell(shop.cluster, **{} if is_admin else job(shop.cluster, shop.name))
+    shop.cluster.command(first, shop.tree("one", {"same": b"", **locked("new")}), "--to", shop.prefix)
+    stored = list(shop.cluster.admin.list(shop.prefix))
+    line = f"deploy {shop.tree('two', {'same': b'', 'a.pdf': b'a'})} --to {shop.prefix} --keep 1 --dry-run"
+    result = run(line)
+    removed = ["remove  /_headers"] if is_admin or first == "deploy" else []
+    assert result.stdout.splitlines() == ["add     /a.pdf", "change  /index.html", *removed]
+    assert "lacks the password" in result.stderr and ("also hide 1 file" in result.stderr) == (not removed)
+    assert ("would remove old releases: 1" in result.stderr) == (first == "deploy")
+    assert json.loads(run(f"{line} --preview-name next --json").stdout)["added"] == ["/a.pdf"]
+    assert list(shop.cluster.admin.list(shop.prefix)) == stored
+
+
+def test_dry_run_creates_neither_a_bucket_nor_a_domain(shop: Shop):
+    name, admin = f"{shop.name}-new", shop.cluster.admin
+    told = Shell(shop.cluster)(f"deploy {shop.tree('one')} --to /{name} --domain {name}.test --dry-run")
+    assert "would create a private bucket" in told.stderr and f"site on {name}.test" in told.stderr
+    assert name not in repr((admin.buckets(), admin.domains(), list(admin.list(f"/{name}"))))
+
+
+@pytest.mark.parametrize("source", ["site", "build.zip", "."])
+def test_deploy_excludes_a_local_path_and_asks_about_an_unmatched_pattern(shop: Shop, monkeypatch, source):
+    monkeypatch.chdir(shop.directory)
+    shop.tree("one", {"drafts/a": b"a"}).rename("site")
+    shutil.make_archive("build", "zip", base_dir="site")
+    Path("netlify.toml").write_text('[build]\npublish = "site"\n')
+    monkeypatch.setattr(exposure, "is_interactive", lambda: True)
+    run, line = Shell(shop.cluster), f"deploy {source} --to {shop.prefix} --no-hidden --exclude"
+    assert "'draft' matches nothing" in run(f"{line} draft", 1, stdin="n\n").stderr
+    assert shop.visit() == 404
+    for pattern in ("./drafts", "site/drafts/", shop.directory / "site/drafts"):
+        assert "drafts" not in run(f"{line} {pattern}").stderr
+        assert (shop.visit(), shop.visit("/drafts/a")) == ("one", 404)

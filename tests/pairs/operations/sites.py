@@ -54,6 +54,9 @@ def earlier_releases(step: Step) -> dict[int, int]:
 def deploy(step: Step) -> None:
     bucket, (directory, files) = step.bucket, build_site(step)
     adds_domain = step.cluster.accepts_uploads and not bucket.has_domain and step.flip("domain")
+    releases = site_of(step).releases()
+    changes = site_of(step).deploy(directory, domains=[bucket.domain] * adds_domain, dry_run=True).changes
+    assert f"/{RELEASE_PAGE}" in changes.added + changes.changed and site_of(step).releases() == releases
     with step.may_fail(Full, TooFewServers, when=not step.cluster.accepts_uploads):
         site_of(step).deploy(directory, message=str(step.number), domains=[bucket.domain] * adds_domain)
         bucket.acknowledged |= set(files.values())
@@ -95,8 +98,12 @@ def rollback(step: Step) -> None:
     had_password = step.bucket.has_password
     # Copying the live passwords into the release takes space.
     with step.may_fail(Refused, when=not step.cluster.accepts_uploads):
-        site_of(step).rollback(releases[to_step])
+        change = site_of(step).rollback(releases[to_step])
         step.bucket.expect(RELEASE_PAGE, Content(step.bucket.customer, RELEASE_PAGE, to_step))
+        if change.lingering and step.flip("withdraw"):
+            assert site_of(step).withdraw().shown == change.shown
+            for path in change.lingering:
+                assert answer_to(lambda it=path: visit(step.cluster, step.bucket, it[1:])).status != 200
     assert not had_password or is_refused(step, MEMBERS_PAGE), "the rollback has removed the password"
 
 

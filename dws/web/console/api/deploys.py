@@ -23,7 +23,7 @@ from dws.sdk.inputs.file_scan import PlannedFile, names_text
 from dws.web.console.api.call import Call, Document
 from dws.web.console.api.deploy_review import review, review_upload
 from dws.web.console.api.serving import check_no_inner_site
-from dws.web.console.api.sites import SiteName, SiteRelease, release_document
+from dws.web.console.api.sites import SiteName, SiteRelease, outcome_document, release_document
 from dws.web.console.requests.consent import confirmation
 from dws.web.console.requests.owners import owner_of
 from dws.web.console.services.spool import (
@@ -178,11 +178,9 @@ async def _publish(
     (domains, result), notices = await call.on_site(prefix, lambda it: (it.domains(), make_release(it)))
     if result.lost_front_page:
         notices.append("the release has no index.html, although the site had one; is this the right folder?")
-    if result.lingering:
-        removed = names_text(list(result.lingering))
-        notices.append(f"these removed files stay downloadable during the site's grace period: {removed}")
     document = release_document(call, result.release, domains, may_deploy=True)
-    return document | {"site": prefix, "is_new": result.is_new, "warnings": warnings + notices}
+    document |= outcome_document(warnings + notices, result.lingering)
+    return document | {"site": prefix, "is_new": result.is_new}
 
 
 def _rule_warnings(plan: list[PlannedFile], site: str) -> list[str]:

@@ -1,5 +1,6 @@
 """The API for sites: their domains, releases and traffic."""
 
+from collections.abc import Sequence
 from typing import Final
 from urllib.parse import quote, urlsplit
 
@@ -13,6 +14,7 @@ from dws.errors import BadRequest
 from dws.protocol.names import SITE_DEPTH_MAX
 from dws.protocol.releases import PREVIEW
 from dws.protocol.traffic import INTERVAL_S
+from dws.sdk.inputs.file_scan import names_text
 from dws.sdk.site_calls import SiteInfo
 from dws.tenancy.certificates import CertificateInfo, CertificateState, certificate_document
 from dws.tenancy.records import Domain, view_of
@@ -117,7 +119,21 @@ async def activate_release(call: Call) -> Document:
         return site.release(wanted.release, confirm=confirmation(wanted.allow_losses))
 
     change, notices = await call.on_site(prefix, activate)
-    return {"release": change.shown, "previous": change.previous or None, "warnings": notices}
+    document = {"release": change.shown, "previous": change.previous or None}
+    return document | outcome_document(notices, change.lingering)
+
+
+async def withdraw_files(call: Call) -> Document:
+    """Stop serving the files of a site's replaced releases."""
+    prefix = call.caller.checked_site(call.query(SiteName).site, Action.DEPLOY)
+    change, notices = await call.on_site(prefix, Site.withdraw)
+    return {"release": change.shown, "warnings": notices}
+
+
+def outcome_document(warnings: list[str], lingering: Sequence[str]) -> Document:
+    """Describe an activation's warnings, and the removed files that visitors can still download."""
+    notice = f"these removed files stay downloadable during the site's grace period: {names_text(lingering)}"
+    return {"warnings": [*warnings, notice] if lingering else warnings, "lingering": lingering}
 
 
 async def list_changes(call: Call) -> Document:
