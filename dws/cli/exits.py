@@ -41,9 +41,14 @@ class NotInHistory(errors.NotFound):
     """A page has no such version, or did not exist at the given time."""
 
 
+class ExplainedNotFound(errors.NotFound):
+    """A missing page or folder, whose message already says what to do."""
+
+
 _HINTS: Final[dict[type[BaseException], str]] = {
     errors.NotFound: "run `dws ls` to list the pages",
     NotInHistory: "run `dws history NAME` to list the versions",
+    ExplainedNotFound: "",
     errors.NotConfigured: "",
     errors.Unreachable: "set the balancer's address with -b or DWS_BALANCER",
     errors.GatewayUnreachable: "once it responds, run `dws releases` to see which release is active",
@@ -58,6 +63,8 @@ def looking_in_history() -> Iterator[None]:
     """Turn NotFound into NotInHistory, whose hint names `dws history`."""
     try:
         yield
+    except ExplainedNotFound:
+        raise
     except errors.NotFound as error:
         raise NotInHistory(str(error)) from None
 

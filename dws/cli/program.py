@@ -11,6 +11,7 @@ import dws
 from dws.cli import exits
 from dws.cli.lazy_group import LazyGroup
 from dws.cli.session import Session, client_options, json_option
+from dws.primitives.printable import printable
 from patterns.zeromq import interrupts
 
 #: Each summary repeats the first paragraph of the command's help, so that `dws --help` imports no command.
@@ -78,7 +79,10 @@ _SECTIONS: Final = {
         "rebalance": ("nodes.rebalance", "Spread pages evenly over all web servers."),
     },
     "Diagnostics": {
-        "status": ("diagnostics.cluster", "Show the cluster's pages, servers and last backup."),
+        "status": (
+            "diagnostics.cluster",
+            "Show the cluster's hosts, files, sites, last backup and problems.",
+        ),
         "doctor": ("diagnostics.doctor", "Check the cluster for problems and suggest how to fix them."),
         "alert": ("diagnostics.alerts", "Send problems to mail, chat or a webhook."),
         "bulk": ("diagnostics.bulk", "List and abandon unfinished changes of many files."),
@@ -106,6 +110,11 @@ class Program(LazyGroup):
         is_for_minio = args[0] in ("server", "minio") and any("/" in each for each in args)
         if is_for_minio and not ctx.resilient_parsing:
             ctx.fail("this is MinIO's command; remove the container's command, and mount its volume at /data")
+        if args[0] not in self.commands and not ctx.resilient_parsing:
+            from dws.cli.foreign_commands import advice_for
+
+            if advice := advice_for(args[0], args[1:]):
+                ctx.fail(printable(f"there is no command {args[0]}; {advice}"))
         return super().resolve_command(ctx, args)
 
     def main(self, args: Sequence[str] | None = None, *_: Any, **extra: Any) -> NoReturn:

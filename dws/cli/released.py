@@ -9,7 +9,11 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import filterfalse
 from typing import TYPE_CHECKING, Final
 
+import click
+
 from dws.cli import output
+from dws.cli.history_text import command_text
+from dws.cli.session import Session
 from dws.errors import DwsError, NotFound
 from dws.protocol.names import RELEASES_FOLDER, name_error, site_of
 from dws.protocol.namespace import RELEASES, kind_of
@@ -38,8 +42,18 @@ def site_text(name: str) -> str:
 def note_skipped(folder: str) -> None:
     """Print a note if an internal folder that a listing leaves out stores a site's releases."""
     if kind_of(folder) in RELEASES:
-        site = site_text(folder)
-        output.say(f"dws: skipping the releases of {site}; see `dws releases` and `dws rm --releases`")
+        output.say(f"dws: skipping the releases of {site_text(folder)}; {_listing_advice(site_of(folder))}")
+
+
+def _listing_advice(site: str) -> str:
+    session = click.get_current_context().ensure_object(Session)
+    return output.printable(f"`{command_text(session, 'releases', f'{site}/', '--files')}` lists its files")
+
+
+def deployed_site_of(client: "Client", name: str) -> str:
+    """Return the prefix of the nearest site whose active release covers a page or folder, or ""."""
+    sites = _deployed(client, _states_above(client, [name.rstrip("/") + "/"]))
+    return next((f"{site}/" for site, _ in sites), "")
 
 
 def warn_if_hidden(client: "Client", names: Iterable[str]) -> None:
@@ -94,7 +108,7 @@ def note_active_release(client: "Client", names: Iterable[str]) -> None:
         for site, state in _deployed(client, states):
             output.say(
                 f"dws: HTTP visitors of {site_text(site)} get release {state.shown};"
-                " this command only reads pages stored with `dws put`"
+                f" this command only reads pages stored with `dws put`, and {_listing_advice(site)}"
             )
     except DwsError as error:
         output.warn(f"could not check whether visitors get a release instead of these pages: {error}")

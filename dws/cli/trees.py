@@ -24,8 +24,16 @@ PASSES: Final = 2
 _CACHED_FOLDERS_MAX: Final = 1000
 
 
+def meant_name(text: str) -> str:
+    """Return the page name that `shop/a`, `s3://shop/a` or `dws://shop/a` probably stands for."""
+    return "/" + text.removeprefix("s3://").removeprefix("dws://").lstrip("/")
+
+
 def check_name_or_prefix(name: str, is_prefix: bool) -> None:
     """Raise BadName unless `name` is a valid page name. A prefix may also be `/` or end in a slash."""
+    if name and not name.startswith("/") and not name_error(meant_name(name).rstrip("/")):
+        suggestion = f"did you mean {printable(meant_name(name))}?"
+        raise BadName(f"page name {name[:80]!r}: must start with '/'; {suggestion}")
     if not is_prefix:
         check_name(name)
     elif not name or name_error(name.removesuffix("/") + "/page"):

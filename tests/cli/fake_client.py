@@ -14,6 +14,7 @@ from blake3 import blake3
 from click.testing import Result
 
 from dws import errors
+from dws.client.results import PutResult, UploadResult
 from dws.protocol.messages import (
     Because,
     Choice,
@@ -34,24 +35,6 @@ from dws.sdk.inputs.arguments import checked_kinds
 from dws.sdk.paging import OnSkip, Pager
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.history import NO_HISTORY, HistoryPolicy
-
-
-@dataclass
-class Put:
-    version: int
-    pages: int
-    bytes: int
-    skipped: list[str]
-    copies: int
-
-
-@dataclass
-class Uploaded:
-    pages: int
-    bytes: int
-    skipped: int
-    batches: int
-    copies: int
 
 
 @dataclass
@@ -131,26 +114,27 @@ class FakeClient:
         record = Record(name, version, bytes(16), len(data), blake3(data).digest(), b"", "text/plain", 0.0, 1)
         self.pages[name] = (record, data)
 
-    def put(self, pages: Mapping[str, Any], **options: Any) -> Put:
+    def put(self, pages: Mapping[str, Any], **options: Any) -> PutResult:
         self.puts.append({"pages": dict(pages)} | options)
-        size = 0
+        size, new = 0, [name for name in pages if name not in self.pages]
         for name, source in pages.items():
             data = source.read_bytes() if isinstance(source, Path) else source.read()
             self.add(name, data)
             size += len(data)
-        return Put(make_version(3, len(self.puts)), len(pages), size, [], options.get("copies", 2))
+        return PutResult(make_version(3, len(self.puts)), len(pages), size, [], options.get("copies", 2), new)
 
     def upload_files(
         self, files: Sequence[tuple[str, Path, int]], *, on_progress: Any, **options: Any
-    ) -> Uploaded:
+    ) -> UploadResult:
         told = Progress(0, len(files), 0, None, 0, 2, "")
+        replaced = [name for name, _, _ in files if name in self.pages]
         for name, path, size in files:
             if told.pages_done == self.fails_after:
                 raise errors.Conflict(f"{name}: is another version")
             assert self.put({name: path}, **options).bytes == size
             told.pages_done += 1
             on_progress(told)
-        return Uploaded(len(files), sum(size for _, _, size in files), 0, 1, options.get("copies", 2))
+        return UploadResult(len(files), sum(it[2] for it in files), 0, 1, options.get("copies", 2), replaced)
 
     def _page(self, name: str) -> tuple[Record, bytes]:
         if self.raises:
@@ -178,6 +162,9 @@ class FakeClient:
 
         [listing] = Pager(ask, List(prefix, "", 1), checked_kinds(prefix, kinds), on_skip)
         return iter(listing.records)
+
+    def listing(self, prefix: str, *, limit: int) -> Listing:
+        return Listing([*self.list(prefix)][:limit], False)
 
     def stat(self, names: Sequence[str]) -> Any:
         holders = [Holder("web-1", "alive"), Holder("web-2", "alive"), Holder("web-3", "dead")]

@@ -1,25 +1,24 @@
-"""The `dws get` command, which downloads pages to files or to standard output.
-
-Files appear atomically: each is written under a temporary name, and renamed once its digest is verified.
-"""
+"""The `dws get` command, which downloads pages to files or to standard output."""
 
 import os
-import secrets
+import shlex
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import closing, contextmanager, nullcontext
 from io import BufferedIOBase
 from itertools import groupby
 from operator import attrgetter
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, BinaryIO, Final, NamedTuple, cast
+from typing import IO, TYPE_CHECKING, BinaryIO, NamedTuple, cast
 
 import click
 from blake3 import blake3
 
-from dws.cli import exits, output, released, times, trees
+from dws.cli import exits, exposure, output, released, times, trees
+from dws.cli.files import name_hints
 from dws.cli.files.pages import pages_within
+from dws.cli.files.written_files import WrittenFiles
 from dws.cli.local_path import PATH_TEXT
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_options, pass_session
@@ -27,13 +26,11 @@ from dws.errors import DwsError, ErrorReason, IntegrityError, NotFound, Unavaila
 from dws.protocol.limits import KIB
 from dws.runtime.spill import Sorter, SpilledList
 from dws.sdk.batching import get_batch, grouped_by_size
+from dws.sdk.inputs.target_file import TargetFile
 from dws.sdk.version_calls import find_by_id
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client
-
-#: The largest timestamp that ext4 can store, in the year 2446.
-_MTIME_MAX: Final = 15_032_385_535.0
 
 
 class PageFile(NamedTuple):
@@ -53,6 +50,7 @@ class _Plan(NamedTuple):
     directory: Path
     pages: Iterable[PageFile]
     unfit: set[trees.Target]
+    is_named: bool = True  # False if the names come from a listing
 
     def wanted(self) -> Iterator[PageFile]:
         return (page for page in self.pages if (page.name, page.path) not in self.unfit)
@@ -88,9 +86,12 @@ def get(
     """Download pages to files or to standard output.
 
     Each page is read from the least loaded server that stores it. By default, the file is named after the
-    last segment of the page name. An existing file is replaced atomically, after the download is complete and
-    its checksum is verified. With -r, files get the modification time of their pages. If a page is lost or
+    last segment of the page name. An existing file is replaced after the download is complete and its
+    checksum is verified. As with cp, it keeps its permissions, and a link is followed. If a page is lost or
     damaged, the others are still downloaded, and then the command fails.
+
+    With -r, the contents of each folder go directly into the target directory, and files get the modification
+    time of their pages. Links inside that directory are never followed.
 
     If some pages cannot be saved as files, they are listed and nothing is written. This happens if a name is
     too long or not allowed on this system, if the file system takes /a and /A for one file, or if both /a and
@@ -98,8 +99,9 @@ def get(
 
     --at and --version read from the bucket's history; see `dws history`.
     """
-    for name in names:
-        trees.check_name_or_prefix(name, recursive)
+    if to is None and len(names) > 1 and names[0].startswith("/") and not names[-1].startswith("/"):
+        raise click.UsageError(_last_name_advice(names[-1]))
+    name_hints.check_names(session, names, recursive)
     if recursive and to == "-":
         raise click.UsageError("-r cannot write to standard output; pass a directory to -o")
     if version and (recursive or at is not None or len(set(names)) > 1):
@@ -109,28 +111,52 @@ def get(
     _check_target(names, recursive, to)
     is_past = bool(version) or at is not None
     with session.client() as client, exits.looking_in_history() if is_past else nullcontext():
-        released.note_active_release(client, names)
         versions = {} if recursive else {name: _version_of(client, name, at, version) for name in names}
         if to == "-":
-            return _to_stdout(client, [(name, versions[name]) for name in names])
+            return _to_stdout(session, client, [(name, versions[name]) for name in names])
+        if to is None and len(names) > 1 and _is_local_target(client, names[-1]):
+            if not exposure.confirm_warnings([_last_name_advice(names[-1])], may_ask=True):
+                return exits.FAILED
         with ProgressBar("find the pages") as bar:
             if len(versions) == 1 and to and not to.endswith(("/", os.sep)) and not Path(to).is_dir():
                 [(name, number)] = versions.items()
                 plan = _Plan(Path(), [PageFile(name, -1, to, version=number)], set())
             else:
-                pages = _tree(client, names, at, bar) if recursive else _files(versions)
+                if not (pages := _tree(client, names, at, bar) if recursive else _files(versions)):
+                    raise name_hints.nothing_found(session, client, names)
                 bar.begin("check the paths", trees.PASSES * len(pages), unit="check")
-                plan = _checked_plan(Path(to or "."), pages, skip_unfit, bar)
-            count, total = sum(1 for _ in plan.wanted()), sum(max(0, it.size) for it in plan.wanted())
-            bar.begin("get", count, total)
-            missing = _write_all(client, plan, count, bar)
-    if recursive:
-        for name in missing:
-            output.warn(f"{output.printable(name)} was removed during the download")
-        written = output.pages_text(count - len(missing))
-        output.say(f"wrote {written}, {output.bytes_text(total)}, below {to or '.'}")
-        return exits.OK
-    return output.report_missing(missing)
+                plan = _checked_plan(Path(to or "."), pages, skip_unfit, bar)._replace(is_named=not recursive)
+        if not (recursive or exposure.confirm_warnings(_read_only_warnings(plan), may_ask=True)):
+            return exits.FAILED
+        count, total = sum(1 for _ in plan.wanted()), sum(max(0, it.size) for it in plan.wanted())
+        written = WrittenFiles()
+        with ProgressBar("get", count, total) as bar:
+            missing = _write_all(client, plan, count, bar, written)
+        if written.count or recursive:
+            released.note_active_release(client, names)
+            details = f", {output.bytes_text(total)}, below {to or '.'}" * recursive + written.replaced_text
+            output.say("\n".join([f"wrote {output.pages_text(written.count)}{details}", *written.lines()]))
+        if not recursive:
+            return name_hints.report_missing(session, client, missing)
+    output.warn_of_each(f"{name} was removed during the download" for name in missing)
+    return exits.OK
+
+
+def _is_local_target(client: "Client", name: str) -> bool:
+    """Return True for a name such as /tmp/a.txt, which is in a local directory but in no stored folder."""
+    folder = name if os.path.isdir(name) else os.path.dirname(name)
+    return os.path.isdir(folder) and not (
+        folder == "/" or name_hints.is_folder(client, folder) or any(client.stat([name.rstrip("/")]))
+    )
+
+
+def _last_name_advice(name: str) -> str:
+    return output.printable(f"{name} is not a page; if it is the local target, write -o {shlex.quote(name)}")
+
+
+def _read_only_warnings(plan: _Plan) -> list[str]:
+    files = filter(Path.is_file, (plan.directory / page.path for page in plan.wanted()))
+    return [f"{it} is read-only, but will be replaced" for it in files if not os.access(it, os.W_OK)]
 
 
 def _version_of(client: "Client", name: str, at: float | None, version: str) -> int:
@@ -163,8 +189,6 @@ def _tree(
         for it in bar.counting(pages_within(client, prefix, at=at)):
             path, version = trees.relative(it.name, prefix), 0 if at is None else it.version
             pages.append(PageFile(it.name, it.size, path, it.modified, version, it.digest))
-    if not pages:
-        raise NotFound(f"no pages found under {', '.join(prefixes)}")
     return pages if len(prefixes) == 1 else SpilledList(list[PageFile]).extend(_without_repeats(pages))
 
 
@@ -183,7 +207,9 @@ def _checked_plan(directory: Path, pages: Iterable[PageFile], skip_unfit: bool, 
     return _Plan(directory, pages, unfit)
 
 
-def _write_all(client: "Client", plan: _Plan, count: int, bar: ProgressBar) -> list[str]:
+def _write_all(
+    client: "Client", plan: _Plan, count: int, bar: ProgressBar, written: WrittenFiles
+) -> list[str]:
     """Download the `count` pages to their files, and return the names of the pages that do not exist.
 
     A lost or damaged page raises its error only after the other pages are written.
@@ -194,7 +220,7 @@ def _write_all(client: "Client", plan: _Plan, count: int, bar: ProgressBar) -> l
         contents = _read_batch(client, group, bar)
         for page in group:
             try:
-                _write_page(client, page, plan.directory / page.path, contents.get(page.name), bar)
+                _write_page(client, plan, page, contents.get(page.name), bar, written)
             except NotFound:
                 missing.append(page.name)
             except DwsError as error:
@@ -205,19 +231,27 @@ def _write_all(client: "Client", plan: _Plan, count: int, bar: ProgressBar) -> l
         bar.advance(len(group), sum(max(0, page.size) for page in group))
     if failures:
         output.report_missing(missing)
-        first_kind, written = next(iter(failures)), count - failures.total() - len(missing)
-        raise first_kind(f"wrote {written:,} of {count:,} pages; {failures.total():,} could not be read")
+        summary = f"wrote {written.count:,} of {count:,} pages{written.replaced_text}"
+        raise next(iter(failures))(f"{summary}; {failures.total():,} could not be read")
     return missing
 
 
-def _write_page(client: "Client", page: PageFile, target: Path, data: bytes | None, bar: ProgressBar) -> None:
+def _write_page(
+    client: "Client", plan: _Plan, page: PageFile, data: bytes | None, bar: ProgressBar, written: WrittenFiles
+) -> None:
     """Write a page to its file. The page is downloaded unless `data` has its content."""
-    with atomic_file(target, lambda: _modified_at(client, page, digest)) as file:
+    target = plan.directory / page.path
+    loses_link = not plan.is_named and target.is_symlink()
+    is_replaced = loses_link or target.is_file()
+    with atomic_file(target, lambda: _modified_at(client, page, digest), is_named=plan.is_named) as file:
         if data is None:
             digest = client.download(page.name, file, on_progress=bar, version=page.version).digest
         else:
             digest = blake3(data).digest()
             file.write(data)
+    written.add(str(target), is_replaced=is_replaced)
+    if loses_link:
+        bar.warn(f"{target} was a symbolic link and is now a file; the link's target is unchanged")
 
 
 def _modified_at(client: "Client", page: PageFile, digest: bytes) -> float:
@@ -245,43 +279,30 @@ def _affects_one_page(error: DwsError) -> bool:
 
 
 @contextmanager
-def atomic_file(target: Path, modified: float | Callable[[], float] = 0.0) -> Iterator[BinaryIO]:
-    """Open a temporary file that replaces `target` if the block succeeds, and is deleted if it fails.
+def atomic_file(
+    target: Path, modified: float | Callable[[], float] = 0.0, *, is_named: bool = True
+) -> Iterator[BinaryIO]:
+    """Open a `TargetFile` and create its directories. It is committed if the block succeeds.
 
-    The file's modification time is set to `modified` if that is in range; an upload can specify any time.
     If `modified` is a function, it is called after the block.
     """
     if not (folder := target.parent).is_dir():
         folder.mkdir(parents=True, exist_ok=True)
-    if target.exists() and not target.is_file():
-        # Write directly to a device or pipe. Renaming would replace it with a regular file.
-        with target.open("wb") as file:
-            yield file
-        return
-    # tempfile would create the file with mode 0600, but a download should follow the user's umask.
-    partial = folder / f".dws-{secrets.token_hex(8)}.part"
-    try:
-        with partial.open("xb") as file:
-            yield file
-        modified = modified() if callable(modified) else modified
-        if 0 < modified < _MTIME_MAX:
-            os.utime(partial, (modified, modified))
-        try:
-            os.replace(partial, target)
-        except PermissionError as error:
-            text = "cannot be replaced, because it is protected or another program has it open"
-            raise PermissionError(error.errno, text, target) from error
-    except BaseException:
-        partial.unlink(missing_ok=True)
-        raise
+    with closing(TargetFile(target, is_named=is_named)) as file:
+        yield file.open()
+        file.commit(modified() if callable(modified) else modified)
 
 
-def _to_stdout(client: "Client", pages: Sequence[tuple[str, int]]) -> int:
+def _to_stdout(session: Session, client: "Client", pages: Sequence[tuple[str, int]]) -> int:
     stdout = sys.stdout.buffer
     sink = TerminalWarner(stdout) if stdout.isatty() else stdout
     for name, version in pages:
-        client.download(name, cast(BinaryIO, sink), version=version)
+        try:
+            client.download(name, cast(BinaryIO, sink), version=version)
+        except NotFound:
+            return name_hints.report_missing(session, client, [name])
     stdout.flush()
+    released.note_active_release(client, (name for name, _ in pages))
     return exits.OK
 
 

@@ -16,11 +16,11 @@ from dws.errors import DwsError
 from dws.protocol.messages import Record
 from dws.protocol.namespace import OBJECTS
 from dws.runtime.spill import SpilledList
-from dws.sdk.inputs.file_scan import PlannedFile, digest_of
-from dws.sdk.inputs.ignore_patterns import IgnorePatterns
+from dws.sdk.inputs.file_scan import PlannedFile, digest_of, names_text
+from dws.sdk.inputs.ignore_patterns import IgnorePatterns, PatternUse
 
 #: Reads that are part of a put wait as long as a put does, for example during a failover.
-_PUT_TIMEOUT_S: Final = 60.0
+PUT_TIMEOUT_S: Final = 60.0
 
 #: Stores the files, and returns a summary. It calls its argument now and then, which may raise to stop it.
 Upload = Callable[[Callable[[], None]], Mapping[str, object]]
@@ -58,6 +58,7 @@ class Difference:
         if not self.surplus:
             return True
         stored, removed = (output.pages_text(len(each)) for each in (self.plan, self.surplus))
+        output.say(output.printable(f"these pages have no local file: {names_text(self.surplus_names)}"))
         question = f"store {stored}, and remove {removed} below {self.prefix}?"
         return prompts.confirm(question, "nothing was stored or removed")
 
@@ -85,7 +86,7 @@ class Difference:
             change, self.surplus, rules, lambda: info.update(upload(plan.check_claim)), sizes
         )
         plan.warn, plan.timeout_s = output.warn, session.timeout_s or plan.timeout_s
-        with session.client(timeout_s=session.timeout_s or _PUT_TIMEOUT_S) as client:
+        with session.client(timeout_s=session.timeout_s or PUT_TIMEOUT_S) as client:
             earlier = client.internal.run(earlier_run, change)
             note = prepare_note(session, client, [self.prefix], self.surplus_names, earlier)
             try:
@@ -121,14 +122,15 @@ class Difference:
 
 
 def compare(
-    session: Session, plan: Sequence[PlannedFile], directory: str, to: str, exclude: Sequence[str]
-) -> Difference:
+    session: Session, plan: Sequence[PlannedFile], directory: str, to: str, exclude: Sequence[str],
+    use: PatternUse | None = None,
+) -> Difference:  # fmt: skip
     """Compare the local files in `plan` with the pages under the prefix `to`.
 
     Raise DwsError instead of removing pages if the directory has no files: it may be an unmounted disk.
     """
     prefix = to.rstrip("/") + "/"
-    planned, patterns = {page.name for page in plan}, IgnorePatterns(exclude)
+    planned, patterns = {page.name for page in plan}, IgnorePatterns(exclude, Path(directory), use)
     kept, excluded, surplus = {}, SpilledList(list[Record]), SpilledList(list[Record])
     with session.client() as client:
         for record in client.list(prefix, kinds=OBJECTS, on_skip=released.note_skipped):

@@ -10,7 +10,9 @@ from dws.bulk.moves.plan import Plan
 from dws.bulk.moves.rules import Move, NeedsOption, Option
 from dws.bulk.moves.survey import plan_move
 from dws.bulk.record import Busy
-from dws.cli import output, released, trees
+from dws.cli import exits, output, released, trees
+from dws.cli.files import name_hints
+from dws.cli.history_text import command_text
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.errors import NotAllowed, NotFound, Refused
@@ -19,13 +21,14 @@ from dws.sdk.client import Client
 
 
 @click.command(
+    context_settings={"allow_extra_args": True},
     epilog="""\b
 Examples:
   dws mv /shop/a.pdf /shop/b.pdf    rename a file
   dws mv /shop/a.pdf /shop/old/     move a file into a folder
   dws mv /shop/img /shop/photos     rename a folder
   dws mv /shop/img /shop/old/       move a folder to /shop/old/img
-"""
+""",
 )
 @click.argument("source")
 @click.argument("target")
@@ -40,11 +43,14 @@ def mv(session: Session, /, source: str, target: str, dry_run: bool, **flags: bo
     TARGET is the new name. If only TARGET ends with a slash, SOURCE moves into that folder. The content stays
     on the web servers, and no file is ever replaced.
     """
+    if extra := click.get_current_context().args:
+        example = command_text(session, "mv", source, extra[-1].rstrip("/") + "/")
+        raise click.UsageError(output.printable(f"mv takes one source; run it for each, as in `{example}`"))
     for name in (source, target):
         trees.check_name_or_prefix(name, is_prefix=True)
     with session.client() as client:
         move = Move(*_full_names(client, source, target), [option for option in Option if flags[option]])
-        plan = _plan(client, move)
+        plan = _plan(session, client, move)
         output.warn_of_each(plan.warnings)
         if not dry_run:
             client.internal.run(_run, plan)
@@ -64,15 +70,18 @@ def _full_names(client: Client, source: str, target: str) -> tuple[str, str]:
     return source.removesuffix("/") + "/", target.removesuffix("/") + "/"
 
 
-def _plan(client: Client, move: Move) -> Plan:
+def _plan(session: Session, client: Client, move: Move) -> Plan:
     try:
         with ProgressBar("check the pages") as bar:
             return client.internal.run(plan_move, move, on_file=lambda *_: bar.advance())
     except NeedsOption as error:
-        raise Refused(f"{error}; to move it anyway, pass {error.option.flag}") from None
-    except NotFound:
-        released.note_active_release(client, [move.source.removesuffix("/")])
-        raise
+        advice = f"to move it anyway, pass {error.option.flag}"
+        if error.option is Option.MERGE and move.is_folder:
+            advice += f", or name {move.target}{basename(move.source[:-1])} to move the folder itself there"
+        raise Refused(f"{error}; {advice}") from None
+    except NotFound as error:
+        advice = name_hints.advice(session, client, move.source.removesuffix("/"))
+        raise exits.ExplainedNotFound(output.printable(f"{error}; {advice}")) from None
 
 
 async def _run(client: ClientCalls, plan: Plan) -> None:

@@ -1,7 +1,8 @@
 """The `dws ls`, `dws stat` and `dws rm` commands."""
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -17,6 +18,7 @@ from dws.protocol.namespace import (
     DATA,
     FILES,
     OBJECTS,
+    RELEASES,
     Kinds,
     check_changeable,
     is_releases_folder,
@@ -45,8 +47,9 @@ def record_json(record: "Record") -> dict[str, Any]:
 
 
 def pages_within(
-    client: "Client", prefix: str, kinds: Kinds = FILES, at: float | None = None
-) -> "Iterator[Record]":
+    client: "Client", prefix: str, kinds: Kinds = FILES, at: float | None = None,
+    on_skip: Callable[[str], None] | None = None,
+) -> "Iterator[Record]":  # fmt: skip
     """Yield the page named `prefix`, if any, and the pages of these kinds under it.
 
     A prefix that names an internal folder yields all of its pages. With `at`, yield those of that Unix time.
@@ -54,12 +57,12 @@ def pages_within(
     # Imported late, so that `--help` does not load msgspec.
     from dws.cli import released
 
-    stem = prefix.rstrip("/")
+    stem, on_skip = prefix.rstrip("/"), on_skip or released.note_skipped
     if stem and stem == prefix:
         yield from _page_named(client, stem, at)
     if not stem and at is not None:
         output.warn_of_no_history(client.folders_without_history(at))
-    yield from client.list(f"{stem}/", at=at, kinds=kinds_below(stem, kinds), on_skip=released.note_skipped)
+    yield from client.list(f"{stem}/", at=at, kinds=kinds_below(stem, kinds), on_skip=on_skip)
 
 
 def _page_named(client: "Client", name: str, at: float | None) -> "Iterator[Record]":
@@ -92,17 +95,27 @@ def ls(session: Session, /, prefix: str, long: bool, at: float | None) -> None:
     Internal records are listed only if PREFIX names their folder, such as /_dws/config or /_dws/s3.
     """
     from dws.cli import released
+    from dws.cli.files import name_hints
 
     trees.check_name_or_prefix(prefix, is_prefix=True)
     if at is not None:
         trees.reject_tenancy_history([prefix])
     with session.client(transfers=False) as client, ProgressBar("ls", prints_data=True) as bar:
-        released.note_active_release(client, [prefix.rstrip("/")])
-        records = bar.counting(pages_within(client, prefix, at=at))
+        skipped: list[str] = []
+        found = pages_within(client, prefix, at=at, on_skip=skipped.append)
+        first = list(islice(found, 1))
+        records = bar.counting(chain(first, found))
         if session.json:
             output.emit_json_list(map(record_json, records))
         else:
             output.data_lines(_long_line(it) if long else output.printable(it.name) for it in records)
+        sites = [it for it in skipped if kind_of(it) in RELEASES]
+        for folder in sites:
+            released.note_skipped(folder)
+        if first:
+            released.note_active_release(client, [prefix.rstrip("/")])
+        elif not (sites or session.json):
+            output.say(f"dws: {name_hints.nothing_found(session, client, [prefix])}")
 
 
 def _long_line(record: "Record") -> str:
@@ -130,31 +143,33 @@ def stat(session: Session, /, names: tuple[str, ...], recursive: bool) -> int:
     exit code is 3.
     """
     from dws.cli import released
+    from dws.cli.files import name_hints
 
-    for name in names:
-        trees.check_name_or_prefix(name, recursive)
+    name_hints.check_names(session, names, recursive)
     missing: list[str] = []
 
     def found() -> "Iterator[PageStat]":
-        for name, page in _stats(client, _all_within(client, names) if recursive else names):
+        for name, page in _stats(client, _all_within(session, client, names) if recursive else names):
             if page is not None:
                 yield page
             elif not recursive:
                 missing.append(name)
 
     with session.client(transfers=False) as client, ProgressBar("stat", prints_data=True) as bar:
-        released.note_active_release(client, names)
         if session.json:
             output.emit_json_list(map(_stat_json, bar.counting(found())))
         else:
             output.data_lines(map(_stat_text, bar.counting(found())))
-    return output.report_missing(missing)
+        released.note_active_release(client, set(names) - set(missing))
+        return name_hints.report_missing(session, client, missing)
 
 
 def _all_within(
-    client: "Client", prefixes: Sequence[str], kinds: Kinds = DATA, must_exist: bool = True
+    session: Session, client: "Client", prefixes: Sequence[str], kinds: Kinds = DATA, must_exist: bool = True
 ) -> Iterator[str]:
     """Yield the names of all pages under the prefixes, without duplicates. Raise NotFound if none exist."""
+    from dws.cli.files import name_hints
+
     earlier: dict[str, Kinds] = {}
     is_empty = True
     for prefix in prefixes:
@@ -164,7 +179,7 @@ def _all_within(
                 yield record.name
         earlier[prefix] = earlier[prefix.rstrip("/") + "/"] = kinds_below(prefix, kinds)
     if is_empty and must_exist:
-        raise NotFound(f"no pages found under {', '.join(prefixes)}")
+        raise name_hints.nothing_found(session, client, prefixes)
 
 
 def _is_within_any(name: str, prefixes: dict[str, Kinds]) -> bool:
@@ -237,11 +252,11 @@ def rm(
     from dws.bulk.record import BulkChange
     from dws.bulk.removal.pages import PageRemoval
     from dws.cli import released
+    from dws.cli.files import name_hints
     from dws.cli.files.lost_protection import check_hidden_files, review
     from dws.cli.files.undo_notes import prepare_note
 
-    for name in names:
-        trees.check_name_or_prefix(name, recursive)
+    name_hints.check_names(session, names, recursive)
     if with_releases and not recursive:
         raise click.UsageError("--releases requires -r")
     if allow_public and not with_releases:
@@ -261,7 +276,7 @@ def rm(
         if recursive:
             with ProgressBar("find the pages") as bar:
                 within = _all_within(
-                    client, names, DATA if with_releases else OBJECTS, must_exist=not earlier
+                    session, client, names, DATA if with_releases else OBJECTS, must_exist=not earlier
                 )
                 found = PageRemoval(change, bar.counting(within))
             question = f"remove {output.pages_text(len(found))} within {', '.join(names)}?"
@@ -280,11 +295,9 @@ def rm(
         if found:
             with ProgressBar("check the sites", len(found)) as bar:
                 released.warn_if_hidden(client, bar.counting(found))
-        else:
-            released.note_active_release(client, names)
-    existing = set(names if recursive else found)
-    missing = [name for name in dict.fromkeys(names) if name not in existing]
-    document = {"removed": found.removed, "missing": missing} | note.json
-    session.print_result(document, f"removed {output.pages_text(found.removed)}")
-    note.show()
-    return output.report_missing(missing)
+        existing = set(names if recursive else found)
+        missing = [name for name in dict.fromkeys(names) if name not in existing]
+        document = {"removed": found.removed, "missing": missing} | note.json
+        session.print_result(document, f"removed {output.pages_text(found.removed)}")
+        note.show()
+        return name_hints.report_missing(session, client, missing)

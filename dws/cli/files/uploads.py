@@ -9,16 +9,17 @@ from functools import partial
 from pathlib import Path
 from shutil import copyfileobj
 from tempfile import SpooledTemporaryFile
-from typing import IO, TYPE_CHECKING, Any, Final
+from typing import IO, TYPE_CHECKING, Any
 
 import click
 
 from dws.access.exposure import can_protect, is_headers_file
 from dws.access.password_lines import missed_folders
 from dws.access.site_rules import FILE_MAX_BYTES
-from dws.cli import exits, exposure, output, prompts, released, times, windows
-from dws.cli.files import mirror, netlify_check, open_folders
+from dws.cli import exits, exposure, output, prompts, released, times, trees, windows
+from dws.cli.files import mirror, netlify_check, open_folders, put_target
 from dws.cli.files.undo_notes import UndoNote
+from dws.cli.files.written_files import WrittenFiles
 from dws.cli.local_path import PATH_TEXT
 from dws.cli.option_groups import CLIENT_GROUPS, grouped
 from dws.cli.progress import ProgressBar
@@ -31,32 +32,32 @@ from dws.protocol.messages import ABSENT
 from dws.protocol.names import check_name, format_version, parse_version
 from dws.protocol.namespace import check_changeable
 from dws.protocol.urls import NETLIFY_TOML
-from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, PlannedFile, scan
-from dws.sdk.inputs.ignore_patterns import IgnorePatterns
+from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, PlannedFile, folder_name, names_text, scan
+from dws.sdk.inputs.ignore_patterns import IgnorePatterns, PatternUse
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client, Progress
-
-_DOMAINS_TIMEOUT_S: Final = 3.0
 
 #: The options that select which files of a directory are uploaded.
 tree_options = stacked(
     click.option("--follow-links", is_flag=True, help="Follow symbolic links."),
     click.option(
         "--exclude", metavar="GLOB", multiple=True,
-        help="Skip files that match this .gitignore-style pattern; repeatable.",
+        help="Skip files that match this .gitignore-style pattern or local path; repeatable.",
     ),
     click.option("--no-hidden", is_flag=True, help="Skip names that start with a dot, except .well-known."),
 )  # fmt: skip
 
 
 @click.command(
-    cls=grouped("--to --delete --exclude --no-hidden --dry-run", CLIENT_GROUPS),
+    cls=grouped("--to --as --with-folders --delete --exclude --no-hidden --dry-run", CLIENT_GROUPS),
     epilog="""\b
 Examples:
   dws put index.html                     store /index.html
   dws put site --to /                    store the contents of site/ as /index.html, …
-  dws put a.css img --to /static         store a.css and the contents of img/ under /static
+  dws put a.css --to /static/            store /static/a.css
+  dws put new.csv --as /shop/prices.csv  store a file under another name
+  dws put css img --with-folders         store /css/… and /img/…, as `cp -r` would
   dws put site --to /docs --dry-run      show the page name that each file would get
   dws put site --to /docs --delete       also remove pages under /docs/ that have no local file
   dws put site --no-hidden               skip .git, .env and other hidden files
@@ -69,8 +70,12 @@ Examples:
 @click.argument("paths", metavar="PATH...", type=PATH_TEXT, nargs=-1, required=True)
 @click.option(
     "--to", metavar="PREFIX", type=windows.page_prefix,
-    help="Target prefix, or the page name if PATH is -.  [default: /]",
+    help="Target folder, or the page name if PATH is -.  [default: /]",
 )  # fmt: skip
+@click.option("--as", "name", metavar="NAME", type=windows.page_prefix, help="Page name for a single file.")
+@click.option("--with-folders", is_flag=True, help="Store each directory under its own name.")
+# Directories are always uploaded recursively, but people type the flag of `cp`.
+@click.option("-r", "-R", "--recursive", is_flag=True, hidden=True, expose_value=False)
 @tree_options
 @click.option("--delete", is_flag=True, help="Remove pages under PREFIX that have no local file (prompts).")
 @prompts.yes_option
@@ -89,20 +94,25 @@ Examples:
 def put(
     session: Session, /, paths: tuple[str, ...], to: str | None, follow_links: bool, exclude: tuple[str, ...],
     delete: bool, yes: bool, copies: str | None, if_absent: bool, if_version: str | None, dry_run: bool,
-    keep_s: float | None, no_hidden: bool,
+    keep_s: float | None, no_hidden: bool, name: str | None, with_folders: bool,
 ) -> int:  # fmt: skip
     """Upload files and directories as pages.
 
     A file is stored under the prefix with its own name. A directory's contents are stored under the prefix,
-    as with `cp -r dir/. prefix`. Pages are spread over the web servers in atomic batches of up to 1,000 pages
-    and 64 MiB. When the command returns, each page is on two servers by default. Unchanged pages are not
-    uploaded again.
+    as with `cp -r dir/. prefix`. Existing pages are replaced, and the output names them.
+
+    For a single file, a PREFIX without a final slash is the page name if it ends with the file's name, such
+    as prices.csv, or if it names a stored file with the same suffix.
+
+    Pages are spread over the web servers in atomic batches of up to 1,000 pages and 64 MiB. When the command
+    returns, each page is on two servers by default. Unchanged pages are not uploaded again.
 
     If there are invalid page names, or symbolic links without --follow-links, they are listed and nothing is
     uploaded.
 
     --exclude uses .gitignore syntax: '*.bak' matches at any depth, /drafts only at the top level, and build/
-    only directories. '!keep.bak' includes a file that an earlier pattern excluded.
+    only directories. '!keep.bak' includes a file that an earlier pattern excluded. A local path, such as
+    site/drafts, works too. A pattern that matches nothing causes a warning.
 
     Hidden files are uploaded with a warning. Invalid lines in _headers and _redirects also cause a warning.
     On a terminal, you must confirm before a .env file or a private key is uploaded, and before files
@@ -124,9 +134,13 @@ def put(
     if "/" in paths[1:] or os.sep in paths[1:]:
         raise click.UsageError("/ as a source would upload every file on this host; did you mean --to /?")
     condition = _condition(if_absent, if_version)
+    may_ask = not (yes or dry_run or session.json)
+    _check_target_options(paths, to, name, with_folders=with_folders, delete=delete)
     if delete:
         mirror.check_usage(paths, to, condition, asks=not (yes or dry_run))
-    to = "/" if to is None else to
+    if to is None:
+        put_target.check_last_source(paths, may_ask=may_ask)
+    to = name or to or "/"
     options: dict[str, Any] = session.timeout_options() | _copies(session, copies)
     if keep_s is not None:
         options["keep_s"] = keep_s
@@ -135,24 +149,34 @@ def put(
             raise click.UsageError("- (standard input) must be the only source; set the page name with --to")
         _put_stdin(session, to, condition, options, dry_run)
         return exits.OK
+    use = PatternUse(exclude)
     if no_hidden:
         exclude = (*HIDDEN_PATTERNS, *exclude)
-    plan = scan(paths, to, follow_links=follow_links, exclude=exclude)
+    if name or put_target.names_file(session, paths, to, may_ask=may_ask, dry_run=dry_run):
+        name, to = to, to[: to.rindex("/") + 1]
+    with_folders = with_folders or put_target.keeps_folders(paths, to, may_ask=may_ask)
+    plan = scan(paths, to, follow_links=follow_links, exclude=exclude, use=use, with_folders=with_folders)
+    plan = [page._replace(name=name) for page in plan] if name else plan
     for page in plan:
         check_changeable(page.name)
     if if_version and len(plan) != 1:
         raise click.UsageError(f"--if-version requires exactly one page, got {len(plan):,}")
-    if not IgnorePatterns(exclude).names(NETLIFY_TOML):
+    patterns = IgnorePatterns(exclude, Path(paths[0]), use)
+    if not patterns.names(NETLIFY_TOML):
         try:
             netlify_check.check_upload(session, paths, plan, to)
+            for path in filter(folder_name, filter(os.path.isdir, paths)) if with_folders else ():
+                netlify_check.check_upload(session, [path], plan, f"{to.rstrip('/')}/{folder_name(path)}")
         except Unreachable as error:
             if not dry_run:
                 raise
             output.warn(f"could not check whether files that {NETLIFY_TOML} protects would be open: {error}")
-    may_ask = not (yes or dry_run or session.json)
     if not exposure.review(plan, to, _sites(session, (page.name for page in plan)), may_ask=may_ask):
         return exits.FAILED
-    change = mirror.compare(session, plan, paths[0], to, exclude) if delete else None
+    change = mirror.compare(session, plan, paths[0], to, exclude, use) if delete else None
+    if not exposure.confirm_warnings(use.warnings(), may_ask=may_ask):
+        output.say("nothing was stored")
+        return exits.FAILED
     if change is not None and no_hidden:
         exposure.warn_of_kept((it.name for it in change.excluded), to)
     rules = {file.name: read_rules(file.path) for file in plan if can_protect(file.name)}
@@ -166,18 +190,34 @@ def put(
         return exits.OK
     if change is not None and not yes and not change.confirm():
         return exits.FAILED
+    written = WrittenFiles()
     with session.client() as client, open_folders.noted(session, client, (page.name for page in plan)):
-        upload = partial(_store, client, plan, condition, options)
+        upload = partial(_store, client, plan, condition, options, written)
         if change is None:
             info, note = upload(lambda: None), UndoNote()
         else:
             arguments = [str(Path(paths[0]).absolute()), "--to", to, "--delete"]
-            arguments += [f"--exclude={it}" for it in exclude] + ["--follow-links"] * follow_links
+            arguments += [f"--exclude={it}" for it in patterns.lines] + ["--follow-links"] * follow_links
             arguments += [f"--copies={copies}"] * bool(copies) + [f"--keep={keep_s}s"] * bool(keep_s)
             info, note = change.apply(session, arguments, rules, upload)
-    _report(session, info | note.json, keep_s)
+    _report(session, info | note.json, keep_s, written)
+    if change is not None and change.surplus and not session.json:
+        output.data(output.printable(f"  removed: {names_text(change.surplus_names)}"))
     note.show()
     return exits.OK
+
+
+def _check_target_options(
+    paths: Sequence[str], to: str | None, name: str | None, *, with_folders: bool, delete: bool
+) -> None:
+    if with_folders and delete:
+        raise click.UsageError("--delete cannot be combined with --with-folders; name the folder in --to")
+    if name is not None:
+        if to is not None or len(paths) > 1 or os.path.isdir(paths[0]):
+            raise click.UsageError("--as requires exactly one file, and cannot be combined with --to")
+        trees.check_name_or_prefix(name, is_prefix=False)
+    elif to is not None and not to.startswith("/"):
+        trees.check_name_or_prefix(to, is_prefix=True)
 
 
 def _review_protection(
@@ -197,31 +237,34 @@ def _review_protection(
 
 def _store(
     client: "Client", plan: Sequence[PlannedFile], condition: int | None, options: dict[str, Any],
-    check: Callable[[], None],
+    written: WrittenFiles, check: Callable[[], None],
 ) -> dict[str, Any]:  # fmt: skip
     if len(plan) == 1:
         [page] = plan
         options["modified"] = {page.name: page.path.stat().st_mtime}
-        return _put_one(client, page.name, page.path, condition, options)
-    return _put_many(client, plan, options | {"if_absent": condition == ABSENT}, check)
+        return _put_one(client, page.name, page.path, condition, options, written)
+    return _put_many(client, plan, options | {"if_absent": condition == ABSENT}, written, check)
 
 
 def _put_one(
-    client: "Client", name: str, source: Any, condition: int | None, options: dict[str, Any]
-) -> dict[str, Any]:
+    client: "Client", name: str, source: Any, condition: int | None, options: dict[str, Any],
+    written: WrittenFiles,
+) -> dict[str, Any]:  # fmt: skip
     """Upload one page from a file or stream, and return the result, including the page's new version."""
     conditions = None if condition is None else {name: condition}
     with ProgressBar("put") as bar:
         result = client.put({name: source}, conditions=conditions, on_progress=bar, **options)
         released.warn_if_hidden(client, [name])
+    written.add(name, is_replaced=result.new == [] and not result.skipped)
     # An unchanged page keeps its existing version.
     version = {} if result.skipped else {"version": format_version(result.version)}
     return _summary(1, result.bytes, len(result.skipped), result.copies) | version
 
 
 def _put_many(
-    client: "Client", plan: Sequence[PlannedFile], options: dict[str, Any], check: Callable[[], None]
-) -> dict[str, Any]:
+    client: "Client", plan: Sequence[PlannedFile], options: dict[str, Any], written: WrittenFiles,
+    check: Callable[[], None],
+) -> dict[str, Any]:  # fmt: skip
     """Upload many files in concurrent batches.
 
     Each batch is atomic, but the whole upload is not. After a failure, a warning says how many were stored.
@@ -246,6 +289,9 @@ def _put_many(
                 )
             raise
         released.warn_if_hidden(client, (page.name for page in plan))
+    replaced = set(result.replaced)
+    for page in plan:
+        written.add(page.name, is_replaced=page.name in replaced)
     return _summary(result.pages, result.bytes, result.skipped, result.copies)
 
 
@@ -260,6 +306,7 @@ def _put_stdin(
     check_changeable(name)
     if dry_run:
         return output.data(f"- → {name}")
+    written = WrittenFiles()
     with ExitStack() as stack:
         source: IO[bytes] = sys.stdin.buffer
         if can_protect(name) and condition != ABSENT:
@@ -269,8 +316,8 @@ def _put_stdin(
             review(session, uploaded={name: source.read(FILE_MAX_BYTES + 1)}, may_ask=False)
             source.seek(0)
         with session.client() as client, open_folders.noted(session, client, [name]):
-            info = _put_one(client, name, source, condition, options)
-    _report(session, info, options.get("keep_s"))
+            info = _put_one(client, name, source, condition, options, written)
+    _report(session, info, options.get("keep_s"), written)
     if site_checks.is_rules_file(name):  # stdin cannot be reread, so check the stored page
         with session.client() as client:
             for finding in site_checks.check_pages(client, [name], _sites(session, [name])):
@@ -284,7 +331,7 @@ def _sites(session: Session, names: Iterable[str]) -> Sites:
     if not any(name.count("/") > 1 for name in filter(site_checks.is_rules_file, names)):
         return sites
     try:
-        with session.client(timeout_s=_DOMAINS_TIMEOUT_S) as client:
+        with session.client(timeout_s=put_target.LOOKUP_TIMEOUT_S) as client:
             return site_checks.cluster_sites(client, setting)
     except DwsError as error:
         # A dry run works without a cluster, and a real upload fails later with its own error.
@@ -297,14 +344,15 @@ def _summary(pages: int, total_bytes: int, skipped: int, copies: int) -> dict[st
     return {"pages": pages, "bytes": total_bytes, "skipped": skipped, "copies": copies}
 
 
-def _report(session: Session, info: dict[str, Any], keep_s: float | None) -> None:
+def _report(session: Session, info: dict[str, Any], keep_s: float | None, written: WrittenFiles) -> None:
     stored = f"stored {output.pages_text(info['pages'])}, {output.bytes_text(info['bytes'])}"
     unchanged = f", {info['skipped']:,} of them unchanged" if info["skipped"] else ""
     version = f", version {info['version']}" if "version" in info else ""
     removed = f"; removed {output.pages_text(info['removed'])}" if "removed" in info else ""
     kept = f", kept until {output.time_text(time.time() + keep_s)} UTC" if keep_s else ""
-    text = f"{stored}{unchanged}, copies {info['copies']}/{info['copies']}{version}{kept}{removed}"
-    session.print_result(info, text)
+    copies = f", copies {info['copies']}/{info['copies']}"
+    text = f"{stored}{unchanged}{written.replaced_text}{copies}{version}{kept}{removed}"
+    session.print_result(info | {"replaced": written.replaced}, "\n".join([text, *written.lines()]))
 
 
 def _condition(if_absent: bool, if_version: str | None) -> int | None:

@@ -74,22 +74,25 @@ class TargetFile:
                 self._overwrite(content)
 
     def close(self) -> None:
-        self._resources.close()
+        try:
+            self._resources.close()
+        finally:
+            if self._partial is not None:
+                self._partial.unlink(missing_ok=True)
 
     def _open_partial(self) -> BinaryIO:
         # The name omits the target's name, which may already have the maximum length.
         partial = self._path.parent / f".dws-{os.urandom(8).hex()}.part"
         mode = 0o666 if self._old is None else 0o600
-        self._resources.callback(lambda: partial.exists() and partial.unlink())
+        self._partial = partial
         try:
-            self._partial = partial
             return open(partial, "xb", opener=lambda name, flags: os.open(name, flags, mode))
         except OSError as error:
+            self._partial = None
             if not (self._may_overwrite and error.errno in (errno.EACCES, errno.EPERM, errno.EROFS)):
                 raise OSError(error.errno, error.strerror, self._path) from None
         from tempfile import TemporaryFile  # imported late, because few downloads need it
 
-        self._partial = None
         return TemporaryFile()
 
     def _rename(self, partial: Path, modified: float) -> bool:

@@ -24,11 +24,14 @@ def was_put(client: FakeClient, run: Run) -> None:
 def test_put_delete_makes_the_prefix_match_the_directory(run: Run, client: FakeClient) -> None:
     result = run(*MIRROR, "--yes")
     assert result.exit_code == 0, result.output
-    assert result.stdout == "stored 4 pages, 74 B, copies 2/2; removed 3 pages\n"
+    assert result.stdout.startswith("stored 4 pages, 74 B, 2 replaced, copies 2/2; removed 3 pages\n")
+    assert result.stdout.endswith("  removed: /x/deep/old, /x/drafts/gone, /x/old\n")
     below = ["/x/changed", "/x/drafts/a", "/x/new", "/x/same"]
     assert sorted(client.pages) == sorted([*below, "/x", "/xy", "/other"])
     again = run(*MIRROR, "--yes", "--json")
-    assert json.loads(again.stdout) == {"pages": 4, "bytes": 74, "skipped": 0, "copies": 2, "removed": 0}
+    assert json.loads(again.stdout) == {
+        "pages": 4, "bytes": 74, "skipped": 0, "copies": 2, "removed": 0, "replaced": 4,
+    }  # fmt: skip
 
 
 def test_excluded_paths_are_neither_stored_nor_removed(run: Run, client: FakeClient) -> None:

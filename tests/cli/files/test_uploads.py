@@ -104,10 +104,12 @@ def test_put_stores_standard_input_under_the_given_page_name(run: Run, client: F
 
 def test_put_reports_the_stored_pages_bytes_and_copies(run: Run) -> None:
     tree(Path(), "site/a", "site/b")
-    assert run("put", "site").stdout == "stored 2 pages, 28 B, copies 2/2\n"
-    assert run("put", "site/a").stdout == "stored 1 page, 14 B, copies 2/2, version 3.3\n"
-    assert json.loads(run("put", "site", "--json").stdout) == {
-        "pages": 2, "bytes": 28, "skipped": 0, "copies": 2,
+    assert run("put", "site").stdout == "stored 2 pages, 28 B, copies 2/2\n  /a\n  /b\n"
+    assert run("put", "site/a").stdout.splitlines() == [
+        "stored 1 page, 14 B, 1 replaced, copies 2/2, version 3.3", "  /a (replaced)",
+    ]  # fmt: skip
+    assert json.loads(run("put", "site", "--to", "/new", "--json").stdout) == {
+        "pages": 2, "bytes": 28, "skipped": 0, "copies": 2, "replaced": 0,
     }  # fmt: skip
 
 

@@ -184,7 +184,8 @@ def test_page_commands_mention_the_active_release(dws: Shell, client: Client) ->
         ("get /told/index.html -o -", 3),
         ("stat /told/index.html", 3),
     ):
-        assert "visitors of /told/ get release 2" in dws(line, code).stderr
+        notice = "/told/ is a deployed site" if code else "visitors of /told/ get release 2"
+        assert notice in dws(line, code).stderr
     assert "would serve it" in dws("why /told/index.html").stdout
     assert "did you mean /told/index.html?" in dws("why /told", 3).stderr
     assert "release 2" in dws("why /told/gone", 3).stderr

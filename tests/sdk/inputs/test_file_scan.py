@@ -114,9 +114,12 @@ def test_exclude_patterns_apply_to_explicitly_listed_files(tmp_path: Path) -> No
 @pytest.mark.parametrize("sources", ["site", "./site/", "{}/site", "link/", "site/drafts site/a site/img"])
 @pytest.mark.parametrize(
     "pattern",
-    "drafts /drafts ./drafts ./drafts/ site/drafts site/drafts/ ./site/drafts site//drafts site/dra*"
-    " site/drafts/* site/drafts/[id].pdf {}/site/drafts {}/link/drafts/ ~/site/drafts".split(),  # noqa: SIM905
-)
+    [
+        "drafts", "/drafts", "./drafts", "./drafts/", "site/drafts", "site/drafts/", "./site/drafts",
+        "site//drafts", "site/dra*", "site/drafts/*", "site/drafts/[id].pdf", "{}/site/drafts",
+        "{}/link/drafts/", "~/site/drafts",
+    ],
+)  # fmt: skip
 def test_exclude_pattern_may_be_a_local_path(tmp_path, monkeypatch, sources, pattern):
     make(tmp_path, "site/a", "site/img/b", "site/drafts/[id].pdf")
     (tmp_path / "link").symlink_to("site")

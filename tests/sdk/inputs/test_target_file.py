@@ -69,7 +69,9 @@ def test_open_descriptor_receives_the_content(old):
 
 @pytest.mark.parametrize(("call", "code"), [("replace", errno.EBUSY), ("open", errno.EACCES)])
 def test_file_is_overwritten_if_it_is_mounted_or_its_directory_is_read_only(old, monkeypatch, call, code):
-    def refuse(path, *arguments, real=getattr(os, call), **options):
+    real = getattr(os, call)
+
+    def refuse(path, *arguments, **options):
         if str(path).endswith(".part"):
             raise OSError(code, os.strerror(code))
         return real(path, *arguments, **options)
