@@ -49,7 +49,13 @@ def slowdown_checks(result: Slowdown) -> list[Check]:
         is_avoided = during is not None and during < _AVOIDED_SHARE
         is_restored = before is not None and after is not None and after >= _RESTORED_PART * before
         text = f"{kind} left the slowed server and came back: {_percent(before)}, {_percent(during)}"
-        checks.append(Check(f"{text} and {_percent(after)}", is_avoided and is_restored, must=False))
+        text += f" and {_percent(after)}"
+        if not is_avoided:
+            text += f"; the target is under {_AVOIDED_SHARE:.0%} of the reads while it is slow"
+        if not is_restored:
+            share = "" if before is None else f" ({_percent(_RESTORED_PART * before)})"
+            text += f"; the target afterwards is at least {_RESTORED_PART:g} times its earlier share{share}"
+        checks.append(Check(text, is_avoided and is_restored, must=False))
     return checks
 
 
