@@ -23,6 +23,11 @@ _LIMIT_RULE: Final = "limit the rule to noncurrent versions"
 
 
 def bucket_findings(report: BucketReport, now: float) -> Iterator[Finding]:
+    """Yield the findings about a schedule's bucket that need an action, as of the Unix time `now`."""
+    return (it for it in _all_findings(report, now) if it.next != _NO_ACTION)
+
+
+def _all_findings(report: BucketReport, now: float) -> Iterator[Finding]:
     """Yield what a schedule's bucket does with the backups, as of the Unix time `now`."""
     yield notice("backup-lock", "cluster", *_lock_text(report, now))
     yield notice("backup-space", "cluster", *_space_text(report))
@@ -38,7 +43,7 @@ def bucket_lines(report: BucketReport | None, now: float) -> list[str]:
     """Return the findings as lines for `dws backup-schedule`."""
     if report is None:
         return ["the next backup finds out whether the backups are locked, and whether pruning frees space"]
-    return [it.text + f"; {it.next}" * (it.next != _NO_ACTION) for it in bucket_findings(report, now)]
+    return [it.text + f"; {it.next}" * (it.next != _NO_ACTION) for it in _all_findings(report, now)]
 
 
 def bucket_warnings(report: BucketReport | None, *, has_pruned: bool) -> Iterator[str]:

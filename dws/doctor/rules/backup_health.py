@@ -107,7 +107,7 @@ def backup_findings(health: BackupHealth) -> Iterator[Finding]:
         case BackupState.FAILED:
             remedy = "remove the cause, and then run `dws backup` again"
         case BackupState.PENDING:
-            remedy = "wait for the backup, and follow it with `dws backup-schedule show`"
+            return  # The backup starts by itself, and becomes overdue otherwise.
         case BackupState.NONE | BackupState.OLD:
             remedy = f"{_SET_SCHEDULE}. `dws backup` is recorded too, unless it uses a read or write key"
     yield level(f"backup-{health.state}", "cluster", health.text, remedy)

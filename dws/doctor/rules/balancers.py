@@ -29,6 +29,8 @@ _START_HOSTS: Final = "start the other hosts (see `dws host ls`), or add hosts w
 #: The reason that appears in the balancer's counter names for messages from another cluster.
 _OTHER_CLUSTER: Final = "realm"
 FOREIGN_SERVERS: Final = f"refused servers: {_OTHER_CLUSTER}"
+#: A rented machine stalls now and then, which needs no action.
+_HARMLESS_STALLS_PER_DAY: Final = 10
 
 
 def balancer_findings(seen: Observations) -> list[Finding]:
@@ -126,7 +128,7 @@ def _counters(seen: Observations) -> Iterator[Finding]:
         remedy = "delete other files on the disk of its data directory (see `du -x`), or enlarge that disk"
         yield problem("disk-full", seen.leader, text, remedy)
     asleep = after.get("heartbeat asleep", 0)
-    if asleep:
+    if asleep > _HARMLESS_STALLS_PER_DAY * max(1.0, seen.later.uptime_s / 86_400):
         text = f"was starved of CPU {asleep:,} times; no server was declared dead because of that"
         yield notice("starved", "balancer", text, "give it more CPU, or run fewer processes on its host")
 

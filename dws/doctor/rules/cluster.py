@@ -371,12 +371,9 @@ def _repair_remedy(status: ClusterStatus) -> str:
 
 def _places(status: ClusterStatus) -> Iterator[Finding]:
     apart = status.separation
-    if apart.too_near:
-        left = f", about {apart.left_s:,.0f} s left" if apart.left_s >= 0 else ""
-        yield notice(
-            "too-near", "cluster", f"{apart.too_near:,} pages could be spread over more failure domains",
-            f"moving them is blocked: {apart.text}" if apart.text else f"wait: they are being moved{left}",
-        )  # fmt: skip
+    if apart.too_near and apart.text:
+        text = f"{apart.too_near:,} pages could be spread over more failure domains"
+        yield notice("too-near", "cluster", text, f"moving them is blocked: {apart.text}")
     staying = [server for server in status.servers if server.state != DEAD and not server.draining]
     without = [server.name for server in staying if not is_configured(server.place)]
     if 0 < len(without) < len(staying):

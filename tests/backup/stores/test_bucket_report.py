@@ -36,10 +36,10 @@ def test_lifecycle_rule_counts_only_if_it_applies_to_the_backups(rule, noncurren
     assert lifecycle_of([{"Status": "Enabled"} | rule], "dws/") == (noncurrent_days, is_harmful)
 
 
-def test_state_of_the_lock_and_of_the_space_is_never_a_problem():
+def test_state_of_the_lock_and_of_the_space_is_at_most_a_notice_with_a_remedy():
     for lock, space in product(LockState, SpaceState):
         findings = bucket_findings(BucketReport(1, lock, space=space), 1)
-        assert [it.level for it in findings] == ["notice", "notice"]
+        assert all(it.level == "notice" and "no action" not in it.next for it in findings)
 
 
 def test_ended_lock_is_not_reported_as_in_force():

@@ -147,7 +147,7 @@ def test_doctor_exits_1_and_suggests_a_remedy_for_a_dead_server() -> None:
 
 
 def test_doctor_json_lists_problems_and_notices() -> None:
-    told = status(server(1), server(2), server(3, "dead"), counters={"heartbeat asleep": 1})
+    told = status(server(1), server(2), server(3, "dead"), counters={"heartbeat asleep": 11})
     result = run(FakeClient(told, told), "--json")
     plain = json.loads(result.stdout)
     assert result.exit_code == 1 and plain["healthy"] is False

@@ -100,9 +100,9 @@ def test_schedule_reports_the_bucket_and_each_remedy_clears_its_problem(nodes, m
     proxy.rules = {}
     dws("backup-schedule run")
     requests = len(proxy.header_names)
-    for command in ("backup-schedule show", "doctor"):
-        said = " ".join(dws(command).stdout.split())
-        assert "are locked until" in said and "after 7 days" in said
+    said = " ".join(dws("backup-schedule show").stdout.split())
+    assert "are locked until" in said and "after 7 days" in said
+    assert "backup-" not in dws("doctor --json").stdout
     report = json.loads(dws("backup-schedule show --json").stdout)["bucket"]
     assert len(proxy.header_names) == requests
     for pack in minio.call(bucket, "list_objects_v2", Prefix="dws/packs/")["Contents"]:

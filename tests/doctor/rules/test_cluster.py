@@ -59,7 +59,11 @@ def found(
 
 CASES: dict[str, tuple[ClusterStatus, list[tuple[str, ...]]]] = {
     "healthy": (status(), []),
-    "copies too near": (status(separation=SeparationStatus(3)), [("notice", "too-near", "cluster")]),
+    "copies being spread": (status(separation=SeparationStatus(3)), []),
+    "copies too near": (
+        status(separation=SeparationStatus(3, text="no room")),
+        [("notice", "too-near", "cluster")],
+    ),
     "all have a place": (status(server(1, place="north/a"), server(2, place="south/b")), []),
     "one has no place": (
         status(server(1, place="north/a"), server(2, place="b")), [("notice", "no-place", "cluster")],
@@ -196,7 +200,8 @@ CASES: dict[str, tuple[ClusterStatus, list[tuple[str, ...]]]] = {
     "a balancer's full disk": (
         status(counters={"catalog disk full": 1}), [("problem", "disk-full", "balancer")],
     ),
-    "starved": (status(counters={"heartbeat asleep": 1}), [("notice", "starved", "balancer")]),
+    "rarely starved": (status(counters={"heartbeat asleep": 11}, uptime_s=1e6), []),
+    "starved": (status(counters={"heartbeat asleep": 11}), [("notice", "starved", "balancer")]),
     "one balancer of several": (status(balancers=balancers("following", "following")), []),
     "a balancer that is away": (
         status(balancers=balancers("following", "away", heard_age_s=99.0)),
