@@ -9,10 +9,10 @@ import msgspec
 
 from dws.cli import output
 from dws.cli.session import Session
-from dws.doctor.reports import Answer, Report
+from dws.doctor.reports import Answer, DoctorReport, Report
 from dws.errors import DwsError, GatewayUnreachable, NotAllowed, NotConfigured, Unreachable
 from dws.protocol.limits import MIB
-from dws.protocol.urls import ALERT_DIGEST, SEALED_URL_FIELD
+from dws.protocol.urls import ALERT_DIGEST, DOCTOR_REPORT, QUICK_QUERY, SEALED_URL_FIELD
 from dws.sdk.tunnel.dialing import Connect, Dialer
 
 _RESPONSE_MAX_BYTES: Final = 16 * MIB
@@ -25,6 +25,11 @@ def fetch_report(session: Session, path: str, kind: type[Answer[Report]]) -> tup
         client.status()
         timeout_s = client.timeout_s
     return _fetch(session, path, kind, {}, timeout_s)
+
+
+def fetch_quick_checks(session: Session, timeout_s: float) -> DoctorReport:
+    """Return doctor's report without waiting for its slow checks. Raises DwsError."""
+    return _fetch(session, f"{DOCTOR_REPORT}?{QUICK_QUERY}", Answer[DoctorReport], {}, timeout_s)[1]
 
 
 def fetch_alert_digest(session: Session, sealed_url: bytes, timeout_s: float) -> str:

@@ -9,7 +9,7 @@ from typing import Final, Generic
 from weakref import WeakSet
 
 from dws.auth.keys import ClientKey, admin_key
-from dws.doctor.diagnosis import Checks, TimeLimits, diagnose
+from dws.doctor.diagnosis import QUICK, Checks, TimeLimits
 from dws.doctor.host_survey import observe_hosts
 from dws.doctor.reports import DoctorReport, Report
 from dws.doctor.rules.findings import Diagnosis
@@ -93,21 +93,23 @@ class Doctor:
     def __init__(self, balancer: str, keys: Path | None, sites: Mapping[str, str] | None = None) -> None:
         connection = partial(_Connection, balancer, keys)
         self._checks = _SharedRun(
-            "doctor", connection, lambda it: DoctorReport.of(*diagnose(it, sites or {}))
+            "doctor", connection, lambda it: Checks(it, sites or {}, TimeLimits()).report()
         )
+        self._quick = _SharedRun("status", connection, lambda it: Checks(it, sites or {}, QUICK).report())
         self._hosts = _SharedRun("host ls", connection, _list_hosts)
 
     async def diagnose(self) -> Diagnosis:
         return (await self.report()).diagnosis
 
-    async def report(self) -> DoctorReport:
-        return await self._checks.result()
+    async def report(self, is_quick: bool = False) -> DoctorReport:
+        return await (self._quick if is_quick else self._checks).result()
 
     async def list_hosts(self) -> HostListing:
         return await self._hosts.result()
 
     def stop(self) -> None:
         self._checks.stop()
+        self._quick.stop()
         self._hosts.stop()
 
 

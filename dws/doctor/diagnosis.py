@@ -15,6 +15,7 @@ from dws.doctor.host_survey import HostSurvey, survey_hosts
 from dws.doctor.probes import clock_skew_s, probe_servers
 from dws.doctor.proxy_survey import survey_proxies
 from dws.doctor.release_survey import CHECK_MAX_S
+from dws.doctor.reports import DoctorReport
 from dws.doctor.rules.cluster import examine
 from dws.doctor.rules.findings import Diagnosis, Finding, Observations, ServerProbe, is_unchecked, notice
 from dws.doctor.rules.hosts import adapted_to_hosts
@@ -22,6 +23,7 @@ from dws.doctor.rules.steadiness import is_steady
 from dws.doctor.rules.tenancy import certificate_findings
 from dws.doctor.scans import Scans
 from dws.doctor.surveys import Survey
+from dws.host.overview.listing import listing_of
 from dws.protocol.messages import ClusterStatus
 from dws.runtime.endpoints import endpoints_of
 from dws.sdk.client import Client
@@ -40,6 +42,10 @@ class TimeLimits(NamedTuple):
     scans_s: float = inf
     total_s: float = inf
     releases_s: float = CHECK_MAX_S
+
+
+#: The limits of `dws status`, which does not wait for the scans of a large cluster.
+QUICK: Final = TimeLimits(scans_s=1.0, total_s=14.0, releases_s=1.0)
 
 
 def diagnose(session: Connection, sites: Mapping[str, str]) -> tuple[Diagnosis, ClusterStatus]:
@@ -105,6 +111,12 @@ class Checks:
         problems = [finding for finding in found if finding.level == "problem"]
         notices = [finding for finding in found if finding.level != "problem"]
         return Diagnosis(not problems, problems, notices), last
+
+    def report(self) -> DoctorReport:
+        """Run the checks, and return the findings with the state of each host. Raises DwsError."""
+        diagnosis, status = self.run()
+        hosts = listing_of(self._hosts.snapshot).hosts if self._hosts.snapshot else []
+        return DoctorReport.of(diagnosis, status, hosts if self._hosts.on_hosts else None)
 
     def _probe_servers(self, status: ClusterStatus) -> Sequence[Finding]:
         self._probes = probe_servers(self._session, status)

@@ -31,10 +31,10 @@ def survey_hosts(session: Connection, status: ClusterStatus) -> HostSurvey:
     """Ask the agents of all hosts. If that is not possible, return only a notice."""
     if session.key is None:
         return HostSurvey()  # a cluster of hosts always has keys
-    on_hosts = any(member.is_managed for member in status.etcd)
+    on_hosts = _has_managed_etcd(status)
     try:
         with session.client(timeout_s=_TIMEOUT_S, on_silence=None) as client:
-            on_hosts = on_hosts or (not status.log and any(client.stat([ROSTER_PAGE])))
+            on_hosts = runs_on_hosts(client, status)
             if not on_hosts:
                 return HostSurvey()
             if session.keys is None:
@@ -43,6 +43,15 @@ def survey_hosts(session: Connection, status: ClusterStatus) -> HostSurvey:
     except (DwsError, OSError) as error:
         return _unchecked(str(error), on_hosts)
     return HostSurvey(on_hosts, host_findings(snapshot), snapshot)
+
+
+def runs_on_hosts(client: Client, status: ClusterStatus) -> bool:
+    """Return True if `dws host run` runs the cluster."""
+    return _has_managed_etcd(status) or (not status.log and any(client.stat([ROSTER_PAGE])))
+
+
+def _has_managed_etcd(status: ClusterStatus) -> bool:
+    return any(member.is_managed for member in status.etcd)
 
 
 def observe_hosts(client: Client, keys: Path, directory: HostDirectory | None) -> Snapshot:

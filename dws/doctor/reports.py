@@ -5,18 +5,21 @@ from typing import Generic, Self, TypeVar
 from msgspec import Struct
 
 from dws.doctor.rules.findings import Diagnosis
-from dws.host.overview.listing import HostListing
+from dws.host.overview.listing import HostEntry, HostListing
 from dws.protocol.messages import ClusterStatus, Error
 
 
 class DoctorReport(Struct):
+    """`hosts` is empty if the hosts were not checked, and None without hosts or from an older gateway."""
+
     diagnosis: Diagnosis
     server_count: int
     page_count: int
+    hosts: list[HostEntry] | None = None
 
     @classmethod
-    def of(cls, diagnosis: Diagnosis, status: ClusterStatus) -> Self:
-        return cls(diagnosis, len(status.servers), status.pages)
+    def of(cls, diagnosis: Diagnosis, status: ClusterStatus, hosts: list[HostEntry] | None = None) -> Self:
+        return cls(diagnosis, len(status.servers), status.pages, hosts)
 
 
 Report = TypeVar("Report", bound=DoctorReport | HostListing | str)

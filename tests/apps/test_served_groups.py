@@ -168,7 +168,7 @@ def test_group_that_is_down_keeps_its_accounts_across_a_restart(tmp_path, monkey
         start(cluster, stack, "west-1", "/", "accounts:app", directory=ROOT / "examples")
         assert answers(url, WEST, times=1) == {f"visit 1 of {WEST}, stored in {tmp_path}/west.db\n"}
         assert answers(url, EAST) == {503}
-        assert "east of /, by query:account: down" in run(cluster, "status").output
+        assert "east of /, by query:account: down" in run(cluster, "status --details").output
         assert "dws app-group rm / east" in run(cluster, "doctor").output
         metrics = ask(f"{cluster.gateway}/_dws/metrics").body
         assert b'dws_app_group_processes{group="east",prefix="/"} 0' in metrics

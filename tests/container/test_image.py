@@ -196,7 +196,7 @@ def check_one_host(project: Project, content: str) -> None:
     assert "401" in project.engine.attempt("curl", "-fsS", f"{SITES}/www/").stderr
     assert project.dws("bucket", "set", "www", "--public").returncode == 0
     assert project.curl("--location", f"{SITES}/www") == (site / "index.html").read_text()
-    assert "alive" in project.dws("status").stdout
+    assert "alive" in project.dws("status", "--details").stdout
     # The live displays must work without the packages that the Containerfile removes.
     project.engine.run("podman", "exec", *project.containers, "python", "-c", "import rich.live, rich.table")
     check_proxy(project)

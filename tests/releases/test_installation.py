@@ -66,7 +66,7 @@ def test_the_command_line_stores_files(served: HostCluster, tmp_path: Path) -> N
     with served.client() as client:
         assert [record.name for record in client.list("/files/")] == ["/files/large"]
         assert client.get("/files/large") == large
-    assert "first-disk2" in served.command("status").stdout
+    assert "first-disk2" in served.command("status", "--details").stdout
 
 
 def test_the_gateway_serves_and_stores_pages(served: HostCluster) -> None:

@@ -1,4 +1,4 @@
-"""The `dws status` and `dws why` commands. Every number that they show comes from the balancer."""
+"""The `dws status` and `dws why` commands. overview.py has the status of a cluster of hosts."""
 
 import re
 import sys
@@ -10,15 +10,19 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from dws.cli import exits, output, released
+from dws.cli.diagnostics.doctor import explain_outage
+from dws.cli.diagnostics.overview import Inspector, overview_text
+from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.client.tunnel import GATEWAYS_BALANCER
 from dws.doctor.backup_survey import survey_backups
 from dws.doctor.bulk_survey import survey_bulk_changes
+from dws.doctor.host_survey import runs_on_hosts
 from dws.doctor.rules.app_summary import AppSummary, summarize_apps
 from dws.doctor.rules.balancers import relay_text
 from dws.doctor.rules.etcd import etcd_summary
 from dws.doctor.rules.findings import Finding
-from dws.errors import ConfigError, DwsError, NotFound, Unreachable
+from dws.errors import ConfigError, DwsError, NotFound, TimedOut, Unreachable
 from dws.protocol.capacity import is_emptied
 from dws.protocol.messages import (
     AWAY,
@@ -60,41 +64,76 @@ _SILENT_S: Final = 3.0
 Examples:
   dws status
   dws status --watch                  redraw every second, until Ctrl-C
+  dws status --details                the balancer's counters and load table
   dws status --json | jq '.servers[] | {name, state, pages}'
 """
 )
 @click.option("-w", "--watch", is_flag=True, help="Refresh every second. With --json, print JSON Lines.")
+@click.option("--details", is_flag=True, help="Show the balancer's counters and each node's load instead.")
 @client_command
-def status(session: Session, /, watch: bool) -> int:
-    """Show the cluster's pages, servers and last backup.
+def status(session: Session, /, watch: bool, details: bool = False) -> int:
+    """Show the cluster's hosts, files, sites, last backup and problems.
 
-    The `free` column is the space available for uploads: the free disk space or the remaining quota, minus a
-    reserve (free_reserve, 5 % by default).
+    The files are those that were uploaded, and those of each site's active release. The `free` column is the
+    space available for uploads: the free disk space or the remaining quota, minus a reserve (free_reserve,
+    5 % by default). --json, and a cluster without `dws host run`, always show the details.
 
-    The exit code is 4 if the balancer does not respond. With --watch, the error is shown and the command
-    keeps retrying, unless a gateway refuses the access key.
+    Problems do not change the exit code; use `dws doctor` for that. The exit code is 4 if the balancer does
+    not respond. With --watch, the error is shown and the command keeps retrying, unless a gateway refuses the
+    access key.
     """
     if watch:
-        return StatusWatch(session).run()
-    with session.client() as client:
-        report = _report(client, client.status(), session.gateway)
+        return StatusWatch(session, details=details).run()
+    inspector = None if details or session.json else Inspector(session)
+    try:
+        with session.client() as client, ProgressBar("status"):
+            report = _report(session, client, inspector)
+    except (Unreachable, TimedOut):
+        if inspector and not session.gateway and session.host_of_keys:
+            explain_outage(session)
+        raise
     session.print_result(*report)
     return exits.OK
 
 
-def _report(client: "Client", status: ClusterStatus, tunnel: str) -> tuple[dict[str, object], str]:
-    """Return the status together with the backups and the unfinished changes, as JSON and as text."""
+def _report(session: Session, client: "Client", inspector: Inspector | None) -> tuple[dict[str, object], str]:
+    """Return the status as JSON and as text. With `inspector`, a cluster of hosts gets the owner's view."""
+    status = client.status()
     relay, backups, bulk = client.relay, survey_backups(client, status), survey_bulk_changes(client, status)
-    relay = tunnel if relay == GATEWAYS_BALANCER else relay
+    relay = session.gateway if relay == GATEWAYS_BALANCER else relay
     added = {"relay": relay, "backup": to_plain(backups.health), "bulk_changes": bulk.documents}
-    return to_plain(status) | added, status_text(status, relay, backups.text, bulk.findings, tunnel)
+    if inspector and session.cluster_has_keys and _is_known_to_run_on_hosts(client, status):
+        lines = [f"backup    {backups.text or 'unknown'}", *_activity_text(status, bulk.findings)]
+        text = overview_text(status, inspector.latest(client, status), lines)
+    else:
+        text = status_text(status, relay, backups.text, bulk.findings, session.gateway)
+    return to_plain(status) | added, text
+
+
+def _is_known_to_run_on_hosts(client: "Client", status: ClusterStatus) -> bool:
+    try:
+        return runs_on_hosts(client, status)
+    except DwsError:
+        return False  # The details need no catalog, and their backup line shows why it cannot be read.
+
+
+def _activity_text(status: ClusterStatus, bulk: Iterable[Finding]) -> Iterator[str]:
+    """Yield the overview's lines about apps and work in progress, apart from what doctor calls a problem."""
+    for app in summarize_apps(status.apps):
+        yield f"app       {app.name} at {app.prefix}: {_app_note(app) or _states(app)}"
+    yield from _bulk_text(it for it in bulk if it.level == "notice")
+    if status.rebalance.running:
+        yield f"rebalance {rebalance_text(status.rebalance)}"
+    if status.separation.too_near:
+        yield f"places    {_separation_text(status.separation)}"
+    yield from (f"note      {it.name}: {_note(it)}" for it in status.servers if it.draining or it.paused_s)
 
 
 def status_text(
     status: ClusterStatus, relay: str = "", backup_text: str = "", bulk: Iterable[Finding] = (),
     tunnel: str = "",
 ) -> str:  # fmt: skip
-    """Format the report of `dws status`. `relay` is the balancer that forwarded the request, if any."""
+    """Format `dws status --details`. `relay` is the balancer that forwarded the request, if any."""
     states = [server.state for server in status.servers]
     apps, jobs = summarize_apps(status.apps), status.backup_jobs_sent
     summary = ", ".join(f"{states.count(state)} {state}" for state in dict.fromkeys(states)) or "none known"
@@ -156,9 +195,10 @@ def _contents_text(status: ClusterStatus) -> list[str]:
 def _files_text(status: ClusterStatus) -> Iterator[str]:
     """Yield a line that divides the pages into files and internal records, unless the balancer is too old."""
     if status.files is not None and status.file_bytes is not None:
-        files = f"{output.counted(status.files, 'file')}, {output.bytes_text(status.file_bytes)}"
+        files = f"{output.counted(status.files, 'uploaded file')}, {output.bytes_text(status.file_bytes)}"
         records = output.counted(status.pages - status.files, "internal record")
-        yield f"of these  {files}; {records}, {output.bytes_text(status.bytes_visible - status.file_bytes)}"
+        size = output.bytes_text(status.bytes_visible - status.file_bytes)
+        yield f"of these  {files}; {records}, {size}, including deployed sites"
 
 
 def _versions_text(status: ClusterStatus) -> Iterator[str]:
@@ -399,10 +439,13 @@ def _by_name(server: ServerStatus) -> list[tuple[int, str]]:
 class StatusWatch:
     """The loop of `dws status --watch`. If a poll fails, it shows the error above the last known status."""
 
-    def __init__(self, session: Session, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(
+        self, session: Session, clock: Callable[[], float] = time.monotonic, details: bool = False
+    ) -> None:
         self._session = session
         self._clock = clock
-        self._last: ClusterStatus | None = None
+        self._inspector = None if details or session.json else Inspector(session)
+        self._last_text = ""
         self._replied_at: float | None = None
         self._started_at = clock()
 
@@ -410,12 +453,18 @@ class StatusWatch:
         """Show the status every second until the user presses Ctrl-C."""
         # A terminal is redrawn in place. Otherwise, reports are printed one after another.
         if sys.stdout.isatty() and not self._session.json:
-            from rich.console import Console
+            from rich.console import Console, Group
             from rich.live import Live
             from rich.text import Text
 
             with Live(console=Console(), auto_refresh=False, screen=False, vertical_overflow="crop") as live:
-                return self._loop(lambda text: live.update(Text(text, no_wrap=True), refresh=True))
+
+                def draw(text: str) -> None:
+                    # A wide table is cut off at the edge of the screen, but a remedy must stay whole.
+                    lines = (Text(it, no_wrap=not it.startswith(("problem", " "))) for it in text.split("\n"))
+                    live.update(Group(*lines), refresh=True)
+
+                return self._loop(draw)
         return self._loop(output.data)
 
     def _loop(self, show: Callable[[str], None]) -> int:
@@ -450,12 +499,12 @@ class StatusWatch:
     def report(self, client: "Client") -> str:
         """Poll the balancer once, and return the status or the error as text to display."""
         try:
-            self._last = client.status()
+            document, text = _report(self._session, client, self._inspector)
             self._replied_at = self._clock()
         except DwsError as error:
             self._raise_refusal(client)
             return self._error_report(error)
-        document, text = _report(client, self._last, self._session.gateway)
+        self._last_text = text
         return output.to_json(document) if self._session.json else f"{self._session.address}\n{text}"
 
     def _error_report(self, error: DwsError) -> str:
@@ -466,9 +515,9 @@ class StatusWatch:
             f"NO RESPONSE from {self._session.address} for {output.duration_text(since)}: {error}\n"
             "still trying; press Ctrl-C to quit"
         )
-        if self._last is None:
+        if not self._last_text:
             return text
-        return f"{text}\n\nlast known status (may be out of date):\n{status_text(self._last)}"
+        return f"{text}\n\nlast known status (may be out of date):\n{self._last_text}"
 
 
 @click.command(

@@ -7,7 +7,7 @@ from dws.cli import exits, output
 from dws.cli.gateway_reports import fetch_report
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
-from dws.doctor.diagnosis import diagnose
+from dws.doctor.diagnosis import Checks, TimeLimits
 from dws.doctor.reports import Answer, DoctorReport
 from dws.doctor.rules.findings import Finding
 from dws.doctor.rules.hosts import problems_of_hosts
@@ -53,18 +53,23 @@ def doctor(session: Session, /) -> int:
 def _check_directly(session: Session) -> DoctorReport:
     try:
         with ProgressBar("doctor"):
-            return DoctorReport.of(*diagnose(session, session.settings.get("sites")))
+            return Checks(session, session.settings.get("sites"), TimeLimits()).report()
     except (Unreachable, TimedOut):
-        if session.keys and (directory := directory_of_keys(session.keys)):
-            _show_host_problems(directory)
-        if session.host_of_keys:
-            output.warn("no balancer leads; `dws host ls` shows which hosts and nodes are down")
-            output.say("if no balancer can return, see `dws host recover --help` before you remove a host")
-        output.say(
-            "to see why a balancer is down, run `dws host ls` on its host, and read the log of `dws host run`"
-            " there (`journalctl -u dws`)"
-        )
+        explain_outage(session)
         raise
+
+
+def explain_outage(session: Session) -> None:
+    """Print what the hosts report while no balancer answers, and where to find out more."""
+    if session.keys and (directory := directory_of_keys(session.keys)):
+        _show_host_problems(directory)
+    if session.host_of_keys:
+        output.warn("no balancer leads; `dws host ls` shows which hosts and nodes are down")
+        output.say("if no balancer can return, see `dws host recover --help` before you remove a host")
+    output.say(
+        "to see why a balancer is down, run `dws host ls` on its host, and read the log of `dws host run`"
+        " there (`journalctl -u dws`)"
+    )
 
 
 def _show_host_problems(directory: HostDirectory) -> None:
@@ -87,6 +92,10 @@ def _text(report: DoctorReport) -> str:
     found = report.diagnosis
     problems = len(found.problems)
     lines = map(_finding_text, found.problems + found.notices)
-    whole = f"{output.counted(report.server_count, 'web server')}, {output.pages_text(report.page_count)}"
+    whole = output.counted(report.server_count, "web server")
+    if report.hosts is None:
+        whole += f", {output.pages_text(report.page_count)}"
+    elif report.hosts:
+        whole = output.counted(len(report.hosts), "host")
     verdict = f"{output.counted(problems, 'problem')}; {whole}" if problems else f"healthy: {whole}"
     return "\n".join([*lines, verdict])

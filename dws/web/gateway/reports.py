@@ -13,7 +13,7 @@ import msgspec
 from dws.auth.keys import ClusterKeys, admin_key
 from dws.errors import DwsError, IntegrityError, NotAllowed
 from dws.protocol.messages import Error
-from dws.protocol.urls import ALERT_DIGEST, HOSTS_REPORT, SEALED_URL_FIELD
+from dws.protocol.urls import ALERT_DIGEST, HOSTS_REPORT, QUICK_QUERY, SEALED_URL_FIELD
 from dws.web.base.auth.permission import Permission
 from dws.web.base.content.builtin_pages import JSON_HEADERS
 from dws.web.base.link import ClusterLink
@@ -61,7 +61,9 @@ class ReportRoutes:
         run: asyncio.Task[DoctorReport | HostListing]
         answer: Answer[DoctorReport | HostListing] = Answer(settings.name)
         with self._link.transfers.admit(request, path), request.response_stream(200, _HEADERS) as stream:
-            run = asyncio.create_task(doctor.list_hosts() if path == HOSTS_REPORT else doctor.report())
+            is_quick = request.query_string == QUICK_QUERY
+            work = doctor.list_hosts() if path == HOSTS_REPORT else doctor.report(is_quick)
+            run = asyncio.create_task(work)
             try:
                 while not run.done():
                     # The checks may take longer than a proxy or the caller waits for a silent server.

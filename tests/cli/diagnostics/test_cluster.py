@@ -40,7 +40,7 @@ def test_status_shows_files_and_internal_records_if_the_balancer_counts_them() -
     status = FakeClient().status()
     assert "internal" not in status_text(status)
     status.pages, status.bytes_visible, status.files, status.file_bytes = 19, 30, 4, 20
-    assert "4 files, 20 B; 15 internal records, 10 B" in status_text(status)
+    assert "4 uploaded files, 20 B; 15 internal records, 10 B" in status_text(status)
 
 
 def test_status_shows_failure_domains_and_hot_pages() -> None:

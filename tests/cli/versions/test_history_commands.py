@@ -56,7 +56,7 @@ def test_the_times_and_versions_of_the_history_select_each_state(sh: Shell, real
     assert real.get("/past/sub/b") == b"one"
     sh(f"{reverse} -y")
     assert real.get("/past/sub/b") == b"two"
-    assert "kept versions" in sh("status").stdout
+    assert "kept versions" in sh("status --details").stdout
 
 
 def test_the_printed_commands_undo_a_mirror_and_reverse_that(
