@@ -28,6 +28,7 @@ from dws.web.server.exchange import Exchange
 from dws.web.server.headers import READS, TEXT, HttpError
 from dws.web.server.writer import ClientGone
 from dws.web.sites.monitoring.routes import MonitoringRoutes
+from dws.web.sites.static.attribution import visitor_url
 from dws.web.sites.uploads import UploadHandler
 
 _log = logging.getLogger("dws.console")
@@ -50,7 +51,9 @@ class Console:
             sources=sources,
             downloads=Downloads(link, links, sources),
             sites=SiteRunner(Client(balancer, key=link.key, place=settings.place)),
-            monitoring=MonitoringRoutes(link.calls, balancer, settings.name),
+            monitoring=MonitoringRoutes(
+                link.calls, balancer, settings.name, url_of=lambda name: visitor_url(name, watch.config)
+            ),
             doctor=Doctor(balancer, settings.keys),
             key_file=settings.keys,
             gateway_url=settings.gateway_url,

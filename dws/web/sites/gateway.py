@@ -345,6 +345,9 @@ class Gateway(Application):
         self.observe(monotonic() - began)
         if target.site and (tally := self._tally_for(target.page.holders[0])):
             tally.visit_site(target.site, 1, size_bytes)
+            if target.counted_name != target.page.name:
+                # The web server knows a file of a release only by its storage name.
+                tally.visit_name(target.counted_name, 1, size_bytes)
 
     def _tally_for(self, server: int) -> VisitCounter | None:
         """Return the counters that are reported to a web server, or None if its address is unknown."""

@@ -3,6 +3,7 @@
 import time
 
 from dws.access.principal import Action
+from dws.doctor.contents import Contents, contents_of, read_sites
 from dws.doctor.rules.backup_health import HEALTH_PAGES, backup_health, can_report_backups
 from dws.doctor.rules.findings import Diagnosis
 from dws.sdk.transport.hosts_behind import hosts_behind_warnings
@@ -17,6 +18,12 @@ async def backup(call: Call) -> Document:
     if not can_report_backups(status):
         return {"backup": None}
     return {"backup": backup_health(status, await call.client.stat(HEALTH_PAGES), time.time())}
+
+
+async def contents(call: Call) -> Contents:
+    call.caller.check(Action.ADMINISTER)
+    call.query(Parameters)
+    return contents_of(await call.client.status(), await read_sites(call.client))
 
 
 async def doctor(call: Call) -> Diagnosis:

@@ -49,6 +49,10 @@ class VisitCounter:
         """Count requests for a page and bytes sent. `demand` of them count towards hot-page replication."""
         self.served += visits
         self.bytes_sent += size_bytes
+        self.visit_name(name, visits, size_bytes, demand)
+
+    def visit_name(self, name: str, visits: int, size_bytes: int, demand: int = 0) -> None:
+        """Count requests only for the list of the most visited pages, and not in the totals."""
         counted = self.pages.get(name)
         if counted is not None:
             counted[0] += visits

@@ -6,7 +6,7 @@ that the node restarted and counts from zero. The first sample from a node contr
 
 import re
 from collections import Counter, deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from math import isfinite
 from typing import Any, Final
 
@@ -19,6 +19,7 @@ from dws.protocol.messages import (
     RecentChoice,
 )
 from dws.protocol.names import format_version
+from dws.protocol.namespace import kind_of
 from dws.protocol.response_times import BUCKETS, quantile, sum_histograms
 
 HISTORY: Final = 300
@@ -83,8 +84,11 @@ class _Interval:
 
 
 class DashboardModel:
-    def __init__(self, gateway: str) -> None:
+    """`url_of` returns the address at which visitors get a file, or "" to show only the file's name."""
+
+    def __init__(self, gateway: str, url_of: Callable[[str], str] = lambda name: "") -> None:
         self.gateway = gateway
+        self._url_of = url_of
         self.points: deque[list[Any]] = deque(maxlen=HISTORY)
         """The chart history, oldest first: one list of metric values per poll, in the order of FIELDS."""
         self.status: ClusterStatus | None = None
@@ -201,6 +205,7 @@ class DashboardModel:
         }
         if status is None:
             return base | {"age": None}
+        choices = [each for each in status.choices if kind_of(each.name).is_listed]
         return base | {
             "age": round(max(0.0, now - self.taken_at), 1),
             "cluster": self._cluster(status),
@@ -210,7 +215,7 @@ class DashboardModel:
             **self._app_rows(status, min(servers_max, _APPS_MAX)),
             "front_ends": _front_ends(status.front_ends, min(servers_max, _FRONT_ENDS_MAX)),
             "front_ends_total": len(status.front_ends),
-            "choices": [_choice(each) for each in status.choices[: min(_CHOICES_MAX, rows_max)]],
+            "choices": [_choice(each) for each in choices[: min(_CHOICES_MAX, rows_max)]],
             "hot": self.hot()[:rows_max],
         }
 
@@ -311,8 +316,7 @@ class DashboardModel:
         }
 
     def hot(self) -> list[dict[str, Any]]:
-        """Return the cluster's most requested pages in the last two statistics periods (30 s each by
-        default).
+        """Return the cluster's most requested files in the last two statistics periods.
 
         Pages whose traffic earns them extra replicas come first, with current and target copy counts.
         """
@@ -324,10 +328,12 @@ class DashboardModel:
             for name, count, size_bytes in pages:
                 visits[name] += count
                 sent_bytes[name] += size_bytes
-        ranked = sorted({*copies, *visits}, key=lambda name: (name not in copies, -visits[name], name))
+        files = (name for name in {*copies, *visits} if kind_of(name).is_listed)
+        ranked = sorted(files, key=lambda name: (name not in copies, -visits[name], name))
         return [
             {"name": _truncate(it), "visits": visits[it], "bytes": sent_bytes[it], "servers": servers[it]}
             | ({"copies": copies[it]} if it in copies else {})
+            | ({"url": _truncate(url)} if (url := self._url_of(it)) else {})
             for it in ranked[:_HOT_MAX]
         ]
 

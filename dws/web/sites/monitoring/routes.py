@@ -67,7 +67,8 @@ _SERVERS_PER_POLL: Final = 50
 #: The most visited pages are requested only on every fifth poll for an open dashboard, because servers must
 #: sort to find them.
 _HOT_EVERY: Final = 5
-_HOT_TOP: Final = 20
+#: Far more than the dashboard lists, because it leaves out internal records.
+_HOT_TOP: Final = 100
 _RECONNECT_MS: Final = 1000
 
 _FRESH: Final[Headers] = [NOSNIFF, ("referrer-policy", "no-referrer"), NO_STORE]
@@ -105,10 +106,11 @@ class MonitoringRoutes:
         own_choices: Callable[[ClusterStatus, float], list[RecentChoice]] = lambda status, now: [],
         config: Callable[[], ClusterConfig | None] = lambda: None,
         certificates: Callable[[], Awaitable[list[CertificateInfo]]] | None = None,
+        url_of: Callable[[str], str] = lambda name: "",
     ) -> None:
         self.name = name
         self.redirects = redirects or GatewayStats()
-        self.model = DashboardModel(name)
+        self.model = DashboardModel(name, url_of)
         self.certificate_end_s: float | None = None
         self._calls = calls
         self._balancer = balancer

@@ -10,6 +10,7 @@ from dws.access.basic_auth import states_above
 from dws.access.visibility import visibility
 from dws.protocol.names import site_of
 from dws.tenancy.config import ClusterConfig
+from dws.tenancy.validation import unicode_host
 from dws.web.sites.static.routes import PageTarget, Route, RouteKey
 
 
@@ -55,3 +56,9 @@ def domain_site(name: str, config: ClusterConfig) -> str:
             if (prefix := f"{site_of(state)}/") in prefixes:
                 return prefix
     return ""
+
+
+def visitor_url(name: str, config: ClusterConfig) -> str:
+    """Return a file's address on its site's domain, such as `shop.example/a.html`, or "" without a domain."""
+    site = domain_site(name, config)
+    return f"{unicode_host(hosts_by_prefix(config)[site])}/{name.removeprefix(site)}" if site else ""

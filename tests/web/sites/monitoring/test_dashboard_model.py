@@ -189,6 +189,13 @@ def test_hot_pages_are_merged_across_servers_and_kept_between_polls() -> None:
     assert [each["name"] for each in watch.feed(2.0)["hot"]] == ["/a"], "of servers that are known only"
 
 
+def test_most_visited_pages_have_urls_and_no_internal_records() -> None:
+    watch = DashboardModel("console", lambda name: f"shop.test{name}")
+    visits = [(name, 1, 1) for name in ("/_dws/config/hosts", "/_dws-releases/state", "/a")]
+    watch.add_poll(status([server(1)]), [stats(1, NONE, visits)], NONE, 0, 0.0)
+    assert [each["url"] for each in watch.hot()] == ["shop.test/a"]
+
+
 def test_pages_that_get_more_copies_come_first() -> None:
     watch = DashboardModel("gateway")
     told = status([server(1)], hot=[HotPage("/a", 5, 10, 3, 4)])

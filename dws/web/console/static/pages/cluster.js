@@ -1,4 +1,4 @@
-// The findings of `dws doctor`, the alerts and the last backup, above the dashboard that the gateways also serve.
+// The files and sites, the findings of `dws doctor`, the alerts and the last backup, above the dashboard that the gateways also serve.
 
 import {get} from "../api.js";
 import {dws} from "../commands.js";
@@ -18,19 +18,27 @@ export function clusterPage({signal}) {
     stop();
     $("live-panels").hidden = true;
   });
-  const health = el("div"), backup = el("div");
+  const contents = el("div"), health = el("div"), backup = el("div");
   const check = () => {
+    fill(contents, loader(() => get("contents"), overview));
     fill(health, loader(() => get("doctor"), findings));
     fill(backup, loader(() => get("backup"), lastBackup));
   };
   check();
   return [
     heading("Cluster"),
+    card("Overview", null, contents, command(dws("status"))),
     card("Health", button("Check again", check), health, command(dws("doctor"))),
     alertsCard(),
     card("Backup", null, backup, command(dws("status"))),
   ];
 }
+
+const overview = ({files, size_bytes, free_bytes, sites}) => details([
+  ["Files", `${files.toLocaleString("en")} (${bytes(size_bytes)})`],
+  ["Sites", sites.length.toLocaleString("en")],
+  ["Space left", bytes(free_bytes)],
+]);
 
 const BACKUP_TONES = {ok: "good", failed: "bad", overdue: "bad"};
 
@@ -41,7 +49,7 @@ function lastBackup({backup}) {
     el("div", {class: "finding"}, pill(backup.state, BACKUP_TONES[backup.state] ?? "warn"), text(backup.text)),
     details([
       ["Last success", good ? date(good.finished_at) : "never"],
-      good && ["Contents", `${many(good.pages, "page", "pages")}, ${bytes(good.size_bytes)}`],
+      good && ["Size", bytes(good.size_bytes)],
       good?.omitted_versions ? ["Left out", many(good.omitted_versions, "older version", "older versions")] : null,
       ["Next backup", backup.is_scheduled ? `due on ${date(backup.due_at)}` : "not scheduled"],
     ]),

@@ -9,6 +9,12 @@ import {buildApp, buildBalancer, buildChoice, buildFrontEnd, buildHot, buildServ
 export const SOURCE = document.body.dataset.source;
 const IS_GATEWAY = SOURCE === "gateway";
 
+// The console is for the cluster's owner, who rarely needs to know how requests are routed.
+if (!IS_GATEWAY) {
+  const cards = make("div", {class: "grid"}, ...document.querySelectorAll("[data-internal]"));
+  $("tiles").parentNode.append(make("details", {id: "internals"}, make("summary", {text: "Servers, copies and routing"}), cards));
+}
+
 const charts = [
   new Chart("rates", "Requests per second", 1, [{key: "served", label: "pages served"},
     {key: "lookups", label: "lookups"}, ...IS_GATEWAY ? [{key: "redirects", label: "this gateway"}] : []], count, 3,
@@ -23,7 +29,7 @@ for (const [key, label] of [["served", "Requests/s"], ["p50", "Response time"], 
     ["failed", "Failed/s"], ["alive", "Servers alive"], ["pages", "Pages"]]) {
   const big = make("span", {class: "big", text: "–"}), small = make("span", {class: "small"});
   tileParts[key] = {big, small};
-  $("tiles").append(make("div", {class: "tile", hidden: key === "redirect" && !IS_GATEWAY}, make("dt", {text: label}), make("dd", {}, big, small)));
+  $("tiles").append(make("div", {class: "tile", hidden: ["redirect", "pages"].includes(key) && !IS_GATEWAY}, make("dt", {text: label}), make("dd", {}, big, small)));
 }
 const tile = (key, big, small) => { write(tileParts[key].big, big); write(tileParts[key].small, small); };
 const copyParts = ["no copy", "1 copy", "2 copies", "3 or more"].map((label, index) => {
@@ -51,7 +57,8 @@ export const showFeed = (feed, points) => {
     for (const [id, columns] of [["servers", 8], ["hot", 4], ["choices", 5]]) fill(id, [], "No data received yet.", columns);
     return;
   }
-  write($("about"), `cluster ${cluster.id}${IS_GATEWAY ? ` · gateway ${feed.gateway}` : ""} · policy ${cluster.policy} · balancer up ${span(cluster.uptime)}, epoch ${cluster.epoch}`);
+  write($("about"), !IS_GATEWAY ? "the last five minutes"
+    : `cluster ${cluster.id} · gateway ${feed.gateway} · policy ${cluster.policy} · balancer up ${span(cluster.uptime)}, epoch ${cluster.epoch}`);
   const states = cluster.states, alive = states.alive || 0;
   const others = Object.entries(states).filter(([name]) => name !== "alive").map(([name, number]) => `${number} ${name}`).join(", ");
   tile("served", count(now.served), IS_GATEWAY ? `${count(now.redirects)}/s at this gateway` : "on all servers");
@@ -59,7 +66,7 @@ export const showFeed = (feed, points) => {
   tile("redirect", time(now.redirect_p50), known(now.redirect_p99) ? `median; p99 ${time(now.redirect_p99)}` : "no recent requests");
   tile("failed", count(now.failed), !now.failed ? "no recent failures" : IS_GATEWAY ? "servers and this gateway" : "on all servers");
   tile("alive", `${alive} / ${feed.servers_total}`, others || (feed.servers_total ? "all" : "none has joined yet"));
-  tile("pages", count(cluster.pages), `${bytes(cluster.bytes)}, ${many(cluster.copies, "copy", "copies")} each`);
+  tile("pages", count(cluster.pages), `with internal records; ${bytes(cluster.bytes)}, ${many(cluster.copies, "copy", "copies")} each`);
   tileParts.failed.big.classList.toggle("red", now.failed > 0);
   const heaviest = Math.max(0, ...feed.servers.map(each => each.load || 0));
   write($("servers-note"), feed.servers_total > feed.servers.length ? `${feed.servers.length} of ${feed.servers_total} shown: unhealthy first, then the busiest`
@@ -77,7 +84,7 @@ export const showFeed = (feed, points) => {
   write($("front-ends-note"), feed.front_ends_total > frontEnds.length ? `${frontEnds.length} of ${feed.front_ends_total} shown: unhealthy first` : "");
   fill("front-ends", frontEnds, "", 5, buildFrontEnd, showFrontEnd);
   fill("hot", feed.hot, "No recent visits.", 4, buildHot, (parts, page) => {
-    write(parts.name, page.name); write(parts.visits, count(page.visits)); write(parts.sent, bytes(page.bytes)); write(parts.on, count(page.servers));
+    write(parts.name, page.url ?? page.name); write(parts.visits, count(page.visits)); write(parts.sent, bytes(page.bytes)); write(parts.on, count(page.servers));
     write(parts.copies, page.copies ? `hot: ${page.copies[0]} of ${page.copies[1]} copies` : "");
   });
   fill("choices", feed.choices, "No page has been looked up yet.", 5, buildChoice, (parts, choice) => {
