@@ -204,6 +204,11 @@ class ConfigError(DwsError):
     code = "config"
 
 
+# Earlier versions raised each of these bases for some wrong arguments, and programs may catch any of them.
+class BadArgument(BadRequest, ConfigError, TypeError, ValueError):
+    """An argument of a Python call has a wrong type or value. The message names it. Nothing was changed."""
+
+
 BY_CODE: Final[dict[str, type[DwsError]]] = {
     kind.code: kind
     for kind in (

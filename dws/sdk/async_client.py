@@ -16,6 +16,7 @@ from dws.protocol.messages import Record
 from dws.protocol.namespace import Kinds
 from dws.sdk.all_calls import AllCalls
 from dws.sdk.inputs.arguments import checked_key, checked_place
+from dws.sdk.inputs.signatures import checked, checked_methods
 from dws.sdk.paging import OnSkip, Pager, VersionPager, start_list
 from dws.sdk.transfers import ChunkReader
 from dws.sdk.transport.asyncio_runner import LoopRunner
@@ -24,6 +25,7 @@ from dws.sdk.transport.leader_rpc import LeaderCalls
 from dws.sdk.transport.trace_hooks import Observer
 
 
+@checked
 def connect_async(
     balancer: str = "tcp://127.0.0.1:5600",
     *,
@@ -57,6 +59,7 @@ def connect_async(
     return client
 
 
+@checked_methods
 class AsyncClient(AllCalls):
     """An asyncio client of a dws cluster. Create it with `dws.connect_async`.
 

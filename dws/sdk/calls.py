@@ -64,13 +64,14 @@ from dws.sdk.inputs.arguments import (
     check_copies,
     check_exclude,
     check_expiry,
-    check_is_name,
     check_pages,
     check_per_page,
     check_version,
+    checked_content_type,
     checked_directory,
     checked_kinds,
     checked_lock,
+    checked_modified,
     checked_names,
     checked_target,
     range_selector,
@@ -157,7 +158,6 @@ class ClientCalls(ClientState):
         `start` and `end` select the bytes `content[start:end]`, and only their chunks are downloaded. Raises
         NotFound if the page does not exist, and OverBound if the result exceeds 64 MiB (use `open` then).
         """
-        check_is_name(name)
         if version != 0 or start is not None or end is not None:
             select = range_selector(start, end)
             with closing(await self._open(name, version, select)) as reader:
@@ -232,7 +232,7 @@ class ClientCalls(ClientState):
         return reading.result
 
     async def _open(self, name: str, version: int = 0, select: SelectRange | None = None) -> ChunkReader:
-        check_is_name(name)
+        check_sendable([name])
         check_version(version)
         reader = ChunkReader(self._runner, self.timeout_s, name, version=version, select=select)
         try:
@@ -252,7 +252,7 @@ class ClientCalls(ClientState):
         bytes or memoryviews. `on_progress` is called with a Progress as data arrives. `version` selects a
         current or kept version. Raises NotFound if the page or that version does not exist.
         """
-        check_is_name(name)
+        check_sendable([name])
         check_version(version)
         target = checked_target(target, can_await=self._runner.can_await)
         if isinstance(target, Path):
@@ -317,7 +317,6 @@ class ClientCalls(ClientState):
         runner = self._runner
         check_pages(pages, can_await=runner.can_await)
         check_batch(pages)
-        check_copies(copies)
         # `content_types` and `modified` may have unused names, so that several puts can share one table.
         check_per_page(pages, conditions=conditions, expires=expires, extras=extras, locks=locks)
         check_expiry(keep_s, expires or {})
@@ -329,8 +328,12 @@ class ClientCalls(ClientState):
             items = await items_of(runner, pages, held, has_expiry=bool(keep_s))
             for item in items:
                 item.condition = (conditions or {}).get(item.name, ANY)
-                item.content_type = (content_types or {}).get(item.name) or content_type(item.name)
-                item.modified = (modified or {}).get(item.name, time.time())
+                if content_types:
+                    item.content_type = checked_content_type(item.name, content_types.get(item.name))
+                item.content_type = item.content_type or content_type(item.name)
+                item.modified = time.time()
+                if modified:
+                    item.modified = checked_modified(item.name, modified.get(item.name, item.modified))
                 item.expires = ceil((expires or {}).get(item.name, 0))
                 if extras and item.name in extras:
                     set_extra(item, extras[item.name])
@@ -665,7 +668,7 @@ class ClientCalls(ClientState):
 
     async def why(self, name: str) -> messages.Because:
         """Return which server a read of this page would use, and why. Raises NotFound."""
-        check_is_name(name)
+        check_sendable([name])
         because: messages.Because = await self.internal.call(Why(name, self.place))
         if not because.version:
             raise NotFound(f"no such page: {name}")

@@ -36,6 +36,7 @@ from dws.sdk.inputs.arguments import (
     checked_key,
     checked_place,
 )
+from dws.sdk.inputs.signatures import checked, checked_methods
 from dws.sdk.internals import Internals
 from dws.sdk.page_reader import OpenPage
 from dws.sdk.page_writer import PageWriter
@@ -67,6 +68,7 @@ class _WriteOptions(TypedDict, total=False):
     timeout_s: float
 
 
+@checked
 def connect(
     balancer: str = "tcp://127.0.0.1:5600",
     *,
@@ -144,7 +146,7 @@ def _all_calls() -> "type[AllCalls]":
 
 def _finish_imports() -> None:
     """Import the modules that calls import on first use, or wait for the threads that are doing so."""
-    for name in ("all_calls", "inputs.content_types", "inputs.open_folders"):
+    for name in ("all_calls", "inputs.content_types", "inputs.open_folders", "inputs.target_file"):
         import_module(f"dws.sdk.{name}")
 
 
@@ -172,10 +174,11 @@ def _lazy(
     select: Callable[["type[AllCalls]"], "_Call[AllCalls, _Arguments, Result]"],
 ) -> Callable[Concatenate["Client", _Arguments], Result]:
     """Return the blocking form of a method of `AllCalls`, without importing that class yet."""
-    method = _LazyMethod(lambda: _wrapped(select(_all_calls()), calls_of))
+    method = _LazyMethod(lambda: checked(_wrapped(select(_all_calls()), calls_of)))
     return cast("Callable[Concatenate[Client, _Arguments], Result]", method)
 
 
+@checked_methods
 class Client(ClientState, ReconnectsAfterFork):
     """A blocking client of a dws cluster. Create it with `dws.connect`.
 

@@ -166,7 +166,7 @@ class ConfigCalls(ClientCalls):
         elif public is None:
             public = bucket.public
         bucket = replace(
-            _with_site(bucket, is_site), public=_checked_flag("public", public),
+            _with_site(bucket, is_site), public=public,
             quota_bytes=_checked_quota(quota_bytes), created_at=now, creator=owner,
         )  # fmt: skip
         asked = HistoryChange(history_s, object_lock=object_lock)
@@ -215,8 +215,9 @@ class ConfigCalls(ClientCalls):
             by_owner: As for `remove_bucket`.
         """
         name, now = validation.checked_bucket(name), time.time()
-        compliance = _checked_flag("allows_compliance", allows_compliance)
-        change = HistoryChange(history_s, versioning, object_lock, lifecycle, compliance, retention_max_s)
+        change = HistoryChange(
+            history_s, versioning, object_lock, lifecycle, allows_compliance, retention_max_s
+        )
         if public is None and quota_bytes is None and is_site is None and change == HistoryChange():
             raise BadRequest("nothing to change: give the bucket's visibility, quota or history")
         before, version = await self.internal.bucket_settings(name)
@@ -228,7 +229,7 @@ class ConfigCalls(ClientCalls):
         first = Bucket(name, created_at=now, creator="" if expected else records.BY_ADMIN)
         bucket = _with_site(await back_in_use(self, stored or first, version, by_owner=by_owner), is_site)
         if public is not None:
-            bucket = bucket.with_visibility(_checked_flag("public", public))
+            bucket = bucket.with_visibility(public)
         if quota_bytes is not None:
             bucket = replace(bucket, quota_bytes=_checked_quota(quota_bytes))
         bucket = bucket_history.changed(bucket, change, before, now)
@@ -593,14 +594,8 @@ async def amend_access_key(
     return changed
 
 
-def _checked_flag(name: str, value: bool | None) -> bool | None:
-    if value is not None and type(value) is not bool:
-        raise TypeError(f"{name}: expected a bool or None, not {type(value).__name__}")
-    return value
-
-
 def _with_site(bucket: Bucket, is_site: bool | None) -> Bucket:
-    if _checked_flag("is_site", is_site) is None:
+    if is_site is None:
         return bucket
     if bucket.name == ROOT:
         raise BadRequest("/ is always a site: only a bucket can ignore its _headers and _redirects files")

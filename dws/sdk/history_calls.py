@@ -34,7 +34,7 @@ from dws.runtime.spill import SpilledList
 from dws.sdk.audited import log_if_possible
 from dws.sdk.calls import ClientCalls
 from dws.sdk.config_calls import ConfigCalls
-from dws.sdk.inputs.arguments import check_is_name, check_listing, check_version, checked_kinds, checked_time
+from dws.sdk.inputs.arguments import check_listing, check_version, checked_kinds, checked_time
 from dws.sdk.paging import Ask, OnSkip, VersionPager, versions_of
 from dws.sdk.version_calls import VersionCalls
 from dws.tenancy.audit import PURGE_ACTION, AuditEntry, time_text
@@ -134,7 +134,6 @@ class HistoryCalls(ClientCalls):
 
     async def version_at(self, name: str, at: float | datetime) -> Record:
         """Return the metadata of the version that a page had at a time. Raises NotFound if it had none."""
-        check_is_name(name)
         check_name(name)
         at = checked_time("at", at)
         (await coverage_at(self, at)).require(name)
@@ -259,7 +258,6 @@ async def run_purge(
 
 def folder_in(target: str) -> str:
     """Validate a target, and return it as a folder."""
-    check_is_name(target)
     if target != ROOT:
         check_name(target.removesuffix("/"))
     return target.removesuffix("/") + "/"

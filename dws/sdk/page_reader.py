@@ -21,6 +21,7 @@ from dws.client.read_ahead import ReadAhead
 from dws.errors import NotFound
 from dws.protocol.limits import CHUNK_BYTES, KIB
 from dws.sdk.calls import ClientCalls
+from dws.sdk.inputs.signatures import checked
 from dws.sdk.transfers import ChunkReader
 from dws.sdk.transport.thread_runner import complete
 from patterns.pieces import Chunk
@@ -169,6 +170,7 @@ class OpenPage(io.BufferedReader):
     _raw_type = RawPage
     _raw: RawPage | None = None  # stays None if the page cannot be opened
 
+    @checked
     def __init__(self, get_calls: Callable[[], ClientCalls], name: str | Page, version: int = 0) -> None:
         raw = self._raw_type(get_calls, name, version)
         super().__init__(raw, _BUFFER_BYTES)

@@ -16,7 +16,8 @@ from typing import cast
 from dws.client.results import PutResult
 from dws.protocol.extras import pack_extra
 from dws.protocol.limits import CHUNK_BYTES
-from dws.sdk.inputs.arguments import check_copies, check_expiry, check_page_name, check_version
+from dws.sdk.inputs.arguments import check_expiry, check_page_name
+from dws.sdk.inputs.signatures import checked
 from dws.sdk.inputs.sources import OpenFile
 
 
@@ -29,6 +30,7 @@ class PageWriter(io.BufferedRandom):
 
     _is_ready = False  # stays False if an argument is invalid
 
+    @checked
     def __init__(
         self, put: Callable[..., PutResult], name: str, *, content_type: str | None = None,
         extra: Mapping[str, str] | None = None, copies: int | None = None, keep_s: float | None = None,
@@ -38,11 +40,8 @@ class PageWriter(io.BufferedRandom):
 
         # Check the arguments now, so that a mistake does not surface only after all the data is written.
         check_page_name(name)
-        check_copies(copies)
         check_expiry(keep_s, {})
         pack_extra(extra or {})
-        if if_version is not None:
-            check_version(if_version)
         self._put = partial(
             put, copies=copies, keep_s=keep_s, timeout_s=timeout_s,
             content_types=None if content_type is None else {name: content_type},

@@ -85,7 +85,7 @@ async def test_concurrent_tasks_share_requests_but_fail_independently(running: N
             *(client.put({name: body}) for name, body in pages.items()),
             return_exceptions=True,
         )
-        assert [type(end) for end in ends[:3]] == [dws.Conflict, ZeroDivisionError, TypeError]
+        assert [type(end) for end in ends[:3]] == [dws.Conflict, ZeroDivisionError, dws.BadArgument]
         assert max(len(fields[2]) for fields in sent(observer, "reserve")) > 1
 
         reads = [asyncio.create_task(client.get(name)) for name in ["/small", "/unwanted", *pages]]
@@ -97,13 +97,13 @@ async def test_concurrent_tasks_share_requests_but_fail_independently(running: N
         assert len(sent(observer, "locate")[0][0]) == len(reads)
 
 
-@pytest.mark.parametrize("copies", [[2], 2.0])
+@pytest.mark.parametrize("copies", [[2], 2.5])
 @on_a_loop
 async def test_non_integer_copies_argument_fails_only_its_own_put(running: NodeCluster, copies: Any) -> None:
     async with connect(running) as client:
         puts = [client.put({f"/copies/{n}": b""}, copies=each) for n, each in enumerate([copies, 2])]
         wrong, right = await asyncio.gather(*puts, return_exceptions=True)
-        assert type(wrong) is TypeError and str(wrong).startswith("copies:")
+        assert isinstance(wrong, TypeError) and str(wrong).startswith("copies:")
         assert right.copies == 2
 
 
