@@ -49,11 +49,10 @@ _OVERRIDES: Final[dict[str, object]] = {
     "put.pages": Mapping[str, object],
     # Released versions accept more than the annotation says.
     "seed": float | str | bytes,
-    "node_stats.number": int | None,
-    "put.atomic": bool | None,
-    "set_legal_hold.on": bool | None,
     "undo.max_changes": Annotated[float, Meta(ge=0)],
 }
+#: Released versions accept None for these too. A `Site` without a client can still scan files.
+_ALLOWS_NONE: Final = frozenset({"__init__.client", "node_stats.number", "put.atomic", "set_legal_hold.on"})
 #: An empty value of any type selects the default of these parameters, of `on_` callbacks, and of parameters
 #: whose default is False, "" or (). That is unsafe elsewhere: `purge(version=None)` would purge all versions.
 _EMPTY_MEANS_DEFAULT: Final = frozenset(
@@ -121,8 +120,10 @@ class _CheckedCall:
         checks: dict[int | str, _ParameterCheck] = {}
         for position, (name, parameter) in enumerate(signature(function).parameters.items()):
             if name in annotations and parameter.kind is not Parameter.VAR_KEYWORD:
-                override = _OVERRIDES.get(f"{function.__name__}.{name}") or _OVERRIDES.get(name)
-                checks[name] = _ParameterCheck(parameter, override or annotations[name])
+                full_name = f"{function.__name__}.{name}"
+                annotation = annotations[name] | None if full_name in _ALLOWS_NONE else annotations[name]
+                override = _OVERRIDES.get(full_name) or _OVERRIDES.get(name)
+                checks[name] = _ParameterCheck(parameter, override or annotation)
                 if parameter.kind is not Parameter.KEYWORD_ONLY:
                     checks[position] = checks[name]
         return checks

@@ -110,6 +110,11 @@ def test_equivalent_value_is_converted(annotation, default, given, received) -> 
     assert repr(echo(given)) == repr(received)
 
 
+def test_none_that_a_release_accepted_passes_the_check() -> None:
+    with dws.connect(f"tcp://127.0.0.1:{free_port()}") as client, pytest.raises(dws.OverBound):
+        client.put({}, atomic=None)
+
+
 def test_class_method_is_checked() -> None:
     @checked_methods
     class Example:
