@@ -47,6 +47,7 @@ class Review(Struct):
         is_open: True if the new release is known to have no passwords.
         incomplete: The reason why the comparison failed, or "".
         paths: All paths of the new release. Only `Site.review` fills this in.
+        hidden_site: The outer site whose files a first release hides, or "".
     """
 
     live: int
@@ -61,10 +62,11 @@ class Review(Struct):
     is_open: bool = False
     incomplete: str = ""
     paths: Collection[str] = ()
+    hidden_site: str = ""
 
     @property
     def needs_consent(self) -> bool:
-        return bool(self.exposes or self.unblocked or self.replaced_edits or self.incomplete)
+        return any((self.exposes, self.unblocked, self.replaced_edits, self.incomplete, self.hidden_site))
 
     @property
     def warnings(self) -> list[str]:
@@ -83,6 +85,11 @@ class Review(Struct):
                 "this release replaces edits that were made since the last deploy:"
                 f" {names_text(self.replaced_edits)}; to keep them, copy them from {live} to your files"
             )
+        if self.hidden_site:
+            warnings.append(
+                f"this release starts a site of its own, which hides the files that {self.hidden_site} has in"
+                " this folder; to change those, deploy that whole site instead"
+            )
         return warnings
 
 
@@ -93,6 +100,8 @@ async def review_activation(
     """Compare a site with a release. `old_paths` has its renames by new path, if they are known."""
     review, old = Review(live.number if live else 0), live.manifest if live else b""
     try:
+        if live is None and not is_preview:
+            review.hidden_site = await versions.outer_site_with_files()
         if live and old and manifest:
             written, removed = await versions.blobs.difference(old, manifest)
             review.changed = written.keys() | removed.keys()

@@ -13,11 +13,13 @@ from msgspec.structs import replace
 
 from dws.access.comparison import PasswordFiles
 from dws.access.password_settings import setting_for
+from dws.deploy.hashed_assets import is_hashed_asset
 from dws.deploy.review import Review, review_activation, unblocked_warning
 from dws.deploy.versions import SiteVersions
 from dws.errors import DwsError, Refused
 from dws.protocol.messages import ABSENT
 from dws.protocol.releases import File, Release, SiteState, blob_name, pack_manifest
+from dws.protocol.urls import is_rules_file, uncompressed
 from dws.sdk.inputs.file_scan import names_text
 
 
@@ -61,15 +63,19 @@ async def plan_rollback(versions: SiteVersions, state: SiteState, target: Releas
 
 
 async def republication_warnings(versions: SiteVersions, replaced: Release, manifest: bytes) -> list[str]:
-    """Return what a rollback has published again: paths that were blocked, or moved behind a password.
+    """Return what a rollback has published again: paths that were removed, blocked, or given a password.
 
     They were public in the old release. This runs after the rollback, which it must neither delay nor fail.
     """
     try:
         review = await review_activation(versions, replaced, manifest)
+        removed = await versions.missing_from(replaced.manifest, manifest)
     except DwsError as error:
-        review = Review(replaced.number, incomplete=str(error))
-    warnings = [unblocked_warning(replaced.number, review.unblocked)] if review.unblocked else []
+        review, removed = Review(replaced.number, incomplete=str(error)), []
+    returned = sorted(it for it in removed if not (is_hashed_asset(uncompressed(it)) or is_rules_file(it)))
+    warnings = [f"these files are part of the site again: {names_text(returned)}"] if returned else []
+    if review.unblocked:
+        warnings.append(unblocked_warning(replaced.number, review.unblocked))
     if review.exposes:
         warnings.append(
             f"anyone can read {names_text(review.unprotected)} again, which release {replaced.number} had"

@@ -100,6 +100,11 @@ class SiteVersions:
         """Return True if an ordinary `_headers` page takes effect while this site has no active release."""
         return is_in_site((await self.config()).buckets, name) and not await self._outer_release(name)
 
+    async def outer_site_with_files(self) -> str:
+        """Return the prefix of an outer site whose active release has files in this site's folder, or ""."""
+        outer = await self._outer_release(f"{self.site}/")
+        return f"{outer[0]}/" if outer and [it async for it in self._paths(b"")] else ""
+
     async def _paths(self, manifest: bytes) -> AsyncIterator[str]:
         folder = f"{self.site}/"
         if manifest:

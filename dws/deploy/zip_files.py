@@ -76,7 +76,8 @@ def unpack(
                 ]
         except _DAMAGE as error:
             detail = str(error)[:200] or "it ends too early"
-            raise BadRequest(f"the file is not a zip, or it is damaged ({detail}); pack it again") from None
+            remedy = "pack it again, or deploy a folder"
+            raise BadRequest(f"the file is not a zip, or it is damaged ({detail}); {remedy}") from None
 
 
 class _BoundedReader(io.FileIO):

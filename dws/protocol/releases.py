@@ -290,7 +290,10 @@ class SiteState(Struct, frozen=True):
         if number is None:
             number = self.current.previous if self.current else 0
             if not number:
-                raise Refused("cannot roll back: there is no previous release")
+                raise Refused(
+                    "cannot roll back: there is no previous release; name one from `dws releases`, or deploy"
+                    " the right files"
+                )
         release = self.kept_release(number)
         if not release.shown_at:
             raise Refused(f"cannot roll back to release {number}: it is a preview; use `dws release`")

@@ -116,7 +116,7 @@ def test_role_table_overrides_the_shared_serve_table(tmp_path: Path) -> None:
 
 def test_misspelled_environment_variable_prints_a_warning(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DWS_BALENCER", "tcp://h:1")
-    result = run("ls", "/")
+    result = run("ls", "/", "--json")
     assert result.exit_code == 0
     assert result.stderr == "dws: warning: unknown variable DWS_BALENCER; did you mean DWS_BALANCER?\n"
 

@@ -301,7 +301,7 @@ def _report_side_effects(session: Session, site: str, result: DeployResult, mess
         undo = f" To undo, run `{command_text(session, 'rollback', f'{site}/', '--grace', '0')}`"
         output.warn(
             f"release {made.number} has no index.html, although the site had one, so it has no front page."
-            f" Is this the right directory?{'' if made.preview_path else undo}"
+            f" Is this the right directory?{undo if state.kept_release(made.number).previous else ''}"
         )
     if result.lingering:
         period = f"for {output.duration_text(state.grace_s)}"
@@ -428,7 +428,7 @@ def release(session: Session, /, words: tuple[str, ...], yes: bool) -> None:
 Examples:
   dws rollback /blog
   dws rollback /blog 4
-  dws rollback /blog --grace 0     also withdraw files that were deployed by mistake
+  dws rollback /blog --grace 0     also withdraw the files of the release that it replaces
 """
 )
 @click.argument("prefix", metavar="SITE")
@@ -447,8 +447,9 @@ def rollback(
 ) -> None:
     """Roll a site back to an earlier release.
 
-    N defaults to the release that was active before the current one. A rollback does not wait for a running
-    deploy. It keeps the live passwords: if release N lacks them, a copy of it that has them is activated.
+    N defaults to the release that the current one replaced when it was published. A rollback does not wait
+    for a running deploy. It keeps the live passwords: if release N lacks them, a copy of it that has them is
+    activated.
 
     Files that only the replaced release has stay downloadable during the site's grace period, for pages that
     are still open in browsers. They are listed. At a terminal and without --grace, you are asked whether to

@@ -130,12 +130,16 @@ def get(
             return exits.FAILED
         count, total = sum(1 for _ in plan.wanted()), sum(max(0, it.size) for it in plan.wanted())
         written = WrittenFiles()
-        with ProgressBar("get", count, total) as bar:
-            missing = _write_all(client, plan, count, bar, written)
-        if written.count or recursive:
-            released.note_active_release(client, names)
-            details = f", {output.bytes_text(total)}, below {to or '.'}" * recursive + written.replaced_text
-            output.say("\n".join([f"wrote {output.pages_text(written.count)}{details}", *written.lines()]))
+        details = f", below {to or '.'}" * recursive
+        try:
+            with ProgressBar("get", count, total) as bar:
+                missing = _write_all(client, plan, count, bar, written)
+            details = f", {output.bytes_text(total)}{details}" * recursive
+        finally:
+            if written.count:
+                summary = f"wrote {output.pages_text(written.count)}{details}{written.replaced_text}"
+                output.say("\n".join([summary, *written.lines()]))
+        released.note_active_release(client, set(names) - set(missing))
         if not recursive:
             return name_hints.report_missing(session, client, missing)
     output.warn_of_each(f"{name} was removed during the download" for name in missing)
@@ -151,7 +155,7 @@ def _is_local_target(client: "Client", name: str) -> bool:
 
 
 def _last_name_advice(name: str) -> str:
-    return output.printable(f"{name} is not a page; if it is the local target, write -o {shlex.quote(name)}")
+    return output.printable(f"{name} is not a page; write `-o {shlex.quote(name)}` for a local target")
 
 
 def _read_only_warnings(plan: _Plan) -> list[str]:
@@ -184,11 +188,16 @@ def _tree(
     client: "Client", prefixes: Sequence[str], at: float | None, bar: ProgressBar
 ) -> SpilledList[PageFile]:
     """Map every page under the prefixes to its path below the prefix."""
-    pages = SpilledList(list[PageFile])
+    pages, empty = SpilledList(list[PageFile]), list[str]()
     for prefix in prefixes:
+        count_before = len(pages)
         for it in bar.counting(pages_within(client, prefix, at=at)):
             path, version = trees.relative(it.name, prefix), 0 if at is None else it.version
             pages.append(PageFile(it.name, it.size, path, it.modified, version, it.digest))
+        if len(pages) == count_before:
+            empty.append(prefix)
+    if pages and empty:
+        bar.warn(f"no pages found under {', '.join(empty)}")
     return pages if len(prefixes) == 1 else SpilledList(list[PageFile]).extend(_without_repeats(pages))
 
 
@@ -231,7 +240,7 @@ def _write_all(
         bar.advance(len(group), sum(max(0, page.size) for page in group))
     if failures:
         output.report_missing(missing)
-        summary = f"wrote {written.count:,} of {count:,} pages{written.replaced_text}"
+        summary = f"wrote {written.count:,} of {count:,} pages"
         raise next(iter(failures))(f"{summary}; {failures.total():,} could not be read")
     return missing
 

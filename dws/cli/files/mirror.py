@@ -99,6 +99,13 @@ class Difference:
                 raise
         return info | {"removed": plan.removed}, note
 
+    def result_lines(self) -> Iterator[str]:
+        """Name the pages without a local file: those that `apply` has removed, and those that it has kept."""
+        excluded = SpilledList(list[str]).extend(it.name for it in self.excluded)
+        for label, names in (("removed", self.surplus_names), ("excluded, but still stored", excluded)):
+            if names:
+                yield output.printable(f"  {label}: {names_text(names)}")
+
     def show(self, session: Session) -> None:
         if session.json:
             return output.emit_json_list(self._actions())
@@ -113,7 +120,7 @@ class Difference:
 
     def _actions(self) -> Iterator[dict[str, Any]]:
         for name, path, size in self.plan:
-            action = "leave" if _is_same(self.kept.get(name), path, size) else "store"
+            action = "leave" if is_same(self.kept.get(name), path, size) else "store"
             yield {"action": action, "name": name, "path": str(path), "size": size}
         for record in self.excluded:
             yield {"action": "leave", "name": record.name, "path": None, "size": record.size}
@@ -152,6 +159,6 @@ def _looks_same(record: Record | None, file: PlannedFile) -> bool:
     return record is not None and (record.size, record.modified) == (file.size, file.path.stat().st_mtime)
 
 
-def _is_same(record: Record | None, path: Path, size: int) -> bool:
+def is_same(record: Record | None, path: Path, size: int) -> bool:
     """Return True if the page exists and has the same content as the file."""
     return record is not None and record.size == size and digest_of(path) == record.digest

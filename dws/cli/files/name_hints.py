@@ -57,6 +57,8 @@ def nothing_found(session: Session, client: "Client", prefixes: Sequence[str]) -
 def advice(session: Session, client: "Client", name: str) -> str:
     """Return what to run instead of the current command, which has found nothing under `name`."""
     context = click.get_current_context()
+    if name != "/" and name.endswith("/") and any(client.stat([name[:-1]])):
+        return f"{name[:-1]} is a file, so leave out the final slash"
     if site := released.deployed_site_of(client, name):
         return f"{site} is a deployed site; {_site_advice(session, site, name)}"
     if found := _WILDCARD.search(name):
@@ -83,7 +85,7 @@ def _site_advice(session: Session, site: str, name: str) -> str:
 
 
 def _folder_text(session: Session, name: str) -> str:
-    return f"{name} is a folder; add -r, as in `{_recursive_command(session, name)}`"
+    return f"{name} names a folder; add -r, as in `{_recursive_command(session, name)}`"
 
 
 def _recursive_command(session: Session, folder: str) -> str:

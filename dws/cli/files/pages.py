@@ -171,15 +171,16 @@ def _all_within(
     from dws.cli.files import name_hints
 
     earlier: dict[str, Kinds] = {}
-    is_empty = True
+    empty = dict.fromkeys(prefixes)
     for prefix in prefixes:
         for record in pages_within(client, prefix, kinds):
+            empty.pop(prefix, None)
             if not (earlier and _is_within_any(record.name, earlier)):
-                is_empty = False
                 yield record.name
         earlier[prefix] = earlier[prefix.rstrip("/") + "/"] = kinds_below(prefix, kinds)
-    if is_empty and must_exist:
+    if must_exist and empty.keys() == set(prefixes):
         raise name_hints.nothing_found(session, client, prefixes)
+    output.warn_of_each(f"no pages found under {it}" for it in empty if must_exist)
 
 
 def _is_within_any(name: str, prefixes: dict[str, Kinds]) -> bool:

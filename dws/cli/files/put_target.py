@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from enum import Enum, auto
 from pathlib import Path
 from posixpath import basename, splitext
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import click
 
@@ -23,6 +23,9 @@ from dws.protocol.names import check_name
 from dws.sdk.inputs.content_types import UNKNOWN_TYPE, content_type
 from dws.sdk.inputs.file_scan import folder_name, names_text
 from dws.sdk.inputs.local_names import composed
+
+if TYPE_CHECKING:
+    from dws.sdk.client import Client
 
 #: How long an optional lookup waits. A dry run also works without a cluster.
 LOOKUP_TIMEOUT_S: Final = 3.0
@@ -99,6 +102,28 @@ def check_last_source(paths: Sequence[str], *, may_ask: bool) -> None:
     if os.path.isdir(last) and not any(map(os.path.isabs, others)):
         if not exposure.confirm_warnings([f"{last} is uploaded as a source; {remedy}"], may_ask=may_ask):
             raise Refused("nothing was stored")
+
+
+def check_nested_sources(paths: Sequence[str], exclude: Sequence[str], *, may_ask: bool) -> None:
+    """Catch a source inside another one, as a shell makes of `put . --exclude drafts/*`."""
+    sources = {Path(os.path.abspath(it)): it for it in paths}
+    nested = [it for it in sources if not sources.keys().isdisjoint(it.parents)]
+    text = f"these sources lie inside another source: {names_text([sources[it] for it in nested])}"
+    expanded = {Path(os.path.abspath(it)).parent for it in exclude if os.path.lexists(it)}
+    if any(it.parent in expanded for it in nested):
+        raise click.UsageError(output.printable(f"{text}; put the pattern of --exclude in quotes"))
+    if nested and not exposure.confirm_warnings([text], may_ask=may_ask):
+        raise Refused("nothing was stored")
+
+
+def warn_of_clash(client: "Client", target: str) -> None:
+    """After an upload, warn if its target is both a file and a folder. Errors become warnings."""
+    name = target.rstrip("/")
+    try:
+        if name and any(client.stat([name])) and is_folder(client, name):
+            output.warn_of_each([f"{name} is both a file and a folder; `dws mv` can rename either"])
+    except DwsError as error:
+        output.warn_of_each([f"could not check whether {name} is both a file and a folder: {error}"])
 
 
 def _look_up(session: Session, name: str, dry_run: bool) -> tuple[bool, bool]:

@@ -149,6 +149,7 @@ def put(
             raise click.UsageError("- (standard input) must be the only source; set the page name with --to")
         _put_stdin(session, to, condition, options, dry_run)
         return exits.OK
+    put_target.check_nested_sources(paths, exclude, may_ask=may_ask)
     use = PatternUse(exclude)
     if no_hidden:
         exclude = (*HIDDEN_PATTERNS, *exclude)
@@ -185,6 +186,8 @@ def put(
     if dry_run:
         if change is None:
             _show_plan(session, plan)
+            if not session.json and condition is None:
+                _show_replacements(session, plan)
         else:
             change.show(session)
         return exits.OK
@@ -200,9 +203,10 @@ def put(
             arguments += [f"--exclude={it}" for it in patterns.lines] + ["--follow-links"] * follow_links
             arguments += [f"--copies={copies}"] * bool(copies) + [f"--keep={keep_s}s"] * bool(keep_s)
             info, note = change.apply(session, arguments, rules, upload)
+        put_target.warn_of_clash(client, name or to)
     _report(session, info | note.json, keep_s, written)
-    if change is not None and change.surplus and not session.json:
-        output.data(output.printable(f"  removed: {names_text(change.surplus_names)}"))
+    if change is not None and not session.json:
+        output.data_lines(change.result_lines())
     note.show()
     return exits.OK
 
@@ -215,6 +219,8 @@ def _check_target_options(
     if name is not None:
         if to is not None or len(paths) > 1 or os.path.isdir(paths[0]):
             raise click.UsageError("--as requires exactly one file, and cannot be combined with --to")
+        if name.endswith("/"):
+            raise click.UsageError("--as takes the file's whole name; for a folder, use --to")
         trees.check_name_or_prefix(name, is_prefix=False)
     elif to is not None and not to.startswith("/"):
         trees.check_name_or_prefix(to, is_prefix=True)
@@ -317,6 +323,7 @@ def _put_stdin(
             source.seek(0)
         with session.client() as client, open_folders.noted(session, client, [name]):
             info = _put_one(client, name, source, condition, options, written)
+            put_target.warn_of_clash(client, name)
     _report(session, info, options.get("keep_s"), written)
     if site_checks.is_rules_file(name):  # stdin cannot be reread, so check the stored page
         with session.client() as client:
@@ -382,3 +389,13 @@ def _show_plan(session: Session, plan: Sequence[PlannedFile]) -> None:
         output.data(output.printable(f"{page.path} → {page.name}"))
     total = output.bytes_text(sum(page.size for page in plan))
     output.say(f"would store {output.pages_text(len(plan))}, {total}")
+
+
+def _show_replacements(session: Session, plan: Sequence[PlannedFile]) -> None:
+    try:
+        with session.client(timeout_s=session.timeout_s or put_target.LOOKUP_TIMEOUT_S) as client:
+            pages = zip(plan, client.stat([file.name for file in plan]), strict=True)
+    except DwsError as error:
+        return output.warn(f"could not check which pages would be replaced: {error}")
+    if names := [it.name for it, page in pages if page and not mirror.is_same(page.record, it.path, it.size)]:
+        output.say(output.printable(f"would replace {output.pages_text(len(names))}: {names_text(names)}"))

@@ -40,6 +40,14 @@ _lifeline_option = click.option("--lifeline", metavar="FD", type=int, hidden=Tru
 _child_options = stacked(
     click.argument("settings"), click.option("--log-level", default="info"), _lifeline_option
 )
+
+
+def _response_timeout(text: str) -> float:
+    if not (timeout_s := times.short_duration(text)):
+        times.warn_once("--timeout 0 selects the default; to wait longer, give a time such as 12h")
+    return timeout_s
+
+
 #: The options that `dws serve app` and `dws serve proxy` share.
 _app_options = stacked(
     click.option(
@@ -51,7 +59,7 @@ _app_options = stacked(
         help="The number of concurrent requests per process.  [default 8; 256 for ASGI and proxies]",
     ),
     click.option(
-        "--timeout", type=times.short_duration, metavar="TIME",
+        "--timeout", type=_response_timeout, metavar="TIME",
         help="How long the app may take to start a response.  [default 60s; 1h for proxies]",
     ),
     click.option(

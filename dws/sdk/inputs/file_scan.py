@@ -127,6 +127,7 @@ class _Scanner:
         self._patterns_in = lru_cache(1)(partial(IgnorePatterns, exclude, use=use))
         self._excluded = self._excluded_from_parent = IgnorePatterns()
         self._parent: Path | None = None
+        self._has_several_sources = False
         self._on_excluded = on_excluded
         self._ancestors: dict[tuple[int, int], Path] = {}
         """The directories currently being walked, by (device, inode). Used to detect symlink loops."""
@@ -139,6 +140,7 @@ class _Scanner:
         parents = {Path(os.path.abspath(it if folder_name(it) else f"{it}/-")).parent for it in paths}
         if len({it.drive for it in parents}) == 1:
             self._parent = Path(os.path.commonpath(list(parents)))
+            self._has_several_sources = len(paths) > 1
             patterns = [it for it in self._exclude if with_wildcards or not _NAME_WILDCARD.fullmatch(it)]
             self._excluded_from_parent = IgnorePatterns(patterns, self._parent, self._use)
 
@@ -152,6 +154,8 @@ class _Scanner:
             if not (self._excluded.names(name) or self._is_excluded_from_parent(source, False)):
                 self._take(f"{prefix}/{name}", source, info)
         elif not (folder_name(path) and self._is_excluded_from_parent(source, True)):
+            if folder and self._has_several_sources:
+                self._excluded = IgnorePatterns()  # the directory is not the top level of the upload
             self._walk(source, f"{prefix}/{folder}" if folder else prefix, "", info)
 
     def _is_excluded_from_parent(self, path: Path, is_directory: bool) -> bool:
@@ -215,7 +219,7 @@ class _Scanner:
 def _file_error(name: str, file: Path, info: os.stat_result) -> str | None:
     """Return the reason why this file cannot be stored as a page, or None if it can."""
     if is_link(info):
-        return "is a symbolic link; enable following links to store its target, or exclude it"
+        return "is a symbolic link; store its target with --follow-links (follow_links=True), or exclude it"
     if not stat.S_ISREG(info.st_mode):
         return "is not a regular file"
     if info.st_size > PAGE_MAX_BYTES:

@@ -11,7 +11,7 @@ import stat
 import sys
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import BinaryIO, Final
+from typing import BinaryIO, Final, cast
 
 from dws.errors import BadName
 from dws.protocol.names import check_name
@@ -93,7 +93,7 @@ class TargetFile:
                 raise OSError(error.errno, error.strerror, self._path) from None
         from tempfile import TemporaryFile  # imported late, because few downloads need it
 
-        return TemporaryFile()
+        return cast(BinaryIO, TemporaryFile())
 
     def _rename(self, partial: Path, modified: float) -> bool:
         """Replace the target with the temporary file. Return False if it must be overwritten instead."""
@@ -132,8 +132,9 @@ def _copy_attributes(path: Path, old: os.stat_result, descriptor: int) -> bool:
             os.fchown(descriptor, *owner)
     new = os.fstat(descriptor)
     _copy_extended_attributes(path, descriptor)
-    # New content does not inherit the set-user-ID bit, and another group does not inherit any rights.
-    mode = old.st_mode & (0o777 if new.st_gid == old.st_gid else 0o707)
+    mode = old.st_mode & 0o777  # new content does not inherit the set-user-ID bit
+    if new.st_gid != old.st_gid:
+        mode &= 0o707 | (mode & 0o007) << 3  # another group gets no more than everyone has
     if mode != stat.S_IMODE(os.fstat(descriptor).st_mode):  # file systems with fixed modes refuse the call
         os.fchmod(descriptor, mode)
     return (new.st_uid, new.st_gid) == (old.st_uid, old.st_gid)

@@ -185,3 +185,28 @@ def test_a_large_tree_is_checked_as_a_whole_before_any_file_is_written(
     result = run("get", "-r", "/", "-o", str(tmp_path / "out"))
     assert "/a would be a file, but /a/b needs a folder there" in result.stderr
     assert result.exit_code == 1 and not (tmp_path / "out").exists()
+
+
+def test_get_names_a_missing_folder_and_what_it_replaced_before_a_failure(run, client, monkeypatch):
+    def download(name, file, **_):
+        if name == "/docs/b":
+            raise errors.TimedOut("no answer")
+        return FakeClient.download(client, name, file)
+
+    for name in ("/docs/a", "/docs/b"):
+        client.add(name, bytes(400_000))
+    tree(Path(), "out/a")
+    monkeypatch.setattr(client, "download", download)
+    result = run("get", "-r", "/docs", "/typo", "-o", "out")
+    assert result.exit_code == 4
+    assert "no pages found under /typo" in result.stderr and "out/a (replaced)" in result.stderr
+
+
+def test_get_asks_before_it_replaces_a_read_only_file_or_ignores_a_local_target(run, client, monkeypatch):
+    client.add("/a")
+    tree(Path(), "a")
+    monkeypatch.setattr("dws.cli.exposure.is_interactive", lambda: True)
+    assert "for a local target" in run("get", "/a", str(Path("copy").absolute()), stdin=b"n").stderr
+    monkeypatch.setattr("os.access", lambda *_: False)  # root may write to any file
+    assert "a is read-only" in run("get", "/a", stdin=b"n").stderr
+    assert Path("a").read_text() == "this is a"

@@ -25,6 +25,8 @@ CASES = [
     (f"-r {GLOB} --with-folders", "", KEPT, None),
     ("site/css/. site/index.html", "", MERGED, None),
     (f"{GLOB} --with-folders --exclude css", "", "/index.html", None),
+    (f"{GLOB} --with-folders --exclude /a.css", "", KEPT, KEPT),
+    ("site/. site/css/a.css", "", f"/a.css {KEPT}", f"/a.css {KEPT}"),
     ("site --exclude scss", "", KEPT, KEPT),
 ]
 
@@ -41,7 +43,8 @@ def test_put_does_what_is_meant_or_asks_or_warns(
     result = run("put", *arguments.split(), stdin=answer.encode())
     expected = {"": in_script, "y": if_agreed, "n": ""}[answer] if if_agreed else in_script
     assert [name for put in client.puts for name in put["pages"]] == expected.split()
-    assert (result.exit_code == 0, bool(result.stderr)) == (bool(expected), bool(if_agreed))
+    has_clash = PRICES in client.pages and any(it.startswith(f"{PRICES}/") for it in client.pages)
+    assert (result.exit_code == 0, bool(result.stderr)) == (bool(expected), bool(if_agreed or has_clash))
 
 
 def test_delete_keeps_pages_that_a_local_path_excludes_and_warns_of_an_unmatched_pattern(run, client):
@@ -60,8 +63,9 @@ def test_directory_that_keeps_its_name_is_not_published_without_its_netlify_toml
 
 
 @pytest.mark.parametrize(
-    "arguments", ["a b --as /x", ". --as /x", "a --as /x --to /", "a --as /x/", "a --to=", "a --as="]
+    "arguments",
+    ["a b --as /x", ". --as /x", "a --as /x --to /", "a --as /x/", "a --to=", ". --exclude d/x d/y"],
 )
-def test_unclear_target_is_refused(run, client, arguments):
-    tree(Path(), "a", "b")
+def test_unclear_arguments_are_refused(run, client, arguments):
+    tree(Path(), "a", "b", "d/x", "d/y")
     assert (run("put", *arguments.split()).exit_code, client.puts) == (2, [])

@@ -124,8 +124,11 @@ def test_partially_failed_put_reports_the_number_of_stored_pages(run: Run, clien
 
 def test_dry_run_sends_nothing(run: Run, client: FakeClient) -> None:
     tree(Path(), "site/a", "site/b/c")
+    client.add("/x/a", b"this is site/a")
+    client.add("/x/b/c")
     result = run("put", "site", "--to", "/x", "--dry-run")
+    assert result.stderr.endswith("would replace 1 page: /x/b/c\n")
     assert result.stdout == "site/a → /x/a\nsite/b/c → /x/b/c\n"
     planned = json.loads(run("put", "site", "--to", "/x", "--dry-run", "--json").stdout)
     assert [page["name"] for page in planned] == ["/x/a", "/x/b/c"]
-    assert not client.connected
+    assert not client.puts

@@ -313,3 +313,18 @@ def test_deploy_excludes_a_local_path_and_asks_about_an_unmatched_pattern(shop: 
     for pattern in ("./drafts", "site/drafts/", shop.directory / "site/drafts"):
         assert "drafts" not in run(f"{line} {pattern}").stderr
         assert (shop.visit(), shop.visit("/drafts/a")) == ("one", 404)
+
+
+def test_rollback_names_the_files_that_it_publishes_again(shop: Shop):
+    shop.deploy("one", {"dump.sql": b"dump"})
+    shop.deploy("two")
+    shop.site.rollback()
+    assert shop.told == ["these files are part of the site again: /dump.sql"]
+
+
+def test_deploy_asks_before_it_hides_a_folder_of_an_outer_site(shop: Shop):
+    shop.deploy("one", {"css/a.css": b"a"})
+    dws.Site(shop.cluster.admin, f"{shop.prefix}/new").deploy(shop.tree("two"), confirm=shop.decline)
+    with pytest.raises(Refused):
+        dws.Site(shop.cluster.admin, f"{shop.prefix}/css").deploy(shop.tree("two"), confirm=shop.decline)
+    assert "hides the files" in shop.told[0] and shop.visit("/css/a.css") == "a"
