@@ -53,7 +53,7 @@ from dws.deploy.store import (
     checked_preview_name,
 )
 from dws.deploy.uploads import zipped_site
-from dws.errors import BadRequest, ConfigError, DwsError, Refused
+from dws.errors import BadArgument, ConfigError, DwsError, Refused
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import List
 from dws.protocol.names import checked_site, site_of
@@ -62,6 +62,7 @@ from dws.sdk.audited import local_user
 from dws.sdk.client import Client, calls_of
 from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, PlannedFile
 from dws.sdk.inputs.ignore_patterns import PatternUse
+from dws.sdk.inputs.signatures import checked_methods
 from dws.sdk.transport.thread_runner import complete
 from dws.tenancy.records import Domain
 
@@ -127,6 +128,7 @@ class Activation(Struct, frozen=True):
     lingering: tuple[str, ...] = ()
 
 
+@checked_methods
 class Site:
     """The releases of the site at a prefix such as `/shop`. Methods block, and raise subclasses of DwsError.
 
@@ -183,8 +185,6 @@ class Site:
                 If it returns False, Refused is raised and nothing changes.
             dry_run: Store nothing, and return the expected result. The quota is not checked.
         """
-        if isinstance(domains, str):
-            raise TypeError(f"domains: expected a list, such as [{domains[:80]!r}], not a str")
         client = self._client("adding a domain") if domains else None
         if not isinstance(source, list):
             with self.scanning(source, include_hidden=include_hidden) as plan:
@@ -244,8 +244,6 @@ class Site:
             based_on: The release in which the changes were made; by default, the one that is active now.
                 If another one is active when the edit commits, Refused is raised and nothing changes.
         """
-        if isinstance(remove, str):
-            raise TypeError(f"remove: expected a list, such as [{remove[:80]!r}], not a str")
         client, state = self._client("editing a release"), self.state()
         check_active(state, state.shown if based_on is None else based_on)
         if not state.hides_pages:
@@ -483,11 +481,12 @@ class Site:
 
 
 def _validate(step: PublishRelease | Show) -> None:
-    """Raise BadRequest if a step has a value that a gateway would reject."""
+    """Raise BadArgument if a step has a value that a gateway would reject."""
     try:
         msgspec.convert(msgspec.to_builtins(step, builtin_types=(bytes,)), type(step))
     except msgspec.ValidationError as error:
-        raise BadRequest(f"invalid argument: {error}") from None
+        expected, _, name = str(error).partition(" - at `$.")
+        raise BadArgument(f"{name.rstrip('`')}: {expected.replace('`', '').lower()}") from None
 
 
 def search_sites(client: Client) -> Iterator[tuple[list[str], str]]:

@@ -402,7 +402,7 @@ class ClientCalls(ClientState):
 
         directory = checked_directory(directory)
         check_exclude(exclude)
-        use = PatternUse(exclude := list(exclude))
+        use = PatternUse(exclude)
         scan = partial(scan_tree, directory, to, follow_links=follow_links, exclude=exclude, use=use)
         files = await self._runner.offload(scan)
         for warning in use.warnings():

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.fake_client import Run
+from tests.cli.fake_client import FakeClient, Run
 
 
 @pytest.mark.parametrize(
@@ -13,6 +13,7 @@ from tests.cli.fake_client import Run
         ("--to /blog --exclude *", 1, "no files"),
         ("--to /blog --grace 3", 2, "no unit"),
         ("--to /blog --keep 30d", 2, "--keep"),
+        ("--to /blog --preview-name=", 2, "invalid preview name"),
         ("--to https://example.org/blog", 2, "is a URL"),
         ("--to /_dws/s3/x", 2, "reserved"),
         ("--to /blog/_dws-releases", 2, "reserved"),
@@ -20,7 +21,10 @@ from tests.cli.fake_client import Run
         ("--to /blog --gateway nowhere", 2, "not a URL"),
     ],
 )
-def test_deploy_rejects_invalid_options_with_a_reason(run: Run, flags: str, code: int, why: str) -> None:
+def test_deploy_rejects_invalid_options_with_a_reason(
+    run: Run, client: FakeClient, flags: str, code: int, why: str
+) -> None:
+    client.take = lambda step: pytest.fail(f"{step} was sent")
     Path("index.html").write_text("hello")
     result = run("deploy", ".", *flags.split())
     assert (result.exit_code, why in result.stderr) == (code, True), result.stderr

@@ -16,7 +16,7 @@ from dws.protocol.messages import View
 from dws.sdk.inputs.signatures import checked, checked_methods
 from tests.support.ports import free_port
 
-CLASSES = (dws.Client, dws.AsyncClient)
+CLASSES = (dws.Client, dws.AsyncClient, dws.Site)
 CALLS = {
     f"{owner.__name__}.{name}": method
     for owner in CLASSES
