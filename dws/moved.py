@@ -438,6 +438,7 @@ MOVED_NAMES = {
     },
     "dws.deploy.uploads": {"Selection": "dws.deploy.file_filter"},
     "dws.doctor.alerts.receivers": {"receiver_findings": "dws.doctor.rules.alerts"},
+    "dws.doctor.diagnosis": {"diagnose": _ADAPTED},
     "dws.doctor.site_checks": dict.fromkeys(
         ("check_unapplied", "may_be_meant_as_site", "scripts_blocked"), "dws.doctor.rules.sites"
     ),

@@ -17,13 +17,16 @@ from dws.balancer.requests.batch import validate_targets
 from dws.cli.session import Decorator, Session, setting_option
 from dws.cli.setup.plan import _address_towards
 from dws.cli.setup.services import Front, gateway_values
+from dws.doctor.connection import Connection
+from dws.doctor.diagnosis import Checks, TimeLimits
+from dws.doctor.rules.findings import Diagnosis
 from dws.errors import DwsError
 from dws.host.names import host_name
 from dws.nodes.endpoint_process import EndpointProcessSettings
 from dws.primitives.units import parse_duration
 from dws.protocol.error_table import report_of
 from dws.protocol.limits import MIB
-from dws.protocol.messages import Error, Record, Remove
+from dws.protocol.messages import ClusterStatus, Error, Record, Remove
 from dws.protocol.namespace import ALL_KINDS, DATA, RELEASES, SYSTEM, check_changeable, kind_of
 from dws.runtime.log_format import log_to
 from dws.sdk.calls import ClientCalls
@@ -230,3 +233,7 @@ def check_method(method: bytes) -> None:
     """Raise HttpError for a method that httptools does not know."""
     if not is_known_method(method):
         raise HttpError(OTHER_METHOD.status, OTHER_METHOD.text)
+
+
+def diagnose(session: Connection, sites: Mapping[str, str]) -> tuple[Diagnosis, ClusterStatus]:
+    return Checks(session, sites, TimeLimits()).run()

@@ -48,14 +48,6 @@ class TimeLimits(NamedTuple):
 QUICK: Final = TimeLimits(scans_s=1.0, total_s=14.0, releases_s=1.0)
 
 
-def diagnose(session: Connection, sites: Mapping[str, str]) -> tuple[Diagnosis, ClusterStatus]:
-    """Return the findings and the last status. This blocks for seconds; see `background.py` for servers.
-
-    `sites` is the local setting of that name. Raises DwsError if the balancer does not respond.
-    """
-    return Checks(session, sites, TimeLimits()).run()
-
-
 class Checks:
     """All checks of one cluster. A check that cannot run keeps its earlier findings, and adds a notice."""
 
