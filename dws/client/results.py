@@ -37,6 +37,8 @@ class UploadResult(Struct):
     skipped: int
     batches: int
     copies: int
+    new: list[str] = []
+    """The pages that did not exist before."""
     replaced: list[str] = []
     """The pages that existed and were stored again."""
 

@@ -432,15 +432,13 @@ class ClientCalls(ClientState):
         conditions = {name: messages.ABSENT for name, _, _ in files} if if_absent else {}
         store = partial(self._store_files, conditions=conditions, copies=total.copies, timeout_s=timeout_s)
         unchecked = self._first_uploads.begin(it[0] for it in files) if self._checks_uploads else []
-        new_pages = 0
 
         def on_stored(items: list[PutItem], stored: BatchResult) -> None:
-            nonlocal new_pages
-            new_pages += len(stored.new or ())
             result.pages += len(items)
             result.bytes += sum(item.size for item in items)
             result.skipped += len(stored.skipped)
             if stored.new is not None:
+                result.new += stored.new
                 result.replaced += sorted({item.name for item in items} - {*stored.new, *stored.skipped})
             result.copies = stored.copies
             result.batches += 1
@@ -464,7 +462,7 @@ class ClientCalls(ClientState):
             await store(stage, parts=parts, keep_s=stage_keep_s, on_stored=on_stored, on_sent=on_sent)
         if keep_s:
             await store(headers, keep_s=min(keep_s + _HEADERS_EXTRA_KEEP_S, KEEP_MAX_S))
-        await self._warn_of_open_folders(unchecked, new_pages == len(files))
+        await self._warn_of_open_folders(unchecked, len(result.new) == len(files))
         return result
 
     async def _upload_stages(

@@ -127,6 +127,7 @@ class FakeClient:
         self, files: Sequence[tuple[str, Path, int]], *, on_progress: Any, **options: Any
     ) -> UploadResult:
         told = Progress(0, len(files), 0, None, 0, 2, "")
+        new = [name for name, _, _ in files if name not in self.pages]
         replaced = [name for name, _, _ in files if name in self.pages]
         for name, path, size in files:
             if told.pages_done == self.fails_after:
@@ -134,7 +135,8 @@ class FakeClient:
             assert self.put({name: path}, **options).bytes == size
             told.pages_done += 1
             on_progress(told)
-        return UploadResult(len(files), sum(it[2] for it in files), 0, 1, options.get("copies", 2), replaced)
+        size_bytes = sum(size for _, _, size in files)
+        return UploadResult(len(files), size_bytes, 0, 1, options.get("copies", 2), new, replaced)
 
     def _page(self, name: str) -> tuple[Record, bytes]:
         if self.raises:

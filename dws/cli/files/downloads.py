@@ -15,7 +15,7 @@ from typing import IO, TYPE_CHECKING, BinaryIO, NamedTuple, cast
 import click
 from blake3 import blake3
 
-from dws.cli import exits, exposure, output, released, times, trees
+from dws.cli import exits, exposure, output, prompts, released, times, trees
 from dws.cli.files import name_hints
 from dws.cli.files.pages import pages_within
 from dws.cli.files.written_files import WrittenFiles
@@ -77,11 +77,12 @@ Examples:
 @click.option("--skip-unfit", is_flag=True, help="Skip pages that cannot be saved as files, with a warning.")
 @click.option("--at", metavar="TIME", type=times.moment, help=f"Get an earlier time, {times.EXAMPLES}.")
 @click.option("--version", metavar="V", callback=times.version, help="Get this version of one page.")
+@prompts.yes_option
 @client_options
 @pass_session
 def get(
     session: Session, /, names: tuple[str, ...], recursive: bool, to: str | None, skip_unfit: bool,
-    at: float | None, version: str,
+    at: float | None, version: str, yes: bool,
 ) -> int:  # fmt: skip
     """Download pages to files or to standard output.
 
@@ -115,7 +116,7 @@ def get(
         if to == "-":
             return _to_stdout(session, client, [(name, versions[name]) for name in names])
         if to is None and len(names) > 1 and _is_local_target(client, names[-1]):
-            if not exposure.confirm_warnings([_last_name_advice(names[-1])], may_ask=True):
+            if not exposure.confirm_warnings([_last_name_advice(names[-1])], may_ask=not yes):
                 return exits.FAILED
         with ProgressBar("find the pages") as bar:
             if len(versions) == 1 and to and not to.endswith(("/", os.sep)) and not Path(to).is_dir():
@@ -126,24 +127,29 @@ def get(
                     raise name_hints.nothing_found(session, client, names)
                 bar.begin("check the paths", trees.PASSES * len(pages), unit="check")
                 plan = _checked_plan(Path(to or "."), pages, skip_unfit, bar)._replace(is_named=not recursive)
-        if not (recursive or exposure.confirm_warnings(_read_only_warnings(plan), may_ask=True)):
+        if not (recursive or exposure.confirm_warnings(_read_only_warnings(plan), may_ask=not yes)):
             return exits.FAILED
-        count, total = sum(1 for _ in plan.wanted()), sum(max(0, it.size) for it in plan.wanted())
-        written = WrittenFiles()
-        details = f", below {to or '.'}" * recursive
-        try:
-            with ProgressBar("get", count, total) as bar:
-                missing = _write_all(client, plan, count, bar, written)
-            details = f", {output.bytes_text(total)}{details}" * recursive
-        finally:
-            if written.count:
-                summary = f"wrote {output.pages_text(written.count)}{details}{written.replaced_text}"
-                output.say("\n".join([summary, *written.lines()]))
+        missing = _download(client, plan)
         released.note_active_release(client, set(names) - set(missing))
         if not recursive:
             return name_hints.report_missing(session, client, missing)
     output.warn_of_each(f"{name} was removed during the download" for name in missing)
     return exits.OK
+
+
+def _download(client: "Client", plan: _Plan) -> list[str]:
+    """Write the files and name them, even after a failure. Return the names of the missing pages."""
+    count, total = sum(1 for _ in plan.wanted()), sum(max(0, it.size) for it in plan.wanted())
+    written, details = WrittenFiles(), ""
+    try:
+        with ProgressBar("get", count, total) as bar:
+            missing = _write_all(client, plan, count, bar, written)
+        details = "" if plan.is_named else f", {output.bytes_text(total)}, below {plan.directory}"
+    finally:
+        if written.count:
+            summary = f"wrote {output.pages_text(written.count)}{details}{written.replaced_text}"
+            output.say("\n".join([summary, *written.lines()]))
+    return missing
 
 
 def _is_local_target(client: "Client", name: str) -> bool:

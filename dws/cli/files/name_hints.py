@@ -11,7 +11,7 @@ from dws.cli import exits, output, released, trees
 from dws.cli.history_text import command_text
 from dws.cli.moments import moment_text
 from dws.cli.session import Session
-from dws.errors import BadName, NotFound
+from dws.errors import BadName, DwsError, NotFound
 from dws.protocol.names import folders_above, name_error
 
 if TYPE_CHECKING:
@@ -38,15 +38,10 @@ def check_names(session: Session, names: Sequence[str], recursive: bool) -> None
 def report_missing(session: Session, client: "Client", names: Sequence[str]) -> int:
     """Print an error for each name that is not a page, and return the exit code."""
     for name in names[:_LOOKUPS_MAX]:
-        output.say(f"dws: error: {missing_text(session, client, name)}")
+        explanation = advice(session, client, name, may_be_folder=True)
+        output.say(output.printable(f"dws: error: {name}: there is no such page; {explanation}"))
     output.report_missing(names[_LOOKUPS_MAX:])
     return exits.NOT_FOUND if names else exits.OK
-
-
-def missing_text(session: Session, client: "Client", name: str) -> str:
-    if is_folder(client, name) and not released.deployed_site_of(client, name):
-        return output.printable(_folder_text(session, name))
-    return output.printable(f"{name}: there is no such page; {advice(session, client, name)}")
 
 
 def nothing_found(session: Session, client: "Client", prefixes: Sequence[str]) -> NotFound:
@@ -54,12 +49,22 @@ def nothing_found(session: Session, client: "Client", prefixes: Sequence[str]) -
     return exits.ExplainedNotFound(output.printable(text))
 
 
-def advice(session: Session, client: "Client", name: str) -> str:
+def advice(session: Session, client: "Client", name: str, *, may_be_folder: bool = False) -> str:
     """Return what to run instead of the current command, which has found nothing under `name`."""
+    try:
+        return _look_up_advice(session, client, name, may_be_folder)
+    except DwsError as error:
+        return f"could not look for similar names: {error}"  # This must not change the exit code.
+
+
+def _look_up_advice(session: Session, client: "Client", name: str, may_be_folder: bool) -> str:
     context = click.get_current_context()
     if name != "/" and name.endswith("/") and any(client.stat([name[:-1]])):
         return f"{name[:-1]} is a file, so leave out the final slash"
-    if site := released.deployed_site_of(client, name):
+    site = released.deployed_site_of(client, name)
+    if may_be_folder and site != f"{name}/" and is_folder(client, name):
+        return _folder_text(session, name)
+    if site:
         return f"{site} is a deployed site; {_site_advice(session, site, name)}"
     if found := _WILDCARD.search(name):
         folder = name[: name.rindex("/", 0, found.start()) + 1]

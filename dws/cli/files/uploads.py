@@ -295,8 +295,9 @@ def _put_many(
                 )
             raise
         released.warn_if_hidden(client, (page.name for page in plan))
-    replaced = set(result.replaced)
-    for page in plan:
+    replaced, new = set(result.replaced), set(result.new)
+    # Unchanged pages come last, so that they do not displace new ones from the output.
+    for page in sorted(plan, key=lambda it: it.name not in new):
         written.add(page.name, is_replaced=page.name in replaced)
     return _summary(result.pages, result.bytes, result.skipped, result.copies)
 

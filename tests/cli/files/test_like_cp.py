@@ -77,3 +77,22 @@ def test_command_acts_like_cp_or_shows_where_the_files_went(shared_cluster, tmp_
             for path in paths:
                 # `mv` names a moved folder instead of each of its files.
                 assert str(path.parent if (command, row[1]) == ("mv", "dir") else path) in result.output
+
+
+@pytest.mark.slow
+def test_put_names_replaced_and_new_files_before_unchanged_ones(shared_cluster, tmp_path):
+    tree(tmp_path, *"abcdefghijkl")
+    shared_cluster.admin.upload(tmp_path, to := f"/{shared_cluster.bucket()}")
+    for name in "lm":
+        (tmp_path / name).write_text("new")
+    summary, *names = shared_cluster.command("put", tmp_path, "--to", to).stdout.splitlines()
+    assert "11 of them unchanged, 1 replaced" in summary
+    assert names[:2] == [f"  {to}/l (replaced)", f"  {to}/m"]
+
+
+@pytest.mark.slow
+def test_library_downloads_into_a_directory_and_keeps_the_files_mode(shared_cluster, tmp_path):
+    shared_cluster.admin.put({(name := f"/{shared_cluster.bucket()}/app.env"): b"new"})
+    (file := tmp_path / "app.env").touch(0o600)
+    shared_cluster.admin.download(name, tmp_path)
+    assert (file.read_bytes(), file.stat().st_mode & 0o777) == (b"new", 0o600)
