@@ -103,11 +103,12 @@ def _readings(pattern: str, directory: Path | None, use: PatternUse) -> list[str
     text = pattern.removeprefix("!")
     if sys.platform == "win32":
         text = re.sub(r"\\(?![\[\]])", "/", text)
-    line = re.sub(r"^(\./+)+(?=.)", "/", text)
+    line = re.sub(r"^\./(?=.)", "/", re.sub(r"/(\.?/)+", "/", text))
     readings = [f"\\{line}" if line.startswith(("#", "!")) else line]
     local = _anchored(text, directory) if directory and "/" in text.rstrip("/") else ""
-    if local and local.strip("/") != line.strip("/"):
-        if line != text or not any(iglob(line.lstrip("/"), root_dir=directory, include_hidden=True)):
+    if local and local.lstrip("/") != line.lstrip("/"):
+        is_only_a_path = not {".", ".."}.isdisjoint(text.split("/"))
+        if is_only_a_path or not any(iglob(line.lstrip("/"), root_dir=directory, include_hidden=True)):
             readings.append(local)
         elif os.path.lexists(text):
             use.ambiguous[pattern] = local

@@ -130,6 +130,14 @@ def test_exclude_pattern_may_be_a_local_path(tmp_path, monkeypatch, sources, pat
     assert ([it.path.name for it in files], use.warnings()) == (["a", "b"], [])
 
 
+@pytest.mark.parametrize("working", ["site", "other"])
+@pytest.mark.parametrize("pattern", ["../site/drafts", "../site/drafts/.", ".//drafts", "drafts//a"])
+def test_exclude_path_may_have_dots_and_double_slashes(tmp_path, monkeypatch, working, pattern):
+    make(tmp_path, "site/drafts/a", "site/b", "other/c")
+    monkeypatch.chdir(tmp_path / working)
+    assert names(Path("../site"), pattern) == ["/b"]
+
+
 def test_pattern_that_matches_as_written_is_not_read_as_a_local_path(tmp_path, monkeypatch):
     make(tmp_path, "app/cache/a", "app/app/cache/b")
     monkeypatch.chdir(tmp_path)
