@@ -4,7 +4,7 @@ A blob counts as present only if its content matches the digest in its name. The
 depends on how much it differs from the active release, not on the size of the site.
 """
 
-from collections.abc import AsyncIterator, Container, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Container, Iterable, Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -119,12 +119,19 @@ class ReleaseBlobs:
         async for path, _ in self._files(await self._parts(manifest)):
             yield path
 
-    async def difference(self, old: bytes, new: bytes) -> tuple[dict[str, File], dict[str, File]]:
+    async def difference(
+        self, old: bytes, new: bytes, on_added: Callable[[str], None] = lambda path: None
+    ) -> tuple[dict[str, File], dict[str, File]]:
         """Return the files that `new` adds or replaces, and those that only `old` has."""
         old_parts, new_parts = await self._parts(old), await self._parts(new)
         rest = {path: file async for path, file in self._files(old_parts - new_parts)}
-        files = self._files(new_parts - old_parts)
-        return {path: file async for path, file in files if rest.pop(path, None) != file}, rest
+        written: dict[str, File] = {}
+        async for path, file in self._files(new_parts - old_parts):
+            if (before := rest.pop(path, None)) is None:
+                on_added(path)
+            if before != file:
+                written[path] = file
+        return written, rest
 
     async def has_any(self, manifest: bytes, paths: list[str]) -> bool:
         """Return True if a release has a file at one of `paths`. Raises NotFound if its file list is lost."""

@@ -48,6 +48,7 @@ class Review(Struct):
         incomplete: The reason why the comparison failed, or "".
         paths: All paths of the new release. Only `Site.review` fills this in.
         hidden_site: The outer site whose files a first release hides, or "".
+        added: The paths that the live release lacks, except hashed assets.
     """
 
     live: int
@@ -63,6 +64,7 @@ class Review(Struct):
     incomplete: str = ""
     paths: Collection[str] = ()
     hidden_site: str = ""
+    added: list[str] = []
 
     @property
     def needs_consent(self) -> bool:
@@ -99,11 +101,17 @@ async def review_activation(
 ) -> Review:  # fmt: skip
     """Compare a site with a release. `old_paths` has its renames by new path, if they are known."""
     review, old = Review(live.number if live else 0), live.manifest if live else b""
+
+    def note_added(path: str) -> None:
+        if not is_hashed_asset(uncompressed(path)):
+            review.added.append(path)
+
     try:
         if live is None and not is_preview:
             review.hidden_site = await versions.outer_site_with_files()
         if live and old and manifest:
-            written, removed = await versions.blobs.difference(old, manifest)
+            written, removed = await versions.blobs.difference(old, manifest, note_added)
+            review.added.sort()
             review.changed = written.keys() | removed.keys()
             review.lingering = await _lingering_among(versions, removed, manifest)
             if live.edited and old_paths is None and not is_preview:

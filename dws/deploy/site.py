@@ -104,6 +104,7 @@ class DeployResult(Struct, frozen=True):
         before: The site's stored release list before the deploy. Likewise `after`.
         lingering: Up to 1,000 removed files that visitors can still download during the grace period.
         changes: After a dry run, the paths that the release would have `added`, `changed` and `removed`.
+        added_text: For people, the first paths that the replaced release lacked. Empty for a first deploy.
     """
 
     release: ReleaseInfo
@@ -115,6 +116,7 @@ class DeployResult(Struct, frozen=True):
     after: SiteState
     lingering: tuple[str, ...] = ()
     changes: Changes | None = None
+    added_text: str = ""
 
 
 class Activation(Struct, frozen=True):
@@ -414,7 +416,7 @@ class Site:
         after, new = reply.state, reply.state.with_secret(step.secret)
         return DeployResult(
             self._describe(after, new or after.kept_release(after.shown)), new is not None, 0, 0,
-            reply.lost_front_page, before, after, tuple(reply.lingering), reply.changes,
+            reply.lost_front_page, before, after, tuple(reply.lingering), reply.changes, reply.added_text,
         )  # fmt: skip
 
     def _describe(self, state: SiteState, it: Release) -> ReleaseInfo:

@@ -229,7 +229,8 @@ class StepResult(Struct, frozen=True):
     `questions` has the reasons why a step that `asks` has changed nothing. `lingering` has the first removed
     files that stay available for the grace period. `reviews` is True in the reply to `Look`, unless the
     gateway is too old to ask and to keep passwords, and in the reply to `Show` if `lingering` is known.
-    `open_folder` is the warning for a new site that is public only by default.
+    `open_folder` is the warning for a new site that is public only by default. `added_text` names the first
+    files that the replaced release lacked.
     """
 
     state: SiteState = SiteState()
@@ -246,6 +247,7 @@ class StepResult(Struct, frozen=True):
     reviews: bool = False
     open_folder: str = ""
     changes: Changes | None = None
+    added_text: str = ""
 
 
 class ReleaseStore:
@@ -436,6 +438,7 @@ class ReleaseStore:
         return StepResult(
             state, lost_front_page=lost_front_page, warnings=warnings + review.warnings,
             lingering=review.lingering if has_grace else [], open_folder=open_folder,
+            added_text=names_text(review.added),
         )  # fmt: skip
 
     async def _open_folder_warning(self) -> str:

@@ -28,9 +28,10 @@ from dws.doctor import site_checks
 from dws.errors import ConfigError, DwsError, NotAllowed, TimedOut, Unreachable
 from dws.protocol.names import checked_site
 from dws.protocol.releases import GRACE_MAX_S, KEEP_MAX, SiteState
+from dws.protocol.urls import NETLIFY_TOML
 from dws.sdk.audited import author_of
 from dws.sdk.client import Client
-from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, names_text
+from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, PlannedFile, names_text
 from dws.tenancy.records import TOKEN_PREFIX, Domain
 
 _MESSAGE_SHOWN_CHARS: Final = 60
@@ -152,6 +153,8 @@ def deploy(
     _report(session, prefix, result, urls, redirects)
     if not result.release.preview_url and (advice := urls.port_advice()):
         output.say(output.printable(advice))
+    if not session.json:
+        _report_added(prefix, result, plan)
     _report_side_effects(session, prefix, result, message)
     for host in site_checks.unserved_hosts(plan, prefix, serving):
         output.warn(f"_redirects has rules for {host}, which have no effect: it is not a domain of this site")
@@ -253,6 +256,16 @@ def _report(
         pages = output.pages_text(old.files)
         fate = "kept, but not served after the grace period"
         output.say(f"the {pages} stored there by `dws put` became release {old.number}: {fate}")
+
+
+def _report_added(site: str, result: DeployResult, plan: Sequence[PlannedFile]) -> None:
+    """Name what a release adds, so that a file that was published by mistake stands out."""
+    if not result.before.hides_pages:
+        paths = (file.name.removeprefix(f"{site}/").partition("/") for file in plan)
+        top_level = sorted({f"/{name}{slash}" for name, slash, _ in paths} - {f"/{NETLIFY_TOML}"})
+        output.say(output.printable(f"added: {names_text(top_level)}"))
+    elif result.added_text:
+        output.say(output.printable(f"added: {result.added_text}"))
 
 
 def _report_dry_run(

@@ -328,3 +328,9 @@ def test_deploy_asks_before_it_hides_a_folder_of_an_outer_site(shop: Shop):
     with pytest.raises(Refused):
         dws.Site(shop.cluster.admin, f"{shop.prefix}/css").deploy(shop.tree("two"), confirm=shop.decline)
     assert "hides the files" in shop.told[0] and shop.visit("/css/a.css") == "a"
+
+
+def test_deploy_names_what_it_adds(shop: Shop):
+    run = Shell(shop.cluster, **job(shop.cluster, shop.name))
+    for path, added in (("css/a", "/css/, /index.html"), ("css/dump.sql", "/css/dump.sql")):
+        assert f"added: {added}\n" in run(f"deploy {shop.tree(path, {path: b''})} --to {shop.prefix}").stderr
