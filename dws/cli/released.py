@@ -50,10 +50,10 @@ def _listing_advice(site: str) -> str:
     return output.printable(f"`{command_text(session, 'releases', f'{site}/', '--files')}` lists its files")
 
 
-def deployed_site_of(client: "Client", name: str) -> str:
-    """Return the prefix of the nearest site whose active release covers a page or folder, or ""."""
+def deployed_site_of(client: "Client", name: str) -> tuple[str, int]:
+    """Return the nearest deployed site that covers a page or folder, and its active release, or ("", 0)."""
     sites = _deployed(client, _states_above(client, [name.rstrip("/") + "/"]))
-    return next((f"{site}/" for site, _ in sites), "")
+    return next(((f"{site}/", state.shown) for site, state in sites), ("", 0))
 
 
 def warn_if_hidden(client: "Client", names: Iterable[str]) -> None:

@@ -15,6 +15,7 @@ import pytest
 
 from tests.support.launcher.launch import NodeCluster, launch
 from tests.support.minio_server import minio_server
+from tests.support.ports import free_port
 from tests.web.certificates.issuing import Issued
 
 HERE = Path(__file__).parent
@@ -93,7 +94,9 @@ def test_exclude_is_not_expanded_and_output_is_utf_8(system):
     Path("inner").mkdir()
     for name in ("a.bak", "inner/b.bak", "日本"):
         Path(name).touch()
-    assert run(system, DWS, "put", ".", "--exclude", "*.bak", "--dry-run").decode() == "日本 → /日本\n"
+    no_cluster = ("-b", f"tcp://127.0.0.1:{free_port()}", "--timeout", "0.1")
+    printed = run(system, DWS, "put", ".", "--exclude", "*.bak", "--dry-run", *no_cluster)
+    assert printed.decode() == "日本 → /日本\n"
 
 
 def test_watchdog_ends_a_program_that_ignores_ctrl_c(system):

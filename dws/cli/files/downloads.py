@@ -115,9 +115,8 @@ def get(
         versions = {} if recursive else {name: _version_of(client, name, at, version) for name in names}
         if to == "-":
             return _to_stdout(session, client, [(name, versions[name]) for name in names])
-        if to is None and len(names) > 1 and _is_local_target(client, names[-1]):
-            if not exposure.confirm_warnings([_last_name_advice(names[-1])], may_ask=not yes):
-                return exits.FAILED
+        if to is None and len(names) > 1 and not is_past and _is_local_target(client, names[-1]):
+            raise exits.ExplainedNotFound(_last_name_advice(names[-1]))
         with ProgressBar("find the pages") as bar:
             if len(versions) == 1 and to and not to.endswith(("/", os.sep)) and not Path(to).is_dir():
                 [(name, number)] = versions.items()

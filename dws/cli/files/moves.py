@@ -44,7 +44,7 @@ def mv(session: Session, /, source: str, target: str, dry_run: bool, **flags: bo
     on the web servers, and no file is ever replaced.
     """
     if extra := click.get_current_context().args:
-        example = command_text(session, "mv", source, extra[-1].rstrip("/") + "/")
+        example = command_text(session, "mv", source, extra[-1].rstrip("/") + "/", *name_hints.given_flags())
         raise click.UsageError(output.printable(f"mv takes one source; run it for each, as in `{example}`"))
     for name in (source, target):
         trees.check_name_or_prefix(name, is_prefix=True)

@@ -61,11 +61,11 @@ def _look_up_advice(session: Session, client: "Client", name: str, may_be_folder
     context = click.get_current_context()
     if name != "/" and name.endswith("/") and any(client.stat([name[:-1]])):
         return f"{name[:-1]} is a file, so leave out the final slash"
-    site = released.deployed_site_of(client, name)
+    site, shown = released.deployed_site_of(client, name)
     if may_be_folder and site != f"{name}/" and is_folder(client, name):
         return _folder_text(session, name)
     if site:
-        return f"{site} is a deployed site; {_site_advice(session, site, name)}"
+        return f"{site} is a deployed site; {_site_advice(session, site, shown, name)}"
     if found := _WILDCARD.search(name):
         folder = name[: name.rindex("/", 0, found.start()) + 1]
         return f"dws does not expand wildcards; run `{_wildcard_command(session, name, folder)}`"
@@ -77,14 +77,16 @@ def _look_up_advice(session: Session, client: "Client", name: str, may_be_folder
     return f"to upload files, run `{command_text(session, 'put', 'PATH', '--to', '/FOLDER/')}`"
 
 
-def _site_advice(session: Session, site: str, name: str) -> str:
+def _site_advice(session: Session, site: str, shown: int, name: str) -> str:
     match click.get_current_context().command.name:
         case "get":
             return f"to download it, run `{command_text(session, 'releases', site, '--download', 'DIR')}`"
         case "rm" if site != "/" and name.rstrip("/") == site[:-1]:
             return f"to remove all of it, run `{command_text(session, 'rm', '-r', '--releases', site)}`"
         case "rm" | "mv":
-            return f"change your local copy, and run `{command_text(session, 'deploy', 'DIR', '--to', site)}`"
+            deploy = command_text(session, "deploy", "DIR", "--to", site)
+            withdraw = command_text(session, "rollback", site, str(shown), "--grace", "0")
+            return f"change it with `{deploy}`, or withdraw the files of replaced releases with `{withdraw}`"
         case _:
             return f"to list its files, run `{command_text(session, 'releases', site, '--files')}`"
 
@@ -97,23 +99,35 @@ def _recursive_command(session: Session, folder: str) -> str:
     command = click.get_current_context().command.name or ""
     # Without -o, the folder's files would be mixed with those of the working directory.
     target = _target_option() or ["-o", folder.rstrip("/").rpartition("/")[2] or "."]
-    return command_text(session, command, "-r", folder, *target * (command == "get"), *_time_option())
+    options = [*target * (command == "get"), *_time_option(), *given_flags()]
+    return command_text(session, command, "-r", folder, *options)
 
 
 def _wildcard_command(session: Session, pattern: str, folder: str) -> str:
     context = click.get_current_context()
     command, listing = context.command.name or "", command_text(session, "ls", folder, *_time_option())
-    if pattern == f"{folder}*" and command != "mv":
+    move_target = context.params.get("target", "").rstrip("/") + "/"
+    if pattern == f"{folder}*" and command == "mv":
+        return command_text(session, "mv", folder, move_target, *sorted({"--merge", *given_flags()}))
+    if pattern == f"{folder}*":
         return listing if command == "ls" else _recursive_command(session, folder)
     expression = re.sub(r"[.\[\\^$]", r"\\\g<0>", pattern).replace("*", "[^/]*").replace("?", "[^/]")
     matches = f"{listing} | grep -x {shlex.quote(expression)}"
     if command == "ls":
         return matches
     if command == "mv":
-        each = "-I {} " + command_text(session, "mv", "{}", context.params["target"].rstrip("/") + "/")
+        each = "-I {} " + command_text(session, "mv", "{}", move_target, *given_flags())
     else:
         each = command_text(session, command, *_target_option(), *_time_option())
-    return rf"{matches} | tr '\n' '\0' | xargs -0 {each}"
+    return rf"{matches} | tr '\n' '\0' | xargs -0r {each}"
+
+
+def given_flags() -> list[str]:
+    """Return the current command's flags, such as --dry-run, which a suggested command must repeat."""
+    context = click.get_current_context()
+    flags = (it.opts[-1] for it in context.command.params if context.params.get(it.name or "") is True)
+    # A suggested command may affect more files than the user has agreed to.
+    return [it for it in flags if it not in ("--recursive", "--yes")]
 
 
 def _target_option() -> list[str]:

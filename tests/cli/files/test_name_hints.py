@@ -29,7 +29,7 @@ from tests.support.launcher.commands import process_environment
         ("get /shop/img/a.png .", 2, "`-o .`"),
         ("put site /shop/", 1, "--to /shop/"),
         ("put site --to s3://shop/", 2, "did you mean /shop/?"),
-        ("mv /a /b /c", 2, "`dws mv /a /c/`"),
+        ("mv /a /b /c --dry-run", 2, "`dws mv /a /c/ --dry-run`"),
         ("cat /shop/a", 2, "`dws get /shop/a -o -`"),
         ("cp site/a s3://shop/", 2, "`dws put site/a --to /shop/`"),
         ("cp -r /shop out", 2, "`dws get -r /shop -o out`"),
@@ -62,6 +62,8 @@ def test_advised_commands_work_in_a_shell(shared_cluster, tmp_path, monkeypatch)
     follow(f"mv {bucket}/50%/*.png {bucket}/100%", 3)
     follow(f"get {bucket}/100%/*[1].p?g -o out", 3)
     assert [it.name for it in Path("out").iterdir()] == ["it's [1].png"]
+    for pattern, count in (("*", 2), ("a*", 1)):
+        assert f"would move {count} page" in follow(f"mv {bucket}/50%/{pattern} {bucket}/new --dry-run", 3)
     assert len(dws(f"ls {bucket}/50%").stdout.splitlines()) == 2
     dws(f"deploy site --to {bucket}/www")
     for folder in ("www", "www/in"):
