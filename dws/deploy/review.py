@@ -2,16 +2,17 @@
 
 from collections.abc import Collection, Iterable, Mapping
 from itertools import islice
-from typing import Final, Self
+from typing import Final
 
 from msgspec import Struct
 
 from dws.access.exposure import Guards, is_password_file
 from dws.access.site_rules import Rules
+from dws.deploy.changes import Changes, unusual_first
 from dws.deploy.hashed_assets import is_hashed_asset
 from dws.deploy.versions import UNREADABLE, SiteVersions
 from dws.protocol.names import folders_above
-from dws.protocol.releases import File, Release, SiteState
+from dws.protocol.releases import Release, SiteState
 from dws.protocol.urls import is_rules_file, uncompressed
 from dws.sdk.inputs.file_scan import hidden_among, names_text
 
@@ -19,19 +20,6 @@ from dws.sdk.inputs.file_scan import hidden_among, names_text
 _EDITED_MAX_CHARS: Final = 500
 _LINGERING_MAX: Final = 1_000
 _LINGERING_RELEASES_MAX: Final = 10
-
-
-class Changes(Struct, frozen=True):
-    """The paths that a release adds to a site, gives other content, and removes. Each list is sorted."""
-
-    added: list[str]
-    changed: list[str]
-    removed: list[str]
-
-    @classmethod
-    def between(cls, old: Mapping[str, File], new: Mapping[str, File]) -> Self:
-        changed = (path for path, file in new.items() if old.get(path, file) != file)
-        return cls(sorted(new.keys() - old.keys()), sorted(changed), sorted(old.keys() - new.keys()))
 
 
 class Review(Struct):
@@ -48,7 +36,7 @@ class Review(Struct):
         incomplete: The reason why the comparison failed, or "".
         paths: All paths of the new release. Only `Site.review` fills this in.
         hidden_site: The outer site whose files a first release hides, or "".
-        added: The paths that the live release lacks, except hashed assets.
+        summary: Lines that name the first of the `changed` paths.
     """
 
     live: int
@@ -64,7 +52,7 @@ class Review(Struct):
     incomplete: str = ""
     paths: Collection[str] = ()
     hidden_site: str = ""
-    added: list[str] = []
+    summary: list[str] = []
 
     @property
     def needs_consent(self) -> bool:
@@ -101,17 +89,13 @@ async def review_activation(
 ) -> Review:  # fmt: skip
     """Compare a site with a release. `old_paths` has its renames by new path, if they are known."""
     review, old = Review(live.number if live else 0), live.manifest if live else b""
-
-    def note_added(path: str) -> None:
-        if not is_hashed_asset(uncompressed(path)):
-            review.added.append(path)
-
     try:
         if live is None and not is_preview:
             review.hidden_site = await versions.outer_site_with_files()
         if live and old and manifest:
-            written, removed = await versions.blobs.difference(old, manifest, note_added)
-            review.added.sort()
+            added = set[str]()
+            written, removed = await versions.blobs.difference(old, manifest, added.add)
+            review.summary = Changes(sorted(added), sorted(written.keys() - added), sorted(removed)).summary()
             review.changed = written.keys() | removed.keys()
             review.lingering = await _lingering_among(versions, removed, manifest)
             if live.edited and old_paths is None and not is_preview:
@@ -143,12 +127,12 @@ async def lingering_files(versions: SiteVersions, state: SiteState, now: float) 
     """Return the files that the active release lacks, but that the latest replaced releases still serve."""
     manifest, removed = state.kept_release(state.shown).manifest, set[str]()
     for old in {it.manifest for it in state.in_grace(now)[:_LINGERING_RELEASES_MAX] if it.manifest}:
-        removed.update(islice(filter(_lingers, await versions.missing_from(manifest, old)), _LINGERING_MAX))
+        removed.update(_first_lingering(await versions.missing_from(manifest, old)))
     return await _lingering_among(versions, removed, manifest)
 
 
 async def _lingering_among(versions: SiteVersions, removed: Iterable[str], manifest: bytes) -> list[str]:
-    candidates = list(islice(filter(_lingers, sorted(removed)), _LINGERING_MAX))
+    candidates = _first_lingering(removed)
     if not (candidates and manifest):
         return candidates
     rules = Rules.parse(redirects=await versions.blobs.rule_file(manifest, "/_redirects"))
@@ -175,6 +159,10 @@ def edits_among(paths: Iterable[str], record: Iterable[str]) -> list[str]:
 
 async def _is_open(versions: SiteVersions, manifest: bytes) -> bool:
     return not Guards(await versions.password_files(manifest)).password_rules
+
+
+def _first_lingering(removed: Iterable[str]) -> list[str]:
+    return list(islice(filter(_lingers, unusual_first(removed)), _LINGERING_MAX))
 
 
 def _lingers(path: str) -> bool:

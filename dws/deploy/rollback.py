@@ -13,13 +13,14 @@ from msgspec.structs import replace
 
 from dws.access.comparison import PasswordFiles
 from dws.access.password_settings import setting_for
+from dws.deploy.changes import unusual_first
 from dws.deploy.hashed_assets import is_hashed_asset
 from dws.deploy.review import Review, review_activation, unblocked_warning
 from dws.deploy.versions import SiteVersions
 from dws.errors import DwsError, Refused
 from dws.protocol.messages import ABSENT
 from dws.protocol.releases import File, Release, SiteState, blob_name, pack_manifest
-from dws.protocol.urls import is_rules_file, uncompressed
+from dws.protocol.urls import is_rules_file
 from dws.sdk.inputs.file_scan import names_text
 
 
@@ -72,7 +73,7 @@ async def republication_warnings(versions: SiteVersions, replaced: Release, mani
         removed = await versions.missing_from(replaced.manifest, manifest)
     except DwsError as error:
         review, removed = Review(replaced.number, incomplete=str(error)), []
-    returned = sorted(it for it in removed if not (is_hashed_asset(uncompressed(it)) or is_rules_file(it)))
+    returned = unusual_first(it for it in removed if not (is_hashed_asset(it) or is_rules_file(it)))
     warnings = [f"these files are part of the site again: {names_text(returned)}"] if returned else []
     if review.unblocked:
         warnings.append(unblocked_warning(replaced.number, review.unblocked))

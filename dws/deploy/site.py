@@ -16,6 +16,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.client.results import Progress
+from dws.deploy.changes import Changes
 from dws.deploy.deploy import (
     CLEANUP_FAILED,
     ClientLink,
@@ -36,7 +37,7 @@ from dws.deploy.file_filter import warn_of_server_code
 from dws.deploy.preview_links import at_gateway
 from dws.deploy.project import local_site
 from dws.deploy.release_files import ReleaseFile, download_files, list_files
-from dws.deploy.review import Changes, Review
+from dws.deploy.review import Review
 from dws.deploy.store import (
     BY_MAX_CHARS,
     Look,
@@ -104,7 +105,7 @@ class DeployResult(Struct, frozen=True):
         before: The site's stored release list before the deploy. Likewise `after`.
         lingering: Up to 1,000 removed files that visitors can still download during the grace period.
         changes: After a dry run, the paths that the release would have `added`, `changed` and `removed`.
-        added_text: For people, the first paths that the replaced release lacked. Empty for a first deploy.
+        summary: Lines for people, which name the first files that were added, changed and removed.
     """
 
     release: ReleaseInfo
@@ -116,18 +117,20 @@ class DeployResult(Struct, frozen=True):
     after: SiteState
     lingering: tuple[str, ...] = ()
     changes: Changes | None = None
-    added_text: str = ""
+    summary: tuple[str, ...] = ()
 
 
 class Activation(Struct, frozen=True):
     """The number of the active release after a release or rollback, and of the one before it (0: none).
 
     `lingering` has up to 1,000 files of replaced releases that visitors can download until `Site.withdraw`.
+    After `Site.release`, `summary` is as in `DeployResult`.
     """
 
     shown: int
     previous: int
     lingering: tuple[str, ...] = ()
+    summary: tuple[str, ...] = ()
 
 
 @checked_methods
@@ -406,6 +409,8 @@ class Site:
         run = Deploy(self._link(contents.manifest_blobs), contents, self._notify, on_progress, confirm)
         before, _ = run.run(step)
         result = self._result(step, before, run.published, gets_domain=gets_domain)
+        if not before.hides_pages:
+            result = replace(result, summary=tuple(Changes.between({}, contents.files).summary()))
         return replace(result, sent_files=run.sent_files, sent_bytes=run.sent_bytes)
 
     def _result(
@@ -416,7 +421,7 @@ class Site:
         after, new = reply.state, reply.state.with_secret(step.secret)
         return DeployResult(
             self._describe(after, new or after.kept_release(after.shown)), new is not None, 0, 0,
-            reply.lost_front_page, before, after, tuple(reply.lingering), reply.changes, reply.added_text,
+            reply.lost_front_page, before, after, tuple(reply.lingering), reply.changes, tuple(reply.summary),
         )  # fmt: skip
 
     def _describe(self, state: SiteState, it: Release) -> ReleaseInfo:
@@ -457,7 +462,7 @@ class Site:
                 "the files of replaced releases stay downloadable during the grace period; to end that now,"
                 f" run `{command} --grace 0`"
             )
-        return Activation(result.state.shown, before.shown, tuple(result.lingering))
+        return Activation(result.state.shown, before.shown, tuple(result.lingering), tuple(result.summary))
 
     def _add_domains(self, client: Client, hosts: Sequence[str], release: ReleaseInfo) -> None:
         for host in hosts:

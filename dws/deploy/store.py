@@ -21,10 +21,11 @@ from msgspec.structs import replace
 
 from dws.access.netlify_toml import NetlifyToml
 from dws.deploy.blobs import ReleaseBlobs
+from dws.deploy.changes import Changes
 from dws.deploy.claim import DeployClaim
 from dws.deploy.ordinary_pages import OrdinaryPages
 from dws.deploy.preview_links import preview_links
-from dws.deploy.review import Changes, Review, edit_record, lingering_files, review_activation
+from dws.deploy.review import Review, edit_record, lingering_files, review_activation
 from dws.deploy.rollback import Switch, passwords_not_kept, plan_rollback, republication_warnings
 from dws.deploy.rule_files import RULE_PATHS, check_passwords_kept, lost_section_warnings
 from dws.deploy.versions import SiteVersions
@@ -229,8 +230,8 @@ class StepResult(Struct, frozen=True):
     `questions` has the reasons why a step that `asks` has changed nothing. `lingering` has the first removed
     files that stay available for the grace period. `reviews` is True in the reply to `Look`, unless the
     gateway is too old to ask and to keep passwords, and in the reply to `Show` if `lingering` is known.
-    `open_folder` is the warning for a new site that is public only by default. `added_text` names the first
-    files that the replaced release lacked.
+    `open_folder` is the warning for a new site that is public only by default. `summary` names the first
+    files that differ from the replaced release.
     """
 
     state: SiteState = SiteState()
@@ -247,7 +248,7 @@ class StepResult(Struct, frozen=True):
     reviews: bool = False
     open_folder: str = ""
     changes: Changes | None = None
-    added_text: str = ""
+    summary: list[str] = []
 
 
 class ReleaseStore:
@@ -437,8 +438,7 @@ class ReleaseStore:
         has_grace = any(it.number == before.shown for it in state.in_grace(now))
         return StepResult(
             state, lost_front_page=lost_front_page, warnings=warnings + review.warnings,
-            lingering=review.lingering if has_grace else [], open_folder=open_folder,
-            added_text=names_text(review.added),
+            lingering=review.lingering if has_grace else [], open_folder=open_folder, summary=review.summary,
         )  # fmt: skip
 
     async def _open_folder_warning(self) -> str:
@@ -544,12 +544,12 @@ class ReleaseStore:
         show = SiteState.rolled_back if step.is_rollback else SiteState.showing
         show(before, step.number, time.time())  # refuses a rollback to a preview before any file is read
         if step.is_rollback and step.keeps_passwords:
-            switch = await plan_rollback(self._versions(), before, release)
+            switch, summary = await plan_rollback(self._versions(), before, release), list[str]()
         else:
             review = await review_activation(self._versions(), before.current, release.manifest)
             if step.asks and review.needs_consent:
                 return StepResult(questions=review.warnings)
-            switch = Switch(release, review.warnings, {}, {})
+            switch, summary = Switch(release, review.warnings, {}, {}), review.summary
         now = time.time()
 
         def shown(state: SiteState) -> SiteState:
@@ -582,7 +582,7 @@ class ReleaseStore:
         except DwsError as error:
             _log.info("cannot compare the releases of %a/: %s", self._site, error)
             return StepResult(state, warnings=warnings)  # The switch has succeeded all the same.
-        return StepResult(state, warnings=warnings, lingering=lingering, reviews=True)
+        return StepResult(state, warnings=warnings, lingering=lingering, reviews=True, summary=summary)
 
     async def _sweep(self, *new_manifests: bytes) -> list[bytes]:
         state, _ = await self._state()

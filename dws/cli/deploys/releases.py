@@ -20,18 +20,17 @@ from dws.cli.option_groups import CLIENT_GROUPS, grouped
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.cli.tenancy.domains import review_domain
+from dws.deploy.changes import Changes
 from dws.deploy.deploy import Confirm
 from dws.deploy.release_files import ReleaseFile
-from dws.deploy.review import Changes
 from dws.deploy.site import GATEWAY_TIMEOUT_S, Activation, DeployResult, ReleaseInfo, Site
 from dws.doctor import site_checks
 from dws.errors import ConfigError, DwsError, NotAllowed, TimedOut, Unreachable
 from dws.protocol.names import checked_site
 from dws.protocol.releases import GRACE_MAX_S, KEEP_MAX, SiteState
-from dws.protocol.urls import NETLIFY_TOML
 from dws.sdk.audited import author_of
 from dws.sdk.client import Client
-from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, PlannedFile, names_text
+from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, names_text
 from dws.tenancy.records import TOKEN_PREFIX, Domain
 
 _MESSAGE_SHOWN_CHARS: Final = 60
@@ -153,8 +152,7 @@ def deploy(
     _report(session, prefix, result, urls, redirects)
     if not result.release.preview_url and (advice := urls.port_advice()):
         output.say(output.printable(advice))
-    if not session.json:
-        _report_added(prefix, result, plan)
+    _say_each(result.summary)
     _report_side_effects(session, prefix, result, message)
     for host in site_checks.unserved_hosts(plan, prefix, serving):
         output.warn(f"_redirects has rules for {host}, which have no effect: it is not a domain of this site")
@@ -258,14 +256,9 @@ def _report(
         output.say(f"the {pages} stored there by `dws put` became release {old.number}: {fate}")
 
 
-def _report_added(site: str, result: DeployResult, plan: Sequence[PlannedFile]) -> None:
-    """Name what a release adds, so that a file that was published by mistake stands out."""
-    if not result.before.hides_pages:
-        paths = (file.name.removeprefix(f"{site}/").partition("/") for file in plan)
-        top_level = sorted({f"/{name}{slash}" for name, slash, _ in paths} - {f"/{NETLIFY_TOML}"})
-        output.say(output.printable(f"added: {names_text(top_level)}"))
-    elif result.added_text:
-        output.say(output.printable(f"added: {result.added_text}"))
+def _say_each(lines: Sequence[str]) -> None:
+    for line in lines:
+        output.say(output.printable(line))
 
 
 def _report_dry_run(
@@ -290,7 +283,7 @@ def _report_dry_run(
         lines.append(f"removed files would stay downloadable for {grace}: {names_text(result.lingering)}")
     if gone := _removed_releases(result):
         lines.append(f"would remove old releases: {gone}")
-    output.say("\n".join(map(output.printable, lines)))
+    _say_each(lines)
     if result.lost_front_page:
         output.warn("the release has no index.html, although the site has one. Is this the right directory?")
 
@@ -483,6 +476,7 @@ def _report_activation(session: Session, site: str, change: Activation) -> None:
     text = " already" if change.shown == change.previous else _in_place_of(change.previous)
     document = _change_json(site, change.shown, change.previous)
     session.print_result(document, output.printable(f"release {change.shown} of {site}/ is active{text}"))
+    _say_each(change.summary)
     if change.lingering:
         _note_lingering(session, site, change.shown, change.lingering, "during the site's grace period")
 

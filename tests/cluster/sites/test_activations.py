@@ -330,7 +330,11 @@ def test_deploy_asks_before_it_hides_a_folder_of_an_outer_site(shop: Shop):
     assert "hides the files" in shop.told[0] and shop.visit("/css/a.css") == "a"
 
 
-def test_deploy_names_what_it_adds(shop: Shop):
+def test_deploy_release_and_rollback_name_a_dump_before_the_other_changes(shop: Shop):
     run = Shell(shop.cluster, **job(shop.cluster, shop.name))
-    for path, added in (("css/a", "/css/, /index.html"), ("css/dump.sql", "/css/dump.sql")):
-        assert f"added: {added}\n" in run(f"deploy {shop.tree(path, {path: b''})} --to {shop.prefix}").stderr
+    first = shop.tree("one", {"old.html": b""})
+    assert "added: /index.html, /old.html\n" in run(f"deploy {first} --to {shop.prefix}").stderr
+    second = shop.tree("two", {f"a{it}.js": b"" for it in range(30)} | {"x/db.sql": b""})
+    for line in (f"deploy {second} --to {shop.prefix} --preview", f"release {shop.prefix} 2"):
+        assert re.search("added: /x/db.sql, .*\nchanged: /index.html\nremoved: /old.html", run(line).stderr)
+    assert "grace period: /x/db.sql, " in run(f"rollback {shop.prefix}").stderr
