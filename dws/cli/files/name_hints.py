@@ -38,8 +38,9 @@ def check_names(session: Session, names: Sequence[str], recursive: bool) -> None
 def report_missing(session: Session, client: "Client", names: Sequence[str]) -> int:
     """Print an error for each name that is not a page, and return the exit code."""
     for name in names[:_LOOKUPS_MAX]:
-        explanation = advice(session, client, name, may_be_folder=True)
-        output.say(output.printable(f"dws: error: {name}: there is no such page; {explanation}"))
+        text = advice(session, client, name, may_be_folder=True)
+        subject = "" if text.startswith(f"{name} ") else f"{name}: there is no such page; "
+        output.say(output.printable(f"dws: error: {subject}{text}"))
     output.report_missing(names[_LOOKUPS_MAX:])
     return exits.NOT_FOUND if names else exits.OK
 
@@ -109,9 +110,13 @@ def _wildcard_command(session: Session, pattern: str, folder: str) -> str:
     move_target = context.params.get("target", "").rstrip("/") + "/"
     if pattern == f"{folder}*" and command == "mv":
         return command_text(session, "mv", folder, move_target, *sorted({"--merge", *given_flags()}))
-    if pattern == f"{folder}*":
+    is_recursive = command == "ls" or context.params.get("recursive", False)
+    # A download of single names would lose their folders.
+    if is_recursive and (pattern == f"{folder}*" or command == "get"):
         return listing if command == "ls" else _recursive_command(session, folder)
     expression = re.sub(r"[.\[\\^$]", r"\\\g<0>", pattern).replace("*", "[^/]*").replace("?", "[^/]")
+    if is_recursive:
+        expression += ".*" if pattern.endswith("/") else r"\(/.*\)\{0,1\}"
     matches = f"{listing} | grep -x {shlex.quote(expression)}"
     if command == "ls":
         return matches

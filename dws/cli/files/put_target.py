@@ -104,15 +104,20 @@ def check_last_source(paths: Sequence[str], *, may_ask: bool) -> None:
             raise Refused("nothing was stored")
 
 
-def check_nested_sources(paths: Sequence[str], exclude: Sequence[str], *, may_ask: bool) -> None:
-    """Catch a source inside another one, as a shell makes of `put . --exclude drafts/*`."""
+def check_stray_sources(paths: Sequence[str], exclude: Sequence[str], *, may_ask: bool) -> None:
+    """Catch the sources that a shell makes of an unquoted pattern, as in `put . --exclude drafts/*`."""
     sources = {Path(os.path.abspath(it)): it for it in paths}
+    excluded = {Path(os.path.abspath(it)) for it in exclude if os.path.lexists(it)}
     nested = [it for it in sources if not sources.keys().isdisjoint(it.parents)]
     text = f"these sources lie inside another source: {names_text([sources[it] for it in nested])}"
-    expanded = {Path(os.path.abspath(it)).parent for it in exclude if os.path.lexists(it)}
-    if any(it.parent in expanded for it in nested):
-        raise click.UsageError(output.printable(f"{text}; put the pattern of --exclude in quotes"))
-    if nested and not exposure.confirm_warnings([text], may_ask=may_ask):
+    remedy = "put the pattern of --exclude in quotes"
+    if {it.parent for it in nested} & {it.parent for it in excluded}:
+        raise click.UsageError(output.printable(f"{text}; {remedy}"))
+    warnings = [text] if nested else []
+    kinds = {(it.parent, it.suffix) for it in excluded - sources.keys() if it.suffix}
+    if len(paths) > 1 and (alike := [sources[it] for it in sources if (it.parent, it.suffix) in kinds]):
+        warnings.append(f"uploading {names_text(alike)}; if a wildcard was meant to exclude that, {remedy}")
+    if not exposure.confirm_warnings(warnings, may_ask=may_ask):
         raise Refused("nothing was stored")
 
 

@@ -149,7 +149,7 @@ def put(
             raise click.UsageError("- (standard input) must be the only source; set the page name with --to")
         _put_stdin(session, to, condition, options, dry_run)
         return exits.OK
-    put_target.check_nested_sources(paths, exclude, may_ask=may_ask)
+    put_target.check_stray_sources(paths, exclude, may_ask=may_ask)
     use = PatternUse(exclude)
     if no_hidden:
         exclude = (*HIDDEN_PATTERNS, *exclude)

@@ -110,7 +110,7 @@ def _readings(pattern: str, directory: Path | None, use: PatternUse) -> list[str
         is_only_a_path = not {".", ".."}.isdisjoint(text.split("/"))
         if is_only_a_path or not any(iglob(line.lstrip("/"), root_dir=directory, include_hidden=True)):
             readings.append(local)
-        elif os.path.lexists(text):
+        elif any(iglob(text, include_hidden=True)):
             use.ambiguous[pattern] = local
     if sys.platform == "win32" and re.match(r"[A-Za-z]:", text) and not (local or os.path.lexists(text)):
         # Git Bash makes such a path of `/drafts`, and the drafts would be published.

@@ -64,7 +64,9 @@ def test_advised_commands_work_in_a_shell(shared_cluster, tmp_path, monkeypatch)
     assert [it.name for it in Path("out").iterdir()] == ["it's [1].png"]
     for pattern, count in (("*", 2), ("a*", 1)):
         assert f"would move {count} page" in follow(f"mv {bucket}/50%/{pattern} {bucket}/new --dry-run", 3)
-    assert len(dws(f"ls {bucket}/50%").stdout.splitlines()) == 2
+    for line, left in ((f"rm {bucket}/50%/*", [f"{bucket}/50%/in/b.png"]), (f"rm -ry {bucket}/50%/i*", [])):
+        follow(line, 3)
+        assert dws(f"ls {bucket}/50%").stdout.splitlines() == left
     dws(f"deploy site --to {bucket}/www")
     for folder in ("www", "www/in"):
         assert "/in/b.png" in follow(f"ls {bucket}/{folder}", 0)

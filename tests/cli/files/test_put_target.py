@@ -55,6 +55,12 @@ def test_delete_keeps_pages_that_a_local_path_excludes_and_warns_of_an_unmatched
     assert result.stderr == "dws: warning: the exclude pattern 'logs' matches nothing\n"
 
 
+def test_source_from_an_unquoted_exclude_pattern_gets_a_warning(run):
+    tree(Path(), "a.sql", "b.sql", "dist/a.sql")
+    assert "uploading b.sql" in run("put", "dist/.", "--exclude", "a.sql", "b.sql").stderr
+    assert not run("put", "a.sql", "b.sql", "--exclude", "a.sql").stderr
+
+
 def test_directory_that_keeps_its_name_is_not_published_without_its_netlify_toml(run, client):
     tree(Path(), "site/index.html")
     Path("netlify.toml").write_text('[[headers]]\nfor = "/index.html"\nvalues = {Basic-Auth = "ann:secret"}')
