@@ -34,7 +34,8 @@ def advice_for(command: str, arguments: Sequence[str]) -> str:
         if all(map(os.path.exists, sources)) and _may_be_remote(target):
             flags = ["--delete"] * ("--delete" in arguments)
             flags += ["--with-folders"] * (len(sources) > 1 and any(map(os.path.isdir, sources)))
-            return _run("put", *sources, "--to", meant_name(target), *flags)
+            is_renamed = len(sources) == 1 and os.path.isfile(sources[0]) and _has_file_suffix(target)
+            return _run("put", *sources, "--as" if is_renamed else "--to", meant_name(target), *flags)
         if all(map(_may_be_remote, sources)) and not _may_be_remote(target):
             is_recursive = command not in ("cp", "copy") or bool({*arguments} - {*operands, "-v"})
             return _run("get", *["-r"] * is_recursive, *map(meant_name, sources), "-o", target)
@@ -43,6 +44,11 @@ def advice_for(command: str, arguments: Sequence[str]) -> str:
 
 def _may_be_remote(operand: str) -> bool:
     return operand.startswith(("/", "s3://", "dws://"))
+
+
+def _has_file_suffix(target: str) -> bool:
+    name = meant_name(target)
+    return name.count("/") > 1 and os.path.splitext(name)[1].islower()  # a bucket's name may have a dot
 
 
 def _run(*words: str) -> str:

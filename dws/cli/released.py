@@ -71,6 +71,22 @@ def warn_if_hidden(client: "Client", names: Iterable[str]) -> None:
         output.warn(f"could not check whether a release hides this change from visitors: {error}")
 
 
+def note_lingering(
+    session: Session, site: str, shown: int, names: Sequence[str], grace_s: float | None = None
+) -> None:
+    """Name the removed files that a site still serves, with the command that withdraws them."""
+    from dws.sdk.inputs.file_scan import names_text  # imported late, because `dws ls` does not need it
+
+    period = "during the site's grace period" if grace_s is None else f"for {output.duration_text(grace_s)}"
+    remedy = f"to end that now and keep this release, run `{withdraw_command(session, site, shown)}`"
+    text = f"removed files stay downloadable {period}: {names_text(names)}; {remedy}"
+    output.say(f"dws: {output.printable(text)}")
+
+
+def withdraw_command(session: Session, site: str, shown: int) -> str:
+    return command_text(session, "rollback", f"{site}/", str(shown), "--grace", "0")
+
+
 def note_deployed_file(client: "Client", name: str) -> None:
     """Say so if `name` is below a deployed site, whose files have no history under their own names."""
     for site, _ in _deployed(client, _states_above(client, [name])):

@@ -4,13 +4,17 @@ import logging
 import time
 from collections.abc import Iterable
 from copy import copy
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec import Struct
 
+from dws.access.basic_auth import states_above
 from dws.access.password_settings import setting_for
 from dws.access.replaced_pages import is_public
 from dws.access.visibility import visibility
+from dws.deploy.blobs import ReleaseBlobs
+from dws.deploy.review import lingering_files
+from dws.deploy.versions import SiteVersions
 from dws.errors import IntegrityError, NotFound, Refused, Unavailable
 from dws.protocol import releases
 from dws.protocol.limits import LIST_MAX_ENTRIES
@@ -18,6 +22,7 @@ from dws.protocol.messages import List
 from dws.protocol.names import folders_above, site_of
 from dws.protocol.namespace import FILES
 from dws.sdk.all_calls import AllCalls
+from dws.sdk.inputs.file_scan import names_text
 from dws.sdk.paging import Pager
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import Domain
@@ -31,18 +36,28 @@ _NAMES_MAX: Final = 20_000
 _PARTS_MAX: Final = 128
 
 
+class Lingering(NamedTuple):
+    """The names of a site's removed files that its grace period keeps available, and its active release."""
+
+    site: str
+    shown: int
+    names: list[str]
+
+
 class DomainFiles(Struct, frozen=True):
     """The files that a domain serves without a key or a password setting. Rule files are not considered.
 
     Attributes:
         private: How many of the `files` nobody could read without a key before.
         is_complete: False if the count reached a limit, so that there may be more.
+        lingering: The private ones that only replaced releases have.
     """
 
     prefix: str
     files: int = 0
     private: int = 0
     is_complete: bool = True
+    lingering: tuple[Lingering, ...] = ()
 
     @property
     def needs_consent(self) -> bool:
@@ -55,7 +70,9 @@ class DomainFiles(Struct, frozen=True):
             return f"an unknown number of files in {self.prefix}"
         count, kind = (self.private, "private") if self.private else (self.files, "existing")
         start = "" if self.is_complete else "at least "
-        return f"{start}{count:,} {kind} file{'' if count == 1 else 's'} in {self.prefix}"
+        removed = [name for it in self.lingering for name in it.names]
+        end = f" (including {names_text(removed)}, from replaced releases)" if removed else ""
+        return f"{start}{count:,} {kind} file{'' if count == 1 else 's'} in {self.prefix}{end}"
 
 
 async def files_published_by(client: AllCalls, domain: Domain, *, is_deploying: bool = False) -> DomainFiles:
@@ -69,7 +86,37 @@ async def files_published_by(client: AllCalls, domain: Domain, *, is_deploying: 
     if not (prefix := domain.prefix) or (existing and not existing.is_for_proxies):
         return DomainFiles(prefix)
     names, is_complete = await served_names(client, prefix, is_deploying=is_deploying)
-    return DomainFiles(prefix, *_count(config, domain, names), is_complete)
+    lingering, has_all = await private_lingering(client, prefix)
+    # A deploy ends the grace period of a site that it gives its first domain.
+    lingering = [it for it in lingering if not (is_deploying and it.site == prefix[:-1])]
+    lingering = [it for it in lingering if any(_count(config, domain, it.names))]
+    names.update(name for it in lingering for name in it.names)
+    return DomainFiles(prefix, *_count(config, domain, names), is_complete and has_all, tuple(lingering))
+
+
+async def private_lingering(client: AllCalls, prefix: str) -> tuple[list[Lingering], bool]:
+    """Return the removed files that would become public with a prefix, and False if there may be more."""
+    config, found = await client.internal.config(), list[Lingering]()
+    deadline = time.monotonic() + _COUNT_MAX_S
+    pager = client.internal.pager(List(prefix, "", LIST_MAX_ENTRIES, suffix=releases.state_name("")))
+    above = await client.stat(states_above(prefix))
+    records = [*await pager.next_records(), *(it.record for it in above if it)]
+    is_complete = not pager.more
+    for site in sorted({site_of(it.name) for it in records if releases.is_state(it.name)}):
+        if time.monotonic() >= deadline:
+            return found, False
+        try:
+            state = releases.read_state(await client.get(releases.state_name(site)))
+            versions = SiteVersions(client, site, ReleaseBlobs(client, site))
+            paths = await lingering_files(versions, state, time.time()) if state.shown else []
+        except (IntegrityError, NotFound, Refused, Unavailable) as error:
+            _log.warning("cannot compare the releases of %a: %s", f"{site}/", error)
+            is_complete = False
+            continue
+        names = (site + it for it in paths)
+        if private := [it for it in names if it.startswith(prefix) and not is_public(config, it)]:
+            found.append(Lingering(site, state.shown, private))
+    return found, is_complete
 
 
 async def served_names(client: AllCalls, prefix: str, *, is_deploying: bool = False) -> tuple[set[str], bool]:

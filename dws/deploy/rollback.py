@@ -6,6 +6,7 @@ them. A rollback to ordinary pages writes them into the stored `_headers` pages 
 
 import secrets
 import time
+from collections.abc import Callable
 from typing import NamedTuple
 
 from blake3 import blake3
@@ -63,7 +64,10 @@ async def plan_rollback(versions: SiteVersions, state: SiteState, target: Releas
     return Switch(target, [notice], written, conditions)
 
 
-async def republication_warnings(versions: SiteVersions, replaced: Release, manifest: bytes) -> list[str]:
+async def republication_warnings(
+    versions: SiteVersions, replaced: Release, manifest: bytes,
+    on_summary: Callable[[list[str]], None] = lambda lines: None,
+) -> list[str]:  # fmt: skip
     """Return what a rollback has published again: paths that were removed, blocked, or given a password.
 
     They were public in the old release. This runs after the rollback, which it must neither delay nor fail.
@@ -73,6 +77,7 @@ async def republication_warnings(versions: SiteVersions, replaced: Release, mani
         removed = await versions.missing_from(replaced.manifest, manifest)
     except DwsError as error:
         review, removed = Review(replaced.number, incomplete=str(error)), []
+    on_summary(review.summary)
     returned = unusual_first(it for it in removed if not (is_hashed_asset(it) or is_rules_file(it)))
     warnings = [f"these files are part of the site again: {names_text(returned)}"] if returned else []
     if review.unblocked:

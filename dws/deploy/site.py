@@ -16,7 +16,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.client.results import Progress
-from dws.deploy.changes import Changes
+from dws.deploy.changes import Changes, unusual_first
 from dws.deploy.deploy import (
     CLEANUP_FAILED,
     ClientLink,
@@ -61,7 +61,7 @@ from dws.protocol.names import checked_site, site_of
 from dws.protocol.releases import Release, SiteState, is_state, preview_path, state_name
 from dws.sdk.audited import local_user
 from dws.sdk.client import Client, calls_of
-from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, PlannedFile
+from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, PlannedFile, names_text
 from dws.sdk.inputs.ignore_patterns import PatternUse
 from dws.sdk.inputs.signatures import checked_methods
 from dws.sdk.transport.thread_runner import complete
@@ -124,7 +124,7 @@ class Activation(Struct, frozen=True):
     """The number of the active release after a release or rollback, and of the one before it (0: none).
 
     `lingering` has up to 1,000 files of replaced releases that visitors can download until `Site.withdraw`.
-    After `Site.release`, `summary` is as in `DeployResult`.
+    `summary` is as in `DeployResult`.
     """
 
     shown: int
@@ -410,7 +410,7 @@ class Site:
         before, _ = run.run(step)
         result = self._result(step, before, run.published, gets_domain=gets_domain)
         if not before.hides_pages:
-            result = replace(result, summary=tuple(Changes.between({}, contents.files).summary()))
+            result = replace(result, summary=(f"files: {names_text(unusual_first(contents.files))}",))
         return replace(result, sent_files=run.sent_files, sent_bytes=run.sent_bytes)
 
     def _result(

@@ -576,7 +576,7 @@ class ReleaseStore:
             raise passwords_not_kept(self._site, release, str(error)) from error
         warnings, live, manifest = switch.notices, before.current, switch.release.manifest
         if step.is_rollback and step.keeps_passwords and live and live.manifest and manifest:
-            warnings += await republication_warnings(self._versions(), live, manifest)
+            warnings += await republication_warnings(self._versions(), live, manifest, summary.extend)
         try:
             lingering = await lingering_files(self._versions(), state, now)
         except DwsError as error:

@@ -252,7 +252,8 @@ def _report(
         output.say(output.printable(f"{domain.host} redirects to {domain.redirect_to}"))
     if result.is_new and (old := state.release(previous)) and not old.manifest:
         pages = output.pages_text(old.files)
-        fate = "kept, but not served after the grace period"
+        command = output.printable(released.withdraw_command(session, site, made.number))
+        fate = f"kept, but not served after the grace period, which `{command}` ends"
         output.say(f"the {pages} stored there by `dws put` became release {old.number}: {fate}")
 
 
@@ -293,14 +294,6 @@ def _removed_releases(result: DeployResult) -> str:
     return ", ".join(str(each.number) for each in result.before.kept if each.number not in kept)
 
 
-def _note_lingering(session: Session, site: str, shown: int, paths: Sequence[str], period: str) -> None:
-    command = command_text(session, "rollback", f"{site}/", str(shown), "--grace", "0")
-    _notify(
-        f"removed files stay downloadable {period}: {names_text(paths)}; to end that now and keep this"
-        f" release, run `{command}`"
-    )
-
-
 def _report_side_effects(session: Session, site: str, result: DeployResult, message: str) -> None:
     before, state, made = result.before, result.after, result.release
     if result.lost_front_page:
@@ -310,8 +303,7 @@ def _report_side_effects(session: Session, site: str, result: DeployResult, mess
             f" Is this the right directory?{undo if state.kept_release(made.number).previous else ''}"
         )
     if result.lingering:
-        period = f"for {output.duration_text(state.grace_s)}"
-        _note_lingering(session, site, made.number, result.lingering, period)
+        released.note_lingering(session, site, made.number, result.lingering, state.grace_s)
     if message and not result.is_new:
         output.say("the message was not stored, because no release was made")
     if gone := _removed_releases(result):
@@ -478,7 +470,7 @@ def _report_activation(session: Session, site: str, change: Activation) -> None:
     session.print_result(document, output.printable(f"release {change.shown} of {site}/ is active{text}"))
     _say_each(change.summary)
     if change.lingering:
-        _note_lingering(session, site, change.shown, change.lingering, "during the site's grace period")
+        released.note_lingering(session, site, change.shown, change.lingering)
 
 
 @contextmanager

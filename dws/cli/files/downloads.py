@@ -100,8 +100,10 @@ def get(
 
     --at and --version read from the bucket's history; see `dws history`.
     """
-    if to is None and len(names) > 1 and names[0].startswith("/") and not names[-1].startswith("/"):
-        raise click.UsageError(_last_name_advice(names[-1]))
+    if to is None and len(names) > 1 and names[0].startswith("/"):
+        is_local_folder = not recursive and names[-1].endswith("/") and os.path.isdir(names[-1])
+        if is_local_folder or not names[-1].startswith("/"):
+            raise click.UsageError(_last_name_advice(names[-1]))
     name_hints.check_names(session, names, recursive)
     if recursive and to == "-":
         raise click.UsageError("-r cannot write to standard output; pass a directory to -o")

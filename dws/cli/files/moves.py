@@ -1,6 +1,6 @@
 """The `dws mv` command."""
 
-from posixpath import basename
+from posixpath import basename, dirname, join
 
 import click
 
@@ -15,7 +15,7 @@ from dws.cli.files import name_hints
 from dws.cli.history_text import command_text
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
-from dws.errors import NotAllowed, NotFound, Refused
+from dws.errors import BadName, NotAllowed, NotFound, Refused
 from dws.sdk.calls import ClientCalls
 from dws.sdk.client import Client
 
@@ -46,6 +46,9 @@ def mv(session: Session, /, source: str, target: str, dry_run: bool, **flags: bo
     if extra := click.get_current_context().args:
         example = command_text(session, "mv", source, extra[-1].rstrip("/") + "/", *name_hints.given_flags())
         raise click.UsageError(output.printable(f"mv takes one source; run it for each, as in `{example}`"))
+    if source.startswith("/") and target.strip(".") and "/" not in target:
+        meant = join(dirname(source.rstrip("/")), target)
+        raise BadName(output.printable(f"page name {target!r}: must start with '/'; did you mean {meant}?"))
     for name in (source, target):
         trees.check_name_or_prefix(name, is_prefix=True)
     with session.client() as client:

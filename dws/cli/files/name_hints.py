@@ -86,7 +86,7 @@ def _site_advice(session: Session, site: str, shown: int, name: str) -> str:
             return f"to remove all of it, run `{command_text(session, 'rm', '-r', '--releases', site)}`"
         case "rm" | "mv":
             deploy = command_text(session, "deploy", "DIR", "--to", site)
-            withdraw = command_text(session, "rollback", site, str(shown), "--grace", "0")
+            withdraw = released.withdraw_command(session, site[:-1], shown)
             return f"change it with `{deploy}`, or withdraw the files of replaced releases with `{withdraw}`"
         case _:
             return f"to list its files, run `{command_text(session, 'releases', site, '--files')}`"

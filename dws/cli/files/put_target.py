@@ -113,6 +113,8 @@ def check_stray_sources(paths: Sequence[str], exclude: Sequence[str], *, may_ask
     remedy = "put the pattern of --exclude in quotes"
     if {it.parent for it in nested} & {it.parent for it in excluded}:
         raise click.UsageError(output.printable(f"{text}; {remedy}"))
+    if excluded and len(set(paths)) < len(paths):
+        output.warn(f"some sources are named twice; {remedy}")
     warnings = [text] if nested else []
     kinds = {(it.parent, it.suffix) for it in excluded - sources.keys() if it.suffix}
     if len(paths) > 1 and (alike := [sources[it] for it in sources if (it.parent, it.suffix) in kinds]):

@@ -101,8 +101,8 @@ def put(
     A file is stored under the prefix with its own name. A directory's contents are stored under the prefix,
     as with `cp -r dir/. prefix`. Existing pages are replaced, and the output names them.
 
-    For a single file, a PREFIX without a final slash is the page name if it ends with the file's name, such
-    as prices.csv, or if it names a stored file with the same suffix.
+    For a single file, a PREFIX without a final slash is the page name if it ends with the file's name and
+    suffix, such as prices.csv, or if it names a stored file with the same suffix.
 
     Pages are spread over the web servers in atomic batches of up to 1,000 pages and 64 MiB. When the command
     returns, each page is on two servers by default. Unchanged pages are not uploaded again.

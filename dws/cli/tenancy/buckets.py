@@ -167,6 +167,8 @@ def set_(
             may_purge = bucket_retention.confirm_purge(client, info.name, flags.history_s, yes=yes)
             if not may_purge or not bucket_retention.confirm_lasting(flags, info, yes=yes):
                 return exits.FAILED
+        if public and not _confirm_lingering(session, client, name, yes=yes):
+            return exits.FAILED
         changed = client.set_bucket(
             name, public=visibility, quota_bytes=quota_bytes, is_site=is_site, **asdict(change)
         )
@@ -335,6 +337,21 @@ def _keys_granted(client: "Client", bucket: Bucket) -> str:
     """Return the names of the valid keys that have a grant for this bucket in particular."""
     keys = _valid_keys(client)
     return ", ".join(key.name for key in keys if is_owner(Principal.of_key(FrontEnd.S3, key), bucket))
+
+
+def _confirm_lingering(session: Session, client: "Client", name: str, *, yes: bool) -> bool:
+    """Name the sites' removed files that become public with a bucket. Return False if the user declines."""
+    # Imported late, so that `--help` does not load the client.
+    from dws.cli import exposure, released
+    from dws.deploy.domain_files import private_lingering
+    from dws.tenancy.validation import checked_bucket
+
+    name = checked_bucket(name)
+    found, is_complete = client.internal.run(private_lingering, name if name == "/" else f"/{name}/")
+    for lingering in found:
+        released.note_lingering(session, *lingering)
+    warnings = ["the files of replaced releases may become public too"] if found or not is_complete else []
+    return exposure.confirm_warnings(warnings, may_ask=not (yes or session.json))
 
 
 def _visibility(public: bool, private: bool) -> bool | None:

@@ -91,6 +91,7 @@ def review_domain(
 ) -> bool:
     """Say which existing files a new domain publishes, and return False if the user declines."""
     # Imported late, so that `--help` does not load the client.
+    from dws.cli.released import note_lingering
     from dws.deploy.domain_files import files_published_by
 
     planned = client.check_domain(host, to=prefix)
@@ -100,6 +101,8 @@ def review_domain(
     )
     if found.needs_consent:
         output.warn(text)
+        for lingering in found.lingering:
+            note_lingering(session, *lingering)
         return yes or session.json or not exposure.is_interactive() or prompts.confirm("add the domain?")
     if found.files:
         output.say(text)

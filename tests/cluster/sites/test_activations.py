@@ -333,8 +333,20 @@ def test_deploy_asks_before_it_hides_a_folder_of_an_outer_site(shop: Shop):
 def test_deploy_release_and_rollback_name_a_dump_before_the_other_changes(shop: Shop):
     run = Shell(shop.cluster, **job(shop.cluster, shop.name))
     first = shop.tree("one", {"old.html": b""})
-    assert "added: /index.html, /old.html\n" in run(f"deploy {first} --to {shop.prefix}").stderr
+    assert "files: /index.html, /old.html\n" in run(f"deploy {first} --to {shop.prefix}").stderr
     second = shop.tree("two", {f"a{it}.js": b"" for it in range(30)} | {"x/db.sql": b""})
     for line in (f"deploy {second} --to {shop.prefix} --preview", f"release {shop.prefix} 2"):
         assert re.search("added: /x/db.sql, .*\nchanged: /index.html\nremoved: /old.html", run(line).stderr)
-    assert "grace period: /x/db.sql, " in run(f"rollback {shop.prefix}").stderr
+    assert re.search("removed: /x/db.sql, .*\n.*period: /x/db.sql, ", run(f"rollback {shop.prefix}").stderr)
+
+
+@pytest.mark.parametrize("line", ["domain add {0}.test --to /{0}", "bucket set {0} --public"])
+def test_publishing_a_private_site_names_the_files_of_replaced_releases(shop: Shop, line, monkeypatch):
+    shop.cluster.admin.set_bucket(shop.name, public=False)
+    shop.deploy("one", {"dump.sql": b"dump"})
+    shop.deploy("two")
+    run, line = Shell(shop.cluster), line.format(shop.name)
+    monkeypatch.setattr(exposure, "is_interactive", lambda: True)
+    [command] = re.findall(r"/dump\.sql; .* run `(.*)`", run(line, 1, stdin="n\n").stderr)
+    run(command)
+    assert "dump" not in run(line, stdin="y\n").stderr
