@@ -62,6 +62,8 @@ def check_outage(host, preview_cookie):
         assert ask(f"{host.url}/health").status == 503
     answers = {url: it.result() for url, it in public.items()}
     assert {url: (it.status, it.body) for url, it in answers.items()} == PUBLIC
+    # A domain's redirect needs only the configuration, whose lease may have outlasted the first request.
+    answers["alias.test/"] = visit(host, "alias.test/")
     assert all(it.headers["dws-last-known"].isdigit() for it in answers.values())
     assert {(it.result().status, it.result().headers["dws-last-known"]) for it in strict} == {(503, None)}
     assert "Traceback" not in host.log
