@@ -199,8 +199,8 @@ def test_record_is_validated_gated_audited_replicated_backed_up_and_restored(tmp
         cluster.admin.put({"/shop/news/a.txt": b"news"})
         with pytest.raises(BadRequest, match=r"\$\.removed_at"):
             store(cluster, replace(EMBARGO, removed_at=False))
-        with pytest.raises(BadRequest, match=r"\$\.admin"):
-            cluster.admin.create_access_key("ops", admin=1)
+        cluster.admin.create_access_key("ops", admin=1)
+        assert [it.key.admin for it in cluster.admin.access_keys()] == [True]
         assert visit(cluster) == 200
         store(cluster, EMBARGO)
         assert visit(cluster) == 503

@@ -200,7 +200,7 @@ def test_a_laptop_works_through_a_connect_proxy_and_caddy(
         assert caddy.get("laptop.example.org", "/").status == 200
         assert dws.Site.via_gateway(url, "/laptop", token).deploy(SITE, preview=True).release.number == 2
         doctor = cluster.command("doctor", env=cluster.laptop_environment | {"DWS_GATEWAY": url}, check=False)
-        assert "web server" in doctor.stdout, doctor.output
+        assert "1 host" in doctor.stdout, doctor.output
         for name, cause in ("laptop", "a site's domain"), ("unknown", "no certificate for that name"):
             wrong = dws.connect(f"https://{name}.example.org", token=token)
             with wrong, pytest.raises(dws.DwsError, match=cause):
