@@ -1,8 +1,8 @@
-"""Counts the existing files that a new domain would publish."""
+"""Counts the existing files that a new domain or a public bucket would publish."""
 
 import logging
 import time
-from collections.abc import Iterable
+from collections.abc import Callable
 from copy import copy
 from typing import Final, NamedTuple
 
@@ -13,6 +13,7 @@ from dws.access.password_settings import setting_for
 from dws.access.replaced_pages import is_public
 from dws.access.visibility import visibility
 from dws.deploy.blobs import ReleaseBlobs
+from dws.deploy.changes import unusual_first
 from dws.deploy.review import lingering_files
 from dws.deploy.versions import SiteVersions
 from dws.errors import IntegrityError, NotFound, Refused, Unavailable
@@ -25,7 +26,7 @@ from dws.sdk.all_calls import AllCalls
 from dws.sdk.inputs.file_scan import names_text
 from dws.sdk.paging import Pager
 from dws.tenancy.config import ClusterConfig
-from dws.tenancy.records import Domain
+from dws.tenancy.records import ROOT, Bucket, Domain
 
 _log = logging.getLogger("dws.deploy")
 
@@ -51,6 +52,7 @@ class DomainFiles(Struct, frozen=True):
         private: How many of the `files` nobody could read without a key before.
         is_complete: False if the count reached a limit, so that there may be more.
         lingering: The private ones that only replaced releases have.
+        examples: The first private names, for a message.
     """
 
     prefix: str
@@ -58,6 +60,7 @@ class DomainFiles(Struct, frozen=True):
     private: int = 0
     is_complete: bool = True
     lingering: tuple[Lingering, ...] = ()
+    examples: str = ""
 
     @property
     def needs_consent(self) -> bool:
@@ -85,18 +88,48 @@ async def files_published_by(client: AllCalls, domain: Domain, *, is_deploying: 
     existing = config.domains.get(domain.host)
     if not (prefix := domain.prefix) or (existing and not existing.is_for_proxies):
         return DomainFiles(prefix)
+    after = copy(config)
+    after.domains = {domain.host: domain}
+    return await _count(client, prefix, config, after, domain.host, is_deploying=is_deploying)
+
+
+async def files_published_with(client: AllCalls, bucket: str) -> DomainFiles:
+    """Count the files that anyone could read if a bucket, or `/`, were made public."""
+    config, prefix = await client.internal.config(), bucket if bucket == ROOT else f"/{bucket}/"
+    if visibility(config, f"{prefix}-").is_open:
+        return DomainFiles(prefix)
+    after = copy(config)
+    after.buckets = {**config.buckets, bucket: Bucket(bucket, public=True)}
+    return await _count(client, prefix, config, after)
+
+
+async def _count(
+    client: AllCalls, prefix: str, before: ClusterConfig, after: ClusterConfig, host: str = "", *,
+    is_deploying: bool = False,
+) -> DomainFiles:  # fmt: skip
+    def is_served(name: str) -> bool:
+        return not setting_for(before, name) and visibility(after, name, host).is_open
+
+    def is_opened(name: str) -> bool:
+        return name.startswith(prefix) and is_served(name) and not is_public(before, name)
+
     names, is_complete = await served_names(client, prefix, is_deploying=is_deploying)
-    lingering, has_all = await private_lingering(client, prefix)
+    found, has_all = await _lingering(client, prefix, is_opened)
     # A deploy ends the grace period of a site that it gives its first domain.
-    lingering = [it for it in lingering if not (is_deploying and it.site == prefix[:-1])]
-    lingering = [it for it in lingering if any(_count(config, domain, it.names))]
+    lingering = tuple(it for it in found if not (is_deploying and it.site == prefix[:-1]))
     names.update(name for it in lingering for name in it.names)
-    return DomainFiles(prefix, *_count(config, domain, names), is_complete and has_all, tuple(lingering))
+    served = list(filter(is_served, names))
+    private = unusual_first(it for it in served if not is_public(before, it))
+    return DomainFiles(
+        prefix, len(served), len(private), is_complete and has_all, lingering, names_text(private)
+    )
 
 
-async def private_lingering(client: AllCalls, prefix: str) -> tuple[list[Lingering], bool]:
+async def _lingering(
+    client: AllCalls, prefix: str, is_opened: Callable[[str], bool]
+) -> tuple[list[Lingering], bool]:
     """Return the removed files that would become public with a prefix, and False if there may be more."""
-    config, found = await client.internal.config(), list[Lingering]()
+    found: list[Lingering] = []
     deadline = time.monotonic() + _COUNT_MAX_S
     pager = client.internal.pager(List(prefix, "", LIST_MAX_ENTRIES, suffix=releases.state_name("")))
     above = await client.stat(states_above(prefix))
@@ -113,8 +146,7 @@ async def private_lingering(client: AllCalls, prefix: str) -> tuple[list[Lingeri
             _log.warning("cannot compare the releases of %a: %s", f"{site}/", error)
             is_complete = False
             continue
-        names = (site + it for it in paths)
-        if private := [it for it in names if it.startswith(prefix) and not is_public(config, it)]:
+        if private := [site + it for it in paths if is_opened(site + it)]:
             found.append(Lingering(site, state.shown, private))
     return found, is_complete
 
@@ -164,12 +196,3 @@ async def _active_parts(client: AllCalls, site: str) -> tuple[bytes, ...]:
     if not (release and release.manifest):
         return ()
     return releases.read_manifest(await client.get(releases.blob_name(site, release.manifest))).parts
-
-
-def _count(config: ClusterConfig, domain: Domain, names: Iterable[str]) -> tuple[int, int]:
-    """Return how many of the names the domain serves, and how many of those are private without it."""
-    after = copy(config)
-    after.domains = {domain.host: domain}
-    below = (name for name in names if not setting_for(config, name))
-    served = [name for name in below if visibility(after, name, domain.host).is_open]
-    return len(served), sum(not is_public(config, name) for name in served)

@@ -409,7 +409,7 @@ class Site:
         run = Deploy(self._link(contents.manifest_blobs), contents, self._notify, on_progress, confirm)
         before, _ = run.run(step)
         result = self._result(step, before, run.published, gets_domain=gets_domain)
-        if not before.hides_pages:
+        if not before.hides_pages or (gets_domain and step.ends_grace):  # all files are new to visitors
             result = replace(result, summary=(f"files: {names_text(unusual_first(contents.files))}",))
         return replace(result, sent_files=run.sent_files, sent_bytes=run.sent_bytes)
 

@@ -96,6 +96,8 @@ def create(
         # A removed bucket, or a folder that inherits the history of `/`, may already keep versions.
         if not bucket_retention.confirm_purge(client, checked_bucket(name), history_s, yes=yes):
             return exits.FAILED
+        if public and not _review_public(session, client, name, yes=yes):
+            return exits.FAILED
         removed_at = _settings_in_use(client, name).removed_at
         made = client.create_bucket(
             name, public=visibility, quota_bytes=quota_bytes or 0, history_s=history_s, is_site=is_site
@@ -167,7 +169,7 @@ def set_(
             may_purge = bucket_retention.confirm_purge(client, info.name, flags.history_s, yes=yes)
             if not may_purge or not bucket_retention.confirm_lasting(flags, info, yes=yes):
                 return exits.FAILED
-        if public and not _confirm_lingering(session, client, name, yes=yes):
+        if public and not _review_public(session, client, name, yes=yes):
             return exits.FAILED
         changed = client.set_bucket(
             name, public=visibility, quota_bytes=quota_bytes, is_site=is_site, **asdict(change)
@@ -339,19 +341,14 @@ def _keys_granted(client: "Client", bucket: Bucket) -> str:
     return ", ".join(key.name for key in keys if is_owner(Principal.of_key(FrontEnd.S3, key), bucket))
 
 
-def _confirm_lingering(session: Session, client: "Client", name: str, *, yes: bool) -> bool:
-    """Name the sites' removed files that become public with a bucket. Return False if the user declines."""
+def _review_public(session: Session, client: "Client", name: str, *, yes: bool) -> bool:
+    """Say which existing files become public with a bucket, and return False if the user declines."""
     # Imported late, so that `--help` does not load the client.
-    from dws.cli import exposure, released
-    from dws.deploy.domain_files import private_lingering
-    from dws.tenancy.validation import checked_bucket
+    from dws.cli.tenancy.domains import review_publication
+    from dws.deploy.domain_files import files_published_with
 
-    name = checked_bucket(name)
-    found, is_complete = client.internal.run(private_lingering, name if name == "/" else f"/{name}/")
-    for lingering in found:
-        released.note_lingering(session, *lingering)
-    warnings = ["the files of replaced releases may become public too"] if found or not is_complete else []
-    return exposure.confirm_warnings(warnings, may_ask=not (yes or session.json))
+    found = client.internal.run(files_published_with, checked_bucket(name))
+    return review_publication(session, "--public", found, "make them public?", yes=yes)
 
 
 def _visibility(public: bool, private: bool) -> bool | None:

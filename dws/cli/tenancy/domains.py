@@ -18,6 +18,7 @@ from dws.tenancy.records import BUCKETS, DOMAINS, PROXIES, view_of
 from dws.tenancy.validation import unicode_host
 
 if TYPE_CHECKING:
+    from dws.deploy.domain_files import DomainFiles
     from dws.sdk.client import Client
     from dws.tenancy.records import Domain, Proxy
 
@@ -91,19 +92,27 @@ def review_domain(
 ) -> bool:
     """Say which existing files a new domain publishes, and return False if the user declines."""
     # Imported late, so that `--help` does not load the client.
-    from dws.cli.released import note_lingering
     from dws.deploy.domain_files import files_published_by
 
     planned = client.check_domain(host, to=prefix)
     found = client.internal.run(files_published_by, planned, is_deploying=is_deploying)
+    return review_publication(session, _host_text(planned), found, "add the domain?", yes=yes)
+
+
+def review_publication(
+    session: Session, subject: str, found: "DomainFiles", question: str, *, yes: bool
+) -> bool:
+    """Say which files a domain or a setting publishes, and return False if the user declines."""
+    from dws.cli.released import note_lingering
+
     text = output.printable(
-        f"{_host_text(planned)} will publish {found.text} to everyone, unless a _headers file protects them"
+        f"{subject} will publish {found.text} to everyone, unless a _headers file protects them"
     )
     if found.needs_consent:
-        output.warn(text)
+        output.warn(f"{text}: {output.printable(found.examples)}" if found.examples else text)
         for lingering in found.lingering:
             note_lingering(session, *lingering)
-        return yes or session.json or not exposure.is_interactive() or prompts.confirm("add the domain?")
+        return yes or session.json or not exposure.is_interactive() or prompts.confirm(question)
     if found.files:
         output.say(text)
     return True

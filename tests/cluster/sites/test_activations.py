@@ -16,7 +16,7 @@ from dws.deploy.store import ReleaseStore
 from dws.errors import OutcomeUnknown, Refused
 from tests.cluster.actions import Shell, write_tree
 from tests.cluster.sites.test_sites import job
-from tests.support.launcher.launch import Cluster
+from tests.support.launcher.launch import Cluster, launch
 from tests.support.launcher.transports import both_transports_in_release
 from tests.web.sites.client import ask
 
@@ -350,3 +350,17 @@ def test_publishing_a_private_site_names_the_files_of_replaced_releases(shop: Sh
     [command] = re.findall(r"/dump\.sql; .* run `(.*)`", run(line, 1, stdin="n\n").stderr)
     run(command)
     assert "dump" not in run(line, stdin="y\n").stderr
+
+
+def test_first_domain_of_an_unchanged_site_names_its_files(shop: Shop):
+    shop.cluster.admin.set_bucket(shop.name, public=False)
+    shop.deploy("one")
+    assert shop.deploy("one", domains=[f"{shop.name}.test"]).summary == ("files: /index.html",)
+
+
+def test_public_setting_names_only_the_files_that_it_opens(tmp_path):
+    with launch(tmp_path, "--private-by-default") as cluster:
+        cluster.admin.create_bucket("own")
+        cluster.admin.put({"/own/a": b"", "/plain/.env": b"", "/top": b"", "/old/b": b""})
+        for line, names in (("create old", "/old/b"), ("set /", "/plain/.env, /top"), ("set own", "/own/a")):
+            assert f"protects them: {names}\n" in Shell(cluster)(f"bucket {line} --public").stderr
