@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator
 from dws.access.replaced_pages import is_among, is_public, public_prefixes, was_public
 from dws.access.visibility import visibility
 from dws.errors import Refused
+from dws.primitives.plurals import counted
 from dws.protocol.messages import Record
 from dws.protocol.namespace import FILES
 from dws.protocol.releases import Release, SiteState
@@ -39,6 +40,15 @@ class OrdinaryPages:
             async for record in self._records():
                 if is_among(prefixes, record.name):
                     yield record
+
+    async def publication_warnings(self, after_version: int = 0) -> list[str]:
+        """Return a warning that counts the pages that visitors get once no release hides them, if any."""
+        count, first = 0, ""
+        async for record in self.public():
+            if record.version > after_version:
+                count, first = count + 1, first or record.name
+        warning = f"this publishes {counted(count, 'file')} that a release hid, such as {first}"
+        return [warning] if count else []
 
     async def first_private(self) -> str:
         """Return the name of a page that visitors cannot read, or ""."""

@@ -36,6 +36,7 @@ class Review(Struct):
         incomplete: The reason why the comparison failed, or "".
         paths: All paths of the new release. Only `Site.review` fills this in.
         hidden_site: The outer site whose files a first release hides, or "".
+        hidden_domains: The domains of inner folders whose ordinary pages a first release hides.
         summary: Lines that name the first of the `changed` paths.
     """
 
@@ -52,11 +53,13 @@ class Review(Struct):
     incomplete: str = ""
     paths: Collection[str] = ()
     hidden_site: str = ""
+    hidden_domains: list[str] = []
     summary: list[str] = []
 
     @property
     def needs_consent(self) -> bool:
-        return any((self.exposes, self.unblocked, self.replaced_edits, self.incomplete, self.hidden_site))
+        hides = self.hidden_site or self.hidden_domains
+        return bool(self.exposes or self.unblocked or self.replaced_edits or self.incomplete or hides)
 
     @property
     def warnings(self) -> list[str]:
@@ -80,6 +83,11 @@ class Review(Struct):
                 f"this release starts a site of its own, which hides the files that {self.hidden_site} has in"
                 " this folder; to change those, deploy that whole site instead"
             )
+        if self.hidden_domains:
+            warnings.append(
+                f"this release also replaces the files of {names_text(self.hidden_domains)}, because it"
+                " covers their folders"
+            )
         return warnings
 
 
@@ -92,6 +100,8 @@ async def review_activation(
     try:
         if live is None and not is_preview:
             review.hidden_site = await versions.outer_site_with_files()
+        if manifest and not old and not is_preview:
+            review.hidden_domains = await versions.domains_of_inner_pages()
         if live and old and manifest:
             added = set[str]()
             written, removed = await versions.blobs.difference(old, manifest, added.add)

@@ -55,6 +55,7 @@ from dws.deploy.store import (
 )
 from dws.deploy.uploads import zipped_site
 from dws.errors import BadArgument, ConfigError, DwsError, Refused
+from dws.primitives.plurals import counted
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import List
 from dws.protocol.names import checked_site, site_of
@@ -410,7 +411,8 @@ class Site:
         before, _ = run.run(step)
         result = self._result(step, before, run.published, gets_domain=gets_domain)
         if not before.hides_pages or (gets_domain and step.ends_grace):  # all files are new to visitors
-            result = replace(result, summary=(f"files: {names_text(unusual_first(contents.files))}",))
+            files = f"files: {names_text(unusual_first(contents.files))}"
+            result = replace(result, summary=(*result.summary, files))
         return replace(result, sent_files=run.sent_files, sent_bytes=run.sent_bytes)
 
     def _result(
@@ -455,6 +457,11 @@ class Site:
             self._notify(
                 f"release {step.number} serves all pages stored below {self.prefix}/ by `dws put` or S3,"
                 " including any that were added after the first deploy"
+            )
+        elif release.manifest and before.current and not before.hides_pages:
+            self._notify(
+                f"visitors get the {counted(release.files, 'file')} of release {step.number} instead of all"
+                f" pages stored below {self.prefix}/ by `dws put` or S3"
             )
         if not result.reviews and result.state.in_grace(time.time()):
             command = shlex.join(["dws", "rollback", f"{self.prefix}/", str(result.state.shown)])

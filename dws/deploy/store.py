@@ -539,8 +539,11 @@ class ReleaseStore:
 
     async def _show(self, step: Show) -> StepResult:
         before, _ = await self._state()
+        revealed: list[str] = []
         if not (release := before.kept_release(step.number)).manifest:
             await self._pages.check_activation(before, release, is_rollback=step.is_rollback)
+            if before.hides_pages:
+                revealed = await self._pages.publication_warnings(before.replaced_version)
         show = SiteState.rolled_back if step.is_rollback else SiteState.showing
         show(before, step.number, time.time())  # refuses a rollback to a preview before any file is read
         if step.is_rollback and step.keeps_passwords:
@@ -574,7 +577,7 @@ class ReleaseStore:
             if not switch.pages:
                 raise
             raise passwords_not_kept(self._site, release, str(error)) from error
-        warnings, live, manifest = switch.notices, before.current, switch.release.manifest
+        warnings, live, manifest = revealed + switch.notices, before.current, switch.release.manifest
         if step.is_rollback and step.keeps_passwords and live and live.manifest and manifest:
             warnings += await republication_warnings(self._versions(), live, manifest, summary.extend)
         try:

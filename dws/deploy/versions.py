@@ -5,6 +5,7 @@ serves a folder of an outer site's release, or else its ordinary pages.
 """
 
 from collections.abc import AsyncIterator, Mapping
+from itertools import islice
 from typing import Final
 
 from dws.access.basic_auth import password_files_for, states_above
@@ -25,6 +26,7 @@ from dws.tenancy.config import ClusterConfig, is_in_site
 
 #: The errors of a version that is damaged, or too large to compare.
 UNREADABLE: Final = (IntegrityError, NotFound, OverBound, Unavailable)
+_INNER_DOMAINS_MAX: Final = 100
 _HEADERS_FILES_MAX: Final = 1_000
 _HEADERS_MAX_BYTES: Final = 4 * MIB
 
@@ -104,6 +106,18 @@ class SiteVersions:
         """Return the prefix of an outer site whose active release has files in this site's folder, or ""."""
         outer = await self._outer_release(f"{self.site}/")
         return f"{outer[0]}/" if outer and [it async for it in self._paths(b"")] else ""
+
+    async def domains_of_inner_pages(self) -> list[str]:
+        """Return the domains that serve ordinary pages from a folder inside this site."""
+        folder, hosts = f"{self.site}/", list[str]()
+        domains = (await self.config()).domains.values()
+        inner = (it for it in domains if it.prefix.startswith(folder) and it.prefix != folder)
+        for domain in islice(inner, _INNER_DOMAINS_MAX):
+            states = [it for it in states_above(domain.prefix) if len(it) > len(state_name(self.site))]
+            if not any(await self._client.stat(states)):
+                if (await self._client.listing(domain.prefix, limit=1, kinds=FILES)).records:
+                    hosts.append(domain.host)
+        return hosts
 
     async def _paths(self, manifest: bytes) -> AsyncIterator[str]:
         folder = f"{self.site}/"

@@ -110,7 +110,8 @@ def deploy(
     Only new content is uploaded. Visitors see the old release until the new one is completely stored, even if
     the deploy is interrupted. Deploys to the same site run one at a time. Files are selected and checked as
     in `dws put`, but names that start with a dot are left out, except .well-known. At a terminal, you are
-    asked before a deploy removes a password or replaces edits from the console.
+    asked before a deploy removes a password or replaces edits from the console. If everything in a zip is in
+    one folder, that folder is the site.
 
     Pages previously stored under SITE with `dws put` stay in place, and the public ones become its first
     release. Visitors do not see later puts into the site while a deployed release is active.

@@ -6,10 +6,12 @@ from dws.bulk.review import publication_warning
 from dws.bulk.undo.publication import check_unpublished
 from dws.cli import exposure, output, prompts
 from dws.cli.session import Session
+from dws.deploy.ordinary_pages import OrdinaryPages
 from dws.errors import DwsError, IntegrityError, NotFound, Refused, Unavailable
 from dws.protocol.names import site_of
 from dws.protocol.releases import read_state, state_name
-from dws.sdk.client import Client
+from dws.sdk.client import Client, calls_of
+from dws.sdk.transport.thread_runner import complete
 
 
 def review(
@@ -32,7 +34,7 @@ def review(
 
 
 def check_hidden_files(client: Client, releases_folder: str) -> None:
-    """Raise Refused if removing a site's releases, but not its plain files, would publish private ones."""
+    """Warn of the files that removing only a site's releases publishes. Raise Refused for private ones."""
     site = site_of(f"{releases_folder}/")
     try:
         state = read_state(client.get(state_name(site)))
@@ -42,3 +44,4 @@ def check_hidden_files(client: Client, releases_folder: str) -> None:
         state = None  # A damaged state hides all files too.
     if state is None or state.hides_pages:
         client.internal.run(check_unpublished, f"{site}/", {}, state=state)
+        output.warn_of_each(complete(OrdinaryPages(calls_of(client), site).publication_warnings()))

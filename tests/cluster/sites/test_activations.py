@@ -364,3 +364,14 @@ def test_public_setting_names_only_the_files_that_it_opens(tmp_path):
         cluster.admin.put({"/own/a": b"", "/plain/.env": b"", "/top": b"", "/old/b": b""})
         for line, names in (("create old", "/old/b"), ("set /", "/plain/.env, /top"), ("set own", "/own/a")):
             assert f"protects them: {names}\n" in Shell(cluster)(f"bucket {line} --public").stderr
+
+
+@pytest.mark.parametrize(("line", "count"), [("rollback {}", 1), ("rm -ry --releases {}/_dws-releases", 2)])
+def test_switch_between_ordinary_pages_and_a_release_says_what_visitors_get(shop: Shop, line, count):
+    shop.cluster.admin.put({f"{shop.prefix}/in/a": b"a"})
+    shop.cluster.admin.add_domain(f"{shop.name}.test", to=f"{shop.prefix}/in")
+    shop.site.release(shop.deploy("two", preview=True).release.number)
+    assert f"replaces the files of {shop.name}.test" in shop.told[0] and "get the 1 file" in shop.told[1]
+    shop.cluster.admin.put({f"{shop.prefix}/hidden": b"b"})
+    told = Shell(shop.cluster)(line.format(shop.prefix)).stderr
+    assert re.search(f"publishes {count} file.* such as {shop.prefix}/hidden", told)
