@@ -10,7 +10,7 @@ import logging
 import os
 import tempfile
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from io import FileIO
 from pathlib import Path
 from time import monotonic
@@ -58,6 +58,7 @@ class ScratchFile:
         self._scratch = scratch
         self._space = Claim(scratch.budget, 0, owner)
         self._file: FileIO | None = None
+        self._last_write: Future[None] | None = None
         self._is_closed = False
 
     def fileno(self) -> int:
@@ -70,9 +71,11 @@ class ScratchFile:
         scratch, size_bytes = self._scratch, self.size_bytes + sum(map(len, pieces))
         if scratch.is_closed or not self._space.try_add(max(0, size_bytes - self._space.amount)):
             return False
+        self._last_write = scratch.thread.submit(self._write, pieces, scratch.budget.used)
         try:
-            await asyncio.wrap_future(scratch.thread.submit(self._write, pieces, scratch.budget.used))
+            await asyncio.wrap_future(self._last_write)
         except OSError as error:
+            self._last_write = None  # its traceback would keep the pieces in memory
             scratch.warn(error)
             return False
         self.size_bytes = size_bytes
@@ -86,11 +89,13 @@ class ScratchFile:
     def close(self) -> None:
         self._is_closed = True
         self._space.release()
-        if self._scratch.is_closed:
-            self._close_file()
-        else:
-            # A write may still be running, and must not reach the next file with this descriptor.
+        # A write may still be running, and must not reach the next file with this descriptor.
+        if not self._scratch.is_closed:
             self._scratch.thread.submit(self._close_file)
+        elif self._last_write is not None:
+            self._last_write.add_done_callback(lambda _: self._close_file())
+        else:
+            self._close_file()
 
     def _write(self, pieces: Sequence[Chunk], used_bytes: int) -> None:
         directory, data = self._scratch.directory, pieces[0] if len(pieces) == 1 else b"".join(pieces)
