@@ -13,7 +13,6 @@ from dws.access.password_settings import setting_for
 from dws.access.replaced_pages import is_public
 from dws.access.visibility import visibility
 from dws.deploy.blobs import ReleaseBlobs
-from dws.deploy.changes import unusual_first
 from dws.deploy.review import lingering_files
 from dws.deploy.versions import SiteVersions
 from dws.errors import IntegrityError, NotFound, Refused, Unavailable
@@ -24,6 +23,7 @@ from dws.protocol.names import folders_above, site_of
 from dws.protocol.namespace import FILES
 from dws.sdk.all_calls import AllCalls
 from dws.sdk.inputs.file_scan import names_text
+from dws.sdk.inputs.name_order import unusual_first
 from dws.sdk.paging import Pager
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import ROOT, Bucket, Domain

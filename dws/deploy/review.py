@@ -8,18 +8,18 @@ from msgspec import Struct
 
 from dws.access.exposure import Guards, is_password_file
 from dws.access.site_rules import Rules
-from dws.deploy.changes import Changes, unusual_first
+from dws.deploy.changes import Changes
 from dws.deploy.hashed_assets import is_hashed_asset
 from dws.deploy.versions import UNREADABLE, SiteVersions
 from dws.protocol.names import folders_above
-from dws.protocol.releases import Release, SiteState
+from dws.protocol.releases import GRACE_COMPARED_MAX, Release, SiteState
 from dws.protocol.urls import is_rules_file, uncompressed
 from dws.sdk.inputs.file_scan import hidden_among, names_text
+from dws.sdk.inputs.name_order import unusual_first
 
 #: Every gateway reads the site's release list, so the edited paths in it must stay short.
 _EDITED_MAX_CHARS: Final = 500
 _LINGERING_MAX: Final = 1_000
-_LINGERING_RELEASES_MAX: Final = 10
 
 
 class Review(Struct):
@@ -136,7 +136,7 @@ async def review_activation(
 async def lingering_files(versions: SiteVersions, state: SiteState, now: float) -> list[str]:
     """Return the files that the active release lacks, but that the latest replaced releases still serve."""
     manifest, removed = state.kept_release(state.shown).manifest, set[str]()
-    for old in {it.manifest for it in state.in_grace(now)[:_LINGERING_RELEASES_MAX] if it.manifest}:
+    for old in {it.manifest for it in state.in_grace(now)[:GRACE_COMPARED_MAX] if it.manifest}:
         removed.update(_first_lingering(await versions.missing_from(manifest, old)))
     return await _lingering_among(versions, removed, manifest)
 

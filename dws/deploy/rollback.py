@@ -14,7 +14,6 @@ from msgspec.structs import replace
 
 from dws.access.comparison import PasswordFiles
 from dws.access.password_settings import setting_for
-from dws.deploy.changes import unusual_first
 from dws.deploy.hashed_assets import is_hashed_asset
 from dws.deploy.review import Review, review_activation, unblocked_warning
 from dws.deploy.versions import SiteVersions
@@ -23,6 +22,7 @@ from dws.protocol.messages import ABSENT
 from dws.protocol.releases import File, Release, SiteState, blob_name, pack_manifest
 from dws.protocol.urls import is_rules_file
 from dws.sdk.inputs.file_scan import names_text
+from dws.sdk.inputs.name_order import unusual_first
 
 
 class Switch(NamedTuple):

@@ -16,7 +16,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.client.results import Progress
-from dws.deploy.changes import Changes, unusual_first
+from dws.deploy.changes import Changes
 from dws.deploy.deploy import (
     CLEANUP_FAILED,
     ClientLink,
@@ -64,6 +64,7 @@ from dws.sdk.audited import local_user
 from dws.sdk.client import Client, calls_of
 from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, PlannedFile, names_text
 from dws.sdk.inputs.ignore_patterns import PatternUse
+from dws.sdk.inputs.name_order import unusual_first
 from dws.sdk.inputs.signatures import checked_methods
 from dws.sdk.transport.thread_runner import complete
 from dws.tenancy.records import Domain

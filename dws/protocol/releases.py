@@ -39,6 +39,8 @@ PART_MAX_BYTES: Final = MIB
 KEEP_MAX: Final = 100
 #: The maximum number of releases kept beyond `keep` for their grace period. The oldest are dropped first.
 RETIRED_MAX: Final = 100
+#: The most releases in their grace period whose files a notice considers.
+GRACE_COMPARED_MAX: Final = 10
 NAMED_PREVIEWS_MAX: Final = 100
 GRACE_MAX_S: Final = 365 * 86_400
 _PART_FILES: Final = 128

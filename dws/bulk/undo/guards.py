@@ -9,13 +9,16 @@ from dws.access.readers import Barrier, Reach
 from dws.bulk.review import NewGuards, Past, Review, WouldExpose
 from dws.bulk.undo.audit import AuditTrail
 from dws.bulk.undo.plan import UndoChange, change_for
-from dws.bulk.undo.publication import check_unpublished, opened_paths
+from dws.bulk.undo.publication import check_unpublished, opened_paths, returning_paths
+from dws.errors import IntegrityError, NotFound, Unavailable
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import VersionList, Versions, View
 from dws.protocol.names import is_below, site_of
 from dws.protocol.releases import is_state, read_state
 from dws.runtime.spill import SpilledMap
 from dws.sdk.calls import ClientCalls
+from dws.sdk.inputs.file_scan import names_text
+from dws.sdk.inputs.name_order import unusual_first
 from dws.sdk.paging import pages_of, versions_of
 from dws.sdk.stored_guards import guards_above
 from dws.tenancy.config import ClusterConfig
@@ -122,6 +125,19 @@ class UndoGuards:
                     f"{site}{paths[0]} would lose the password that the live release gives it; use `dws"
                     f" rollback {site}/`, which keeps it, or run `dws password set` first, or {_OVERRIDE}"
                 )
+
+    async def republication_warnings(self) -> list[str]:
+        """Name the files that existing sites would serve again, such as a dump that was withdrawn."""
+        warnings = []
+        states = [it for it, version in self._changed.items() if version and is_state(it)]
+        for site in (site_of(it.record.name) for it in await self._client.stat(states) if it):
+            try:
+                if paths := await returning_paths(self._client, site, self._planned):
+                    warnings.append(f"{site}/ gets these files back: {names_text(unusual_first(paths))}")
+            except (IntegrityError, NotFound, Unavailable) as error:
+                # Going back is how a damaged site is repaired.
+                warnings.append(f"cannot check which files {site}/ serves again: {error}")
+        return warnings
 
     async def _check_pages(self, names: Collection[str]) -> None:
         async for found in self._review.pages((it, it) for it in names if self._changed):

@@ -1,5 +1,6 @@
 """Checks that removing a site's releases, or restoring earlier ones, publishes no protected file."""
 
+import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 
 from dws.access.basic_auth import password_files_for
@@ -12,7 +13,16 @@ from dws.bulk.review import WouldExpose
 from dws.errors import IntegrityError, NotFound, Unavailable
 from dws.protocol.names import CONFIG_PREFIX
 from dws.protocol.namespace import FILES
-from dws.protocol.releases import SiteState, blob_name, read_manifest, read_part, read_state, state_name
+from dws.protocol.releases import (
+    GRACE_COMPARED_MAX,
+    Release,
+    SiteState,
+    blob_name,
+    read_manifest,
+    read_part,
+    read_state,
+    state_name,
+)
 from dws.runtime.spill import SpilledList
 from dws.sdk.calls import ClientCalls
 from dws.sdk.paging import pages_of
@@ -101,6 +111,29 @@ async def opened_paths(
         if may_protect(state_name(site), name):
             comparison.add(name.removeprefix(site))
     return sorted(path for path in comparison.unprotected if is_public(config, site + path))
+
+
+async def returning_paths(client: ClientCalls, site: str, planned: Mapping[str, int]) -> set[str]:
+    """Return the files that a live site would serve again with the earlier releases in `planned`."""
+
+    async def read(name: str) -> bytes:
+        return await client.get(name, version=planned.get(name, 0))
+
+    async def parts_of(releases: Iterable[Release | None]) -> set[bytes]:
+        manifests = [await read(blob_name(site, it.manifest)) for it in releases if it and it.manifest]
+        return {part for it in manifests for part in read_manifest(it).parts}
+
+    async def only_in(parts: set[bytes], others: set[bytes]) -> set[str]:
+        paths = {path for it in parts - others for path in read_part(await read(blob_name(site, it)))}
+        for part in others if paths else ():
+            paths -= read_part(await read(blob_name(site, part))).keys()
+        return paths
+
+    live, earlier = read_state(await client.get(state_name(site))), read_state(await read(state_name(site)))
+    active, now = await parts_of([live.current]), time.time()
+    replaced = await parts_of(live.in_grace(now)[:GRACE_COMPARED_MAX])
+    revived = await only_in(await parts_of(earlier.in_grace(now)[:GRACE_COMPARED_MAX]), active | replaced)
+    return revived | await only_in(await parts_of([earlier.current]), active)
 
 
 async def _release_files(site: str, manifest: bytes, read: ReadBlob) -> tuple[list[str], dict[str, bytes]]:

@@ -136,6 +136,7 @@ class UndoSurvey:
         warnings += await self._add_deleted_versions(changes, skipped)
         if left and not changes:
             raise Refused(warnings[0])
+        warnings += await guards.republication_warnings()
         self.former_apps = await former_apps_of(self._client, self._folder, changes)
         warnings += (f"{it} held an app's data, so the undo reserves it again" for it in self.former_apps)
         return UndoReport(changes, now, skipped, warnings, left, trail.changed_settings)

@@ -254,7 +254,7 @@ def _report(
     if result.is_new and (old := state.release(previous)) and not old.manifest:
         pages = output.pages_text(old.files)
         command = output.printable(released.withdraw_command(session, site, made.number))
-        fate = f"kept, but not served after the grace period, which `{command}` ends"
+        fate = f"files other than HTML stay downloadable during the grace period, which `{command}` ends"
         output.say(f"the {pages} stored there by `dws put` became release {old.number}: {fate}")
 
 

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Mapping
 
 from dws.bulk.review import publication_warning
 from dws.bulk.undo.publication import check_unpublished
-from dws.cli import exposure, output, prompts
+from dws.cli import exposure, output, prompts, released
 from dws.cli.session import Session
 from dws.deploy.ordinary_pages import OrdinaryPages
 from dws.errors import DwsError, IntegrityError, NotFound, Refused, Unavailable
@@ -45,3 +45,5 @@ def check_hidden_files(client: Client, releases_folder: str) -> None:
     if state is None or state.hides_pages:
         client.internal.run(check_unpublished, f"{site}/", {}, state=state)
         output.warn_of_each(complete(OrdinaryPages(calls_of(client), site).publication_warnings()))
+        if outer := site and released.deployed_site_of(client, site.rpartition("/")[0])[0]:
+            output.warn_of_each([f"visitors of {site}/ will get the files that the site {outer} has there"])

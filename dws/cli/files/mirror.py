@@ -110,13 +110,17 @@ class Difference:
         if session.json:
             return output.emit_json_list(self._actions())
         counts = dict.fromkeys(("store", "leave", "remove"), 0)
+        replaced = []
         for each in self._actions():
+            if each["action"] == "store" and each["name"] in self.kept:
+                replaced.append(each["name"])
             counts[each["action"]] += 1
             source = f"{each['path']} → " if each["path"] else ""
             output.data(output.printable(f"{each['action']:<7} {source}{each['name']}"))
         output.say(
             "would " + ", ".join(f"{what} {output.pages_text(count)}" for what, count in counts.items())
         )
+        say_replaced(replaced)
 
     def _actions(self) -> Iterator[dict[str, Any]]:
         for name, path, size in self.plan:
@@ -153,6 +157,12 @@ def compare(
             f"under {prefix}. If you want that, run: dws rm -r {prefix}"
         )
     return Difference(prefix, plan, kept, surplus, excluded)
+
+
+def say_replaced(names: Sequence[str]) -> None:
+    """Name the pages that a dry run would have replaced."""
+    if names:
+        output.say(output.printable(f"would replace {output.pages_text(len(names))}: {names_text(names)}"))
 
 
 def _looks_same(record: Record | None, file: PlannedFile) -> bool:

@@ -32,7 +32,7 @@ from dws.protocol.messages import ABSENT
 from dws.protocol.names import check_name, format_version, parse_version
 from dws.protocol.namespace import check_changeable
 from dws.protocol.urls import NETLIFY_TOML
-from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, PlannedFile, folder_name, names_text, scan
+from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, PlannedFile, folder_name, scan
 from dws.sdk.inputs.ignore_patterns import IgnorePatterns, PatternUse
 
 if TYPE_CHECKING:
@@ -398,5 +398,5 @@ def _show_replacements(session: Session, plan: Sequence[PlannedFile]) -> None:
             pages = zip(plan, client.stat([file.name for file in plan]), strict=True)
     except DwsError as error:
         return output.warn(f"could not check which pages would be replaced: {error}")
-    if names := [it.name for it, page in pages if page and not mirror.is_same(page.record, it.path, it.size)]:
-        output.say(output.printable(f"would replace {output.pages_text(len(names))}: {names_text(names)}"))
+    changed = [it.name for it, page in pages if page and not mirror.is_same(page.record, it.path, it.size)]
+    mirror.say_replaced(changed)

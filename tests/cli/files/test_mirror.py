@@ -51,7 +51,9 @@ def test_a_dry_run_lists_what_would_be_stored_left_and_removed(run: Run, client:
         "remove  /x/deep/old",
         "remove  /x/old",
     ]
-    assert result.stderr == "would store 2 pages, leave 2 pages, remove 2 pages\n"
+    assert result.stderr.splitlines() == [
+        "would store 2 pages, leave 2 pages, remove 2 pages", "would replace 1 page: /x/changed",
+    ]  # fmt: skip
     told = json.loads(run(*MIRROR, "--dry-run", "--json").stdout)
     assert {"action": "leave", "name": "/x/same", "path": "site/same", "size": 17} in told
     assert {"action": "remove", "name": "/x/old", "path": None, "size": 1} in told

@@ -375,3 +375,21 @@ def test_switch_between_ordinary_pages_and_a_release_says_what_visitors_get(shop
     shop.cluster.admin.put({f"{shop.prefix}/hidden": b"b"})
     told = Shell(shop.cluster)(line.format(shop.prefix)).stderr
     assert re.search(f"publishes {count} file.* such as {shop.prefix}/hidden", told)
+
+
+def test_undo_names_a_withdrawn_file_that_it_brings_back(shop: Shop):
+    shop.deploy("one", {"dump.sql": b"dump"})
+    while_active = time.time()
+    shop.deploy("two")
+    during_grace = time.time()
+    shop.site.withdraw()
+    for at in (while_active, during_grace):
+        told = Shell(shop.cluster)(f"undo {shop.prefix} --to @{at} --dry-run").stderr
+        assert "gets these files back: /dump.sql\n" in told
+
+
+def test_removal_of_an_inner_site_names_the_site_that_takes_over(shop: Shop):
+    shop.deploy("one", {"in/a": b"a"})
+    dws.Site(shop.cluster.admin, f"{shop.prefix}/in").deploy(shop.tree("inner"))
+    told = Shell(shop.cluster)(f"rm -ry --releases {shop.prefix}/in/_dws-releases").stderr
+    assert f"the files that the site {shop.prefix}/ has there" in told
