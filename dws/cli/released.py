@@ -62,7 +62,7 @@ def warn_if_hidden(client: "Client", names: Iterable[str]) -> None:
         for site, state in _deployed(client, _states_above(client, names)):
             output.warn(
                 f"visitors do not see this change, because {site_text(site)} serves deployed release"
-                f" {state.shown}; use `dws deploy` to change that site"
+                f" {state.shown}; use `dws deploy` to change that site. The change does apply to S3"
             )
             for release in state.kept:
                 if not release.manifest:

@@ -113,13 +113,16 @@ async def _count(
     def is_opened(name: str) -> bool:
         return name.startswith(prefix) and is_served(name) and not is_public(before, name)
 
-    names, is_complete = await served_names(client, prefix, is_deploying=is_deploying)
+    hidden: set[str] = set()
+    names, is_complete = await served_names(client, prefix, is_deploying=is_deploying, hidden=hidden)
     found, has_all = await _lingering(client, prefix, is_opened)
     # A deploy ends the grace period of a site that it gives its first domain.
     lingering = tuple(it for it in found if not (is_deploying and it.site == prefix[:-1]))
     names.update(name for it in lingering for name in it.names)
-    served = list(filter(is_served, names))
-    private = unusual_first(it for it in served if not is_public(before, it))
+    # Over S3, a public bucket also serves the stored pages that a release hides on the site.
+    over_s3 = set() if host else {it for it in hidden if not visibility(before, it).is_open}
+    served = list(filter(is_served, names | over_s3))
+    private = unusual_first(it for it in served if it in over_s3 or not is_public(before, it))
     return DomainFiles(
         prefix, len(served), len(private), is_complete and has_all, lingering, names_text(private)
     )
@@ -151,8 +154,13 @@ async def _lingering(
     return found, is_complete
 
 
-async def served_names(client: AllCalls, prefix: str, *, is_deploying: bool = False) -> tuple[set[str], bool]:
-    """Return the stored or deployed files that are served below a prefix, and False if there may be more."""
+async def served_names(
+    client: AllCalls, prefix: str, *, is_deploying: bool = False, hidden: set[str] | None = None
+) -> tuple[set[str], bool]:
+    """Return the stored or deployed files that are served below a prefix, and False if there may be more.
+
+    The names that a release covers are added to `hidden`.
+    """
     names: set[str] = set()
     deadline = time.monotonic() + _COUNT_MAX_S
     sites = {folder[:-1] for folder in folders_above(prefix)}
@@ -169,17 +177,19 @@ async def served_names(client: AllCalls, prefix: str, *, is_deploying: bool = Fa
         if is_deploying and site == prefix[:-1]:
             names.clear()
         else:
-            is_complete &= await _apply_release(client, site, names)
+            is_complete &= await _apply_release(client, site, names, set() if hidden is None else hidden)
     return {name for name in names if name.startswith(prefix)}, is_complete
 
 
-async def _apply_release(client: AllCalls, site: str, names: set[str]) -> bool:
+async def _apply_release(client: AllCalls, site: str, names: set[str], hidden: set[str]) -> bool:
     """Replace a site's names with those of its active release. Return False if some are unknown."""
     try:
         if parts := await _active_parts(client, site):
             wanted = {releases.blob_name(site, it) for it in parts[:_PARTS_MAX]}
             blobs = await client.get_many(list(wanted))
-            names -= {name for name in names if name.startswith(f"{site}/")}
+            covered = {name for name in names if name.startswith(f"{site}/")}
+            names -= covered
+            hidden |= covered
             names.update(site + path for blob in blobs.values() for path in releases.read_part(blob))
     except (IntegrityError, NotFound, Refused, Unavailable) as error:
         # A damaged site must still be able to get a domain.

@@ -464,6 +464,12 @@ class Site:
                 f"visitors get the {counted(release.files, 'file')} of release {step.number} instead of all"
                 f" pages stored below {self.prefix}/ by `dws put` or S3"
             )
+        has_pages = result.state.hides_pages and not all(it.manifest for it in result.state.releases)
+        if step.grace_s == 0 and has_pages:
+            self._notify(
+                f"pages stored below {self.prefix}/ by `dws put` or S3 remain, and a public bucket serves"
+                " them over S3 until `dws rm` removes them"
+            )
         if not result.reviews and result.state.in_grace(time.time()):
             command = shlex.join(["dws", "rollback", f"{self.prefix}/", str(result.state.shown)])
             self._notify(

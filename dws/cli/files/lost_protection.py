@@ -44,6 +44,7 @@ def check_hidden_files(client: Client, releases_folder: str) -> None:
         state = None  # A damaged state hides all files too.
     if state is None or state.hides_pages:
         client.internal.run(check_unpublished, f"{site}/", {}, state=state)
-        output.warn_of_each(complete(OrdinaryPages(calls_of(client), site).publication_warnings()))
         if outer := site and released.deployed_site_of(client, site.rpartition("/")[0])[0]:
             output.warn_of_each([f"visitors of {site}/ will get the files that the site {outer} has there"])
+        else:
+            output.warn_of_each(complete(OrdinaryPages(calls_of(client), site).publication_warnings()))

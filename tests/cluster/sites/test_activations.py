@@ -372,6 +372,8 @@ def test_switch_between_ordinary_pages_and_a_release_says_what_visitors_get(shop
     shop.cluster.admin.add_domain(f"{shop.name}.test", to=f"{shop.prefix}/in")
     shop.site.release(shop.deploy("two", preview=True).release.number)
     assert f"replaces the files of {shop.name}.test" in shop.told[0] and "get the 1 file" in shop.told[1]
+    shop.site.withdraw()
+    assert "serves them over S3" in shop.told[-1]
     shop.cluster.admin.put({f"{shop.prefix}/hidden": b"b"})
     told = Shell(shop.cluster)(line.format(shop.prefix)).stderr
     assert re.search(f"publishes {count} file.* such as {shop.prefix}/hidden", told)
@@ -393,3 +395,11 @@ def test_removal_of_an_inner_site_names_the_site_that_takes_over(shop: Shop):
     dws.Site(shop.cluster.admin, f"{shop.prefix}/in").deploy(shop.tree("inner"))
     told = Shell(shop.cluster)(f"rm -ry --releases {shop.prefix}/in/_dws-releases").stderr
     assert f"the files that the site {shop.prefix}/ has there" in told
+
+
+def test_public_setting_names_a_hidden_page_that_s3_then_serves(shop: Shop):
+    shop.cluster.admin.set_bucket(shop.name, public=False)
+    shop.cluster.admin.put({(dump := f"{shop.prefix}/dump.sql"): b"dump"})
+    shop.deploy("one", domains=[f"{shop.name}.test"])
+    assert f"protects them: {dump}\n" in Shell(shop.cluster)(f"bucket set {shop.name} --public").stderr
+    assert ask(shop.cluster.s3 + dump).body == b"dump"
