@@ -436,12 +436,17 @@ def test_the_cluster_page_lists_urls_and_folds_the_routing(console, cluster, cli
     cluster.command("deploy", tmp_path, "--to", bucket)
     client.add_domain("visited.test", to=bucket)
     files = re.search(r"^files +(\S+)", cluster.command("status").stdout, re.M)[1]
-    for path in ("/", "/film.bin"):
-        with urlopen(Request(cluster.gateway + path, headers={"Host": "visited.test"})) as response:
-            response.read()
+
+    def visit_and_find_urls():
+        for path in ("/", "/film.bin"):
+            with urlopen(Request(cluster.gateway + path, headers={"Host": "visited.test"})) as response:
+                response.read()
+        return all(f"visited.test/{name}" in console.text for name in ("index.html", "film.bin"))
+
     console.sign_in(cluster.admin_key)
     console.click("Cluster")
-    console.sees("visited.test/index.html", "visited.test/film.bin", f"Files\n{files} (")
+    until(visit_and_find_urls, "the files have more visits than those of other tests")
+    console.sees(f"Files\n{files} (")
     assert not re.search("/_dws|epoch|routing decisions|Records", console.all("#live-panels")[0].text)
     console.photograph("cluster")
     console.all("#internals > summary")[0].click()
