@@ -24,6 +24,8 @@ from loadgen.bench.one_host.backups import BACKUP_STAGES
 from loadgen.bench.one_host.bulk_changes import BULK_STAGES
 from loadgen.bench.one_host.busy_host import BUSY_HOST_STAGES
 from loadgen.bench.one_host.catalog_speed import CATALOG_SPEED_STAGES
+from loadgen.bench.one_host.cold_disk import COLD_JOB_STAGES
+from loadgen.bench.one_host.cold_visitors import COLD_VISITOR_STAGES
 from loadgen.bench.one_host.crowds import CROWD_STAGES
 from loadgen.bench.one_host.http2 import HTTP2_STAGES
 from loadgen.bench.one_host.imports import IMPORT_STAGES
@@ -46,7 +48,8 @@ ALL_STAGES: Final = (
     *STAGES, *BROWSER_STAGES, *LONG_TAIL_STAGES, *TENANT_STAGES, *CERTIFICATE_STAGES, *PAGE_LOAD_STAGES,
     *HTTP2_STAGES, *LARGE_FILE_STAGES, *S3_STAGES, *S3_TRANSFER_STAGES, *HISTORY_STAGES, *BACKUP_STAGES,
     *CROWD_STAGES, *BUSY_HOST_STAGES, *BULK_STAGES, *LAPTOP_STAGES, *IMPORT_STAGES, *THREE_HOST_STAGES,
-    *MANY_FILES_STAGES, *CATALOG_SPEED_STAGES, *STARTUP_STAGES, *PROXY_STAGES,
+    *MANY_FILES_STAGES, *CATALOG_SPEED_STAGES, *STARTUP_STAGES, *PROXY_STAGES, *COLD_JOB_STAGES,
+    *COLD_VISITOR_STAGES,
 )  # fmt: skip
 
 

@@ -30,6 +30,7 @@ Examples:
   dws-loadgen bench --only one-host
   dws-loadgen bench --only three-hosts                       (needs root)
   dws-loadgen bench --only many-files --rounds 1             (needs root)
+  dws-loadgen bench --only cold-disk --rounds 3              (needs root)
   dws-loadgen bench --only reads --rounds 3
   dws-loadgen bench --only lookup-1 --only weed-lookup
   dws-loadgen bench --only browsers --site ./public

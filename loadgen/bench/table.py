@@ -158,6 +158,37 @@ BUSY_HOST: Final = {
     for job, title in _S3_JOBS.items()
     for side, servers in _HOST_SIDES.items()
 }
+_DISK_DELAYS_MS: Final = (1, 5)
+_COLD_JOBS: Final = {
+    "page": "a page with 40 images",
+    "thumbs-up": "upload of 2,000 thumbnails",
+    "thumbs-down": "600 thumbnails over S3",
+    "photos-up": "upload of 200 photos",
+    "photos-down": "200 photos over S3",
+    "large-up": "upload of 400 MiB",
+    "large-down": "150 ranges of 16 KiB",
+}
+COLD_JOB_ROWS: Final = {
+    delay: {
+        f"{side}-{delay}ms-{job}{suffix}": (f"{servers}, {delay} ms: {title}{figure}", unit)
+        for job, title in _COLD_JOBS.items()
+        for suffix, figure, unit in (("", "", "ms"), ("-mb", ": read", "MB"))
+        for side, servers in _HOST_SIDES.items()
+    }
+    for delay in _DISK_DELAYS_MS
+}
+_COLD_PHASES: Final = {"alone": "alone", "backup": "during a backup", "scrub": "during a scrub"}
+COLD_VISITOR_ROWS: Final = {
+    delay: {
+        f"host-{delay}ms-{phase}-{figure}": (f"dws host, {delay} ms: visitors {when}: {title}", unit)
+        for phase, when in _COLD_PHASES.items()
+        for figure, title, unit in (("p99", "p99", "ms"), ("mb", "read", "MB"))
+    }
+    | {f"host-{delay}ms-backup-time": (f"dws host, {delay} ms: backup beside visitors", "s")}
+    for delay in _DISK_DELAYS_MS
+}
+_COLD_ROWS: Final = {delay: COLD_JOB_ROWS[delay] | COLD_VISITOR_ROWS[delay] for delay in _DISK_DELAYS_MS}
+COLD_DISK: Final = {key: row for rows in _COLD_ROWS.values() for key, row in rows.items()}
 LONG_TAIL: Final = {
     "host-tail": ("dws host: 20,000 images of 32 KiB", "requests/s"),
     "tail": ("dws proxy gateway: 20,000 images of 32 KiB", "requests/s"),
@@ -397,7 +428,8 @@ ROUNDS: Final = {
 ALL: Final = {
     **ROUNDS, **KEYED, **S3_DWS, **S3_WEED, **_S3_TRANSFERS, **S3_HUGE, **HISTORY, **VERSIONS, **_BACKUPS,
     **PHOTOS, **IDLE_MEMORY, **SLOW_CROWDS, **BUSY_HOST, **BULK, **LAPTOP, **IMPORT, **THREE_HOSTS,
-    **MANY_FILES, **CATALOG_SPEED, **STARTUP, **BACKUP_BASELINE, **IMPORT_BASELINE, **PROXIES, **GROWTH,
+    **MANY_FILES, **CATALOG_SPEED, **STARTUP, **BACKUP_BASELINE, **IMPORT_BASELINE, **PROXIES, **COLD_DISK,
+    **GROWTH,
 }  # fmt: skip
 _BACKUP_SPEED_GOALS: Final = (
     *(
@@ -440,7 +472,7 @@ _ONE_HOST_GOALS: Final = (
     Goal("host-h2", "caddy-h2", 0.8, "HTTP/2 requests per second vs Caddy with one thread"),
     Goal("host-down", "minio-down", 2.5, "512 MiB download: server CPU time vs MinIO", at_most=True),
     Goal("host-up", "minio-up", 1.6, "512 MiB upload: server CPU time vs MinIO", at_most=True),
-    Goal("host-tail", "nginx-tail", 0.3, "the long tail: one host vs nginx proxying to nginx"),
+    Goal("host-tail", "nginx-tail", 0.35, "the long tail: one host vs nginx proxying to nginx"),
 )
 _CROWD_GOALS: Final = tuple(
     Goal(
@@ -459,6 +491,28 @@ _BUSY_HOST_GOALS: Final = tuple(
         at_most=True, harmless=25,
     )
     for job, title in _S3_JOBS.items()
+)  # fmt: skip
+_COLD_JOB_GOALS: Final = tuple(
+    Goal(
+        f"host-{delay}ms-{job}{suffix}", f"peers-{delay}ms-{job}{suffix}", wanted,
+        f"{delay} ms disk, {title}: {figure}", at_most=True, harmless=harmless,
+    )
+    for delay in _DISK_DELAYS_MS
+    for job, title in _COLD_JOBS.items()
+    for suffix, wanted, harmless, figure in (
+        ("", 1.5, 0, "time vs Caddy + MinIO"),
+        ("-mb", 2, 20, "bytes read vs Caddy + MinIO, if over 20 MB"),
+    )
+    # An upload may read nothing at all, and then has no ratio.
+    if not (suffix and job.endswith("-up"))
+)  # fmt: skip
+_COLD_VISITOR_GOALS: Final = tuple(
+    Goal(
+        f"host-{delay}ms-{phase}-p99", f"host-{delay}ms-alone-p99", 2,
+        f"{delay} ms disk: visitors' p99 {_COLD_PHASES[phase]} vs alone", at_most=True,
+    )
+    for delay in _DISK_DELAYS_MS
+    for phase in ("backup", "scrub")
 )  # fmt: skip
 _MANY_FILES_GOALS: Final = tuple(
     goal
@@ -558,6 +612,8 @@ GOALS: Final = (
     Goal("host-idle", "peers-idle", None, "idle memory vs Caddy + MinIO"),
     *_CROWD_GOALS,
     *_BUSY_HOST_GOALS,
+    *_COLD_JOB_GOALS,
+    *_COLD_VISITOR_GOALS,
     *_BULK_GOALS,
     *_MANY_FILES_GOALS,
     *_CATALOG_GOALS,
@@ -649,6 +705,10 @@ GROUPS: Final = {
     "crowds": tuple(SLOW_CROWDS),
     **{f"crowd-{crowd}": tuple(rows) for crowd, rows in SLOW_CROWD_ROWS.items()},
     "busy-host": tuple(BUSY_HOST),
+    "cold-disk": tuple(COLD_DISK),
+    **{f"cold-{delay}ms": tuple(rows) for delay, rows in _COLD_ROWS.items()},
+    **{f"cold-jobs-{delay}ms": tuple(rows) for delay, rows in COLD_JOB_ROWS.items()},
+    **{f"cold-visitors-{delay}ms": tuple(rows) for delay, rows in COLD_VISITOR_ROWS.items()},
     "bare": tuple(BARE),
     "cluster": tuple(CLUSTER),
     "weed": tuple(WEED),

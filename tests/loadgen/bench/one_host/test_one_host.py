@@ -1,7 +1,11 @@
 """The comparisons of one dws host with Caddy and MinIO, and their refusal of wrong responses."""
 
 import asyncio
+import os
 import shutil
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
@@ -12,9 +16,12 @@ from loadgen.bench.bench import ALL_STAGES
 from loadgen.bench.driving import DriverFailed
 from loadgen.bench.figures import MET, MISSED, Machine, Result, Series, judge
 from loadgen.bench.one_host import http2
+from loadgen.bench.one_host.checked_requests import Request, time_requests
 from loadgen.bench.one_host.chromium import PageLoad
+from loadgen.bench.one_host.cold_visitors import check_scrub_ran
 from loadgen.bench.one_host.page_loads import check_page_load
-from loadgen.bench.one_host.people import Crowd, CrowdResult, Gallery, Viewers
+from loadgen.bench.one_host.people import Crowd, CrowdResult, Gallery, Viewers, get_request
+from loadgen.bench.one_host.slow_disk import slow_disk
 from loadgen.bench.run import SMALL, Run
 from loadgen.bench.site_files import write_files
 from loadgen.bench.stages import measure_round
@@ -29,6 +36,11 @@ requests: 800 total, 800 started, 800 done, 800 succeeded, 0 failed, 0 errored, 
 status codes: 800 2xx, 0 3xx, 0 4xx, 0 5xx
 traffic: 1.56MB (1638400) total, 23.44KB (24000) headers (space savings 85.00%), 1.53MB (1600000) data
 """
+
+needs_slow_disk = pytest.mark.skipif(
+    os.geteuid() != 0 or not all(map(shutil.which, ("nbdkit", "nbdfuse", "fusermount3"))),
+    reason="needs root, nbdkit, libnbd-bin and fuse3",
+)
 
 
 def measure(directory: Path, *only: str) -> Result:
@@ -84,35 +96,59 @@ def test_visitors_may_wait_25_ms_or_twice_as_long_as_with_caddy(
     assert judge(goal, series).mark == mark
 
 
-@pytest.mark.parametrize(
-    ("response", "cause"),
-    [
-        (b"HTTP/1.1 503 Busy\r\n\r\n", "HTTP/1.1 503 Busy"),
-        (b"HTTP/1.1 200 OK\r\n\r\nshort", "IncompleteReadError"),
-        (b"HTTP/1.1 200 OK\r\n\r\nanother photo", "wrong content"),
-    ],
-)
-def test_crowd_counts_wrong_responses_as_failures(response: bytes, cause: str, tmp_path: Path) -> None:
+WRONG_RESPONSES = [
+    (b"HTTP/1.1 503 Busy\r\n\r\n", "HTTP/1.1 503 Busy"),
+    (b"HTTP/1.1 200 OK\r\n\r\nshort", "IncompleteReadError"),
+    (b"HTTP/1.1 200 OK\r\n\r\nanother photo", "wrong content"),
+]
+
+
+@asynccontextmanager
+async def responding_with(response: bytes) -> AsyncIterator[str]:
     async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
         writer.write(response)
         writer.close()
 
+    async with await asyncio.start_server(respond, "127.0.0.1") as server:
+        yield f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+
+
+@pytest.mark.parametrize(("response", "cause"), WRONG_RESPONSES)
+def test_crowd_counts_wrong_responses_as_failures(response: bytes, cause: str, tmp_path: Path) -> None:
     async def view() -> CrowdResult:
-        async with await asyncio.start_server(respond, "127.0.0.1") as server:
-            url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        async with responding_with(response) as url:
             crowd = Crowd(people=3, bytes_s=10, duration_s=1, arrival_s=0)
             return await Viewers(Gallery(tmp_path, is_small=True), url).view_photos(crowd)
 
     assert asyncio.run(view()).failures == {cause: 3}
 
 
+@pytest.mark.parametrize(("response", "cause"), WRONG_RESPONSES)
+def test_timed_requests_refuse_wrong_responses(response: bytes, cause: str) -> None:
+    async def request() -> None:
+        async with responding_with(response) as url:
+            await time_requests(url, [Request(get_request(f"{url}/a.jpg"), b"the photo")], 1)
+
+    with pytest.raises(DriverFailed, match=cause):
+        asyncio.run(request())
+
+
+@pytest.mark.parametrize(("parts", "rounds", "message"), [(5, 0, "verified no page"), (9, 1, "scrub ended")])
+def test_visits_without_a_running_scrub_are_refused(parts: int, rounds: int, message: str) -> None:
+    before = {"scrub parts good": 5, "scrub rounds": 0}
+    check_scrub_ran(before, before | {"scrub parts good": 6}, is_repeated=False)
+    with pytest.raises(DriverFailed, match=message):
+        check_scrub_ran(before, {"scrub parts good": parts, "scrub rounds": rounds}, is_repeated=False)
+
+
 def test_missing_programs_are_named_with_packages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
-    assert measure(tmp_path, "page-loads", "caddy-h2", "large-files").missing == [
+    assert measure(tmp_path, "page-loads", "caddy-h2", "large-files", "cold-disk").missing == [
         "chromium (Debian package chromium)",
         "caddy (Debian package caddy)",
         "s5cmd (conda-forge package s5cmd)",
+        "nbdkit (Debian package nbdkit)",
     ]
 
 
@@ -130,6 +166,7 @@ def test_missing_programs_are_named_with_packages(tmp_path: Path, monkeypatch: p
         pytest.param("proxies", ["caddy", "nginx", "h2load", "curl", "wrk"], marks=pytest.mark.release),
         pytest.param("bulk", ["time"], marks=pytest.mark.release),
         pytest.param("backup-speed", ["minio", "mc", "time"], marks=pytest.mark.release),
+        pytest.param("cold-1ms", ["s5cmd", "caddy", "minio"], marks=[pytest.mark.release, needs_slow_disk]),
         *(
             pytest.param(group, ["s5cmd", "caddy", "minio"], marks=pytest.mark.release)
             for group in ("crowds", "photos", "idle", "busy-host")
@@ -154,3 +191,17 @@ def test_limited_host_gives_a_figure_for_each_row_of_many_files(tmp_path: Path) 
     figures = {series.key: series.rates for series in result.series if not series.bad}
     assert result.missing == [] and all(figures.values())
     assert figures["random-stored"] == [SMALL.many_files]
+
+
+@pytest.mark.slow
+@needs_slow_disk
+def test_evicted_file_is_read_from_the_slow_disk_with_its_delay(tmp_path: Path) -> None:
+    content = bytes(range(250)) * 4_000
+    with slow_disk(tmp_path, 5) as disk:
+        (disk.path / "file").write_bytes(content)
+        disk.evict()
+        before_mb, began_at = disk.read_mb(), time.monotonic()
+        assert (disk.path / "file").read_bytes() == content
+        assert time.monotonic() - began_at >= 0.005
+        assert disk.read_mb() - before_mb >= 1
+    assert str(tmp_path) not in Path("/proc/mounts").read_text()
