@@ -1,7 +1,8 @@
 """Chooses the server that receives an upload (primary), and the servers that then copy it (backups)."""
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from heapq import nlargest
 from itertools import islice
 from math import inf
 from random import Random
@@ -22,7 +23,7 @@ from dws.balancer.requests.control_allowance import ControlAllowance
 from dws.errors import Full, TooFewServers, TryAgain, space_remedy
 from dws.protocol.capacity import Capacity
 from dws.protocol.extras import without_former_id
-from dws.protocol.limits import CONTROL_LEVEL, REFUSAL_MEMORY_S
+from dws.protocol.limits import CONTROL_LEVEL, INLINE_MAX_BYTES, REFUSAL_MEMORY_S
 from dws.protocol.messages import ALIVE, DEAD, Error, PutPage, Record, ServerRef
 from dws.protocol.names import MULTIPART_UPLOADS
 from dws.protocol.places import nearness
@@ -328,12 +329,14 @@ class Placement:
         # The page of a multipart upload is small, but all parts will follow it.
         begins_upload = next(iter(batch.pages)).startswith(MULTIPART_UPLOADS)
         may_share = batch.may_be_direct and not (begins_upload or batch.spread)
-        if (distant := self._without_origins(batch, avoid)) or not may_share:
-            return self.targets(size_bytes, batch.copies, avoid | distant)
+        linked = self._linked_bytes(batch)
+        if (distant := self._without_origins(batch, avoid, linked)) or not may_share:
+            return self.targets(size_bytes, batch.copies, avoid | distant, linked)
         if now < run.until and run.left and self._can_extend(run, size_bytes, batch.copies, avoid):
             run.left -= 1
             run.left_bytes -= size_bytes
-            self._reserve(run.targets, size_bytes)
+            for number in run.targets:
+                self._loads.reserve(number, size_bytes)
             return run.targets
         targets = self.targets(size_bytes, batch.copies, avoid)
         if not isinstance(targets, Error):
@@ -365,7 +368,21 @@ class Placement:
         single = self.targets(size_bytes, 1, avoid)
         return single if isinstance(single, Error) and single.code == TryAgain.code else usual
 
-    def _without_origins(self, batch: Batch, avoid: set[int]) -> set[int]:
+    def _linked_bytes(self, batch: Batch) -> Counter[int]:
+        """Return, by server, how much of a completed multipart upload needs no space because it is linked.
+
+        The batch names only a sample of its parts, so this is an estimate. The servers check their own space.
+        """
+        linked: Counter[int] = Counter()
+        sample_bytes = 0
+        for name, version in batch.origins if batch.completes_upload else ():
+            if (key := self._catalog.key_of(name, version)) and (group := self._catalog.group_of(key)):
+                sample_bytes += (part_bytes := self._catalog.size_of(name))
+                if part_bytes > INLINE_MAX_BYTES:
+                    linked.update(dict.fromkeys(group.holders, part_bytes))
+        return Counter({number: batch.size_bytes * it // sample_bytes for number, it in linked.items()})
+
+    def _without_origins(self, batch: Batch, avoid: set[int], linked: Mapping[int, int]) -> set[int]:
         """Return the servers to avoid so that a batch is stored next to the pages that it belongs with.
 
         A copy or a completed multipart upload goes to the eligible servers that hold most of its sources. A
@@ -376,7 +393,7 @@ class Placement:
             origins = [(upload, visible[0])]
         if not origins:
             return set()
-        candidates = set(self.candidates(batch.size_bytes)) - avoid
+        candidates = set(self.candidates(batch.size_bytes, linked=linked)) - avoid
         keys = filter(None, (self._catalog.key_of(*origin) for origin in origins))
         groups = filter(None, map(self._catalog.group_of, keys))
         held = Counter(number for group in groups for number in group.holders if number in candidates)
@@ -393,17 +410,22 @@ class Placement:
             and all(self._may_take(by_number[number], size_bytes) for number in run.targets)
         )
 
-    def targets(self, size_bytes: int, copies: int, avoid: set[int]) -> list[int] | Error:
+    def targets(
+        self, size_bytes: int, copies: int, avoid: set[int], linked: Mapping[int, int] = {}
+    ) -> list[int] | Error:
         """Return the servers for an upload's replicas, primary first, or an error if there are too few. A
         server in `avoid` is never the primary, and is used only if no other is in an equally good failure
-        domain."""
-        candidates = self.candidates(size_bytes)
+        domain. `linked` has the bytes for which a server needs no space."""
+        candidates = self.candidates(size_bytes, linked=linked)
         targets = self._partitions.choose(self._in_order(candidates, copies, [], avoid), copies)
         if targets and targets[0] in avoid:
             targets = list(islice(self._in_order(candidates, copies, [], avoid), copies))
         if len(targets) < copies or targets[0] in avoid:
-            return self._no_targets(copies, size_bytes)
-        self._reserve(targets, size_bytes)
+            # The server that can link the least decides whether more space would help.
+            least_bytes = min(nlargest(copies, linked.values())) if len(linked) >= copies else 0
+            return self._no_targets(copies, size_bytes - least_bytes)
+        for number in targets:
+            self._loads.reserve(number, size_bytes - linked.get(number, 0))
         return targets
 
     def _in_order(self, numbers: list[int], count: int, beside: list[int], avoid: set[int]) -> Iterator[int]:
@@ -437,10 +459,6 @@ class Placement:
         partitions = self._partitions.text({*batch.targets, *holders, *batch.failed, *batch.ordered})
         return f"{text}: {partitions}" if partitions else text
 
-    def _reserve(self, targets: list[int], size_bytes: int) -> None:
-        for number in targets:
-            self._loads.reserve(number, size_bytes)
-
     def place_again(self, batch: Batch, avoid: set[int], now: float) -> Error | None:
         """Choose new servers for an upload whose primary server failed before storing it, or return an error.
         A server that already has the batch becomes the primary, because it can acknowledge at once."""
@@ -451,8 +469,9 @@ class Placement:
         if batch.is_control:
             targets = self._control_targets(batch, avoid, now)
         else:
-            distant = self._without_origins(batch, avoid)
-            targets = self.targets(batch.size_bytes, batch.copies, avoid | distant)
+            linked = self._linked_bytes(batch)
+            distant = self._without_origins(batch, avoid, linked)
+            targets = self.targets(batch.size_bytes, batch.copies, avoid | distant, linked)
         if not isinstance(targets, Error):
             others = [number for number in targets if number not in holders]
             far = self._members.domains.next(holders, others)
@@ -463,10 +482,17 @@ class Placement:
             return targets
         return None
 
-    def candidates(self, size_bytes: int, with_reserve: bool = False) -> list[int]:
+    def candidates(
+        self, size_bytes: int, with_reserve: bool = False, linked: Mapping[int, int] = {}
+    ) -> list[int]:
         """Return the servers that can accept `size_bytes` of new data, or of control records."""
-        servers = self._members.by_number.values()
-        return [server.number for server in servers if self._may_take(server, size_bytes, with_reserve)]
+        # The space that is still reserved for its last parts must not keep an upload from being completed.
+        only_link = {number for number, it in linked.items() if size_bytes - it <= INLINE_MAX_BYTES}
+        return [
+            number
+            for number, server in self._members.by_number.items()
+            if self._may_take(server, size_bytes - linked.get(number, 0), with_reserve or number in only_link)
+        ]
 
     def _may_take(self, server: Server, size_bytes: int, with_reserve: bool = False) -> bool:
         is_open = server.accepts_writes and self._dispatcher.has_room(server.number)

@@ -3,19 +3,25 @@
 A batch claims its growth when it is opened, so that concurrent uploads cannot all count on the same free
 space. The check is repeated with the real sizes when the batch commits, against the visible pages and the
 commits that are not visible yet. A write that does not make its bucket larger is always accepted. Kept
-versions count too, so replacing a page frees nothing in a bucket that keeps them.
+versions count too, so replacing a page frees nothing in a bucket that keeps them. The object of a multipart
+upload takes the place of its parts, so they count once while both exist.
 """
 
 from collections import Counter
 from collections.abc import Iterable
+from typing import Final
 
 from dws.balancer.core.commit_queue import CommitQueue
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.tenants import charged_folder
-from dws.balancer.requests.batch import Batch
+from dws.balancer.requests.batch import VISIBLE, Batch
 from dws.errors import RETRY_AFTER_UPLOADS, ErrorReason, Full
 from dws.protocol.messages import Error
+from dws.protocol.temporary_pages import upload_of
 from dws.tenancy.config import quota_of
+
+#: Beyond this many completed multipart uploads whose parts remain, the oldest ones count twice.
+_COMPLETIONS_MAX: Final = 100
 
 
 class Quotas:
@@ -27,15 +33,18 @@ class Quotas:
         """The growth that open batches have claimed, in bytes by top-level folder."""
         self._committing: Counter[str] = Counter()
         """The growth of the batches that are being written to the catalog."""
+        self._completions: dict[int, Batch] = {}
+        """The batches that complete a multipart upload, by version, from their claim until the parts go."""
 
     def check_upload(self, batch: Batch) -> Error | None:
         """Return an error if a new batch does not fit. Otherwise note its growth, for `claim`."""
         # A stream of unknown size needs at least one byte.
         batch.growth = self._growth((page.name, abs(page.size)) for page in batch.pages.values())
-        return self._refusal(batch, batch.growth, self._uploading, self._committing)
+        return self._refusal(batch, batch.growth, counts_claims=True)
 
     def claim(self, batch: Batch) -> None:
         self._uploading += batch.growth
+        self._note_completion(batch)
 
     def room_bytes(self, batch: Batch) -> int:
         """Return the size at which the client should give up a stream of unknown size, or -1 for no limit."""
@@ -43,16 +52,17 @@ class Quotas:
         folder = charged_folder(stream) if stream else None
         if stream is None or folder is None or not (quota_bytes := quota_of(self._tenants.buckets, folder)):
             return -1
-        return max(0, quota_bytes - self._used_bytes(folder, batch)) + self._freed_bytes(stream)
+        return max(0, quota_bytes - self._used_bytes(folder, batch, False)) + self._freed_bytes(stream)
 
     def commit(self, batch: Batch) -> Error | None:
         """Return an error if a fully uploaded batch does not fit. Otherwise count it as being committed."""
         growth = self._growth((record.name, record.size) for record in batch.records.values())
-        if refusal := self._refusal(batch, growth, self._committing):
+        if refusal := self._refusal(batch, growth, counts_claims=False):
             return refusal
         self.release(batch)
         batch.growth, batch.is_committing = growth, True
         self._committing += growth
+        self._note_completion(batch)
         return None
 
     def release(self, batch: Batch) -> None:
@@ -61,6 +71,13 @@ class Quotas:
             self._committing -= batch.growth
         else:
             self._uploading -= batch.growth
+            self._completions.pop(batch.version, None)
+
+    def _note_completion(self, batch: Batch) -> None:
+        if batch.completes_upload and batch.origins and batch.pages and self._tenants.buckets_with_quota:
+            self._completions[batch.version] = batch
+            if len(self._completions) > _COMPLETIONS_MAX:
+                del self._completions[next(iter(self._completions))]
 
     def _growth(self, pages: Iterable[tuple[str, int]]) -> Counter[str]:
         """Return by how much these pages would enlarge each top-level folder that has a quota."""
@@ -79,15 +96,39 @@ class Quotas:
         is_kept = self._tenants.policy_of_page(name).keeps_versions
         return 0 if is_kept else self._catalog.size_of(name)
 
-    def _used_bytes(self, folder: str, batch: Batch) -> int:
+    def _used_bytes(self, folder: str, batch: Batch, counts_claims: bool) -> int:
+        """Return a folder's size, without the parts that objects replace."""
         usage = self._tenants.usage_of(folder)
-        # A completed multipart upload replaces its parts, so it must not be counted twice.
-        return usage.charged_bytes - (usage.parts_bytes if batch.completes_upload else 0)
+        # The parts of an upload are deducted once, even if several batches complete it.
+        if batch.completes_upload and not self._repeats_completion(batch):
+            return usage.charged_bytes - usage.parts_bytes
+        replaced: dict[str, int] = {}
+        for other in list(self._completions.values()):
+            if charged_folder(other.origins[0][0]) == folder and (counts_claims or other.is_committing):
+                replaced.setdefault(_upload_of(other), self._replaced_bytes(other, folder))
+        return usage.charged_bytes - min(usage.parts_bytes, sum(replaced.values()))
 
-    def _refusal(self, batch: Batch, growth: Counter[str], *pending: Counter[str]) -> Error | None:
+    def _repeats_completion(self, batch: Batch) -> bool:
+        """Return True if an earlier batch completes the same multipart upload."""
+        earlier = (it for it in self._completions.values() if it.version < batch.version)
+        return _upload_of(batch) in map(_upload_of, earlier)
+
+    def _replaced_bytes(self, completion: Batch, folder: str) -> int:
+        """Return the bytes that count twice because a batch completes a multipart upload."""
+        # Parts are removed in order, so all of them remain while the first one does.
+        has_parts = self._catalog.key_of(*completion.origins[0]) is not None
+        if completion.state != VISIBLE:
+            return completion.growth[folder] if has_parts else 0
+        if has_parts and self._catalog.key_of(next(iter(completion.pages)), completion.version):
+            return completion.size_bytes
+        del self._completions[completion.version]
+        return 0
+
+    def _refusal(self, batch: Batch, growth: Counter[str], *, counts_claims: bool) -> Error | None:
         for folder, more_bytes in growth.items():
             quota_bytes = quota_of(self._tenants.buckets, folder)
-            used_bytes, pending_bytes = self._used_bytes(folder, batch), sum(each[folder] for each in pending)
+            used_bytes = self._used_bytes(folder, batch, counts_claims)
+            pending_bytes = self._committing[folder] + (self._uploading[folder] if counts_claims else 0)
             if used_bytes + pending_bytes + more_bytes > quota_bytes:
                 in_progress = f", uploads in progress claim {pending_bytes:,}" if pending_bytes else ""
                 kept_bytes = self._tenants.own_kept_bytes(folder)
@@ -109,3 +150,7 @@ class Quotas:
         """Assert that the claims are exactly those of the open `batches`."""
         claims = sum((batch.growth for batch in batches), Counter[str]())
         assert claims == self._uploading + self._committing
+
+
+def _upload_of(completion: Batch) -> str:
+    return upload_of(completion.origins[0][0]) if completion.origins else ""

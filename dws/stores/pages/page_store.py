@@ -25,7 +25,7 @@ from dws.primitives.grouping import grouped
 from dws.protocol.control import is_control_record
 from dws.protocol.limits import CHUNK_BYTES, GIB, KIB, MANIFEST_BUCKETS, MIB, PAGE_MAX_BYTES
 from dws.protocol.messages import Span
-from dws.protocol.names import MASK_64, record_hash
+from dws.protocol.names import MASK_64, MULTIPART_PARTS, record_hash
 from dws.stores.interface import (
     GOOD,
     DiscardStaged,
@@ -272,7 +272,7 @@ class LmdbPageStore(PageReader):
             free = 0
         self.is_disk_full = free < (_FULL_RECOVERY_BYTES if self.is_disk_full else 1)
         free = 0 if self.is_disk_full else max(0, min(self._quota_free(), free))
-        return StoreUsage(state.pages, state.bytes, free)
+        return StoreUsage(state.pages, max(0, state.bytes - self._staged.shared.stored_bytes), free)
 
     @property
     def refused_bytes(self) -> int:
@@ -412,6 +412,7 @@ class LmdbPageStore(PageReader):
                     self.identity = txn.identity
                     self._scrubbed = self._scrubbed if written.cursor is None else written.cursor
         if not refusal:
+            txn.settle()
             if txn.changes_files:
                 # Other processes see only the checkpointed index. They serve large pages from files, and
                 # would consider a page damaged if its file were gone.
@@ -508,11 +509,13 @@ class LmdbPageStore(PageReader):
             return OpResult(code="over-bound", text=f"page too large: {end:,} bytes, max {PAGE_MAX_BYTES:,}")
         growth = max(0, end - (self._staged.size(op.handle) or 0))
         quota, disk = self._quota_free(), self._disk_free()
-        if growth > min(quota, disk):
-            self._refusals.refused(end, is_unforeseen=False)
-            return full(growth, min(quota, disk), "under the quota" if quota < disk else "on the disk")
+        fits = growth <= min(quota, disk)
+        is_free = op.origin is not None and self._is_free(op.handle, op.origin)
         try:
-            shared = self._share_origin(op)
+            shared = self._share_origin(op) if fits or is_free else 0
+            if not fits and (not shared or shared < growth):
+                self._refusals.refused(end, is_unforeseen=False)
+                return full(growth, min(quota, disk), "under the quota" if quota < disk else "on the disk")
             if not shared or shared < len(op.data):
                 self._staged.write(op.handle, op.offset + shared, memoryview(op.data)[shared:])
         except Gap as gap:
@@ -536,8 +539,18 @@ class LmdbPageStore(PageReader):
     def _share(self, handle: int, origin: Span) -> bool:
         """Append a range of a stored page to a staged page through hard links. Return False if only a part
         of the range, or nothing, was appended. Raises OSError."""
-        slices = self._files.slices(record_key(origin.name, origin.version), origin.start, origin.end)
-        return all(self._staged.share(handle, each) for each in slices)
+        key, before_bytes = record_key(origin.name, origin.version), self._staged.bytes
+        slices = self._files.slices(key, origin.start, origin.end)
+        try:
+            return all(self._staged.share(handle, each) for each in slices)
+        finally:
+            if self._is_free(handle, origin):
+                self._staged.shared.add(handle, key, self._staged.bytes - before_bytes)
+
+    def _is_free(self, handle: int, origin: Span) -> bool:
+        """Return True if a staged page can link a range of a stored page without adding to the usage."""
+        key, is_part = record_key(origin.name, origin.version), origin.name.startswith(MULTIPART_PARTS)
+        return is_part and self._staged.shared.can_add(handle, key, origin.start)
 
     def stage_files(self, handle: int, slices: Iterable[FileSlice]) -> None:
         """Stage a large page of another store through hard links. Writer thread only. Raises OSError."""
@@ -548,13 +561,14 @@ class LmdbPageStore(PageReader):
         record = self.record(op.part.name, op.part.version)
         if record is None or self.check([op.part]) != [GOOD]:
             return OpResult(code="not-held", text="cannot hard-link the page: no intact copy on this server")
-        # A linked page counts fully against the quota, because the original may be deleted.
         start = self._staged.size(op.handle) or 0
-        if record.size - start > self._quota_free():
-            return full(record.size - start, self._quota_free(), "under the quota")
         end = record.size if op.is_last else (op.part.chunk + op.part.chunks) * CHUNK_BYTES
+        origin = Span(record.name, record.version, start, end)
+        # A copy counts fully against the quota, because it may outlive a restart together with its original.
+        if record.size - start > self._quota_free() and not self._is_free(op.handle, origin):
+            return full(record.size - start, self._quota_free(), "under the quota")
         try:
-            if self._share(op.handle, Span(record.name, record.version, start, end)):
+            if self._share(op.handle, origin):
                 return OpResult()
             reason = "the page was stored again in other files"
         except (OSError, lmdb.MapFullError) as error:
@@ -637,7 +651,7 @@ class LmdbPageStore(PageReader):
         return free_bytes + DISK_RESERVE_BYTES > 2 * _MOVED_FOR_SPACE_BYTES
 
     def _quota_free(self) -> int:
-        return self.quota_bytes - self._counters.state.bytes - self._staged.bytes
+        return self.quota_bytes - self._counters.state.bytes - self._staged.bytes + self._staged.shared.bytes
 
     def _disk_free(self) -> int:
         return _free_bytes(os.statvfs(self.path))

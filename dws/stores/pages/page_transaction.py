@@ -69,7 +69,7 @@ class FreeSpace(NamedTuple):
 
 
 class PageTransaction:
-    """A write transaction: call `apply`, then `commit` and `finish`, or `abandon`. Writer thread only."""
+    """A write transaction: call `apply`, then `commit`, `settle` and `finish`, or `abandon`. Writer only."""
 
     def __init__(
         self, parts: StoreParts, edits: Edits, identity: Identity, space: FreeSpace, *, rotate: bool
@@ -145,11 +145,18 @@ class PageTransaction:
         """True if the transaction adds or removes page files."""
         return bool(self._added or self._removed)
 
-    def finish(self) -> None:
-        """Clean up after the commit: release the temporary upload files, and delete removed pages' files."""
-        moved = set(self._added.values())
+    def settle(self) -> None:
+        """Release the temporary upload files right after the commit. Until then, their bytes count twice."""
+        moved, staged = set(self._added.values()), self._parts.staged
+        for key, handle in self._added.items():
+            staged.shared.store(handle, key)
         for handle in self._consumed:
-            self._parts.staged.discard(handle, moved=handle in moved)
+            staged.discard(handle, moved=handle in moved)
+        for key in self._removed:
+            staged.shared.remove(key)
+
+    def finish(self) -> None:
+        """Clean up after the commit: delete the files of removed pages, and report repairs."""
         for key in self._removed:
             self._parts.files.remove(key)
         self._parts.compactor.committed()
@@ -247,7 +254,7 @@ class PageTransaction:
             return False
         if record.size > INLINE_MAX_BYTES:
             self._removed.append(key)
-        self._quota_free += record.size
+        self._quota_free += record.size - self._parts.staged.shared.bytes_of(key)
         return True
 
     def _missing(self, blobs: Sequence[Blob]) -> dict[bytes, Blob]:

@@ -15,6 +15,7 @@ from typing import Final
 from dws.protocol.limits import MIB
 from dws.stores.pages.page_layout import FileSlice, delete, fragment_name
 from dws.stores.pages.writeback import start_writeback
+from dws.stores.shared_parts import SharedParts
 from dws.stores.store_directory import make_directory, sync_directory, sync_file
 
 OPEN_FILES_MAX: Final = 64  # others are reopened on demand
@@ -65,6 +66,7 @@ class StagedFiles:
         """Create the staging directory, or delete what a previous run left in it."""
         self.directory = directory
         self.bytes = 0  # of all staged pages
+        self.shared = SharedParts()
         self._files: dict[int, _Staged] = {}
         self._open: OrderedDict[int, _Staged] = OrderedDict()
         make_directory(directory)
@@ -143,6 +145,7 @@ class StagedFiles:
             return
         self._open.pop(handle, None)
         self.bytes -= staged.size
+        self.shared.remove(handle)
         if not moved:
             delete(staged.path)
         staged.close()

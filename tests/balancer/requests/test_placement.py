@@ -5,8 +5,9 @@ from random import Random
 
 import pytest
 
-from dws.protocol.limits import GIB, KIB, MIB
+from dws.protocol.limits import GIB, KIB, LEVEL, MIB
 from dws.protocol.messages import Error, Reserve, Reserved
+from dws.protocol.names import MULTIPART_PARTS
 from tests.balancer.desk import Desk, batch_id, page
 
 SERVERS = ("web-1", "web-2", "web-3", "web-4")
@@ -46,6 +47,25 @@ def test_equally_busy_servers_fill_evenly(total: int, seed: int) -> None:
 def test_lasting_visits_unbalance_the_disks_only_within_a_limit(visits: list[int]) -> None:
     placed = copies_placed(Desk(*SERVERS), visits, 1000, 4 * MIB)
     assert all(400 <= count <= 600 for count in placed), placed
+
+
+@pytest.mark.parametrize(("part_bytes", "lost", "code"), [(MIB, 0, ""), (MIB, 1, "full"), (KIB, 0, "full")])
+def test_completed_upload_needs_space_only_where_its_parts_cannot_be_linked(
+    part_bytes: int, lost: int, code: str
+) -> None:
+    desk, part, holders = Desk(*SERVERS), f"{MULTIPART_PARTS}shop/id/00001", SERVERS[1:3]
+    for figure in desk.figures.values():
+        desk.hello(figure, level=LEVEL)
+    version = desk.put(1, part, bytes(part_bytes), on=holders)
+    for name in holders[:lost]:
+        desk.die(desk.figures[name])
+    for name in [it for it in SERVERS if it not in holders[:lost]] * 2:
+        desk.beat(desk.figures[name], bytes_free=0)
+    whole = page("/shop/a", bytes(part_bytes))
+    fields = {"origins": [(part, version)], "completes_upload": True}
+    reply = desk.get(Reserve(batch_id(2), desk.epoch, [whole], 2, 30.0, direct=True, **fields))
+    assert getattr(reply, "code", "") == code
+    assert code or {it.name for it in (reply.primary, *reply.backups)} == set(holders)
 
 
 def test_small_parts_of_an_upload_get_different_servers_in_a_large_cluster() -> None:

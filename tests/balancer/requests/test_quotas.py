@@ -127,6 +127,37 @@ def test_multipart_parts_count_towards_quota_except_for_their_completion(shop: S
     assert not shop.put("/shop/b", 90, completes_upload=True)
 
 
+def completion(shop: Shop) -> dict[str, Any]:
+    """Store a part of 60 bytes, and return the fields of a request that completes its upload."""
+    assert shop.put(PART, 60)
+    return {"completes_upload": True, "origins": [(PART, shop.desk.version(PART))]}
+
+
+@pytest.mark.parametrize("stage", ["claimed", "aborted", "visible", "parts removed", "object removed"])
+def test_multipart_upload_counts_once_for_other_writers(shop: Shop, stage: str) -> None:
+    number, reserved = shop.reserve("/shop/a", 60, **completion(shop))
+    if stage == "aborted":
+        shop.desk.ask(Abort(batch_id(number)))
+    elif stage != "claimed":
+        shop.upload("/shop/a", 60, reserved, number)
+        shop.desk.fsync()
+    if stage.endswith("removed"):
+        shop.desk.remove(next(shop.numbers), PART if stage == "parts removed" else "/shop/a")
+        shop.desk.fsync()
+    assert shop.put(PART.replace("upload", "other"), 10)
+    assert not shop.put("/shop/b", 31) and shop.put("/shop/b", 30)
+
+
+@pytest.mark.parametrize("is_first_visible", [False, True])
+def test_second_completion_of_an_upload_counts_fully(shop: Shop, is_first_visible: bool) -> None:
+    fields = completion(shop)
+    number, reserved = shop.reserve("/shop/a", 50, **fields)
+    if is_first_visible:
+        shop.upload("/shop/a", 50, reserved, number)
+        shop.desk.fsync()
+    assert not shop.put("/shop/b", 41, **fields) and shop.put("/shop/b", 40, **fields)
+
+
 @pytest.mark.parametrize("polls_first", [True, False])
 def test_stream_gets_the_remaining_quota_and_fails_if_it_exceeds_it(shop: Shop, polls_first: bool) -> None:
     assert shop.put("/shop/a", 30)
