@@ -14,6 +14,7 @@
 - A page's older versions precede its current version, oldest first.
 """
 
+import io
 import os
 import re
 import secrets
@@ -22,7 +23,7 @@ from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
-from typing import BinaryIO, Final, TypeVar
+from typing import TYPE_CHECKING, BinaryIO, Final, TypeVar
 
 import msgspec
 from blake3 import blake3
@@ -36,8 +37,12 @@ from dws.errors import ConfigError, DwsError, IntegrityError
 from dws.protocol.limits import MIB
 from dws.runtime.spill import difference
 from dws.stores.atomic_files import write_atomic
+from dws.stores.checked_files import evict_from_cache
 from dws.stores.store_directory import make_private
 from patterns.zeromq.portable import lock_file, sync_path
+
+if TYPE_CHECKING:
+    from _typeshed import ReadableBuffer
 
 FORMAT: Final = 1
 #: The format of a backup with locks or older versions. Releases that would restore those wrongly refuse it.
@@ -49,7 +54,8 @@ _OBJECT_NAME: Final = re.compile("[0-9a-f]{64}")
 #: New objects are synced in groups. Eight parallel syncs take a tenth of the time of sequential ones.
 _WAITING_MAX: Final = 1000
 _SYNCS: Final = 8
-_WAITING_BYTES_MAX: Final = 256 * MIB
+#: Synced content is evicted from the page cache, so that a backup on a host leaves that cache to visitors.
+_WAITING_BYTES_MAX: Final = 32 * MIB
 _END_MAX_BYTES: Final = MIB
 _REPORTED_LINES: Final = 1000
 #: With an explicit buffer size, opening a file takes one system call fewer.
@@ -152,6 +158,23 @@ class Archive(BackupReader):
         return self.check(digest)
 
 
+class _UncachedWriter(io.BufferedWriter):
+    """A new file of any size, of which only the latest bytes stay in the page cache."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(io.FileIO(path, "wb"))
+        self._path = path
+        self._cached_bytes = 0
+
+    def write(self, data: "ReadableBuffer", /) -> int:
+        self._cached_bytes += (size_bytes := super().write(data))
+        if self._cached_bytes >= _WAITING_BYTES_MAX:
+            self._cached_bytes = 0
+            # This starts the writeback of the latest bytes, which the next call can then evict.
+            evict_from_cache(self._path)
+        return size_bytes
+
+
 class WritableArchive(Archive, BackupWriter):
     """A backup directory that this process has locked for writing. Create one with `writable`."""
 
@@ -170,6 +193,7 @@ class WritableArchive(Archive, BackupWriter):
             try:
                 with self.checks.attempt("checking the stored content"):
                     reporter.advance(1, self.check(digest).stat().st_size)
+                    evict_from_cache(self._file(digest))
             except IntegrityError as error:
                 self.damaged.append(digest)
                 reporter.warn(f"{error}; moved to {self.set_aside(digest)}")
@@ -199,7 +223,7 @@ class WritableArchive(Archive, BackupWriter):
 
     def receive(self, download: Download) -> Page:
         path = self._incoming / "download"
-        with path.open("wb") as file:
+        with _UncachedWriter(path) as file:
             page = download(file)
         if self.has(digest := page.digest.hex()):
             path.unlink()
@@ -218,6 +242,7 @@ class WritableArchive(Archive, BackupWriter):
         """Fsync the newly added content files and move them from temporary to final names."""
         _sync(self._waiting.values())
         for digest, path in self._waiting.items():
+            evict_from_cache(path)
             try:
                 os.replace(path, self._file(digest))
             except FileNotFoundError:

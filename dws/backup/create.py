@@ -95,6 +95,8 @@ def back_up(
 ) -> BackupResult:  # fmt: skip
     """Create a backup. If it is good, or with `force_prune`, delete the backups that `keep` does not keep.
 
+    From this call on, the web servers treat the client's downloads as background work.
+
     Args:
         command: The command that a refusal names for a takeover.
         previous: The last backup that the cluster has recorded for this target, to detect an emptied store.
@@ -103,6 +105,7 @@ def back_up(
     Raises:
         Conflict: The target's newest backup comes from another cluster, or from another copy of this one.
     """
+    client.internal.runner.directory.is_visitor = False
     standing = admit(client, archive, reporter, command)
     keep = keep and standing.sparing(keep, _cautious_time(archive))
     missing = archive.missing() or ([previous] if previous > max(archive.backups(), default="") else [])

@@ -144,7 +144,7 @@ class StreamPage(LocatePages):
         holder, patience_s = self.page.holders[0], share.line.patience_s
         return [
             Send(holder, read, ("read", self._round, holder, share, now, read), patience_s)
-            for read in reading.ask(share)
+            for read in reading.ask(share, for_copy=not self.directory.is_visitor)
         ]
 
     def answered(self, tag: Any, message: Any, data: Any, now: float) -> list[Send]:

@@ -190,10 +190,10 @@ def content_of(path: Path) -> bytes | None:
         return b""
 
 
-def evict_from_cache(path: Path) -> None:
+def evict_from_cache(path: Path | str) -> None:
     """Evict a file, if it exists, from the page cache, except for dirty or mapped parts. Raises OSError."""
     if sys.platform == "linux":
-        with suppress(FileNotFoundError), path.open("rb") as file:
+        with suppress(FileNotFoundError), open(path, "rb", buffering=0) as file:
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
 

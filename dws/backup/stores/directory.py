@@ -16,6 +16,7 @@ from dws.backup.stores.interface import (
 )
 from dws.errors import IntegrityError
 from dws.stores.atomic_files import write_atomic
+from dws.stores.checked_files import evict_from_cache
 from dws.stores.store_directory import SyncFailed, sync_directory
 
 
@@ -59,6 +60,7 @@ class DirectoryStore:
             except OSError:
                 path.with_name(f"{path.name}.new").unlink(missing_ok=True)  # or it would keep the disk full
                 raise
+            evict_from_cache(path)  # a backup on a host must leave the page cache to visitors
 
     def delete(self, names: Sequence[str]) -> None:
         with self._reporting("delete files in", ""):
