@@ -37,6 +37,7 @@ from dws.protocol.limits import CHUNK_BYTES, INLINE_MAX_BYTES, MANIFEST_BUCKETS,
 from dws.protocol.messages import Record, decode_change
 from dws.protocol.names import MASK_64, record_hash
 from dws.runtime.isolation import ChildCrashed, IsolatedProcess, report_progress
+from dws.runtime.scheduling import give_way
 from dws.stores.interface import GOOD, UNREADABLE, WRONG, Part
 from dws.stores.pages.page_files import PageFiles
 from dws.stores.pages.page_index import occupied_bytes
@@ -117,6 +118,8 @@ def walk(path: Path, within_s: float, *, is_in_use: bool = False) -> CheckResult
 
 def _look_in_child(path: Path, within_s: float, *, is_in_use: bool = False) -> CheckResult:
     report_progress()
+    if is_in_use:
+        give_way()
     try:
         return look(path, within_s, is_in_use=is_in_use, on_progress=report_progress)
     except Refused as refused:
