@@ -35,6 +35,8 @@ def _roles(setting: Setting) -> str:
 
 def _config_default(field: str) -> str:
     value = getattr(Config(), field)
+    if value is None:
+        return ""
     if "_bytes" in field:
         unit, size = next((unit, size) for unit, size in _UNITS if value % size == 0)
         return f"{value // size}{unit}{'/s' if field.endswith('_s') else ''}"

@@ -172,13 +172,14 @@ class Config(Struct, frozen=True, kw_only=True):
     # Integrity
 
     scrub_bytes_s: int = 16 * MIB
-    """The rate at which a server scrubs its pages against their digests, or an eighth of it while reads are
-    queued; 0 turns scrubbing off. A lower rate finds corruption later; a higher one costs disk time and CPU.
+    """The rate at which a server scrubs its pages against their digests, or an eighth of it while it serves
+    pages; 0 turns scrubbing off. A lower rate finds corruption later; a higher one costs disk time and CPU.
     """
 
-    scrub_every_s: float = 86_400.0
+    scrub_every_s: float | None = None
     """The minimum interval between the starts of two scrubs (checksum passes over pages or a catalog). A
-    page is lost if all its copies are corrupted within one interval."""
+    page is lost if all its copies are corrupted within one interval. By default, scrubs are daily, but pages
+    that take over an hour to read are spread over up to four weeks."""
 
     verify_bytes_s: int = 64 * MIB
     """The rate at which a web server rereads pages to check their digests, when the balancer asks or a reader
@@ -300,7 +301,7 @@ class Config(Struct, frozen=True, kw_only=True):
                 "scrub_bytes_s 0, or >= 64 KiB",
             ),
             (self.verify_bytes_s >= 16 * MIB, "verify_bytes_s >= 16 MiB"),
-            (self.scrub_every_s >= 0, "scrub_every_s >= 0"),
+            (self.scrub_interval_s >= 0, "scrub_every_s >= 0"),
             (self.disk_check_s >= self.beat_s, "disk_check_s >= beat_s"),
             (self.set_aside_bytes >= 0 and self.walk_s > 0, "set_aside_bytes >= 0, walk_s > 0"),
             (
@@ -318,6 +319,11 @@ class Config(Struct, frozen=True, kw_only=True):
         ):
             if not holds:
                 raise ConfigError(f"invalid configuration: expected {relation}")
+
+    @property
+    def scrub_interval_s(self) -> float:
+        """`scrub_every_s`, or one day if that is not set."""
+        return 86_400.0 if self.scrub_every_s is None else self.scrub_every_s
 
 
 def defaults() -> Config:

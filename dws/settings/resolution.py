@@ -46,7 +46,7 @@ def _config_parser(field: msgspec.structs.FieldInfo) -> Callable[[str], Any]:
         return parse_size
     if field.name.endswith("_bytes_s"):
         return parse_rate
-    if field.name.endswith("_s") and field.type is float:
+    if field.name.endswith("_s") and field.type in (float, float | None):
         return parse_duration
     if field.type is str:
         return str
@@ -78,7 +78,8 @@ def unit_warning(key: str, value: object) -> str:
         if setting.field.endswith(("_bytes", "_bytes_s")) or setting.usage.endswith("SIZE"):
             warning = size_warning(text)
         elif key.endswith("_s") and not is_plain_number(text):  # the name gives a plain number its unit
-            is_long = isinstance(setting.default, float) and setting.default >= _LONG_DEFAULT_S
+            default = Config().scrub_interval_s if setting.field == "scrub_every_s" else setting.default
+            is_long = isinstance(default, float) and default >= _LONG_DEFAULT_S
             warning = duration_warning(text, is_long=is_long)
     return warning and f"{key.rpartition('.')[2]}: {warning}"
 

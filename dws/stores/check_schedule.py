@@ -17,7 +17,7 @@ class CheckSchedule:
     """A schedule of one check at a time. `is_checked` is True if the start included a full check."""
 
     def __init__(self, config: Config, now: float, *, is_checked: bool) -> None:
-        self._every_s = config.scrub_every_s if config.scrub_bytes_s else inf
+        self._every_s = config.scrub_interval_s if config.scrub_bytes_s else inf
         self._scrub_at = now + (self._every_s if is_checked else min(self._every_s, _AFTER_START_S))
         self._rested_at = now
         self._is_requested = self._is_urgent = self._serves_request = False

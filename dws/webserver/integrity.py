@@ -120,15 +120,15 @@ class Integrity:
         waits = (self._readback.wake_at(), self.suspects.wake_at(), self.scrubber.wake_at())
         return min([self._check_at, *(each for each in waits if each is not None)])
 
-    def poll(self, waiting: int, now: float) -> Effects:
-        """Return the disk checks that are due. `waiting` is the number of queued client reads."""
+    def poll(self, waiting: int, now: float, served: int = 0) -> Effects:
+        """Return the disk checks that are due. `Scrubber.next` explains `waiting` and `served`."""
         for job in self.suspects.due(now):
             self._readback.add(job)
         effects = self._look_up(self._lookups.popleft()) if self._lookups else []
         parts = self._readback.next(now)
         if parts:
             effects.append(Inspect(parts, JobsRead()))
-        parts = self.scrubber.next(waiting, now)
+        parts = self.scrubber.next(waiting, now, served)
         if parts:
             effects.append(Inspect(parts, ScrubRead()))
         if now >= self._check_at:

@@ -9,6 +9,7 @@ when that group has finished and the rate limit allows it.
 
 from collections import deque
 from collections.abc import Iterable, Iterator
+from math import inf
 from typing import Any, Final
 
 from msgspec import Struct
@@ -127,9 +128,16 @@ class Readback:
 
 #: The number of records fetched per lookup. It runs on the serving thread, in a fraction of a millisecond.
 _RECORDS: Final = 64
-#: With this many client requests waiting, the scrubber slows to this fraction of its rate.
+#: This many waiting requests make a server busy. Fewer may be just the balancer's probes.
 _WAITING: Final = 4
 _BUSY_RATE_SHARE: Final = 1 / 8
+#: A group is charged at most this much time, so that one stall of the disk does not stop the scan for hours.
+_CHARGE_MAX_S: Final = 60.0
+#: The default schedule reads for about this long each day, or longer if a pass would take too many days.
+_DAILY_S: Final = 3_600.0
+_PASS_DAYS_MAX: Final = 28
+#: Each page costs at least one access, which takes about this long on a network disk.
+_ACCESS_S: Final = 0.005
 #: The minimum pause between passes, because scanning an empty store takes no time.
 _REST_S: Final = 1.0
 
@@ -140,9 +148,12 @@ class Scrubber:
     It scans in record key order, so its cursor stays valid while pages are added and removed. The cursor is
     saved on disk, and passed in as `cursor` to resume after a restart.
 
-    A pass starts `scrub_every_s` after the previous pass started, but at least a second after it ended. The
-    rate is `scrub_bytes_s`, or an eighth of that while clients wait, so that reads cannot starve the
-    scrubber.
+    It reads in sessions. A session starts `scrub_interval_s` after the previous one started, but at least a
+    second after it ended. It covers the whole store if `scrub_every_s` is set, and otherwise about an hour's
+    work. Short sessions, unlike a long rest between passes, need no saved time to survive a restart.
+
+    The rate is at most `scrub_bytes_s`. On a busy server, the scrubber works for only an eighth of the time,
+    however slow the disk is. It never stops, so that readers cannot starve it.
     """
 
     def __init__(self, store: PageStore, config: Config, cursor: bytes, now: float) -> None:
@@ -159,7 +170,10 @@ class Scrubber:
         self._pieces = Pieces([])
         self._reading: list[Part] = []
         self._began = now
-        self._is_resting = False
+        self._is_resting = True
+        self._left_s = 0.0  # how much estimated work the current session may still begin
+        self._group_at: float | None = None  # when the last group began, unless a pause has followed it
+        self._served = 0
         self._throttle = ReadThrottle(config.scrub_bytes_s, now)
 
     def wake_at(self) -> float | None:
@@ -167,41 +181,66 @@ class Scrubber:
             return None
         return self._began if self._is_resting else self._throttle.free_at
 
-    def next(self, waiting: int, now: float) -> list[Part]:
-        """Return the page ranges to verify now, if any. The scan slows down if client reads are `waiting`."""
+    def next(self, waiting: int, now: float, served: int = 0) -> list[Part]:
+        """Return the page ranges to verify now, if any.
+
+        The server counts as busy if client requests are `waiting`, or if its total of `served` pages grows.
+        """
         wake_at = self.wake_at()
         if wake_at is None or now < wake_at:
             return []
         if self._is_resting:
             self._is_resting = False
-            self._began = now
+            self._began, self._served = now, served
+            self._left_s = self._session_s()
+        if self._group_at is not None:
+            is_busy = waiting >= _WAITING or served != self._served
+            group_at, self._group_at, self._served = self._group_at, None, served
+            if is_busy:
+                # Charge the elapsed time, because small pages on a slow disk stay below any rate in bytes.
+                cost = round(min(now - group_at, _CHARGE_MAX_S) * self._config.scrub_bytes_s)
+                self._throttle.spend(cost, group_at, _BUSY_RATE_SHARE)
+                return []
         if self._pieces.done and not self._refill():
             self._rest(now)
             return []
         self._reading, cost = self._pieces.group()
-        self._throttle.spend(cost, now, _BUSY_RATE_SHARE if waiting >= _WAITING else 1.0)
+        self._throttle.spend(cost, now)
+        self._group_at = now
         return self._reading
 
+    def _session_s(self) -> float:
+        if self._config.scrub_every_s is not None:
+            return inf
+        pages, size_bytes, _ = self._store.usage()
+        return max(_DAILY_S, self._estimate_s(pages, size_bytes) / _PASS_DAYS_MAX)
+
+    def _estimate_s(self, pages: int, size_bytes: int) -> float:
+        """Return about how long an idle server needs to scrub these pages."""
+        return pages * _ACCESS_S + size_bytes / self._config.scrub_bytes_s
+
     def _refill(self) -> bool:
-        """Load the next records to scan. Return False at the end of the store."""
+        """Load the next records to scan. Return False at the end of the store or of the session."""
         if self._bucket == MANIFEST_BUCKETS:
             return False
         self.cursor = bytes((self._bucket,)) + self._after if self._bucket or self._after else b""
-        while self._bucket < MANIFEST_BUCKETS:
+        while self._bucket < MANIFEST_BUCKETS and self._left_s > 0:
             records, self._after = self._store.manifest(self._bucket, self._after, _RECORDS)
             if not self._after:
                 self._bucket += 1
             if records:
+                self._left_s -= self._estimate_s(len(records), sum(record.size for record in records))
                 self._pieces = Pieces(each for record in records for each in parts_of(record))
                 return True
         return False
 
     def _rest(self, now: float) -> None:
-        self.rounds += 1
-        self.cursor = self._after = b""
-        self._bucket = 0
+        if self._bucket == MANIFEST_BUCKETS:
+            self.rounds += 1
+            self.cursor = self._after = b""
+            self._bucket = 0
         self._is_resting = True
-        self._began = max(now + _REST_S, self._began + self._config.scrub_every_s)
+        self._began = max(now + _REST_S, self._began + self._config.scrub_interval_s)
 
     def found(self, verdicts: list[int]) -> list[tuple[Part, int]]:
         """Record the results for the page ranges just verified. Return the failed ranges with their results.

@@ -431,7 +431,7 @@ class WebServer:
             effects.append(Publish(self._beat(event.figures, event.wall, now)))
             effects += self._uploads.expire(now)
         effects += self._assemblies.poll(now)
-        return effects + self._integrity.poll(self.book.waiting, now)
+        return effects + self._integrity.poll(self.book.waiting, now, self.book.served)
 
     def _beat(self, metrics: ProcessMetrics, wall: float, now: float) -> Beat:
         book = self.book

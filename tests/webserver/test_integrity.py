@@ -4,6 +4,7 @@ The machines alone, on a store in memory; what is read is read when the test say
 """
 
 from collections import Counter
+from itertools import chain
 from math import inf
 from random import Random
 from typing import Any
@@ -12,6 +13,7 @@ import pytest
 from blake3 import blake3
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from dws.protocol.config import Config
 from dws.protocol.effects import Answer, Effects, Log
@@ -149,6 +151,58 @@ def test_scrubber_runs_daily_unless_disabled() -> None:
     assert scrubber.next(0, 80_000.0) == []
     assert scrubber.next(0, 86_405.0) != []
     assert Scrubber(disk, Config(scrub_bytes_s=0), b"", 5.0).wake_at() is None
+
+
+@pytest.mark.parametrize("read_s", [0.0, 2.0])
+@pytest.mark.parametrize(("new_visits", "slowdown"), [(0, 1), (1, 8)])
+def test_scrubber_works_an_eighth_of_the_time_beside_visitors_on_any_disk(
+    read_s: float, new_visits: int, slowdown: int
+) -> None:
+    disk, now, served = disk_with(a=2 * MIB, b=2 * MIB, c=2 * MIB), 0.0, 0
+    scrubber = Scrubber(disk, Config(scrub_bytes_s=4 * MIB), b"", now)
+    while not scrubber.rounds:
+        now = max(now, scrubber.wake_at() or now)
+        if parts := scrubber.next(0, now, served):
+            scrubber.found(disk.check(parts))
+            now, served = now + read_s, served + new_visits
+    assert now == pytest.approx(3 * max(0.5, read_s) * slowdown, rel=0.01)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize(
+    ("size_bytes", "every_s", "days"),
+    [(40e9, None, 1), (200e9, None, 4), (2e12, None, 28), (2e12, 86_400, 1)],
+)
+def test_large_store_is_scrubbed_in_daily_shares_unless_the_interval_is_set(
+    size_bytes: float, every_s: float | None, days: int, restarts: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The pages are empty, but the estimate for each one is that of a 560th of `size_bytes`.
+    monkeypatch.setattr("dws.webserver.readback._ACCESS_S", size_bytes / 560 // Config().scrub_bytes_s)
+    monkeypatch.setattr("dws.webserver.readback._RECORDS", 1)
+    disk, config = disk_with(**{f"p{number}": 0 for number in range(560)}), Config(scrub_every_s=every_s)
+    scrubber, now = Scrubber(disk, config, b"", 0.0), 0.0
+    names_by_day: dict[float, list[str]] = {}
+    while not scrubber.rounds:
+        if (wake_at := scrubber.wake_at() or now) > now + 3600 and restarts:
+            scrubber = Scrubber(disk, config, scrubber.cursor, wake_at)
+        now = max(now, wake_at)
+        if parts := scrubber.next(0, now):
+            scrubber.found(disk.check(parts))
+            names_by_day.setdefault(now // 86_400, []).extend(part.name for part in parts)
+    assert list(names_by_day) == list(range(days))
+    assert sorted(chain(*names_by_day.values())) == sorted(name for name, _ in disk.held)
+    assert max(map(len, names_by_day.values())) < 1.5 * 560 / days
+
+
+def test_daily_share_of_a_scrub_counts_bytes_at_the_configured_rate() -> None:
+    disk = PageDisk(Random(1))
+    pages = [DiskPage(replace(large_record(4 * MIB), name=f"/{it}"), b"", b"") for it in range(100)]
+    disk.load(pages)
+    scrubber, now = Scrubber(disk, Config(scrub_bytes_s=64 * 1024), b"", 0.0), 0.0
+    while not scrubber.rounds:
+        now = max(now, scrubber.wake_at() or now)
+        scrubber.found([GOOD] * len(scrubber.next(0, now)))
+    assert now // 86_400 == 1  # 400 MiB at that rate take almost two hours
 
 
 def test_scrubber_does_not_busy_loop_on_an_empty_store() -> None:

@@ -28,7 +28,9 @@ from dws.settings.resolution import CONFIG_FIELDS, SETTINGS, Settings
 
 KEYS: Final = (*GATEWAY_KEYS, PEERS, *(f"config.{it}" for it in CONFIG_FIELDS if it not in LOCAL_CONFIG))
 #: The defaults of a cluster of hosts that differ from those of single nodes.
-_HOST_DEFAULTS: Final = {HOSTNAME: LOCALHOST, COPIES: "auto", PEERS: "none", ACME_CA: ""}
+_HOST_DEFAULTS: Final = {
+    HOSTNAME: LOCALHOST, COPIES: "auto", PEERS: "none", ACME_CA: "", "config.scrub_every_s": "auto",
+}  # fmt: skip
 
 
 def key_of(typed: str) -> str:

@@ -137,9 +137,9 @@ def test_timed_requests_refuse_wrong_responses(response: bytes, cause: str) -> N
 @pytest.mark.parametrize(("parts", "rounds", "message"), [(5, 0, "verified no page"), (9, 1, "scrub ended")])
 def test_visits_without_a_running_scrub_are_refused(parts: int, rounds: int, message: str) -> None:
     before = {"scrub parts good": 5, "scrub rounds": 0}
-    check_scrub_ran(before, before | {"scrub parts good": 6}, is_repeated=False)
+    check_scrub_ran(before, before | {"scrub parts good": 6})
     with pytest.raises(DriverFailed, match=message):
-        check_scrub_ran(before, {"scrub parts good": parts, "scrub rounds": rounds}, is_repeated=False)
+        check_scrub_ran(before, {"scrub parts good": parts, "scrub rounds": rounds})
 
 
 def test_missing_programs_are_named_with_packages(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
