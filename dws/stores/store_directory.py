@@ -58,11 +58,16 @@ def sync_directory(path: Path) -> None:
         return  # Windows cannot open a directory
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
+        sync_open_directory(descriptor, path)
+    finally:
+        os.close(descriptor)
+
+
+def sync_open_directory(descriptor: int, path: Path) -> None:
+    try:
         os.fsync(descriptor)
     except OSError as error:
         raise SyncFailed(f"cannot sync directory {path}: {error}") from error
-    finally:
-        os.close(descriptor)
 
 
 def free_disk_bytes(path: Path) -> int:

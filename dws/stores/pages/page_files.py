@@ -68,7 +68,7 @@ class PageFiles:
         return {bytes([number]) + bytes.fromhex(each["version"] + each["page"]) for each in names if each}
 
     def add(self, key: bytes, staged: Path) -> None:
-        """Rename a synced upload file to its final path. The rename is durable only after `sync_names`."""
+        """Rename an upload file to its final path. It is durable only after a sync of the directory."""
         path = self.path(key)
         delete(path)  # an orphan that a crash has left
         staged.rename(path)
@@ -77,10 +77,9 @@ class PageFiles:
         """Move a page's file back to its temporary upload path, to roll back a failed transaction."""
         self.path(key).rename(staged)
 
-    def sync_names(self, keys: Iterable[bytes]) -> None:
-        """Sync the directories of the added files, so that their names are durable."""
-        for number in {key[0] for key in keys}:
-            sync_directory(self._fanout[number])
+    def directories(self, keys: Iterable[bytes]) -> list[Path]:
+        """Return the directories that hold these pages."""
+        return [self._fanout[number] for number in {key[0] for key in keys}]
 
     def remove(self, key: bytes) -> None:
         """Delete a page's files. Reads of a file that are in progress still complete."""

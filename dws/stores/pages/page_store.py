@@ -413,7 +413,7 @@ class LmdbPageStore(PageReader):
                     self._scrubbed = self._scrubbed if written.cursor is None else written.cursor
         if not refusal:
             txn.settle()
-            if txn.changes_files:
+            if txn.removes_files:
                 # Other processes see only the checkpointed index. They serve large pages from files, and
                 # would consider a page damaged if its file were gone.
                 self._checkpoint()

@@ -3,9 +3,9 @@
 Each operation is validated before it writes, so a rejected one leaves no trace and the transaction continues.
 An error during a write, such as a full disk, invalidates the transaction, and the caller must abandon it.
 
-A large page's file becomes durable first, then its directory entry, then the page's metadata. A file is
-deleted only after the deletion of its metadata is durable. A crash therefore leaves at worst an orphaned
-file, which is deleted after the store is next opened.
+The files and directory entries of all large pages become durable together, and then the pages' metadata. A
+file is deleted only after the deletion of its metadata is durable. A crash therefore leaves at worst an
+orphaned file, which is deleted after the store is next opened.
 """
 
 from collections.abc import Callable, Collection, Sequence
@@ -40,7 +40,6 @@ from dws.stores.pages.quarantine import Quarantine
 from dws.stores.pages.segments import Segments, unpack_extent
 from dws.stores.pages.staged_files import StagedFiles
 from dws.stores.repairs import report_repair
-from dws.stores.store_directory import sync_directory
 
 _DIGEST_BYTES: Final = 32
 # An upper estimate of the metadata written per page: its record goes to a frame, the log and the index.
@@ -120,8 +119,10 @@ class PageTransaction:
             carried: If not None, a frame with the identity and these tombstones is written in any case.
         """
         if self._added:
-            self._parts.files.sync_names(self._added)
-            sync_directory(self._parts.staged.directory)
+            staged = self._parts.staged
+            for directory in (*self._parts.files.directories(self._added), staged.directory):
+                staged.syncs.begin_directory(directory)
+            staged.syncs.wait()
         entry, edits, segments = self._entry, self._edits, self._parts.segments
         for key in self._restored:
             if rows := edits.rows(key):
@@ -141,9 +142,8 @@ class PageTransaction:
         return entry
 
     @property
-    def changes_files(self) -> bool:
-        """True if the transaction adds or removes page files."""
-        return bool(self._added or self._removed)
+    def removes_files(self) -> bool:
+        return bool(self._removed)
 
     def settle(self) -> None:
         """Release the temporary upload files right after the commit. Until then, their bytes count twice."""
@@ -243,7 +243,7 @@ class PageTransaction:
         if extent is None:
             return self._edits.get("inline", key)
         try:
-            return self._parts.segments.read_unmapped(*unpack_extent(extent))
+            return self._parts.segments.read(*unpack_extent(extent))
         except OSError:
             return None
 

@@ -13,10 +13,11 @@ from pathlib import Path
 from typing import Final
 
 from dws.protocol.limits import MIB
+from dws.stores.disk.syncs import Syncs
 from dws.stores.pages.page_layout import FileSlice, delete, fragment_name
 from dws.stores.pages.writeback import start_writeback
 from dws.stores.shared_parts import SharedParts
-from dws.stores.store_directory import make_directory, sync_directory, sync_file
+from dws.stores.store_directory import make_directory
 
 OPEN_FILES_MAX: Final = 64  # others are reopened on demand
 # A staged file is synced as it grows, so that its commit has at most this much left to sync.
@@ -47,10 +48,10 @@ class _Staged:
         if self.descriptor < 0 and self.last is not None:
             self.descriptor = os.open(self.last, os.O_RDWR)
 
-    def sync(self) -> None:
+    def begin_sync(self, syncs: Syncs) -> None:
         if self.unsynced:
             self.open()
-            sync_file(self.descriptor, self.path)
+            syncs.begin_file(self.descriptor, self.path, self.unsynced)
             self.unsynced = 0
 
     def close(self) -> None:
@@ -65,6 +66,7 @@ class StagedFiles:
     def __init__(self, directory: Path) -> None:
         """Create the staging directory, or delete what a previous run left in it."""
         self.directory = directory
+        self.syncs = Syncs()
         self.bytes = 0  # of all staged pages
         self.shared = SharedParts()
         self._files: dict[int, _Staged] = {}
@@ -104,7 +106,7 @@ class StagedFiles:
             self.bytes += max(0, offset - staged.size)
             staged.size = max(staged.size, offset)
         if staged.unsynced >= SYNC_EVERY_BYTES:
-            staged.sync()
+            staged.begin_sync(self.syncs)
         elif offset // MIB > size // MIB:
             # The disk works while more data arrives, so the sync delays other uploads for less time.
             start_writeback(staged.descriptor)
@@ -129,13 +131,13 @@ class StagedFiles:
         return os.pread(staged.descriptor, staged.size, 0)
 
     def sync(self, handle: int) -> None:
-        """Make a staged page durable, except for its own name, so that it can be moved into the store."""
+        """Begin to make a staged page durable, except for its own name. `syncs.wait` completes that."""
         staged = self._files[handle]
         if staged.last == staged.path:
-            staged.sync()
+            staged.begin_sync(self.syncs)
         else:
             self._end_file(staged)
-            sync_directory(staged.path)
+            self.syncs.begin_directory(staged.path)
         staged.close()
 
     def discard(self, handle: int, *, moved: bool = False) -> None:
@@ -153,6 +155,7 @@ class StagedFiles:
     def close(self) -> None:
         for staged in self._files.values():
             staged.close()
+        self.syncs.close()
 
     def _staged(self, handle: int) -> _Staged:
         if handle not in self._files:
@@ -174,11 +177,11 @@ class StagedFiles:
         staged.unsynced = int(origin is not None)
 
     def _end_file(self, staged: _Staged) -> None:
-        """Sync the last file of a staged page, and turn it into a fragment."""
+        """Begin to sync the last file of a staged page, and turn it into a fragment."""
         file = staged.last
         if file is None:
             return
-        staged.sync()
+        staged.begin_sync(self.syncs)
         staged.close()
         name = fragment_name(staged.last_start, staged.size)
         if staged.size == staged.last_start:
@@ -197,12 +200,12 @@ class StagedFiles:
         staged.last = staged.origin = None
 
     def _opened(self, handle: int, staged: _Staged) -> None:
-        """Open the last file of a staged page. If too many are open, close the least recently used one, after
-        syncing it, because closing an unsynced descriptor could lose a write error."""
+        """Open the last file of a staged page. If too many are open, sync and close the least recently used
+        one, because closing an unsynced descriptor could lose a write error."""
         staged.open()
         self._open[handle] = staged
         self._open.move_to_end(handle)
         if len(self._open) > OPEN_FILES_MAX:
             _, oldest = self._open.popitem(last=False)
-            oldest.sync()
+            oldest.begin_sync(self.syncs)
             oldest.close()

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from dws.protocol import limits
+from dws.stores.disk import syncs
 from dws.stores.interface import Blob, DiscardStaged, PageStoreOp, WriteStaged
 from dws.stores.pages import page_files, page_store, page_transaction, staged_files
 from dws.stores.pages.page_files import PageFiles
@@ -108,6 +109,7 @@ def test_operations_on_records_share_a_transaction_across_staging(
 def test_open_files_are_bounded(store: LmdbPageStore, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(page_files, "OPEN_FILES_MAX", 3)
     monkeypatch.setattr(staged_files, "OPEN_FILES_MAX", 3)
+    monkeypatch.setattr(syncs, "SYNCS_MAX", 2)
     before = len(os.listdir("/proc/self/fd"))
     pages = [(f"/{number}", number) for number in range(1, 11)]
     parts = [
@@ -116,7 +118,7 @@ def test_open_files_are_bounded(store: LmdbPageStore, monkeypatch: pytest.Monkey
         for name, number in pages
     ]
     store.commit([WriteStaged(*part) for part in parts])
-    assert len(os.listdir("/proc/self/fd")) <= before + 3
+    assert len(os.listdir("/proc/self/fd")) <= before + 3 + 2
     blobs = [blob(name, number, INLINE + 1, number) for name, number in pages]
     assert codes(store.commit([storing(store, *blobs)])) == [""]
     for name, number in pages * 2:
@@ -132,6 +134,7 @@ def test_staged_bytes_are_synced_as_they_grow(store: LmdbPageStore, monkeypatch:
     monkeypatch.setattr(os, "fdatasync", lambda fd: (synced.append(fd), real(fd)))
     monkeypatch.setattr(staged_files, "SYNC_EVERY_BYTES", 1000)
     store.commit(staging(1, b"x" * 5000, 400))
+    store._staged.syncs.wait()
     assert len(synced) == 4
 
 
