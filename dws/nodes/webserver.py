@@ -1,8 +1,8 @@
 """The web server's I/O layer, which feeds events to the state machine and performs its effects.
 
-The event loop's thread owns all sockets and reads the store. A writer thread commits, so that readers never
-wait for an fsync. A checker thread verifies stored pages, so that readers never wait for those disk reads.
-A third thread reads ahead for manifests and copies.
+The event loop's thread owns all sockets, and reads the pages that are in the page cache. A pool of threads
+reads the others. A writer thread commits, so that readers never wait for an fsync. A checker thread verifies
+stored pages, so that readers never wait for those disk reads.
 """
 
 import errno
@@ -26,9 +26,10 @@ from dws.errors import BadRequest, Full, Refused, TryAgain
 from dws.nodes.bad_frames import refuse
 from dws.nodes.balancer_links import BalancerLinks
 from dws.nodes.endpoint_process import EndpointProcess, EndpointProcessSettings, HttpSettings
+from dws.nodes.pending_io import PendingIo
 from dws.nodes.process_stats import LiveCounters, ProcessStats, disk_stats
 from dws.nodes.reactor_calls import reactor_calls
-from dws.nodes.read_ahead import ReadAhead, pages_to_read_ahead
+from dws.nodes.read_pool import Contents, DiskRequest, ReadPool
 from dws.nodes.space_samples import SpaceSamples
 from dws.nodes.traffic_file import TrafficFile
 from dws.protocol import messages
@@ -64,6 +65,7 @@ from dws.webserver.effects import (
     AnswerData,
     AskPeer,
     Inspect,
+    Load,
     Publish,
     Report,
     Write,
@@ -75,6 +77,7 @@ from dws.webserver.events import (
     HttpUp,
     Inspected,
     JobCame,
+    Loaded,
     PeerAsked,
     ProcessMetrics,
     Tick,
@@ -84,6 +87,7 @@ from dws.webserver.events import (
 )
 from dws.webserver.integrity import Inspection, JobsRead
 from dws.webserver.registration import Endpoints
+from dws.webserver.staging import error_reply
 from dws.webserver.webserver import WebServer
 from patterns.address import Address, is_ip, plain_host
 from patterns.errors import RemoteError
@@ -105,57 +109,15 @@ _log = logging.getLogger("dws.webserver")
 #: The maximum number of messages handled per loop iteration, which limits how long other work waits.
 _ROUND_PAGES = 128
 _ROUND_JOBS = 16
-#: The time for one Fetch of a client. A thousand pages from a slow disk would stop the heartbeats.
-_FETCH_S = 0.05
 #: CPU usage is not meaningful over a shorter interval than this.
 _CPU_INTERVAL_S = 0.2
-#: After this long, a disk thread is watched for progress within its current operation.
-_SLOW_OPERATION_S = 0.2
 #: The time limit for the consistency check at startup, unless the previous run failed or crashed.
 _BRIEF_CHECK_S = 0.1
-#: The number of frames verified with each disk probe. The scrubber verifies one more for each page.
+#: The number of frames verified with each disk probe, and at most with each step of the scrubber.
 _PROBED_FRAMES = 64
-
-
-class _PendingIo(Struct):
-    """The pending operations of one disk thread, tracked to detect a stalled or failing disk."""
-
-    count: int = 0
-    good_at: float = -1.0
-    progress_at: float = 0.0  # when the thread last finished an operation, began a disk read or was idle
-    failing_since: float | None = None
-    read_bytes: int = 0
-
-    def submitted(self, now: float) -> None:
-        if not self.count:
-            self.progress_at = now
-        self.count += 1
-
-    def completed(self, now: float, *, good: bool) -> None:
-        self.count -= 1
-        self.progress_at = now
-        if good:
-            self.good_at = now
-
-    def watch_reads(self, now: float, read_bytes: Callable[[], int]) -> None:
-        """Count the thread's disk reads as progress. With a cold index, one operation takes thousands."""
-        is_slow = self.count and now - self.progress_at >= _SLOW_OPERATION_S
-        if is_slow and (total := read_bytes()) > self.read_bytes:
-            self.read_bytes, self.progress_at = total, now
-
-    def failing(self, now: float, is_failing: bool) -> None:
-        """Record whether the disk is currently failing all operations."""
-        self.failing_since = (self.failing_since or now) if is_failing else None
-
-    def age(self, now: float) -> float:
-        """Return the seconds since the last successful operation, or -1 if there has been none."""
-        return now - self.good_at if self.good_at >= 0 else -1.0
-
-    def wait(self, now: float) -> float:
-        """Return how long the disk has been stalled or failing, in seconds."""
-        since = [self.progress_at] if self.count else []
-        since += [self.failing_since] if self.failing_since is not None else []
-        return now - min(since, default=now)
+#: The share of the time that verifying frames may take. Each frame costs two reads from the disk.
+_FRAMES_SHARE = 0.05
+_DISK_BUSY = "too many reads are waiting for the server's disk; retry later"
 
 
 class WebServerSettings(Struct):
@@ -220,12 +182,6 @@ def _serve(settings: WebServerSettings, host: str, lifecycle: StoreLifecycle) ->
         store.close()
 
 
-def _fetch_timer() -> Callable[[], bool]:
-    """Return a function that tells whether a client's Fetch has used up its time in the event loop."""
-    until = time.monotonic() + _FETCH_S
-    return lambda: time.monotonic() > until
-
-
 class _CpuShare:
     """This process's CPU usage as a fraction of one core. It works even when file descriptors run out."""
 
@@ -243,7 +199,7 @@ class _CpuShare:
 
 
 class _DiskThreads:
-    """A web server's disk threads, which write to the store, verify stored pages and read ahead."""
+    """A web server's disk threads, which write to the store, verify stored pages and read cold ones."""
 
     def __init__(
         self,
@@ -254,8 +210,9 @@ class _DiskThreads:
     ) -> None:
         self._store = store
         self._is_scrubbing = config.scrub_bytes_s > 0
+        self._scrub_frames_at = 0.0
         self._samples = SpaceSamples(store.path, lambda: store.usage().bytes_free)
-        self._pending_writes, self._pending_reads = _PendingIo(), _PendingIo()
+        self._pending_writes, self._pending_reads = PendingIo(), PendingIo()
         # The error with which the disk fails all writes or all reads. The respective thread sets it.
         self._write_error = self._read_error = ""
         self._writer: Writer[Write, OpResult] = Writer(
@@ -268,8 +225,7 @@ class _DiskThreads:
             context, "dws-checker", self._check, one_each, 1, used
         )
         self.written_socket, self.inspected_socket = self._writer.socket, self._checker.socket
-        self._loader, self._pending_loads = ReadAhead(context, store, used), _PendingIo()
-        self.loaded_socket = self._loader.socket
+        self.reads: ReadPool[PeerAsked | Load] = ReadPool(store)
 
     def write(self, effect: Write) -> bool:
         """Queue a page store write, which `begin` later starts. Return False if the queue is full."""
@@ -286,18 +242,6 @@ class _DiskThreads:
         accepted = self._checker.submit(type(effect.tag).__name__, effect, 1)
         assert accepted, "only one check of each kind may be pending"
         self._pending_reads.submitted(time.monotonic())
-
-    def read_ahead(self, request: PeerAsked) -> bool:
-        """Start to load the data of a request. Return False if the caller must answer the request now."""
-        accepted = self._loader.offer(request)
-        if accepted:
-            self._pending_loads.submitted(time.monotonic())
-        return accepted
-
-    def loaded(self) -> Iterator[PeerAsked]:
-        for request, _ in self._loader.results():
-            self._pending_loads.completed(time.monotonic(), good=True)
-            yield request
 
     def written(self) -> Iterator[Written]:
         """Yield an event for each page store write that has finished since the last call."""
@@ -318,10 +262,10 @@ class _DiskThreads:
                 yield Inspected(inspect.tag, [])
 
     def figures(self, cpu_share: float, now: float) -> ProcessMetrics:
-        written, read, loads = self._pending_writes, self._pending_reads, self._pending_loads
-        for pending, thread in ((written, self._writer), (read, self._checker), (loads, self._loader)):
+        written, read = self._pending_writes, self._pending_reads
+        for pending, thread in ((written, self._writer), (read, self._checker)):
             pending.watch_reads(now, partial(read_from_disks, thread.thread_id))
-        read_wait_s = max(read.wait(now), loads.wait(now))
+        read_wait_s = max(read.wait(now), self.reads.wait_s(now))
         return ProcessMetrics(
             cpu_share, written.age(now), read.age(now), written.wait(now), read_wait_s,
             self._write_error or self._read_error, self._store.is_disk_full, self._store.inodes,
@@ -331,7 +275,7 @@ class _DiskThreads:
     def close(self) -> None:
         """Finish the queued work and stop the threads."""
         with closing(self._writer), closing(self._checker):
-            self._loader.close()
+            self.reads.close()
 
     # -- in the threads --------------------------------------------------------------------------
 
@@ -356,8 +300,10 @@ class _DiskThreads:
 
     def _check(self, inspects: Sequence[Inspect]) -> list[list[int]]:
         for each in inspects:
-            if self._is_scrubbing and not isinstance(each.tag, JobsRead):
-                self._store.scrub_frames(len(each.parts) or _PROBED_FRAMES)
+            began = time.monotonic()
+            if self._is_scrubbing and not isinstance(each.tag, JobsRead) and began >= self._scrub_frames_at:
+                self._store.scrub_frames(min(len(each.parts) or _PROBED_FRAMES, _PROBED_FRAMES))
+                self._scrub_frames_at = began + (time.monotonic() - began) / _FRAMES_SHARE
         return [self._store.check(each.parts) if each.parts else [self._probe_read()] for each in inspects]
 
     def _probe_read(self) -> int:
@@ -513,6 +459,8 @@ class WebServerNode:
             AskPeer: self._do_ask_peer,
             Write: self._do_write,
             Inspect: self._disk.inspect,
+            # An assembly limits its own reads, so they need no room in the queue.
+            Load: lambda effect: self._disk.reads.submit(effect.read, effect),
             Publish: self._do_publish,
             Log: lambda effect: _log.log(logging.getLevelName(effect.level.upper()), effect.text),
         }
@@ -523,9 +471,9 @@ class WebServerNode:
             (self._sockets.jobs, self._drain_jobs, _ROUND_JOBS),
             (self._disk.written_socket, partial(self._drain_disk, self._disk.written), 1),
             (self._disk.inspected_socket, partial(self._drain_disk, self._disk.inspected), 1),
-            (self._disk.loaded_socket, self._drain_loaded, 1),
         ):
             self._reactor.add(socket, handler, quantum, is_told=True)
+        self._reactor.add(self._disk.reads.descriptor, self._drain_reads, 1)
 
     def run(self) -> None:
         interrupts.take(lambda *_: self._reactor.stop())
@@ -601,14 +549,12 @@ class WebServerNode:
             text = f"invalid request for a web server (did you mean the balancer's address?): {error}"
             self._service.reply(peer, frame, encode(Error(BadRequest.code, text[:500])))
             return
+        reads = self._disk.reads
         if self._keyring is not None and (refusal := self._keyring.refusal(self._service.user, message)):
             self._service.reply(peer, frame, encode(refusal))
-        elif type(message) is Fetch and not pages_to_read_ahead(message):
-            reply, payload = self.server.fetch(message, _fetch_timer() if len(message.pages) > 1 else None)
+        elif isinstance(message, Fetch | Read) and (contents := reads.read_cached(message)) is not None:
+            reply, payload = self._reply_with(message, contents)
             self._service.reply(peer, frame, encode(reply), payload)
-        elif type(message) is Read:
-            answer, payload = self.server.read(message)
-            self._service.reply(peer, frame, encode(answer), payload)
         elif type(message) is Ping and message.wants_local_socket and self._offers_local_socket():
             self._service.reply(peer, frame, encode(self._sockets.local))
         else:
@@ -617,19 +563,35 @@ class WebServerNode:
             except RemoteError as error:
                 self._service.reply(peer, frame, encode(Error(TryAgain.code, error.text, 0.1)))
                 return
-            buffer: Any = data.buffer if data is not None else memoryview(b"")
-            if not self._disk.read_ahead(PeerAsked(peer, token, message, memoryview(b""))):
-                self._answer_deferred(PeerAsked(peer, token, message, buffer))
+            if not isinstance(message, DiskRequest):
+                buffer: Any = data.buffer if data is not None else memoryview(b"")
+                self._handle(PeerAsked(peer, token, message, buffer))
+            elif reads.has_room(message):
+                reads.submit(message, PeerAsked(peer, token, message, memoryview(b"")))
+            else:
+                self._do_answer(Answer(token, error_reply(TryAgain.code, _DISK_BUSY)))
 
-    def _drain_loaded(self, limit: int) -> None:
-        for request in self._disk.loaded():
-            self._answer_deferred(request)
+    def _reply_with(self, request: Fetch | Read, contents: Contents) -> tuple[object, bytes]:
+        if isinstance(request, Read):
+            return self.server.was_read(request, contents[0])
+        reply, payload = self.server.fetched(request, contents)
+        if request.wants_extents:
+            pages = zip(request.pages, reply.sizes, strict=True)
+            reply.extents = [self._store.extent(*page) if size > 0 else b"" for page, size in pages]
+        return reply, payload
 
-    def _answer_deferred(self, request: PeerAsked) -> None:
-        if type(request.message) is Fetch:
-            self._do_answer_data(AnswerData(request.token, *self.server.fetch(request.message)))
-        else:
-            self._handle(request)
+    def _drain_reads(self, limit: int) -> None:
+        book, reads = self.server.book, self._disk.reads
+        for read in reads.results():
+            caller, request, before = read.caller, read.request, book.served_here
+            if isinstance(caller, Load):
+                self._handle(Loaded(caller.tag, read.contents[0]))
+            elif not isinstance(request, Fetch | Read):
+                self._handle(caller)
+            else:
+                self._do_answer_data(AnswerData(caller.token, *self._reply_with(request, read.contents)))
+                if not read.is_background:
+                    book.took(book.served_here - before, time.monotonic() - read.began, reads.waiting + 1)
 
     def _offers_local_socket(self) -> bool:
         # A gateway forwards the requests of its tunnels with the admin role.
@@ -683,6 +645,8 @@ class WebServerNode:
                 self._balancers.silent(request.balancer)
             self._handle(unanswered(request))
         if now >= self._machine.wake_at():
+            book = self.server.book
+            book.waiting = max(book.waiting, self._disk.reads.waiting)
             self._handle(Tick(self._disk.figures(self._cpu_share.at(now), now), time.time()))
             damaged = self._store.take_damaged()
             if damaged:

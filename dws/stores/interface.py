@@ -2,8 +2,8 @@
 
 tests/stores/catalog/test_catalog_contract.py and test_page_store_contract.py check every engine against them.
 
-Three threads use a page store. The socket loop calls the read methods, which never wait for an fsync. One
-writer thread calls `commit`, and one checker thread verifies stored pages.
+Any thread may call a page store's read methods, which never wait for an fsync. One writer thread calls
+`commit`, and one checker thread verifies stored pages.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -181,6 +181,9 @@ class PageStore(Protocol):
 
     def read(self, name: str, version: int, offset: int, length: int) -> bytes | None:
         """Return up to `length` bytes of a page from `offset`, or None if the page is not stored here."""
+
+    def read_cached(self, name: str, version: int, offset: int, length: int) -> bytes | None:
+        """Read like `read`, but also return None if the content would have to come from the disk."""
 
     def record(self, name: str, version: int) -> Record | None: ...
 

@@ -53,7 +53,7 @@ from dws.protocol.roles import NODE
 from dws.stores.interface import OpResult, PageStore
 from dws.webserver.effects import Report, Write, discard
 from dws.webserver.linking import Linking, linking_to
-from dws.webserver.span_reading import Piece, SpanOrigin, SpanQuestion, SpanReading
+from dws.webserver.span_reading import Piece, SpanLoad, SpanOrigin, SpanQuestion, SpanReading
 from dws.webserver.staging import Staging, Uploads, error_reply
 from patterns.line import Line
 
@@ -298,6 +298,12 @@ class Assemblies:
         if assembly := self._wake(question.key, now):
             with _ending_on_error(assembly):
                 assembly.reading.unanswered(question, now)
+        return self._collect()
+
+    def loaded(self, load: SpanLoad, data: bytes | None, now: float) -> Effects:
+        if assembly := self._wake(load.key, now):
+            with _ending_on_error(assembly):
+                assembly.reading.loaded(load, data, now)
         return self._collect()
 
     def hoped_until(self, question: SpanQuestion) -> float:

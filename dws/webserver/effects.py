@@ -3,7 +3,7 @@
 from typing import Final
 
 from dws.protocol.effects import Effect, Effects, Purpose
-from dws.protocol.messages import Beat
+from dws.protocol.messages import Beat, Read
 from dws.stores.interface import DiscardStaged, PageStoreOp, Part
 
 
@@ -50,6 +50,13 @@ class Inspect(Effect):
     disk is readable. `tag` is returned with the result. Only one check per type of tag may be pending."""
 
     parts: list[Part]
+    tag: Purpose
+
+
+class Load(Effect):
+    """An instruction to read a range of a page outside the event loop. `tag` is returned with the data."""
+
+    read: Read
     tag: Purpose
 
 

@@ -78,6 +78,13 @@ class Inspected(Struct):
     verdicts: list[int]
 
 
+class Loaded(Struct):
+    """A range of a page has been read from the disk. `data` is None if the page is not stored here."""
+
+    tag: Any
+    data: bytes | None
+
+
 class Doubted(Struct):
     """The store found pages whose content is missing or does not match their metadata."""
 
@@ -114,7 +121,7 @@ class Tick(Struct):
 BalancerEvent = BalancerAdded | BalancerRemoved | BalancerUp
 Event = (
     PeerAsked | JobCame | ReportAnswered | ReportUnanswered | PeerAnswered | PeerUnanswered | Written
-    | Inspected | Doubted | BalancerEvent | HttpUp | Tick
+    | Inspected | Loaded | Doubted | BalancerEvent | HttpUp | Tick
 )  # fmt: skip
 
 

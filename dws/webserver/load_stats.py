@@ -143,12 +143,16 @@ class LoadStats:
     def round(self, requests: int, pages: int, busy_s: float) -> None:
         """Record one event loop iteration: the requests waiting, the pages served and the time taken."""
         self.waiting = requests
+        # The iteration's duration is an upper limit on each page's response time.
+        self.took(pages, busy_s)
+
+    def took(self, pages: int, response_s: float, parallel: int = 1) -> None:
+        """Record the response time of pages, during which the server worked on `parallel` such requests."""
         if pages:
-            self._busy_s += busy_s
+            self._busy_s += response_s / parallel
             self._busy_pages += pages
-            # The iteration's duration is an upper limit on each page's response time.
-            self.response[bisect_left(RESPONSE_BOUNDS_S, busy_s)] += pages
-            self.response_s += busy_s * pages
+            self.response[bisect_left(RESPONSE_BOUNDS_S, response_s)] += pages
+            self.response_s += response_s * pages
 
     def sample(self) -> tuple[int, float]:
         """Return the number of waiting requests and the mean seconds per page. Call this once per heartbeat.

@@ -2,7 +2,7 @@
 
 Guarantees:
   - Data is returned in order, and only from chunks whose digest was verified.
-  - At most _AHEAD_CHUNKS chunks are in flight or in memory, and `take` reads at most one from the disk.
+  - At most _AHEAD_CHUNKS chunks are in flight or in memory, and `take` never waits for the disk.
   - If a replica is missing, unresponsive or damaged, the next is tried. Damage is reported to its server.
 """
 
@@ -21,10 +21,12 @@ from dws.protocol.messages import AssemblePart, DigestList, Digests, Doubt, Read
 from dws.protocol.names import MULTIPART_PARTS
 from dws.protocol.page_reading import PageReading, WrongBytes
 from dws.stores.interface import PageStore
-from dws.webserver.effects import AskPeer
+from dws.webserver.effects import AskPeer, Load
 from patterns.line import Line, Share
 
 _AHEAD_CHUNKS: Final = 8
+#: The chunks that are read from the local disk at the same time.
+_LOADED_CHUNKS: Final = 3
 #: The timeout for a corruption report to another server. Nothing waits for the reply.
 _REPORT_TIMEOUT_S: Final = 1.0
 
@@ -36,6 +38,13 @@ class SpanQuestion(Purpose, frozen=True):
     attempt: int  # identifies one try at one chunk; 0 if the reply is to be ignored
     read: Read | None  # None in a request for the chunk digests
     asked_at: float
+
+
+class SpanLoad(Purpose, frozen=True):
+    """The I/O label for reading a chunk from this server's disk, to copy it into a new page."""
+
+    key: int  # of the assembly
+    number: int
 
 
 class SpanOrigin(Struct):
@@ -89,6 +98,15 @@ class _Chunk(Struct):
     is_remote: bool = False
     damaged_copies: int = 0
     missed_copies: int = 0
+    is_loading: bool = False
+
+    @property
+    def is_unread(self) -> bool:
+        return self.data is None and not (self.is_remote or self.is_loading)
+
+    @property
+    def read(self) -> Read:
+        return Read(self.source.name, self.source.version, self.start - self.start % CHUNK_BYTES, CHUNK_BYTES)
 
 
 class _Attempt(Struct):
@@ -116,6 +134,7 @@ class SpanReading:
         self._waiting: deque[tuple[SpanOrigin, AssemblePart, int]] = deque()
         self._open: deque[_Chunk] = deque()
         self._attempts: dict[int, _Attempt] = {}
+        self._loads: dict[int, _Chunk] = {}
         self._numbers = itertools.count(1)
         self._failed: set[int] = set()
         """The ids of the web servers from which a read has failed. They are tried last."""
@@ -135,7 +154,7 @@ class SpanReading:
         if not self._open:
             return None
         chunk = self._open[0]
-        if not chunk.is_remote:
+        if chunk.is_unread:
             self._read_local(chunk, now)
         if chunk.data is None:
             return None
@@ -175,8 +194,23 @@ class SpanReading:
             source.digest_list = listed
 
     def _read_local(self, chunk: _Chunk, now: float) -> None:
+        """Read a chunk from the page cache. If it is not there, have it and the next chunks loaded."""
+        read = chunk.read
+        if (data := self._store.read_cached(read.name, read.version, read.offset, read.length)) is not None:
+            self._take_local(chunk, data, now)
+            return
+        for each in itertools.islice(self._open, _LOADED_CHUNKS):
+            if each.is_unread:
+                self._loads[number := next(self._numbers)] = each
+                each.is_loading = True
+                self._effects.append(Load(each.read, SpanLoad(self._key, number)))
+
+    def loaded(self, load: SpanLoad, data: bytes | None, now: float) -> None:
+        if (chunk := self._loads.pop(load.number, None)) is not None:
+            self._take_local(chunk, data, now)
+
+    def _take_local(self, chunk: _Chunk, data: bytes | None, now: float) -> None:
         source, index = chunk.source, chunk.start // CHUNK_BYTES
-        data = self._store.read(source.name, source.version, index * CHUNK_BYTES, CHUNK_BYTES)
         if data is not None:
             if blake3(data).digest() == source.chunk_digest(index):
                 chunk.data = data
@@ -269,6 +303,7 @@ class SpanReading:
         for attempt in self._attempts.values():
             attempt.share.end()
         self._attempts.clear()
+        self._loads.clear()
         self._waiting.clear()
         self._open.clear()
 

@@ -5,7 +5,8 @@
 """
 
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from typing import Any, assert_never
 
 from dws.errors import NotHeld, OverBound, Stale
@@ -63,6 +64,7 @@ from dws.webserver.events import (
     HttpUp,
     Inspected,
     JobCame,
+    Loaded,
     PeerAnswered,
     PeerAsked,
     PeerUnanswered,
@@ -108,6 +110,11 @@ class Greeted(Purpose, frozen=True):
     heard: int  # the replies that replication jobs had received from that server before the ping
 
 
+def range_of(request: Read) -> tuple[str, int, int, int]:
+    """Return the arguments for the store's read methods: the name, version, offset and length."""
+    return request.name, request.version, request.offset, min(request.length, CHUNK_BYTES)
+
+
 class WebServer:
     """The state machine of a storage node. It registers with the leader among its `balancers`."""
 
@@ -150,6 +157,7 @@ class WebServer:
             PeerUnanswered: self._peer_unanswered,
             Written: self._written,
             Inspected: self._inspected,
+            Loaded: lambda event, now: self._assemblies.loaded(event.tag, event.data, now),
             Doubted: lambda event, now: self._integrity.doubt(event.pages, "its data is missing or damaged"),
             BalancerAdded: lambda event, now: self._registration.add(now),
             BalancerRemoved: lambda event, now: self._registration.remove(event.balancer, now),
@@ -174,28 +182,25 @@ class WebServer:
 
     # -- the data plane -----------------------------------------------------------------------
 
-    def fetch(self, request: Fetch, is_late: Callable[[], bool] | None = None) -> tuple[Fetched, bytes]:
-        """Return as many of the requested small pages as fit in one reply. The reply also counts as full once
-        `is_late` returns True, so that the client asks for the rest again."""
-        each, visit = self.store.get_each(request.pages), self.book.visit
+    def fetch(self, request: Fetch) -> tuple[Fetched, bytes]:
+        """Return as many of the requested small pages as fit in one reply. This may wait for the disk."""
+        return self.fetched(request, self.store.get_each(request.pages))
+
+    def fetched(self, request: Fetch, contents: Iterable[bytes | None]) -> tuple[Fetched, bytes]:
+        """Return the reply to a Fetch, given the content of its first pages. The client asks for the other
+        pages again."""
+        visit = self.book.visit
         pages: list[bytes] = []
         sizes: list[int] = []
         free_bytes = FETCH_MAX_BYTES
-        for name, _ in request.pages:
-            try:
-                page = next(each) if free_bytes > 0 else b""
-            except OverBound:
-                sizes.append(NO_ROOM)
-                free_bytes = 0
-                continue
-            if page is None:
-                sizes.append(NOT_HELD)
-                self.book.failed += 1
-            elif len(page) > free_bytes or free_bytes <= 0:
-                sizes.append(NO_ROOM)
-                # Stop reading, or one request could load a thousand large pages for nothing.
-                free_bytes = 0
-            else:
+        with suppress(OverBound):
+            for (name, _), page in zip(request.pages, contents, strict=False):
+                if page is None:
+                    sizes.append(NOT_HELD)
+                    self.book.failed += 1
+                    continue
+                if len(page) > free_bytes:
+                    break  # one request could otherwise load a thousand large pages for nothing
                 sizes.append(len(page))
                 pages.append(page)
                 free_bytes -= len(page)
@@ -203,14 +208,17 @@ class WebServer:
                     self.book.copied(len(page))
                 else:
                     visit(name, len(page))
-                if is_late is not None and is_late():
-                    free_bytes = 0
+                if not free_bytes:
+                    break
+        sizes += [NO_ROOM] * (len(request.pages) - len(sizes))
         return Fetched(sizes), pages[0] if len(pages) == 1 else b"".join(pages)
 
     def read(self, request: Read) -> tuple[ReadData | Error, bytes]:
-        """Return the requested byte range of a page, up to one chunk."""
-        length = min(request.length, CHUNK_BYTES)
-        data = self.store.read(request.name, request.version, request.offset, length)
+        """Return the requested byte range of a page, up to one chunk. This may wait for the disk."""
+        return self.was_read(request, self.store.read(*range_of(request)))
+
+    def was_read(self, request: Read, data: bytes | None) -> tuple[ReadData | Error, bytes]:
+        """Return the reply to a Read, given what the store has returned for it."""
         if data is None:
             self.book.failed += 1
             return self._not_held(request.name), b""

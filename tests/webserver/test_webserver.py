@@ -760,9 +760,9 @@ def test_fetch_returns_the_pages_that_fit_and_a_status_for_the_rest(bench: Bench
     assert len(data) == 4 * MIB == FETCH_MAX_BYTES
 
 
-def test_late_fetch_returns_one_page_and_leaves_the_rest_for_another_request(bench: Bench) -> None:
+def test_fetch_returns_the_pages_that_were_read_and_leaves_the_rest_for_another_request(bench: Bench) -> None:
     version = bench.put(b"a", b"b", b"")
-    reply, data = bench.server.fetch(Fetch([(f"/{page}", version) for page in range(3)]), lambda: True)
+    reply, data = bench.server.fetched(Fetch([(f"/{page}", version) for page in range(3)]), [b"a"])
     assert (reply.sizes, data) == ([1, NO_ROOM, NO_ROOM], b"a")
 
 

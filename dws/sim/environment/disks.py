@@ -69,6 +69,8 @@ class PageDisk:
         self.quota_bytes = quota_bytes
         self.log_max = log_max
         self.fsync_factor = 1.0
+        self.is_cold = False
+        """True if no content is in the page cache."""
         self.held: dict[tuple[str, int], DiskPage] = {}
         self.rotten: set[tuple[str, int]] = set()
         self.aside: dict[tuple[str, int], DiskPage] = {}
@@ -108,6 +110,9 @@ class PageDisk:
 
     def read(self, name: str, version: int, offset: int, length: int) -> bytes | None:
         return held.data[offset : offset + length] if (held := self.held.get((name, version))) else None
+
+    def read_cached(self, name: str, version: int, offset: int, length: int) -> bytes | None:
+        return None if self.is_cold else self.read(name, version, offset, length)
 
     def record(self, name: str, version: int) -> Record | None:
         return held.record if (held := self.held.get((name, version))) else None

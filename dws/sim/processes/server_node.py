@@ -19,6 +19,7 @@ from dws.webserver.effects import (
     AnswerData,
     AskPeer,
     Inspect,
+    Load,
     Publish,
     Report,
     Write,
@@ -27,6 +28,7 @@ from dws.webserver.effects import (
 from dws.webserver.events import (
     Inspected,
     JobCame,
+    Loaded,
     PeerAsked,
     ProcessMetrics,
     Tick,
@@ -36,7 +38,7 @@ from dws.webserver.events import (
 )
 from dws.webserver.registration import Endpoints
 from dws.webserver.span_reading import SpanQuestion
-from dws.webserver.webserver import WebServer
+from dws.webserver.webserver import WebServer, range_of
 from patterns.address import Address
 from patterns.errors import RemoteError
 from patterns.heartbeat import Beater
@@ -76,6 +78,7 @@ class ServerNode(Node):
             AskPeer: self._do_ask_peer,
             Write: self._do_write,
             Inspect: self._do_inspect,
+            Load: lambda effect: self.host.after(self.world.fsync_s(self) / 4, self._load, effect),
             Publish: self._do_publish,
             Log: lambda effect: self.world.note(self.server_name, effect.level, effect.text),
         }
@@ -83,6 +86,7 @@ class ServerNode(Node):
     def begin(self) -> None:
         world = self.world
         self._starts += 1
+        self.disk.is_cold = (world.seed + self._starts) % 2 == 0
         if self._starts > 1:
             self.disk.restart()
             if (place := world.topology.next_place(self.place)) != self.place:
@@ -188,6 +192,10 @@ class ServerNode(Node):
 
     def _inspect(self, effect: Inspect) -> None:
         self.handle(Inspected(effect.tag, self.disk.check(effect.parts)))
+        self.arm()
+
+    def _load(self, effect: Load) -> None:
+        self.handle(Loaded(effect.tag, self.disk.read(*range_of(effect.read))))
         self.arm()
 
     def _do_publish(self, effect: Publish) -> None:

@@ -177,7 +177,7 @@ class Compactor:
     def _read(self, rows: PageRows) -> bytes | None:
         """Return a small page's content, or None if it is damaged."""
         try:
-            data = self._segments.read_unmapped(*unpack_extent(rows.place))
+            data = self._segments.read_in_order(*unpack_extent(rows.place))
         except OSError:
             return None
         is_suspect = self._victim in self._segments.damaged or len(data) != rows.record.size

@@ -13,7 +13,8 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
-from dws.stores.pages.page_layout import FileSlice, delete, files_of, slices_of
+from dws.stores.disk.page_cache import open_without_read_ahead, read_cached
+from dws.stores.pages.page_layout import FileSlice, delete, files_of, range_of_fragment, slices_of
 from dws.stores.store_directory import make_directory, sync_directory
 
 OPEN_FILES_MAX: Final = 64  # others are reopened on demand
@@ -50,6 +51,7 @@ class PageFiles:
         self._fanout = [directory / f"{number:02x}" for number in range(256)]
         self._lock = threading.Lock()
         self._open: OrderedDict[tuple[bytes, str], _Open] = OrderedDict()  # by page and file name
+        self._removals = 0
         if not make:
             return
         make_directory(directory)
@@ -83,7 +85,7 @@ class PageFiles:
 
     def remove(self, key: bytes) -> None:
         """Delete a page's files. Reads of a file that are in progress still complete."""
-        # Unlink first: any reader that opened a file earlier has then registered it before `_forget`.
+        # Unlink first: a reader that opened a file earlier has then registered it, or notices `_forget`.
         delete(self.path(key))
         self._forget(key)
 
@@ -94,6 +96,19 @@ class PageFiles:
     def read(self, key: bytes, offset: int, length: int) -> bytes:
         """Return `length` bytes of a page (fewer if it is truncated). Raises OSError, including ENOENT."""
         return b"".join([self.read_slice(key, each) for each in self.slices(key, offset, offset + length)])
+
+    def read_cached(self, key: bytes, offset: int, length: int) -> bytes | None:
+        """Return a range of a page if one open file holds it, and it is in the page cache. Raises OSError."""
+        with self._lock:
+            names = [name for page, name in self._open if page == key]
+        for name in names:
+            start, end = range_of_fragment(name) or (0, offset + length)
+            if start <= offset and offset + length <= end and (opened := self._acquire_open((key, name))):
+                try:
+                    return read_cached(opened.descriptor, offset - start, length)
+                finally:
+                    self._release(opened)
+        return None
 
     def read_slice(self, key: bytes, piece: FileSlice) -> bytes:
         opened = self._acquire(key, piece.path)
@@ -125,19 +140,29 @@ class PageFiles:
             self._open.clear()
 
     def _acquire(self, key: bytes, file: Path) -> _Open:
-        oldest, name = None, (key, file.name)
+        name = key, file.name
+        if (opened := self._acquire_open(name)) is not None:
+            return opened
+        removals = self._removals
+        # Opening may wait for the disk, and the event loop needs the lock.
+        opened = _Open(open_without_read_ahead(file))
+        opened.readers = 1
         with self._lock:
-            opened = self._open.get(name)
-            if opened is None:
-                opened = self._open[name] = _Open(os.open(file, os.O_RDONLY))
-                if len(self._open) > OPEN_FILES_MAX:
-                    _, oldest = self._open.popitem(last=False)
-            else:
-                self._open.move_to_end(name)
-            opened.readers += 1
+            # The file may have been deleted meanwhile, or opened by another thread.
+            opened.dropped = removals != self._removals or name in self._open
+            if not opened.dropped:
+                self._open[name] = opened
+            oldest = self._open.popitem(last=False)[1] if len(self._open) > OPEN_FILES_MAX else None
         if oldest is not None:
             self._drop(oldest)
         return opened
+
+    def _acquire_open(self, name: tuple[bytes, str]) -> _Open | None:
+        with self._lock:
+            if (opened := self._open.get(name)) is not None:
+                self._open.move_to_end(name)
+                opened.readers += 1
+            return opened
 
     def _release(self, opened: _Open) -> None:
         with self._lock:
@@ -148,6 +173,7 @@ class PageFiles:
 
     def _forget(self, key: bytes) -> None:
         with self._lock:
+            self._removals += 1
             files = [self._open.pop(name) for name in list(self._open) if name[0] == key]
         for opened in files:
             self._drop(opened)

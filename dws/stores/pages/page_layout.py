@@ -39,6 +39,11 @@ def fragment_name(start: int, end: int) -> str:
     return f"{start:010x}-{end:010x}"
 
 
+def range_of_fragment(name: str) -> tuple[int, int] | None:
+    """Return the start and the end that a fragment's name states, or None if the name is not a fragment's."""
+    return (int(found[1], 16), int(found[2], 16)) if (found := _FRAGMENT_NAME.fullmatch(name)) else None
+
+
 def slices_of(page: Path, start: int, end: int) -> Iterator[FileSlice]:
     """Yield the file slices that hold a byte range of the page at the path `page`, in order.
 
@@ -62,8 +67,8 @@ def slices_of(page: Path, start: int, end: int) -> Iterator[FileSlice]:
 def _fragments(directory: Path, inode: int, modified_ns: int) -> tuple[Sequence[int], Sequence[int]]:
     """Return the starts and the ends of a directory's fragments. The inode and the time are part of the cache
     key, because a page may be deleted and stored again with other fragments."""
-    names = [found for name in sorted(os.listdir(directory)) if (found := _FRAGMENT_NAME.fullmatch(name))]
-    return array("Q", (int(it[1], 16) for it in names)), array("Q", (int(it[2], 16) for it in names))
+    ranges = sorted(filter(None, map(range_of_fragment, os.listdir(directory))))
+    return array("Q", (start for start, _ in ranges)), array("Q", (end for _, end in ranges))
 
 
 def read_range(page: Path, start: int, end: int) -> bytes:

@@ -10,6 +10,7 @@ import logging
 import time
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 from typing import Any, Final
@@ -18,7 +19,7 @@ import lmdb
 from blake3 import blake3
 
 from dws.errors import OverBound, Refused
-from dws.protocol.limits import CHUNK_BYTES, FETCH_MAX_BYTES, GET_MAX_BYTES, INLINE_MAX_BYTES, KIB
+from dws.protocol.limits import CHUNK_BYTES, GET_MAX_BYTES, INLINE_MAX_BYTES, KIB
 from dws.protocol.messages import Change, Dropped, Record, decode_change, decode_record
 from dws.stores.checked_files import evict_from_cache
 from dws.stores.interface import GOOD, NOT_THERE, UNREADABLE, WRONG, Part
@@ -39,7 +40,7 @@ from dws.stores.pages.page_tables import (
     read_rows,
     record_key,
 )
-from dws.stores.pages.segments import SegmentReader, unpack_extent
+from dws.stores.pages.segments import EXTENT_BYTES, SegmentReader, unpack_extent
 from dws.stores.store_directory import SEGMENTS_NAME, STORE_NAME
 
 _log = logging.getLogger("dws.store")
@@ -215,6 +216,29 @@ class PageReader:
             return self._read_file(record_key(name, version), record, offset, length)
         return None if data is None else data[offset : offset + length]
 
+    def read_cached(self, name: str, version: int, offset: int, length: int) -> bytes | None:
+        """Read like `read`, but return None instead of waiting for content, or of reporting a problem."""
+        key, pending = record_key(name, version), self._pending
+        small = inline_key(key)
+        with self._environment.begin() as txn:
+            # A second copy in the index takes precedence, and may be cold.
+            copies = self._tables.inline
+            if OWN_MARK in name and (small in pending.inline or txn.cursor(copies).set_key(small)):
+                return None
+            extent = self._get("places", small, pending, txn)
+            rows = self._rows(key, pending, txn) if extent is None else None
+        with suppress(OSError):
+            if extent is not None:
+                segment, start, size = unpack_extent(extent)
+                return self._segments.read_cached(segment, start + offset, max(0, min(length, size - offset)))
+            if rows is not None:
+                return self._files.read_cached(key, offset, max(0, min(length, rows.record.size - offset)))
+        return None
+
+    def extent(self, name: str, version: int) -> bytes:
+        """Return the packed (segment, offset, size) of a small page, or b"" if it is in no segment."""
+        return (self._extent(record_key(name, version)) or b"")[:EXTENT_BYTES]
+
     def record(self, name: str, version: int) -> Record | None:
         return self._record(record_key(name, version))
 
@@ -351,21 +375,18 @@ class PageReader:
                     if key[0] != bucket:
                         return
 
-    def preload_pages(self, pages: Iterable[tuple[str, int]]) -> None:
-        """Load the small pages among `pages` into the page cache, as far as they fit in one reply."""
-        extents, left_bytes, pending = [], FETCH_MAX_BYTES, self._pending
-        with self._environment.begin() as txn:
-            for page in pages:
-                raw = self._get("places", inline_key(record_key(*page)), pending, txn)
-                if raw is not None and left_bytes > 0:
-                    _, _, size = extent = unpack_extent(raw)
-                    extents.append(extent)
-                    left_bytes -= size
+    def slices(self, name: str, version: int, start: int, end: int) -> list[FileSlice]:
+        """Return the file slices that hold a byte range of a large page, or the whole of a small one."""
+        key = record_key(name, version)
+        if (extent := self._extent(key)) is not None:
+            segment, offset, size = unpack_extent(extent)
+            return [FileSlice(self._segments.path(segment), offset, offset + size)]
+        if (record := self._record(key)) is None or record.size <= INLINE_MAX_BYTES:
+            return []
         try:
-            self._segments.preload(extents)
-        except OSError as error:
-            # The read that follows finds a moved page, or reports the damage.
-            _log.debug("cannot read ahead: %s", error)
+            return list(self._files.slices(key, min(start, record.size), min(end, record.size)))
+        except OSError:
+            return []  # the read that follows reports the damage
 
     # -- verification: too slow for the serving thread -----------------------------------------
 

@@ -25,13 +25,13 @@ zeros after the last frame are the only space for deletions, so neither a stop n
 """
 
 import errno
-import mmap
 import os
 import random
 import re
 import struct
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from functools import lru_cache
 from itertools import count, takewhile
 from pathlib import Path
 from typing import BinaryIO, Final, NamedTuple
@@ -40,6 +40,7 @@ from blake3 import blake3
 
 from dws.protocol.limits import KIB, MIB
 from dws.stores.checked_files import evict_from_cache
+from dws.stores.disk.page_cache import open_without_read_ahead, read_cached, read_without_caching
 from dws.stores.pages.recent_frames import RecentFrames
 from dws.stores.store_directory import (
     SyncFailed,
@@ -60,8 +61,6 @@ _PREALLOCATE_BYTES: Final = 256 * KIB
 _LAST_RESORT_BYTES: Final = 128 * KIB
 #: Linux's limit on buffers per system call (IOV_MAX).
 _PIECES_MAX: Final = 1024
-#: The block size for reading ahead. Neighbouring pages share a block, and Linux may cut larger requests.
-_ADVICE_BYTES: Final = 64 * KIB
 #: A power loss may leave any sector of a write unwritten.
 _SECTOR_BYTES: Final = 512
 
@@ -132,19 +131,22 @@ unpack_extent: Final[Callable[[bytes], tuple[int, int, int]]] = _EXTENT.unpack_f
 
 
 class _Open:
-    """An open segment, memory-mapped up to its size when opened. Copying a page from the map takes half as
-    long as a system call. The file is closed when the last reader drops its reference."""
+    """An open segment. The file is closed when the last reader drops its reference."""
 
-    __slots__ = ("descriptor", "mapped", "size")
+    __slots__ = ("descriptor",)
 
     def __init__(self, path: Path) -> None:
-        self.descriptor = os.open(path, os.O_RDONLY)
-        self.size = os.fstat(self.descriptor).st_size
-        self.mapped = mmap.mmap(self.descriptor, self.size, prot=mmap.PROT_READ) if self.size else b""
+        self.descriptor = open_without_read_ahead(path)
 
     def __del__(self, close: Callable[[int], None] = os.close) -> None:
         if hasattr(self, "descriptor"):
             close(self.descriptor)
+
+
+@lru_cache(_OPEN_MAX)
+def _segment_path(directory: Path, segment: int) -> Path:
+    """Return a segment's path. It is cached, because building it costs as much as reading a page."""
+    return directory / f"{segment:08x}"
 
 
 def sizes_in(directory: Path) -> dict[int, int]:
@@ -166,39 +168,29 @@ class SegmentReader:
         self._open: dict[int, _Open] = {}
 
     def path(self, segment: int) -> Path:
-        return self.directory / f"{segment:08x}"
+        return _segment_path(self.directory, segment)
 
     def read(self, segment: int, offset: int, size: int) -> bytes:
         """Read up to `size` bytes from a segment file. Raises OSError, including ENOENT."""
-        found = self._open.get(segment) or self._opened(segment)
-        end = offset + size
-        if end <= found.size:
-            return found.mapped[offset:end]
-        if end > found.size + MIB:
-            self._open.pop(segment, None)  # the segment has grown: remap it on the next read
-        return os.pread(found.descriptor, size, offset)
-
-    def read_unmapped(self, segment: int, offset: int, size: int) -> bytes:
-        """Read like `read`, but without the map, which kills the process if the file was truncated."""
         file = self._opened(segment)
         return os.pread(file.descriptor, size, offset)
 
-    def preload(self, extents: Iterable[tuple[int, int, int]]) -> None:
-        """Load (segment, offset, size) ranges into the page cache, all in parallel. Raises OSError."""
-        ends: dict[tuple[int, int], int] = {}  # the last wanted byte + 1, by segment and block start
-        for segment, offset, size in sorted(extents):
-            for start in range(offset - offset % _ADVICE_BYTES, offset + size, _ADVICE_BYTES):
-                ends[segment, start] = min(offset + size, start + _ADVICE_BYTES)
-        for segment, start in ends:
-            file = self._opened(segment)
-            os.posix_fadvise(file.descriptor, start, _ADVICE_BYTES, os.POSIX_FADV_WILLNEED)
-        for (segment, _), end in ends.items():
-            # A page fault in the map would hold the interpreter's lock while it waits.
-            file = self._opened(segment)
-            os.pread(file.descriptor, 1, end - 1)
+    def read_cached(self, segment: int, offset: int, size: int) -> bytes | None:
+        """Return the bytes if the segment is open and they are in the page cache. Raises OSError."""
+        file = self._open.get(segment)
+        return None if file is None else read_cached(file.descriptor, offset, size)
+
+    def read_in_order(self, segment: int, offset: int, size: int) -> bytes:
+        """Read like `read`, but let the kernel read ahead, for a caller that goes through a whole segment."""
+        with self.path(segment).open("rb", buffering=0) as file:
+            return os.pread(file.fileno(), size, offset)
+
+    def keep_open(self, segment: int) -> None:
+        """Open a segment for `read_cached`. Raises OSError."""
+        self._opened(segment)
 
     def forget(self, segment: int) -> None:
-        """Evict a segment file from the OS cache, unless another process has it mapped. Raises OSError."""
+        """Evict a segment file from the OS cache. Raises OSError."""
         self._open.pop(segment, None)
         evict_from_cache(self.path(segment))
 
@@ -445,12 +437,14 @@ class Segments(SegmentReader):
         for segment, size in random.sample(sizes, len(sizes)):
             offset = 0
             try:
-                for frame in self.frames(segment):
-                    if frame.offset != offset or (offset := frame.end.offset) >= size:
-                        break
-                    yield
+                with self.path(segment).open("rb", buffering=0) as file:
+                    os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_RANDOM)
+                    while frame := _read_frame(file, segment, offset, read_without_caching):
+                        if (offset := frame.end.offset) >= size:
+                            break
+                        yield
             except OSError as error:
-                if error.errno != errno.EIO:
+                if error.errno not in (errno.EIO, errno.ENOENT):
                     raise
             if offset < size and segment in self.sizes and segment not in self.outdated:
                 self.damaged.add(segment)
@@ -518,8 +512,7 @@ class Segments(SegmentReader):
     def _check_end(self, end: FramePosition) -> bool:
         """Return True if only zeros follow a segment's last valid frame. Otherwise note the damage."""
         rest = range(end.offset, self.sizes.get(end.segment, 0), MIB)
-        is_clean = not any(self.read_unmapped(end.segment, offset, MIB).strip(b"\0") for offset in rest)
-        self._open.pop(end.segment, None)
+        is_clean = not any(self.read_in_order(end.segment, offset, MIB).strip(b"\0") for offset in rest)
         if not is_clean:
             self.damaged.add(end.segment)
         return is_clean
@@ -541,9 +534,12 @@ def _metadata_digest(segment: int, offset: int, head: bytes, metadata: bytes) ->
     return blake3(pack_extent(segment, offset, 0) + head).update(metadata).digest(_FIELD_BYTES)
 
 
-def _read_frame(file: BinaryIO, segment: int, offset: int) -> Frame | None:
+def _read_frame(
+    file: BinaryIO, segment: int, offset: int, read: Callable[[int, int, int], bytes] | None = None
+) -> Frame | None:
     """Return the frame at this position, or None if there is none or its metadata is damaged."""
-    front = os.pread(file.fileno(), _FRONT_BYTES, offset)
+    read = read or os.pread
+    front = read(file.fileno(), _FRONT_BYTES, offset)
     if len(front) < _HEAD.size or not front.startswith((_MAGIC, _LEGACY_MAGIC)):
         return None
     magic, number, data_bytes, metadata_bytes = _HEAD.unpack_from(front)
@@ -551,7 +547,7 @@ def _read_frame(file: BinaryIO, segment: int, offset: int) -> Frame | None:
     end = FramePosition(segment, start + data_bytes + metadata_bytes, number + 1)
     if end.offset > os.fstat(file.fileno()).st_size:
         return None
-    metadata = os.pread(file.fileno(), metadata_bytes, start + data_bytes)
+    metadata = read(file.fileno(), metadata_bytes, start + data_bytes)
     head, digest = front[:-_FIELD_BYTES], front[-_FIELD_BYTES:]
     if magic == _MAGIC and digest != _metadata_digest(segment, offset, head, metadata):
         return None

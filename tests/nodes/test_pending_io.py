@@ -1,10 +1,10 @@
 """What a web server's shell tells of its disk: ages of good reads and writes, and what the disk owes."""
 
-from dws.nodes.webserver import _PendingIo
+from dws.nodes.pending_io import PendingIo
 
 
 def test_idle_disk_reports_zero_wait_and_the_age_of_its_last_success() -> None:
-    owed = _PendingIo()
+    owed = PendingIo()
     assert (owed.age(5.0), owed.wait(5.0)) == (-1.0, 0.0)
     owed.submitted(5.0)
     owed.completed(6.0, good=True)
@@ -12,7 +12,7 @@ def test_idle_disk_reports_zero_wait_and_the_age_of_its_last_success() -> None:
 
 
 def test_disk_wait_time_restarts_at_each_completed_operation() -> None:
-    owed = _PendingIo()
+    owed = PendingIo()
     owed.submitted(5.0)
     owed.submitted(7.0)
     assert owed.wait(8.0) == 3.0
@@ -23,7 +23,7 @@ def test_disk_wait_time_restarts_at_each_completed_operation() -> None:
 
 
 def test_disk_wait_time_grows_until_a_failing_disk_recovers() -> None:
-    owed = _PendingIo()
+    owed = PendingIo()
     for now in (5.0, 10.0):
         owed.submitted(now)
         owed.completed(now, good=False)
@@ -34,7 +34,7 @@ def test_disk_wait_time_grows_until_a_failing_disk_recovers() -> None:
 
 
 def test_long_operation_counts_as_stalled_only_after_its_disk_reads_stop() -> None:
-    owed = _PendingIo()
+    owed = PendingIo()
     owed.submitted(0.0)
     for now, total, wait_s in [(1.0, 4096, 0.0), (5.0, 8192, 0.0), (6.0, 8192, 1.0), (9.0, -1, 4.0)]:
         owed.watch_reads(now, lambda total=total: total)

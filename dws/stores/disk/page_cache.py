@@ -1,0 +1,103 @@
+"""Control of the kernel's page cache: what it holds of a file, and reads that do not wait for the disk.
+
+A range that the page cache lacks is called cold. All functions raise OSError.
+"""
+
+import ctypes
+import errno
+import mmap
+import os
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+from dws.protocol.limits import KIB
+
+#: Linux cuts a larger request to read ahead down to the disk's own limit, which can be this low.
+_ADVICE_BYTES: Final = 128 * KIB
+_MAP_FAILED: Final = ctypes.c_void_p(-1).value
+_COLD_BLOCKS: Final = re.compile(rb"\0+")
+
+# Python does not wrap mincore, and does not reveal the address of a read-only map.
+_libc = ctypes.CDLL(None, use_errno=True)
+_libc.mmap.restype = ctypes.c_void_p
+_libc.mmap.argtypes = (ctypes.c_void_p, ctypes.c_size_t, *[ctypes.c_int] * 3, ctypes.c_int64)
+_libc.mincore.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_char_p)
+_libc.munmap.argtypes = (ctypes.c_void_p, ctypes.c_size_t)
+
+
+def open_without_read_ahead(path: Path) -> int:
+    """Open a file so that a read loads only its own range, and return the descriptor.
+
+    The kernel's read-ahead would load the neighbours of a small page, and more of the large pages of hundreds
+    of slow clients than a small host can cache.
+    """
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_RANDOM)
+    except OSError:
+        os.close(descriptor)
+        raise
+    return descriptor
+
+
+def read_cached(descriptor: int, offset: int, size: int) -> bytes | None:
+    """Return a range of a file, or None if a part of it is cold or missing. A miss may begin to load it."""
+    buffer = bytearray(size)
+    try:
+        return bytes(buffer) if os.preadv(descriptor, [buffer], offset, os.RWF_NOWAIT) == size else None
+    except BlockingIOError:
+        return None
+    except OSError as error:
+        if error.errno != errno.EOPNOTSUPP:
+            raise
+    # This file system does not support RWF_NOWAIT. Examples are tmpfs and ZFS.
+    if cold_ranges(descriptor, offset, offset + size):
+        return None
+    return data if len(data := os.pread(descriptor, size, offset)) == size else None
+
+
+def cold_ranges(descriptor: int, start: int, end: int) -> list[tuple[int, int]]:
+    """Return the cold parts of a range as (start, end), in whole blocks. This loads nothing."""
+    start -= start % mmap.PAGESIZE
+    if (size := end - start) <= 0:
+        return []
+    blocks = ctypes.create_string_buffer(-(-size // mmap.PAGESIZE))
+    address = _libc.mmap(None, size, mmap.PROT_READ, mmap.MAP_SHARED, descriptor, start)
+    if address != _MAP_FAILED:
+        # After a failure of either call, all blocks count as cold, which only makes the caller careful.
+        _libc.mincore(address, size, blocks)
+        _libc.munmap(address, size)
+    spans = (found.span() for found in _COLD_BLOCKS.finditer(blocks.raw))
+    return [(start + first * mmap.PAGESIZE, start + last * mmap.PAGESIZE) for first, last in spans]
+
+
+def begin_loading(descriptor: int, start: int, end: int) -> None:
+    """Ask the disk for all cold parts of a range at once, without waiting for them."""
+    for first, last in _steps(start, end):
+        os.posix_fadvise(descriptor, first, last - first, os.POSIX_FADV_WILLNEED)
+
+
+def wait_until_loaded(descriptor: int, start: int, end: int) -> None:
+    """Wait for the end of what `begin_loading` has begun."""
+    for _, last in _steps(start, end):
+        os.pread(descriptor, 1, last - 1)
+
+
+def evict(descriptor: int, start: int, end: int) -> None:
+    """Remove a range of whole blocks from the page cache."""
+    os.posix_fadvise(descriptor, start, end - start, os.POSIX_FADV_DONTNEED)
+
+
+def read_without_caching(descriptor: int, size: int, offset: int) -> bytes:
+    """Read like `os.pread`, but leave the page cache as it was. The file must have no read-ahead."""
+    cold = cold_ranges(descriptor, offset, offset + size)
+    data = os.pread(descriptor, size, offset)
+    for start, end in cold:
+        evict(descriptor, start, end)
+    return data
+
+
+def _steps(start: int, end: int) -> Iterator[tuple[int, int]]:
+    return ((first, min(end, first + _ADVICE_BYTES)) for first in range(start, end, _ADVICE_BYTES))
