@@ -22,12 +22,13 @@ from blake3 import blake3
 from dws.client.download import Page
 from dws.protocol.limits import CHUNK_BYTES, INLINE_MAX_BYTES, KIB, MIB
 from dws.protocol.page_reading import chunk_digest
+from dws.stores.disk.page_cache import begin_loading, cold_ranges, open_without_read_ahead, wait_until_loaded
 from dws.stores.pages.page_files import page_path
 from dws.stores.pages.page_layout import FileSlice, slices_of
 from dws.stores.pages.page_tables import record_key
 from dws.web.server.writer import ContentRange
 
-_THREADS: Final = 4
+_THREADS: Final = 16
 _TIMEOUT_S: Final = 1.0
 #: Without another copy, a web server would only add to the load of the same disk.
 _ONLY_COPY_TIMEOUT_S: Final = 10.0
@@ -35,7 +36,7 @@ _ONLY_COPY_TIMEOUT_S: Final = 10.0
 _CACHED_S: Final = 1.0
 #: After a timeout, reads go through the web servers for this long, because those can fail over.
 _PAUSE_S: Final = 30.0
-#: A page up to this size is verified as a whole, which needs no list of chunk digests from a web server.
+#: A page up to this size can be verified as a whole, which needs no list of chunk digests from a web server.
 _WHOLE_MAX_BYTES: Final = 8 * MIB
 #: The bytes that are read and hashed at a time. They fit the processor's cache.
 _BLOCK_BYTES: Final = 256 * KIB
@@ -48,7 +49,7 @@ class _OpenFile:
     """A file of a page, as a `Content`."""
 
     def __init__(self, path: Path) -> None:
-        self.file = path.open("rb", buffering=0)
+        self.file = open(open_without_read_ahead(path), "rb", buffering=0)  # noqa: SIM115
 
     def stamp(self) -> tuple[int, int, int]:
         status = os.fstat(self.file.fileno())
@@ -105,15 +106,13 @@ class LocalFiles:
             self._paused_until = time.monotonic() + _PAUSE_S
             return []
 
-    def load(self, slices: _Slices, on_block: Callable[[memoryview], object] = len) -> _Slices:
+    def load(self, slices: _Slices) -> _Slices:
         """Read the slices into the kernel's cache, and return them. Call it in a thread. Raises OSError."""
-        block = self._blocks.block
         for each, start, end in slices:
-            # The kernel's own read-ahead for hundreds of clients would not fit a small host's cache.
-            os.posix_fadvise(each.file.fileno(), 0, 0, os.POSIX_FADV_RANDOM)
-            os.posix_fadvise(each.file.fileno(), start, end - start, os.POSIX_FADV_WILLNEED)
-            for offset in range(start, end, _BLOCK_BYTES):
-                on_block(block[: os.preadv(each.file.fileno(), [block[: end - offset]], offset)])
+            for cold in (ranges := cold_ranges(each.file.fileno(), start, end)):
+                begin_loading(each.file.fileno(), *cold)
+            for cold in ranges:
+                wait_until_loaded(each.file.fileno(), *cold)
         return slices
 
     def is_intact(self, slices: _Slices, digest: bytes) -> bool:
@@ -121,8 +120,11 @@ class LocalFiles:
         key = (digest, *[(each.stamp(), start) for each, start, _ in slices])
         if time.monotonic() < self._verified_until.get(key, 0.0):
             return True
-        hashed = blake3()
-        self.load(slices, hashed.update)
+        hashed, block = blake3(), self._blocks.block
+        for each, start, end in slices:
+            begin_loading(each.file.fileno(), start, end)
+            for offset in range(start, end, _BLOCK_BYTES):
+                hashed.update(block[: os.preadv(each.file.fileno(), [block[: end - offset]], offset)])
         if hashed.digest() != digest:
             return False
         if len(self._verified_until) >= _VERIFIED_MAX:
@@ -157,7 +159,7 @@ class LocalPage:
         path = self._path = self._path or self._files.path_of(page)
         if path is None or self._has_failed:
             return None
-        if not self._verified and (checks := _checks(page, digests, start, min(end, start + max_bytes))):
+        if not self._verified and (checks := _checks(page, digests, start, end, max_bytes)):
             self._verified = await self._run(page, partial(self._verify, path, checks, start, end))
             self._cached_until = time.monotonic() + _CACHED_S
         if not self._verified:
@@ -191,7 +193,8 @@ class LocalPage:
         for first, last, digest in checks:
             if not self._files.is_intact(self._slices(path, first, last), digest):
                 return []
-        return self._slices(path, start, min(end, last))
+        # A verification that was remembered has loaded nothing.
+        return self._files.load(self._slices(path, start, min(end, last)))
 
     def _slices(self, path: Path, start: int, end: int) -> _Slices:
         slices = [FileSlice(path, start, end)] if path in self._open else list(slices_of(path, start, end))
@@ -205,11 +208,12 @@ class LocalPage:
             self._open.pop(path).file.close()
 
 
-def _checks(page: Page, digests: bytes, start: int, end: int) -> _Checks:
-    """Return the ranges whose digests cover some bytes of a page, or nothing if those are unknown."""
-    if page.size <= _WHOLE_MAX_BYTES:
+def _checks(page: Page, digests: bytes, start: int, end: int, max_bytes: int) -> _Checks:
+    """Return the ranges whose digests cover the next bytes to send, or nothing if those are unknown."""
+    has_all_chunks = start < CHUNK_BYTES and page.size <= end + -end % CHUNK_BYTES
+    if has_all_chunks and page.size <= _WHOLE_MAX_BYTES:
         return [(0, page.size, page.digest)]
-    offsets = range(start - start % CHUNK_BYTES, end, CHUNK_BYTES) if digests else ()
+    offsets = range(start - start % CHUNK_BYTES, min(end, start + max_bytes), CHUNK_BYTES) if digests else ()
     return [(it, min(page.size, it + CHUNK_BYTES), chunk_digest(digests, it)) for it in offsets]
 
 

@@ -76,9 +76,11 @@ def test_intact_local_page_is_sent_from_its_files(serving, tmp_path, content, fe
                     (gateway.path / fragment_name(start, start + len(part))).write_bytes(part + b"ignored")
             else:
                 gateway.path.write_bytes(content)
-            for start, end in (0, len(content)), (5, 6), (MIB - 1, 2 * MIB + 1), (3 * MIB, len(content)):
-                assert await gateway.read(start, end) == content[start:end]
+            assert await gateway.read() == content
             assert gateway.fetched_chunks() == fetched
+            for start, end in (5, 6), (MIB - 1, 2 * MIB + 1), (3 * MIB, len(content)):
+                assert await gateway.read(start, end) == content[start:end]
+            assert gateway.fetched_chunks() == [0], "the first range brings the digests of all chunks"
 
     asyncio.run(check())
     assert not [it for it in psutil.Process().open_files() if it.path.startswith(str(tmp_path / "pages"))]
@@ -94,6 +96,17 @@ def test_file_that_is_damaged_after_a_read_is_not_sent(serving, tmp_path, conten
             (damaged := tmp_path / "damaged").write_bytes(damage(content))
             damaged.rename(gateway.path)
             assert await gateway.read() == content
+
+    asyncio.run(check())
+
+
+def test_range_of_a_local_page_needs_only_its_own_chunks(serving):
+    async def check():
+        with serving(PHOTO) as gateway:
+            gateway.path.write_bytes(bytes(2 * MIB) + PHOTO[2 * MIB :])
+            await gateway.read(0, 1)
+            assert await gateway.read(2 * MIB + 5, 2 * MIB + 50) == PHOTO[2 * MIB + 5 : 2 * MIB + 50]
+            assert gateway.fetched_chunks() == [0]
 
     asyncio.run(check())
 
