@@ -290,7 +290,8 @@ class ReadPages(LocatePages):
         self._serial += 1
         self._fetching[self._serial] = server, group
         share.ask(size_bytes)
-        request = Fetch([(page.name, page.version) for page in group], not self.directory.is_visitor)
+        directory, named = self.directory, [(page.name, page.version) for page in group]
+        request = Fetch(named, not directory.is_visitor, directory.on_extent is not None)
         tag = "fetched", self._round, server, share, now, self._serial, size_bytes
         return Send(server, request, tag, share.line.patience_s)
 
@@ -340,6 +341,9 @@ class ReadPages(LocatePages):
                 bad.append(page)
             if size > 0:
                 begin += size
+        if on_extent := self.directory.on_extent:
+            for page, extent in zip(group, message.extents, strict=False):
+                on_extent(server, page.digest, extent)
         if delivered:
             self.sources[server] = self.sources.get(server, 0) + delivered
             self._count_received(begin, now)

@@ -5,7 +5,7 @@ is `finished`, with `result` or `error` set. Each of these methods returns the r
 """
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from random import Random
 from typing import Any, Final
 
@@ -72,6 +72,8 @@ class Directory:
         self.place = place
         self.is_visitor = True
         """False if the web servers should not count this client's downloads as visits."""
+        self.on_extent: Callable[[int, bytes, bytes], None] | None = None
+        """If set, it gets the server's number, the digest and the extent of each small page that is read."""
         self.locations = Locations(max_stale_s) if max_stale_s else None
         """The location cache, or None if every read queries the balancer."""
         self.epoch = 0

@@ -18,6 +18,7 @@ from dws.sdk.transport.page_fetcher import PageFetcher
 from dws.web.base.auth.key_use import KeyUseLog
 from dws.web.base.auth.permission import Permission
 from dws.web.base.content.bodies import Bodies
+from dws.web.base.content.local_segments import LocalSegments
 from dws.web.base.local_calls import LocalCalls
 from dws.web.base.settings import ProcessSettings
 from dws.web.base.sites.site_files import SiteFiles
@@ -57,6 +58,8 @@ class ClusterLink:
         self.fetcher = PageFetcher(self.runner, self.cache)
         self.transfers = Transfers(self.memory, settings.data, settings.processes)
         self.bodies = Bodies(self.cache, self.lookups, self.fetcher, self._local_files, self.transfers)
+        self._segments = self.bodies.segments = LocalSegments(self.cache, self.calls.data_directory)
+        self.calls.directory.on_extent = self._segments.learn
         self.site_files = SiteFiles(self.cache, self.lookups, self.fetcher)
         self.key_use = KeyUseLog(self.client)
         self.uptime = UptimeCheck(settings.keys)
@@ -78,6 +81,7 @@ class ClusterLink:
         self.uptime.close()
         self.balancers.close()
         self._local_files.close()
+        self._segments.close()
         self.transfers.close()
         self.runner.close()
 
@@ -85,4 +89,5 @@ class ClusterLink:
         self._poll_timer = self.loop.call_later(POLL_EVERY_S, self._poll)
         self.balancers.poll(self.calls.cluster, now := time.monotonic())
         self._heap.tick(now)
+        self._segments.tick(now)
         self._preemption.tick(now)

@@ -20,6 +20,7 @@ from dws.sdk.transport.page_fetcher import PageFetcher
 from dws.stores.pages.page_layout import FileSlice
 from dws.web.base.content.conditional import is_utf8, with_charset
 from dws.web.base.content.encodings import compress
+from dws.web.base.content.local_segments import LocalSegments
 from dws.web.base.content.local_store import LocalStore
 from dws.web.base.transfers.download import Download
 from dws.web.base.transfers.held_chunks import HeldChunks
@@ -49,6 +50,7 @@ class Bodies:
         self._lookups = lookups
         self._fetcher = fetcher
         self.local: LocalStore | None = None
+        self.segments: LocalSegments | None = None
         self._bodies: LoadingSection[tuple[bytes, str], bytes] = LoadingSection(cache, is_content=True)
         self._is_utf8: Section[tuple[bytes, str], bool] = Section(cache)
         self._image_types: Section[bytes, str] = Section(cache)
@@ -86,6 +88,8 @@ class Bodies:
                 body = await asyncio.get_running_loop().run_in_executor(None, compress, plain, compression)
                 return body, len(body)
             stored = await local.body(await self._lookups.record(page)) if local else None
+            if stored is None and self.segments is not None:
+                stored = self.segments.read(page)
             if stored is None:
                 is_fetched = True
                 stored = await self._fetcher.whole(await self._lookups.replicas(page, _REPLICAS_AGE_S))
