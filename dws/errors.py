@@ -35,7 +35,7 @@ class DwsError(Exception):
     :meta private:
     """
     is_temporary = False
-    """True for a quota error that ends with the uploads in progress.
+    """True for a quota error that ends with the uploads in progress, or if web servers may be restarting.
 
     :meta private:
     """

@@ -20,6 +20,7 @@ from dws.errors import (
     NotHeld,
     Refused,
     Stale,
+    TooFewServers,
     TryAgain,
     Unreachable,
     space_remedy,
@@ -137,6 +138,13 @@ class PutBatch(BatchOperation):
         self._met_unreachable = False
         self._has_read = False
         self._keep_at = inf
+        self._refusal: Error | None = None
+        """The balancer's last reply to the request for servers, if that was an error."""
+
+    def late(self) -> DwsError:
+        if self._heard_balancer and self._refusal is not None and self._refusal.code == TooFewServers.code:
+            return self._refusal.exception()
+        return super().late()
 
     @property
     def names(self) -> Iterable[str]:
@@ -286,6 +294,7 @@ class PutBatch(BatchOperation):
             self._outbox.check()
 
     def _take_reserved(self, message: Any, now: float) -> list[Send]:
+        self._refusal = message if isinstance(message, Error) else None
         if not isinstance(message, Reserved):
             if isinstance(message, Error) and message.leader is None and not self._met_full:
                 # A server that was silent may be the only one, and may have come back.

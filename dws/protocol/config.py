@@ -110,6 +110,10 @@ class Config(Struct, frozen=True, kw_only=True):
     stage_idle_s: float = 30.0
     """After this long without progress, an upload loses its data on the web server, and its quota claim."""
 
+    restart_s: float = 120.0
+    """How long a silent web server is expected back. A write that needs the server waits meanwhile, within
+    its own timeout, and fails at once afterwards."""
+
     garbage_s: float = 60.0
     """How long a replaced or removed version stays on disk, so that reads in progress can finish. A longer
     time uses more disk space when pages are overwritten often."""
@@ -268,6 +272,7 @@ class Config(Struct, frozen=True, kw_only=True):
             (self.policy in POLICIES, f"policy one of {', '.join(sorted(POLICIES))}"),
             (self.lease_s == 0 or 0.5 <= self.lease_s <= LEASE_MAX_S, "lease_s 0, or from 0.5 to 1"),
             (self.last_known_s >= 0, "last_known_s >= 0"),
+            (self.restart_s >= 0, "restart_s >= 0"),
             (0 <= self.near_s <= 3600, "0 <= near_s <= 3600"),
             (self.spread_bytes_s >= 16 * KIB, "spread_bytes_s >= 16 KiB"),
             (1 <= self.copies_max <= 16, "1 <= copies_max <= 16"),

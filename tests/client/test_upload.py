@@ -161,6 +161,15 @@ def test_refused_reserve_raises_the_balancers_error(code: str) -> None:
     assert not hand.sent
 
 
+def test_put_waits_for_restarting_servers_and_then_raises_too_few_servers() -> None:
+    hand = put()
+    hand.answer(Ping, Pong("balancer", 0, 3))
+    hand.answer(Reserve, Error("too-few-servers", "there are 0", 0.5))
+    assert not hand.operation.finished
+    hand.operation.tick(hand.operation.deadline)
+    assert hand.error is errors.TooFewServers
+
+
 def test_ping_is_retried_on_try_again_and_fails_on_a_permanent_error() -> None:
     hand = put()
     hand.answer(Ping, Error("try-again", "the catalog is being rebuilt", 0.5))

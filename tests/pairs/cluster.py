@@ -33,7 +33,7 @@ STAGE_IDLE_S = 10.0
 #: A killed server counts as dead after a second, but a slow one never does.
 SETTINGS = {
     "down_dead_s": 1.0, "dead_s": WITHIN_S, "sick_s": WITHIN_S, "repair_after_s": 0.0, "garbage_s": 0.5,
-    "rebuild_quiet_s": 0.5, "stage_idle_s": STAGE_IDLE_S,
+    "rebuild_quiet_s": 0.5, "stage_idle_s": STAGE_IDLE_S, "restart_s": 0,
 }  # fmt: skip
 #: Each disk's directory, by the name of its web server.
 DISKS = {"main": "webserver", "main-disk2": "disk-2", "main-disk3": "disk-3"}

@@ -29,6 +29,7 @@ class Members:
     def __init__(self, head: CatalogHead, config: Config, now: float) -> None:
         self._head = head
         self._watcher = Watcher(config.suspect_s, config.down_dead_s, config.dead_s)
+        self._restart_s = config.restart_s
         self.copies = config.copies
         """The number of servers that must hold a page, unless the page has its own number."""
         self.by_number: dict[int, Server] = {}
@@ -74,6 +75,14 @@ class Members:
     def is_starting(self, now: float) -> bool:
         """Return True while a cluster that starts for the first time expects more web servers to join."""
         return now < self._starting_until
+
+    def count_expected(self, now: float) -> int:
+        """Return the number of servers for new pages, including those that may only be restarting."""
+        return sum(
+            it.liveness != DEAD or self.silence_s(it, now) < self._restart_s or it.paused_s(now) > 0
+            for it in self.by_id.values()
+            if not it.draining
+        )
 
     def doubt(self) -> Error | None:
         """Return a "try again" error until a web server confirms that the catalog is not an old backup.

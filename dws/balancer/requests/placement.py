@@ -31,7 +31,7 @@ from dws.protocol.temporary_pages import upload_of
 from dws.tenancy.history import PENDING
 
 _RETRY_S: Final = 0.1
-#: The retry delay while a new cluster waits for its web servers.
+#: The retry delay while web servers start or restart.
 _STARTING_RETRY_S: Final = 0.5
 #: The retry delay for a backup server that failed to copy a batch. The failure may be temporary.
 _FAILED_RETRY_S: Final = 1.0
@@ -479,7 +479,7 @@ class Placement:
         elif holders:
             batch.targets = holders
         else:
-            return targets
+            return self._with_restart_wait(batch, targets, now)
         return None
 
     def candidates(
@@ -516,7 +516,15 @@ class Placement:
         if lacks_servers and self._can_await_servers(batch, now):
             self._has_early_upload = True
             return Error(TryAgain.code, error.text, _STARTING_RETRY_S)
-        return error
+        return self._with_restart_wait(batch, error, now)
+
+    def _with_restart_wait(self, batch: Batch, error: Error, now: float) -> Error:
+        """Tell the client to retry until its deadline if the missing servers may be restarting."""
+        needed = 1 if batch.is_control else batch.copies
+        if error.code != TooFewServers.code or self._members.count_expected(now) < needed:
+            return error
+        has_time = now + 2 * _STARTING_RETRY_S < batch.deadline
+        return replace(error, retry_s=_STARTING_RETRY_S if has_time else 0.0, is_temporary=True)
 
     def _can_await_servers(self, batch: Batch, now: float) -> bool:
         return self._members.is_starting(now) and now + 2 * _STARTING_RETRY_S < batch.deadline

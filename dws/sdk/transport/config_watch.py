@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Final
 
 from dws.client.lookup import Lookup
-from dws.errors import DwsError, Unreachable
+from dws.errors import DwsError, TryAgain, Unreachable
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import List, Listing
 from dws.protocol.names import CONFIG_PREFIX
@@ -25,6 +25,7 @@ _log = logging.getLogger("dws.http.config")
 
 #: How long a request that can do without the balancer waits for it.
 _BRIEF_WAIT_S: Final = 0.5
+_RETRY_S: Final = 0.1
 #: A lookup that no lease covers.
 _UNCONFIRMED: Final = (Lookup((CONFIG_PREFIX,), {}, None),)
 
@@ -65,6 +66,17 @@ class ConfigWatch:
         if self._matches(lookup):
             self._confirmed = (lookup,)
         return self.config
+
+    async def current_within(self, timeout_s: float) -> ClusterConfig:
+        """Return the `current` configuration, and wait this long for a balancer that is down."""
+        deadline = self._calls.loop.time() + timeout_s
+        while True:
+            try:
+                return await self.current()
+            except (Unreachable, TryAgain):
+                if self._calls.loop.time() >= deadline:
+                    raise
+                await asyncio.sleep(_RETRY_S)
 
     async def recent(self) -> ClusterConfig:
         """Return the current configuration, or the last known one if the balancer does not reply promptly."""

@@ -23,7 +23,7 @@ from dws.web.base.local_calls import LocalCalls
 from dws.web.base.settings import ProcessSettings
 from dws.web.base.sites.site_files import SiteFiles
 from dws.web.base.transfers.local_files import LocalFiles
-from dws.web.base.transfers.resources import Transfers
+from dws.web.base.transfers.resources import WRITE_TIMEOUT_S, Transfers
 from dws.web.base.uptime import UptimeCheck
 
 
@@ -50,6 +50,8 @@ class ClusterLink:
         self._poll_timer = self.loop.call_soon(self._poll)
         self.runner = LoopRunner(self.calls, key=self.key)
         self.client = AsyncClient(self.runner)
+        self.write_client = AsyncClient(self.runner, timeout_s=WRITE_TIMEOUT_S)
+        """A client for writes and the lookups that belong to them, which waits through a node's restart."""
         self.lookups = LookupBatcher(self.calls, self.balancer)
         self.lease = LeaseKeeper(self.calls, self.balancer)
         self.watch = ConfigWatch(self.calls, self.balancer, self.lookups)

@@ -13,7 +13,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import ExitStack, closing
 from datetime import datetime
-from typing import ClassVar, Generic, TypeVar
+from typing import ClassVar, Final, Generic, TypeVar
 
 from msgspec import Struct
 
@@ -41,6 +41,9 @@ from dws.web.server.handover.bulk_worker import BulkRule, BulkWorker
 from dws.web.server.handover.channel import ChannelListener
 from dws.web.server.server import ExtraPort, listeners_for, run_loop, serve_http
 from dws.web.server.workers import Worker, run_workers
+
+#: How long uploads may go on in a process without a successor. A supervisor kills it after 10 s.
+_UPLOAD_GRACE_S: Final = 7.0
 
 _Settings = TypeVar("_Settings", bound=ProcessSettings)
 
@@ -248,6 +251,7 @@ class Process(ABC, Generic[_Settings]):
                 else:
                     heartbeat.stop()
                     front_end.stopping()
+                    link.loop.call_later(_UPLOAD_GRACE_S, link.transfers.interrupt_uploads)
                 https.stop()
                 link.release_leases()
 

@@ -46,7 +46,7 @@ class Console:
             client=client,
             watch=watch,
             authenticator=Authenticator(permission, watch),
-            uploads=UploadHandler(client, settings.name, link.transfers, permission, send_error),
+            uploads=UploadHandler(link.write_client, settings.name, link.transfers, permission, send_error),
             links=links,
             sources=sources,
             downloads=Downloads(link, links, sources),
@@ -68,7 +68,6 @@ class Console:
     def ending(self) -> None:
         self._services.doctor.stop()
         self._services.monitoring.close()
-        self._services.uploads.ending()
 
     def close(self) -> None:
         self._services.sites.close()

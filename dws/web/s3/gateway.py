@@ -9,7 +9,7 @@ import math
 import random
 import time
 from collections.abc import Awaitable, Callable
-from contextlib import nullcontext
+from contextlib import closing, nullcontext
 from typing import Final
 
 from dws.errors import DwsError
@@ -32,7 +32,7 @@ from dws.web.s3.wire.targets import Target
 from dws.web.s3.wire.xml import DECLARATION
 from dws.web.server.budget import Claim, SharedBudget
 from dws.web.server.exchange import Exchange
-from dws.web.server.headers import READS, HttpError
+from dws.web.server.headers import READS
 from dws.web.server.writer import ClientGone
 
 _log = logging.getLogger("dws.s3.door")
@@ -57,14 +57,11 @@ class S3Gateway:
         self._transfers = limits
         self._addressing = addressing
         self._own_hosts = own_hosts
-        self._bodies: set[RawBody] = set()
         self._unverified_forms = SharedBudget(_UNVERIFIED_FORMS_MAX, _BUSY)
         self._warned_at = -math.inf
 
     def ending(self) -> None:
-        """Interrupt all body reads at shutdown. The clients get a 503 response and can retry."""
-        for body in self._bodies:
-            body.reader.interrupt(HttpError(503, "the S3 gateway is shutting down"))
+        """Do nothing: every S3 response ends by itself."""
 
     def close(self) -> None:
         """Do nothing: the link to the cluster holds all resources."""
@@ -84,12 +81,8 @@ class S3Gateway:
             if exchange.method == "OPTIONS":
                 await self._preflight(exchange, request_id, bucket)
                 return
-            self._bodies.add(body := RawBody(exchange, self._transfers, bucket))
-            try:
+            with closing(RawBody(exchange, self._transfers, bucket)) as body:
                 await self._dispatch(exchange, request_id, target, body)
-            finally:
-                self._bodies.remove(body)
-                body.close()
             return
         except S3Error as raised:
             error = raised

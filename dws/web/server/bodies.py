@@ -47,7 +47,7 @@ class BodyReader:
         self._bounds = bounds
         self._rate = MinimumRate(bounds.idle_s)
         self._counted_bytes = 0
-        self._interrupted: HttpError | None = None
+        self._interrupted: Exception | None = None
 
     @property
     def is_begun(self) -> bool:
@@ -67,7 +67,7 @@ class BodyReader:
     def is_complete(self) -> bool:
         return self.ended or self.received == self.length
 
-    def interrupt(self, error: HttpError) -> None:
+    def interrupt(self, error: Exception) -> None:
         """Cancel reading the request body: the pending read and later ones that must wait raise `error`."""
         self._interrupted = error
         self._request.wake_reader()

@@ -80,7 +80,7 @@ class Application(FrontEndApp):
         self.fallback: LastKnownFallback | None = None
         self.permission = link.permission(own_hosts)
         self.proxies = TrustedProxies(settings.access_log.proxies)
-        self._uploads = UploadHandler(link.client, self.name, link.transfers, self.permission)
+        self._uploads = UploadHandler(link.write_client, self.name, link.transfers, self.permission)
         self._deploys = DeployHandler(link.client, link.transfers)
         self._reservations = AppReservations(link.loop, link.client)
         memory = AppMemory(link.memory.apps_bytes, link.transfers.admit)
@@ -112,10 +112,10 @@ class Application(FrontEndApp):
     def ending(self) -> None:
         self.apps.ending()
         self.relays.ending()
-        self._uploads.ending()
 
     def stopping(self) -> None:
-        self.link.loop.call_later(SHUTDOWN_GRACE_S, self.relays.close)
+        for cancel in (self.apps.cancel_requests, self.relays.close):
+            self.link.loop.call_later(SHUTDOWN_GRACE_S, cancel)
 
     def is_busy(self) -> bool:
         return self.relays.is_busy()

@@ -22,7 +22,7 @@ from dws.deploy.store import (
     Step,
     StepResult,
 )
-from dws.errors import BadRequest, DwsError, OverBound
+from dws.errors import BadRequest, DwsError, OverBound, TooFewServers, TryAgain
 from dws.protocol.error_table import deploy_status_of
 from dws.protocol.limits import MIB
 from dws.protocol.names import checked_site
@@ -69,7 +69,10 @@ class DeployHandler:
         except HttpError as error:
             status, failure = error.status, DwsError(error.text)
         except DwsError as error:
-            status, failure = deploy_status_of(error), error
+            # The client retries for as long as its own timeout allows, which may be longer than this step's.
+            is_restart = isinstance(error, TooFewServers) and error.is_temporary
+            failure = TryAgain(str(error)) if is_restart else error
+            status = deploy_status_of(failure)
             await reader.drain()
         else:
             headers = [NO_STORE, ("content-type", "application/vnd.msgpack")]

@@ -20,7 +20,7 @@ from urllib.parse import quote
 from blake3 import blake3
 from msgspec import Struct
 
-from dws.errors import Conflict, DwsError, TryAgain
+from dws.errors import Conflict, DwsError
 from dws.primitives.plurals import counted
 from dws.protocol.error_table import report_of
 from dws.protocol.limits import CONTENT_TYPE_MAX, NAME_MAX_BYTES
@@ -42,7 +42,6 @@ from dws.web.server.request_fields import HeaderFields
 
 _log = logging.getLogger("dws.http.uploads")
 
-_PUT_TIMEOUT_S: Final = 45.0
 #: After a put result has reported whether its page was new, skip the separate existence check this long.
 _SKIP_STAT_S: Final = 1.0
 _RETRY_AFTER_S: Final = "2"
@@ -74,26 +73,19 @@ class UploadHandler:
         self._client = client
         self._permission = permission or Permission()
         self._transfers = bounds or Transfers()
-        self._ending_text = f"{name} is shutting down"
-        self._bodies: set[BodyReader] = set()
-        self._is_ending = False
+        self._name = name
         self._skip_stat_until = 0.0
         self._first_uploads = FirstUploads()
 
     def ending(self) -> None:
-        """Begin shutdown: respond with 503 to new requests and to those that are still sending their body."""
-        self._is_ending = True
-        for body in self._bodies:
-            body.interrupt(HttpError(503, self._ending_text))
+        """Respond with 503 to the uploads that are still arriving. A process of dws does that by itself."""
+        self._transfers.interrupt_uploads()
 
     async def handle(self, request: Exchange, name: str = "") -> None:
         """Handle one PUT or DELETE. `name` is the page name, if it differs from the request path."""
         reader = BodyReader(request, -1, self._transfers.body_limits)
         headers: tuple[tuple[str, str], ...] = ()
-        self._bodies.add(reader)
         try:
-            if self._is_ending:
-                raise TryAgain(self._ending_text)
             self._permission.check_write(request, name or request.path)
             head = _read_head(request, name or request.path, self._transfers.body_limits)
             reader.length = head.length
@@ -112,9 +104,7 @@ class UploadHandler:
             status, text = report_of(error).http_status, str(error)
         except Exception:
             _log.exception("internal error during an upload")
-            status, text = 500, "internal server error; see the server log"
-        finally:
-            self._bodies.discard(reader)
+            status, text = 500, f"internal server error; see the log of {self._name}"
         if status != 408 and not reader.awaits_continue:
             await reader.drain()
         self._send_error(request, status, text, headers)
@@ -152,10 +142,7 @@ class UploadHandler:
             # A page that is stored from now on has not been checked against the conditions.
             raise missing
         result = await self._client.remove(
-            [head.name],
-            conditions={head.name: condition},
-            timeout_s=_PUT_TIMEOUT_S,
-            is_wanted=request.is_awaited,
+            [head.name], conditions={head.name: condition}, is_wanted=request.is_awaited
         )
         if not result.removed:
             raise missing
@@ -187,15 +174,13 @@ class UploadHandler:
         """Store a page durably. Return the number of copies, and True if the page is new."""
         is_new = condition == ABSENT
         if condition == ANY and time.monotonic() >= self._skip_stat_until:
-            # An older balancer does not report whether the page is new. Also, if the balancer is down, this
-            # lookup fails sooner than a put would.
+            # An older balancer does not report whether the page is new.
             is_new = await self._visible(head.name) is None
         result = await self._client.put(
             {head.name: body},
             conditions=None if condition == ANY else {head.name: condition},
             content_types={head.name: head.content_type},
             extras={head.name: declaration(head.content_type)},
-            timeout_s=_PUT_TIMEOUT_S,
             is_wanted=request.is_awaited,
         )
         if condition == ANY and result.new is not None:

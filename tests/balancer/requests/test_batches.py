@@ -77,7 +77,21 @@ def test_puts_and_reads_are_retryable_while_servers_rejoin_after_a_restart(desk:
         assert "0 of the 2 servers" in refusal.text
     again.wait(HASTY.dead_s)
     refusal = again.reserve(2, page("/b"))
-    assert (refusal.code, refusal.retry_s) == ("too-few-servers", 0.0)
+    assert (refusal.code, refusal.retry_s > 0) == ("too-few-servers", True)
+
+
+@pytest.mark.parametrize(
+    ("waited_s", "deadline_s", "copies", "is_retried"),
+    [(0, 30, 3, True), (0, 0.5, 3, False), (0, 30, 4, False), (HASTY.restart_s, 30, 3, False)],
+    ids=["it may return", "the client cannot wait", "it would not be enough", "it stays away"],
+)
+def test_put_waits_for_a_dead_server_that_may_be_restarting(
+    desk: Desk, waited_s: float, deadline_s: float, copies: int, is_retried: bool
+) -> None:
+    desk.die(desk.figures["web-1"])
+    desk.wait(waited_s)
+    refusal = desk.reserve(1, page("/a"), copies=copies, deadline_s=deadline_s)
+    assert (refusal.code, refusal.retry_s > 0) == ("too-few-servers", is_retried)
 
 
 def test_put_fails_at_once_if_too_few_usable_servers_are_registered(desk: Desk) -> None:

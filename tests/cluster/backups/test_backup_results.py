@@ -15,7 +15,7 @@ def test_manual_backups_are_recorded_whenever_that_is_possible(tmp_path):
     target, foreign = tmp_path / "backups", tmp_path / "documents"
     foreign.mkdir()
     (foreign / "letter.txt").touch()
-    with launch(tmp_path, layout=NodeCluster, keys=True) as running:
+    with launch(tmp_path, layout=NodeCluster, keys=True, restart_s=0) as running:
         for role in (READ, WRITE):
             done = dws(running, "backup", target, role=role)
             assert done.exit_code == 0 and "warning" not in done.stderr

@@ -8,7 +8,7 @@ import pytest
 
 import dws
 from dws.auth.keys import ClusterKeys
-from dws.errors import NotAllowed, TooFewServers
+from dws.errors import NotAllowed
 from dws.protocol.limits import GIB, MIB
 from dws.runtime.cgroups import kills_in
 from tests.support.launcher.launch import launch
@@ -36,13 +36,7 @@ def test_client_outlives_each_killed_node_and_a_key_rotation(tmp_path):
         client.put({"/shop/first": BODY})
         for role in ("gateway", "balancer", "webserver"):
             cluster.hosts[0].nodes()[role].kill()
-            try:
-                client.put({f"/shop/{role}": BODY})
-            except TooFewServers:
-                # On a slow machine, the only web server is declared dead before it has restarted.
-                assert role == "webserver"
-                wait_for_live_servers(cluster)
-                client.put({f"/shop/{role}": BODY})
+            client.put({f"/shop/{role}": BODY})
             assert client.get(f"/shop/{role}") == BODY
 
         def is_old_key_refused():

@@ -42,7 +42,7 @@ def is_listening(address: tuple[str, int]) -> bool:
         return probe.connect_ex(address) == 0
 
 
-def test_bulk_worker_starts_on_demand_restarts_and_finishes_its_responses(site, request):
+def test_bulk_worker_starts_on_demand_restarts_and_finishes_its_transfers(site, request):
     address = site.gateway(2, *FLAGS, "--s3-port", s3_port := free_port())
     gateway, s3_address = psutil.Process(site.cluster.nodes["gateway-2"].pid), (address[0], s3_port)
     request.addfinalizer(lambda: site.cluster.kill("gateway-2"))
@@ -56,7 +56,12 @@ def test_bulk_worker_starts_on_demand_restarts_and_finishes_its_responses(site, 
     site.cluster.wait_logged("gateway-2", "the bulk worker exited with status -9")
 
     site.client.put({"/shop/film.mp4": (film := bytes(16 * MIB))})
-    with closing(HTTPConnection(*address, timeout=WITHIN_S)) as download:
+    token = site.client.create_access_key("uploader", admin=True).token
+    with (
+        closing(HTTPConnection(*address, timeout=WITHIN_S)) as download,
+        closing(HTTPConnection(*address, timeout=WITHIN_S)) as upload,
+        closing(HTTPConnection(*address, timeout=WITHIN_S)) as idle,
+    ):
         # The first request takes the connection to the bulk worker, which then reports on the whole gateway.
         for path in ("/shop/", "/_dws/metrics"):
             download.request("GET", path, headers={"Host": NAME})
@@ -65,10 +70,19 @@ def test_bulk_worker_starts_on_demand_restarts_and_finishes_its_responses(site, 
         [started] = re.findall(rb"\nprocess_start_time_seconds (\S+)", body)
         assert float(started) == pytest.approx(gateway.create_time(), abs=2)
 
+        idle.request("GET", "/shop/", headers={"Host": NAME})
+        idle.getresponse().read()
+        headers = {"Authorization": f"Bearer {token}", "Content-Length": "4", "Expect": "100-continue"}
+        upload.request("PUT", "/shop/late", headers={"Host": NAME, **headers})
+        assert upload.sock.recv(100).startswith(b"HTTP/1.1 100")
         download.request("GET", "/shop/film.mp4", headers={"Host": NAME})
         with download.getresponse() as response:
             gateway.terminate()
             until(lambda: not is_listening(address), "the gateway has closed its port")
+            # The bulk worker closes idle connections when it gets the signal too.
+            assert idle.sock.recv(1) == b""
+            upload.send(b"late")
+            assert upload.getresponse().status == 201
             assert len(response.read()) == len(film)
     until(lambda: has_exited(worker) and not site.cluster.is_running("gateway-2"), "both processes exit")
     assert site.cluster.nodes["gateway-2"].exit_code() == 0

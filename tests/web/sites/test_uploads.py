@@ -46,7 +46,7 @@ class App:
         bounds = json.loads(sys.argv[2])
         body = BodyLimits(**bounds.pop("body", {}))
         self.runner = LoopRunner(LeaderCalls(loop, sys.argv[1]))
-        client = AsyncClient(self.runner, timeout_s=bounds.pop("ask_s", 10.0))
+        client = AsyncClient(self.runner, timeout_s=bounds.pop("ask_s", 45.0))
         self.uploads = UploadHandler(client, "web-1", UploadBounds(body=body, **bounds))
     def ending(self): self.uploads.ending()
     def __rsgi_del__(self, loop): self.runner.close()
@@ -206,7 +206,7 @@ def impatient(running: NodeCluster) -> Iterator[Front]:
 
 @pytest.fixture
 def small_cluster(tmp_path: Path) -> Iterator[NodeCluster]:
-    with launch(tmp_path, layout=NodeCluster, quota_bytes=3 * MIB, free_reserve=0.0) as cluster:
+    with launch(tmp_path, layout=NodeCluster, quota_bytes=3 * MIB, free_reserve=0.0, restart_s=0) as cluster:
         yield cluster
 
 

@@ -5,10 +5,11 @@ from pathlib import Path
 from typing import Final
 from weakref import WeakKeyDictionary
 
+from dws.errors import TryAgain
 from dws.protocol.limits import KIB, UPLOADS_MAX
 from dws.runtime.memory_budget import MemoryBudget, own_budget
 from dws.web.base.transfers.scratch import Scratch
-from dws.web.server.bodies import BodyLimits
+from dws.web.server.bodies import BodyLimits, BodyReader
 from dws.web.server.budget import Claim, SharedBudget
 from dws.web.server.exchange import Exchange
 from dws.web.server.tls import Tls
@@ -18,6 +19,8 @@ from dws.web.server.writer import PIECE_BYTES
 REQUEST_BYTES: Final = 32 * KIB
 #: A client that takes longer for a chunk is slow, and its bytes wait on the disk instead of in memory.
 FAST_S: Final = 0.25
+#: How long a write may wait without progress, as for a node to restart. S3 clients wait 60 s for the error.
+WRITE_TIMEOUT_S: Final = 45.0
 #: How long a queue for buffers may stand still, which it does only if the cluster or the disk has failed.
 _BUFFER_WAIT_S: Final = 120.0
 _BUSY: Final = "the server has no memory left for another transfer of this bucket; retry later"
@@ -32,6 +35,7 @@ class Transfers:
         requests: The bytes that requests hold for as long as they last. Without room, a request is refused.
         buffers: The bytes of whole chunks. Without room, a transfer waits, and its socket is not read.
         open_uploads: The uploads that a web server keeps open for their clients. Others stay in `scratch`.
+        bodies: The readers of the uploads in progress.
     """
 
     def __init__(
@@ -47,6 +51,7 @@ class Transfers:
         self.open_uploads = SharedBudget(UPLOADS_MAX // 4 // processes, _BUSY)
         self.scratch = Scratch(directory)
         self.body_limits = BodyLimits()
+        self.bodies: set[BodyReader] = set()
         #: The one claim of each connection that also counts the encrypted piece that waits for its socket.
         self._tls_claims: WeakKeyDictionary[Tls, Claim] = WeakKeyDictionary()
 
@@ -59,6 +64,11 @@ class Transfers:
             return Claim(self.requests, size_bytes, bucket)
         claim = self._tls_claims[tls] = Claim(self.requests, size_bytes + PIECE_BYTES, bucket)
         return claim
+
+    def interrupt_uploads(self) -> None:
+        """Fail the uploads that are still arriving, so that their clients get a response before an exit."""
+        for body in self.bodies:
+            body.interrupt(TryAgain("the server is shutting down; send the upload again"))
 
     def close(self) -> None:
         self.scratch.close()

@@ -57,6 +57,7 @@ class UploadBuffer:
         self._memory_bytes = self._size_bytes = 0
         self._speed = MinimumRate(FAST_S, _FAST_BYTES_S)
         self._has_ended = False
+        transfers.bodies.add(reader)
 
     @property
     def _is_slow(self) -> bool:
@@ -97,6 +98,7 @@ class UploadBuffer:
         return self._chunks()
 
     def close(self) -> None:
+        self._transfers.bodies.discard(self._reader)
         for claim in (self._buffer, self._open_upload, self._small_reads):
             claim.release()
         self._close_file()

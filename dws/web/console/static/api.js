@@ -99,7 +99,7 @@ export const upload = (method, url, blob, {headers = {}, onProgress, signal}) =>
   request.send(blob);
 });
 
-// Call `send` again after a lost connection, for long enough to get through a tunnel, while `mayRetry` agrees.
+// Call `send` again after a lost connection or a restart, for long enough to get through a tunnel, while `mayRetry` agrees.
 export async function withRetries(send, signal, mayRetry) {
   let giveUpAt;
   for (;;) {
@@ -107,7 +107,7 @@ export async function withRetries(send, signal, mayRetry) {
       return await send();
     } catch (error) {
       giveUpAt ??= performance.now() + RETRY_FOR_MS;
-      if (error.status !== 0 || performance.now() > giveUpAt || !await mayRetry()) throw error;
+      if (![0, 503].includes(error.status) || performance.now() > giveUpAt || !await mayRetry()) throw error;
     }
     await new Promise(resolve => setTimeout(resolve, RETRY_DELAY_MS));
     signal.throwIfAborted();

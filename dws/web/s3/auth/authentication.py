@@ -41,12 +41,13 @@ class Authenticator:
 
     Args:
         keyring: The cluster's keys, or None if it has none.
-        current_config: Returns the cluster's current configuration.
+        current_config: Returns the cluster's current configuration. It waits longer if told that the
+            request is a write.
         on_key_use: Called with the named key of each request whose signature is valid.
     """
 
     def __init__(
-        self, keyring: Keyring | None, current_config: Callable[[], Awaitable[ClusterConfig]],
+        self, keyring: Keyring | None, current_config: Callable[[bool], Awaitable[ClusterConfig]],
         on_key_use: Callable[[AccessKey], None],
     ) -> None:  # fmt: skip
         self.has_keys = keyring is not None
@@ -61,9 +62,9 @@ class Authenticator:
 
             self._checker = AccessKeyChecker(keyring.identity)
 
-    async def current_config(self) -> ClusterConfig:
+    async def current_config(self, is_for_write: bool = False) -> ClusterConfig:
         """Return the cluster's current configuration. Raises DwsError."""
-        self.last_config = await self._current_config()
+        self.last_config = await self._current_config(is_for_write)
         return self.last_config
 
     async def authenticate(self, exchange: Exchange, target: Target, form: Form | None) -> Authenticated:
@@ -75,7 +76,7 @@ class Authenticator:
             if not target.bucket:
                 raise S3Error("AccessDenied", NOT_SIGNED)
             return Authenticated(Permissions(await self.current_config(), _ANONYMOUS), UNSIGNED_PAYLOAD, None)
-        config = await self.current_config()
+        config = await self.current_config(exchange.method not in READS)
         if self._keyring is None:
             return Authenticated(Permissions(config, _KEYLESS), signature.payload, None)
         # Named keys come first: an imported id can have any form, even that of a stateless key.

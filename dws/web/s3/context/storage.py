@@ -4,13 +4,11 @@ A bucket exists while it has settings, a page, or a marker: a hidden page that r
 is cached for a second to save a lookup per upload, so an upload into a just-deleted bucket recreates it.
 """
 
-import asyncio
 import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from dws.client.results import PutResult
-from dws.errors import TryAgain, Unreachable
 from dws.protocol.extras import pack_extra
 from dws.protocol.messages import ANY, NULL_VERSION, ObjectLock, PageVersion, Record, Revision, Step, View
 from dws.protocol.s3.checksums import ETAG
@@ -22,6 +20,7 @@ from dws.tenancy.lifecycle import Candidate
 from dws.tenancy.records import ENABLED, Bucket
 from dws.web.base.content.conditional import http_date
 from dws.web.base.link import ClusterLink
+from dws.web.base.transfers.resources import WRITE_TIMEOUT_S
 from dws.web.s3.context.request import S3Request
 from dws.web.s3.wire.checksums import CHECKSUM_TYPE, FULL_OBJECT
 from dws.web.s3.wire.conditions import UNCONDITIONAL, WriteCondition, sent_condition, version_to_replace
@@ -34,8 +33,6 @@ from dws.web.s3.wire.version_ids import DELETE_MARKER, LATEST, VERSION_ID, forma
 #: How long a read is retried, so that it outlasts a restart of the balancer, and the pause in between.
 RETRY_S: Final = 10.0
 RETRY_PAUSE_S: Final = 0.1
-#: Timeout for a write that makes no progress. Clients wait 60 s, so they still receive the error.
-_WRITE_S: Final = 45.0
 _BUCKET_CACHE_TTL_S: Final = 1.0
 _BUCKET_CACHE_MAX: Final = 4_096
 
@@ -68,21 +65,14 @@ class Storage:
 
     def __init__(self, link: ClusterLink, region: str = "") -> None:
         self.link = link
-        self.client = link.client
+        self.client = link.write_client
         self.region = region
         self._marked_until: dict[str, float] = {}
         self._missing_until: dict[str, float] = {}
 
-    async def current_config(self) -> ClusterConfig:
+    async def current_config(self, is_for_write: bool = False) -> ClusterConfig:
         """Return the cluster's current buckets, access keys and domains. Raises DwsError."""
-        deadline = time.monotonic() + RETRY_S
-        while True:
-            try:
-                return await self.link.watch.current()
-            except (Unreachable, TryAgain):
-                if time.monotonic() >= deadline:
-                    raise
-                await asyncio.sleep(RETRY_PAUSE_S)
+        return await self.link.watch.current_within(WRITE_TIMEOUT_S if is_for_write else RETRY_S)
 
     async def is_marked(self, bucket: str) -> bool:
         self._marked_until.pop(bucket, None)
@@ -125,11 +115,11 @@ class Storage:
             await self.mark(bucket)
 
     async def mark(self, bucket: str) -> None:
-        await self.client.put({BUCKETS + bucket: b""}, timeout_s=_WRITE_S)
+        await self.client.put({BUCKETS + bucket: b""})
         self._missing_until.pop(bucket, None)
 
     async def unmark(self, bucket: str) -> None:
-        await self.client.remove([BUCKETS + bucket], timeout_s=_WRITE_S)
+        await self.client.remove([BUCKETS + bucket])
         self._marked_until.pop(bucket, None)
 
     async def record(self, name: str) -> Record | None:
@@ -188,7 +178,7 @@ class Storage:
             return await self.client.put(
                 {name: source}, conditions={name: condition}, content_types={name: metadata.content_type},
                 extras={name: lambda: {**pairs, **late_pairs()}}, modified={name: now},
-                expires={name: expires}, locks={name: lock} if lock else None, timeout_s=_WRITE_S,
+                expires={name: expires}, locks={name: lock} if lock else None,
                 is_wanted=request.exchange.is_awaited,
             )  # fmt: skip
 
@@ -224,17 +214,15 @@ class Storage:
     async def revise(self, request: S3Request, steps: Sequence[Step], *, bypass_governance: bool) -> int:
         """Change versions atomically, and return the version of any delete markers that this adds."""
         is_wanted = request.exchange.is_awaited
-        return await self.client.revise(
-            steps, bypass_governance=bypass_governance, timeout_s=_WRITE_S, is_wanted=is_wanted
-        )
+        return await self.client.revise(steps, bypass_governance=bypass_governance, is_wanted=is_wanted)
 
     async def remove(self, request: S3Request, names: Sequence[str], conditions: Mapping[str, int]) -> None:
         is_wanted = request.exchange.is_awaited
-        await self.client.remove(names, conditions=conditions, timeout_s=_WRITE_S, is_wanted=is_wanted)
+        await self.client.remove(names, conditions=conditions, is_wanted=is_wanted)
 
     async def remove_below(self, prefix: str) -> None:
         async for listing in pages_of(self.client, prefix):
-            await self.client.remove([record.name for record in listing.records], timeout_s=_WRITE_S)
+            await self.client.remove([record.name for record in listing.records])
 
 
 def new_version_headers(request: S3Request, version: int) -> list[tuple[str, str]]:

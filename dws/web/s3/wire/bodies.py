@@ -24,12 +24,7 @@ from dws.web.server.headers import HttpError
 _LIMITS: Final = BodyLimits(page_max_bytes=2 * PAGE_MAX_BYTES)
 #: Blocks of at least this size are hashed in a thread, which uses another core and blocks no other request.
 _THREAD_BYTES: Final = 256 * KIB
-_CODES: Final = {
-    400: "IncompleteBody",
-    408: "RequestTimeout",
-    413: "EntityTooLarge",
-    503: "ServiceUnavailable",
-}
+_CODES: Final = {400: "IncompleteBody", 408: "RequestTimeout", 413: "EntityTooLarge"}
 
 
 class RawBody:

@@ -85,7 +85,7 @@ _POLL_MAX_S: Final = 0.5
 _APP_EXPIRY_S: Final = 600.0
 #: Requests older than this are monitored for a client disconnect.
 _WATCHED_AFTER_S: Final = 1.0
-#: The grace period for responses in progress at shutdown.
+#: The grace period for responses in progress when a process stops without a successor.
 SHUTDOWN_GRACE_S: Final = 5.0
 
 
@@ -730,13 +730,12 @@ class AppRouter:
             _log.error("internal error while forwarding a request to an app", exc_info=error)
 
     def ending(self) -> None:
-        """Begin shutdown: end event streams now, and cancel other responses after a grace period."""
+        """Begin shutdown: end the event streams, which would otherwise never finish."""
         self._is_ending = True
         for visit in [it for it in self._visits.values() if it.is_stream]:
             self._end_stream(visit)
-        self._loop.call_later(SHUTDOWN_GRACE_S, self._cancel)
 
-    def _cancel(self) -> None:
+    def cancel_requests(self) -> None:
         for task in self._tasks:
             task.cancel()
 
@@ -747,4 +746,4 @@ class AppRouter:
         for app in self._apps.values():
             for process in app.processes.values():
                 process.close()
-        self._cancel()
+        self.cancel_requests()

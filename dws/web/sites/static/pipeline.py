@@ -45,6 +45,7 @@ from dws.web.base.content.encodings import accepted_encodings
 from dws.web.base.content.release_affinity import Visitor, visitor_of
 from dws.web.base.link import ClusterLink
 from dws.web.base.sites.domains import redirect_domain
+from dws.web.base.transfers.resources import WRITE_TIMEOUT_S
 from dws.web.server.exchange import Exchange
 from dws.web.server.headers import (
     ALLOW,
@@ -186,7 +187,8 @@ class Pipeline:
         root, host, _ = self.site_of(request)
         is_page = (bool(host) or not is_reserved(path)) and not self.resolver.app_at(root, host, path)
         if (is_page and self._directory.locations is None) or has_access_key(request):
-            await self._watch.current()
+            is_write = is_page and not host and request.method in ("PUT", "DELETE")
+            await self._watch.current_within(WRITE_TIMEOUT_S if is_write else 0.0)
         elif self._watch.generation or not (is_content(path) or self._permission.has_keys):
             await self._watch.recent()
             if self.site_of(request)[:2] != (root, host):

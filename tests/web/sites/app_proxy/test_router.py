@@ -393,6 +393,20 @@ def test_full_stream_budget_refuses_only_requests_that_have_not_run() -> None:
     play(test, ONE)
 
 
+def test_replaced_gateway_lets_requests_finish(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("dws.web.sites.app_proxy.router.SHUTDOWN_GRACE_S", 0.0)
+
+    async def test(front: AppRouter, calls: Calls) -> None:
+        front.ending()
+        visitor = ask(front, "GET")
+        [(_, request)] = await calls.until()
+        await calls.say(ONE, AppHead(request.call, 200, [], b"late", False))
+        await asyncio.gather(*front._tasks)
+        assert visitor.answers == [(200, b"late")]
+
+    play(test, ONE)
+
+
 @pytest.mark.parametrize("is_lost", [False, True])
 def test_event_streams_end_with_the_gateway_or_process_and_free_their_memory(is_lost: bool) -> None:
     async def test(front: AppRouter, calls: Calls) -> None:
