@@ -45,6 +45,10 @@ def usable_cores(root: Path = _ROOT) -> int:
 def usable_memory_bytes(root: Path = _ROOT) -> int:
     """Return the size of the host's memory, or this process's memory limit if that is less."""
     limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
+    # An LXC container cannot see the cgroup that limits it, and only this file of lxcfs shows that limit.
+    # Faulty versions of lxcfs report 0.
+    if total_kib := _counters(root / "proc/meminfo").get("MemTotal"):
+        limits.append(total_kib << 10)
     for group in _groups(root, "memory"):
         limits += _numbers(group / "memory.max") + _numbers(group / "memory.limit_in_bytes")
     return min(limits)

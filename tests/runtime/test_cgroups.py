@@ -47,6 +47,21 @@ def test_usable_cores_and_memory_follow_the_lowest_limit(
     assert cgroups.usable_memory_bytes(tmp_path) == memory_gib * GIB
 
 
+@pytest.mark.parametrize(
+    ("meminfo", "limit", "memory_gib"),
+    [
+        ("MemTotal:        2097152 kB\nMemFree:          173640 kB\n", "max", 2),
+        ("MemTotal:        2097152 kB\n", GIB, 1),
+        ("MemTotal:              0 kB\n", "max", 64),
+        ("", "max", 64),
+    ],
+)
+def test_usable_memory_follows_the_meminfo_of_an_lxc_container(tmp_path: Path, meminfo, limit, memory_gib):
+    write_cgroups(tmp_path, V2, {"memory.max": "max", "system.slice/dws.service/memory.max": limit})
+    (tmp_path / "proc/meminfo").write_text(meminfo)
+    assert cgroups.usable_memory_bytes(tmp_path) == memory_gib * GIB
+
+
 @pytest.mark.parametrize(("cores", "memory_gib", "workers"), [(2, 64, 2), (16, 3, 3)])
 def test_auto_workers_follow_the_limits(monkeypatch, cores: int, memory_gib: int, workers: int) -> None:
     monkeypatch.setattr(cgroups, "usable_cores", lambda: cores)
