@@ -41,6 +41,10 @@ class SharedBudget:
     def used(self) -> int:
         return self.amount - self._free
 
+    @property
+    def amount_with_reserve(self) -> int:
+        return self.amount + self._reserve
+
     def take(self, amount: int, owner: str) -> bool:
         """Take an amount for an owner, or return False if the owner may not have it now."""
         held = self._held.get(owner, 0)

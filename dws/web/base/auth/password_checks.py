@@ -4,7 +4,6 @@ The hash of a setting is slow on purpose. A process computes one at a time in a 
 Guessing therefore delays neither visitors who have signed in nor those of other buckets.
 """
 
-import asyncio
 import os
 from collections.abc import Sequence
 from typing import Final
@@ -20,6 +19,7 @@ from dws.tenancy.config import PasswordSetting, top_folder
 from dws.tenancy.passwords import matches
 from dws.tenancy.records import SitePassword
 from dws.web.base.content.builtin_pages import RETRY_AFTER
+from dws.web.base.transfers.fair_threads import FairThreads
 from dws.web.server.budget import Claim, SharedBudget
 from dws.web.server.headers import HttpError
 
@@ -37,7 +37,7 @@ class PasswordChecks:
         self._results: LoadingSection[tuple[bytes, bytes], bool] = LoadingSection(cache)
         self._key = os.urandom(_KEY_BYTES)
         self._waiting = SharedBudget(WAITING_MAX, _BUSY)
-        self._hashing = SharedBudget(1, _BUSY)
+        self._hashing = FairThreads(1, when_full=_BUSY, wait_s=_WAIT_S)
 
     async def check(self, protection: Protection, authorization: Sequence[str]) -> None:
         """Raise HttpError unless the values of a request's Authorization headers satisfy `protection`."""
@@ -58,9 +58,8 @@ class PasswordChecks:
 
         async def verify() -> tuple[bool, int]:
             bucket = top_folder(setting.prefix)
-            with Claim(self._waiting, 1, bucket), Claim(self._hashing, 0, bucket) as turn:
-                await turn.wait_for(1, _WAIT_S)
-                return await asyncio.to_thread(matches, record, password), 2 * _KEY_BYTES
+            with Claim(self._waiting, 1, bucket):
+                return await self._hashing.run(bucket, matches, record, password), 2 * _KEY_BYTES
 
         digest = blake3(f"{setting.prefix} {credentials}".encode(), key=self._key).digest()
         return await self._results.load((record.scrypt, digest), verify)

@@ -3,7 +3,6 @@
 Bodies are cached by digest, so an entry is never stale, and pages with the same content share it.
 """
 
-import asyncio
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from copy import copy
@@ -18,11 +17,13 @@ from dws.sdk.transport.cache_loader import LoadingSection
 from dws.sdk.transport.lookup_batcher import LookupBatcher
 from dws.sdk.transport.page_fetcher import PageFetcher
 from dws.stores.pages.page_layout import FileSlice
+from dws.tenancy.history import folder_of
 from dws.web.base.content.conditional import is_utf8, with_charset
 from dws.web.base.content.encodings import compress
 from dws.web.base.content.local_segments import LocalSegments
 from dws.web.base.content.local_store import LocalStore
 from dws.web.base.transfers.download import Download
+from dws.web.base.transfers.fair_threads import in_thread
 from dws.web.base.transfers.held_chunks import HeldChunks
 from dws.web.base.transfers.local_files import LocalFiles
 from dws.web.base.transfers.resources import REQUEST_BYTES, Transfers
@@ -85,7 +86,7 @@ class Bodies:
             nonlocal is_fetched
             if compression:
                 plain, is_fetched = await self.load(page, "")
-                body = await asyncio.get_running_loop().run_in_executor(None, compress, plain, compression)
+                body = await in_thread(folder_of(page.name), compress, plain, compression)
                 return body, len(body)
             stored = await local.body(await self._lookups.record(page)) if local else None
             if stored is None and self.segments is not None:

@@ -32,6 +32,8 @@ from dws.protocol.urls import HEADERS
 from dws.sdk.transport.cache_loader import LoadingSection
 from dws.sdk.transport.lookup_batcher import LookupBatcher
 from dws.sdk.transport.page_fetcher import PageFetcher
+from dws.tenancy.history import folder_of
+from dws.web.base.transfers.fair_threads import in_thread
 
 _log = logging.getLogger("dws.http.site")
 
@@ -102,7 +104,7 @@ class SiteFiles:
             if file == HEADERS:
                 return Rules.parse(headers=data).passwords, size_bytes
             # A large TOML file would stall the other visitors.
-            return await asyncio.to_thread(stored_passwords, data), size_bytes
+            return await in_thread(folder_of(page.name), stored_passwords, data), size_bytes
 
         if page.size > FILE_MAX_BYTES:
             passwords = Passwords.closed(too_large(file, page.size), file)

@@ -72,6 +72,10 @@ class Call(Struct, frozen=True):
         """Run blocking work on a site. Return its result, and any messages for the user."""
         return await self.services.sites.run(self.request, self.caller, prefix, work)
 
+    async def in_thread(self, work: Callable[[], _Result]) -> _Result:
+        """Run blocking work on the files of a deploy."""
+        return await self.services.sites.in_thread(self.caller, work)
+
 
 Document = dict[str, object]
 #: Returns the JSON document to send, or None if it has sent a response itself.

@@ -1,6 +1,5 @@
 """The API for deploying a site, editing its files and removing a preview. All wait for its deploy lock."""
 
-import asyncio
 import shutil
 import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -20,6 +19,7 @@ from dws.doctor import site_checks
 from dws.errors import BadRequest
 from dws.protocol.names import check_path
 from dws.sdk.inputs.file_scan import PlannedFile, names_text
+from dws.web.base.transfers.fair_threads import in_thread
 from dws.web.console.api.call import Call, Document
 from dws.web.console.api.deploy_review import review, review_upload
 from dws.web.console.api.serving import check_no_inner_site
@@ -28,6 +28,7 @@ from dws.web.console.requests.consent import confirmation
 from dws.web.console.requests.owners import owner_of
 from dws.web.console.services.spool import (
     DEPLOY_MAX_BYTES,
+    SPOOL_OWNER,
     receive_edit,
     receive_file,
     receive_files,
@@ -69,14 +70,16 @@ async def deploy(call: Call) -> Document:
     prefix = call.caller.checked_site(query.site, Action.DEPLOY)
     async with _spool(call) as (directory, wait_for_turn):
         if query.format == "zip":
-            files = await receive_zip(call.reader, prefix[:-1], directory, warnings.append, wait_for_turn)
+            files = await receive_zip(
+                call.reader, prefix[:-1], directory, warnings.append, wait_for_turn, call.in_thread
+            )
         else:
             files = await receive_files(call.reader, prefix[:-1], directory)
             await wait_for_turn()
-        plan, hidden = selection = await asyncio.to_thread(
-            select_files, prefix[:-1], files, warnings.append, include_hidden=query.include_hidden
+        plan, hidden = selection = await call.in_thread(
+            lambda: select_files(prefix[:-1], files, warnings.append, include_hidden=query.include_hidden)
         )
-        warnings += await asyncio.to_thread(_rule_warnings, plan, prefix[:-1])
+        warnings += await call.in_thread(lambda: _rule_warnings(plan, prefix[:-1]))
         await _check_again(call, prefix)
         if query.dry_run:
             return await review(call, prefix, selection) | {"warnings": warnings}
@@ -106,7 +109,7 @@ async def edit_file(call: Call) -> Document:
         local = await receive_file(call.reader, directory)
         await wait_for_turn()
         plan = [PlannedFile(prefix[:-1] + query.path, local, local.stat().st_size)]
-        warnings = await asyncio.to_thread(_rule_warnings, plan, prefix[:-1])
+        warnings = await call.in_thread(lambda: _rule_warnings(plan, prefix[:-1]))
         await _check_again(call, prefix)
         return await _publish(call, prefix, warnings, edit)
 
@@ -126,7 +129,7 @@ async def edit_files(call: Call) -> Document:
     async with _spool(call) as (directory, wait_for_turn):
         plan, remove, rename = await receive_edit(call.reader, prefix[:-1], directory)
         await wait_for_turn()
-        warnings = await asyncio.to_thread(_rule_warnings, plan, prefix[:-1])
+        warnings = await call.in_thread(lambda: _rule_warnings(plan, prefix[:-1]))
         await _check_again(call, prefix)
         names = [file.name for file in plan]
         await check_no_inner_site(call.client, prefix, names + [prefix[:-1] + it for it in rename.values()])
@@ -134,8 +137,8 @@ async def edit_files(call: Call) -> Document:
             return await _publish(call, prefix, warnings, edit)
         if remove or rename:
             raise BadRequest("`dry_run` applies only to `files`, not to `remove` or `rename`")
-        await asyncio.to_thread(
-            filter_files, prefix[:-1], plan, warnings.append, include_hidden=query.include_hidden
+        await call.in_thread(
+            lambda: filter_files(prefix[:-1], plan, warnings.append, include_hidden=query.include_hidden)
         )
         found = await review_upload(call, prefix, query.based_on, names)
         return found | {"warnings": warnings}
@@ -164,7 +167,7 @@ async def _spool(call: Call) -> AsyncIterator[tuple[Path, Callable[[], Awaitable
         try:
             yield directory, partial(turn.wait_for, 1, _TURN_WAIT_S)
         finally:
-            await asyncio.to_thread(shutil.rmtree, directory)
+            await in_thread(SPOOL_OWNER, shutil.rmtree, directory)
 
 
 async def _check_again(call: Call, prefix: str) -> None:

@@ -25,6 +25,7 @@ from dws.sdk.inputs.content_types import UNKNOWN_TYPE, content_type
 from dws.tenancy.records.restrictions import Right
 from dws.web.base.content.conditional import Representation, evaluate_conditions, page_headers
 from dws.web.base.link import ClusterLink
+from dws.web.base.transfers.fair_threads import in_thread
 from dws.web.console.requests.owners import owner_of
 from dws.web.console.requests.responses import INERT
 from dws.web.console.services.file_sources import Entry, FileSource, FileSources
@@ -112,7 +113,7 @@ class Downloads:
         files = await self._zipped_files(download, memory)
         members = self._members(download, files if request.method == "GET" else [])
         try:
-            async with aclosing(members), aclosing(zip_pieces(members)) as pieces:
+            async with aclosing(members), aclosing(zip_pieces(members, memory.owner)) as pieces:
                 await _stream(request, headers, pieces)
         except DwsError as error:
             _log.warning("the zip file of %a is incomplete: %s", download.name, error)
@@ -139,7 +140,7 @@ class Downloads:
         owner = memory.owner
         with Claim(self._listings, 0, owner) as turn, Claim(self._transfers.requests, 0, owner) as unpacked:
             await turn.wait_for(1, _LISTING_WAIT_S)
-            files = await asyncio.to_thread(_packed, download.name, await self._entries(download, unpacked))
+            files = await in_thread(owner, _packed, download.name, await self._entries(download, unpacked))
         memory.add(2 * _ZIP_BATCH_BYTES + 2 * files.packed_bytes + _ZIP_SENT_BYTES * len(files))
         return files
 

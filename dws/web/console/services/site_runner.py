@@ -1,14 +1,14 @@
 """Runs the blocking `dws.Site` API on threads, so that the console and `dws deploy` follow the same steps."""
 
-import asyncio
 from collections.abc import Callable, Mapping
-from concurrent.futures import ThreadPoolExecutor
 from typing import Final, TypeVar
 
 from dws.deploy.deploy import ClientLink, Link
 from dws.deploy.site import Site
 from dws.sdk.client import Client
+from dws.web.base.transfers.fair_threads import FairThreads
 from dws.web.console.requests.caller import Caller
+from dws.web.console.requests.owners import owner_of
 from dws.web.console.services.spool import DEPLOY_MAX_BYTES
 from dws.web.server.budget import SharedBudget
 from dws.web.server.exchange import Exchange
@@ -47,7 +47,7 @@ class SiteRunner:
         full = "the console has no room for the files of another deploy; retry later"
         self.spool_space = SharedBudget(_DEPLOYS_MAX * DEPLOY_MAX_BYTES, full)
         self._client = client
-        self._threads = ThreadPoolExecutor(_THREADS, "dws-site")
+        self._threads = FairThreads(_THREADS, "dws-site")
 
     async def run(
         self, request: Exchange, caller: Caller, prefix: str, work: Callable[[Site], _Result]
@@ -55,9 +55,13 @@ class SiteRunner:
         """Return the result of `work`, and messages for the user. This does not check the caller's grants."""
         notices: list[str] = []
         site = _RequestedSite(self._client, prefix, request, caller, notices.append)
-        return await asyncio.get_running_loop().run_in_executor(self._threads, work, site), notices
+        return await self.in_thread(caller, lambda: work(site)), notices
+
+    async def in_thread(self, caller: Caller, work: Callable[[], _Result]) -> _Result:
+        """Return the result of work that can take minutes, and so stays out of the pool for short jobs."""
+        return await self._threads.run(owner_of(caller.principal), work)
 
     def close(self) -> None:
         """Close the client, which makes running work fail, and wait for the threads."""
         self._client.close()
-        self._threads.shutdown(cancel_futures=True)
+        self._threads.close()

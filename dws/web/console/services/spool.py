@@ -18,11 +18,14 @@ from dws.errors import BadName, BadRequest, Full, OverBound
 from dws.protocol.limits import GIB, MIB
 from dws.protocol.names import check_path
 from dws.sdk.inputs.file_scan import PlannedFile
+from dws.web.base.transfers.fair_threads import in_thread
 from dws.web.console.requests.parameters import Parameters, decoded
 from dws.web.server.bodies import BodyReader
 
 DEPLOY_MAX_BYTES: Final = GIB
 DEPLOY_MAX_FILES: Final = 20_000
+#: All work on temporary files counts as one owner's, because more threads would only wait for the same disk.
+SPOOL_OWNER: Final = "temporary files of deploys"
 _LIST_MAX_BYTES: Final = 8 * MIB
 
 
@@ -75,7 +78,7 @@ async def _write_files(reader: BodyReader, rest: bytes, plan: list[PlannedFile])
                 while left_bytes := size_bytes - file.tell():
                     if not (unwritten := unwritten or memoryview(await reader.next())):
                         raise BadRequest(f"the request body ends in the middle of {name}")
-                    await asyncio.to_thread(file.write, unwritten[:left_bytes])
+                    await in_thread(SPOOL_OWNER, file.write, unwritten[:left_bytes])
                     unwritten = unwritten[left_bytes:]
     if unwritten or await reader.next():
         raise BadRequest("the request body is longer than the files that it lists")
@@ -90,20 +93,21 @@ async def receive_file(reader: BodyReader, directory: Path) -> Path:
             if reader.received > DEPLOY_MAX_BYTES:
                 limit = f"{DEPLOY_MAX_BYTES // GIB} GiB"
                 raise OverBound(f"the file is too large for the console (limit: {limit}); use `dws deploy`")
-            await asyncio.to_thread(file.write, chunk)
+            await in_thread(SPOOL_OWNER, file.write, chunk)
     return path
 
 
 async def receive_zip(
     reader: BodyReader, site: str, directory: Path, tell: Callable[[str], None],
     before_unpacking: Callable[[], Awaitable[None]] | None = None,
+    run: Callable[[Callable[[], list[PlannedFile]]], Awaitable[list[PlannedFile]]] = asyncio.to_thread,
 ) -> list[PlannedFile]:  # fmt: skip
-    """Unpack the zip in a request body to `directory`. `tell` receives messages for the user."""
+    """Unpack the zip in a request body to `directory`, in a thread of `run`. `tell` gets user messages."""
     packed, limits = await receive_file(reader, directory), ZipLimits(DEPLOY_MAX_FILES, DEPLOY_MAX_BYTES)
     if before_unpacking is not None:
         await before_unpacking()
     with _writing():
-        return await asyncio.to_thread(unpack, packed, site, directory, limits, tell)
+        return await run(lambda: unpack(packed, site, directory, limits, tell))
 
 
 @contextmanager

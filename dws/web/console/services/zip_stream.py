@@ -3,7 +3,6 @@
 Files are not compressed, because that would take the CPU time of a process that also serves sites.
 """
 
-import asyncio
 import re
 import stat
 import time
@@ -16,6 +15,7 @@ from zipfile import ZipFile, ZipInfo
 
 from dws.primitives.packed_list import PackedList
 from dws.protocol.limits import KIB
+from dws.web.base.transfers.fair_threads import in_thread
 from patterns.pieces import Chunk
 
 _PIECE_MIN_BYTES: Final = 64 * KIB
@@ -106,8 +106,8 @@ def safe_paths(paths: Sequence[str]) -> Iterator[str]:
         yield path
 
 
-async def zip_pieces(members: AsyncIterator[Member]) -> AsyncGenerator[bytes, None]:
-    """Yield a zip file. After an error, it ends without the directory that makes it valid."""
+async def zip_pieces(members: AsyncIterator[Member], owner: str = "") -> AsyncGenerator[bytes, None]:
+    """Yield a zip file for `owner`. After an error, it ends without the directory that makes it valid."""
     pipe, directory = _Pipe(), _Directory()
     with ZipFile(pipe, "w") as archive:
         async for member in members:
@@ -121,7 +121,7 @@ async def zip_pieces(members: AsyncIterator[Member]) -> AsyncGenerator[bytes, No
         # Closing only counts the headers and iterates over them, and writes all of them at once.
         archive.filelist = cast(list[ZipInfo], directory)
         pipe.overflow = last_pieces = PackedList(list[bytes], 1)
-        await asyncio.to_thread(archive.close)
+        await in_thread(owner, archive.close)
     archive.filelist = []
     del directory
     for piece in last_pieces:

@@ -1,6 +1,5 @@
 """The S3 operations on bucket policies."""
 
-import asyncio
 from typing import Final
 
 from dws.access.public_access import PublicAccess
@@ -8,6 +7,7 @@ from dws.access.visibility import Visibility, is_listable, published_at
 from dws.errors import BadRequest, DwsError
 from dws.protocol.limits import KIB, MIB
 from dws.tenancy.records import Bucket, check_bucket_size
+from dws.web.base.transfers.fair_threads import in_thread
 from dws.web.s3.context.request import S3Request
 from dws.web.s3.context.responses import respond_xml
 from dws.web.s3.context.storage import Storage
@@ -91,7 +91,7 @@ async def _restrict(storage: Storage, request: S3Request, document: bytes) -> st
     current = PublicAccess.of_policy(settings)
     if settings.public:
         current = PublicAccess(("",), current.listable)
-    kept = await asyncio.to_thread(access_after_refusal, current, document, bucket)
+    kept = await in_thread(bucket, access_after_refusal, current, document, bucket)
     has_domain = published_at(request.permissions.config, f"/{bucket}/")
     state = f"(now {kept}){'. Its domains still serve their files' if has_domain else ''}"
     if kept != current:

@@ -4,13 +4,13 @@ The last bytes of a body are withheld until the whole body is verified, so a cor
 `100 Continue` is sent only when the operation starts to read the body.
 """
 
-import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
 from typing import Final
 
 from dws.protocol.limits import KIB, PAGE_MAX_BYTES
 from dws.sdk.inputs.sources import SizedStream
+from dws.web.base.transfers.fair_threads import in_thread
 from dws.web.base.transfers.resources import REQUEST_BYTES, Transfers
 from dws.web.base.transfers.upload_buffer import Decode, UploadBuffer
 from dws.web.s3.wire.checksums import BodyCheck
@@ -35,7 +35,7 @@ class RawBody:
         self.has_length = "content-length" in fields or "transfer-encoding" in fields
         self.reader = BodyReader(exchange, int(fields.get("content-length", -1)), _LIMITS)
         self._transfers = transfers
-        self._bucket = bucket
+        self.bucket = bucket
         self._buffer: UploadBuffer | None = None
 
     async def next(self) -> bytes:
@@ -45,7 +45,7 @@ class RawBody:
 
     def buffered(self, decode: Decode) -> UploadBuffer:
         """Return the buffer for the rest of the body."""
-        self._buffer = self._buffer or UploadBuffer(self._transfers, self.reader, self._bucket, decode)
+        self._buffer = self._buffer or UploadBuffer(self._transfers, self.reader, self.bucket, decode)
         return self._buffer
 
     def close(self) -> None:
@@ -81,7 +81,7 @@ class Body:
         # A form's decoder may hold the whole file already, and returns it from the next call.
         pieces = pieces or [b""]
         is_small = sum(map(len, pieces)) < _THREAD_BYTES
-        decoded = self._feed(pieces) if is_small else await asyncio.to_thread(self._feed, pieces)
+        decoded = self._feed(pieces) if is_small else await in_thread(self._raw.bucket, self._feed, pieces)
         if self._raw.reader.is_complete:
             self.check.end()
         return decoded

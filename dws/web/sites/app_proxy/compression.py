@@ -4,7 +4,6 @@ Each part of a stream is compressed and sent by itself, so nothing is delayed, a
 no compressor.
 """
 
-import asyncio
 import struct
 import zlib
 from typing import Final
@@ -15,6 +14,7 @@ from dws.protocol.app_streams import is_event_stream
 from dws.protocol.limits import KIB
 from dws.web.base.content.conditional import add_vary
 from dws.web.base.content.encodings import accepted_encodings, is_compressible
+from dws.web.base.transfers.fair_threads import in_thread
 from dws.web.server.exchange import Exchange
 from dws.web.server.headers import WITHOUT_BODY, Headers
 
@@ -36,14 +36,15 @@ _OF_PLAIN_BODY: Final = frozenset(
 class GzipStream:
     """One gzip member, which consists of independent runs of deflate blocks."""
 
-    def __init__(self) -> None:
+    def __init__(self, owner: str = "") -> None:
+        self._owner = owner
         self._start = _GZIP_HEADER
         self._checksum = self._size_bytes = 0
 
     async def encode(self, part: bytes, more: bool) -> bytes:
         """Return the compressed form of the next part. This needs no asyncio task."""
         if len(part) > _INLINE_MAX_BYTES:
-            return await asyncio.get_running_loop().run_in_executor(None, self.encode_now, part, more)
+            return await in_thread(self._owner, self.encode_now, part, more)
         return self.encode_now(part, more)
 
     def encode_now(self, part: bytes, more: bool) -> bytes:
@@ -65,13 +66,18 @@ def compress_whole(request: Exchange, status: int, headers: Headers, body: bytes
     return headers, body
 
 
-def compress_stream(request: Exchange, status: int, headers: Headers) -> tuple[Headers, GzipStream | None]:
-    """Return the headers to send for a response of several parts, and its encoder if it needs one."""
+def compress_stream(
+    request: Exchange, status: int, headers: Headers, owner: str = ""
+) -> tuple[Headers, GzipStream | None]:
+    """Return the headers to send for a response of several parts, and its encoder if it needs one.
+
+    The encoder uses `owner`'s share of the threads.
+    """
     if is_event_stream(headers):
         return headers, None
     length = next((int(value) for name, value in headers if name == "content-length"), _INLINE_MAX_BYTES)
     headers, encoding = _negotiate(request, status, headers, length, ("gzip",))
-    return headers, GzipStream() if encoding else None
+    return headers, GzipStream(owner) if encoding else None
 
 
 def _negotiate(

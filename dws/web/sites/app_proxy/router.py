@@ -647,7 +647,7 @@ class AppRouter:
 
     async def _relay_response(self, visit: _AppCall, head: AppHead, size: PartSize) -> None:
         exchange = visit.exchange
-        headers, encoder = compress_stream(exchange, head.status, head.headers)
+        headers, encoder = compress_stream(exchange, head.status, head.headers, visit.app.bucket)
         part: AppHead | AppPart = head
         if any(name == "content-length" for name, _ in head.headers):
             # Most files fit into the socket's buffer, so they start with large parts.

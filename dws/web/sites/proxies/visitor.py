@@ -83,7 +83,7 @@ class HttpVisitor:
                 # Most files fit into the socket's buffer, so they start with large parts.
                 self._download_size.moved(PART_MAX_BYTES)
         if compresses:
-            headers, self._encoder = compress_stream(exchange, status, headers)
+            headers, self._encoder = compress_stream(exchange, status, headers, self._proxy.name)
         self._stream = exchange.response_stream(status, headers)
         await self.write(part, more)
 
