@@ -27,15 +27,18 @@ class Visibility(Enum):
 
 def visibility(config: ClusterConfig, name: str, host: str = "") -> Visibility:
     """Return the visibility of a page or folder on a domain, or by default at a gateway's own address."""
-    if config.private and any(is_below(name, prefix) for prefix in config.private):
-        return Visibility.CLOSED
-    if config.withheld and config.withheld_by(name):
+    if (config.private or config.withheld) and is_closed(config, name):
         return Visibility.CLOSED
     found = stored_visibility(config.buckets, name)
     domain = config.domain_of(host) if host and not found.is_open else None
     if domain and domain.is_for_previews and (preview := parse_preview_host(config, host)):
         domain = preview.domain
     return Visibility.PUBLISHED if domain and _serves(domain, config.buckets, name) else found
+
+
+def is_closed(config: ClusterConfig, name: str) -> bool:
+    """Return True if a name's visibility is CLOSED. Unlike `visibility`, this ignores bucket policies."""
+    return any(is_below(name, prefix) for prefix in config.private) or bool(config.withheld_by(name))
 
 
 def stored_visibility(buckets: Mapping[str, Bucket], name: str) -> Visibility:
@@ -57,7 +60,7 @@ def is_public_marker(config: ClusterConfig, name: str) -> bool:
     folder, _, key = name[1:].partition("/")
     patterns = config.buckets.get(folder, DEFAULTS).public_patterns if key.endswith("/") else ()
     is_granted = any(matches_wildcards(it, key) for it in patterns)
-    return is_granted and visibility(config, name) is not Visibility.CLOSED
+    return is_granted and not is_closed(config, name)
 
 
 def opened_examples(config: ClusterConfig, folder: str) -> dict[str, str]:
@@ -89,7 +92,7 @@ def is_listable(config: ClusterConfig, name: str) -> bool:
     """Return True if a bucket's policy or ACL lets anyone list the pages that start with `name` over S3."""
     folder, _, key = name[1:].partition("/")
     is_granted = key.startswith(config.buckets.get(folder, DEFAULTS).listable_prefixes)
-    return is_granted and visibility(config, name) is not Visibility.CLOSED
+    return is_granted and not is_closed(config, name)
 
 
 def published_at(config: ClusterConfig, folder: str) -> list[str]:

@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 import requests
+from botocore.exceptions import ClientError
 
 from dws import Site
 from dws.protocol.limits import MIB
@@ -138,6 +139,17 @@ def test_a_policy_opens_only_its_prefix_and_only_current_versions(cluster: Clust
     assert code(s3.put, "media/c", GrantRead="id=other") == "NotImplemented"
     assert code(s3.put_bucket_policy, Policy="{" * 30_000) == "MaxMessageLengthExceeded"
     assert json.loads(s3.get_bucket_policy()["Policy"]) == json.loads(policy(s3.bucket, "media/"))
+
+
+@pytest.mark.parametrize("size_bytes", [300_000, 2_000_000])
+def test_policy_that_is_too_large_to_read_ends_public_access(cluster: Cluster, client: Any, size_bytes: int):
+    s3 = Api(client, new_name())
+    cluster.admin.put({f"/{s3.bucket}/media/a": b""})
+    document = policy(s3.bucket, "media/")
+    s3.put_bucket_policy(Policy=document)
+    with pytest.raises(ClientError, match=r"MaxMessageLengthExceeded.*limit: 20,480.*now no public access"):
+        s3.put_bucket_policy(Policy=document.ljust(size_bytes))
+    assert statuses(cluster, f"{s3.bucket}/media/a") == (403, 401)
 
 
 def test_deleting_the_policy_closes_a_folder_without_settings(cluster: Cluster, client: Any) -> None:

@@ -5,7 +5,7 @@ from typing import Final
 from dws.access.public_access import PublicAccess
 from dws.access.visibility import Visibility, is_listable, published_at
 from dws.errors import BadRequest, DwsError
-from dws.protocol.limits import KIB, MIB
+from dws.protocol.limits import KIB
 from dws.tenancy.records import Bucket, check_bucket_size
 from dws.web.base.transfers.fair_threads import in_thread
 from dws.web.s3.context.request import S3Request
@@ -29,8 +29,9 @@ from dws.web.s3.wire.settings.refused_policies import access_after_refusal
 from dws.web.s3.wire.xml import fields
 
 _POLICY_MAX_BYTES: Final = 20 * KIB
-#: A policy that is too large is still read up to this size, to learn what it would have closed.
-_EXAMINED_MAX_BYTES: Final = MIB
+#: A policy is still read up to this size, so that a list of objects that outgrows the limit stays public.
+_EXAMINED_MAX_BYTES: Final = 256 * KIB
+_TOO_LARGE: Final = "MaxMessageLengthExceeded"
 #: These errors concern the policy, and not the sender's rights or an outage.
 _REFUSED_STATUSES: Final = (400, 409, 501)
 _SHORTEN: Final = "Name the objects with a prefix or *"
@@ -56,12 +57,13 @@ async def get_policy(storage: Storage, request: S3Request) -> None:
 
 
 async def put_policy(storage: Storage, request: S3Request) -> None:
-    document = b""
+    document: bytes | None = b""
     try:
-        document = await request.body.whole(_EXAMINED_MAX_BYTES)
-        if len(document) > _POLICY_MAX_BYTES:
-            text = f"the policy has {len(document):,} bytes (limit: {_POLICY_MAX_BYTES:,}). {_SHORTEN}"
-            raise S3Error("MaxMessageLengthExceeded", text)
+        document = await _read_policy(request)
+        if document is None or len(document) > _POLICY_MAX_BYTES:
+            size = f"more than {_EXAMINED_MAX_BYTES:,}" if document is None else f"{len(document):,}"
+            text = f"the policy has {size} bytes (limit: {_POLICY_MAX_BYTES:,}). {_SHORTEN}"
+            raise S3Error(_TOO_LARGE, text)
         access, policy = parse_policy(document, request.bucket)
         if access.patterns:
             _check_size(access.applied_to(await read_settings(storage, request), policy))
@@ -75,6 +77,16 @@ async def put_policy(storage: Storage, request: S3Request) -> None:
     request.respond(204)
 
 
+async def _read_policy(request: S3Request) -> bytes | None:
+    """Return the request's body, or None if it is too large to examine."""
+    try:
+        return await request.body.whole(_EXAMINED_MAX_BYTES)
+    except S3Error as error:
+        if error.code != _TOO_LARGE:
+            raise
+        return None
+
+
 def _check_size(settings: Bucket) -> None:
     try:
         check_bucket_size(settings, "the policy names too many objects")
@@ -82,16 +94,19 @@ def _check_size(settings: Bucket) -> None:
         raise S3Error("InvalidRequest", f"{error}. {_SHORTEN}") from None
 
 
-async def _restrict(storage: Storage, request: S3Request, document: bytes) -> str:
+async def _restrict(storage: Storage, request: S3Request, document: bytes | None) -> str:
     """End the public access that a refused policy would have limited, and describe what is public now.
 
     Some applications test their rights by opening the whole bucket, and then send their real policy.
+    A policy that was not read, whose `document` is None, may have limited any access.
     """
     settings, bucket = await read_settings(storage, request), request.bucket
     current = PublicAccess.of_policy(settings)
     if settings.public:
         current = PublicAccess(("",), current.listable)
-    kept = await in_thread(bucket, access_after_refusal, current, document, bucket)
+    kept = PublicAccess()
+    if document is not None:
+        kept = await in_thread(bucket, access_after_refusal, current, document, bucket)
     has_domain = published_at(request.permissions.config, f"/{bucket}/")
     state = f"(now {kept}){'. Its domains still serve their files' if has_domain else ''}"
     if kept != current:

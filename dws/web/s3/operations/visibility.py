@@ -7,7 +7,7 @@ from typing import Final
 
 from dws.access.principal import Action
 from dws.access.public_access import PublicAccess
-from dws.access.visibility import Visibility
+from dws.access.visibility import Visibility, is_closed
 from dws.tenancy.records import Bucket
 from dws.web.s3.context.request import S3Request
 from dws.web.s3.context.storage import Storage
@@ -22,7 +22,7 @@ async def publish(storage: Storage, request: S3Request, access: PublicAccess, po
     """Give anonymous readers exactly this access. Raises S3Error."""
     permissions = request.permissions
     for prefix in access.readable + access.listable + access.patterns:
-        if permissions.visibility(request.bucket, prefix) is Visibility.CLOSED:
+        if is_closed(permissions.config, f"/{request.bucket}/{prefix}"):
             text = "cannot be made public, because the balancer's `private` setting covers it"
             raise S3Error("AccessDenied", f"{f'/{request.bucket}/{prefix}'!r} {text}")
 

@@ -144,3 +144,20 @@ def test_refused_policy_ends_only_the_access_that_it_would_have_limited(before, 
     assert access_after_refusal(PublicAccess.of(before.split()), document, "b") == PublicAccess.of(
         after.split()
     )
+
+
+MANY = [f"{ARN}/{number}" for number in range(500)]
+
+
+@pytest.mark.parametrize(
+    ("statements", "is_kept"),
+    [
+        pytest.param([READ | {"Resource": [*MANY, f"{ARN}/new"]}], True, id="objects"),
+        pytest.param([READ | {"Resource": [f"{it}*" for it in MANY]}], False, id="patterns"),
+        pytest.param([READ, DENY | {"Resource": [f"{it}x" for it in MANY]}], False, id="denied objects"),
+        pytest.param([READ, *[DENY | {"Resource": f"{ARN}/x"}] * 200], False, id="denials"),
+    ],
+)
+def test_refused_policy_that_needs_too_many_comparisons_ends_all_access(statements, is_kept):
+    before, document = PublicAccess.of(map(str, range(500))), json.dumps({"Statement": statements}).encode()
+    assert access_after_refusal(before, document, "b") == (before if is_kept else PublicAccess())

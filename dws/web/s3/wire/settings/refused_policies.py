@@ -24,12 +24,17 @@ _FIELDS: Final = {"Sid", "Effect", "Condition", *_PARTS, *(f"Not{it}" for it in 
 _PRINCIPAL_KINDS: Final = {"AWS", "Service", "Federated", "CanonicalUser"}
 #: Any visitor can meet a condition on these keys, so such a condition keeps nothing private.
 _TRANSPORT_KEYS: Final = {"aws:securetransport", "s3:tlsversion"}
+#: The most steps for comparing a policy with the present grants, which take some tens of milliseconds.
+_STEPS_MAX: Final = 200_000
+#: The steps that a character of a pattern or a Deny costs before any comparison.
+_SETUP_STEPS: Final = 10
 
 
 def access_after_refusal(current: PublicAccess, document: bytes, bucket: str) -> PublicAccess:
     """Return `current` without each grant that a refused policy would evidently have ended or limited.
 
-    A malformed policy, or one for another bucket, shows no intention and changes nothing.
+    A malformed policy, or one for another bucket, shows no intention and changes nothing. A policy that
+    would take too long to compare with `current` ends all grants.
     """
     try:
         listed = as_list(parse_object(document, "MalformedPolicy").get("Statement"))
@@ -41,19 +46,32 @@ def access_after_refusal(current: PublicAccess, document: bytes, bucket: str) ->
     grants = [it for it in statements if it["Effect"] == "Allow" and it.get("Principal") in EVERYONE]
     readable = {it for grant in grants for it in _readable(grant, bucket)}
     listable = tuple(it for grant in grants for it in _listable(grant))
+    patterns = [it for it in readable if "*" in it]
+    denials = list(filter(_denies_visitors, statements))
+    # At worst, each part of each present grant is compared with each character of these.
+    compared_chars = sum(len(str(it)) for it in (*patterns, *listable, *denials))
+    parts = len(current.listable) + sum(1 + it.count("*") for it in current.resources)
+    if (_SETUP_STEPS + parts) * compared_chars > _STEPS_MAX:
+        return PublicAccess()
+
+    def is_allowed(resource: str) -> bool:
+        arn = f"{ARN}{bucket}/{resource}"
+        return arn in readable or any(matches_wildcards(it, arn) for it in patterns)
+
     kept = PublicAccess.of(
-        (
-            it
-            for it in current.resources
-            if any(matches_wildcards(arn, f"{ARN}{bucket}/{it}") for arn in readable)
-        ),
-        (it for it in current.listable if it.startswith(listable)),
+        filter(is_allowed, current.resources), (it for it in current.listable if it.startswith(listable))
     )
-    for it in statements:
-        is_for_visitors = it.get("Principal", "*") in EVERYONE
-        if it["Effect"] == "Deny" and is_for_visitors and not _is_about_transport(it.get("Condition")):
-            kept = without_denied(kept, it, bucket)
+    for denial in denials:
+        kept = without_denied(kept, denial, bucket)
     return kept
+
+
+def _denies_visitors(statement: Statement) -> bool:
+    return (
+        statement["Effect"] == "Deny"
+        and statement.get("Principal", "*") in EVERYONE
+        and not _is_about_transport(statement.get("Condition"))
+    )
 
 
 def _is_well_formed(statement: Statement, bucket: str) -> bool:
