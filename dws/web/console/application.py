@@ -113,7 +113,6 @@ class Console:
             raise HttpError(405, f"only the paths below {_API} accept this method", (("allow", "GET, HEAD"),))
         elif path.startswith(f"{LINKS}/"):
             request.operation = "link"
-            await request.connection.wait_for_buffers()
             with Claim(self._unverified, 1):
                 download = await services.links.verified(request)
             await services.downloads.send(request, download)

@@ -80,9 +80,6 @@ class Channel(Protocol):
     def uploaded_bytes(self, exchange: "Exchange") -> int:
         """Return the body bytes received for this request, and for others that share its connection now."""
 
-    async def wait_for_buffers(self) -> None:
-        """Wait until the connection has room for another large download. Raises ClientGone."""
-
 
 class Exchange(Struct, eq=False):
     """One HTTP request and its response. Use it only on the event loop's thread.

@@ -64,9 +64,6 @@ class Http1:
     def uploaded_bytes(self, exchange: Exchange) -> int:
         return exchange.received_bytes
 
-    async def wait_for_buffers(self) -> None:
-        """Return at once, because the connection has only one response at a time."""
-
     def has_client_closed(self) -> bool:
         return self._connection.has_client_closed()
 

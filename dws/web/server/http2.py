@@ -52,8 +52,6 @@ _LARGE_WRITE_BYTES: Final = 256 * KIB
 _EVENTS_AT_ONCE: Final = 64
 #: The most that an upload's receive window grows by. It fills 300 Mbit/s at a round trip of 100 ms.
 UPLOAD_WINDOW_BYTES: Final = 4 * MIB
-#: The number of concurrent large downloads that each connection is guaranteed.
-BUFFERING_STREAMS: Final = 8
 
 
 class Http2:
@@ -72,8 +70,6 @@ class Http2:
         #: The streams that wait for their turn, in order, and those that wait for the client's windows.
         self._ready: dict[int, None] = {}
         self._blocked: dict[int, None] = {}
-        #: The streams that hold or wait for large buffers, in order.
-        self._buffering: dict[Http2Stream, Claim] = {}
         #: The streams whose response ended before their request, and when to reset them.
         self._answered_early: dict[int, float] = {}
         self._uploads = UploadStreams(service.spare_uploads)
@@ -95,19 +91,6 @@ class Http2:
         if not stream.is_closed:
             self._ready[stream.id] = None
             self.connection.wake()
-
-    def request_buffers(self, stream: Http2Stream) -> None:
-        self._buffering[stream] = Claim(self._service.spare_buffers)
-        self._grant_buffers()
-
-    def _grant_buffers(self) -> None:
-        for position, (stream, spare) in enumerate(self._buffering.items()):
-            if position < BUFFERING_STREAMS:
-                spare.release()
-            elif not (stream.may_buffer or spare.try_add(1)):
-                return
-            if not stream.may_buffer:
-                stream.allow_buffers()
 
     # -- input ---------------------------------------------------------------------------------------
 
@@ -310,14 +293,10 @@ class Http2:
         if stream.id in self._upload_windows:
             self._upload_windows.pop(stream.id).release()
         self._idle_since, self._idle_s = self._service.now, KEEP_ALIVE_S
-        if stream in self._buffering:
-            self._buffering.pop(stream).release()
-            self._grant_buffers()
 
     # -- timeouts and shutdown -----------------------------------------------------------------------
 
     def tick(self, now: float) -> None:
-        self._grant_buffers()
         self._uploads.tick(now)
         self._update_stream_limit()
         if self._announcement_deadline is not None and now >= self._announcement_deadline:

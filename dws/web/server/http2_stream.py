@@ -18,7 +18,6 @@ class StreamOwner(Protocol):
     uploaded_bytes: int
 
     def wake(self, stream: "Http2Stream") -> None: ...
-    def request_buffers(self, stream: "Http2Stream") -> None: ...
 
 
 class Http2Stream:
@@ -29,14 +28,13 @@ class Http2Stream:
         head: The response's head while it is waiting to be sent.
         is_truncated: True if the stream must end with a reset, after the bytes that are waiting.
         is_closed: True once nothing more can be sent.
-        may_buffer: True once `wait_for_buffers` may return.
         consumed_bytes: The bytes of the request body for which the client's window was reopened.
         recent_bytes: How many of those were consumed since the last tick.
         active_at: When the stream last sent bytes, or had none to send.
     """
 
     # Most streams never change most of these, so class attributes save time per request.
-    is_continue_due = is_truncated = is_closed = may_buffer = False
+    is_continue_due = is_truncated = is_closed = False
     head: list[PackedFields] | None = None
     waiting_bytes = consumed_bytes = recent_bytes = 0
     _is_cancelled = False
@@ -111,14 +109,6 @@ class Http2Stream:
         # A browser's uploads share one line unevenly, so a stream can be silent for minutes.
         return self._owner.uploaded_bytes
 
-    async def wait_for_buffers(self) -> None:
-        if not (self.may_buffer or self.is_closed):
-            self._owner.request_buffers(self)
-        while not (self.may_buffer or self.is_closed):
-            await self._change()
-        if self.is_closed:
-            raise ClientGone
-
     async def wait_writable(self) -> None:
         while self.waiting_bytes >= PIECE_BYTES:
             await self._change()
@@ -151,10 +141,6 @@ class Http2Stream:
         if self.waiting_bytes < PIECE_BYTES:
             self._notify()
         return piece
-
-    def allow_buffers(self) -> None:
-        self.may_buffer = True
-        self._notify()
 
     def cancel(self) -> None:
         """Drop the unfinished response, and tell the handler that the client has left."""

@@ -29,7 +29,7 @@ from dws.web.server.writer import ClientGone
 
 _log = logging.getLogger("dws.http.service")
 
-#: The HTTP/2 responses that may hold large buffers beyond each connection's own share.
+#: The HTTP/2 connections that may use large writes at the same time.
 SPARE_BUFFERS: Final = 32
 #: With more connections than this, idle ones are closed sooner. Each takes a file and up to about 100 KiB.
 CROWDED_CONNECTIONS: Final = 1000
@@ -48,7 +48,7 @@ class HttpService:
         self.tls: ssl.SSLContext | None = None
         """The TLS context for new connections."""
         self.access_log: AccessLog | None = getattr(app, "access_log", None)
-        self.spare_buffers = SharedBudget(SPARE_BUFFERS, "too many concurrent large downloads")
+        self.spare_buffers = SharedBudget(SPARE_BUFFERS, "too many large writes")
         self.upload_windows = SharedBudget(own_budget().buffers_bytes // 2, "too many concurrent uploads")
         """The bytes that HTTP/2 clients may send ahead, beyond the initial window of each stream."""
         self.spare_uploads = SharedBudget(

@@ -32,7 +32,7 @@ from tests.support.launcher.resources import adjustable_line
 from tests.support.minio_server import S3Server, minio_server
 from tests.support.waiting import until
 from tests.web.console.api_client import Api, unzipped
-from tests.web.sites.protocols import connect
+from tests.web.sites.protocols import HTTP2, connect, flags_for
 
 pytestmark = pytest.mark.slow
 
@@ -154,6 +154,21 @@ def test_hundred_people_download_a_folder_as_a_zip_from_a_host_with_1_gb(tmp_pat
             responses = [stack.enter_context(person.getresponse()) for person in people]
             assert [it.status for it in responses] == [200] * 100
             assert len(unzipped(responses[-1].read())) == 1000 * thousands + 1
+
+
+def test_zip_files_of_one_connection_leave_memory_for_other_visitors(tmp_path):
+    with launch(tmp_path / "cluster", *flags_for(HTTP2, tmp_path), memory_bytes=LIMIT_BYTES) as cluster:
+        folder = f"/{cluster.bucket()}/"
+        cluster.admin.put({f"{folder}a.mp4": os.urandom(MIB)})
+        api = Api(cluster.console, cluster.admin.create_access_key("guests", read=[folder]).token)
+        url = api.ok("POST", "links", name=folder, valid_s=3600)["url"]
+        with closing(connect(api.url)) as greedy, closing(connect(api.url)) as other:
+            for _ in range(100):
+                greedy.request("GET", url)
+            responses = {it.status: it for it in [greedy.getresponse() for _ in range(100)]}
+            assert responses.keys() == {200, 503} and b"too many zip files" in responses[503].read()
+            other.request("GET", url)
+            assert len(unzipped(other.getresponse().read())) == 1
 
 
 @pytest.mark.release

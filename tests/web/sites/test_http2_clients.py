@@ -165,6 +165,23 @@ def test_hundred_share_links_load_on_one_connection(cluster, access):
     assert statuses_at_once("--multiply=100", cluster.console + link) == [200] * 100
 
 
+@pytest.mark.parametrize("node", ["gateway", "s3", "console"])
+def test_hundredth_download_of_a_connection_completes_while_the_others_are_not_read(cluster, access, node):
+    url, path = getattr(cluster, node), "/photos/film.mp4"
+    cluster.admin.put({path: FILES["video.mp4"]})
+    if node == "s3":
+        signer = Sender(url.removeprefix("https://"), Credentials(access.key.id, access.secret))
+        path = signer.presign(f"GET {path}").split()[1]
+    elif node == "console":
+        path = Api(url, access.token).ok("POST", "links", name=path, valid_s=600)["url"]
+    with closing(connect(url)) as connection:
+        for _ in range(100):
+            connection.request("GET", path)
+        responses = [connection.getresponse() for _ in range(100)]
+        assert [it.status for it in responses] == [200] * 100
+        assert responses[-1].read() == responses[0].read() == FILES["video.mp4"]
+
+
 @pytest.mark.parametrize(("node", "status"), [("gateway", 201), ("s3", 200)])
 def test_hundred_uploads_succeed_on_one_connection(cluster, access, tmp_path, node, status):
     (photo := tmp_path / "photo").write_bytes(content := FILES["video.mp4"][: MIB + 1])

@@ -45,6 +45,8 @@ class Transfers:
         # Each request may keep a file open, and connections may take half of the limit on open files.
         files = resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 3
         self.requests = SharedBudget(min(memory.requests_bytes, files * REQUEST_BYTES), _BUSY)
+        # The streams of an HTTP/2 connection share its buffers, but not their files.
+        self._stream_bytes = max(REQUEST_BYTES // 2, self.requests.amount // files)
         self.buffers = SharedBudget(memory.buffers_bytes, _BUSY)
         self.buffer_wait_s = _BUFFER_WAIT_S
         # The gateways of other hosts, and other clients, use the same web servers.
@@ -57,8 +59,7 @@ class Transfers:
 
     def admit(self, request: Exchange, bucket: str) -> Claim:
         """Reserve memory for a request until the returned claim is released. Raises TryAgain."""
-        # The streams of an HTTP/2 connection share its buffers.
-        size_bytes = REQUEST_BYTES // 2 if request.http_version == "2.0" else REQUEST_BYTES
+        size_bytes = self._stream_bytes if request.http_version == "2.0" else REQUEST_BYTES
         tls = request.connection.tls
         if tls is None or (tls in self._tls_claims and self._tls_claims[tls].amount):
             return Claim(self.requests, size_bytes, bucket)

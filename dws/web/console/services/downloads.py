@@ -12,6 +12,7 @@ from contextlib import aclosing
 from itertools import chain
 from typing import Final, NamedTuple
 from urllib.parse import quote
+from weakref import WeakKeyDictionary
 
 from dws.access.exposure import is_headers_file
 from dws.client.download import LocatePages, Page
@@ -34,6 +35,7 @@ from dws.web.console.services.zip_stream import Member, safe_paths, zip_pieces
 from dws.web.server.budget import Claim, SharedBudget
 from dws.web.server.exchange import Exchange
 from dws.web.server.headers import Headers, HttpError
+from dws.web.server.tls import Tls
 
 _log = logging.getLogger("dws.console")
 
@@ -77,6 +79,7 @@ class Downloads:
         self._transfers = cluster.transfers
         self._zip_list_bytes = min(_ZIP_LIST_BYTES, cluster.transfers.requests.amount // 2)
         self._listings = SharedBudget(_LISTINGS_AT_ONCE, "too many zip files are being prepared; retry later")
+        self._connection_shares: WeakKeyDictionary[Tls, SharedBudget] = WeakKeyDictionary()
 
     async def check(self, download: Download) -> None:
         """Raise the error that a download would get now, because a browser would not show its text."""
@@ -112,12 +115,19 @@ class Downloads:
         headers = [*_isolating_headers(download), ("content-type", "application/zip")]
         files = await self._zipped_files(download, memory)
         members = self._members(download, files if request.method == "GET" else [])
-        try:
-            async with aclosing(members), aclosing(zip_pieces(members, memory.owner)) as pieces:
-                await _stream(request, headers, pieces)
-        except DwsError as error:
-            _log.warning("the zip file of %a is incomplete: %s", download.name, error)
-            raise
+        with Claim(self._share_of(request), memory.amount):
+            try:
+                async with aclosing(members), aclosing(zip_pieces(members, memory.owner)) as pieces:
+                    await _stream(request, headers, pieces)
+            except DwsError as error:
+                _log.warning("the zip file of %a is incomplete: %s", download.name, error)
+                raise
+
+    def _share_of(self, request: Exchange) -> SharedBudget:
+        """Return the memory for a connection's zip files, of which HTTP/2 can carry a hundred at once."""
+        full = "this connection is downloading too many zip files at once; retry later"
+        share, tls = SharedBudget(self._transfers.requests.amount // 2, full), request.connection.tls
+        return share if tls is None else self._connection_shares.setdefault(tls, share)
 
     async def _source(self, download: Download) -> FileSource:
         link = download.link

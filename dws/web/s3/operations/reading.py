@@ -107,7 +107,6 @@ class ObjectReader:
             await self._send(request, page, result, headers)
         else:
             span = Span(record.name, record.version, result.start, result.end)
-            await request.exchange.connection.wait_for_buffers()
             async with open_span(self._storage.link, span) as download:
                 await download.send(request.exchange, result.status, headers)
 
@@ -122,7 +121,6 @@ class ObjectReader:
                 await self._send_from_memory(request, page, result, headers)
                 await connection.writer.drained()
         else:
-            await connection.wait_for_buffers()
             with await bodies.open(page, result.start, result.end) as download:
                 await download.send(request.exchange, result.status, headers)
 

@@ -461,7 +461,6 @@ class Pipeline:
                 raise replaced(variant.source.name) from None
             self.visits.add(target, began, end - start, not start)
             return
-        await request.connection.wait_for_buffers()
         with (
             self._link.transfers.admit(request, folder_of(variant.source.name)),
             await self._bodies.open(variant.source, start, end) as download,

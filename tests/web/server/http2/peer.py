@@ -41,7 +41,6 @@ class VideoApp(App):
         if scope.path != "/video":
             await super().__rsgi__(scope, proto)
             return
-        await proto.connection.wait_for_buffers()
         self.streaming += 1
         try:
             body = memoryview(VIDEO)[: int(scope.query_string) if scope.query_string.isdigit() else None]

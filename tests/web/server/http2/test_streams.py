@@ -23,11 +23,10 @@ from dws.web.server.bodies import BodyLimits, BodyReader
 from dws.web.server.budget import Claim, SharedBudget
 from dws.web.server.frame_budget import BURST_FRAMES, FRAMES_PER_S
 from dws.web.server.headers import HttpError
-from dws.web.server.http2 import BUFFERING_STREAMS, KEEP_ALIVE_S
+from dws.web.server.http2 import KEEP_ALIVE_S
 from dws.web.server.http2_uploads import QUIET_S
 from dws.web.server.interfaces import IDLE_S
 from dws.web.server.nghttp2.session import STREAMS_MAX, ErrorCode
-from dws.web.server.service import SPARE_BUFFERS
 from dws.web.server.writer import STALLED_S
 from tests.web.server.http2.peer import DEFAULT_WINDOW_BYTES, FRAME_BYTES, VIDEO, Peer
 
@@ -61,16 +60,15 @@ def test_full_socket_applies_backpressure_to_the_response_stream(peer):
     assert response.is_complete and response.body == VIDEO
 
 
-def test_closed_windows_cost_few_buffers_and_time_out(loop):
+def test_streams_with_closed_windows_get_their_heads_hold_one_part_and_time_out(loop):
     peer = Peer(loop, 0)
     responses = [peer.ask("GET /video") for _ in range(STREAMS_MAX)]
-    started = BUFFERING_STREAMS + SPARE_BUFFERS
-    assert (peer.app.streaming, peer.app.streamed_bytes) == (started, started * 100 * KIB)
+    assert {it.summary for it in responses} == {"200"}
+    assert peer.app.streamed_bytes == STREAMS_MAX * 100 * KIB
     assert Peer(loop, other=peer).ask("GET /video").body == VIDEO
     peer.after(STALLED_S - 1)
     assert not any(it.reset_code for it in responses)
-    for _ in range(3):
-        peer.after(STALLED_S + 1)
+    peer.after(2)
     assert {it.reset_code for it in responses} == {ErrorCode.CANCEL}
     assert not peer.app.streaming
 
