@@ -465,7 +465,7 @@ MOVED_NAMES = {
     "dws.runtime.optional_dependencies": {"has_proxy": "dws.compatibility.asgi_proxy"},
     "dws.web.server.parser": {"check_method": _ADAPTED},
     "dws.web.server.server": {"PlainPort": "dws.web.server.server:ExtraPort"},
-    "dws.web.server.writer": {"send_stream": _ADAPTED},
+    "dws.web.server.writer": {"FileRange": "dws.compatibility.file_range", "send_stream": _ADAPTED},
     "dws.moves.execution": {"run_move": "dws.bulk.executor:committed_batches"},
     "dws.nodes.balancer_ha": {"serve_ha": "dws.nodes.balancer:serve"},
     "dws.protocol.limits": dict.fromkeys(

@@ -26,7 +26,7 @@ from dws.stores.interface import GOOD, NOT_THERE, UNREADABLE, WRONG, Part
 from dws.stores.pages.disk_reads import DirectReadCheck, DiskProbe, DiskReads
 from dws.stores.pages.page_files import PageFiles
 from dws.stores.pages.page_index import OWN_MARK, Layer, PendingIndex
-from dws.stores.pages.page_layout import FileSlice, has_size, read_range
+from dws.stores.pages.page_layout import FileSlice, has_size
 from dws.stores.pages.page_tables import (
     IndexDamaged,
     PageRows,
@@ -262,25 +262,9 @@ class PageReader:
             data = self._second_copy(key, pending, txn) if OWN_MARK in name else None
         return rows.record, self._read_extent(key, rows.place) if data is None else data
 
-    def file_slices(self, record: Record, start: int, end: int) -> Iterator[FileSlice]:
-        """Lazily yield the file slices that hold a byte range of a large page. Raises OSError."""
-        return self._files.slices(record_key(record.name, record.version), start, end)
-
-    def check_chunks(self, record: Record, digests: bytes, chunks: Iterable[int]) -> bool:
-        """Return True if the given chunks of a page file match `digests`, the page's list of chunk digests.
-        Reads one chunk at a time, and closes each file afterwards because another process may delete it."""
-        expected = digests or record.digest
-        if digests and blake3(digests).digest() != record.list_digest:
-            return False
-        path = self._files.path(record_key(record.name, record.version))
-        try:
-            for chunk in chunks:
-                digest = blake3(read_range(path, *_chunk_range(record, chunk)))
-                if digest.digest() != expected[chunk * 32 : chunk * 32 + 32]:
-                    return False
-        except OSError:
-            return False
-        return True
+    def path_of(self, record: Record) -> Path:
+        """Return the path of a large page's file, or of its directory of fragments."""
+        return self._files.path(record_key(record.name, record.version))
 
     def check_readers(self) -> None:
         """Free the LMDB reader slots of killed processes, which would keep freed space from being reused."""

@@ -23,7 +23,7 @@ from dws.web.server.headers import (
 )
 from dws.web.server.request_fields import HeaderFields, KnownFields, RawFields, header_fields, text_of
 from dws.web.server.tls import Tls
-from dws.web.server.writer import ClientGone, ContentRange, FileRange, FileSlices, LazyRange
+from dws.web.server.writer import ClientGone, ContentRange
 
 _log = logging.getLogger("dws.http.exchange")
 
@@ -44,7 +44,7 @@ class ServerContext(Protocol):
 class Output(Protocol):
     """The queue of a response's bytes. `ResponseWriter` describes the methods."""
 
-    def add(self, part: bytes | memoryview | LazyRange) -> None: ...
+    def add(self, part: bytes | memoryview | ContentRange) -> None: ...
     async def wait_writable(self) -> None: ...
     async def drained(self) -> None: ...
 
@@ -240,17 +240,6 @@ class Exchange(Struct, eq=False):
         connection.start_response(self, head.lines, size_bytes, body)
         if service.access_log is not None:
             service.access_log.record(self, connection.host, status, size_bytes)
-
-    def response_file_range(self, status: int, headers: Headers, slices: FileSlices, size_bytes: int) -> None:
-        """Send byte ranges of files, which total `size_bytes`, as one body. Raises OSError, with nothing
-        sent, if the first file cannot be opened. The connection is aborted if a later one cannot."""
-        file = FileRange(slices, size_bytes)
-        if self._send_head(status, headers, size_bytes):
-            self.is_answered = True
-            if self._has_body(status):
-                self.connection.writer.add(file)
-                return
-        file.close()
 
     def response_stream(self, status: int, headers: Headers) -> "Stream":
         """Start a streamed response, honouring any Content-Length. Raises ClientGone if it cannot start."""

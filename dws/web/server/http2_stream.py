@@ -8,7 +8,7 @@ from dws.web.server.exchange import Exchange
 from dws.web.server.http2_messages import response_fields
 from dws.web.server.interfaces import ClientConnection
 from dws.web.server.nghttp2.session import PackedFields
-from dws.web.server.writer import PIECE_BYTES, ClientGone, LazyRange
+from dws.web.server.writer import PIECE_BYTES, ClientGone, ContentRange
 
 
 class StreamOwner(Protocol):
@@ -48,7 +48,7 @@ class Http2Stream:
         self.host, self.port = connection.host, connection.port
         self.active_at = connection.service.now
         self._owner = owner
-        self._waiting: deque[bytes | memoryview | LazyRange] = deque()
+        self._waiting: deque[bytes | memoryview | ContentRange] = deque()
 
     # -- called by its exchange and the handler ------------------------------------------------------
 
@@ -79,10 +79,7 @@ class Http2Stream:
             self.head.append(response_fields(exchange.extra_lines))
         self.write(body)
 
-    def add(self, part: bytes | memoryview | LazyRange) -> None:
-        if isinstance(part, LazyRange):
-            # The limit on connections allows for one open file each, and not for one per stream.
-            part.close()
+    def add(self, part: bytes | memoryview | ContentRange) -> None:
         if size_bytes := len(part):
             self._waiting.append(part)
             self.waiting_bytes += size_bytes
@@ -125,11 +122,8 @@ class Http2Stream:
         """Dequeue the next bytes of the body, of which there must be some. Raises OSError."""
         part = self._waiting.popleft()
         piece: bytes | memoryview
-        if isinstance(part, LazyRange):
-            try:
-                piece = part.read(max_bytes)
-            finally:
-                part.close()
+        if isinstance(part, ContentRange):
+            piece = part.read(max_bytes)
             if len(part):
                 self._waiting.appendleft(part)
         elif len(part) > max_bytes:

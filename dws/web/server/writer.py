@@ -6,12 +6,9 @@ reference, and files are sent with sendfile unless the connection uses TLS.
 
 import asyncio
 import fcntl
-import os
 import sys
 import termios
 from collections import deque
-from collections.abc import Iterable
-from pathlib import Path
 from typing import Final, Protocol
 
 from dws.primitives.minimum_rate import PAUSE_MAX_S, MinimumRate
@@ -27,63 +24,9 @@ _PROBE_BYTES: Final = 4 * KIB
 #: A client that accepts no bytes for this long is disconnected.
 STALLED_S: Final = PAUSE_MAX_S
 
-#: Byte ranges of files, as (path, start, end).
-FileSlices = Iterable[tuple[Path, int, int]]
-
 
 class ClientGone(Exception):
     """The client has disconnected before its request body or the response was complete."""
-
-
-class FileRange:
-    """The bytes of a sequence of files that are still to be sent. Only one file is open at a time."""
-
-    def __init__(self, slices: FileSlices, size_bytes: int) -> None:
-        self._slices = iter(slices)
-        self._left_bytes = size_bytes
-        self._path, self._start, self._end = next(self._slices)
-        self._descriptor: int | None = os.open(self._path, os.O_RDONLY)
-
-    def __len__(self) -> int:
-        return self._left_bytes
-
-    def send(self, socket: int) -> int:
-        """Send as many bytes as the socket accepts now, and return their number."""
-        size_bytes = min(self._left_in_file(), _TURN_BYTES)
-        try:
-            sent = os.sendfile(socket, self._open(), self._start, size_bytes)
-        except BlockingIOError:
-            return 0
-        self._start += sent
-        self._left_bytes -= sent
-        return sent
-
-    def read(self, max_bytes: int = PIECE_BYTES) -> bytes:
-        size_bytes = min(self._left_in_file(), max_bytes)
-        piece = os.pread(self._open(), size_bytes, self._start)
-        if not piece and len(self):
-            raise OSError(f"{self._path} was truncated while it was being sent")
-        self._start += len(piece)
-        self._left_bytes -= len(piece)
-        return piece
-
-    def _left_in_file(self) -> int:
-        """Return the unsent bytes of the current file, after moving on to the next one if there are none."""
-        if self._start == self._end and self._left_bytes:
-            self.close()
-            self._path, self._start, self._end = next(self._slices)
-        return self._end - self._start
-
-    def _open(self) -> int:
-        if self._descriptor is None:
-            self._descriptor = os.open(self._path, os.O_RDONLY)
-        return self._descriptor
-
-    def close(self) -> None:
-        """Close the current file. The next read opens it again."""
-        if self._descriptor is not None:
-            os.close(self._descriptor)
-            self._descriptor = None
 
 
 class Content(Protocol):
@@ -94,7 +37,7 @@ class Content(Protocol):
 
 
 class ContentRange:
-    """The bytes of a `Content` that are still to be sent. The methods are those of FileRange."""
+    """The bytes of a `Content` that are still to be sent, and are read when the client can take them."""
 
     def __init__(self, content: Content, start: int, end: int) -> None:
         self._content = content
@@ -104,6 +47,7 @@ class ContentRange:
         return self._end - self._start
 
     def send(self, socket: int) -> int:
+        """Send as many bytes as the socket accepts now, and return their number."""
         try:
             sent = self._content.send(socket, self._start, min(self._end, self._start + _TURN_BYTES))
         except BlockingIOError:
@@ -117,13 +61,6 @@ class ContentRange:
         self._start += len(piece)
         return piece
 
-    def close(self) -> None:
-        """Do nothing, because the content belongs to its owner."""
-
-
-#: Bytes that are read only when the client can take them.
-LazyRange = FileRange | ContentRange
-
 
 class ResponseWriter:
     """The output queue of one connection. `socket` is the transport's file descriptor."""
@@ -136,7 +73,7 @@ class ResponseWriter:
         transport.set_write_buffer_limits(0)
         self._transport = transport
         self._socket = socket
-        self._waiting: deque[bytes | memoryview | LazyRange] = deque()
+        self._waiting: deque[bytes | memoryview | ContentRange] = deque()
         self._sent_bytes = 0
         self._rate = MinimumRate()
         #: When the socket was last found full, and the bytes that the client had received until then.
@@ -144,7 +81,7 @@ class ResponseWriter:
         self._writable: asyncio.Event | None = None
         self._drained: asyncio.Event | None = None
 
-    def add(self, part: bytes | memoryview | LazyRange) -> None:
+    def add(self, part: bytes | memoryview | ContentRange) -> None:
         self._waiting.append(part)
         self.waiting_bytes += len(part)
 
@@ -163,7 +100,7 @@ class ResponseWriter:
             if self.is_blocked or self._sent_bytes >= until_bytes:
                 break
             first = waiting[0]
-            if isinstance(first, LazyRange):
+            if isinstance(first, ContentRange):
                 sent = self._send_file(first)
             elif len(first) == self.waiting_bytes <= PIECE_BYTES:
                 waiting.popleft()
@@ -191,7 +128,7 @@ class ResponseWriter:
         """Dequeue the next piece to write: several small parts joined, or one large part without copying."""
         parts: list[bytes | memoryview] = []
         waiting, size_bytes = self._waiting, 0
-        while waiting and not isinstance(part := waiting[0], LazyRange):
+        while waiting and not isinstance(part := waiting[0], ContentRange):
             size_bytes += len(part)
             if size_bytes > PIECE_BYTES:
                 if parts:
@@ -203,13 +140,12 @@ class ResponseWriter:
             waiting.popleft()
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
-    def _send_file(self, file: LazyRange) -> int:
+    def _send_file(self, file: ContentRange) -> int:
         sent = file.send(self._socket) if self.tls is None else 0
         if not sent:
             sent = self._write(file.read(_PROBE_BYTES if self.tls is None else PIECE_BYTES))
         if not len(file):
             self._waiting.popleft()
-            file.close()
         return sent
 
     def _write(self, piece: bytes | memoryview) -> int:
@@ -244,9 +180,7 @@ class ResponseWriter:
         return not self._rate.update(now - checked_at, max(0, received_bytes - earlier_bytes))
 
     def discard(self) -> None:
-        while self._waiting:
-            if isinstance(part := self._waiting.pop(), FileRange):
-                part.close()
+        self._waiting.clear()
         self.waiting_bytes = 0
         for event in (self._writable, self._drained):
             if event is not None:

@@ -78,7 +78,7 @@ def test_a_page_adopts_its_parts_and_outlives_them(store: LmdbPageStore) -> None
     for start in (0, CHUNK + 6, CHUNK + 7, CHUNK + 17, len(WHOLE) - 1, len(WHOLE)):
         for length in (0, 1, 12, CHUNK):
             assert store.read("/whole", 2, start, length) == WHOLE[start : start + length]
-    assert store.check_chunks(store.record("/whole", 2), digests_of(WHOLE), range(4))
+    assert store.check([Part("/whole", 2, 0, 4)]) == [GOOD]
     store.commit([dropping(store, ("/whole", 2))])
     assert not [*store.path.glob("pages/*/*"), *store.path.glob("staging/*")]
 
@@ -109,7 +109,6 @@ def test_a_copy_links_every_fragment_and_damage_is_reported_for_all_sharers(stor
     assert links(files) == [3, 2, 3, 3] and store.get("/copy", 2) == WHOLE
     spoil_byte(files[1], 3)
     assert store.check([Part("/whole", 2, chunk, 1) for chunk in range(3)]) == [GOOD, WRONG, GOOD]
-    assert not store.check_chunks(store.record("/whole", 2), digests_of(WHOLE), [1])
     store.commit([SetAside([Damaged("/whole", 2, 1, "wrong")])])
     assert Dropped("/copy", 2) in store.take_damaged()
     assert store.quarantine.counters["bytes"] == len(WHOLE) and not page_file(store, "/whole", 2).exists()

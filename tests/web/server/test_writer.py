@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 import uvloop
 
+from dws.compatibility.file_range import FileRange
 from dws.protocol.limits import KIB, MIB
 from dws.web.server.certificates import Certificate
 from dws.web.server.connection import Connection
@@ -41,7 +42,8 @@ class App:
                     self.streamed_bytes = start
             else:
                 end = 1 + len(PAGE) if scope.path == "/file" else 2 * len(PAGE)
-                proto.response_file_range(200, [], [(self.file, 1, 1000), (self.file, 1000, end)], end - 1)
+                stream = proto.response_stream(200, [("content-length", str(end - 1))])
+                await stream.send_range(FileRange([(self.file, 1, 1000), (self.file, 1000, end)], end - 1))
         finally:
             self.ended.set()
 

@@ -3,7 +3,6 @@
 Bodies are cached by digest, so an entry is never stale, and pages with the same content share it.
 """
 
-from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from copy import copy
 from typing import Final, Self
@@ -16,7 +15,6 @@ from dws.sdk.inputs.content_types import SIGNATURE_BYTES, UNKNOWN_TYPE, has_suff
 from dws.sdk.transport.cache_loader import LoadingSection
 from dws.sdk.transport.lookup_batcher import LookupBatcher
 from dws.sdk.transport.page_fetcher import PageFetcher
-from dws.stores.pages.page_layout import FileSlice
 from dws.tenancy.history import folder_of
 from dws.web.base.content.conditional import is_utf8, with_charset
 from dws.web.base.content.encodings import compress
@@ -25,7 +23,7 @@ from dws.web.base.content.local_store import LocalStore
 from dws.web.base.transfers.download import Download
 from dws.web.base.transfers.fair_threads import in_thread
 from dws.web.base.transfers.held_chunks import HeldChunks
-from dws.web.base.transfers.local_files import LocalFiles
+from dws.web.base.transfers.local_files import LocalCopy, LocalFiles
 from dws.web.base.transfers.resources import REQUEST_BYTES, Transfers
 
 #: Pages up to this size are cached whole. A web server stores them without a file of their own.
@@ -111,20 +109,17 @@ class Bodies:
         """Count a large body against the memory budget for as long as a client is receiving it."""
         return self._bodies.pinned((page.digest, compression), page.size)
 
-    async def file(self, page: LocatedPage, start: int, end: int) -> Iterator[FileSlice] | None:
-        """Return the local file slices with a byte range of a large page, if they exist and are intact."""
-        if self.local is None or page.size <= PAGE_MAX:
-            return None
-        return await self.local.file(await self._lookups.record(page), start, end)
-
     async def open(self, page: LocatedPage, start: int, end: int) -> Download:
-        """Return a download of a byte range of a page, from its best replicas."""
+        """Return a download of a byte range of a page, from the local disk or else from its best replicas."""
+        if self.local is not None and page.size > PAGE_MAX:
+            if own := self.local.copy_of(await self._lookups.record(page)):
+                return self.download(page, start, end, own)
         page.check_available()
         return self.download(await self._lookups.replicas(page), start, end)
 
-    def download(self, page: Page, start: int, end: int) -> Download:
+    def download(self, page: Page, start: int, end: int, own: LocalCopy | None = None) -> Download:
         """Return a download of a byte range of a page whose replicas were just looked up."""
-        return Download(self._fetcher.open(page, start, end), self._files, self._chunks, start, end)
+        return Download(self._fetcher.open(page, start, end), self._files, self._chunks, start, end, own)
 
     async def served_type(self, page: LocatedPage, name: str, content_type: str) -> str:
         """Complete a page's content type from its first bytes: add the charset of text, or recognize an image

@@ -7,7 +7,7 @@ from typing import Final, Self
 from dws.protocol.limits import CHUNK_BYTES, KIB
 from dws.sdk.transport.page_fetcher import RangeReader
 from dws.web.base.transfers.held_chunks import HeldChunk, HeldChunks
-from dws.web.base.transfers.local_files import LocalFiles, LocalPage
+from dws.web.base.transfers.local_files import LocalCopy, LocalFiles, LocalPage
 from dws.web.server.exchange import Exchange
 from dws.web.server.headers import Headers
 from dws.web.server.writer import PIECE_BYTES, ContentRange
@@ -27,11 +27,12 @@ class Download:
     """
 
     def __init__(
-        self, reader: RangeReader, files: LocalFiles, chunks: HeldChunks, start: int, end: int
-    ) -> None:
+        self, reader: RangeReader, files: LocalFiles, chunks: HeldChunks, start: int, end: int,
+        copy: LocalCopy | None = None,
+    ) -> None:  # fmt: skip
         self.is_fetched = False
         self._reader = reader
-        self._local = LocalPage(files)
+        self._local = LocalPage(files, copy)
         self._chunks = chunks
         self._position, self._end = start, end
         self._unsent: ContentRange | None = None

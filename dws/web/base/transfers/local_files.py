@@ -15,7 +15,7 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from blake3 import blake3
 
@@ -43,6 +43,14 @@ _BLOCK_BYTES: Final = 256 * KIB
 #: How long, and for how many ranges, a verification is remembered. A popular page is then hashed rarely.
 _VERIFIED_S: Final = 10.0
 _VERIFIED_MAX: Final = 4_096
+
+
+class LocalCopy(NamedTuple):
+    """A page as its own web server's HTTP process knows it, from the store's index."""
+
+    path: Path
+    digests: bytes
+    report_damage: Callable[[], None]
 
 
 class _OpenFile:
@@ -94,17 +102,17 @@ class LocalFiles:
 
     async def run(
         self, work: Callable[[], _Slices], timeout_s: float, on_start: Callable[[Future[_Slices]], None]
-    ) -> _Slices:
-        """Return the result of `work` from a thread, or nothing if the disk fails or is stalled."""
+    ) -> _Slices | None:
+        """Return the result of `work` from a thread: nothing if the disk fails, and None if it is stalled."""
         async with self._free_threads:
             if time.monotonic() < self._paused_until:
-                return []
+                return None
             on_start(job := self._threads.submit(_unless_unreadable, work))
             await asyncio.wait([asyncio.wrap_future(job)], timeout=timeout_s)
             if job.done():
                 return job.result()
             self._paused_until = time.monotonic() + _PAUSE_S
-            return []
+            return None
 
     def load(self, slices: _Slices) -> _Slices:
         """Read the slices into the kernel's cache, and return them. Call it in a thread. Raises OSError."""
@@ -139,9 +147,10 @@ class LocalFiles:
 class LocalPage:
     """The open files of one download. They stay readable if the page is replaced or moved meanwhile."""
 
-    def __init__(self, files: LocalFiles) -> None:
+    def __init__(self, files: LocalFiles, copy: LocalCopy | None = None) -> None:
         self._files = files
-        self._path: Path | None = None
+        self._copy = copy
+        self._path = copy.path if copy else None
         self._open: dict[Path, _OpenFile] = {}
         self._job: Future[_Slices] | None = None
         self._verified: _Slices = []
@@ -159,6 +168,7 @@ class LocalPage:
         path = self._path = self._path or self._files.path_of(page)
         if path is None or self._has_failed:
             return None
+        digests = self._copy.digests if self._copy else digests
         if not self._verified and (checks := _checks(page, digests, start, end, max_bytes)):
             self._verified = await self._run(page, partial(self._verify, path, checks, start, end))
             self._cached_until = time.monotonic() + _CACHED_S
@@ -183,7 +193,9 @@ class LocalPage:
         timeout_s = _TIMEOUT_S if len(page.holders) > 1 else _ONLY_COPY_TIMEOUT_S
         slices = await self._files.run(work, timeout_s, self._on_start)
         self._has_failed = not slices
-        return slices
+        if slices == [] and self._copy is not None:
+            self._copy.report_damage()
+        return slices or []
 
     def _on_start(self, job: Future[_Slices]) -> None:
         self._job = job

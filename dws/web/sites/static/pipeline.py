@@ -25,7 +25,7 @@ from typing import Final, Protocol
 
 from msgspec.structs import replace
 
-from dws.client.download import Replaced, replaced
+from dws.client.download import Replaced
 from dws.client.lookup import NotInSync
 from dws.errors import DwsError, TimedOut, TryAgain, Unavailable, Unreachable, WrongCluster
 from dws.primitives.cache import Section
@@ -454,13 +454,6 @@ class Pipeline:
         kind = await self._bodies.served_type(target.page, target.name, variant.representation.content_type)
         headers = response_headers(target, variant, result, kind)
         status, start, end = target.status_for(result), result.start, result.end
-        if slices := await self._bodies.file(variant.source, start, end):
-            try:
-                request.response_file_range(status, headers, slices, end - start)
-            except FileNotFoundError:
-                raise replaced(variant.source.name) from None
-            self.visits.add(target, began, end - start, not start)
-            return
         with (
             self._link.transfers.admit(request, folder_of(variant.source.name)),
             await self._bodies.open(variant.source, start, end) as download,

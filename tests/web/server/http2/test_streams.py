@@ -5,7 +5,6 @@ import itertools
 import random
 import weakref
 
-import psutil
 import pytest
 from hyperframe.frame import (
     ContinuationFrame,
@@ -71,19 +70,6 @@ def test_streams_with_closed_windows_get_their_heads_hold_one_part_and_time_out(
     peer.after(2)
     assert {it.reset_code for it in responses} == {ErrorCode.CANCEL}
     assert not peer.app.streaming
-
-
-def test_waiting_files_are_not_kept_open(loop, tmp_path):
-    peer = Peer(loop, 1)
-    for name in ("kept", "deleted"):
-        (file := tmp_path / name).write_bytes(b"0123456789")
-        peer.ask("GET /held")
-        peer.app.held[-1].response_file_range(200, [], [(file, 1, 4), (file, 7, 9)], 5)
-    peer.send()
-    assert not [it for it in psutil.Process().open_files() if it.path.startswith(str(tmp_path))]
-    file.unlink()
-    peer.send(WindowUpdateFrame(1, 100), WindowUpdateFrame(3, 100))
-    assert (peer.responses[1].summary, peer.responses[3].summary) == ("200 12378 $", "200 1 !2")
 
 
 def test_unread_uploads_are_bounded_and_do_not_hold_up_another(peer):
