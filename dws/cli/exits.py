@@ -10,6 +10,7 @@ import click
 
 from dws import errors
 from dws.cli import windows
+from dws.primitives.printable import printable_message
 from dws.protocol.addresses import EXAMPLE, FILE
 from dws.protocol.error_table import report_of
 from patterns.zeromq.installation import is_missing_package
@@ -122,7 +123,7 @@ def guarded(run: Callable[[], int | None], program: str = "dws") -> int:
             # The reader closed the pipe. Python flushes stdout again at exit, so redirect it to /dev/null.
             _silence_stdout()
             return FAILED
-        line = line_of(error)
+        line = printable_message(line_of(error))
         hint = windows.git_bash_hint(line) if code_of(error) == USAGE else ""
         print(f"{program}: error: {line}{hint}", file=sys.stderr)
         return code_of(error)

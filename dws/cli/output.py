@@ -18,6 +18,7 @@ from dws.cli import exits
 from dws.primitives.grouping import grouped
 from dws.primitives.plurals import counted as counted  # noqa: PLC0414 (commands use it from here)
 from dws.primitives.printable import printable as printable  # noqa: PLC0414
+from dws.primitives.printable import printable_lines, printable_message
 
 #: Lines of a long listing are written in groups, which saves a system call per line.
 _LINES_AT_ONCE: Final = 1000
@@ -34,7 +35,7 @@ class _TransientLine:
     def draw(self, text: str) -> None:
         with self._lock:
             self._is_drawn = True
-            self._replace(text)
+            self._replace(printable(text))
 
     def erase(self) -> None:
         with self._lock, suppress(OSError):  # the terminal may have been closed
@@ -52,14 +53,14 @@ class _TransientLine:
         with self._lock:
             if self._is_drawn and (err or sys.stdout.isatty()):
                 self.erase()
-            click.echo(text, err=err, nl=nl)
+            click.echo(printable_message(text) if err else printable_lines(text), err=err, nl=nl)
 
 
 transient_line: Final = _TransientLine()
 
 
 def say(text: str) -> None:
-    """Print a message for the user to stderr."""
+    """Print a message for the user to stderr. Any further lines of it must be indented."""
     transient_line.echo(text, err=True)
 
 

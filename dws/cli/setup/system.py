@@ -127,7 +127,9 @@ def has_exited(unit: str) -> bool:
 
 
 def log_tail(unit: str) -> str:
-    return _run("journalctl", "--quiet", "--output=cat", f"--lines={_LOG_LINES}", f"--unit={unit}")
+    """Return the last lines of a unit's log, indented for an error message."""
+    lines = _run("journalctl", "--quiet", "--output=cat", f"--lines={_LOG_LINES}", f"--unit={unit}")
+    return "\n".join(f"  {line}" for line in lines.splitlines())
 
 
 def systemctl(*arguments: str) -> str:

@@ -183,7 +183,7 @@ class StoreLifecycle:
         if not log.st_size:
             return None
         text = (self.path / _FAULTS).read_text("utf-8", "replace")[:_TRACEBACK_MAX_CHARS]
-        _log.error("the previous run crashed with a fatal signal:\n%s", text.rstrip())
+        _log.error("the previous run crashed with a fatal signal:\n  %s", text.rstrip().replace("\n", "\n  "))
         return log.st_mtime
 
     def _undo_setting_aside(self) -> None:
