@@ -19,7 +19,7 @@ from dws.protocol.limits import KIB
 from dws.sdk.inputs.file_scan import PlannedFile, hidden_among, names_text
 from patterns.zeromq.portable import is_foreground_job
 
-_SECRET_NAME: Final = re.compile(r"\.env(rc|[._-].*)?|.*\.(env|p12|pfx)")
+_SECRET_NAME: Final = re.compile(r"\.env(rc|[._-].*)?|.*\.(env|p12|pfx)", re.DOTALL)
 _SAMPLE_NAME: Final = re.compile(r"\b(example|sample|template|dist)\b")
 #: Names that may be private keys. Certificates, public keys and slides also match, so the content decides.
 _KEY_NAME: Final = re.compile(r"^id_|(key|_rsa|_ecdsa|_ed25519|\.pem|\.ppk|\.asc)(\.(bak|old|txt)|~)?\Z")

@@ -13,7 +13,7 @@ _SERVER_CODE: Final = re.compile(
     r"""/(_worker\.js(/|\Z) | \.?netlify/(edge-)?functions(-internal)?/ | cgi-bin/)
     | \A/functions/.*\.[cm]?[jt]s\Z
     | \.(php\d?|phtml|aspx?|ashx|cshtml|jsp|cfm|cgi)(\.(bak|old|orig)|~)?\Z""",
-    re.IGNORECASE | re.VERBOSE,
+    re.IGNORECASE | re.VERBOSE | re.DOTALL,
 )
 
 

@@ -11,6 +11,7 @@ from dws.sdk.inputs.local_names import file_identity, windows_name_error
 from dws.settings import paths
 
 UNFIT = ["a\\b", "C:", "a:b", "a*", 'a"', "a.", ".. ", "CON", "nul .tar.gz", "com¹", "GIT~1", "😀" * 128]
+UNFIT += ["Icon\r", "a\tb"]
 
 
 @pytest.mark.parametrize("name", UNFIT)

@@ -70,7 +70,7 @@ class IgnorePatterns:
         """Return True if the patterns match this relative path itself, ignoring its parent directories."""
         if self._spec is None:
             return False
-        path = composed(path) + "/" * is_directory
+        path = _on_one_line(composed(path)) + "/" * is_directory
         for pattern in [it for it, spec in self._watched.items() if spec.match_file(path)]:
             self._use.unmatched.discard(pattern)
             del self._watched[pattern]
@@ -84,11 +84,16 @@ class IgnorePatterns:
         return any(self.names(path[:end], is_directory=True) for end in ends) or self.names(path)
 
 
+def _on_one_line(text: str) -> str:
+    """Replace line breaks, which pathspec's expressions do not match, with a character that no path has."""
+    return text.replace("\n", "\0")
+
+
 def _compile(pattern: str, lines: Sequence[str]) -> "GitIgnoreSpec":
     from pathspec import GitIgnoreSpec  # imported lazily, because most uploads exclude nothing
 
     try:
-        spec = GitIgnoreSpec.from_lines(lines)
+        spec = GitIgnoreSpec.from_lines(map(_on_one_line, lines))
     except ValueError as error:
         raise ConfigError(f"cannot exclude {pattern!r}: {error}") from None
     if all(each.include is None for each in spec.patterns):

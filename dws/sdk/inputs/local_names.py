@@ -9,8 +9,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from dws.primitives.printable import printable
+
 # These patterns are compiled on first use, because only Windows needs them.
-_FORBIDDEN: Final = r'[<>:"\\|?*]'
+_FORBIDDEN: Final = r'[<>:"\\|?*\x00-\x1f]'
 _DEVICE: Final = r"(?i)(CON|PRN|AUX|NUL|CONIN\$|CONOUT\$|(COM|LPT)[0-9¹²³]) *(\..*)?"
 #: An 8.3 name, such as PROGRA~1, which Windows gives to a file in addition to its long name.
 _SHORT_NAME: Final = r"(?=[^.]{3,8}(\.|$))[^. ]+~[1-9][0-9]*(\.[^.]{1,3})?"
@@ -20,7 +22,7 @@ _WINDOWS_NAME_MAX: Final = 255
 def windows_name_error(name: str) -> str:
     """Return the reason why Windows cannot safely use a segment of a page name as a file name, or ""."""
     if found := re.search(_FORBIDDEN, name):
-        return f"Windows does not allow {found[0]} in a file name"
+        return f"Windows does not allow {printable(found[0])} in a file name"
     if name.endswith((".", " ")):
         return "Windows does not allow a dot or a space at the end of a file name"
     if found := re.fullmatch(_DEVICE, name):

@@ -24,8 +24,9 @@ _BLOCK_HEADERS: Final = 100
 _WRITTEN: Final = ("CRC", "compress_size", "header_offset", "flag_bits", "create_version", "extract_version")
 #: The format has dates from 1980 to 2107.
 _EARLIEST, _LATEST = 315_532_800, 4_354_819_198
-#: Windows would take these for a separator, a drive, and the parent folder.
-_UNSAFE: Final = re.compile(r"\\|(?<=(?<![^/])[A-Za-z]):|(?<![^/])[. ]+(?![^/])")
+#: Windows would take these for a separator, a drive, and the parent folder. It also refuses control
+#: characters, and unzip drops them, so that two names could become one.
+_UNSAFE: Final = re.compile(r"[\\\x00-\x1f\x7f]|(?<=(?<![^/])[A-Za-z]):|(?<![^/])[. ]+(?![^/])")
 
 
 class Member(NamedTuple):

@@ -21,6 +21,7 @@ async def each(*items):
     [
         ([".env", "ä/Talk:b c..txt"], [".env", "ä/Talk:b c..txt"]),
         (["..\\..\\a", "C:/a", ".. /a"], [".._.._a", "C_/a", "_/a"]),
+        (["Icon\r", ".\x01./a"], ["Icon_", "._./a"]),
         (["a", "a (2)", "a/b"], ["a (3)", "a (2)", "a/b"]),
         (["a:.txt", "a\\.txt", "a_.txt"], ["a_ (2).txt", "a_ (3).txt", "a_.txt"]),
     ],
