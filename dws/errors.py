@@ -226,6 +226,8 @@ _OLD_TEXTS: Final = {
     BadName.code: (r"^page name ./_dws/(acme|audit|config)/.*: /_dws/ is reserved$", ErrorReason.OLD_NODE),
     BadRequest.code: (r"`\$\.type`$", ErrorReason.OLD_NODE),
 }
+#: Only nodes before 0.7.0 reject a page name with this text.
+_OLD_NAME_RULE: Final = r"page name .*: contains a control character"
 
 
 def space_remedy(kept_bytes: int) -> str:
@@ -241,6 +243,9 @@ def space_remedy(kept_bytes: int) -> str:
 
 def from_code(code: str, text: str, reason: str = "", is_temporary: bool | None = None) -> DwsError:
     """Return the exception for a node's error reply. An unknown code becomes a DwsError that quotes it."""
+    if code == BadName.code and re.fullmatch(_OLD_NAME_RULE, text):
+        advice = "which needs dws 0.7.0 or later on every node; `dws status` shows which to upgrade"
+        return Refused(f"{text}, {advice}", reason=ErrorReason.OLD_NODE)
     if not reason and code in _OLD_TEXTS:
         pattern, meaning = _OLD_TEXTS[code]
         reason = meaning if re.search(pattern, text) else ""

@@ -67,8 +67,9 @@ from dws.balancer.replication.rebalance import Rebalancer
 from dws.balancer.replication.repair import Repair, SecondLook
 from dws.balancer.replication.under_replicated import HotPages
 from dws.balancer.replication.version_claims import VersionClaims
+from dws.balancer.requests.batch import gated_name
 from dws.balancer.requests.batches import Batches
-from dws.balancer.requests.config_gate import admit_config
+from dws.balancer.requests.config_gate import admit_config, node_versions
 from dws.balancer.requests.expiry import Expiry
 from dws.balancer.requests.history_limit import HistoryLimit
 from dws.balancer.requests.leases import Leases
@@ -129,6 +130,7 @@ from dws.protocol.messages import (
     Why,
 )
 from dws.stores.interface import CatalogEntry, CatalogHead, Decision, RememberedBatch
+from dws.tenancy.records.old_nodes import control_characters_in
 
 #: The maximum time between two ticks, and therefore the resolution of all timeouts.
 TICK_S: Final = 0.1
@@ -282,11 +284,20 @@ class Balancer:
         """Return the number of web servers whose heartbeats are arriving."""
         return sum(each.liveness == ALIVE and each.incarnation > 0 for each in self.members.by_id.values())
 
+    def _name_gate_error(self, request: Reserve | Revise, now: float) -> Error | None:
+        if not (name := gated_name(request, self.catalog.current)):
+            return None
+        nodes = node_versions(self.members.by_id.values(), self.standing()[0], self.front_ends(now))
+        refusal = nodes.refusal([control_characters_in(name)])
+        return Error.of(refusal) if refusal else None
+
     def _client_asked(self, event: ClientAsked, now: float) -> Effects:
         token, message = event.token, event.message
         if self.members.behind is not None and not isinstance(message, Status | NodeStats):
             return [Answer(token, self.members.behind)]
         if refusal := self.closure.refusal(message):
+            return [Answer(token, refusal)]
+        if isinstance(message, Reserve | Revise) and (refusal := self._name_gate_error(message, now)):
             return [Answer(token, refusal)]
         match message:
             case Reserve():

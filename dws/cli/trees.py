@@ -22,6 +22,7 @@ Target = tuple[str, str]
 #: How often `unfit_targets` goes through the targets: to sort them, and to check them.
 PASSES: Final = 2
 _CACHED_FOLDERS_MAX: Final = 1000
+STRAY_RETURN: Final = "it has a carriage return, so check whether the script has Windows line ends (CRLF)"
 
 
 def meant_name(text: str) -> str:
@@ -38,6 +39,16 @@ def check_name_or_prefix(name: str, is_prefix: bool) -> None:
         check_name(name)
     elif not name or name_error(name.removesuffix("/") + "/page"):
         check_name(name.removesuffix("/"))
+
+
+def check_typed_target(name: str) -> None:
+    """Raise BadName if a new name seems to come from a script with Windows line ends.
+
+    `/shop/private\\r/` is a valid folder, but the rules that protect `/shop/private/` do not cover it.
+    """
+    if "\r" in name.removesuffix("/Icon\r"):
+        remedy = "if the name is right, use S3 or the Python API"
+        raise BadName(f"page name {name[:80]!r}: {STRAY_RETURN}; {remedy}")
 
 
 def reject_tenancy_history(names: Iterable[str]) -> None:

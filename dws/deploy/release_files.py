@@ -49,7 +49,7 @@ async def download_files(client: ClientCalls, files: list[ReleaseFile], director
         raise ConfigError(f"cannot download a release to {directory}: it is not an empty directory")
     for file in files:
         # Any client that may write can store a file list, so a path could lead out of the directory.
-        check_path("", file.path)
+        check_path("/-", file.path)  # Any site will do, but the root has stricter rules.
     for folder in {(directory / file.path[1:]).parent for file in files}:
         folder.mkdir(parents=True, exist_ok=True)
     small = [file for file in files if file.size <= CHUNK_BYTES]

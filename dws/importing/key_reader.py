@@ -118,7 +118,7 @@ class KeyReader:
         theirs = (Pair(unchecked_name(bucket, it.key), it.versions, ()) for it in keys)
         listing = groupby(listed_versions(self.client, f"/{bucket}/{self.source.prefix}"), lambda it: it.name)
         ours = (Pair(name, (), _oldest_first(pages)) for name, pages in listing)
-        merged = merge(theirs, ours, key=lambda it: key_of(bucket, it.name))
+        merged = merge(_in_name_order(theirs), ours, key=lambda it: it.name)
         for name, group in groupby(merged, lambda it: it.name):
             sides = list(group)
             yield Pair(name, sides[0].versions, sides[-1].listed)
@@ -260,6 +260,19 @@ def _with_imported_id(version: SourceVersion, listed: Sequence[PageVersion]) -> 
         known = version._replace(version_id=record.former_id)
         return known if id_of(known) == stamp.id else version
     return version
+
+
+def _in_name_order(pairs: Iterable[Pair]) -> Iterator[Pair]:
+    """Yield pairs, which are sorted by key, sorted by page name. Only a folder marker can come too early."""
+    markers: list[Pair] = []
+    for pair in pairs:
+        while markers and markers[-1].name < pair.name:
+            yield markers.pop()
+        if pair.name.endswith(" "):
+            markers.append(pair)
+        else:
+            yield pair
+    yield from reversed(markers)
 
 
 def _oldest_first(pages: Iterable[PageVersion]) -> list[PageVersion]:

@@ -2,9 +2,11 @@
 
 A page name is an absolute URL path in UTF-8 and is never normalized. Stores address pages by `page_key` and
 never turn a name into a file path, which rules out path traversal.
+
+A name may contain control characters other than NUL, as an S3 key may. The names that are configuration, such
+as those of buckets, sites and grants, may not.
 """
 
-import re
 import struct
 from collections.abc import Iterator
 from typing import Final
@@ -12,6 +14,7 @@ from typing import Final
 from blake3 import blake3
 
 from dws.errors import BadName
+from dws.primitives.printable import CONTROL
 from dws.protocol.limits import COUNTER_BITS, EPOCH_BITS, MANIFEST_BUCKETS, NAME_MAX_BYTES
 
 _COUNTER_MASK: Final = (1 << COUNTER_BITS) - 1
@@ -20,8 +23,6 @@ MASK_64: Final = (1 << 64) - 1
 _SUMS: Final = struct.Struct(f">{MANIFEST_BUCKETS}Q")
 _unpack_tail: Final = struct.Struct(">Q").unpack_from
 _GOLDEN: Final = 0x9E3779B97F4A7C15
-
-_CONTROL: Final = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
 #: Page names below this prefix are rejected, apart from the internal prefixes that follow.
 RESERVED_PREFIX: Final = "/_dws/"
@@ -95,8 +96,8 @@ def name_error(name: str) -> str | None:
         return "is not valid UTF-8"
     if size > NAME_MAX_BYTES:
         return f"is {size:,} bytes long (limit: {NAME_MAX_BYTES:,})"
-    if _CONTROL.search(name):
-        return "contains a control character"
+    if CONTROL.search(name) and (reason := _control_error(name)):
+        return reason
     if is_below(name, RESERVED_PREFIX) and not name.startswith(INTERNAL_PREFIXES):
         return f"{RESERVED_PREFIX} is reserved"
     if name == "/":
@@ -107,6 +108,22 @@ def name_error(name: str) -> str | None:
         if segment in (".", ".."):
             return f"has a {segment!r} segment"
     return None
+
+
+def _control_error(name: str) -> str | None:
+    """Return the reason why a name may not contain the control characters that it has, or None."""
+    if "\0" in name:
+        return "contains the control character NUL"
+    if name.startswith(RESERVED_PREFIX) or is_in_releases(name):
+        return "is an internal name with a control character"
+    # No bucket can have such a name, so nobody could make the folder private.
+    folder, slash, _ = name[1:].partition("/")
+    return "has a control character in its top-level folder" if slash and CONTROL.search(folder) else None
+
+
+def setting_error(name: str) -> str | None:
+    """Return why a bucket, a rule or another setting may not name this page or folder, or None."""
+    return "contains a control character" if CONTROL.search(name) else site_name_error(name)
 
 
 #: The name of `name_error` in release 0.1.
@@ -147,7 +164,7 @@ def normalize_prefix(text: str) -> str:
     segments = [segment for segment in text.strip().split("/") if segment not in ("", ".")]
     prefix = "".join(f"/{segment}" for segment in segments) + "/"
     # Validate the prefix inside a dummy name, so that reserved prefixes are accepted too.
-    if reason := name_error(f"/-{prefix}-"):
+    if reason := "contains a control character" if CONTROL.search(prefix) else name_error(f"/-{prefix}-"):
         raise ValueError(f"invalid prefix {text.strip()[:80]!r}: the name {reason}")
     return prefix
 

@@ -204,11 +204,11 @@ def parse_sites(text: str) -> dict[str, str]:
 
 
 def _prefix(text: str) -> str:
-    from dws.protocol.names import site_name_error
+    from dws.protocol.names import setting_error
 
     segments = text.strip().removeprefix("./").strip("/")
     prefix = f"/{segments}" if segments else ""
-    if reason := site_name_error(f"{prefix}/index.html"):
+    if reason := setting_error(f"{prefix}/index.html"):
         raise ValueError(f"invalid site prefix {text.strip()!r}: it {reason}")
     return prefix
 

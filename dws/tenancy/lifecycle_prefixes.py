@@ -1,7 +1,7 @@
 """The check for lifecycle prefixes that would not match the pages that their author means."""
 
 from dws.errors import BadRequest
-from dws.protocol.names import site_name_error
+from dws.protocol.names import setting_error
 
 
 def prefix_problem(prefix: str) -> str | None:
@@ -13,7 +13,7 @@ def prefix_problem(prefix: str) -> str | None:
     if "*" in prefix:
         return "has a *, which is not a wildcard here"
     # The last segment may be the start of a longer one, as `logs/.` is of `logs/.cache`.
-    return site_name_error(f"/b/{prefix}x")
+    return setting_error(f"/b/{prefix}x")
 
 
 def check_prefix(prefix: str) -> None:

@@ -12,7 +12,7 @@ from dws.primitives.units import period_text
 from dws.protocol.addresses import is_valid_ip
 from dws.protocol.limits import ERROR_PAGE_MAX_BYTES, EXTRA_MAX_BYTES, MIB, UPSTREAMS_MAX
 from dws.protocol.messages import ALIVE, ClusterStatus
-from dws.protocol.names import check_path
+from dws.protocol.names import setting_error
 from dws.protocol.urls import normalize_path
 from dws.tenancy.records import DOCUMENT, Proxy, ProxyUpstream, extra_of
 from dws.tenancy.upstreams import Upstream, parse_upstream, why_forbidden
@@ -46,8 +46,8 @@ def checked_name(text: str) -> tuple[str, str]:
     except UnicodeDecodeError:
         raise BadName(f"{invalid}: its percent-encoding is not UTF-8") from None
     host = checked_host(host)
-    if path:
-        check_path("", path)
+    if path and (reason := setting_error(path)):
+        raise BadName(f"{invalid}: its path {reason}")
     if len((host + path).encode()) > _NAME_MAX_BYTES:
         raise BadName(f"{invalid}: it is too long (limit: {_NAME_MAX_BYTES} bytes)")
     return host, path

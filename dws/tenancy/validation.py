@@ -10,7 +10,7 @@ from urllib.parse import quote, urlsplit
 
 from dws.errors import BadName, BadRequest
 from dws.protocol.addresses import idna_name
-from dws.protocol.names import normalize_prefix, site_name_error
+from dws.protocol.names import normalize_prefix, setting_error
 from dws.tenancy.records import ROOT
 from patterns.address import bracketed
 
@@ -29,7 +29,7 @@ _URL_MAX_CHARS: Final = 2_000
 
 def is_bucket(name: str) -> bool:
     """Return True if dws accepts this bucket name: any top-level folder name, even if AWS would reject it."""
-    is_folder = "/" not in name and not site_name_error(f"/{name}")
+    is_folder = "/" not in name and not setting_error(f"/{name}")
     return is_folder and len(name.encode()) <= _BUCKET_MAX_BYTES
 
 

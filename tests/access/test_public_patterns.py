@@ -8,7 +8,7 @@ from dws.access.exposure import Guards
 from dws.access.public_access import PublicAccess
 from dws.access.readers import Reach, Readers, exposure_of
 from dws.access.visibility import patterns_in, visibility
-from dws.protocol.names import name_error
+from dws.primitives.printable import CONTROL
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import DOCUMENT, Bucket, bucket_in, extra_of
@@ -44,7 +44,7 @@ def test_older_versions_see_a_pattern_as_a_prefix_that_no_page_has():
     bucket = Bucket("b", public=False, public_patterns=("logo.png",))
     document = json.loads(extra_of(bucket)[DOCUMENT])
     [prefix] = document["public_prefixes"]
-    assert name_error(f"/b/{prefix}") and "public_patterns" not in document
+    assert CONTROL.match(prefix) and "public_patterns" not in document
     assert bucket_in("b", extra_of(bucket)) == bucket
 
 

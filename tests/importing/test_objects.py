@@ -327,3 +327,13 @@ def test_ledger_is_removed_with_its_bucket(sides):
     it.admin.remove([it.page("a")])
     it.admin.remove_bucket(it.name)
     assert not list(it.admin.list(ledger))
+
+
+def test_keys_with_control_characters_are_imported_once_beside_a_folder_marker(sides):
+    it = sides()
+    for key in ("a/", "a/\tb/", "a/\tb/\nc", "a/\x1b", "a/Icon\r"):
+        it.put(key, b"")
+    assert not it.run()
+    record = it.versions("a/ ")[0].record
+    assert not it.run() and it.compared == Comparison(5, 0, 0)
+    assert it.versions("a/ ")[0].record == record

@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from http import HTTPStatus
 from itertools import product
+from urllib.parse import quote
 
 import dws
 from tests.access.upstream import BACKEND
@@ -100,7 +101,7 @@ def version_id_names_one_content(cluster: FaultyCluster, model: Model) -> None:
     assert len(listed) == len(set(listed)), f"two versions have the same id: {listed}"
     for name, version_id in (it for it in listed if it[1] != "null"):
         send = s3_client(cluster, model.buckets[name.split("/")[1]].key)
-        reply = answer_to(partial(send, f"GET {name}?versionId={version_id}"))
+        reply = answer_to(partial(send, f"GET {quote(name)}?versionId={version_id}"))
         assert reply.body in model.contents, f"version {version_id} of {name} answers {reply.body}"
         first = model.version_ids.setdefault((name, version_id), model.contents[reply.body])
         assert reply.body == first.body, f"version {version_id} of {name} was {first}, but is {reply.body}"

@@ -10,7 +10,7 @@ HEADERS = "_headers"
 MEMBERS_PAGE = "members/pay.txt"
 #: A lifecycle rule for the prefix "_" covers this file and HEADERS, but not MEMBERS_PAGE.
 DRAFT = "_draft.txt"
-PLAIN_FILES = ("a.txt", "docs/b.txt", DRAFT)
+PLAIN_FILES = ("a.txt", "docs/b\r\n\t\x85.txt", DRAFT)
 #: Every deployed directory has these two files.
 RELEASE_PAGE = "release.txt"
 DOT_FILE = ".env"

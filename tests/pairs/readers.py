@@ -5,7 +5,7 @@ from base64 import b64encode
 from collections.abc import Callable
 from functools import partial
 from http import HTTPStatus
-from urllib.parse import urlsplit
+from urllib.parse import quote, urlsplit
 from xml.etree import ElementTree
 
 from botocore.credentials import Credentials
@@ -76,7 +76,8 @@ def read_preview(
     url = urlsplit(link)
     query = url.query if with_secret else ""
     return fetch(
-        f"{cluster.gateway}/{path}?{query}", headers={"Host": url.netloc} | (LOGIN if with_password else {})
+        f"{cluster.gateway}/{quote(path)}?{query}",
+        headers={"Host": url.netloc} | (LOGIN if with_password else {}),
     )
 
 
@@ -84,7 +85,7 @@ def visit(cluster: FaultyCluster, bucket: Bucket, path: str, *, is_anonymous: bo
     """Request a path of a site with its password, or with the customer's key if the site is closed."""
     headers = LOGIN if bucket.has_visitors else {"Authorization": f"Bearer {bucket.key.token}"}
     folder, host = ("/", {"Host": bucket.domain}) if bucket.has_domain else (bucket.folder, {})
-    return fetch(cluster.gateway + folder + path, headers=host if is_anonymous else headers | host)
+    return fetch(cluster.gateway + folder + quote(path), headers=host if is_anonymous else headers | host)
 
 
 def read(
@@ -99,12 +100,12 @@ def read(
     name = bucket.folder + path
     match route:
         case Route.DOMAIN:
-            return fetch(f"{cluster.gateway}/{path}", headers={"Host": bucket.domain})
+            return fetch(f"{cluster.gateway}/{quote(path)}", headers={"Host": bucket.domain})
         case Route.HTTP:
             headers = {"Authorization": f"Bearer {reader.token}"} if reader else {}
-            return fetch(cluster.gateway + name, headers=headers)
+            return fetch(cluster.gateway + quote(name), headers=headers)
         case Route.S3:
-            target = f"{name}?versionId={dws.names.format_version(version)}" if version else name
+            target = quote(name) + (f"?versionId={dws.names.format_version(version)}" if version else "")
             if reader is None:
                 return fetch(cluster.s3 + target)
             return s3_client(cluster, reader)(f"GET {target}")

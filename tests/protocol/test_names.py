@@ -12,6 +12,7 @@ from dws.protocol.limits import COUNTER_BITS, EPOCH_BITS, MANIFEST_BUCKETS, NAME
 from dws.protocol.names import (
     bucket_of,
     check_name,
+    checked_site,
     epoch_of,
     format_version,
     is_content_type,
@@ -22,6 +23,10 @@ from dws.protocol.names import (
     record_hash,
     sums_digest,
 )
+from dws.tenancy.lifecycle_prefixes import prefix_problem
+from dws.tenancy.passwords import checked_prefix
+from dws.tenancy.proxies import checked_name
+from dws.tenancy.validation import is_bucket
 
 U64 = 1 << 64
 
@@ -33,6 +38,8 @@ U64 = 1 << 64
         "/index.html",
         "/a/b/c",
         "/with space",
+        "/Icon\r",
+        "/a/\t\n/\x01\x1b\x7f\x85",
         "/100%",
         "/a%2e%2e/b",
         "/…/ä/日本",
@@ -63,9 +70,10 @@ def test_valid_page_names_are_accepted(name: str) -> None:
         ("/a/../b", "'..' segment"),
         ("/a/..", "'..' segment"),
         ("/a\0b", "control"),
-        ("/a\nb", "control"),
-        ("/a\x7f", "control"),
-        ("/a\x85", "control"),
+        ("/a\nb/c", "top-level folder"),
+        ("/a\x85/c", "top-level folder"),
+        ("/_dws/apps/a\x7f", "control"),
+        ("/a/b\r/_dws-releases/state", "control"),
         ("/_dws", "reserved"),
         ("/_dws/status", "reserved"),
         ("/\ud800", "UTF-8"),
@@ -85,7 +93,7 @@ def test_accepted_page_name_needs_no_normalisation(name: str) -> None:
     if name_error(name) is None:
         assert name.startswith("/") and len(name.encode()) <= NAME_MAX_BYTES
         assert all(segment not in ("", ".", "..") for segment in name[1:].split("/"))
-        assert name.isprintable() or not any(ord(each) < 32 or 127 <= ord(each) < 160 for each in name)
+        assert "\0" not in name
 
 
 def test_content_type_must_be_a_safe_header_value() -> None:
@@ -163,3 +171,11 @@ def test_sums_digest_changes_if_any_sum_changes(data: bytes, index: int) -> None
     changed = list(sums)
     changed[index] = (changed[index] + 1) % U64
     assert sums_digest(changed) != digest
+
+
+@pytest.mark.parametrize("name", ["a\tb", "a\nb", "a\x85b"])
+def test_setting_cannot_name_a_folder_with_a_control_character(name: str) -> None:
+    assert not is_bucket(name) and prefix_problem(name)
+    for check, text in [(checked_site, "/b/"), (checked_prefix, "/b/"), (checked_name, "a.test/")]:
+        with pytest.raises(BadName, match="control character"):
+            check(text + name)

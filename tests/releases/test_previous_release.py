@@ -160,10 +160,15 @@ def test_three_hosts_are_upgraded_one_by_one_under_load(hosts, previous, old_dws
 
     with first.client(timeout_s=WITHIN_S) as client:
         pages = {"/large": os.urandom(3 << 20)}
+        (site(tmp_path, "icons") / "Icon\r").touch()
         client.put(pages)
         client.set_bucket("shop", quota_bytes=1 << 20)
         # The load passes through an old gateway twice, and then through a new one.
         for host, neighbor in zip(members, [*others, first], strict=True):
+            with pytest.raises(dws.Refused, match=r"needs dws 0\.7\.0"):
+                client.put({"/Icon\r": b""})
+            with pytest.raises(dws.Refused, match=f"first upgrade .*{host.entry.name}"):
+                dws.Site(client, "/icons").deploy(tmp_path / "icons")
             with closing(Load(neighbor)) as load:
                 assert host.stop() == 0
                 assert "Traceback" not in host.log
@@ -182,4 +187,5 @@ def test_three_hosts_are_upgraded_one_by_one_under_load(hosts, previous, old_dws
         lambda it: {host.version for host in it.hosts} == {dws.__version__}, "the new version"
     )
     assert get(f"{first.url}/shop/").status_code == 401
+    first.command("put", tmp_path / "icons", "--to", "/shop/icons/")
     assert "Traceback" not in hosts.output

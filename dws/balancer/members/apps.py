@@ -33,7 +33,7 @@ from dws.protocol.messages import (
     Resume,
     is_upstream,
 )
-from dws.protocol.names import reserved_app_prefix, site_name_error
+from dws.protocol.names import reserved_app_prefix, setting_error
 from dws.tenancy.app_groups import disagreement, exclusion, is_closed
 from dws.tenancy.records import AppGroups, app_groups_page
 from patterns.heartbeat import Watcher
@@ -254,6 +254,6 @@ def _validate(hello: AppHello) -> str | None:
     if hello.prefix != "/":
         if not hello.prefix.endswith("/"):
             return f"its prefix {hello.prefix[:200]!r} must end with '/'"
-        if problem := site_name_error(hello.prefix[:-1]):
+        if problem := setting_error(hello.prefix[:-1]):
             return f"its prefix {hello.prefix[:200]!r} {problem}"
     return endpoint_error(hello.endpoint)

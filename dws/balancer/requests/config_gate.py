@@ -69,18 +69,28 @@ def admit_config(
         return Error.of(refusal)
     if error := _limit_error(records, catalog):
         return error
-    running = [it for it in servers if it.incarnation and it.liveness != DEAD]
+    running = _running(servers)
     features = [feature for page in records for feature in _features_of(page, catalog)]
     if not records or any(page.name not in catalog.current for page in records):
         features.append(CONFIGURATION)
-    nodes = NodeVersions(
-        [(it.name, it.dws_version) for it in running],
-        [(it.name, it.dws_version) for it in balancers()],
-        list(front_ends()),
-    )
-    if too_old := nodes.refusal(features):
+    if too_old := node_versions(running, balancers(), front_ends()).refusal(features):
         return Error.of(too_old)
     return replace(request, avoid=[*request.avoid, *(it.number for it in running if it.level < CONFIG_LEVEL)])
+
+
+def node_versions(
+    servers: Iterable[Server], balancers: Iterable[BalancerStatus], front_ends: Iterable[FrontEndStatus]
+) -> NodeVersions:
+    """Return the versions of the nodes that the version gate checks."""
+    return NodeVersions(
+        [(it.name, it.dws_version) for it in _running(servers)],
+        [(it.name, it.dws_version) for it in balancers],
+        list(front_ends),
+    )
+
+
+def _running(servers: Iterable[Server]) -> list[Server]:
+    return [it for it in servers if it.incarnation and it.liveness != DEAD]
 
 
 def _features_of(page: PutPage, catalog: Catalog) -> list[Feature]:

@@ -49,6 +49,8 @@ def mv(session: Session, /, source: str, target: str, dry_run: bool, **flags: bo
     if source.startswith("/") and target.strip(".") and "/" not in target:
         meant = join(dirname(source.rstrip("/")), target)
         raise BadName(output.printable(f"page name {target!r}: must start with '/'; did you mean {meant}?"))
+    if "\r" not in source:
+        trees.check_typed_target(target)
     for name in (source, target):
         trees.check_name_or_prefix(name, is_prefix=True)
     with session.client() as client:

@@ -65,6 +65,8 @@ def _look_up_advice(session: Session, client: "Client", name: str, may_be_folder
     site, shown = released.deployed_site_of(client, name)
     if may_be_folder and site != f"{name}/" and is_folder(client, name):
         return _folder_text(session, name)
+    if "\r" in name:
+        return trees.STRAY_RETURN
     if site:
         return f"{site} is a deployed site; {_site_advice(session, site, shown, name)}"
     if found := _WILDCARD.search(name):

@@ -216,6 +216,7 @@ def _check_target_options(
 ) -> None:
     if with_folders and delete:
         raise click.UsageError("--delete cannot be combined with --with-folders; name the folder in --to")
+    trees.check_typed_target(name or to or "")
     if name is not None:
         if to is not None or len(paths) > 1 or os.path.isdir(paths[0]):
             raise click.UsageError("--as requires exactly one file, and cannot be combined with --to")
@@ -312,7 +313,7 @@ def _put_stdin(
     check_name(name)
     check_changeable(name)
     if dry_run:
-        return output.data(f"- → {name}")
+        return output.data(f"- → {output.printable(name)}")
     written = WrittenFiles()
     with ExitStack() as stack:
         source: IO[bytes] = sys.stdin.buffer

@@ -37,8 +37,9 @@ _CLOCK_SKEW_S: Final = 900
 _BUCKET_MAX_BYTES: Final = EXTRA_MAX_BYTES - 256
 #: Version 0.2.0 stores a default retention in S3's `Years` only as a multiple of these 365.25 days.
 _MEAN_YEAR_S: Final = 31_557_600
-#: A public pattern is stored as a public prefix that starts with this character, which no page name has.
-#: Older versions then serve nothing for it, but see that the bucket is partly open, and can close it.
+#: A public pattern is stored as a public prefix that starts with this character, which a policy cannot name.
+#: Older versions have no such page names, so they serve nothing for it. But they see that the bucket is
+#: partly open, and can close it.
 PATTERN_MARK: Final = "\t"
 
 #: An older standby would ignore history, and delete all kept versions if it ever became the leader.

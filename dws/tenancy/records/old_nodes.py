@@ -39,6 +39,11 @@ class Feature(Struct, frozen=True):
 CONFIGURATION: Final = Feature("buckets, access keys and domains need", (0, 2))
 
 
+def control_characters_in(name: str) -> Feature:
+    """Return the feature that a page or a deployed file needs if its name has a control character."""
+    return Feature(f"the name {name[:80]!r} has a control character, and so needs", (0, 7))
+
+
 class NodeVersions(Struct, frozen=True):
     """The names and versions of the running web servers and of all balancers, and the known front ends."""
 

@@ -22,6 +22,7 @@ from msgspec import Struct
 
 from dws.errors import Conflict, DwsError
 from dws.primitives.plurals import counted
+from dws.primitives.printable import escape_controls
 from dws.protocol.error_table import report_of
 from dws.protocol.limits import CONTENT_TYPE_MAX, NAME_MAX_BYTES
 from dws.protocol.messages import ABSENT, ANY, Record
@@ -165,8 +166,9 @@ class UploadHandler:
             request.response_empty(204, headers)
             return
         headers += [("location", head.url), TEXT, NOSNIFF]
-        text = f"stored {head.name}: {counted(reader.received, 'byte')} on {counted(copies, 'server')}\n"
-        request.response_str(201, headers, f"{text}warning: {warning}\n" if warning else text)
+        text = f"stored {head.name}: {counted(reader.received, 'byte')} on {counted(copies, 'server')}"
+        lines = [text, f"warning: {warning}"] if warning else [text]
+        request.response_str(201, headers, "".join(f"{escape_controls(line)}\n" for line in lines))
 
     async def _store(
         self, head: _UploadRequest, body: bytes | HashedStream, condition: int, request: Exchange
@@ -192,7 +194,7 @@ def _send_error(request: Exchange, status: int, text: str, more: tuple[tuple[str
     headers = [NO_STORE, TEXT, NOSNIFF, *more]
     if status == 503:
         headers.append(("retry-after", _RETRY_AFTER_S))
-    request.response_str(status, headers, text + "\n")
+    request.response_str(status, headers, escape_controls(text) + "\n")
 
 
 def _precondition_failed(name: str) -> HttpError:

@@ -2,7 +2,11 @@
 
 import json
 import os
+import shutil
+import subprocess
 from pathlib import Path
+
+import pytest
 
 from dws.protocol.messages import ABSENT
 from dws.protocol.names import make_version
@@ -38,11 +42,10 @@ def test_put_lists_all_unstorable_files_and_uploads_nothing(run: Run, client: Fa
     assert not client.puts
     listed = result.stderr.splitlines()[1:]
     assert [line.strip().partition(": ")[0] for line in listed] == [
-        "site/deep/directory", "site/latin-\\xe9", "site/line\\nbreak", "site/link", "site/pipe",
+        "site/deep/directory", "site/latin-\\xe9", "site/link", "site/pipe",
     ]  # fmt: skip
     assert "symbolic link" in listed[0]
     assert "UTF-8" in listed[1]
-    assert "control character" in listed[2]
 
 
 def test_links_are_followed_and_files_left_out_on_request(run: Run, client: FakeClient) -> None:
@@ -132,3 +135,22 @@ def test_dry_run_sends_nothing(run: Run, client: FakeClient) -> None:
     planned = json.loads(run("put", "site", "--to", "/x", "--dry-run", "--json").stdout)
     assert [page["name"] for page in planned] == ["/x/a", "/x/b/c"]
     assert not client.puts
+
+
+def test_put_stores_control_characters_but_refuses_a_target_from_a_crlf_script(
+    run: Run, client: FakeClient
+) -> None:
+    tree(Path(), "site/Icon\r", "site/a\nb/c")
+    refused = run("put", "site", "--to", "/x/private\r")
+    assert refused.exit_code == 2 and "Windows line ends" in refused.stderr and not client.puts
+    assert run("put", "site", "--to", "/x").exit_code == 0
+    assert run("ls", "/x").stdout == "/x/Icon\\r\n/x/a\\nb/c\n"
+    assert "Windows line ends" in run("stat", "/x/a\r").stderr
+
+
+@pytest.mark.skipif(not shutil.which("bash"), reason="needs bash")
+def test_suggested_command_works_for_a_name_with_control_characters(run: Run, client: FakeClient) -> None:
+    folder = "/x/it's\\\n\x1b1\x85/"
+    command = run("rm", folder).stderr.split("`")[1]
+    words = subprocess.check_output(["bash", "-c", f"printf '%s\\0' {command}"]).decode().split("\0")
+    assert command.isprintable() and words[:4] == ["dws", "rm", "-r", folder]

@@ -179,3 +179,8 @@ def test_scan_reports_all_unreadable_files_and_directories(
         f"{tmp_path}/secret: is not readable: permission denied",
     ]
     assert names(tmp_path, "private", "/secret") == ["/file", "/open/page"]
+
+
+def test_line_break_in_a_name_does_not_evade_exclude_patterns(tmp_path: Path) -> None:
+    make(tmp_path, "d/a\nb/.env", "d/a\nb/c.bak", "d/a\nb/kept", ".keep", ".keep\n")
+    assert names(tmp_path, ".*", "*.bak", "!.keep") == ["/.keep", "/d/a\nb/kept"]

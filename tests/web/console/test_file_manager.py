@@ -92,6 +92,19 @@ def test_selection_is_downloaded_moved_and_deleted(signed_in, client, bucket):
     assert stored(client, bucket) == {"c.txt": b"c"}
 
 
+def test_control_characters_are_shown_as_symbols_and_survive_a_move(signed_in, client, bucket):
+    console = signed_in
+    put(client, bucket, {"a\nb/Icon\r": b"1", "a\nb/c\rd/x": b"2"})
+    console.go("files", path=f"{bucket}a\nb/")
+    shows_rows(console, ["c␍d/", "Icon␍"])
+    console.click("Select Icon␍")
+    console.click("Move the selection")
+    console.confirm("c␍d/")
+    console.click("Move")
+    shows_rows(console, ["c␍d/"])
+    assert stored(client, f"{bucket}a\nb/c\rd/") == {"Icon\r": b"1", "x": b"2"}
+
+
 def test_renaming_asks_before_it_merges_folders(signed_in, client, bucket):
     console = signed_in
     put(client, bucket, {"a/draft.txt": b"1", "b/other.txt": b"2"})

@@ -23,6 +23,7 @@ from dws.web.s3.context import object_cache
 from dws.web.s3.context.responses import Result, respond_when_done
 from dws.web.s3.hosts import suspected_buckets
 from dws.web.s3.operations.multipart import named_parts
+from dws.web.s3.wire.arguments import next_marker
 from dws.web.s3.wire.checksums import digest_of
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.metadata import overrides_of, sent_metadata
@@ -50,7 +51,7 @@ def test_page_name_range_matches_s3_prefix_and_start_after_semantics() -> None:
         assert listed == [key for key in KEYS if key.startswith(prefix) and key > after]
 
 
-@pytest.mark.parametrize("key", ["", "/a", "a//b", "a//", "../other/a", "a/.", "Icon\r", "a\0", "\udcff"])
+@pytest.mark.parametrize("key", ["", "/a", "a//b", "a//", "../other/a", "a/.", "a\0", "\udcff"])
 def test_key_without_a_valid_page_name_is_refused(key: str) -> None:
     assert code_of(name_of, "b", key) == "InvalidArgument"
 
@@ -127,6 +128,12 @@ def test_the_metadata_cache_is_bounded_in_bytes() -> None:
 
 def test_xml_fields_escape_markup_and_replace_illegal_characters() -> None:
     assert parse(fields(Key=" </Key>&amp;\r\0").encode()).text == " </Key>&amp;\r\ufffd"
+    assert fields(Key="\t\n\x85") == "<Key>&#9;&#10;&#133;</Key>"
+
+
+def test_listing_never_continues_from_a_key_that_xml_would_change() -> None:
+    assert code_of(next_marker, {}, "a\x01") == "InvalidArgument"
+    assert next_marker({}, "a\r") == "a\r" and next_marker({"encoding-type": "url"}, "a\x01") == "a%01"
 
 
 @pytest.mark.parametrize(

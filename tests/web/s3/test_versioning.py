@@ -452,3 +452,23 @@ def test_version_answers_to_its_former_id(cluster: Cluster, locked: Api, admin: 
     admin.put_object_legal_hold(**at, LegalHold={"Status": "OFF"})
     assert locked.delete_objects(Delete={"Objects": [at]})["Deleted"] == [at]
     assert code(locked.get_object, **at) == "NoSuchVersion"
+
+
+@pytest.mark.parametrize("fixture", ["plain", "s3"])
+def test_keys_with_control_characters_are_stored_listed_and_deleted(request, fixture: str) -> None:
+    api = request.getfixturevalue(fixture)
+    keys = ["\ta", "a/", "a/\x01", "a/\n/b", "a/Icon\r", "a/\x80\x99"]
+    for key in keys:
+        api.put_object(Key=key, Body=b"")
+    api.copy_object(Key=keys[0], CopySource={"Bucket": api.bucket, "Key": keys[3]})
+    found, marker = [], ""
+    while page := api.list_objects(Marker=marker, MaxKeys=1).get("Contents"):
+        found.append(marker := page[0]["Key"])
+    assert found == keys
+    versions = api.list_object_versions(KeyMarker="a/", Delimiter="/", Prefix="a/")
+    assert [it["Key"] for it in versions["Versions"]] == [keys[2], *keys[4:]]
+    assert versions["CommonPrefixes"] == [{"Prefix": "a/\n/"}]
+    # XML cannot represent U+0001, so that key needs a request of its own.
+    api.delete_object(Key=keys.pop(2))
+    deleted = api.delete_objects(Delete={"Objects": [{"Key": key} for key in keys]})["Deleted"]
+    assert [it["Key"] for it in deleted] == keys and not api.list_objects_v2()["KeyCount"]

@@ -146,7 +146,7 @@ def check_plain(body: bytes) -> None:
 #: How a path is no name → the status, whatever the method.
 NO_NAMES = {
     "/a%00.html": 400,
-    "/a%0d%0aX-Evil:%20yes": 400,
+    "/a%0d%0aX-Evil:%20yes/b": 400,
     "/%ff%fe": 400,
     "/%c0%ae%c0%ae/etc/passwd": 400,
     "/" + "x" * 1024: 414,

@@ -485,7 +485,7 @@ def test_refused_put_gets_its_error_without_100_continue(front: Front) -> None:
         ("PUT /a/%2e%2e/b", 400, "'..' segment"),
         ("PUT /a/..%2fb", 400, "'..' segment"),
         ("PUT /a%00b", 400, "control character"),
-        ("PUT /a%0d%0aSet-Cookie:x", 400, "control character"),
+        ("PUT /a%0d%0aSet-Cookie:x/b", 400, "control character"),
         ("PUT /%ff", 400, "UTF-8"),
         ("PUT //a", 400, "empty segment"),
         ("PUT /dir/", 400, "index.html"),

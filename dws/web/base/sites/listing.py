@@ -8,6 +8,7 @@ from typing import Final
 from msgspec import Struct
 
 from dws.access.basic_auth import AuthFiles, auth_rule_for
+from dws.primitives.printable import escape_controls
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import List, Record
 from dws.protocol.namespace import FILES
@@ -86,12 +87,14 @@ def render_listing(path: str, folder: Folder) -> str:
     rows += [_row(f"{name}/", "") for name in sorted(folder.folders)]
     rows += [_row(record.name.rpartition("/")[2], _detail_cells(record)) for record in folder.files]
     notice = "<p>This listing is truncated.</p>\n" if folder.is_truncated else ""
-    return builtin_pages.page(f"Index of {path}", f"<table>\n{''.join(rows)}</table>\n{notice}")
+    title = f"Index of {escape_controls(path)}"
+    return builtin_pages.page(title, f"<table>\n{''.join(rows)}</table>\n{notice}")
 
 
 def _row(name: str, details: str) -> str:
     # Without "./", a name with a colon would be read as a URL scheme.
-    return f'<tr><td><a href="./{html.escape(url_path(name))}">{html.escape(name)}</a></td>{details}</tr>\n'
+    link = f'<a href="./{html.escape(url_path(name))}">{html.escape(escape_controls(name))}</a>'
+    return f"<tr><td>{link}</td>{details}</tr>\n"
 
 
 def _detail_cells(record: Record) -> str:

@@ -4,7 +4,11 @@
 
 import {DAY_S} from "./wording.js";
 
-const quoted = word => /^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`;
+const octal = letter => [...new TextEncoder().encode(letter)].map(byte => `\\${byte.toString(8).padStart(3, "0")}`).join("");
+
+// A terminal would obey a pasted control character, so those are written as escapes.
+const quoted = word => /^[\w@%+=:,./-]+$/.test(word) ? word
+  : /\p{Cc}/u.test(word) ? `$'${word.replace(/['\\\p{Cc}]/gu, octal)}'` : `'${word.replaceAll("'", "'\\''")}'`;
 
 // Nested arrays are flattened, and falsy words are left out.
 const lineOf = words => words.flat(2).filter(Boolean).map(String).map(quoted).join(" ");

@@ -24,5 +24,8 @@ export const isPasswordFile = name => /\/(_headers|netlify\.toml)$/.test(name);
 export const parentOf = name => name.slice(0, name.lastIndexOf("/", name.length - 2) + 1);
 export const baseName = name => name.slice(parentOf(name).length).replace(/\/$/, "");
 
+// Return a name with a symbol, such as ␍, for each control character, which a browser would hide or drop.
+export const visible = name => name.replace(/[\0-\x1f]/g, letter => String.fromCharCode(0x2400 + letter.charCodeAt(0)));
+
 // A browser would resolve "." and ".." in a URL, so the server could not report them.
 export const isValidPath = path => path.split("/").every(part => !["", ".", ".."].includes(part));

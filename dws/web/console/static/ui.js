@@ -2,7 +2,7 @@
 
 import {commandHint} from "./commands.js";
 import {make} from "./dashboard/dom.js";
-import {baseName, hrefOf, parentOf} from "./routing.js";
+import {baseName, hrefOf, parentOf, visible} from "./routing.js";
 
 // Like `make`, but an attribute such as `onclick` adds a listener, and children may be nested arrays or falsy.
 export function el(tag, attributes = {}, ...children) {
@@ -22,7 +22,7 @@ export const note = (...children) => el("p", {class: "note"}, children);
 export const sub = value => value && el("span", {class: "sub text"}, value);
 export const pill = (label, tone = "") => el("span", {class: `pill ${tone}`}, label);
 export const actions = (...buttons) => el("div", {class: "actions"}, buttons);
-export const link = (label, page, parameters) => el("a", {href: hrefOf(page, parameters), class: "text"}, label);
+export const link = (label, page, parameters) => el("a", {href: hrefOf(page, parameters), class: "text"}, typeof label === "string" ? visible(label) : label);
 export const linkButton = (label, page, parameters) => el("a", {href: hrefOf(page, parameters), class: "button"}, label);
 export const message = (tone, ...children) => el("div", {class: `message ${tone}`, role: tone === "bad" && "alert"}, children);
 export const warnings = texts => texts.map(each => message("warn", text(each)));

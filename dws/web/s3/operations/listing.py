@@ -1,6 +1,7 @@
 """ListObjects and ListObjectsV2. A response normally takes one balancer request."""
 
 import re
+from functools import partial
 from typing import Final
 
 from dws.access.principal import Action
@@ -16,8 +17,9 @@ from dws.web.s3.auth.anonymous import listable_records
 from dws.web.s3.context.request import S3Request
 from dws.web.s3.context.responses import OWNER, respond_xml
 from dws.web.s3.context.storage import Storage
+from dws.web.s3.operations.key_order import in_key_order, name_of_entry
 from dws.web.s3.operations.listing_scan import ListingRange, scan
-from dws.web.s3.wire.arguments import key_encoder, limit_of, parse_token, token_after
+from dws.web.s3.wire.arguments import key_encoder, limit_of, next_marker, parse_token, token_after
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.metadata import etag_of, stored_metadata
 from dws.web.s3.wire.names import key_of, span_of
@@ -45,7 +47,7 @@ async def list_objects(storage: Storage, request: S3Request) -> None:
     else:
         marker = query.get("marker", "")
         listing, last = await list_page(storage, request, marker)
-        own, owner = fields(Marker=encode(marker), NextMarker=last and encode(last)), OWNER
+        own, owner = fields(Marker=encode(marker), NextMarker=last and next_marker(query, last)), OWNER
     bucket = request.bucket
     objects = [
         object_xml("Contents", encode(key_of(bucket, it.name)), it, owner + metadata_xml(request, it))
@@ -66,26 +68,38 @@ def requested_range(request: S3Request, after: str) -> ListingRange:
 
 async def list_page(storage: Storage, request: S3Request, after: str) -> tuple[Listing, str | None]:
     """Return one batch of an S3 listing and, if more results follow, its last object key or folder."""
-    bucket = request.bucket
-    prefix, after, delimiter, limit = wanted = requested_range(request, after)
-    if not limit or len(prefix) > NAME_MAX_BYTES:
-        listing = Listing([], False)
-    elif request.sender.is_anonymous or wanted.needs_scan:
-        listing = await _scanned_page(storage, request, wanted)
-    else:
-        try:
-            # Releases are hidden, so that `aws s3 sync --delete` does not remove them.
-            listing = await storage.client.listing(
-                prefix, after=after, delimiter=delimiter, limit=limit, kinds=OBJECTS
-            )
-        except OverBound as error:
-            raise S3Error("InvalidArgument", str(error)) from None
-    if not (listing.records or listing.folders):
+    bucket, wanted = request.bucket, requested_range(request, after)
+    entries, more = await in_key_order(bucket, wanted, partial(_entries, storage, request))
+    if not entries:
         await storage.require_bucket(bucket)
-    return listing, key_of(bucket, listing.last) if listing.more else None
+    folders = [it for it in entries if isinstance(it, str)]
+    listing = Listing([it for it in entries if not isinstance(it, str)], more, folders)
+    return listing, key_of(bucket, name_of_entry(entries[-1])) if more else None
 
 
-async def _scanned_page(storage: Storage, request: S3Request, wanted: ListingRange) -> Listing:
+async def _entries(
+    storage: Storage, request: S3Request, wanted: ListingRange
+) -> tuple[list[Record | str], bool]:
+    """Return the first pages and folders of a range in the order of their names, and True if more follow."""
+    prefix, after, delimiter, limit, _ = wanted
+    if not limit or len(prefix) > NAME_MAX_BYTES:
+        return [], False
+    if request.sender.is_anonymous or wanted.needs_scan:
+        return await _scanned_entries(storage, request, wanted)
+    try:
+        # Releases are hidden, so that `aws s3 sync --delete` does not remove them.
+        listing = await storage.client.listing(
+            prefix, after=after, delimiter=delimiter, limit=limit, kinds=OBJECTS
+        )
+    except OverBound as error:
+        raise S3Error("InvalidArgument", str(error)) from None
+    entries: list[Record | str] = [*listing.records, *listing.folders]
+    return sorted(entries, key=name_of_entry), listing.more
+
+
+async def _scanned_entries(
+    storage: Storage, request: S3Request, wanted: ListingRange
+) -> tuple[list[Record | str], bool]:
     pager = pages_of(storage.client, wanted.prefix, OBJECTS, after=wanted.after)
 
     async def next_records() -> list[Record]:
@@ -94,9 +108,7 @@ async def _scanned_page(storage: Storage, request: S3Request, wanted: ListingRan
             return await listable_records(storage.link, request.permissions, records)
         return records
 
-    entries, more = await scan(request.bucket, wanted, pager, next_records)
-    folders = [it for it in entries if isinstance(it, str)]
-    return Listing([it for it in entries if not isinstance(it, str)], more, folders)
+    return await scan(request.bucket, wanted, pager, next_records)
 
 
 def head_xml(request: S3Request, is_truncated: bool) -> str:

@@ -13,6 +13,7 @@ from dws.protocol.messages import PageVersion, Record
 from dws.sdk.paging import Pager, VersionPager
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.names import key_of, unchecked_name
+from dws.web.s3.wire.version_ids import LATEST
 
 _Page = TypeVar("_Page", Record, PageVersion)
 
@@ -22,12 +23,16 @@ _BATCH_MIN: Final = 20
 
 
 class ListingRange(NamedTuple):
-    """What a listing request selects. `prefix` and `after` are page names."""
+    """What a listing request selects. `prefix` and `after` are page names.
+
+    With `after_version`, a listing of versions starts with the older versions of the page `after`.
+    """
 
     prefix: str
     after: str
     delimiter: str
     limit: int
+    after_version: int = LATEST
 
     @property
     def needs_scan(self) -> bool:

@@ -31,7 +31,14 @@ from dws.web.s3.context.storage import Storage, new_version_headers
 from dws.web.s3.operations.copies import checksums_for, copy, requested_span, source_of, whole
 from dws.web.s3.operations.objects import new_metadata
 from dws.web.s3.operations.upload_expiry import abort_headers, expiry_of, expiry_of_new_upload, is_overdue
-from dws.web.s3.wire.arguments import PARTS_MAX, key_encoder, limit_of, parse_part_number, parse_uint
+from dws.web.s3.wire.arguments import (
+    PARTS_MAX,
+    key_encoder,
+    limit_of,
+    next_marker,
+    parse_part_number,
+    parse_uint,
+)
 from dws.web.s3.wire.checksums import asked_checksum, checksum_xml, typed_checksums
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.metadata import Metadata, checksums_of, etag_of, stored_metadata
@@ -247,7 +254,7 @@ async def list_uploads(storage: Storage, request: S3Request) -> None:
     query, encode, limit = request.query, key_encoder(request.query), limit_of(request.query, "max-uploads")
     await storage.require_bucket(request.bucket)
     found = await _first_uploads(storage, request, limit + 1)
-    entries, key, upload_id = [], "", ""
+    entries, key, upload_id, is_truncated = [], "", "", 0 < limit < len(found)
     for key, upload_id, began, storage_class in found[:limit]:
         if upload_id:
             details = fields(Key=encode(key), UploadId=upload_id, Initiated=timestamp(began))
@@ -258,8 +265,8 @@ async def list_uploads(storage: Storage, request: S3Request) -> None:
         Bucket=request.bucket, Prefix=encode(query.get("prefix", "")),
         Delimiter=encode(query.get("delimiter", "")) or None, EncodingType=query.get("encoding-type") or None,
         KeyMarker=encode(query.get("key-marker", "")), UploadIdMarker=query.get("upload-id-marker", ""),
-        NextKeyMarker=encode(key), NextUploadIdMarker=upload_id, MaxUploads=limit,
-        IsTruncated=0 < limit < len(found),
+        NextKeyMarker=next_marker(query, key) if is_truncated else encode(key), NextUploadIdMarker=upload_id,
+        MaxUploads=limit, IsTruncated=is_truncated,
     )  # fmt: skip
     respond_xml(request, "ListMultipartUploadsResult", head, *entries)
 

@@ -1,5 +1,6 @@
 """ListObjectVersions. It never shows the versions that only a bucket's history keeps."""
 
+from functools import partial
 from typing import Final
 
 from dws.protocol.limits import LIST_MAX_ENTRIES, NAME_MAX_BYTES
@@ -11,6 +12,7 @@ from dws.sdk.paging import versions_of
 from dws.web.s3.context.request import S3Request
 from dws.web.s3.context.responses import OWNER, respond_xml
 from dws.web.s3.context.storage import Storage
+from dws.web.s3.operations.key_order import in_key_order, name_of_entry
 from dws.web.s3.operations.listing import (
     folder_xml,
     head_xml,
@@ -20,7 +22,7 @@ from dws.web.s3.operations.listing import (
     requested_range,
 )
 from dws.web.s3.operations.listing_scan import ListingRange, scan
-from dws.web.s3.wire.arguments import key_encoder
+from dws.web.s3.wire.arguments import key_encoder, next_marker
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.names import key_of
 from dws.web.s3.wire.version_ids import LATEST, id_of, parse_id
@@ -41,18 +43,18 @@ async def list_versions(storage: Storage, request: S3Request) -> None:
         raise S3Error("InvalidArgument", "version-id-marker requires a key-marker")
     if request.settings.versioning:
         wanted = requested_range(request, marker)
-        after_version = await _marked_version(storage, wanted.after, after_id)
-        entries, is_truncated = await _versions(storage, bucket, wanted, after_version)
+        wanted = wanted._replace(after_version=await _marked_version(storage, wanted.after, after_id))
+        entries, is_truncated = await in_key_order(bucket, wanted, partial(_versions, storage, bucket))
     else:
         entries, is_truncated = await _null_versions(storage, request, marker)
     markers = fields(KeyMarker=encode(marker), VersionIdMarker=id_marker)
     if is_truncated:
         last = entries[-1]
         markers += fields(
-            NextKeyMarker=encode(key_of(bucket, _name(last))),
+            NextKeyMarker=next_marker(query, key_of(bucket, name_of_entry(last))),
             NextVersionIdMarker=None if isinstance(last, str) else id_of(last.revision, last.former_id),
         )
-    keyed = [(encode(key_of(bucket, _name(it))), it) for it in entries]
+    keyed = [(encode(key_of(bucket, name_of_entry(it))), it) for it in entries]
     versions = [_version_xml(request, key, it) for key, it in keyed if not isinstance(it, str)]
     folders = [folder_xml(key) for key, it in keyed if isinstance(it, str)]
     respond_xml(request, "ListVersionsResult", markers, head_xml(request, is_truncated), *versions, *folders)
@@ -70,18 +72,17 @@ async def _null_versions(storage: Storage, request: S3Request, marker: str) -> t
     """List a bucket without versioning, in which each object has one version."""
     listing, _ = await list_page(storage, request, marker)
     versions = [PageVersion(it.name, Revision(it.version), it, it.version, True) for it in listing.records]
-    return _merged(versions, listing.folders), listing.more
+    entries: list[_Entry] = [*versions, *listing.folders]
+    return sorted(entries, key=lambda it: key_of(request.bucket, name_of_entry(it))), listing.more
 
 
-async def _versions(
-    storage: Storage, bucket: str, wanted: ListingRange, after_version: int
-) -> tuple[list[_Entry], bool]:
-    """Return the entries of one response in order, and True if more follow."""
-    prefix, after, delimiter, limit = wanted
+async def _versions(storage: Storage, bucket: str, wanted: ListingRange) -> tuple[list[_Entry], bool]:
+    """Return the first entries of a range in the order of their names, and True if more follow."""
+    prefix, after, delimiter, limit, after_version = wanted
     if not limit or len(prefix) > NAME_MAX_BYTES:
         return [], False
     if wanted.needs_scan:
-        return await _scanned_versions(storage, bucket, wanted, after_version)
+        return await _scanned_versions(storage, bucket, wanted)
     if delimiter and after.startswith(prefix) and (cut := after.find(delimiter, len(prefix))) >= 0:
         # A marker inside a folder continues after that folder.
         after, after_version = after[: cut + len(delimiter)], LATEST
@@ -101,10 +102,8 @@ async def _versions(
     raise S3Error("InvalidArgument", text)
 
 
-async def _scanned_versions(
-    storage: Storage, bucket: str, wanted: ListingRange, after_version: int
-) -> tuple[list[_Entry], bool]:
-    request = Versions(wanted.prefix, View.LISTED, wanted.limit, wanted.after, after_version)
+async def _scanned_versions(storage: Storage, bucket: str, wanted: ListingRange) -> tuple[list[_Entry], bool]:
+    request = Versions(wanted.prefix, View.LISTED, wanted.limit, wanted.after, wanted.after_version)
     pager = versions_of(storage.client, request, OBJECTS)
 
     async def next_versions() -> list[PageVersion]:
@@ -115,11 +114,7 @@ async def _scanned_versions(
 
 def _merged(versions: list[PageVersion], folders: list[str]) -> list[_Entry]:
     entries: list[_Entry] = [*versions, *folders]
-    return sorted(entries, key=_name)
-
-
-def _name(entry: _Entry) -> str:
-    return entry if isinstance(entry, str) else entry.name
+    return sorted(entries, key=name_of_entry)
 
 
 def _version_xml(request: S3Request, key: str, entry: PageVersion) -> str:

@@ -7,6 +7,7 @@ from urllib.parse import quote
 
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.web.s3.wire.errors import S3Error
+from dws.web.s3.wire.xml import NOT_IN_XML
 
 PARTS_MAX: Final = 10_000
 
@@ -53,3 +54,12 @@ def key_encoder(query: Mapping[str, str]) -> Callable[[str], str]:
     if encoding not in ("", "url"):
         raise S3Error("InvalidArgument", f"encoding-type must be 'url', got {encoding[:40]!r}")
     return quote if encoding else str
+
+
+def next_marker(query: Mapping[str, str], key: str) -> str:
+    """Return the key from which a client continues a truncated listing, encoded like the listing's keys."""
+    if NOT_IN_XML.search(marker := key_encoder(query)(key)):
+        # The client would continue from a replacement character, and silently miss objects.
+        text = f"the listing would continue at the key {key[:80]!r}, which XML cannot represent"
+        raise S3Error("InvalidArgument", f"{text}; list with encoding-type=url, or with ListObjectsV2")
+    return marker

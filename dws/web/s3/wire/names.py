@@ -1,8 +1,9 @@
-"""A reversible, order-preserving mapping from S3 buckets and keys to page names.
+"""A reversible mapping from S3 buckets and keys to page names.
 
 The key `a/b` in the bucket `site` is the page `/site/a/b`. A page name cannot end in a slash as a folder
 marker does, so a space is appended if the last segment is empty or all spaces: `a/` becomes `/site/a/ `,
-which sorts first in its folder. Internal pages are stored under HIDDEN_PREFIX, outside all buckets.
+which only control characters precede in its folder (see `dws.web.s3.operations.key_order`). Internal pages
+are stored under HIDDEN_PREFIX, outside all buckets.
 """
 
 from typing import Final

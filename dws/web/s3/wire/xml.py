@@ -30,14 +30,18 @@ _ELEMENT_ATTRIBUTES_MAX: Final = 16
 #: Every full piece of this size must start an element, which limits the length of a tag.
 _PIECE_BYTES: Final = 64 * KIB
 _NAMESPACE: Final = "http://s3.amazonaws.com/doc/2006-03-01/"
-_SPECIAL: Final = re.compile("[&<>\x00-\x08\x0b-\x1f\ud800-\udfff\ufffe\uffff]")
-_ESCAPED: Final = {"&": "&amp;", "<": "&lt;", ">": "&gt;", "\r": "&#13;"}
+#: The characters that XML 1.0 cannot represent, not even as a reference.
+NOT_IN_XML: Final = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\ud800-\udfff\ufffe\uffff]")
+_SPECIAL: Final = re.compile("[&<>\x00-\x1f\x7f-\x9f\ud800-\udfff\ufffe\uffff]")
+_ESCAPED: Final = {"&": "&amp;", "<": "&lt;", ">": "&gt;"} | {
+    chr(code): f"&#{code};" for code in (*b"\t\n\r", *range(0x7F, 0xA0))
+}
 
 _Value = TypeVar("_Value")
 
 
 def escaped(text: str) -> str:
-    """Escape text for XML. Characters that XML cannot represent become U+FFFD."""
+    """Escape text for XML. Characters that XML cannot represent become U+FFFD, as in MinIO."""
     return _SPECIAL.sub(lambda found: _ESCAPED.get(found[0], "\ufffd"), text)
 
 

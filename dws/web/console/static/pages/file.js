@@ -4,7 +4,7 @@ import {describeFile, get} from "../api.js";
 import {dws} from "../commands.js";
 import {bytes} from "../dashboard/format.js";
 import {BUTTONS, DATE, NUMBER, emptyState, loader, pagedTable} from "../lists.js";
-import {baseName, parentOf} from "../routing.js";
+import {baseName, parentOf, visible} from "../routing.js";
 import {actions, button, card, command, details, fill, heading, note, pill, sub} from "../ui.js";
 import {date, exactDate, hasHistory} from "../wording.js";
 import {deleteDialog, download, publicUrl, restoreDialog, shareDialog} from "./file_actions.js";
@@ -19,7 +19,7 @@ const COLUMNS = ["Became current", "State", ["Size", NUMBER], ["Current until", 
 export function filePage({session, parameters}) {
   const {name} = parameters, source = sourceOf(parameters), buttons = actions();
   return [
-    heading(baseName(name), {crumbs: crumbsOf(name, session, source), buttons}),
+    heading(visible(baseName(name)), {crumbs: crumbsOf(name, session, source), buttons}),
     source.site ? deployedFile(session, name, source, buttons) : storedFile(session, name, buttons),
   ];
 }

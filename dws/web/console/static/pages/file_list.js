@@ -5,7 +5,7 @@
 import {draw} from "../dashboard/dom.js";
 import {bytes} from "../dashboard/format.js";
 import {BUTTONS, DATE, NUMBER, pagedTable} from "../lists.js";
-import {hrefOf, isFolder} from "../routing.js";
+import {hrefOf, isFolder, visible} from "../routing.js";
 import {Selection} from "../selection.js";
 import {actions, button, el, fill, link, message, select} from "../ui.js";
 import {date, hasVisitors} from "../wording.js";
@@ -81,7 +81,7 @@ function orderMenu(view, sort) {
 }
 
 function row(item, view, {first: folder, source}, selection) {
-  const {name} = item, label = name.slice(folder.path.length), isFile = !isFolder(name), kind = isFile ? "file" : "folder";
+  const {name} = item, label = visible(name.slice(folder.path.length)), isFile = !isFolder(name), kind = isFile ? "file" : "folder";
   const icon = draw("svg", {viewBox: "0 0 19 19", class: kind, "aria-hidden": "true"});
   icon.append(draw("path", {d: ICONS[kind]}));
   const target = isFile ? {name, ...source} : {...view, path: name, search: null};

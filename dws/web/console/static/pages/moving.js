@@ -4,7 +4,7 @@ import {post} from "../api.js";
 import {dws} from "../commands.js";
 import {openDialog} from "../dialog.js";
 import {loader, pagedTable} from "../lists.js";
-import {baseName, currentRoute, hrefOf, isFolder, isValidPath, parentOf, refresh} from "../routing.js";
+import {baseName, currentRoute, hrefOf, isFolder, isValidPath, parentOf, refresh, visible} from "../routing.js";
 import {button, checkbox, el, field, fill, input, note, notify} from "../ui.js";
 import {subjectOf, workThrough} from "./file_actions.js";
 import {moveInSite} from "./site_files.js";
@@ -28,11 +28,15 @@ export function renameDialog(name, source = {}) {
 }
 
 export function moveDialog(session, names, path, source = {}) {
-  const box = input("folder", {required: true, value: path}), picker = el("div", {class: "picker"});
+  const box = input("folder", {required: true, value: visible(path)}), picker = el("div", {class: "picker"});
+  // A text field drops line breaks, so the field shows symbols for those of the chosen folder.
+  let picked = path;
+  const typed = () => box.value.trim().replace(visible(picked).slice(0, -1), () => picked.slice(0, -1));
   // Without a leading slash, the text names a folder within the current one.
-  const folder = () => `${box.value.trim().startsWith("/") ? "" : path}${box.value.trim()}/`.replace(/\/+/g, "/");
-  const choice = (label, chosen) => button(label, () => {
-    box.value = chosen;
+  const folder = () => `${typed().startsWith("/") ? "" : path}${typed()}/`.replace(/\/+/g, "/");
+  const choice = (label, chosen) => button(visible(label), () => {
+    picked = chosen;
+    box.value = visible(chosen);
     box.dispatchEvent(new Event("input", {bubbles: true}));
     box.focus();
     browse(chosen);
