@@ -84,6 +84,8 @@ def line_of(error: BaseException) -> str:
     if isinstance(error, click.ClickException):
         context = getattr(error, "ctx", None)
         text = error.format_message().rstrip(".")
+        if isinstance(error, click.MissingParameter):
+            text = text.replace("\n\t", " ")  # click puts each choice on a line of its own.
         if context is None:
             return text
         ends_in_suggestion = text.endswith(("?", "?)"))

@@ -168,3 +168,7 @@ def test_silent_balancers_from_a_file_suggest_host_ls() -> None:
 
 def test_hint_does_not_depend_on_the_name_of_a_missing_page() -> None:
     assert "dws ls" in exits.line_of(errors.NotFound("no such page: /AWS_ENDPOINT_URL"))
+
+
+def test_missing_argument_lists_its_choices_on_one_line(run: Run) -> None:
+    assert "Choose from: bash, zsh, fish;" in run("completion").stderr
