@@ -60,7 +60,7 @@ class Endpoint(Application):
         self._reporter = VisitReporter(link.calls, settings.server)
         self.observe = self._reporter.tally.took
         self._lag = LoopLag(link.loop, self._report)
-        self._local = link.bodies.local = LocalStore(link.loop, self._reader, self._reporter.tally.damage)
+        self._local = link.bodies.local = LocalStore(self._reader, self._reporter.tally.damage)
         self.pipeline = Pipeline(
             link, self.apps, self.permission, self.proxies, self, listings=settings.listings,
             relays=self.relays,

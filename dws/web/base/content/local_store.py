@@ -4,10 +4,8 @@ Small pages are verified whole, in a thread unless they are in the page cache. A
 files, in the same way as by a gateway.
 """
 
-import asyncio
 import logging
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Final
 
@@ -18,6 +16,8 @@ from dws.protocol.limits import CHUNK_BYTES, KIB
 from dws.protocol.messages import Record
 from dws.protocol.names import format_version
 from dws.stores.pages.page_reader import PageReader
+from dws.tenancy.history import folder_of
+from dws.web.base.transfers.fair_threads import FairThreads
 from dws.web.base.transfers.local_files import LocalCopy
 
 _log = logging.getLogger("dws.http.endpoint")
@@ -33,17 +33,14 @@ class LocalStore:
     It calls `damaged` with the name and version of each corrupt page that it finds.
     """
 
-    def __init__(
-        self, loop: asyncio.AbstractEventLoop, reader: PageReader, damaged: Callable[[str, int], None]
-    ) -> None:
-        self._loop = loop
+    def __init__(self, reader: PageReader, damaged: Callable[[str, int], None]) -> None:
         self._reader = reader
         self._damaged = damaged
-        self._threads = ThreadPoolExecutor(_THREADS, "dws-read")
+        self._threads = FairThreads(_THREADS, "dws-read")
         self._readers_at = 0.0
 
     def close(self) -> None:
-        self._threads.shutdown(cancel_futures=True)
+        self._threads.close()
 
     def tick(self, now: float) -> None:
         """Free the LMDB reader slots of dead processes once a minute. Call this about once a second."""
@@ -63,7 +60,7 @@ class LocalStore:
         """Return a whole page of up to GET_MAX_BYTES, or None if it is missing or corrupt on this disk."""
         body = self._read(record, is_cached_only=True) if record.size <= CHUNK_BYTES else None
         if body is None:
-            body = await self._loop.run_in_executor(self._threads, self._read, record)
+            body = await self._threads.run(folder_of(record.name), self._read, record)
         if body is None:
             self._tell_damaged(record)
         return body
@@ -82,8 +79,8 @@ class LocalStore:
     async def head(self, record: Record) -> bytes | None:
         """Return the first 64 KiB of a large page, without verifying its checksum."""
         read = self._reader.read
-        return await self._loop.run_in_executor(
-            self._threads, read, record.name, record.version, 0, _HEAD_BYTES
+        return await self._threads.run(
+            folder_of(record.name), read, record.name, record.version, 0, _HEAD_BYTES
         )
 
     def _read(self, record: Record, *, is_cached_only: bool = False) -> bytes | None:

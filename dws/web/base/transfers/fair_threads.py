@@ -16,9 +16,9 @@ from dws.web.server.budget import Claim, SharedBudget
 _Arguments = TypeVarTuple("_Arguments")
 _Result = TypeVar("_Result")
 
-_BUSY: Final = "the server is too busy with other requests for this bucket; retry later"
+BUSY: Final = "the server is too busy with other requests for this bucket; retry later"
 #: How long an owner's queue may stand still.
-_WAIT_S: Final = 120.0
+WAIT_S: Final = 120.0
 
 
 class FairThreads:
@@ -27,7 +27,7 @@ class FairThreads:
     With a `name`, the pool has threads of its own and must be closed. Otherwise it uses the default executor.
     """
 
-    def __init__(self, count: int, name: str = "", when_full: str = _BUSY, wait_s: float = _WAIT_S) -> None:
+    def __init__(self, count: int, name: str = "", when_full: str = BUSY, wait_s: float = WAIT_S) -> None:
         self._turns = SharedBudget(count, when_full)
         self._executor = ThreadPoolExecutor(self._turns.amount_with_reserve, name) if name else None
         self._wait_s = wait_s

@@ -26,6 +26,9 @@ from dws.stores.disk.page_cache import begin_loading, cold_ranges, open_without_
 from dws.stores.pages.page_files import page_path
 from dws.stores.pages.page_layout import FileSlice, slices_of
 from dws.stores.pages.page_tables import record_key
+from dws.tenancy.history import folder_of
+from dws.web.base.transfers.fair_threads import BUSY, WAIT_S
+from dws.web.server.budget import Claim, SharedBudget
 from dws.web.server.writer import ContentRange
 
 _THREADS: Final = 16
@@ -84,9 +87,9 @@ class LocalFiles:
     def __init__(self, data_directory: Callable[[int], Path | None]) -> None:
         self._data_directory = data_directory
         self._blocks = threading.local()
-        self._threads = ThreadPoolExecutor(_THREADS, "dws-read", self._allocate_block)
         # Time in a crowd's queue must not count towards the timeout.
-        self._free_threads = asyncio.Semaphore(_THREADS)
+        self._turns = SharedBudget(_THREADS, BUSY)
+        self._threads = ThreadPoolExecutor(self._turns.amount_with_reserve, "dws-read", self._allocate_block)
         self._verified_until: dict[tuple[object, ...], float] = {}
         self._paused_until = 0.0
 
@@ -101,10 +104,12 @@ class LocalFiles:
         return page_path(data, record_key(page.name, page.version))
 
     async def run(
-        self, work: Callable[[], _Slices], timeout_s: float, on_start: Callable[[Future[_Slices]], None]
-    ) -> _Slices | None:
+        self, work: Callable[[], _Slices], timeout_s: float, on_start: Callable[[Future[_Slices]], None],
+        owner: str = "",
+    ) -> _Slices | None:  # fmt: skip
         """Return the result of `work` from a thread: nothing if the disk fails, and None if it is stalled."""
-        async with self._free_threads:
+        with Claim(self._turns, 0, owner) as turn:
+            await turn.wait_for(1, WAIT_S)
             if time.monotonic() < self._paused_until:
                 return None
             on_start(job := self._threads.submit(_unless_unreadable, work))
@@ -191,7 +196,7 @@ class LocalPage:
 
     async def _run(self, page: Page, work: Callable[[], _Slices]) -> _Slices:
         timeout_s = _TIMEOUT_S if len(page.holders) > 1 else _ONLY_COPY_TIMEOUT_S
-        slices = await self._files.run(work, timeout_s, self._on_start)
+        slices = await self._files.run(work, timeout_s, self._on_start, folder_of(page.name))
         self._has_failed = not slices
         if slices == [] and self._copy is not None:
             self._copy.report_damage()

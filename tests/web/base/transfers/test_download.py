@@ -2,7 +2,9 @@
 
 import asyncio
 import os
+import threading
 from contextlib import ExitStack, closing, contextmanager
+from functools import partial
 
 import psutil
 import pytest
@@ -120,6 +122,21 @@ def test_download_of_a_local_file_outlasts_its_removal(serving):
             gateway.path.unlink()
             gateway.library.empty |= {1, 2}
             assert await rest_of(opened) == LARGE
+
+    asyncio.run(check())
+
+
+def test_local_page_is_read_while_another_bucket_has_piled_up_reads(serving):
+    async def check():
+        with serving(PHOTO) as gateway:
+            gateway.path.write_bytes(PHOTO)
+            released = threading.Event()
+            read = partial(gateway.files.run, partial(released.wait, 120), 120, id, "greedy")
+            pile = asyncio.gather(*(read() for _ in range(100)))
+            await asyncio.sleep(0)
+            assert await gateway.read() == PHOTO and not gateway.fetched_chunks()
+            released.set()
+            assert all(await pile)
 
     asyncio.run(check())
 
