@@ -19,6 +19,8 @@ _NOT_FOUND: Final = "404.html"
 _NOT_FOUND_DEPTH: Final = 32
 #: The file name suffix of a precompressed page, by encoding.
 SUFFIXES: Final = {"br": ".br", "zstd": ".zst", "gzip": ".gz"}
+#: Why a URL with bytes that are not UTF-8 names no page, although it is decoded to a valid name.
+NOT_UTF8: Final = "is not valid UTF-8"
 HEALTH: Final = "/health"
 LIVE: Final = "/_dws/livez"
 READY: Final = "/_dws/readyz"
@@ -133,9 +135,6 @@ def is_content(path: str) -> bool:
 
 def page_name_error(name: str) -> str | None:
     """Return the reason why `name` is not a valid page name, or None if it is valid."""
-    if "\N{REPLACEMENT CHARACTER}" in name:
-        # The server decodes percent-encoded invalid UTF-8 to this character.
-        return "is not valid UTF-8"
     return site_name_error(name)
 
 

@@ -39,7 +39,7 @@ def test_only_health_and_dws_paths_are_reserved() -> None:
 
 def test_invalid_page_name_has_an_error_message_and_an_http_status() -> None:
     assert page_name_error("/fine") is None
-    assert page_name_error("/a\ufffd") == "is not valid UTF-8" and name_error_status("/a\ufffd") == 400
+    assert page_name_error("/a\ufffd") is None and name_error_status("/a\0") == 400
     long = "/" + "ü" * (NAME_MAX_BYTES // 2)
     assert page_name_error(long) and name_error_status(long) == 414
 

@@ -8,6 +8,7 @@ complete.
 import asyncio
 import logging
 from typing import Final, Protocol, Self
+from urllib.parse import unquote
 
 from msgspec import Struct
 
@@ -140,6 +141,11 @@ class Exchange(Struct, eq=False):
     @property
     def scheme(self) -> str:
         return "http" if self.connection.tls is None else "https"
+
+    @property
+    def has_utf8_path(self) -> bool:
+        """False if `path` has replacement characters that the client did not send."""
+        return unquote(self.raw_path, errors="ignore") == unquote(self.raw_path)
 
     @property
     def path_and_query(self) -> str:

@@ -26,7 +26,16 @@ from dws.protocol.limits import NAME_MAX_BYTES
 from dws.protocol.messages import Because, FrontEndBeat, Ping, Why, to_plain
 from dws.protocol.names import format_version
 from dws.protocol.public_names import is_local_name, public_names
-from dws.protocol.urls import INDEX, METRICS, REPORTS, TLS_ASK, WHY, name_error_status, page_name_error
+from dws.protocol.urls import (
+    INDEX,
+    METRICS,
+    NOT_UTF8,
+    REPORTS,
+    TLS_ASK,
+    WHY,
+    name_error_status,
+    page_name_error,
+)
 from dws.tenancy.certificates import CertificateInfo, certificate_infos
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.orders import ORDERS, orders_of
@@ -311,7 +320,7 @@ class Gateway(Application):
         """Respond with an explanation of the replica choice for a page, in the format of `dws why --json`."""
         if name.endswith("/"):
             name += INDEX
-        problem = page_name_error(name)
+        problem = page_name_error(name) if request.has_utf8_path else NOT_UTF8
         if problem:
             body = {"name": name[:NAME_MAX_BYTES], "error": f"the page name {problem}"}
             request.response_bytes(name_error_status(name), JSON_HEADERS, _json.encode(body))

@@ -27,6 +27,7 @@ from dws.protocol.error_table import report_of
 from dws.protocol.limits import CONTENT_TYPE_MAX, NAME_MAX_BYTES
 from dws.protocol.messages import ABSENT, ANY, Record
 from dws.protocol.names import is_content_type, site_name_error
+from dws.protocol.urls import NOT_UTF8
 from dws.sdk.async_client import AsyncClient
 from dws.sdk.inputs.guessed_types import declaration
 from dws.sdk.inputs.open_folders import FirstUploads
@@ -208,10 +209,7 @@ def _read_head(request: Exchange, name: str, bounds: BodyLimits) -> _UploadReque
         raise HttpError(414, f"page name too long (limit: {NAME_MAX_BYTES:,} bytes)")
     if name.endswith("/"):
         raise HttpError(400, f"{name!r} ends with a slash; use a page name such as {name}index.html")
-    problem = site_name_error(name)
-    if problem is None and "\ufffd" in name:
-        # Invalid UTF-8 has been replaced with this character.
-        problem = "is not valid UTF-8"
+    problem = site_name_error(name) or (None if request.has_utf8_path else NOT_UTF8)
     if problem is not None:
         raise HttpError(400, f"page name {name[:80]!r}: {problem}")
     head = _UploadRequest(name, quote(request.path), headers)

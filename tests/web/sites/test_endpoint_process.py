@@ -120,6 +120,12 @@ def test_url_paths_are_decoded_and_normalized_to_page_names(site: Site) -> None:
     assert site.get("/a%00b")[0] == 400
 
 
+def test_replacement_character_names_a_page_but_invalid_utf8_does_not(site: Site) -> None:
+    assert site.get("/caf%EF%BF%BD.txt", "PUT", body=b"menu")[0] == 201
+    assert site.get("/caf%EF%BF%BD.txt")[::2] == (200, b"menu")
+    assert site.get("/caf%E9.txt")[0] == site.get("/caf%E9.txt", "PUT", body=b"other")[0] == 400
+
+
 @pytest.mark.parametrize(
     ("field", "start", "end"),
     [

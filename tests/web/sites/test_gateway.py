@@ -230,7 +230,7 @@ def test_names_are_decoded_once_and_encoded_again(site: Site, target: str, name:
     assert site.location(target) == f"http://web-1.test:80{path}"
 
 
-@pytest.mark.parametrize("target", ["/a%00b", "/%ff", "/%c3%28", "/a%0d%0ab"])
+@pytest.mark.parametrize("target", ["/a%00b", "/%ff", "/%c3%28", "/a%0d%0a/b"])
 @pytest.mark.parametrize("method", ["GET", "PUT", "DELETE"])
 def test_invalid_page_name_returns_400_without_a_lookup(site: Site, target: str, method: str) -> None:
     status, headers, _ = site.ask(target, method)

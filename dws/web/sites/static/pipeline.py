@@ -236,7 +236,7 @@ class Pipeline:
                 is_api_call = has_root_app and b"text/html" not in (fields.accept or b"")
                 key = RouteKey(
                     root, host, path, query, visitor, request.method in READS, has_root_app,
-                    apps.generation, watch.generation, is_api_call,
+                    apps.generation, watch.generation, is_api_call, path.isascii() or request.has_utf8_path,
                 )  # fmt: skip
                 try:
                     # 1. Resolve.

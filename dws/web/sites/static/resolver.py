@@ -76,7 +76,7 @@ class Resolver:
         name = name_of(key.root + key.path)
         view = self._builder.view(key.visitor, key.root, name)
         route = Route(None, lookups=view.lookups)
-        if not (reason := page_name_error(name)):
+        if not (reason := key.name_error(name)):
             route.target = await self._site_url(key, name, view, route, ignores_case)
         elif kind_of(name) not in (Kind.RELEASE, Kind.LOCK):
             if (app := self._apps.root_route(key.root, key.path)) and (key.host or not is_reserved(name)):

@@ -11,6 +11,7 @@ from dws.access.basic_auth import AuthFiles
 from dws.access.password_settings import Protection
 from dws.access.site_rules import Rules
 from dws.client.lookup import LocatedPage, Lookup
+from dws.protocol.urls import NOT_UTF8, page_name_error
 from dws.web.base.content.conditional import ConditionResult, Representation
 from dws.web.base.content.release_affinity import Visitor
 from dws.web.base.sites.site_view import ReleasedFile
@@ -36,6 +37,7 @@ class RouteKey(Struct, frozen=True, gc=False):
         apps_generation: A number that changes when an app takes over a prefix, which hides the pages there.
         config_generation: A number that changes with the buckets, the domains and the `private` setting.
         is_api_call: True if there is a root app, and the client does not ask for HTML.
+        is_utf8: False if `path` has replacement characters for bytes that are not valid UTF-8.
     """
 
     root: str
@@ -48,6 +50,11 @@ class RouteKey(Struct, frozen=True, gc=False):
     apps_generation: int
     config_generation: int
     is_api_call: bool = False
+    is_utf8: bool = True
+
+    def name_error(self, name: str) -> str | None:
+        """Return the reason why the page name that was made from `path` is invalid, or None."""
+        return page_name_error(name) if self.is_utf8 else NOT_UTF8
 
     @property
     def origin(self) -> str:

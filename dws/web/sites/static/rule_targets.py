@@ -52,7 +52,7 @@ class RuleTargets:
         name = name_of(key.root + key.path)
         view = self._builder.view(key.visitor, key.root, name)
         route = Route(None, lookups=view.lookups)
-        if not page_name_error(name):
+        if not key.name_error(name):
             found = await view.locate([name])
             if view.is_replaced:
                 view.leave_replaced_releases()
