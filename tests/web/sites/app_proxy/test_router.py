@@ -393,16 +393,21 @@ def test_full_stream_budget_refuses_only_requests_that_have_not_run() -> None:
     play(test, ONE)
 
 
-def test_replaced_gateway_lets_requests_finish(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_replaced_gateway_keeps_transfers_of_apps_running(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dws.web.sites.app_proxy.router.SHUTDOWN_GRACE_S", 0.0)
 
     async def test(front: AppRouter, calls: Calls) -> None:
-        front.ending()
         visitor = ask(front, "GET")
         [(_, request)] = await calls.until()
-        await calls.say(ONE, AppHead(request.call, 200, [], b"late", False))
-        await asyncio.gather(*front._tasks)
-        assert visitor.answers == [(200, b"late")]
+        await calls.say(ONE, AppHead(request.call, 200, [], b"first", True))
+        await calls.until()
+        [download] = front._tasks
+        front.ending()
+        asyncio.get_running_loop().call_later(0.001, (grace_period := asyncio.Event()).set)
+        await grace_period.wait()
+        assert not (download.cancelling() or visitor.stream.abort.called)
+        front.cancel_requests()
+        assert download.cancelling()
 
     play(test, ONE)
 
