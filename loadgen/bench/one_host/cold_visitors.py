@@ -26,7 +26,7 @@ from loadgen.bench.stages import Stages
 _CONNECTIONS: Final = 20
 _REQUEST_EVERY_S: Final = 0.01
 _WARM_UP_SHARE: Final = 0.05
-_PHASES: Final = ("alone", "backup", "scrub")
+_PHASES: Final = ("alone", "alone again", "backup", "scrub")
 
 
 class _Phases:
@@ -52,8 +52,12 @@ class _Phases:
         output_of(["nice", *DWS, *arguments], self._environment)
 
     def measure_alone(self) -> None:
-        self._prepare("alone")
-        self._note("alone", self._visit("alone"))
+        """Note the better of two measurements, because a stall in this one would flatter the others."""
+        results = []
+        for phase in ("alone", "alone again"):
+            self._prepare(phase)
+            results.append(self._visit(phase))
+        self._note("alone", min(results, key=lambda figures: figures["p99"]))
 
     def measure_backup(self) -> None:
         """Measure during a first backup to another disk. The visitors stop early if the backup ends."""
