@@ -5,6 +5,7 @@ Bodies are cached by digest, so an entry is never stale, and pages with the same
 
 from contextlib import AbstractContextManager
 from copy import copy
+from time import monotonic
 from typing import Final, Self
 
 from dws.client.download import Page
@@ -79,6 +80,12 @@ class Bodies:
             if (body := await local.body(await self._lookups.record(page))) is not None:
                 return body, False
             local = None
+        if not (compression or self.segments is None or (page.digest, "") in self._bodies):
+            if found := self.segments.read(page, monotonic()):
+                # Caching a page that is rarely wanted would only evict others.
+                if found.is_popular:
+                    self._bodies.put((page.digest, ""), found.body, len(found.body))
+                return found.body, False
 
         async def produce() -> tuple[bytes, int]:
             nonlocal is_fetched
@@ -87,8 +94,6 @@ class Bodies:
                 body = await in_thread(folder_of(page.name), compress, plain, compression)
                 return body, len(body)
             stored = await local.body(await self._lookups.record(page)) if local else None
-            if stored is None and self.segments is not None:
-                stored = self.segments.read(page)
             if stored is None:
                 is_fetched = True
                 stored = await self._fetcher.whole(await self._lookups.replicas(page, _REPLICAS_AGE_S))

@@ -9,10 +9,12 @@ The gateway never opens the server's index, because a damaged index can crash it
 
 from collections.abc import Callable
 from contextlib import suppress
+from math import inf
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from blake3 import blake3
+from msgspec import Struct
 
 from dws.client.download import Page
 from dws.primitives.cache import Cache, Section
@@ -20,7 +22,22 @@ from dws.stores.pages.segments import EXTENT_BYTES, SegmentReader, unpack_extent
 from dws.stores.store_directory import SEGMENTS_NAME
 
 _CLOSE_EVERY_S: Final = 1.0
-_DIGEST_BYTES: Final = 32
+#: A page is popular if it is read again within this time.
+_POPULAR_S: Final = 1.0
+#: The memory of a digest and its `_Extent`.
+_ENTRY_BYTES: Final = 200
+
+
+class LocalBody(NamedTuple):
+    body: bytes
+    is_popular: bool
+
+
+class _Extent(Struct, gc=False):
+    server: int
+    segment: int
+    offset: int
+    read_at: float = -inf
 
 
 class LocalSegments:
@@ -31,7 +48,7 @@ class LocalSegments:
 
     def __init__(self, cache: Cache, data_directory: Callable[[int], Path | None]) -> None:
         self._data_directory = data_directory
-        self._extents: Section[bytes, tuple[int, bytes]] = Section(cache)
+        self._extents: Section[bytes, _Extent] = Section(cache)
         self._readers: dict[int, SegmentReader] = {}
         self._close_at = 0.0
 
@@ -41,21 +58,25 @@ class LocalSegments:
             return
         if server not in self._readers:
             self._readers[server] = SegmentReader(data / SEGMENTS_NAME)
+        segment, offset, _ = unpack_extent(extent)
         with suppress(OSError):  # compaction has deleted the segment, or no descriptor is free
             # The server has the file open now, so opening it needs no disk.
-            self._readers[server].keep_open(unpack_extent(extent)[0])
-            self._extents.put(digest, (server, extent), _DIGEST_BYTES + EXTENT_BYTES)
+            self._readers[server].keep_open(segment)
+            self._extents.put(digest, _Extent(server, segment, offset), _ENTRY_BYTES)
 
-    def read(self, page: Page) -> bytes | None:
+    def read(self, page: Page, now: float) -> LocalBody | None:
         """Return a page's verified content, or None if a web server must be asked for it."""
-        server, extent = self._extents.get(page.digest) or (0, b"")
-        if not extent or (reader := self._readers.get(server)) is None:
+        extent = self._extents.get(page.digest)
+        if extent is None or (reader := self._readers.get(extent.server)) is None:
             return None
-        with suppress(OSError):  # the web server reports the problem when it is asked for the page
-            body = reader.read_cached(*unpack_extent(extent)[:2], page.size)
-            if body is not None and blake3(body).digest() == page.digest:
-                return body
-        return None
+        try:
+            body = reader.read_cached(extent.segment, extent.offset, page.size)
+        except OSError:
+            return None  # the web server reports the problem when it is asked for the page
+        if body is None or blake3(body).digest() != page.digest:
+            return None
+        is_popular, extent.read_at = now - extent.read_at < _POPULAR_S, now
+        return LocalBody(body, is_popular)
 
     def tick(self, now: float) -> None:
         """Close the files that were deleted, or whose server has stopped, so that they release their disk."""

@@ -38,16 +38,17 @@ def local(segment, servers):
 def test_page_is_read_once_its_local_extent_is_known(local):
     for server, extent in (1, EXTENT), (2, b""), (2, b"short"), (2, pack_extent(8, 3, len(BODY))):
         local.learn(server, PAGE.digest, extent)
-        assert local.read(PAGE) is None
+        assert local.read(PAGE, 0.0) is None
     local.learn(2, PAGE.digest, EXTENT)
-    assert local.read(PAGE) == BODY
+    reads = [local.read(PAGE, now) for now in (10.0, 20.0, 20.5)]
+    assert reads == [(BODY, False), (BODY, False), (BODY, True)]
 
 
 @pytest.mark.parametrize("damaged", [b"..." + BODY.upper(), b"..." + BODY[:-1]], ids=["corrupt", "truncated"])
 def test_wrong_bytes_are_not_returned(local, segment, damaged):
     local.learn(2, PAGE.digest, EXTENT)
     segment.write_bytes(damaged)
-    assert local.read(PAGE) is None
+    assert local.read(PAGE, 0.0) is None
 
 
 @pytest.mark.parametrize("is_deleted", [True, False], ids=["compacted", "server-stopped"])
@@ -59,4 +60,4 @@ def test_segment_is_closed_when_it_is_no_longer_in_use(local, segment, servers, 
     segment.unlink() if is_deleted else servers.clear()
     local.tick(20.0)
     assert psutil.Process().num_fds() == before
-    assert local.read(PAGE) is None
+    assert local.read(PAGE, 0.0) is None
