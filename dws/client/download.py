@@ -14,7 +14,7 @@ from msgspec import Struct
 from dws.client.locations import HOLDERS, VERSION, LookupStart, PageLocation
 from dws.client.operation import Directory, Operation, Send, timed_out
 from dws.errors import BadRequest, DwsError, ErrorReason, IntegrityError, NotFound, Unavailable
-from dws.protocol.limits import CHUNK_BYTES
+from dws.protocol.limits import CHUNK_BYTES, INLINE_MAX_BYTES
 from dws.protocol.messages import (
     NO_ROOM,
     Doubt,
@@ -264,15 +264,20 @@ class ReadPages(LocatePages):
         sends: list[Send] = []
         for server, source in self._sources.items():
             share = source.share
+            # Pieces show the progress of a slow link, which the client's own host does not need.
+            whole_bytes = max(share.line.piece_bytes, INLINE_MAX_BYTES if self._is_on_own_host(server) else 0)
             while source.pages and share.room() > 0:
                 page = source.pages[0]
-                if page.size > share.line.piece_bytes or page.name in self._readings:
+                if page.size > whole_bytes or page.name in self._readings:
                     sends += self._request_pieces(server, source, now)
                 else:
                     sends.append(self._request_whole_pages(server, source, now))
         if not (self._fetching or self._readings or any(each.pages for each in self._sources.values())):
             self.finish((self._got, self._large))
         return sends
+
+    def _is_on_own_host(self, server: int) -> bool:
+        return self.directory.own_host is not None and self.directory.own_host.has_server(server)
 
     def _request_whole_pages(self, server: int, source: _ServerQueue, now: float) -> Send:
         """Return one read request for as many of a web server's queued pages as fit in a reply."""
@@ -290,8 +295,8 @@ class ReadPages(LocatePages):
         self._serial += 1
         self._fetching[self._serial] = server, group
         share.ask(size_bytes)
-        directory, named = self.directory, [(page.name, page.version) for page in group]
-        request = Fetch(named, not directory.is_visitor, directory.on_extent is not None)
+        named = [(page.name, page.version) for page in group]
+        request = Fetch(named, not self.directory.is_visitor, self._is_on_own_host(server))
         tag = "fetched", self._round, server, share, now, self._serial, size_bytes
         return Send(server, request, tag, share.line.patience_s)
 
@@ -341,9 +346,9 @@ class ReadPages(LocatePages):
                 bad.append(page)
             if size > 0:
                 begin += size
-        if on_extent := self.directory.on_extent:
+        if own_host := self.directory.own_host:
             for page, extent in zip(group, message.extents, strict=False):
-                on_extent(server, page.digest, extent)
+                own_host.learn(server, page.digest, extent)
         if delivered:
             self.sources[server] = self.sources.get(server, 0) + delivered
             self._count_received(begin, now)

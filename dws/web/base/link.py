@@ -61,7 +61,7 @@ class ClusterLink:
         self.transfers = Transfers(self.memory, settings.data, settings.processes)
         self.bodies = Bodies(self.cache, self.lookups, self.fetcher, self._local_files, self.transfers)
         self._segments = self.bodies.segments = LocalSegments(self.cache, self.calls.data_directory)
-        self.calls.directory.on_extent = self._segments.learn
+        self.calls.directory.own_host = self._segments
         self.site_files = SiteFiles(self.cache, self.lookups, self.fetcher)
         self.key_use = KeyUseLog(self.client)
         self.uptime = UptimeCheck(settings.keys)

@@ -52,6 +52,9 @@ class LocalSegments:
         self._readers: dict[int, SegmentReader] = {}
         self._close_at = 0.0
 
+    def has_server(self, server: int) -> bool:
+        return self._data_directory(server) is not None
+
     def learn(self, server: int, digest: bytes, extent: bytes) -> None:
         """Remember where a web server has just read the content with this digest."""
         if len(extent) != EXTENT_BYTES or (data := self._data_directory(server)) is None:
