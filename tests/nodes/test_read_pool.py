@@ -100,7 +100,7 @@ def hanging(monkeypatch, owner, name):
     ("message", "expected"),
     [
         (Fetch([PAGES[50]]), content(*PAGES[50], SIZE)),
-        (Read(*PAGES[50], 1000, MIB), content(*PAGES[50], SIZE)[1000:]),
+        (Read(*PAGES[50], 1000, 2000), content(*PAGES[50], SIZE)[1000:3000]),
         (Read(*FILM, 2 * MIB, 2 * MIB), content(*FILM, FILM_SIZE)[2 * MIB : 3 * MIB]),
     ],
     ids=["page", "piece", "chunk"],
@@ -108,7 +108,7 @@ def hanging(monkeypatch, owner, name):
 def test_cold_content_is_read_in_a_thread_and_without_its_neighbours(pool, cached_bytes, message, expected):
     assert pool.read_cached(message) is None
     assert read(pool, message) == [expected]
-    assert 0 < cached_bytes() <= max(SIZE, len(expected)) + 8 * KIB
+    assert 0 < cached_bytes() <= len(expected) + 8 * KIB
     assert pool.read_cached(message) == [expected]
 
 

@@ -62,6 +62,13 @@ def _chunk_range(record: Record, chunk: int) -> tuple[int, int]:
     return chunk * CHUNK_BYTES, min(record.size, (chunk + 1) * CHUNK_BYTES)
 
 
+def _part_of(extent: bytes, start: int, length: int) -> tuple[int, int, int]:
+    """Return the (segment, offset, size) of up to `length` bytes of a small page, from its byte `start`."""
+    segment, offset, size = unpack_extent(extent)
+    start = min(start, size)
+    return segment, offset + start, min(length, size - start)
+
+
 class PageChecks:
     """Verifies pages on disk against their digests. If a page is suspected to be corrupt, its copy in the OS
     cache is verified too. Both methods raise OSError if the data cannot be read."""
@@ -207,14 +214,14 @@ class PageReader:
 
     def read(self, name: str, version: int, offset: int, length: int) -> bytes | None:
         """Return up to `length` bytes of a page from `offset`, or None if the page is not stored here."""
-        found = self.look(name, version)
+        found = self.look(name, version, offset, length)
         if found is None:
             self.is_index_doubted = True
             return None
         record, data = found
         if record.size > INLINE_MAX_BYTES:
             return self._read_file(record_key(name, version), record, offset, length)
-        return None if data is None else data[offset : offset + length]
+        return data
 
     def read_cached(self, name: str, version: int, offset: int, length: int) -> bytes | None:
         """Read like `read`, but return None instead of waiting for content, or of reporting a problem."""
@@ -229,8 +236,7 @@ class PageReader:
             rows = self._rows(key, pending, txn) if extent is None else None
         with suppress(OSError):
             if extent is not None:
-                segment, start, size = unpack_extent(extent)
-                return self._segments.read_cached(segment, start + offset, max(0, min(length, size - offset)))
+                return self._segments.read_cached(*_part_of(extent, offset, length))
             if rows is not None:
                 return self._files.read_cached(key, offset, max(0, min(length, rows.record.size - offset)))
         return None
@@ -249,8 +255,10 @@ class PageReader:
             rows = self._rows(key, pending, txn)
         return None if rows is None else rows.digests
 
-    def look(self, name: str, version: int) -> tuple[Record, bytes | None] | None:
-        """Return a page's metadata and, if the page is small, its unverified content. None if not stored."""
+    def look(
+        self, name: str, version: int, offset: int = 0, length: int = INLINE_MAX_BYTES
+    ) -> tuple[Record, bytes | None] | None:
+        """Return a page's metadata and, if the page is small, a range of its content. None if not stored."""
         key, pending = record_key(name, version), self._pending
         with self._environment.begin() as txn:
             if (rows := self._rows(key, pending, txn)) is None:
@@ -258,9 +266,12 @@ class PageReader:
             if rows.record.size > INLINE_MAX_BYTES:
                 return rows.record, None
             if not rows.place:
-                return rows.record, self._get("inline", inline_key(key), pending, txn)
-            data = self._second_copy(key, pending, txn) if OWN_MARK in name else None
-        return rows.record, self._read_extent(key, rows.place) if data is None else data
+                data = self._get("inline", inline_key(key), pending, txn)
+            else:
+                data = self._second_copy(key, pending, txn) if OWN_MARK in name else None
+        if data is not None:
+            return rows.record, data[offset : offset + length]
+        return rows.record, self._read_extent(key, rows.place, offset, length) if rows.place else None
 
     def path_of(self, record: Record) -> Path:
         """Return the path of a large page's file, or of its directory of fragments."""
@@ -348,7 +359,7 @@ class PageReader:
         with self._environment.begin() as txn:
             return txn.get(b"place", db=self._tables.meta) or b""
 
-    # -- read-ahead: other threads keep running while these wait for the disk ------------------
+    # -- preparing reads: other threads keep running while these wait for the disk ------------
 
     def preload_manifest(self, bucket: int, after: bytes, limit: int) -> None:
         """Load the part of the index that `manifest` will read into the page cache."""
@@ -360,10 +371,10 @@ class PageReader:
                         return
 
     def slices(self, name: str, version: int, start: int, end: int) -> list[FileSlice]:
-        """Return the file slices that hold a byte range of a large page, or the whole of a small one."""
+        """Return the file slices that hold a byte range of a page, or nothing if they cannot be found."""
         key = record_key(name, version)
         if (extent := self._extent(key)) is not None:
-            segment, offset, size = unpack_extent(extent)
+            segment, offset, size = _part_of(extent, start, end - start)
             return [FileSlice(self._segments.path(segment), offset, offset + size)]
         if (record := self._record(key)) is None or record.size <= INLINE_MAX_BYTES:
             return []
@@ -441,10 +452,12 @@ class PageReader:
         with self._environment.begin() as txn:
             return self._get("places", inline_key(key), pending, txn)
 
-    def _read_extent(self, key: bytes, extent: bytes) -> bytes | None:
-        """Return a small page's content, or None if the page was deleted meanwhile or is unreadable."""
+    def _read_extent(
+        self, key: bytes, extent: bytes, start: int = 0, length: int = INLINE_MAX_BYTES
+    ) -> bytes | None:
+        """Return a range of a small page, or None if the page was deleted meanwhile or is unreadable."""
         data = b""
-        segment, offset, size = unpack_extent(extent)
+        segment, offset, size = _part_of(extent, start, length)
         try:
             data = self._segments.read(segment, offset, size)
         except OSError as error:
@@ -458,7 +471,7 @@ class PageReader:
         if now is None:
             return None
         if now != extent:
-            return self._read_extent(key, now)
+            return self._read_extent(key, now, start, length)
         if record := self._record(key):
             self.note_damage(record)
         return None
