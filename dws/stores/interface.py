@@ -48,6 +48,7 @@ class StoreBatch(Struct):
     incarnation: int
     epoch: int
     decision: int = 0
+    is_background: bool = False  # as in WriteStaged
 
 
 class DropRecords(Struct):
@@ -75,12 +76,14 @@ class WriteStaged(Struct, omit_defaults=True):
 
     `origin` is the range of a stored page from which `data` was read and verified. The store may then share
     that page's file instead of writing the data. Set it only if the whole of that page is appended, in order.
+    With `is_background`, the data leaves the page cache once it is durable, because no reader expects it.
     """
 
     handle: int
     offset: int
     data: bytes | memoryview
     origin: Span | None = None
+    is_background: bool = False
 
 
 class LinkStaged(Struct):

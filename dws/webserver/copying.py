@@ -100,6 +100,11 @@ class Copying:
         """True if any reply has arrived since the last timeout."""
 
     @property
+    def is_repair(self) -> bool:
+        """True if the job copies existing pages, and False if it copies a new upload."""
+        return self.job.job != 0
+
+    @property
     def done(self) -> bool:
         return len(self.blobs) == len(self._records) and not self._unwritten_bytes
 
@@ -279,7 +284,8 @@ class Copying:
 
     def _write(self, handle: int, offset: int, data: memoryview) -> Write:
         self._unwritten_bytes.append(len(data))
-        return Write("copy", WriteStaged(handle, offset, data), ChunkWrite(self.key), len(data))
+        op = WriteStaged(handle, offset, data, is_background=self.is_repair)
+        return Write("copy", op, ChunkWrite(self.key), len(data))
 
     def _ask(
         self,

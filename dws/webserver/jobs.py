@@ -148,7 +148,9 @@ class CopyJobs:
     def _advance(self, copying: Copying, now: float) -> Effects:
         if not copying.done:
             return copying.ask(now)
-        op = StoreBatch(copying.all_blobs, self._incarnation, self._epoch, copying.job.decision)
+        op = StoreBatch(
+            copying.all_blobs, self._incarnation, self._epoch, copying.job.decision, copying.is_repair
+        )
         return [Write("copy", op, CopyCommit(copying.key), copying.memory_bytes)]
 
     def _fail(

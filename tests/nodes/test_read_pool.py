@@ -16,9 +16,10 @@ from dws.protocol.limits import FETCH_MAX_BYTES, KIB, MIB
 from dws.protocol.messages import Fetch, Manifest, Read
 from dws.stores.checked_files import evict_from_cache
 from dws.stores.disk import page_cache
+from dws.stores.interface import WriteStaged
 from dws.stores.pages.page_store import LmdbPageStore
 from dws.stores.pages.page_tables import IndexDamaged
-from tests.stores.pages.samples import QUOTA, blob, content, put, storing
+from tests.stores.pages.samples import QUOTA, blob, codes, content, put, storing
 
 SIZE = 60_000
 PAGES = [(f"/{number}", 1) for number in range(100)]
@@ -147,6 +148,17 @@ def test_background_reads_leave_the_page_cache_as_it_was(pool, cached_bytes):
     assert read(pool, Read(*FILM, MIB, MIB, for_copy=True)) == [content(*FILM, FILM_SIZE)[MIB : 2 * MIB]]
     assert cached_bytes() == before
     assert pool.read_cached(Fetch([PAGES[10]])) == [content(*PAGES[10], SIZE)]
+
+
+def test_pages_that_repair_writes_do_not_stay_in_the_page_cache(store, cached_bytes):
+    data = content("/large", 3, FILM_SIZE)
+    writes = [WriteStaged(7, at, data[at : at + MIB], is_background=True) for at in range(0, FILM_SIZE, MIB)]
+    batch = storing(store, blob("/large", 3, FILM_SIZE, 7), *(blob(name, 3, 250_000) for name, _ in PAGES))
+    batch.is_background = True
+    assert not any(codes(store.commit([*writes, batch])))
+    # The kernel keeps the edges of a range, in units of up to 2 MiB.
+    assert cached_bytes() < FILM_SIZE
+    assert store.get("/large", 3) == data
 
 
 @pytest.mark.parametrize(("has_visitors", "steps"), [(False, 1), (True, 4)])

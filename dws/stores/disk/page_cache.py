@@ -86,7 +86,7 @@ def wait_until_loaded(descriptor: int, start: int, end: int) -> None:
 
 
 def evict(descriptor: int, start: int, end: int) -> None:
-    """Remove a range of whole blocks from the page cache."""
+    """Remove the whole blocks in a range from the page cache."""
     os.posix_fadvise(descriptor, start, end - start, os.POSIX_FADV_DONTNEED)
 
 

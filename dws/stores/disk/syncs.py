@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from dws.protocol.limits import MIB
+from dws.stores.disk.page_cache import evict
 from dws.stores.store_directory import sync_file, sync_open_directory
 
 #: The syncs that may be under way. Each has a thread and an open file.
@@ -27,10 +28,14 @@ class Syncs:
         self._running: deque[tuple[Future[None], int]] = deque()
         self._unsynced_bytes = 0
 
-    def begin_file(self, descriptor: int, path: Path, unsynced_bytes: int) -> None:
-        """Begin to sync an open file, which the caller may then close, move or delete. Raises OSError."""
+    def begin_file(self, descriptor: int, path: Path, unsynced_bytes: int, *, evicts: bool = False) -> None:
+        """Begin to sync an open file, which the caller may then close, move or delete. Raises OSError.
+
+        With `evicts`, the file's content leaves the page cache afterwards.
+        """
         self._make_room(unsynced_bytes)
-        job = self._threads.submit(_sync_and_close, os.dup(descriptor), path, sync_file)
+        sync = _sync_and_evict if evicts else sync_file
+        job = self._threads.submit(_sync_and_close, os.dup(descriptor), path, sync)
         self._running.append((job, unsynced_bytes))
         self._unsynced_bytes += unsynced_bytes
 
@@ -60,6 +65,11 @@ class Syncs:
         # A failed sync stays in the queue, so that no later wait can succeed.
         self._running[0][0].result()
         self._unsynced_bytes -= self._running.popleft()[1]
+
+
+def _sync_and_evict(descriptor: int, path: Path) -> None:
+    sync_file(descriptor, path)
+    evict(descriptor, 0, os.fstat(descriptor).st_size)
 
 
 def _sync_and_close(descriptor: int, path: Path, sync: Callable[[int, Path], None]) -> None:

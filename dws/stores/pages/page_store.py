@@ -517,7 +517,8 @@ class LmdbPageStore(PageReader):
                 self._refusals.refused(end, is_unforeseen=False)
                 return full(growth, min(quota, disk), "under the quota" if quota < disk else "on the disk")
             if not shared or shared < len(op.data):
-                self._staged.write(op.handle, op.offset + shared, memoryview(op.data)[shared:])
+                rest = memoryview(op.data)[shared:]
+                self._staged.write(op.handle, op.offset + shared, rest, op.is_background)
         except Gap as gap:
             return OpResult(code="bad-request", text=str(gap))
         except (OSError, lmdb.Error) as error:

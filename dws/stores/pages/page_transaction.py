@@ -202,7 +202,10 @@ class PageTransaction:
         self._consumed |= handles
         if not missing:
             return OpResult()
+        start = self._draft.data_bytes
         self._write_pages(missing)
+        if batch.is_background and self._draft.data_bytes > start:
+            self._draft.evicted.append((start, self._draft.data_bytes))
         return OpResult(change=self._log([blob.record for blob in missing.values()], []))
 
     def _drop(self, operation: DropRecords) -> OpResult:

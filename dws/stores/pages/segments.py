@@ -40,7 +40,7 @@ from blake3 import blake3
 
 from dws.protocol.limits import KIB, MIB
 from dws.stores.checked_files import evict_from_cache
-from dws.stores.disk.page_cache import open_without_read_ahead, read_cached, read_without_caching
+from dws.stores.disk.page_cache import evict, open_without_read_ahead, read_cached, read_without_caching
 from dws.stores.pages.recent_frames import RecentFrames
 from dws.stores.store_directory import (
     SyncFailed,
@@ -113,6 +113,8 @@ class Draft:
         self.at = at
         self.pieces: list[bytes | memoryview] = []
         self.data_bytes = 0
+        self.evicted: list[tuple[int, int]] = []
+        """The ranges of the data, as (start, end), that leave the page cache once they are durable."""
 
     def add(self, data: bytes | memoryview) -> bytes:
         """Add page content to this commit, and return its future location (segment file, offset, size)."""
@@ -353,6 +355,8 @@ class Segments(SegmentReader):
             os.ftruncate(self._descriptor, offset)
             self._file_bytes = offset
             raise
+        for first, last in draft.evicted:
+            evict(self._descriptor, offset + _FRONT_BYTES + first, offset + _FRONT_BYTES + last)
         self.sizes[segment] = end
         self.bytes += end - offset
         self.end = FramePosition(segment, end, number + 1)

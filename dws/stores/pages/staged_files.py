@@ -33,7 +33,7 @@ class Gap(Exception):
 class _Staged:
     """A staged page. Only its last file can grow or be open."""
 
-    __slots__ = ("descriptor", "last", "last_start", "origin", "path", "size", "unsynced")
+    __slots__ = ("descriptor", "is_background", "last", "last_start", "origin", "path", "size", "unsynced")
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -43,6 +43,7 @@ class _Staged:
         self.origin: int | None = None  # the inode of the last file, if that is a link to a stored file
         self.unsynced = 0
         self.descriptor = -1
+        self.is_background = False
 
     def open(self) -> None:
         if self.descriptor < 0 and self.last is not None:
@@ -51,7 +52,8 @@ class _Staged:
     def begin_sync(self, syncs: Syncs) -> None:
         if self.unsynced:
             self.open()
-            syncs.begin_file(self.descriptor, self.path, self.unsynced)
+            evicts = self.is_background and self.origin is None
+            syncs.begin_file(self.descriptor, self.path, self.unsynced, evicts=evicts)
             self.unsynced = 0
 
     def close(self) -> None:
@@ -84,13 +86,14 @@ class StagedFiles:
     def path(self, handle: int) -> Path:
         return self._files[handle].path
 
-    def write(self, handle: int, offset: int, data: bytes | memoryview) -> None:
+    def write(self, handle: int, offset: int, data: bytes | memoryview, is_background: bool = False) -> None:
         """Write `data` at `offset`, which must not be past the end of the page. The write is not yet durable.
         Raises Gap, OSError (including ENOSPC) or SyncFailed."""
         size = self.size(handle) or 0
         if offset > size:
             raise Gap(f"offset {offset:,} is past the end of the upload, which has {size:,} bytes")
         staged = self._staged(handle)
+        staged.is_background = is_background
         is_writable = staged.last is not None and staged.origin is None
         if offset < (staged.last_start if is_writable else size):
             raise Gap("cannot write to an upload file that is a hard link to a stored page")
