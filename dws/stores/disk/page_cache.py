@@ -16,6 +16,8 @@ from dws.protocol.limits import KIB
 
 #: Linux cuts a larger request to read ahead down to the disk's own limit, which can be this low.
 _ADVICE_BYTES: Final = 128 * KIB
+#: A Python that was built for an old C library, such as conda's, lacks this flag.
+_NOWAIT: Final[int] = getattr(os, "RWF_NOWAIT", 0)
 _MAP_FAILED: Final = ctypes.c_void_p(-1).value
 _COLD_BLOCKS: Final = re.compile(rb"\0+")
 
@@ -44,15 +46,16 @@ def open_without_read_ahead(path: Path) -> int:
 
 def read_cached(descriptor: int, offset: int, size: int) -> bytes | None:
     """Return a range of a file, or None if a part of it is cold or missing. A miss may begin to load it."""
-    buffer = bytearray(size)
-    try:
-        return bytes(buffer) if os.preadv(descriptor, [buffer], offset, os.RWF_NOWAIT) == size else None
-    except BlockingIOError:
-        return None
-    except OSError as error:
-        if error.errno != errno.EOPNOTSUPP:
-            raise
-    # This file system does not support RWF_NOWAIT. Examples are tmpfs and ZFS.
+    if _NOWAIT:
+        buffer = bytearray(size)
+        try:
+            return bytes(buffer) if os.preadv(descriptor, [buffer], offset, _NOWAIT) == size else None
+        except BlockingIOError:
+            return None
+        except OSError as error:
+            # Some file systems, such as tmpfs and ZFS, do not support the flag.
+            if error.errno != errno.EOPNOTSUPP:
+                raise
     if cold_ranges(descriptor, offset, offset + size):
         return None
     return data if len(data := os.pread(descriptor, size, offset)) == size else None
