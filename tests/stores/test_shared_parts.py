@@ -42,6 +42,21 @@ def test_object_and_its_parts_count_once(tight: LmdbPageStore, object_goes_first
     assert tight.usage() == (0, 0, SIZE + FREE)
 
 
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_parts_still_count_once_after_a_restart(tight: LmdbPageStore, is_damaged: bool) -> None:
+    tight.commit([*writes_of(PARTS), storing(tight, blob_of("/whole", WHOLE, 5))])
+    tight.commit([dropping(tight, (FIRST, 1))])
+    tight.close()
+    file = tight.path / "shared-parts"
+    if is_damaged:
+        file.write_bytes(b"\xc1")
+    with closing(LmdbPageStore(tight.path, quota_bytes=SIZE + FREE)) as store:
+        assert store.usage().bytes_stored == SIZE + is_damaged * CHUNK
+        store.commit([dropping(store, *((name, 1) for name in PARTS))])
+        assert store.usage() == (1, SIZE, FREE)
+    assert not file.exists()
+
+
 def test_object_of_a_single_part_counts_once(tight: LmdbPageStore) -> None:
     steps = [LinkStaged(5, Part(FIRST, 1, chunk, 1), chunk == 2) for chunk in range(3)]
     blob = blob_of("/whole", WHOLE[: PARTS[FIRST]], 5)

@@ -59,6 +59,7 @@ from dws.stores.pages.refused_writes import RefusedWrites
 from dws.stores.pages.segments import SEGMENT_BYTES, Segments, unpack_extent
 from dws.stores.pages.staged_files import Gap, StagedFiles
 from dws.stores.preallocation import Preallocation, is_out_of_space
+from dws.stores.shared_parts import SHARED_PARTS_NAME
 from dws.stores.store_directory import (
     CATALOG_NAME,
     RESERVE_NAME,
@@ -224,6 +225,7 @@ class LmdbPageStore(PageReader):
                 environment, _PREALLOCATION_MIN_BYTES, _PREALLOCATION_MAX_BYTES
             )
             self._recover(random_bytes)
+            self._staged.shared.load(path / SHARED_PARTS_NAME, self._size_of)
             compactor = Compactor(
                 segments, self._live, lambda: (key for key, _ in self._items("records")), self.note_damage
             )
@@ -418,6 +420,7 @@ class LmdbPageStore(PageReader):
                 # would consider a page damaged if its file were gone.
                 self._checkpoint()
             txn.finish()
+            self._staged.shared.save(self.path / SHARED_PARTS_NAME)
             self._refusals.written(self._counters.state.bytes - before_bytes)
             return results
         if len(ops) == 1 and not (_may_use_reserve(ops[0]) and self._parts.reserve.use()):
@@ -593,6 +596,9 @@ class LmdbPageStore(PageReader):
         self._reported_links = set(links[: _LINKS_MAX - 1])
         for record in filter(None, map(self._record, links)):
             self.note_damage(record)
+
+    def _size_of(self, key: bytes) -> int:
+        return record.size if (record := self._record(key)) else 0
 
     def _has_small_page(self, key: bytes) -> bool:
         with self._environment.begin() as txn:
