@@ -50,7 +50,7 @@ def test_every_config_field_can_be_set_by_file_variable_or_flag(tmp_path: Path) 
         if not key.startswith("config."):
             continue
         field = key.removeprefix("config.")
-        value = getattr(defaults, field)
+        value = defaults.scrub_interval_s if field == "scrub_every_s" else getattr(defaults, field)
         text = ",".join(map(str, value)) if isinstance(value, tuple) else str(value)
         toml = json.dumps(list(value) if isinstance(value, tuple) else value)
         assert getattr(settings(tmp_path, f"[config]\n{field} = {toml}\n").config({}), field) == value

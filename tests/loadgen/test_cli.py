@@ -350,10 +350,10 @@ def test_a_directory_that_cannot_be_uploaded_is_refused(
     assert main(upload) == 2
     assert "symbolic links" in capsys.readouterr().err
     (tmp_path / "link").unlink()
-    (tmp_path / "a\nb").write_bytes(b"")
+    (undecodable := tmp_path / "a\udcffb").write_bytes(b"")
     assert main(upload) == 2
-    assert "control character" in capsys.readouterr().err
-    (tmp_path / "a\nb").unlink()
+    assert "UTF-8" in capsys.readouterr().err
+    undecodable.unlink()
     for name in "abc":
         with (tmp_path / name).open("wb") as large:
             large.truncate(40 << 20)
