@@ -3,7 +3,6 @@
 A record is the metadata of an empty page, so the balancer can list it while web servers are down.
 """
 
-import shlex
 from posixpath import commonpath
 from typing import Annotated, Final, Self
 
@@ -11,6 +10,7 @@ import msgspec
 from msgspec.structs import replace
 
 from dws.errors import Conflict
+from dws.primitives.printable import shell_word
 from dws.protocol.limits import EXTRA_MAX_BYTES, TIME_MAX
 from dws.protocol.names import BULK_CHANGES, is_below, page_key
 
@@ -63,7 +63,7 @@ class BulkChange(msgspec.Struct, frozen=True):
     @property
     def command(self) -> str:
         """The command that continues it, or "" if it must be repeated in the program that began it."""
-        line = shlex.join(["dws", *self.kind.split(), *self.arguments])
+        line = " ".join(map(shell_word, ["dws", *self.kind.split(), *self.arguments]))
         # Any write key can store a record, and operators paste this line.
         return line if self.arguments and self.kind in _KINDS and line.isprintable() else ""
 

@@ -1,13 +1,11 @@
 """The text that the history commands share: short lists, locks, and commands for the user to run later."""
 
-import re
-import shlex
 from collections.abc import Iterable
 from typing import Final
 
 from dws.cli.moments import moment_text
 from dws.cli.session import Session
-from dws.primitives.printable import CONTROL
+from dws.primitives.printable import shell_word
 from dws.protocol.messages import ObjectLock
 
 #: The number of names that a preview lists. The others are only counted.
@@ -25,15 +23,7 @@ def first_lines(lines: Iterable[str], count: int, limit: int = NAMES_SHOWN) -> l
 def command_text(session: Session, *words: str) -> str:
     """Return a `dws` command for the cluster of this session, quoted for a shell."""
     flags = (word for pair in _cluster_flags(session).items() for word in pair)
-    return " ".join(map(_shell_word, ["dws", *words, *flags]))
-
-
-def _shell_word(word: str) -> str:
-    """Quote a word so that it works when it is copied from a terminal, which shows no control character."""
-    if not CONTROL.search(word):
-        return shlex.quote(word)
-    special = re.compile(rf"['\\]|{CONTROL.pattern}")
-    return "$'" + special.sub(lambda it: "".join(f"\\{byte:03o}" for byte in it[0].encode()), word) + "'"
+    return " ".join(map(shell_word, ["dws", *words, *flags]))
 
 
 def _cluster_flags(session: Session) -> dict[str, str]:

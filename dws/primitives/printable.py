@@ -1,6 +1,7 @@
 """Makes names safe to show in a terminal or a log."""
 
 import re
+import shlex
 from typing import Final
 
 #: Matches a control character: C0, DEL or C1.
@@ -30,6 +31,14 @@ def printable_message(text: str) -> str:
 def printable_lines(text: str) -> str:
     """Return `text` with its control characters escaped, except the line breaks."""
     return _IN_LINES.sub(_escaped, text)
+
+
+def shell_word(word: str) -> str:
+    """Quote a word so that it works when it is copied from a terminal, which shows no control character."""
+    if not CONTROL.search(word):
+        return shlex.quote(word)
+    special = re.compile(rf"['\\]|{CONTROL.pattern}")
+    return "$'" + special.sub(lambda it: "".join(f"\\{byte:03o}" for byte in it[0].encode()), word) + "'"
 
 
 def _escaped(found: re.Match[str]) -> str:

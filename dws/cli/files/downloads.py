@@ -1,7 +1,6 @@
 """The `dws get` command, which downloads pages to files or to standard output."""
 
 import os
-import shlex
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -23,6 +22,7 @@ from dws.cli.local_path import PATH_TEXT
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_options, pass_session
 from dws.errors import DwsError, ErrorReason, IntegrityError, NotFound, Unavailable
+from dws.primitives.printable import shell_word
 from dws.protocol.limits import KIB
 from dws.runtime.spill import Sorter, SpilledList
 from dws.sdk.batching import get_batch, grouped_by_size
@@ -162,7 +162,7 @@ def _is_local_target(client: "Client", name: str) -> bool:
 
 
 def _last_name_advice(name: str) -> str:
-    return output.printable(f"{name} is not a page; write `-o {shlex.quote(name)}` for a local target")
+    return output.printable(f"{name} is not a page; write `-o {shell_word(name)}` for a local target")
 
 
 def _read_only_warnings(plan: _Plan) -> list[str]:

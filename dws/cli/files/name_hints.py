@@ -1,7 +1,6 @@
 """Explains a name that finds no page, such as a folder or a wildcard, with the command that works."""
 
 import re
-import shlex
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
@@ -12,6 +11,7 @@ from dws.cli.history_text import command_text
 from dws.cli.moments import moment_text
 from dws.cli.session import Session
 from dws.errors import BadName, DwsError, NotFound
+from dws.primitives.printable import shell_word
 from dws.protocol.names import folders_above, name_error
 
 if TYPE_CHECKING:
@@ -119,7 +119,7 @@ def _wildcard_command(session: Session, pattern: str, folder: str) -> str:
     expression = re.sub(r"[.\[\\^$]", r"\\\g<0>", pattern).replace("*", "[^/]*").replace("?", "[^/]")
     if is_recursive:
         expression += ".*" if pattern.endswith("/") else r"\(/.*\)\{0,1\}"
-    matches = f"{listing} | grep -x {shlex.quote(expression)}"
+    matches = f"{listing} | grep -x {shell_word(expression)}"
     if command == "ls":
         return matches
     if command == "mv":

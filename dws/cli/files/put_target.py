@@ -5,7 +5,6 @@ applies. If it may be meant, a user at a terminal is asked, and a script gets a 
 """
 
 import os
-import shlex
 from collections.abc import Sequence
 from enum import Enum, auto
 from pathlib import Path
@@ -19,6 +18,7 @@ from dws.cli.files.mirror import PUT_TIMEOUT_S
 from dws.cli.files.name_hints import is_folder
 from dws.cli.session import Session
 from dws.errors import DwsError, Refused
+from dws.primitives.printable import shell_word
 from dws.protocol.names import check_name
 from dws.sdk.inputs.content_types import UNKNOWN_TYPE, content_type
 from dws.sdk.inputs.file_scan import folder_name, names_text
@@ -66,7 +66,7 @@ def names_file(session: Session, paths: Sequence[str], to: str, *, may_ask: bool
     reading = reading_of(source, basename(to), has_file=has_file, has_folder=has_folder)
     if reading in (Reading.FILE, Reading.FOLDER):
         return reading is Reading.FILE
-    remedy = f"use --as {shlex.quote(to)} to name the file, or --to {shlex.quote(to + '/')} for a folder"
+    remedy = f"use --as {shell_word(to)} to name the file, or --to {shell_word(to + '/')} for a folder"
     if may_ask and exposure.is_interactive():
         _require(f"replace {to} with {paths[0]}?" if has_file else f"store {paths[0]} as {to}?", remedy)
         return True
@@ -96,7 +96,7 @@ def check_last_source(paths: Sequence[str], *, may_ask: bool) -> None:
     *others, last = paths
     if not (others and last.startswith("/")):
         return
-    remedy = f"if that is the target, write --to {shlex.quote(last)}"
+    remedy = f"if that is the target, write --to {shell_word(last)}"
     if not os.path.lexists(last):
         raise DwsError(output.printable(f"{last}: no such local file or directory; {remedy}"))
     if os.path.isdir(last) and not any(map(os.path.isabs, others)):
