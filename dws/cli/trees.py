@@ -16,7 +16,6 @@ from dws.errors import BadName, DwsError
 from dws.protocol.names import check_name, name_error
 from dws.protocol.namespace import SYSTEM, kind_of
 from dws.sdk.inputs.local_names import file_identity, is_link, nearest_existing, windows_name_error
-from dws.tenancy.config import top_folder
 
 #: A page name, and its path relative to the target directory.
 Target = tuple[str, str]
@@ -48,7 +47,8 @@ def check_typed_target(name: str) -> None:
     `/shop/private\\r/` is a valid folder, but the rules that protect `/shop/private/` do not cover it.
     """
     if "\r" in name.removesuffix("/Icon\r"):
-        remedy = "" if "\r" in top_folder(name) else "; if the name is right, use S3 or the Python API"
+        # No client can store a top-level folder with a control character.
+        remedy = "" if name_error(name) else "; if the name is right, use S3 or the Python API"
         raise BadName(f"page name {name[:80]!r}: {STRAY_RETURN}{remedy}")
 
 
