@@ -11,6 +11,7 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from dws.protocol.messages import Dropped, Span
+from dws.stores.disk.syncs import SYNCS_MAX
 from dws.stores.interface import GOOD, WRONG, Blob, Damaged, LinkStaged, Part, SetAside, WriteStaged
 from dws.stores.pages.consistency_check import look
 from dws.stores.pages.page_files import OPEN_FILES_MAX
@@ -146,7 +147,7 @@ def test_open_files_do_not_grow_with_the_fragments(store: LmdbPageStore) -> None
     [write], count = writes_of({"/b": INLINE + 1}), OPEN_FILES_MAX + 10
     before, data = len(os.listdir("/proc/self/fd")), bytes(write.data) * count
     store.commit([replace(write, offset=number * len(write.data)) for number in range(count)])
-    assert len(os.listdir("/proc/self/fd")) <= before + 1
+    assert len(os.listdir("/proc/self/fd")) <= before + 1 + SYNCS_MAX
     assert codes(store.commit([storing(store, blob_of("/whole", data, 5))])) == [""]
     assert store.get("/whole", 2) == data
     assert len(os.listdir("/proc/self/fd")) <= before + OPEN_FILES_MAX
