@@ -1,0 +1,1 @@
+"""The recent requests and warnings that `dws logs` shows."""
