@@ -56,7 +56,7 @@ PURE_IN_IO_PACKAGES = (
     "dws.web.sites.last_known.rules", "dws.bulk.edits", "dws.bulk.record", "dws.sdk.batching",
     "dws.doctor.rules", "dws.doctor.alerts.messages", "dws.doctor.alerts.state",
     "dws.doctor.alerts.watching.tracker", "dws.doctor.alerts.watching.notifier",
-    "dws.doctor.alerts.receivers", "dws.web.relay.upstream_set",
+    "dws.doctor.alerts.receivers", "dws.web.relay.upstream_set", "dws.logs.redaction",
 )  # fmt: skip
 #: The components of `dws`, from the lowest layer up. The components of one layer do not import each other.
 LAYERS = (

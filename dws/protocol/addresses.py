@@ -13,6 +13,8 @@ from urllib.parse import urlsplit
 from patterns import address
 from patterns.address import Address, bracketed, ipv6_error, is_ipv6, plain_host
 
+#: The characters that a path may contain unencoded: RFC 3986's pchar, and the slash.
+SAFE_IN_PATH: Final = "/-._~!$&'()*+,;=:@"
 PORT_MAX: Final = address.PORT_MAX
 EXAMPLE: Final = "tcp://127.0.0.1:5600"
 #: The prefix of an item in a `balancer` setting that names a file of endpoints. The path follows verbatim.

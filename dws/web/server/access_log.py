@@ -10,11 +10,10 @@ from email.utils import formatdate
 from functools import lru_cache
 from time import time
 from typing import Final, Protocol
-from urllib.parse import unquote
 
+from dws.logs.redaction import without_credentials
 from dws.protocol.addresses import host_name
 from dws.runtime.processes import AccessLogSettings
-from dws.tenancy.records import TOKEN_PREFIX
 from dws.web.server.headers import url_path
 from dws.web.server.log_file import LogFile
 from dws.web.server.request_fields import HeaderFields
@@ -32,15 +31,6 @@ _UNSAFE: Final = re.compile(r'[^ -~]|["\\]')
 #: The host is not quoted, and ends at the first colon. So spaces and the colons of IPv6 are escaped too.
 _UNSAFE_IN_HOST: Final = re.compile(r"[^a-z0-9._-]")
 _PORT: Final = re.compile(r":([0-9]{1,5})$")
-_PARAMETER: Final = re.compile(r"(?<=[?&;#])([^?&;#=]*)=[^?&;#]*")
-_SECRET_NAME: Final = re.compile(r"token|secret|passw|signature|credential|key$|^(auth|code|pwd|sig)$", re.I)
-_KEY_TOKEN: Final = TOKEN_PREFIX.removesuffix(":")
-#: Matches a JSON Web Token, as issued by `dws token`, the user name and password in a URL, or the token of an
-#: access key. That one ends only at a space, because an imported secret may contain any other character.
-_CREDENTIALS: Final = re.compile(
-    rf"eyJ[\w-]+\.eyJ[\w.-]*|(?<=://)(?!{_KEY_TOKEN}:)[^/?@ ]+(?=@)|{_KEY_TOKEN}(?::|%(?:25)*3[Aa])[^ ]*"
-)
-_REDACTED: Final = "REDACTED"
 
 
 class LoggedRequest(Protocol):
@@ -143,17 +133,9 @@ def _format_field(field: str) -> str:
 
 
 def _sanitize(text: str) -> str:
-    text = text[:_FIELD_MAX_CHARS]
-    if "=" in text:
-        text = _PARAMETER.sub(_without_secret, text)
-    if "eyJ" in text or "@" in text or _KEY_TOKEN in text:
-        text = _CREDENTIALS.sub(_REDACTED, text)
+    text = without_credentials(text[:_FIELD_MAX_CHARS])
     # A truncated escape sequence at the end would swallow the closing quotation mark.
     return _UNSAFE.sub(_escaped, text)[:_FIELD_MAX_CHARS].rstrip("\\")
-
-
-def _without_secret(parameter: re.Match[str]) -> str:
-    return f"{parameter[1]}={_REDACTED}" if _SECRET_NAME.search(unquote(parameter[1])) else parameter[0]
 
 
 def _escaped(character: re.Match[str]) -> str:

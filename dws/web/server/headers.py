@@ -11,6 +11,8 @@ from urllib.parse import quote
 
 from msgspec import Struct
 
+from dws.protocol.addresses import SAFE_IN_PATH
+
 #: An HTTP token (RFC 9110), such as a header name.
 TOKEN: Final = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
 _VALUE: Final = re.compile(r"[\t -~\x80-\xff]*")
@@ -23,8 +25,6 @@ _USUAL_NAMES: Final = frozenset(
     }
 )  # fmt: skip
 _PHRASES: Final = {status.value: status.phrase for status in HTTPStatus}
-#: The characters that a path may contain unencoded: RFC 3986's pchar, and the slash.
-_SAFE_IN_PATH: Final = "/-._~!$&'()*+,;=:@"
 READS: Final = ("GET", "HEAD")
 WITHOUT_BODY: Final = frozenset({204, 304})
 
@@ -40,7 +40,7 @@ TEXT_HEADERS: Final[Headers] = [TEXT, NO_STORE, ANY_ORIGIN, NOSNIFF]
 
 def url_path(path: str) -> str:
     """Percent-encode a path for use in a URL."""
-    return quote(path, safe=_SAFE_IN_PATH)
+    return quote(path, safe=SAFE_IN_PATH)
 
 
 class HttpError(Exception):

@@ -1,0 +1,85 @@
+"""The removal of secrets from what clients send, for the access log and for `dws logs`."""
+
+import re
+from typing import Final
+from urllib.parse import quote, unquote, unquote_to_bytes
+
+from dws.logs.entries import RequestEntry
+from dws.primitives.printable import printable
+from dws.protocol.addresses import SAFE_IN_PATH, host_name
+from dws.protocol.releases import PREVIEW
+from dws.tenancy.preview_hosts import SECRET_FIELD
+from dws.tenancy.records import TOKEN_PREFIX
+
+_TEXT_MAX_CHARS: Final = 400
+_SITE_MAX_CHARS: Final = 200
+_NAME_MAX_CHARS: Final = 128
+_METHOD_MAX_CHARS: Final = 20
+#: The part of a client's text that is searched for secrets. The rest is dropped.
+_INPUT_MAX_CHARS: Final = 1200
+_CUT: Final = "..."
+
+_REDACTED: Final = "REDACTED"
+_PARAMETER: Final = re.compile(r"(?<=[?&;#])([^?&;#=]*)=[^?&;#]*")
+_SECRET_NAME: Final = re.compile(r"token|secret|passw|signature|credential|key$|^(auth|code|pwd|sig)$", re.I)
+_KEY_TOKEN: Final = TOKEN_PREFIX.removesuffix(":")
+#: Matches a JSON Web Token, as issued by `dws token`, the user name and password in a URL, or the token of an
+#: access key. That one ends only at a space, because an imported secret may contain any other character.
+_CREDENTIALS: Final = re.compile(
+    rf"eyJ[\w-]+\.eyJ[\w.-]*|(?<=://)(?!{_KEY_TOKEN}:)[^/?@ ]+(?=@)|{_KEY_TOKEN}(?::|%(?:25)*3[Aa])[^ ]*"
+)
+#: Matches what the combined format keeps, because it is released that way: a preview's secret, and a key ID,
+#: which may be a secret in the wrong field.
+_IN_ENTRIES: Final = re.compile(
+    rf"({re.escape(PREVIEW.strip('/')).replace('/', '(?:/|%2F)+')}(?:/|%2F)+"
+    rf"|(?:{SECRET_FIELD}|AWSAccessKeyId)(?:=|%3D))[^/?&;# ]+",
+    re.I,
+)
+
+
+def without_credentials(text: str) -> str:
+    """Return `text` without its tokens, its passwords and the values of its secret query parameters."""
+    if "=" in text:
+        text = _PARAMETER.sub(_without_secret, text)
+    if "eyJ" in text or "@" in text or _KEY_TOKEN in text:
+        text = _CREDENTIALS.sub(_REDACTED, text)
+    return text
+
+
+def entry_text(text: str, max_chars: int = _TEXT_MAX_CHARS) -> str:
+    """Return `text` as a log entry has it: without secrets, printable, and cut to `max_chars`."""
+    if not text:
+        return text
+    text = printable(_IN_ENTRIES.sub(rf"\1{_REDACTED}", without_credentials(text[:_INPUT_MAX_CHARS])))
+    return text if len(text) <= max_chars else text[: max_chars - len(_CUT)] + _CUT
+
+
+def request_entry(
+    at: float, host: str, address: str, domain: str, site: str, bucket: str, method: str, raw_path: str,
+    query: str, status: int, key: str, reason: str,
+) -> RequestEntry:  # fmt: skip
+    """Return the entry of a request. Any text may be a client's raw input, and `domain` is a Host header."""
+    # A client may percent-encode any character, which would hide a secret from the patterns.
+    path = quote(unquote_to_bytes(raw_path[:_INPUT_MAX_CHARS].encode(errors="replace")), SAFE_IN_PATH)
+    return RequestEntry(
+        at=at,
+        host=entry_text(host, _NAME_MAX_CHARS),
+        address=entry_text(address, _NAME_MAX_CHARS),
+        domain=entry_text(_domain_in(domain), _NAME_MAX_CHARS),
+        site=entry_text(site, _SITE_MAX_CHARS),
+        bucket=entry_text(bucket, _NAME_MAX_CHARS),
+        method=entry_text(method, _METHOD_MAX_CHARS),
+        path=entry_text(f"{path}?{query[:_INPUT_MAX_CHARS]}" if query else path),
+        status=status,
+        key=entry_text(key, _NAME_MAX_CHARS),
+        reason=entry_text(reason),
+    )
+
+
+def _domain_in(header: str) -> str:
+    # Redaction comes first, because `host_name` changes the case and cuts at a colon.
+    return host_name(without_credentials(header.rpartition("@")[2][:_INPUT_MAX_CHARS]))
+
+
+def _without_secret(parameter: re.Match[str]) -> str:
+    return f"{parameter[1]}={_REDACTED}" if _SECRET_NAME.search(unquote(parameter[1])) else parameter[0]
