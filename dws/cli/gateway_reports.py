@@ -4,6 +4,7 @@ from base64 import b64encode
 from contextlib import ExitStack
 from http.client import HTTPException, HTTPResponse
 from typing import Final
+from urllib.parse import quote
 
 import msgspec
 
@@ -11,8 +12,9 @@ from dws.cli import output
 from dws.cli.session import Session
 from dws.doctor.reports import Answer, DoctorReport, Report
 from dws.errors import DwsError, GatewayUnreachable, NotAllowed, NotConfigured, Unreachable
-from dws.protocol.limits import MIB
-from dws.protocol.urls import ALERT_DIGEST, DOCTOR_REPORT, QUICK_QUERY, SEALED_URL_FIELD
+from dws.logs.reading import LogPage, LogRequest
+from dws.protocol.limits import MIB, TEXT_MAX
+from dws.protocol.urls import ALERT_DIGEST, DOCTOR_REPORT, LOGS, QUICK_QUERY, SEALED_URL_FIELD
 from dws.sdk.tunnel.dialing import Connect, Dialer
 
 _RESPONSE_MAX_BYTES: Final = 16 * MIB
@@ -36,6 +38,11 @@ def fetch_alert_digest(session: Session, sealed_url: bytes, timeout_s: float) ->
     """Return the digest of an alert URL. The URL is sealed, because a reverse proxy may log headers."""
     headers = {SEALED_URL_FIELD: b64encode(sealed_url).decode()}
     return _fetch(session, ALERT_DIGEST, Answer[str], headers, timeout_s)[1]
+
+
+def fetch_logs(session: Session, request: LogRequest, timeout_s: float) -> LogPage:
+    """Return the log entries that the session's access key may see. Raises DwsError."""
+    return _fetch(session, f"{LOGS}?{quote(msgspec.json.encode(request))}", Answer[LogPage], {}, timeout_s)[1]
 
 
 def _fetch(
@@ -73,7 +80,7 @@ def _get(url: str, path: str, headers: dict[str, str], timeout_s: float) -> byte
         with ExitStack() as stack:
             stack.enter_context(response).begin()
             if response.status != 200:
-                raise _refusal(url + path, response.status)
+                raise _refusal(url + path.partition("?")[0], response)
             stack.pop_all()
         return response
 
@@ -84,9 +91,16 @@ def _get(url: str, path: str, headers: dict[str, str], timeout_s: float) -> byte
             raise GatewayUnreachable(f"lost the connection to {url}") from None
 
 
-def _refusal(url: str, status: int) -> DwsError:
+def _refusal(url: str, response: HTTPResponse) -> DwsError:
+    status = response.status
     failure = f"{url} returned HTTP {status}"
+    # A gateway explains itself in plain text, and a reverse proxy usually in HTML.
+    if is_explained := response.getheader("content-type", "").startswith("text/plain"):
+        failure += f": {output.printable(response.read(TEXT_MAX).decode(errors='replace').strip())}"
     if status >= 500:
         return GatewayUnreachable(failure)
     kind = NotAllowed if status in (401, 403) else DwsError
-    return kind(f"{failure}; check that any reverse proxy forwards this path and the Authorization header")
+    advice = "that the gateway is up to date" if status == 404 else "the Authorization header"
+    if is_explained and status == 403:
+        return kind(failure)
+    return kind(f"{failure}; check that any reverse proxy forwards this path and {advice}")

@@ -84,6 +84,7 @@ _SECTIONS: Final = {
             "Show the cluster's hosts, files, sites, last backup and problems.",
         ),
         "doctor": ("diagnostics.doctor", "Check the cluster for problems and suggest how to fix them."),
+        "logs": ("diagnostics.logs", "Show the recent refused and failed requests, and why."),
         "alert": ("diagnostics.alerts", "Send problems to mail, chat or a webhook."),
         "bulk": ("diagnostics.bulk", "List and abandon unfinished changes of many files."),
         "lost": ("diagnostics.lost", "List the files that have no copy left, and accept their loss."),

@@ -107,6 +107,18 @@ def utc_moment(text: str) -> float:
         return moment(text)
 
 
+def _period_start(text: str) -> float:
+    try:
+        return max(0.0, time.time() - keep_seconds(text))  # a period, unlike a moment, may begin before 1970
+    except ValueError:
+        return utc_moment(text)
+
+
+since_option: Final = click.option(
+    "--since", metavar="TIME", type=_period_start, help="Start at this time (UTC): 7d or 2026-12-24."
+)
+
+
 def backup_time(text: str) -> str:
     """Return the ISO time that selects a backup. A date alone stands for the end of that day."""
     with suppress(ValueError):

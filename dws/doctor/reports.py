@@ -6,6 +6,7 @@ from msgspec import Struct
 
 from dws.doctor.rules.findings import Diagnosis
 from dws.host.overview.listing import HostEntry, HostListing
+from dws.logs.reading import LogPage
 from dws.protocol.messages import ClusterStatus, Error
 
 
@@ -22,7 +23,7 @@ class DoctorReport(Struct):
         return cls(diagnosis, len(status.servers), status.pages, hosts)
 
 
-Report = TypeVar("Report", bound=DoctorReport | HostListing | str)
+Report = TypeVar("Report", bound=DoctorReport | HostListing | LogPage | str)
 
 
 class Answer(Struct, Generic[Report], omit_defaults=True):

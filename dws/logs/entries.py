@@ -1,5 +1,7 @@
 """The entries that `dws logs` shows, and that the access log writes as JSON."""
 
+from collections.abc import Sequence
+
 from msgspec import Struct
 
 
@@ -30,6 +32,10 @@ class RequestEntry(Struct, frozen=True, gc=False, tag_field="kind", tag="request
     key: str
     reason: str
 
+    @property
+    def is_routine(self) -> bool:
+        return is_routine(self.status, has_reason=bool(self.reason))
+
 
 class WarningEntry(Struct, frozen=True, gc=False, tag_field="kind", tag="warning"):
     """A warning or an error that a process of a host has logged. `node` is the name of that process."""
@@ -42,3 +48,33 @@ class WarningEntry(Struct, frozen=True, gc=False, tag_field="kind", tag="warning
 
 
 Entry = RequestEntry | WarningEntry
+
+
+class Counts(Struct, frozen=True, array_like=True):
+    """Numbers of entries. `routine` counts the requests that succeeded, and `notable` all other entries."""
+
+    notable: int = 0
+    routine: int = 0
+
+    @classmethod
+    def of(cls, entries: Sequence[Entry]) -> "Counts":
+        routine = sum(isinstance(it, RequestEntry) and it.is_routine for it in entries)
+        return cls(len(entries) - routine, routine)
+
+    def __add__(self, other: "Counts") -> "Counts":
+        return Counts(self.notable + other.notable, self.routine + other.routine)
+
+    def __sub__(self, other: "Counts") -> "Counts":
+        return Counts(self.notable - other.notable, self.routine - other.routine)
+
+
+class Batch(Struct, frozen=True):
+    """The entries that a process publishes at once, and the number of those that it had to leave out."""
+
+    entries: list[Entry]
+    omitted: Counts = Counts()
+
+
+def is_routine(status: int, has_reason: bool) -> bool:
+    """Return True for a request that succeeded, and about which there is nothing to tell the owner."""
+    return status < 400 and not has_reason

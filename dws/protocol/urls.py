@@ -35,7 +35,9 @@ HOSTS_REPORT: Final = "/_dws/tunnel/hosts"
 #: Returns the digest of the alert URL in the header SEALED_URL_FIELD, which is sealed and in base64.
 ALERT_DIGEST: Final = "/_dws/tunnel/alert-digest"
 SEALED_URL_FIELD: Final = "x-dws-sealed-url"
-REPORTS: Final = (DOCTOR_REPORT, HOSTS_REPORT, ALERT_DIGEST)
+#: Returns a page of `dws logs`. The query is a percent-encoded `LogRequest` in JSON.
+LOGS: Final = "/_dws/tunnel/logs"
+REPORTS: Final = (DOCTOR_REPORT, HOSTS_REPORT, ALERT_DIGEST, LOGS)
 METRICS: Final = "/_dws/metrics"
 VERSIONS: Final = "/_dws/version/"
 WHY: Final = "/_dws/why/"

@@ -2,7 +2,7 @@
 
 The main thread saves each new roster and makes the nodes match it. It never waits for the cluster, so a host
 starts and restarts its nodes even while no balancer answers. Other threads follow the roster, answer other
-hosts, run the coordinator, decide when changed settings apply, maintain etcd, and send alerts.
+hosts, run the coordinator, decide when changed settings apply, maintain etcd, collect logs, and send alerts.
 """
 
 import logging
@@ -39,6 +39,8 @@ from dws.host.directory import HostDirectory
 from dws.host.disks import Disks
 from dws.host.etcd import seats
 from dws.host.joining.discovery import discovery_server
+from dws.host.logs.collector import LogCollector
+from dws.host.logs.warnings import HostWarnings
 from dws.host.private_default import finish_founding, is_pending
 from dws.host.recovery_record import unfinished_recovery
 from dws.host.report import HostReport
@@ -115,7 +117,9 @@ class Agent:
         self._copy: CatalogCopy | None = None
         # A rebuild from the disks alone would bring deleted files back.
         is_promoted = self._host.runs_balancer and _promote_copy(directory)
-        self.nodes = HostNodes(options.rebuild and not is_promoted)
+        self._collector = LogCollector()
+        self._warnings = HostWarnings(self._collector, self._host.name)
+        self.nodes = HostNodes(options.rebuild and not is_promoted, self._warnings.note_line)
 
     @property
     def host_name(self) -> str:
@@ -133,6 +137,8 @@ class Agent:
         """
         write_node_files(self._directory, self._options, self.roster, self._host)
         with ExitStack() as stack:
+            stack.enter_context(self._warnings.installed())
+            stack.enter_context(self._collector.subscribed(self._host.id, self._directory.keys))
             url, key = self._directory.balancers_url, self._keyring.key
             self._client = stack.enter_context(Client(url, key=key, timeout_s=_REQUEST_TIMEOUT_S))
             stack.enter_context(self._servers)
@@ -232,7 +238,8 @@ class Agent:
         self._servers.close()
         directory, bind = self._directory, address(self._options.bind or host.address)
         at = Address(bind, host.agent.port)
-        own = AgentServer(directory, at, self.current_report, self._open_store, self._feed.addresses.receive)
+        on_locations = self._feed.addresses.receive
+        own = AgentServer(directory, at, self.current_report, self._open_store, on_locations, self._collector)
         self._servers.callback(own.close)
         if hosts := self._options.hosts:
             server = discovery_server(directory, hosts.secret, bind, host.port, self._open_store)

@@ -3,7 +3,8 @@
 import logging
 import socket
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -138,10 +139,14 @@ class _EtcdNode(_Node, EtcdNode):
 
 
 class HostNodes:
-    """Starts and stops processes to match the wanted nodes. With `is_rebuilding`, the balancer rebuilds."""
+    """Starts and stops processes to match the wanted nodes. With `is_rebuilding`, the balancer rebuilds.
 
-    def __init__(self, is_rebuilding: bool) -> None:
+    `on_line` gets a node's role and each line of its log, in that node's relay thread.
+    """
+
+    def __init__(self, is_rebuilding: bool, on_line: Callable[[str, str], None] = lambda *_: None) -> None:
         self.is_rebuilding = is_rebuilding
+        self._on_line = on_line
         self._group = NodeGroup[_Node](_log.warning)
         self._wanted: dict[WantedNode, WantedNode] = {}
         #: By identity, like `_wanted`. This includes a front end whose successor is still starting.
@@ -215,6 +220,7 @@ class HostNodes:
         predecessor = next((node for old, node in self._running.items() if wanted.can_take_over(old)), None)
         kind = _EtcdNode if wanted.role == ETCD else _Node
         node = self._running[wanted.identity] = kind(wanted, self._arguments(wanted), predecessor)
+        node.on_line = partial(self._on_line, wanted.role)
         with self._starting.attempt():
             self._group.start(node)
             _log.info("started %s, pid %s", node.name, node.pid)

@@ -5,7 +5,7 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from math import inf
 from typing import IO, Final
@@ -30,6 +30,7 @@ class RelayedNode(RestartableProcess):
 
     last_line = ""
     last_line_at = -inf
+    on_line: Callable[[str], None] | None = None
     _relay: threading.Thread | None = None
 
     def _spawn(
@@ -48,6 +49,8 @@ class RelayedNode(RestartableProcess):
                 self._note(text)
                 self.last_line_at = time.monotonic()
                 print_line(f"{self.name} | {text}")
+                if self.on_line:
+                    self.on_line(text)
 
     def _note(self, line: str) -> None:
         self.last_line = line

@@ -10,6 +10,7 @@ from dws.errors import NotAllowed, WrongCluster
 from dws.host.directory import HostDirectory
 from dws.host.joining.redeem import OpenStore, redeem
 from dws.host.link.messages import (
+    GetLog,
     GetRoster,
     Locations,
     Redeem,
@@ -21,6 +22,7 @@ from dws.host.link.messages import (
     Welcome,
 )
 from dws.host.link.server import LinkServer
+from dws.host.logs.collector import LogCollector
 from dws.host.moving.rules import locations_in
 from dws.host.report import HostReport
 from dws.protocol.roles import NODE
@@ -36,11 +38,13 @@ class AgentServer(LinkServer):
     def __init__(
         self, directory: HostDirectory, address: Address, report: Callable[[], HostReport],
         open_store: OpenStore, on_locations: Callable[[Locations], None] = lambda _told: None,
+        log: LogCollector | None = None,
     ) -> None:  # fmt: skip
         self._directory = directory
         self._report = report
         self._open_store = open_store
         self._on_locations = on_locations
+        self._log = log or LogCollector()
         self._keyring = Keyring(directory.keys)
         super().__init__(address, self._keyring.listening(ALL), self._answer_host)
 
@@ -52,6 +56,8 @@ class AgentServer(LinkServer):
             raise NotAllowed("this request needs the cluster's current key file")
         if isinstance(request, GetRoster):
             return SavedRoster(self._directory.roster())
+        if isinstance(request, GetLog):
+            return self._log.read(request)
         report = self._report()
         if isinstance(request, Locations) and (saved := self._directory.roster()):
             self._on_locations(request)

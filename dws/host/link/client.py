@@ -4,7 +4,7 @@ import time
 from collections.abc import Iterable, Mapping
 from contextlib import closing
 from datetime import UTC, datetime
-from typing import Final
+from typing import Final, Protocol, TypeVar
 
 import msgspec
 import zmq
@@ -23,13 +23,20 @@ from dws.host.link.messages import (
 )
 from dws.host.report import HostReport
 from dws.host.roster import Host, Roster
-from patterns.address import Address
 from patterns.request_reply import Requester
 from patterns.zeromq.calls import Calls
 from patterns.zeromq.curve import Secure
 from patterns.zeromq.sockets import make_context
 
 _DECODER: Final[msgspec.json.Decoder[Reply]] = msgspec.json.Decoder(Reply)
+
+
+class _HasEndpoint(Protocol):
+    @property
+    def endpoint(self) -> str: ...
+
+
+_Peer = TypeVar("_Peer", bound=_HasEndpoint)
 
 
 def fetch_reports(hosts: Iterable[Host], keys: ClusterKeys, timeout_s: float) -> dict[str, HostReport]:
@@ -55,13 +62,13 @@ def as_node(keys: ClusterKeys) -> Secure:
     return keys.node(datetime.now(UTC)).secure
 
 
-def ask(requests: Mapping[Address, Request], secure: Secure, timeout_s: float) -> dict[Address, Reply]:
+def ask(requests: Mapping[_Peer, Request], secure: Secure | None, timeout_s: float) -> dict[_Peer, Reply]:
     """Send each agent its request, and return the replies that arrive in time."""
     deadline = time.monotonic() + timeout_s
     poller = zmq.Poller()
-    replies: dict[Address, Reply] = {}
+    replies: dict[_Peer, Reply] = {}
     with make_context() as context:
-        calls: Calls[Address] = Calls(
+        calls: Calls[_Peer] = Calls(
             context, Requester(0), lambda socket, added: poller.register(socket, zmq.POLLIN if added else 0),
             frame_max_bytes=REPLY_MAX_BYTES, secure=secure,
         )  # fmt: skip
@@ -76,7 +83,7 @@ def ask(requests: Mapping[Address, Request], secure: Secure, timeout_s: float) -
     return replies
 
 
-def _decoded(body: memoryview, agent: Address) -> Reply:
+def _decoded(body: memoryview, agent: _HasEndpoint) -> Reply:
     try:
         return _DECODER.decode(body)
     except msgspec.DecodeError as error:

@@ -10,6 +10,8 @@ from msgspec import Struct
 
 from dws.host.report import HostReport
 from dws.host.roster import Roster
+from dws.logs.buffer import Excerpt, Position
+from dws.logs.query import Query
 
 REQUEST_MAX_BYTES: Final = 64 * 1024
 REPLY_MAX_BYTES: Final = 4 * 1024 * 1024
@@ -83,6 +85,19 @@ class Locations(_Message, frozen=True, tag="locations"):
     hosts: tuple[Location, ...] = ()
 
 
+class GetLog(_Message, frozen=True, tag="get-log"):
+    """A request for the host's recent log entries, or for those that came `after` an earlier read."""
+
+    query: Query
+    after: Position | None = None
+
+
+class LogIs(_Message, frozen=True, tag="log"):
+    """The reply to `GetLog`."""
+
+    excerpt: Excerpt
+
+
 class Failure(_Message, frozen=True, tag="failure"):
     """The reply to a request that failed. `code` is that of an exception in `dws.errors`."""
 
@@ -90,5 +105,5 @@ class Failure(_Message, frozen=True, tag="failure"):
     text: str
 
 
-Request = Redeem | GetReport | ReplaceKeys | GetRoster | Locations
-Reply = Welcome | Report | SavedRoster | Locations | Failure
+Request = Redeem | GetReport | ReplaceKeys | GetRoster | Locations | GetLog
+Reply = Welcome | Report | SavedRoster | Locations | LogIs | Failure

@@ -42,10 +42,13 @@ class LinkServer:
     """Listens on `address` until it is closed. The constructor raises DwsError if it cannot bind.
 
     Every CURVE key may connect. `answer` gets each request with the sender's public key, and must check that
-    key. It is called in the server's own threads.
+    key. It is called in the server's own threads. An `address` in text is the endpoint of a Unix socket, and
+    a failure to bind it raises ZMQError. Without `secure`, anyone may connect, and the key is empty.
     """
 
-    def __init__(self, address: Address, secure: Secure, answer: Callable[[Request, bytes], Reply]) -> None:
+    def __init__(
+        self, address: Address | str, secure: Secure | None, answer: Callable[[Request, bytes], Reply]
+    ) -> None:
         self._answer = answer
         self._joins: dict[Future[Reply], tuple[bytes, bytes]] = {}
         with ExitStack() as stack:
@@ -55,8 +58,11 @@ class LinkServer:
                 context, zmq.ROUTER, frame_max_bytes=REQUEST_MAX_BYTES, hwm=_QUEUE_MAX, secure=secure
             )
             stack.callback(socket.close)
-            bind(socket, address.host, address.port)
-            self._service = Service(socket, Replier(), self._receive, self._reject, knows_users=True)
+            if isinstance(address, str):
+                socket.bind(address)
+            else:
+                bind(socket, address.host, address.port)
+            self._service = Service(socket, Replier(), self._receive, self._reject, knows_users=bool(secure))
             self._wakeup = stack.enter_context(closing(make_wakeup()))
             self._worker = ThreadPoolExecutor(1, "dws-join")
             stack.callback(self._worker.shutdown, cancel_futures=True)

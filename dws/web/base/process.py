@@ -19,6 +19,7 @@ from msgspec import Struct
 
 from dws import __version__
 from dws.auth.keyring import keyring_of
+from dws.host.logs.collector import own_collector
 from dws.protocol.limits import RESERVED_HOSTS_MAX
 from dws.protocol.messages import FrontEndBeat
 from dws.runtime.child_command import child_command
@@ -30,13 +31,14 @@ from dws.runtime.scheduling import give_way
 from dws.stores.memory_file import memory_file
 from dws.web.base.heartbeat import Heartbeat
 from dws.web.base.link import ClusterLink
+from dws.web.base.logs.recorder import recorder_of
 from dws.web.base.metrics.request_counts import WORKER_BYTES, RequestCounts
 from dws.web.base.settings import ProcessSettings
 from dws.web.certificates.front import REDIRECT_PORT, HttpsFront, redirect_listeners
 from dws.web.certificates.plain_http import RedirectApplication
 from dws.web.server.access_log import AccessLog, access_log_of
 from dws.web.server.certificates import certificate_of, url_of
-from dws.web.server.exchange import Exchange
+from dws.web.server.exchange import Exchange, RequestLog
 from dws.web.server.handover.bulk_worker import BulkRule, BulkWorker
 from dws.web.server.handover.channel import ChannelListener
 from dws.web.server.server import ExtraPort, listeners_for, run_loop, serve_http
@@ -52,6 +54,7 @@ class FrontEndApp(ABC):
     """An HTTP application (dws/web/server/service.py) that serves one of the cluster's APIs."""
 
     access_log: AccessLog | None = None
+    request_log: RequestLog | None = None
 
     @abstractmethod
     async def __rsgi__(self, request: Exchange, _: Exchange, /) -> None:
@@ -219,6 +222,16 @@ class Process(ABC, Generic[_Settings]):
             reserved_hosts=self.settings.reserved_hosts[:RESERVED_HOSTS_MAX],
         )  # fmt: skip
 
+    def _request_log(self, link: ClusterLink, port: int, stack: ExitStack) -> RequestLog | None:
+        """Return a recorder that publishes to the host's agent, or else to this front end's first worker."""
+        if link.host_id:
+            return stack.enter_context(recorder_of(link, self.settings, link.host_id))
+        if not self.sends_heartbeats:
+            return None  # Readers find a front end without an agent by its heartbeats.
+        if self.worker_number == 0:
+            stack.enter_context(own_collector(self.url(port), self.settings.keys))
+        return stack.enter_context(recorder_of(link, self.settings, self.url(port)))
+
     async def _serve(self, listener: socket.socket, on_listening: Callable[[int], None]) -> None:
         settings, port = self.settings, listener.getsockname()[1]
         certificate = certificate_of(settings.tls_cert, settings.tls_key)
@@ -233,7 +246,8 @@ class Process(ABC, Generic[_Settings]):
             closing(Heartbeat(link, self._beat(port), front_end.report)) as heartbeat,
             ExitStack() as tasks,
         ):
-            front_end.access_log = access_log
+            request_log = self._request_log(link, port, tasks)
+            front_end.access_log, front_end.request_log = access_log, request_log
             link.listeners = [it.getsockname()[:2] for it in (listener, *self.extra_listeners.values())]
             redirects = RedirectApplication(
                 link.client, lambda host: bool(certificate or https.context_for(host)),
@@ -242,7 +256,7 @@ class Process(ABC, Generic[_Settings]):
             extra_ports = []
             for label, each in self.extra_listeners.items():
                 app = redirects if label == REDIRECT_PORT else front_end.for_port(label)
-                app.access_log = access_log
+                app.access_log, app.request_log = access_log, request_log
                 extra_ports.append(ExtraPort(label, each, app, label in self.tls_labels))
 
             def on_ending() -> None:

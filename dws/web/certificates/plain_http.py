@@ -11,7 +11,7 @@ from dws.sdk.async_client import AsyncClient
 from dws.sdk.certificate_calls import read_orders
 from dws.tenancy.validation import checked_host, could_be_domain
 from dws.web.server.access_log import AccessLog
-from dws.web.server.exchange import Exchange
+from dws.web.server.exchange import Exchange, RequestLog
 from dws.web.server.headers import READS, TEXT_HEADERS, Headers
 from dws.web.server.request_fields import host_of
 from patterns.address import Address
@@ -55,6 +55,7 @@ class RedirectApplication:
         main: Callable[[Exchange, Exchange], Awaitable[None]], access_log: AccessLog | None,
     ) -> None:  # fmt: skip
         self.access_log = access_log
+        self.request_log: RequestLog | None = None
         self._client = client
         self._has_certificate = has_certificate
         self._https_port = https_port

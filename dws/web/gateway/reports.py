@@ -1,22 +1,26 @@
-"""The routes that run `dws doctor` and `dws host ls` for an administrator who reaches only the gateway.
+"""The routes that run `dws doctor`, `dws host ls` and `dws logs` for someone who reaches only the gateway.
 
-Both need the key file and the hosts' private addresses, so they cannot run on the caller's machine. The
+All need the key file and the hosts' private addresses, so they cannot run on the caller's machine. The
 digest by which `dws alert add` recognizes a URL needs the key file too.
 """
 
 import asyncio
 from base64 import b64decode
 from typing import TYPE_CHECKING, Final
+from urllib.parse import unquote_to_bytes
 
 import msgspec
 
+from dws.access.principal import Principal
 from dws.auth.keys import ClusterKeys, admin_key
 from dws.errors import DwsError, IntegrityError, NotAllowed
+from dws.logs.reading import LogRequest
 from dws.protocol.messages import Error
-from dws.protocol.urls import ALERT_DIGEST, HOSTS_REPORT, QUICK_QUERY, SEALED_URL_FIELD
+from dws.protocol.urls import ALERT_DIGEST, HOSTS_REPORT, LOGS, QUICK_QUERY, SEALED_URL_FIELD
 from dws.web.base.auth.permission import Permission
 from dws.web.base.content.builtin_pages import JSON_HEADERS
 from dws.web.base.link import ClusterLink
+from dws.web.base.logs.reading import LogReading
 from dws.web.server.exchange import Exchange
 from dws.web.server.headers import Headers, HttpError
 from dws.web.sites.gateway import GatewaySettings
@@ -38,6 +42,7 @@ class ReportRoutes:
         self._link = link
         self._settings = settings
         self._doctor: Doctor | None = None
+        self._logs = LogReading(link, settings.keys)
 
     def stop(self) -> None:
         if self._doctor is not None:
@@ -45,9 +50,11 @@ class ReportRoutes:
 
     async def handle(self, path: str, request: Exchange, permission: Permission) -> None:
         """Send a report. Raises HttpError or DwsError if the request is refused."""
-        permission.check_admin(request)
+        sender = permission.check_program(request) if path == LOGS else permission.check_admin(request)
         if request.method == "HEAD":
             raise HttpError(405, f"{path} accepts only GET", (("allow", "GET"),))
+        if path == LOGS:
+            return await self._send_logs(request, sender)
         if path == ALERT_DIGEST:
             body = await asyncio.to_thread(self._alert_digest, request.headers.get(SEALED_URL_FIELD, ""))
             with request.response_stream(200, _HEADERS) as stream:
@@ -79,6 +86,16 @@ class ReportRoutes:
             finally:
                 run.cancel()
             await stream.send_bytes(msgspec.json.encode(answer))
+
+    async def _send_logs(self, request: Exchange, reader: Principal) -> None:
+        from dws.doctor.reports import Answer
+
+        try:
+            wanted = msgspec.json.decode(unquote_to_bytes(request.query_string), type=LogRequest)
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+            raise HttpError(400, f"the query is not a request of `dws logs`: {error}") from None
+        page = await self._logs.read(reader, wanted)
+        request.response_bytes(200, JSON_HEADERS, msgspec.json.encode(Answer(self._settings.name, page)))
 
     def _alert_digest(self, sealed_base64: str) -> bytes:
         from dws.doctor.alerts.control import unseal_url, url_digest

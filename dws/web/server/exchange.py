@@ -33,10 +33,17 @@ CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 BODY_READ_BYTES: Final = 256 * KIB
 
 
+class RequestLog(Protocol):
+    """The recent requests that `dws logs` shows."""
+
+    def record(self, request: "Exchange", status: int, reason: str) -> None: ...
+
+
 class ServerContext(Protocol):
     """The per-process state that all HTTP responses use, such as the Date header and the access log."""
 
     access_log: AccessLog | None
+    request_log: RequestLog | None
     label: str
 
     def end_of_head(self) -> bytes: ...
@@ -252,6 +259,8 @@ class Exchange(Struct, eq=False):
         connection.start_response(self, head.lines, size_bytes, body)
         if service.access_log is not None:
             service.access_log.record(self, connection.host, status, size_bytes)
+        if service.request_log is not None:
+            service.request_log.record(self, status, self.reason)
 
     def response_stream(self, status: int, headers: Headers) -> "Stream":
         """Start a streamed response, honouring any Content-Length. Raises ClientGone if it cannot start."""
@@ -276,8 +285,15 @@ class Exchange(Struct, eq=False):
         connection.write(head.lines + service.end_of_head())
         if service.access_log is not None:
             service.access_log.record(self, connection.host, 101, None)
+        if service.request_log is not None:
+            service.request_log.record(self, 101, "")
         self.stream = Stream(self, None, is_chunked=False)
         return self.stream
+
+    def log_failure(self, status: int, reason: str) -> None:
+        """Tell `dws logs` of a failure that the response's status does not show."""
+        if (request_log := self.connection.service.request_log) is not None:
+            request_log.record(self, status, reason)
 
     def fail(self) -> None:
         """Send 500, or abort the stream in progress. Does nothing if the response is already complete."""

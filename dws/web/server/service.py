@@ -5,7 +5,7 @@ An error in one request or connection does not affect the others. An application
     async __rsgi__(scope, proto)     responds before it returns; both arguments are the request's exchange
     begin(scope, proto) -> bool      optional, tried first: True if it handles the request without a task
     begin_other_method(scope, proto) the same for a method that the parser does not know, which else gets 501
-    access_log                       optional
+    access_log, request_log          optional
 """
 
 import asyncio
@@ -22,7 +22,7 @@ from dws.runtime.memory_budget import own_budget
 from dws.web.server.access_log import AccessLog
 from dws.web.server.budget import SharedBudget
 from dws.web.server.connection import Connection
-from dws.web.server.exchange import Exchange
+from dws.web.server.exchange import Exchange, RequestLog
 from dws.web.server.headers import ALLOW, TEXT_HEADERS
 from dws.web.server.parser import OTHER_METHOD
 from dws.web.server.writer import ClientGone
@@ -48,6 +48,7 @@ class HttpService:
         self.tls: ssl.SSLContext | None = None
         """The TLS context for new connections."""
         self.access_log: AccessLog | None = getattr(app, "access_log", None)
+        self.request_log: RequestLog | None = getattr(app, "request_log", None)
         self.spare_buffers = SharedBudget(SPARE_BUFFERS, "too many large writes")
         self.upload_windows = SharedBudget(own_budget().buffers_bytes // 2, "too many concurrent uploads")
         """The bytes that HTTP/2 clients may send ahead, beyond the initial window of each stream."""

@@ -110,7 +110,7 @@ class Visit:
         self.headers = dict(line.split(": ", 1) for line in lines)
 
     async def _play(self, door: S3Gateway, wire: bytes, read_bytes: int) -> None:
-        service = SimpleNamespace(end_of_head=lambda: b"\r\n", access_log=None)
+        service = SimpleNamespace(end_of_head=lambda: b"\r\n", access_log=None, request_log=None)
         connection: Any = SimpleNamespace(
             service=service, tls=None, writer=SimpleNamespace(add=self.answer.extend), host="::1", port=9,
             wake=lambda: None,

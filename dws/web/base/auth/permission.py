@@ -90,7 +90,14 @@ class Permission:
         return principal.key
 
     def check_admin(self, request: Exchange) -> Principal:
-        """Require a program, and not a browser, with an admin access key. Return the key's owner."""
+        """Require a program with an admin access key. Return the key's owner."""
+        sender = self.check_program(request)
+        if denial := decide(sender, Action.ADMINISTER, "the cluster", self.config()):
+            raise access.refusal_for(denial, True, [RESERVED_PREFIX], ())
+        return sender
+
+    def check_program(self, request: Exchange) -> Principal:
+        """Require a program, and not a browser, with a valid token. Return the token's owner."""
         if not self.has_keys:
             raise HttpError(403, "a cluster without keys cannot be managed through its gateway")
         if "origin" in request.headers:
@@ -99,10 +106,7 @@ class Permission:
         if not access.is_bearer(fields := authorization(request)):
             text = "managing the cluster requires an admin access key, sent as Authorization: Bearer TOKEN"
             raise HttpError(401, text, (("www-authenticate", 'Bearer realm="dws"'),))
-        sender = access.principal_of(fields, self.verify, True)
-        if denial := decide(sender, Action.ADMINISTER, "the cluster", self.config()):
-            raise access.refusal_for(denial, True, [RESERVED_PREFIX], ())
-        return sender
+        return access.principal_of(fields, self.verify, True)
 
     def check_origin(self, request: Exchange, host: str = "") -> None:
         """Reject a cross-site request, which could abuse a browser's network access or cached password."""

@@ -1,0 +1,1 @@
+"""Collecting the recent log entries of a host, and reading those of all hosts."""

@@ -1,0 +1,110 @@
+"""The recent log entries of one host, within a memory limit.
+
+Entries are grouped by key and status, or by the node that warns. A full buffer drops the oldest entries of
+its largest group, so a flood displaces only its own kind. A stranger cannot invent groups, because an entry
+names only keys that exist.
+
+The buffer keeps no state for its readers. A reader returns the position of its last read, and gets the newer
+entries and the number of those that it has missed. A slow reader therefore delays nothing.
+"""
+
+from collections import deque
+from itertools import takewhile
+from sys import getsizeof
+from typing import Final, NamedTuple
+
+from msgspec import Struct
+from msgspec.structs import astuple
+
+from dws.logs.entries import Batch, Counts, Entry, RequestEntry
+from dws.logs.query import Query, newest
+from dws.protocol.limits import MIB
+
+BUFFER_BYTES: Final = 4 * MIB
+#: The memory that a stored entry takes, apart from the entry itself and its fields.
+_OVERHEAD_BYTES: Final = 200
+#: The part of the largest group that is dropped at once, so that finding that group is rare.
+_DROPPED_PART: Final = 16
+
+
+class Position(Struct, frozen=True, array_like=True):
+    """How much a buffer had received at a read. `buffer_id` changes when its process restarts."""
+
+    buffer_id: str
+    received: Counts
+
+
+class Excerpt(Struct, frozen=True):
+    """The result of a read. `missed` counts the new entries that were dropped, and may have matched."""
+
+    entries: list[Entry]
+    position: Position
+    missed: int
+
+
+class _Stored(NamedTuple):
+    number: int
+    size_bytes: int
+    entry: Entry
+
+
+class _Group:
+    def __init__(self) -> None:
+        self.stored: deque[_Stored] = deque()
+        self.size_bytes = 0
+
+
+class LogBuffer:
+    def __init__(self, buffer_id: str, max_bytes: int = BUFFER_BYTES) -> None:
+        self.size_bytes = 0
+        self._id = buffer_id
+        self._max_bytes = max_bytes
+        self._groups: dict[tuple[str, int, bool], _Group] = {}
+        self._received = Counts()
+
+    def add(self, batch: Batch) -> None:
+        self._received += batch.omitted
+        for number, entry in enumerate(batch.entries, _total(self._received) + 1):
+            size_bytes = _OVERHEAD_BYTES + getsizeof(entry) + sum(map(getsizeof, astuple(entry)))
+            name = _group_of(entry)
+            group = self._groups.get(name) or self._groups.setdefault(name, _Group())
+            group.stored.append(_Stored(number, size_bytes, entry))
+            group.size_bytes += size_bytes
+            self.size_bytes += size_bytes
+            while self.size_bytes > self._max_bytes:
+                self._drop_some()
+        self._received += Counts.of(batch.entries)
+
+    def read(self, query: Query, after: Position | None = None) -> Excerpt:
+        """Return the newest matching entries. With `after`, return only those that arrived since then."""
+        start = after.received if after and after.buffer_id == self._id else Counts()
+        last_read = _total(start)
+        kept = [
+            stored.entry
+            for group in self._groups.values()
+            for stored in takewhile(lambda it: it.number > last_read, reversed(group.stored))
+        ]
+        matching = list(filter(query.matches, kept))
+        entries = newest(matching, query.limit)
+        dropped = self._received - start - Counts.of(kept)
+        missed = dropped.notable + dropped.routine * query.has_routine + len(matching) - len(entries)
+        return Excerpt(entries, Position(self._id, self._received), max(missed, 0) if after else 0)
+
+    def _drop_some(self) -> None:
+        name, group = max(self._groups.items(), key=lambda item: item[1].size_bytes)
+        for _ in range(1 + len(group.stored) // _DROPPED_PART):
+            size_bytes = group.stored.popleft().size_bytes
+            group.size_bytes -= size_bytes
+            self.size_bytes -= size_bytes
+        if not group.stored:
+            del self._groups[name]
+
+
+def _group_of(entry: Entry) -> tuple[str, int, bool]:
+    if isinstance(entry, RequestEntry):
+        return entry.key, entry.status, bool(entry.reason)
+    return entry.node, 0, True
+
+
+def _total(counts: Counts) -> int:
+    return counts.notable + counts.routine

@@ -1,0 +1,92 @@
+"""A reader's choice of log entries, and the part of the log that the reader may see."""
+
+from collections.abc import Iterable
+from heapq import nlargest
+from operator import attrgetter
+from typing import Annotated, Final
+
+from msgspec import Meta, Struct
+
+from dws.logs.entries import Entry, RequestEntry
+
+#: The most entries in one reply. With entries of the largest size, they fit into one frame of an agent.
+LIMIT_MAX: Final = 1000
+DEFAULT_LIMIT: Final = 50
+
+_NOT_FOUND: Final = 404
+_TIME: Final = attrgetter("at")
+
+
+class Folder(Struct, frozen=True):
+    """A folder whose requests a reader may see.
+
+    Attributes:
+        since: The Unix time at which its bucket was created. Earlier requests belong to a former owner.
+        has_s3: False if the reader may see only the requests for the sites in the folder.
+    """
+
+    prefix: str
+    since: float
+    has_s3: bool
+
+    def covers(self, entry: RequestEntry) -> bool:
+        if entry.at < self.since:
+            return False
+        if entry.bucket:
+            return self.has_s3 and f"/{entry.bucket}/".startswith(self.prefix)
+        return entry.site.startswith(self.prefix)
+
+
+class Query(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
+    """The entries that a reader wants. Warnings match only if there is no filter for requests.
+
+    Attributes:
+        site: A site's prefix, such as `/shop/`.
+        domain: A host name in ASCII. If `site` is given too, a request may match either.
+        statuses: Ranges of HTTP statuses, each with its first and last value.
+        has_routine: True to include the requests that succeeded.
+        since: The Unix time of the oldest entry.
+        folders: The reader's rights, or None for an admin. The server sets them.
+    """
+
+    site: str = ""
+    domain: str = ""
+    bucket: str = ""
+    key: str = ""
+    statuses: Annotated[tuple[tuple[int, int], ...], Meta(max_length=100)] = ()
+    has_routine: bool = False
+    since: float = 0.0
+    limit: Annotated[int, Meta(ge=0, le=LIMIT_MAX)] = DEFAULT_LIMIT
+    folders: tuple[Folder, ...] | None = None
+
+    @property
+    def has_filter(self) -> bool:
+        return bool(self.site or self.domain or self.bucket or self.key or self.statuses)
+
+    def matches(self, entry: Entry) -> bool:
+        if entry.at < self.since:
+            return False
+        if not isinstance(entry, RequestEntry):
+            return self.folders is None and not self.has_filter
+        return (
+            (self.has_routine or not entry.is_routine)
+            and (self.folders is None or any(folder.covers(entry) for folder in self.folders))
+            and (not self.key or entry.key == self.key)
+            and (not self.bucket or self.bucket in (entry.bucket, entry.site[1:].partition("/")[0]))
+            and (not self.statuses or any(first <= entry.status <= last for first, last in self.statuses))
+            and self._matches_site(entry)
+        )
+
+    def _matches_site(self, entry: RequestEntry) -> bool:
+        wanted = [(self.site, entry.site), (self.domain, entry.domain)]
+        return not (self.site or self.domain) or any(name and name == actual for name, actual in wanted)
+
+
+def newest(entries: Iterable[Entry], limit: int) -> list[Entry]:
+    """Return up to `limit` recent entries, oldest first. The status 404 may displace at most half of them."""
+    missing: list[Entry] = []
+    others: list[Entry] = []
+    for entry in entries:
+        (missing if isinstance(entry, RequestEntry) and entry.status == _NOT_FOUND else others).append(entry)
+    missing = nlargest(max(limit // 2, limit - len(others)), missing, key=_TIME)
+    return sorted(nlargest(limit, missing + others, key=_TIME), key=_TIME)

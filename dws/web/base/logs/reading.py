@@ -1,0 +1,47 @@
+"""Reads the log of all hosts for a client of the gateway or of the console, within that client's rights."""
+
+import asyncio
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from msgspec.structs import replace
+
+from dws.access.log_readers import readable_folders
+from dws.access.principal import Principal
+from dws.errors import NotAllowed
+from dws.host.logs.reader import read_logs
+from dws.logs.reading import LogPage, LogRequest
+from dws.sdk.client import connect
+from dws.web.base.link import ClusterLink
+from dws.web.server.budget import Claim, SharedBudget
+
+#: Each read takes a thread, for several seconds if a host is down.
+_READS_MAX: Final = 4
+_TIMEOUT_S: Final = 5.0
+_NO_RIGHT: Final = "reading the log takes an admin access key, or one that may write or deploy to a folder"
+_HOST_MISSING: Final = "it cannot report its requests at the moment"
+
+
+class LogReading:
+    """The reads of one process. Use it only on the event loop's thread."""
+
+    def __init__(self, link: ClusterLink, keys: Path | None) -> None:
+        self._link = link
+        self._keys = keys
+        self._reads = SharedBudget(_READS_MAX, "too many readers of the log; try again")
+
+    async def read(self, reader: Principal, request: LogRequest) -> LogPage:
+        """Return the entries that match the request and that the reader may see. Raises DwsError."""
+        link = self._link
+        folders = readable_folders(reader, link.watch.config)
+        if folders == ():
+            raise NotAllowed(_NO_RIGHT)
+        request = replace(request, query=replace(request.query, folders=folders))
+        key = link.key() if link.key else None
+        client = partial(connect, link.balancer, key=key, timeout_s=_TIMEOUT_S, on_silence=None)
+        with Claim(self._reads, 1, folders[0].prefix if folders else ""):
+            page = await asyncio.to_thread(read_logs, request, self._keys, link.host_directory, client)
+        if folders is None:
+            return page
+        return replace(page, problems=dict.fromkeys(page.problems, _HOST_MISSING))

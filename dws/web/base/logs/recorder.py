@@ -1,0 +1,105 @@
+"""Records the responses of one process, and publishes them to its collector (dws/host/logs/collector.py).
+
+Beyond a limit for each key and status, responses are only counted. So the cost of the log does not grow with
+the request rate, and a flood leaves room for other errors. Nothing here waits.
+"""
+
+import asyncio
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from time import time
+from typing import Final
+
+import msgspec
+import zmq
+
+from dws.host.logs.collector import local_socket, publishing_endpoint
+from dws.logs.entries import Batch, Counts, Entry, is_routine
+from dws.logs.redaction import request_entry
+from dws.protocol.urls import LOGS
+from dws.web.base.link import ClusterLink
+from dws.web.base.settings import ProcessSettings
+from dws.web.server.exchange import Exchange
+from dws.web.server.trusted_proxies import TrustedProxies
+
+BATCH_S: Final = 0.25
+#: The limits on the entries of one batch: for each key and status, and in all.
+GROUP_MAX: Final = 40
+BATCH_MAX: Final = 600
+_LAST_BATCH_WITHIN_MS: Final = 100
+
+
+class RequestRecorder:
+    """Use it only on the event loop's thread. `publish` returns False if it cannot take a batch."""
+
+    def __init__(self, name: str, proxies: TrustedProxies, publish: Callable[[Batch], bool]) -> None:
+        self._name = name
+        self._proxies = proxies
+        self._publish = publish
+        self._counts: dict[tuple[str, int, bool], int] = {}
+        self._entries: list[Entry] = []
+        self._unpublished = Counts()
+        self._timer: asyncio.TimerHandle | None = None
+
+    def record(self, request: Exchange, status: int, reason: str) -> None:
+        group, counts = (request.key, status, reason != ""), self._counts
+        count = counts[group] = counts.get(group, 0) + 1
+        if count > GROUP_MAX:
+            return
+        if request.path == LOGS and status == 200:
+            counts[group] -= 1  # A reader would otherwise follow its own requests.
+            return
+        self._flush_later()
+        if len(self._entries) < BATCH_MAX:
+            headers = request.headers
+            address = self._proxies.visitor(request.connection.host, headers)
+            entry = request_entry(
+                time(), self._name, address, headers.get("host", ""), request.site, request.bucket,
+                request.method, request.raw_path, request.query_string, status, request.key, reason,
+            )  # fmt: skip
+            self._entries.append(entry)
+
+    def close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._publish(self._take_batch())
+
+    def _flush_later(self) -> None:
+        if self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(BATCH_S, self._flush)
+
+    def _flush(self) -> None:
+        self._timer, batch = None, self._take_batch()
+        if not self._publish(batch):
+            self._unpublished = batch.omitted + Counts.of(batch.entries)
+            self._flush_later()
+
+    def _take_batch(self) -> Batch:
+        counts, entries = self._counts, self._entries
+        routine = sum(n for (_, status, has_reason), n in counts.items() if is_routine(status, has_reason))
+        omitted = self._unpublished + Counts(sum(counts.values()) - routine, routine) - Counts.of(entries)
+        self._counts, self._entries, self._unpublished = {}, [], Counts()
+        return Batch(entries, omitted)
+
+
+@contextmanager
+def recorder_of(link: ClusterLink, settings: ProcessSettings, owner: str) -> Iterator[RequestRecorder]:
+    """Yield a recorder that publishes to the collector of `owner`."""
+    socket = local_socket(link.calls.context, zmq.PUB, link.keyring.secure if link.keyring else None)
+
+    def publish(batch: Batch) -> bool:
+        try:
+            socket.send(msgspec.json.encode(batch), zmq.NOBLOCK)
+        except zmq.Again:
+            return False
+        return True
+
+    try:
+        # A full queue then fails the send, so that readers can be told what they have missed.
+        socket.setsockopt(zmq.XPUB_NODROP, 1)
+        socket.connect(publishing_endpoint(owner))
+        proxies = TrustedProxies(settings.access_log.proxies)
+        with closing(RequestRecorder(settings.name, proxies, publish)) as recorder:
+            yield recorder
+    finally:
+        socket.close(_LAST_BATCH_WITHIN_MS)
