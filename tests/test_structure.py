@@ -60,7 +60,7 @@ PURE_IN_IO_PACKAGES = (
 )  # fmt: skip
 #: The components of `dws`, from the lowest layer up. The components of one layer do not import each other.
 LAYERS = (
-    ("stores", "tenancy"), ("access", "logs"),
+    ("stores", "tenancy"), ("logs",), ("access",),
     ("client", "balancer", "webserver", "auth", "runtime"), ("stores.pages",),
     ("stores.catalog", "recording", "settings", "sdk", "web.server"), ("bulk",), ("sdk.client",),
     ("sim", "nodes", "deploy", "supervisor", "web.certificates", "web.relay"), ("apps", "host"), ("doctor",),

@@ -77,6 +77,7 @@ _SECTIONS: Final = {
         "serve": ("nodes.serve", "Run a single node."),
         "node": ("nodes.maintenance", "Drain, pause, resume or remove a node."),
         "rebalance": ("nodes.rebalance", "Spread pages evenly over all web servers."),
+        "bulk": ("diagnostics.bulk", "List and abandon unfinished changes of many files."),
     },
     "Diagnostics": {
         "status": (
@@ -86,7 +87,6 @@ _SECTIONS: Final = {
         "doctor": ("diagnostics.doctor", "Check the cluster for problems and suggest how to fix them."),
         "logs": ("diagnostics.logs", "Show the recent refused and failed requests, and why."),
         "alert": ("diagnostics.alerts", "Send problems to mail, chat or a webhook."),
-        "bulk": ("diagnostics.bulk", "List and abandon unfinished changes of many files."),
         "lost": ("diagnostics.lost", "List the files that have no copy left, and accept their loss."),
         "why": ("diagnostics.cluster", "Show which server would serve a page, and why."),
         "trace": ("diagnostics.trace", "Run an operation and show each message that it sends and receives."),
