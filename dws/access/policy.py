@@ -16,10 +16,20 @@ from dws.protocol.urls import HEADERS, is_netlify_toml, uncompressed
 from dws.tenancy.config import DEFAULTS, ClusterConfig, is_in_site, top_folder
 from dws.tenancy.history import folder_of
 from dws.tenancy.records import Bucket
-from dws.tenancy.records.restrictions import Right
+from dws.tenancy.records.restrictions import BASIC_RIGHTS, Right
 
 _READS: Final = (Action.READ, Action.LIST)
 _RULES_FILES: Final = (*PASSWORD_FILES, "/_redirects")
+#: The rights that an action needs besides its grant. A deploy shows and removes the files of releases, the
+#: removal of a bucket can include its files, and everyone can read or list what is made public.
+_NEEDED_RIGHTS: Final = {
+    Action.READ: (Right.READ,),
+    Action.LIST: (Right.LIST,),
+    Action.DELETE: (Right.DELETE,),
+    Action.DEPLOY: (Right.DELETE, Right.LIST, Right.READ),
+    Action.DELETE_BUCKET: (Right.DELETE, Right.LIST),
+    Action.CHANGE_VISIBILITY: (Right.LIST, Right.READ),
+}
 
 
 class Reason(Enum):
@@ -45,6 +55,25 @@ def decide(
         name: A page, a route below /_dws/, or the start of the names to list. Folders end with a slash.
         bucket: The settings of the name's bucket, if the caller has newer ones than `config`.
     """
+    denial = decide_grant(principal, action, name, config, bucket)
+    if denial or principal.key is None or not principal.key.withheld:
+        return denial
+    if action in _READS and _is_open(principal, action, name, config):
+        return None
+    if action is Action.LIST and principal.front_end is FrontEnd.HTTP:
+        action = Action.READ  # This only looks up a URL. `decide_index` decides on a directory listing.
+    elif name.startswith(f"{DEPLOY}/") and action not in _READS:
+        action, name = Action.DEPLOY, name.removeprefix(DEPLOY)
+    denials = (decide_right(principal, it, name) for it in _NEEDED_RIGHTS.get(action, ()))
+    return next(filter(None, denials), None)
+
+
+def decide_grant(
+    principal: Principal, action: Action, name: str, config: ClusterConfig, bucket: Bucket | None = None
+) -> Denial | None:
+    """Like `decide`, but ignore a key's restrictions. Use it only for requests about a bucket itself."""
+    if action is Action.DELETE:
+        action = Action.WRITE
     if config.withheld and action is not Action.ADMINISTER:
         # Only the list of buckets and the listings over HTTP check each of their entries.
         shows_all = action is Action.LIST and principal.front_end is not FrontEnd.HTTP and "/" in name[1:]
@@ -67,13 +96,18 @@ def decide(
 
 
 def decide_for_any(principal: Principal, action: Action, bucket: str, config: ClusterConfig) -> Denial | None:
-    """Return None if an action is allowed in at least a part of a bucket."""
+    """Return None if an action is granted in at least a part of a bucket. It may still be restricted."""
     folder = f"/{bucket}/"
     opened = (folder + prefix for prefix in config.buckets.get(bucket, DEFAULTS).opened_prefixes)
     for part in opened if principal.is_anonymous else principal.prefixes(action):
-        if part.startswith(folder) and not decide(principal, action, part, config):
+        if part.startswith(folder) and not decide_grant(principal, action, part, config):
             return None
-    return decide(principal, action, folder, config)
+    return decide_grant(principal, action, folder, config)
+
+
+def decide_index(principal: Principal, folder: str, config: ClusterConfig, host: str) -> Denial | None:
+    """Return why a sender who may look up a folder's URL may not get its directory listing over HTTP."""
+    return None if visibility(config, folder, host).is_open else decide_right(principal, Right.LIST, folder)
 
 
 def decide_right(principal: Principal, right: Right, name: str) -> Denial | None:
@@ -81,6 +115,9 @@ def decide_right(principal: Principal, right: Right, name: str) -> Denial | None
     key = principal.key
     if key is None or not any(it.withholds(right, name) for it in key.withheld):
         return None
+    if verb := BASIC_RIGHTS.get(right):
+        text = f"the access key lacks the right to {verb} ({right}) for {name}"
+        return Denial(Reason.NOT_GRANTED, f"{text}; its grants are {key.grants_text}")
     text = (
         f"the access key lacks {right} for {name}, because its imported policy does not allow that; an"
         f" administrator can run `dws access-key unrestrict {key.name}`"
@@ -96,6 +133,8 @@ def decide_release(
     Whoever may deploy a site may read what was deployed. A reader gets neither previews nor passwords.
     """
     if denial := _check_withheld(site, config, with_contents=True):
+        return denial
+    if not path and (denial := decide_right(principal, Right.LIST, site)):
         return denial
     if not release.manifest:  # This release consists of the plain files.
         return decide(principal, Action.READ, site, config)

@@ -17,6 +17,7 @@ class Action(Enum):
     READ = "read"
     LIST = "list"
     WRITE = "write"
+    DELETE = "delete"
     DEPLOY = "deploy"
     LOCK = "lock"
     LOCK_FOR_COMPLIANCE = "use compliance mode for"
@@ -82,7 +83,7 @@ class Principal(Struct, frozen=True):
         if action in (Action.READ, Action.LIST):
             return write + objects + self.grant.read
         if action is not Action.DEPLOY:
-            return write + objects if action is Action.WRITE else write
+            return write + objects if action in (Action.WRITE, Action.DELETE) else write
         # A deploy grant is the right to write to the URL that accepts the site's deploys.
         if f"{DEPLOY}/".startswith(write):
             return (ROOT,)

@@ -1,12 +1,12 @@
 """The translation of an account's rights in MinIO to the grants of an access key. There is no I/O."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from enum import IntEnum
 from typing import Final, NamedTuple
 
 from dws.errors import BadName
 from dws.importing.iam_policies import Rights, literal_start, scope_of
-from dws.tenancy.records.restrictions import Restriction, Right
+from dws.tenancy.records.restrictions import BASIC_RIGHTS, Restriction, Right
 from dws.tenancy.validation import checked_prefixes, is_bucket
 
 
@@ -26,7 +26,9 @@ def _actions(level: Level, names: str) -> dict[str, Level]:
     return {f"s3:{name}": level for name in names.split()}
 
 
-#: A policy must allow these for a grant. In MinIO, too, they include the old versions of an object.
+#: A policy must allow this action for a grant below WRITE. Restrictions withhold the grant's other rights.
+_MAIN_ACTIONS: Final = {Level.READ: "s3:GetObject", Level.OBJECTS: "s3:PutObject"}
+#: A policy must allow all of these for WRITE. In MinIO, too, they include the old versions of an object.
 _REQUIRED: Final = (
     _actions(Level.READ, "GetObject ListBucket")
     | _actions(Level.OBJECTS, "PutObject DeleteObject")
@@ -41,6 +43,7 @@ _REQUIRED_FOR_BUCKET: Final = _REQUIRED | _actions(
 #: PUT_POLICY starts at OBJECTS, because MinIO requires that right for PutObjectAcl.
 _FIRST_LEVELS: Final = {
     **dict.fromkeys((Right.PUT_TAGS, Right.DELETE_TAGS, Right.ABORT_UPLOAD, Right.PUT_POLICY), Level.OBJECTS),
+    Right.DELETE: Level.OBJECTS,
     **dict.fromkeys((Right.PUT_CORS, Right.DELETE_CORS), Level.WRITE),
 }
 #: The rights that need several actions. History holds content that MinIO would have deleted, so the
@@ -81,14 +84,20 @@ def translate(rights: Rights, buckets: Iterable[str]) -> Translation:
             if level := next((it for it in reversed(Level) if _permits(rights, it, prefix[1:])), None):
                 grants[prefix] = level
         for action, path in reach:
-            if not includes(grants, f"/{path}", _REPORTED[action]):
+            is_withheld = action.removeprefix("s3:") in BASIC_RIGHTS and not _allows(rights, action, path)
+            if is_withheld or not includes(grants, f"/{path}", _REPORTED[action]):
                 lost.setdefault(_folder_of(path), []).append(action)
     needed = {prefix: max(_REPORTED[it] for it in actions) for prefix, actions in lost.items()}
-    return Translation(_outermost(grants), lost, _outermost(grants | needed))
+    wider = grants | {prefix: max(level, grants.get(prefix, level)) for prefix, level in needed.items()}
+    return Translation(_outermost(grants), lost, _outermost(wider))
 
 
 def restrictions(rights: Rights, grants: Grants) -> tuple[tuple[Restriction, ...], list[Right]]:
-    """Return what to withhold from the grants, and those withheld rights that MinIO may sometimes allow."""
+    """Return what to withhold from the grants, and those minor rights that MinIO may allow more often.
+
+    `translate` reports the losses of basic rights.
+    """
+    basic: list[Restriction] = []
     by_exceptions: dict[tuple[str, ...], list[Right]] = {}
     narrowed: list[Right] = []
     for right in Right:
@@ -98,12 +107,24 @@ def restrictions(rights: Rights, grants: Grants) -> tuple[tuple[Restriction, ...
         possible = granted
         for action in actions:
             possible = {it for path in possible for it in _reach_below(rights, action, path)}
-        allowed = {path for path in possible if all(rights.surely_allows(it, path) for it in actions)}
+        allowed = {path for path in possible if all(_allows(rights, it, path) for it in actions)}
         if not granted <= allowed:
-            by_exceptions.setdefault(tuple(f"/{it}" for it in sorted(allowed)), []).append(right)
-        if right is not Right.HISTORY and possible != allowed:
+            exceptions = tuple(f"/{it}" for it in sorted(allowed))
+            if right in BASIC_RIGHTS:
+                basic.append(Restriction((right,), exceptions))
+            else:
+                by_exceptions.setdefault(exceptions, []).append(right)
+        if right is not Right.HISTORY and right not in BASIC_RIGHTS and possible != allowed:
             narrowed.append(right)
-    return tuple(Restriction(tuple(some), paths) for paths, some in by_exceptions.items()), narrowed
+    return (*basic, *(Restriction(tuple(some), paths) for paths, some in by_exceptions.items())), narrowed
+
+
+def limit_options(rights: Rights, grants: Grants) -> Iterator[str]:
+    """Yield the options of `dws access-key create` that withhold what MinIO allowed nowhere in the grants."""
+    for right, option in ((Right.LIST, "--no-list"), (Right.DELETE, "--no-delete")):
+        paths = [it[1:] for it in grants if grants[it] >= _FIRST_LEVELS.get(right, Level.READ)]
+        if paths and not any(_reach_below(rights, f"s3:{right}", it) for it in paths):
+            yield option
 
 
 def _reach_below(rights: Rights, action: str, path: str) -> list[str]:
@@ -116,10 +137,16 @@ def includes(grants: Grants, name: str, level: Level) -> bool:
 
 
 def _permits(rights: Rights, level: Level, path: str) -> bool:
+    if level in _MAIN_ACTIONS:
+        return _allows(rights, _MAIN_ACTIONS[level], path)
     required = _REQUIRED_FOR_BUCKET if path.count("/") == 1 else _REQUIRED
-    is_allowed = all(rights.surely_allows(it, path) for it in required if required[it] <= level)
-    # MinIO checks only that this action is not denied.
-    return is_allowed and (level is Level.READ or not rights.may_deny("s3:DeleteObjectVersion", path))
+    return all(_allows(rights, it, path) for it in required)
+
+
+def _allows(rights: Rights, action: str, path: str) -> bool:
+    # One right covers objects and versions in dws. MinIO checks only that the second action is not denied.
+    is_in_doubt = action == "s3:DeleteObject" and rights.may_deny("s3:DeleteObjectVersion", path)
+    return rights.surely_allows(action, path) and not is_in_doubt
 
 
 def _outermost(grants: Grants) -> Grants:

@@ -11,7 +11,7 @@ from dws.access.policy import has_ended
 from dws.access.principal import FrontEnd, Principal
 from dws.errors import BadRequest
 from dws.importing.iam_export import Account
-from dws.importing.iam_grants import Grants, Level, Translation, restrictions, translate
+from dws.importing.iam_grants import Grants, Level, Translation, limit_options, restrictions, translate
 from dws.protocol.limits import EXTRA_MAX_BYTES
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
 from dws.tenancy.records import DOCUMENT, UNKNOWN_SERVER, AccessKey, extra_of
@@ -74,15 +74,15 @@ class KeyPlanner:
         losses += self._admin_losses(account, grants)
         if not grants:
             return KeyPlan(None, [*losses, f"it has no grant any more{still_valid}"] if own else losses)
-        key = self._key(account, own, grants)
-        if not key.is_unrestricted:
-            withheld, narrowed = restrictions(account.rights, grants)
-            key = replace(key, withheld=withheld)
-            if narrowed:
-                losses.append(
-                    f"narrowed: dws cannot express where its policies allow {', '.join(narrowed)}. To allow"
-                    f" that, and with it more than MinIO did, run `dws access-key unrestrict {key.name}`"
-                )
+        withheld, narrowed = restrictions(account.rights, grants)
+        key = replace(self._key(account, own, grants), withheld=withheld)
+        if key.is_unrestricted:
+            key = replace(key, withheld=key.basic_restrictions)
+        elif narrowed:
+            losses.append(
+                f"narrowed: dws cannot express where its policies allow {', '.join(narrowed)}. To allow"
+                f" that, and with it more than MinIO did, run `dws access-key unrestrict {key.name}`"
+            )
         if len(extra_of(replace(key, sealed_secret=b""))[DOCUMENT].encode()) > _KEY_MAX_BYTES:
             reason = f"its {len(grants)} grants exceed the {_KEY_MAX_BYTES:,} bytes of an access key"
             return KeyPlan(None, [f"not imported, because {reason}{still_valid}"])
@@ -148,6 +148,7 @@ class KeyPlanner:
 
     def _command(self, account: Account, grants: Grants) -> str:
         flags = [word for prefix, level in grants.items() for word in (f"--{level.name.lower()}", prefix)]
+        flags += limit_options(account.rights, grants)
         if account.expires_at:
             flags += ["--for", f"{max(int(account.expires_at - self.now) // 3600, 1)}h"]
         return shlex.join(
@@ -194,6 +195,6 @@ def _losses(account: Account, found: Translation) -> Iterator[str]:
             yield f"grants cannot express these parts of {policies}: {', '.join(obstacles)}"
         else:
             yield (
-                f"{policies} allow only a part of a grant: --read is get and list, --objects adds put and"
-                " delete, and --write adds all settings and locks"
+                f"{policies} allow only a part of a grant: --read needs GetObject, --objects needs"
+                " PutObject, and --write needs all settings and locks"
             )

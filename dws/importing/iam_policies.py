@@ -145,7 +145,7 @@ class Rights(NamedTuple):
 
 def scope_of(action: str, path: str) -> str:
     """Return the path for which MinIO checks an action: `path` itself, or that of its bucket."""
-    return path if _OBJECT_ACTION.match(action) else f"{path.partition('/')[0]}/"
+    return path if action == LIST or _OBJECT_ACTION.match(action) else f"{path.partition('/')[0]}/"
 
 
 def literal_start(pattern: str) -> str:

@@ -334,7 +334,8 @@ class ConfigCalls(ClientCalls):
     async def create_access_key(
         self, name: str, *, read: Sequence[str] = (), write: Sequence[str] = (), deploy: Sequence[str] = (),
         admin: bool = False, valid_s: float | None = None, imported: tuple[str, str] | None = None,
-        objects: Sequence[str] = (), by: str = "",
+        objects: Sequence[str] = (), by: str = "", no_delete: bool = False, no_list: bool = False,
+        allow_delete: Sequence[str] = (),
     ) -> Credentials:  # fmt: skip
         """Create a key for S3, HTTP and deploys. The cluster must use keys. A revoked name can be reused.
 
@@ -345,6 +346,9 @@ class ConfigCalls(ClientCalls):
             admin: Allow everything that S3, HTTP and the console offer.
             valid_s: The time until it expires. By default, it does not expire.
             imported: An existing access key id and secret, to use instead of random ones.
+            no_delete: Forbid removing pages and versions, except below the prefixes in `allow_delete`. Only
+                a bucket's history protects against overwrites.
+            no_list: Forbid listing. Neither this nor `no_delete` can be combined with `admin` or `deploy`.
         """
         name, now = validation.checked_key_name(name), time.time()
         read, write, deploy, objects = map(validation.checked_prefixes, (read, write, deploy, objects))
@@ -360,6 +364,7 @@ class ConfigCalls(ClientCalls):
         key = AccessKey(
             name, key_id, sealed, sealed_for, read, write, deploy, admin, now, expires_at, objects=objects
         )
+        key = validation.with_limits(key, no_delete=no_delete, no_list=no_list, allow_delete=allow_delete)
         if imported:
             check_key_ids(
                 [key], {it.name: it for it in await self.internal.settings(records.KEYS, AccessKey)}

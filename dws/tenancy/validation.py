@@ -8,10 +8,13 @@ from collections.abc import Iterable
 from typing import Final
 from urllib.parse import quote, urlsplit
 
+from msgspec.structs import replace
+
 from dws.errors import BadName, BadRequest
 from dws.protocol.addresses import idna_name
 from dws.protocol.names import normalize_prefix, setting_error
-from dws.tenancy.records import ROOT
+from dws.tenancy.records import ROOT, AccessKey
+from dws.tenancy.records.restrictions import Restriction, Right
 from patterns.address import bracketed
 
 NEW_BUCKET_RULE: Final = (
@@ -68,6 +71,25 @@ def checked_prefixes(texts: Iterable[str]) -> tuple[str, ...]:
     if isinstance(texts, str):
         raise TypeError(f"expected a list of prefixes, such as [{texts[:80]!r}], not a str")
     return tuple(dict.fromkeys(map(_checked_prefix, texts)))
+
+
+def with_limits(key: AccessKey, *, no_delete: bool, no_list: bool, allow_delete: Iterable[str]) -> AccessKey:
+    """Return a new key with the restrictions that these options of `dws access-key create` stand for."""
+    exceptions, option = checked_prefixes(allow_delete), "--no-delete" if no_delete else "--no-list"
+    if key.admin and (no_delete or no_list):
+        raise BadRequest(f"{option} cannot be combined with --admin, which can create keys without the limit")
+    if key.deploy and (no_delete or no_list):
+        reason = "a deploy lists and removes a site's files; create a separate key for deploys"
+        raise BadRequest(f"{option} cannot be combined with --deploy, because {reason}")
+    if exceptions and not no_delete:
+        raise BadRequest("--allow-delete makes an exception from --no-delete; pass both or neither")
+    for prefix in exceptions:
+        if not prefix.startswith(key.objects + key.write):
+            raise BadRequest(f"--allow-delete {prefix!r} is not within an --objects or --write grant")
+    withheld = [Restriction((Right.LIST,), ())] if no_list else []
+    if no_delete:
+        withheld.append(Restriction((Right.DELETE,), exceptions))
+    return replace(key, withheld=tuple(withheld))
 
 
 def _checked_prefix(text: str) -> str:

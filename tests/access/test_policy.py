@@ -36,7 +36,7 @@ def test_no_grant_allows_anything_outside_its_prefix(name):
 def test_objects_grant_for_the_root_only_reads_and_writes_files():
     key, config = key_with(objects=("/",)), config_with()
     allowed = {it for it in Action if not decide(key, it, "/b/", config)}
-    assert allowed == {Action.READ, Action.LIST, Action.WRITE}
+    assert allowed == {Action.READ, Action.LIST, Action.WRITE, Action.DELETE}
     for name in ("/_dws/deploy/b/", "/_headers", "/b/a/_redirects"):
         assert decide(key, Action.WRITE, name, config)
     assert not decide(key, Action.WRITE, "/b/_headers", config_with(is_site=False))

@@ -10,7 +10,7 @@ from random import Random
 import msgspec
 import pytest
 
-from dws.importing.iam_grants import Level, includes, restrictions, translate
+from dws.importing.iam_grants import Level, includes, limit_options, restrictions, translate
 from dws.importing.iam_policies import Rights, Rule, Statement
 from dws.tenancy.records.restrictions import Right
 from tests.importing.iam_files import OBJECTS, READ, allow, deny, prefix_like
@@ -49,20 +49,31 @@ def text_of(grants):
             ],
             "objects /media/ann/", "",
         ),
-        ([allow("GetObject", "media/*")], "", "read /media/"),
-        ([allow("PutObject", "media/*")], "", "objects /media/"),
-        ([allow(f"{READ} PutObject", "media/*")], "read /media/", "objects /media/"),
+        ([allow("GetObject", "media/*")], "read /media/ (no list)", ""),
+        ([allow("PutObject", "media/*")], "objects /media/ (no read; no list; no delete)", ""),
+        ([allow(f"{READ} PutObject", "media/*")], "objects /media/ (no delete)", ""),
+        (
+            [allow(f"{READ} PutObject", "media/*"), allow("DeleteObject", "media/locks/*")],
+            "objects /media/ (no delete except in /media/locks/)", "",
+        ),
+        ([allow(f"{READ} DeleteObject", "media/*")], "read /media/", "objects /media/"),
+        ([allow("ListBucket", "media")], "", "read /media/"),
         ([allow(READ, "media media/logs*")], "read /media/logs/", "read /media/"),
         ([allow(READ, "media media/./* media/a.txt media/${jwt:sub}/*")], "", "read /media/"),
         ([allow(READ, "media/*", Condition=OFFICE)], "", "read /media/"),
-        ([ALL, deny("DeleteObjectVersion", "*")], "read /media/", "write /media/"),
+        ([ALL, deny("DeleteObjectVersion", "*")], "objects /media/ (no delete)", "write /media/"),
+        ([ALL, deny("DeleteObject", "*")], "objects /media/ (no delete)", "write /media/ --no-delete"),
         ([ALL, deny("PutBucketPolicy", "media")], "objects /media/", "write /media/"),
-        ([ALL, deny("GetObject", "media/secret/*")], "", "write /media/"),
+        ([ALL, deny("GetObject", "media/secret/*")], "objects /media/ (no read)", "write /media/"),
     ],
 )  # fmt: skip
 def test_policy_becomes_grants(statements, granted, offered):
     found = translated(statements)
-    assert (text_of(found.grants), text_of(found.wider) if found.lost else "") == (granted, offered)
+    rights = rights_of(statements)
+    limits = "; ".join(it.text for it in restrictions(rights, found.grants)[0] if it.is_basic)
+    assert text_of(found.grants) + f" ({limits})" * bool(limits) == granted
+    wider = " ".join([text_of(found.wider), *limit_options(rights, found.wider)])
+    assert (wider if found.lost else "") == offered
 
 
 @cache
@@ -144,13 +155,13 @@ def test_grants_never_exceed_a_random_policy_and_no_loss_is_silent(seed):
             for _ in range(random.randint(1, 2))
         ]
         found = translated(*layers)
+        withheld, _ = restrictions(rights_of(*layers), found.grants)
         for request in product(LEVELS, BUCKETS, KEYS, (False, True)):
             action, bucket, key, _ = request
             name = f"/{bucket}/{'' if action == 'PutBucketPolicy' else key}"
-            is_allowed, is_granted = (
-                minio_allows(layers, *request),
-                includes(found.grants, name, LEVELS[action]),
-            )
+            is_allowed = minio_allows(layers, *request)
+            is_withheld = any(it.withholds(action.removesuffix("Version"), name) for it in withheld)
+            is_granted = includes(found.grants, name, LEVELS[action]) and not is_withheld
             assert is_allowed or not is_granted, (layers, request)
             if is_allowed and not is_granted:
                 assert name.startswith(tuple(found.lost)), (layers, request)

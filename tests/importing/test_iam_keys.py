@@ -86,6 +86,14 @@ def test_account_gets_its_grants_or_is_named(tmp_path, options, grants, reason):
     assert reason in " ".join(reasons) and bool(reasons) == bool(reason)
 
 
+def test_unrestricted_key_does_not_gain_the_right_to_delete(tmp_path):
+    own = replace(planned(tmp_path, allow(READ, "media/*")).key, withheld=(), is_unrestricted=True)
+    export = write_export(tmp_path / "iam.zip", allow(f"{READ} PutObject", "media/*"))
+    [account] = read_export(export).accounts
+    plan = KeyPlanner(ClusterConfig(), {}, ["media"], "iam.zip", "root", NOW).plan(account, own)
+    assert plan.key.grants_text == "objects /media/ (no delete)"
+
+
 def test_service_account_keeps_its_expiry(tmp_path):
     assert planned(tmp_path, **with_service(expiration="2033-05-18T03:33:20Z")).key.expires_at == 2e9
 
@@ -189,7 +197,7 @@ def test_import_leaves_revoked_and_foreign_keys_alone(importer, shared_cluster):
 
 @pytest.mark.slow
 def test_printed_command_grants_the_lost_right_for_good(importer, shared_cluster):
-    bucket, actions = shared_cluster.bucket(), f"{READ} PutObject"
+    bucket, actions = shared_cluster.bucket(), f"{READ} DeleteObject"
     reasons = importer.run(bucket, actions=actions)
     assert not importer.may_write(bucket)
     for command in re.search("`(.*?)`", reasons)[1].split(" && "):

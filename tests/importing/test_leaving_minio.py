@@ -12,7 +12,7 @@ from boto3.s3.transfer import TransferConfig
 from dws.cli import exits
 from tests.backup.s3_proxy import Proxy, error
 from tests.importing.answers import admin_of, differences, permissions, reads, s3_client, writes
-from tests.importing.iam_files import OBJECTS, SECRET, allow, policy, prefix_like
+from tests.importing.iam_files import OBJECTS, READ, SECRET, allow, policy, prefix_like
 from tests.support.launcher.launch import launch
 from tests.support.minio_server import S3Server, mc_admin, minio_server
 
@@ -31,9 +31,14 @@ POLICIES = {
         allow("GetBucketLocation GetBucketPolicy", "media"),
     ),
     "viewer": policy(allow("Get* List*", "media/*")),
+    "backup": policy(
+        allow(f"{READ} PutObject", "private/* drafts/*"), allow("DeleteObject", "private/bob/*")
+    ),
+    "form": policy(allow("PutObject", "private/*")),
+    "fetcher": policy(allow("GetObject GetBucketLocation", "private/*")),
 }
 #: The callers with the fewest rights come first, because their writes are compared in this order.
-CALLERS = ("", "former", "ann-app", "bob", "clerk", "ann")
+CALLERS = ("", "former", "fetcher", "form", "backup", "ann-app", "bob", "clerk", "ann")
 OMISSIONS = {
     "access key former: not imported, because its group alumni is disabled",
     "access key ann: narrowed: only admin keys can release legal holds or bypass a retention in vault",
@@ -53,8 +58,8 @@ KNOWN_DIFFERENCES = (
     r"anonymous (get|head)_object media/.* TagCount: 1 -> None",
     # Clients ask for the location before they read a public object.
     r"anonymous (head_bucket|get_bucket_location) media: True -> False",
-    # A key for a folder can tell from any listing that the bucket exists.
-    r"bob head_bucket private: True -> False",
+    # Any grant in a bucket reveals that the bucket exists. Clients ask that before they upload.
+    r"(bob|form|fetcher) head_bucket private: True -> False",
 )
 
 
@@ -124,6 +129,10 @@ def export_users(minio, home):
         "group disable old alumni",
         f"user svcacct add old ann --access-key ann-app --secret-key {SECRET} --policy viewer.json",
         f"user svcacct add old ann --access-key clerk --secret-key {SECRET} --policy clerk.json",
+        *(
+            f"user svcacct add old ann --access-key {it} --secret-key {SECRET} --policy {it}.json"
+            for it in ("backup", "form", "fetcher")
+        ),
         "cluster iam export old",
     )
     return home / "old-iam-info.zip"
@@ -172,7 +181,7 @@ def test_both_servers_give_the_same_answers_after_an_import(tmp_path):
         proxy.rules[r"^GET /\w+/[^?]+(\?versionId=[^&]*)?$"] = error(403, "AccessDenied", "a second download")
         stored = list(cluster.admin.list("/"))
         report = run_import(cluster, proxy, export)
-        assert (report["downloaded_bytes"], len(report["access_keys"]["unchanged"])) == (0, 4)
+        assert (report["downloaded_bytes"], len(report["access_keys"]["unchanged"])) == (0, 7)
         assert list(cluster.admin.list("/")) == stored
         assert stored_files(tmp_path / "minio/data") == files
 

@@ -131,7 +131,7 @@ def _plan_lines(job: ImportJob, source: Source, keys: KeyChanges, omissions: int
     for verb, changed in (("create", keys.created), ("update", keys.updated)):
         for key in changed:
             yield f"{verb} the access key {key.name}: {key.grants_text}"
-            if key.withheld:
+            if key.restriction_text:
                 yield f"  {key.restriction_text}"
     copies, free = job.capacity.copies, output.bytes_text(job.capacity.free_bytes)
     yield (

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from dws.access.policy import has_ended
+from dws.access.policy import decide_right, has_ended
 from dws.access.principal import Action, FrontEnd, Principal
 from dws.cli import output, windows
 from dws.cli.history_text import command_text
@@ -17,9 +17,11 @@ from dws.cli.local_path import LocalPath
 from dws.cli.session import Session, client_command, client_options, pass_session
 from dws.cli.tenancy.credential_files import read_credentials
 from dws.cli.times import keep_seconds
-from dws.errors import NotAllowed, NotFound, OutcomeUnknown
+from dws.errors import NotAllowed, NotFound, OutcomeUnknown, Refused
 from dws.tenancy.config import ClusterConfig, top_folder
+from dws.tenancy.history import history_of
 from dws.tenancy.records import BUCKETS, UNKNOWN_SERVER, token_of, view_of
+from dws.tenancy.records.restrictions import Restriction, Right
 from dws.tenancy.validation import NEW_BUCKET_RULE, checked_key_name, is_bucket, is_dns_bucket
 
 if TYPE_CHECKING:
@@ -51,7 +53,7 @@ def access_key() -> None:
     epilog="""\b
 Examples:
   dws access-key create shop-ci --deploy /shop/ --for 90d
-  dws access-key create backups --objects /backups/ > backups.env
+  dws access-key create backups --objects /backups/ --no-delete > backups.env
   dws access-key create old-app --objects /media/ --import credentials.json
 """
 )
@@ -66,6 +68,13 @@ Examples:
     help="Allow everything that S3, HTTP, the console and `dws login` offer, including creating keys.",
 )
 @click.option(
+    "--no-delete", is_flag=True,
+    help="Forbid removing files and versions, also through lifecycle rules. The key can still overwrite"
+    " files, and only the bucket's history protects against that.",
+)  # fmt: skip
+@_grant_option("--allow-delete", help="Exempt PREFIX from --no-delete, such as restic's locks; repeatable.")
+@click.option("--no-list", is_flag=True, help="Forbid listing. The key can still read a file by its name.")
+@click.option(
     "--for", "valid_s", metavar="TIME", type=keep_seconds,
     help="Let the key expire after this time, such as 12h or 90d. By default, it does not expire.",
 )  # fmt: skip
@@ -77,7 +86,8 @@ Examples:
 @client_command
 def create(
     session: Session, /, name: str, read: _Prefixes, write: _Prefixes, deploy: _Prefixes, admin: bool,
-    objects: _Prefixes, valid_s: float | None, imported: str | None,
+    objects: _Prefixes, valid_s: float | None, imported: str | None, no_delete: bool, no_list: bool,
+    allow_delete: _Prefixes,
 ) -> None:  # fmt: skip
     """Create an access key, and print its secret once.
 
@@ -96,7 +106,7 @@ def create(
     with session.client() as client:
         made = client.create_access_key(
             name, read=read, write=write, deploy=deploy, admin=admin, valid_s=valid_s, imported=credentials,
-            objects=objects,
+            objects=objects, no_delete=no_delete, no_list=no_list, allow_delete=allow_delete,
         )  # fmt: skip
         key = made.key
         if is_from_export:
@@ -111,7 +121,7 @@ def create(
         output.say(f"created the access key {key.name}: {output.printable(key.grants_text)}, {until}")
         if not is_from_export:
             output.say("save the secret now; it cannot be shown again")
-        _warn_of_missing_buckets(session, client, Principal.of_key(FrontEnd.HTTP, key))
+        _warn_of_buckets(session, client, Principal.of_key(FrontEnd.HTTP, key))
 
 
 def _is_zip(path: str) -> bool:
@@ -148,7 +158,7 @@ def ls(session: Session, /) -> None:
     empty = "there are no access keys; create one with `dws access-key create`"
     session.print_list(documents, headings, rows, empty)
     for info in infos:
-        if info.key.withheld and not (session.json or info.key.revoked_at):
+        if info.key.restriction_text and not (session.json or info.key.revoked_at):
             output.say(output.printable(info.key.restriction_text))
 
 
@@ -157,14 +167,27 @@ def ls(session: Session, /) -> None:
 @client_options
 @pass_session
 def unrestrict(session: Session, /, name: str) -> None:
-    """Give an imported access key everything that its grants include.
+    """Give an imported access key the minor rights that its grants include.
 
     `dws import` withholds what a key's policy in MinIO did not allow, such as reading tags or history.
-    Later imports do not restrict this key again.
+    Later imports do not withhold these again. A key that may not read, list or delete keeps that limit.
     """
     with session.client() as client:
-        key = _amend(client, name, "unrestricted", withheld=(), is_unrestricted=True)
-    output.say(f"the access key {key.name} has its whole grants: {output.printable(key.grants_text)}")
+        kept = _kept_restrictions(client, checked_key_name(name))
+        key = _amend(client, name, "unrestricted", withheld=kept, is_unrestricted=True)
+    extent = "these" if key.withheld else "its whole"
+    output.say(f"the access key {key.name} has {extent} grants: {output.printable(key.grants_text)}")
+
+
+def _kept_restrictions(client: "Client", name: str) -> tuple[Restriction, ...]:
+    """Return the restrictions that `unrestrict` leaves. Raises Refused if the key never had others."""
+    key = next((it.key for it in client.access_keys() if it.key.name == name and not it.key.revoked_at), None)
+    if key and key.withheld and not (key.restriction_text or key.is_unrestricted):
+        raise Refused(
+            f"the limits of the access key {key.name} are part of its grants, which cannot be changed:"
+            f" {key.grants_text}. Create another key with `dws access-key create`"
+        )
+    return key.basic_restrictions if key else ()
 
 
 def _amend(client: "Client", name: str, detail: str, **changes: object) -> "AccessKey":
@@ -204,8 +227,11 @@ def _grants_text(key: "AccessKey", config: ClusterConfig) -> str:
     return f"{key.grants_text} (ended when the bucket was removed: {ended})" if ended else key.grants_text
 
 
-def _warn_of_missing_buckets(session: Session, client: "Client", owner: Principal) -> None:
-    """Warn of each grant for a missing bucket. It may be a typo, or create a public folder later."""
+def _warn_of_buckets(session: Session, client: "Client", owner: Principal) -> None:
+    """Warn of each grant for a missing bucket, and of each bucket in which --no-delete protects nothing.
+
+    A missing bucket may be a typo, or become a public folder later.
+    """
     prefixes = owner.folders(Action.WRITE, Action.DEPLOY)
     for name in dict.fromkeys(filter(is_bucket, map(top_folder, prefixes))):
         try:
@@ -218,6 +244,18 @@ def _warn_of_missing_buckets(session: Session, client: "Client", owner: Principa
             else:
                 remedy = f"choose another folder, because a new bucket's name must have {NEW_BUCKET_RULE}"
             output.warn(f"there is no bucket {shown!r} yet{effect}; {remedy}")
+        else:
+            if decide_right(owner, Right.DELETE, f"/{name}/") and not _keeps_overwritten(client, name):
+                command = command_text(session, "bucket", "set", name, "--history", "30d")
+                output.warn(
+                    f"the key can still destroy files by overwriting them, because {output.printable(name)}"
+                    f" has no history; run `{command}`"
+                )
+
+
+def _keeps_overwritten(client: "Client", bucket: str) -> bool:
+    policy = history_of(ClusterConfig(client.list(BUCKETS)).buckets, bucket)
+    return policy.complete_since(time.time()) is not None
 
 
 def _expiry_text(key: "AccessKey") -> str:

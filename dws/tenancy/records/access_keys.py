@@ -52,7 +52,7 @@ class AccessKey(Struct, frozen=True, omit_defaults=True):
         admin: True if the key may do everything that S3, HTTP and the console allow.
         objects: The prefixes whose pages it may read and write, without changing settings or locks.
         withheld: The parts of its grants that it lacks.
-        is_unrestricted: True if an administrator has emptied `withheld`. Later imports leave it empty.
+        is_unrestricted: True if an administrator has left only basic rights in `withheld`. Imports do too.
         imported_from: The URL of the MinIO server that has its account, or UNKNOWN_SERVER, or "".
     """
 
@@ -94,15 +94,21 @@ class AccessKey(Struct, frozen=True, omit_defaults=True):
 
     @property
     def grants_text(self) -> str:
-        """The grants for display, such as `write /shop/, read /logos/`."""
+        """The grants for display, such as `objects /shop/, read /logos/ (no delete)`."""
         texts = [f"{verb} {each}" for verb, prefixes in self.grants.items() for each in prefixes]
-        return ", ".join(["admin"] * self.admin + texts) + " (restricted)" * bool(self.withheld)
+        limits = "; ".join(dict.fromkeys(it.text if it.is_basic else "restricted" for it in self.withheld))
+        return ", ".join(["admin"] * self.admin + texts) + f" ({limits})" * bool(limits)
+
+    @property
+    def basic_restrictions(self) -> tuple[Restriction, ...]:
+        return tuple(it for it in self.withheld if it.is_basic)
 
     @property
     def restriction_text(self) -> str:
-        """What a restricted key lacks, and the command that allows it."""
-        rights = "; ".join(it.text for it in self.withheld)
-        return f"{self.name} lacks {rights}. To allow these, run `dws access-key unrestrict {self.name}`"
+        """What `dws access-key unrestrict` would allow, with that command, or "" if there is nothing."""
+        rights = "; ".join(it.text for it in self.withheld if not it.is_basic)
+        remedy = f"To allow these, run `dws access-key unrestrict {self.name}`"
+        return f"{self.name} lacks {rights}. {remedy}" if rights else ""
 
     def why_invalid(self, now: float) -> str:
         """Return "was revoked" or "has expired", or "" if the key is valid."""
@@ -131,10 +137,13 @@ def _with_mark(key: AccessKey, mark: str) -> AccessKey:
 
 
 def _added_features(stored: AccessKey | None, written: AccessKey) -> Iterator[Feature]:
-    if written.withheld and not (
-        written.revoked_at or (stored and stored.withheld and not stored.revoked_at)
-    ):
+    if written.revoked_at:
+        return
+    valid = stored if stored and not stored.revoked_at else None
+    if written.withheld and not (valid and valid.withheld):
         yield Feature(f"the restricted access key {written.name} needs", (0, 6))
+    if written.basic_restrictions and not (valid and valid.basic_restrictions):
+        yield Feature(f"the access key {written.name} ({written.basic_restrictions[0].text}) needs", (0, 7))
 
 
 ACCESS_KEY_KIND: Final[RecordKind[AccessKey]] = declare(

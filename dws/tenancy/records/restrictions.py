@@ -1,6 +1,7 @@
-"""The parts of a grant that an imported access key lacks, because its policy in MinIO did not allow them."""
+"""The parts of its grants that an access key lacks, because of its options or of its policy in MinIO."""
 
 from enum import StrEnum
+from typing import Final
 
 from msgspec import Struct
 
@@ -9,6 +10,9 @@ class Right(StrEnum):
     """A part of a grant that can be withheld. Except for the first, each value is an action of MinIO."""
 
     HISTORY = "History"
+    READ = "GetObject"
+    LIST = "ListBucket"
+    DELETE = "DeleteObject"
     GET_TAGS = "GetObjectTagging"
     PUT_TAGS = "PutObjectTagging"
     DELETE_TAGS = "DeleteObjectTagging"
@@ -32,8 +36,16 @@ class Right(StrEnum):
     GET_LOCK_SETTINGS = "GetBucketObjectLockConfiguration"
 
 
+#: The rights that define a key as its grants do, each with its verb. `dws access-key unrestrict` does not
+#: give them. Releases before 0.7.0 cannot decode them, and so do not accept a key that lacks one.
+BASIC_RIGHTS: Final = {Right.READ: "read", Right.LIST: "list", Right.DELETE: "delete"}
+
+
 class Restriction(Struct, frozen=True):
-    """Rights that a key lacks, except for the names that start with one of `except_in`."""
+    """Rights that a key lacks, except for the names that start with one of `except_in`.
+
+    Each of the BASIC_RIGHTS has a restriction of its own.
+    """
 
     rights: tuple[Right, ...]
     except_in: tuple[str, ...]
@@ -42,6 +54,13 @@ class Restriction(Struct, frozen=True):
         return right in self.rights and not name.startswith(self.except_in)
 
     @property
+    def is_basic(self) -> bool:
+        return any(it in BASIC_RIGHTS for it in self.rights)
+
+    @property
     def text(self) -> str:
-        exceptions = f" (except in {', '.join(self.except_in)})" if self.except_in else ""
+        places = ", ".join(self.except_in)
+        if self.is_basic:
+            return f"no {BASIC_RIGHTS[self.rights[0]]}" + f" except in {places}" * bool(places)
+        exceptions = f" (except in {places})" if places else ""
         return ", ".join(self.rights) + exceptions

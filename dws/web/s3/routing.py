@@ -290,10 +290,13 @@ def _routed_query(method: str, target: Target | S3Request) -> Mapping[str, str]:
 
 def _check_scope(request: S3Request, scope: _Scope) -> None:
     """Raise S3Error if the request is for a bucket, and its access key has no grant on `scope`."""
-    if request.bucket and not request.key and scope is not _Scope.ANY_PART:
-        prefix = request.query.get("prefix", "") if scope is _Scope.LISTED_PREFIX else ""
+    if not request.bucket or request.key:
+        return
+    if scope is _Scope.LISTED_PREFIX:
+        request.permissions.check(Action.LIST, request.bucket, request.query.get("prefix", ""))
+    elif scope is _Scope.WHOLE_BUCKET:
         action = Action.LIST if request.method in READS else Action.CONFIGURE
-        request.permissions.check(action, request.bucket, prefix)
+        request.permissions.check_grant(action, request.bucket)
 
 
 def _check_request(request: S3Request, parameters: tuple[str, ...], enforced: tuple[str, ...]) -> None:

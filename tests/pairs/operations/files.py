@@ -5,8 +5,10 @@ import subprocess
 import sys
 import time
 from base64 import b64encode
+from functools import partial
 from hashlib import sha256
 from http import HTTPStatus
+from urllib.parse import quote
 
 from dws.errors import Full, Refused, TooFewServers
 from dws.tenancy.records import LifecycleRule
@@ -21,6 +23,7 @@ from tests.pairs.model import (
     PREVIEW,
     QUOTA_BYTES,
     RELEASE_PAGE,
+    Credential,
     Metadata,
     Way,
 )
@@ -91,6 +94,23 @@ def remove(step: Step) -> None:
     if path == HEADERS:
         delete(step, MEMBERS_PAGE)
     delete(step, path)
+
+
+@operation(1, bucket_exists, accepts_uploads, removable_paths)
+def use_limited_key(step: Step) -> None:
+    """A key with --no-delete and --no-list is refused in every state of the bucket, and changes nothing."""
+    cluster, folder = step.cluster, step.bucket.folder
+    name = folder + step.pick("path", removable_paths(step))
+    made = cluster.admin.create_access_key(f"key-{step.number}", write=[folder], no_delete=True, no_list=True)
+    key = Credential(made.key.name, made.token, (made.key.id, made.secret))
+    s3, console = s3_client(cluster, key), Api(cluster.console, key.token)
+    for request in (
+        partial(s3, f"DELETE {quote(name)}"),
+        partial(s3, f"GET {folder}?versions"),
+        partial(console.send, "DELETE", "folder", path=folder),
+    ):
+        assert b"lacks the right to" in answer_to(request).body
+    cluster.admin.revoke_access_key(key.name)
 
 
 @operation(2, bucket_exists, removable_paths)

@@ -6,7 +6,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dws.access.policy import decide
+from dws.access.policy import decide, decide_index
 from dws.access.principal import Action, FrontEnd, Principal
 from dws.access.visibility import visibility
 from dws.auth.keyring import Keyring
@@ -65,14 +65,19 @@ class Permission:
 
         return any(dws.auth.tokens.is_of_cluster(access.extract_token(it), self._secrets()) for it in fields)
 
-    def check_read(self, request: Exchange, names: Sequence[str], host: str = "") -> None:
-        """Require the right to look up the first name, which is a URL, and to read the pages that follow."""
+    def check_read(self, request: Exchange, names: Sequence[str], host: str = "", listed: str = "") -> None:
+        """Require the right to look up the first name, which is a URL, and to read the pages that follow.
+
+        `listed` is the folder whose entries the response shows, if any.
+        """
         config, actions = self.config(), {}
         for index, name in enumerate(names):
             if name in actions or not visibility(config, name, host).is_open:
                 actions[name] = Action.READ if index else Action.LIST
         if actions:
-            self._check(request, actions, writes=False)
+            sender = self._check(request, actions, writes=False)
+            if listed and (denial := decide_index(sender, listed, config, host)):
+                raise access.refusal_for(denial, False, [listed], config.private)
 
     def check_granted(self, request: Exchange, route: str) -> None:
         """With keys, require a grant to read a route below /_dws/, even if that route is not private."""
@@ -84,8 +89,9 @@ class Permission:
                 raise access.refusal_for(denial, False, [route], [RESERVED_PREFIX])
 
     def check_write(self, request: Exchange, name: str) -> AccessKey | None:
-        """Require the right to write, and refuse a cross-site write. Return the named access key, if any."""
-        principal = self._check(request, {name: Action.WRITE}, writes=True)
+        """Require the right to write or delete, and refuse a cross-site request. Return any named key."""
+        action = Action.DELETE if request.method == "DELETE" else Action.WRITE
+        principal = self._check(request, {name: action}, writes=True)
         self.check_origin(request)
         return principal.key
 

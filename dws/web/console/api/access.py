@@ -27,6 +27,9 @@ class _NewKey(Parameters):
     objects: tuple[str, ...] = ()
     admin: bool = False
     valid_s: float | None = None
+    no_delete: bool = False
+    no_list: bool = False
+    allow_delete: tuple[str, ...] = ()
 
 
 class _KeyName(Parameters):

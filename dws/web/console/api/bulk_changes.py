@@ -31,5 +31,5 @@ async def abandon_change(call: Call) -> Document:
 
 
 async def _visible(call: Call) -> list[BulkChange]:
-    changes = await call.client.bulk_changes()
-    return [it for it in changes if all(call.caller.may(Action.WRITE, prefix) for prefix in it.folders)]
+    changes, may = await call.client.bulk_changes(), call.caller.may
+    return [it for it in changes if all(may(Action.WRITE, at) and may(Action.LIST, at) for at in it.folders)]

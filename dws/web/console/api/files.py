@@ -118,10 +118,11 @@ async def folder_size(call: Call) -> Document:
 async def remove_folder(call: Call) -> Document:
     """Remove the files below a folder, but not the releases of its sites."""
     path = call.query(Folder).path
-    call.caller.check_folder(path, Action.WRITE)
+    call.caller.check_folder(path, Action.DELETE)
+    call.caller.check(Action.LIST, path)
     is_large = (await call.client.listing(path, kinds=OBJECTS)).more
     plan = FolderRemoval(
-        path, call.caller.author, partial(call.caller.check, Action.WRITE), is_large=is_large
+        path, call.caller.author, partial(call.caller.check, Action.DELETE), is_large=is_large
     )
     async with aclosing(committed_batches(call.client, plan)) as batches:
         async for _ in batches:
@@ -159,7 +160,7 @@ async def write_file(call: Call) -> None:
     """Store or remove a file, exactly as a PUT or DELETE at a gateway does."""
     query = call.query(_Upload if call.request.method == "PUT" else Parameters)
     name = call.request.path.removeprefix(FILES)
-    call.caller.check_file(name, Action.WRITE)
+    call.caller.check_file(name, Action.WRITE if isinstance(query, _Upload) else Action.DELETE)
     if isinstance(query, _Upload) and not query.allow_unseen and (reason := await why_unseen(call, name)):
         raise Refused(reason)
     await call.services.uploads.handle(call.request, name)

@@ -113,7 +113,6 @@ async def list_deleted(call: Call) -> Document:
 
 async def preview_undo(call: Call) -> Document:
     query = call.query(_Moment)
-    call.caller.check_folder(query.path)
     return _undo_document(await _plan(call, query))
 
 
@@ -125,7 +124,7 @@ async def undo(call: Call) -> Document:
     for site in _sites_in(changes):
         call.caller.checked_site(site, Action.DEPLOY)
     for change in changes:
-        call.caller.check(Action.WRITE, change.name)
+        call.caller.check(Action.WRITE if change.version else Action.DELETE, change.name)
     if _digest_of(changes) != wanted.plan:
         raise Conflict(f"files in {wanted.path} have changed since the preview; nothing was restored")
     result = await run_undo(
@@ -136,6 +135,7 @@ async def undo(call: Call) -> Document:
 
 
 async def _plan(call: Call, moment: _Moment) -> UndoReport:
+    call.caller.check_folder(moment.path)
     call.caller.check_history(moment.path)
     plan = await run_undo(
         call.client, moment.path, moment.to, dry_run=True, max_changes=UNDO_MAX_CHANGES,

@@ -30,8 +30,10 @@ async def move(call: Call) -> Document | None:
     body, caller = await call.body(_Move), call.caller
 
     def check(old_name: str, new_name: str) -> None:
-        for action, name in ((Action.READ, old_name), (Action.WRITE, old_name), (Action.WRITE, new_name)):
+        for action, name in ((Action.READ, old_name), (Action.DELETE, old_name), (Action.WRITE, new_name)):
             (caller.check_folder if name.endswith("/") else caller.check_file)(name, action)
+        if old_name.endswith("/"):
+            caller.check(Action.LIST, old_name)
 
     check(body.source, body.target)
     reason = "" if body.allow_unseen else await why_unseen(call, body.target)

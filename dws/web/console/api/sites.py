@@ -18,6 +18,7 @@ from dws.sdk.inputs.file_scan import names_text
 from dws.sdk.site_calls import SiteInfo
 from dws.tenancy.certificates import CertificateInfo, CertificateState, certificate_document
 from dws.tenancy.records import Domain, view_of
+from dws.tenancy.records.restrictions import Right
 from dws.tenancy.records.views import selected
 from dws.tenancy.redirects import redirecting_to, redirects_of
 from dws.tenancy.validation import checked_host, unicode_host
@@ -59,7 +60,7 @@ async def list_sites(call: Call) -> Document:
     found: list[SiteInfo] = []
     warnings: list[str] = []
     for folder in caller.folders(Action.READ, Action.DEPLOY):
-        if folder[:-1].count("/") > SITE_DEPTH_MAX:
+        if folder[:-1].count("/") > SITE_DEPTH_MAX or not caller.has_right(Right.LIST, folder):
             continue
         listing = await call.client.sites(folder)
         found += listing.sites

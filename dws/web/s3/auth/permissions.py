@@ -4,7 +4,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.access.policy import Denial, Reason, decide, decide_for_any, decide_right, is_owner
+from dws.access.policy import Denial, Reason, decide, decide_for_any, decide_grant, decide_right, is_owner
 from dws.access.principal import Action, Principal
 from dws.access.visibility import Visibility, visibility
 from dws.tenancy.config import ClusterConfig
@@ -45,23 +45,26 @@ class Permissions(Struct, frozen=True):
         return not decide(self.principal, action, f"/{bucket}/{key}", self.config)
 
     def allows_part_of(self, bucket: str, action: Action = Action.READ) -> bool:
-        """Return True if the action is allowed for at least some objects of the bucket."""
+        """Return True if the action is granted for at least some objects of the bucket."""
         return not decide_for_any(self.principal, action, bucket, self.config)
 
     def has_right(self, right: Right, name: str) -> bool:
         return not decide_right(self.principal, right, name)
 
     def check_right(self, right: Right, bucket: str, key: str) -> None:
-        _enforce(decide_right(self.principal, right, f"/{bucket}/{key}"))
+        enforce(decide_right(self.principal, right, f"/{bucket}/{key}"))
 
     def check_part_of(self, action: Action, bucket: str) -> None:
-        _enforce(decide_for_any(self.principal, action, bucket, self.config))
+        enforce(decide_for_any(self.principal, action, bucket, self.config))
+
+    def check_grant(self, action: Action, bucket: str) -> None:
+        enforce(decide_grant(self.principal, action, f"/{bucket}/", self.config))
 
     def check(self, action: Action, bucket: str, key: str = "", settings: Bucket | None = None) -> None:
         """Raise S3Error if the action is denied. `settings` replaces the bucket's settings in `config`."""
-        _enforce(decide(self.principal, action, f"/{bucket}/{key}", self.config, bucket=settings))
+        enforce(decide(self.principal, action, f"/{bucket}/{key}", self.config, bucket=settings))
 
 
-def _enforce(denial: Denial | None) -> None:
+def enforce(denial: Denial | None) -> None:
     if denial is not None:
         raise S3Error("AccessDenied", NOT_SIGNED if denial.reason is Reason.NO_CREDENTIAL else denial.text)

@@ -9,6 +9,7 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Final
 
+from dws.access.indirect_deletes import decide_settings
 from dws.errors import BadRequest, Conflict, NotAllowed, NotFound, Refused
 from dws.protocol.messages import ABSENT
 from dws.sdk.audited import RecordWrite, write_records
@@ -17,6 +18,7 @@ from dws.tenancy.audit import AuditEntry
 from dws.tenancy.bucket_history import HistoryChange
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import Bucket, bucket_page, check_bucket_size, stored_bucket
+from dws.web.s3.auth.permissions import enforce
 from dws.web.s3.context.request import S3Request
 from dws.web.s3.context.storage import Storage, no_such_bucket
 from dws.web.s3.wire.errors import S3Error
@@ -40,6 +42,7 @@ async def change_settings(
         await storage.require_bucket(request.bucket)
         settings = config.bucket(request.bucket) or Bucket(request.bucket)
         if (change := plan(settings)) is not None:
+            enforce(decide_settings(request.sender, settings, change))
             await storage.client.set_bucket(
                 request.bucket, versioning=change.versioning, object_lock=change.object_lock,
                 lifecycle=change.lifecycle, expected=settings, by=request.sender.author,

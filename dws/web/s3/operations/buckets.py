@@ -14,6 +14,7 @@ from dws.sdk.paging import pages_of
 from dws.tenancy.bucket_history import HistoryChange
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import BY_ADMIN, BY_KEY, Bucket, LockSettings
+from dws.tenancy.records.restrictions import Right
 from dws.tenancy.validation import is_bucket
 from dws.web.s3.context.request import S3Request
 from dws.web.s3.context.responses import OWNER, respond_xml
@@ -143,6 +144,7 @@ async def delete_bucket(storage: Storage, request: S3Request) -> None:
 
     async def attempt(config: ClusterConfig) -> None:
         await storage.require_bucket(bucket)
+        request.permissions.check_right(Right.DELETE, bucket, "")  # A plain folder has no settings.
         if (settings := config.bucket(bucket)) is not None:
             _check_may_delete(request, settings)
         await _check_empty(storage, settings or Bucket(bucket))

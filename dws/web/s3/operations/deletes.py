@@ -91,7 +91,7 @@ async def delete_objects(storage: Storage, request: S3Request) -> None:
 async def _prepare(storage: Storage, request: S3Request, deletion: _Deletion) -> None:
     """Check a deletion's permission and preconditions, and set its `step` or its `error`."""
     try:
-        request.permissions.check(principal.Action.WRITE, request.bucket, deletion.key)
+        request.permissions.check(principal.Action.DELETE, request.bucket, deletion.key)
         name, version = name_of(request.bucket, deletion.key), parse_id(deletion.version_id)
         if version != LATEST and request.settings.versioning:
             await _prepare_version(storage, deletion, name, version)

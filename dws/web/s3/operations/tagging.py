@@ -2,8 +2,10 @@
 
 from msgspec.structs import replace
 
+from dws.access.indirect_deletes import decide_tags
 from dws.errors import Conflict, NotFound
 from dws.protocol.messages import Action, Step
+from dws.web.s3.auth.permissions import enforce
 from dws.web.s3.context.request import S3Request
 from dws.web.s3.context.responses import respond_xml
 from dws.web.s3.context.storage import Storage
@@ -42,7 +44,8 @@ async def _replace_object_tags(storage: Storage, request: S3Request, tags: Tags)
     found = await storage.require_object(request.settings, request.key, request.version)
     record = found.record
     stored_metadata(record).with_tags(tags)  # checks the size
-    if tags != stored_tags(record):
+    if tags != (old_tags := stored_tags(record)):
+        enforce(decide_tags(request.sender, request.settings, record.name, old_tags, tags))
         step = Step(Action.TAG, record.name, record.version, tags=encoded(tags))
         try:
             await _commit_tags(storage, request, step)

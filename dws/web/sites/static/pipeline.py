@@ -361,7 +361,7 @@ class Pipeline:
     async def authorize(self, request: Exchange, route: Route, host: str = "") -> None:
         """Raise HttpError unless the request has the token or passwords that its route requires."""
         if self._watch.config.has_private:
-            self._permission.check_read(request, route.names, host)
+            self._permission.check_read(request, route.names, host, route.listed)
         for rule in route.passwords:
             await self._passwords.check(rule, authorization(request))
         if request.known.upgrade and is_websocket_upgrade(request):

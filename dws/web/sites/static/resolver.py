@@ -270,6 +270,7 @@ class Resolver:
         hide_protected(folder, name, auth, view.protection)
         if not folder.files and not folder.folders:
             return None
+        route.listed = prefix
         if name != prefix:
             return _redirect(key, route, f"{key.path}/")
         return html_reply(200, render_listing(key.path, folder))

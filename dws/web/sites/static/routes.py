@@ -148,6 +148,7 @@ class Route(Struct, gc=False):
         is_private: True if the response is not meant for everyone: it is protected, or is a preview.
         uses_query: True if a request with another query string may get another route.
         site: The prefix of the site that the URL belongs to, with a trailing slash, or "" if there is none.
+        listed: The folder whose entries the response shows, or "".
     """
 
     target: Reply | PageTarget | AppRoute | None
@@ -158,6 +159,7 @@ class Route(Struct, gc=False):
     is_private: bool = False
     uses_query: bool = False
     site: str = ""
+    listed: str = ""
 
 
 def route_bytes(key: RouteKey, route: Route) -> int:

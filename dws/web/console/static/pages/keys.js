@@ -15,7 +15,12 @@ const LIFETIMES = [1, 30, 90, 365].map(days => days * DAY_S);
 
 export const grantsText = key =>
   [...key.admin ? ["admin"] : [], ...Object.keys(GRANTS).flatMap(verb => key[verb].map(prefix => `${verb} ${prefix}`))].join(", ")
-  + (key.withheld ? " (restricted)" : "");
+  + (key.withheld ? ` (${[...new Set(key.withheld.map(limitText))].join("; ")})` : "");
+
+function limitText({rights: [right], except_in: places}) {
+  const verb = {GetObject: "read", ListBucket: "list", DeleteObject: "delete"}[right];
+  return verb ? `no ${verb}${places.length ? ` except in ${places.join(", ")}` : ""}` : "restricted";
+}
 
 export function keysCard(session) {
   if (!session.key) {
@@ -37,20 +42,25 @@ function row(key, session) {
 
 function createDialog() {
   const name = input("name", {required: true}), admin = input("admin", {type: "checkbox"});
+  const noDelete = input("no_delete", {type: "checkbox"}), noList = input("no_list", {type: "checkbox"});
   const boxes = Object.keys(GRANTS).map(verb => el("textarea", {name: verb, rows: "1", placeholder: "/shop/", spellcheck: "false", autocapitalize: "off"}));
   const lifetime = select("lifetime", [...LIFETIMES.map(each => [each, period(each)]), [0, "until it is revoked"]], 90 * DAY_S);
   const grants = () => boxes.map(box => [box.name, box.value.split(/\n|[,;\s]\s*(?=\/)/).map(each => each.trim()).filter(Boolean)]);
   const line = () => dws("access-key", "create", name.value.trim() || "NAME", admin.checked && "--admin",
     grants().flatMap(([verb, prefixes]) => prefixes.map(prefix => [`--${verb}`, prefix])),
+    noDelete.checked && "--no-delete", noList.checked && "--no-list",
     lifetime.value !== "0" && ["--for", periodArgument(Number(lifetime.value))]);
   openDialog("Create an access key", {
     body: [
       field("Name", name), boxes.map(box => field(`${GRANTS[box.name]} in these folders`, box, HINTS[box.name])),
+      checkbox("May not delete", noDelete, "For backup jobs. Only the bucket's history protects against overwrites."),
+      checkbox("May not list", noList, "For upload forms. The key can still read a file by its name."),
       checkbox("Administrator", admin, "May do everything here, including creating other keys."), field("Valid for", lifetime),
     ],
     line, submit: "Create",
     run: async () => {
-      const key = await post("keys", {name: name.value, admin: admin.checked, valid_s: Number(lifetime.value) || null, ...Object.fromEntries(grants())});
+      const key = await post("keys", {name: name.value, admin: admin.checked, no_delete: noDelete.checked, no_list: noList.checked,
+        valid_s: Number(lifetime.value) || null, ...Object.fromEntries(grants())});
       refresh();
       openDialog(`Created the key ${key.name}`, {body: [
         message("warn", "Save the secret now. It cannot be shown again."), el("p", {class: "text"}, `Grants: ${grantsText(key)}`),
