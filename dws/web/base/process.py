@@ -31,7 +31,7 @@ from dws.runtime.scheduling import give_way
 from dws.stores.memory_file import memory_file
 from dws.web.base.heartbeat import Heartbeat
 from dws.web.base.link import ClusterLink
-from dws.web.base.logs.recorder import recorder_of
+from dws.web.base.log_recorder import recorder_of
 from dws.web.base.metrics.request_counts import WORKER_BYTES, RequestCounts
 from dws.web.base.settings import ProcessSettings
 from dws.web.certificates.front import REDIRECT_PORT, HttpsFront, redirect_listeners

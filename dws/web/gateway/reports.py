@@ -20,7 +20,7 @@ from dws.protocol.urls import ALERT_DIGEST, HOSTS_REPORT, LOGS, QUICK_QUERY, SEA
 from dws.web.base.auth.permission import Permission
 from dws.web.base.content.builtin_pages import JSON_HEADERS
 from dws.web.base.link import ClusterLink
-from dws.web.base.logs.reading import LogReading
+from dws.web.base.log_reading import LogReading
 from dws.web.server.exchange import Exchange
 from dws.web.server.headers import Headers, HttpError
 from dws.web.sites.gateway import GatewaySettings
