@@ -231,13 +231,11 @@ _OLD_NAME_RULE: Final = r"page name .*: contains a control character"
 
 
 def space_remedy(kept_bytes: int) -> str:
-    """Return the end of an error message about full web servers, in a cluster with this much history."""
-    last = "or add a server. If other programs' files fill the disk, delete those"
-    if not kept_bytes:
-        return f"remove pages, {last}"
+    """Return the advice for full web servers if only the size of the cluster's history is known."""
+    purge = " or purge history with `dws history /BUCKET/ --purge`" if kept_bytes else ""
     return (
-        f"the history of replaced and removed pages takes {kept_bytes:,} bytes. `dws bucket ls` shows where,"
-        f" and `dws history /BUCKET/ --purge` frees it. Otherwise remove pages and purge them, {last}"
+        f"remove pages{purge}; `dws status` shows what takes the space. Otherwise add a server. If other"
+        " programs' files fill the disk, delete those"
     )
 
 

@@ -28,6 +28,7 @@ from dws.balancer.requests.history_limit import HistoryLimit
 from dws.balancer.requests.lookup import Lookup
 from dws.balancer.requests.losses import Losses
 from dws.balancer.requests.placement import Placement
+from dws.balancer.requests.space_use import SpaceReporter
 from dws.protocol.config import Config
 from dws.protocol.messages import (
     AppGroupStatus,
@@ -90,6 +91,7 @@ class StatusReporter:
         self._head = head
         self._config = config
         self._started = now
+        self._space = SpaceReporter(parts.catalog)
 
     def stat(self, request: Stat) -> Stated:
         catalog, holders = self._parts.catalog, dict[int, list[Holder]]()
@@ -173,6 +175,7 @@ class StatusReporter:
             default_history=self._config.default_history,
             run_id=f"{self._head.nonce:016x}"[-8:],
             lost=parts.losses.status(),
+            space=self._space.report(parts.loads, parts.members.copies),
         )  # fmt: skip
 
     def _repair(self, now: float) -> RepairStatus:

@@ -17,6 +17,7 @@ from dws.bulk.claim import Claim
 from dws.bulk.edits import Copy
 from dws.bulk.plan import Batch, EditPlan, Plan
 from dws.errors import DwsError, ErrorReason, Full
+from dws.primitives.printable import shell_word
 from dws.sdk.audited import log_if_possible
 from dws.sdk.calls import ClientCalls
 from dws.sdk.transport.dispatcher import Task
@@ -135,6 +136,7 @@ def check_room(bucket: str, needed_bytes: int, free_bytes: int) -> None:
         raise Full(
             f"quota exceeded: the move needs {needed_bytes:,} bytes in the bucket {bucket!r}, which has"
             f" {free_bytes:,} left. A file also counts under its old name during the move, and for as long as"
-            " the history keeps it. Move fewer files, or have the quota raised",
+            " the history keeps it. Move fewer files, or have the quota raised. `dws bucket show"
+            f" {shell_word(bucket)}` says what takes the space, and how to free it",
             reason=ErrorReason.QUOTA,
         )

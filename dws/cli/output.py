@@ -19,6 +19,7 @@ from dws.primitives.grouping import grouped
 from dws.primitives.plurals import counted as counted  # noqa: PLC0414 (commands use it from here)
 from dws.primitives.printable import printable as printable  # noqa: PLC0414
 from dws.primitives.printable import printable_lines, printable_message
+from dws.primitives.units import bytes_text as bytes_text  # noqa: PLC0414
 
 #: Lines of a long listing are written in groups, which saves a system call per line.
 _LINES_AT_ONCE: Final = 1000
@@ -164,15 +165,6 @@ def to_json(value: Any, indent: int | None = None) -> str:
     import json  # imported late, because most commands print no JSON
 
     return json.dumps(value, indent=indent)
-
-
-def bytes_text(count: float) -> str:
-    """Format a byte count with a binary unit, such as `1.5 KiB` for 1536."""
-    for unit in ("B", "KiB", "MiB", "GiB"):
-        if count < 1024:
-            return f"{count:.0f} B" if unit == "B" else f"{count:.1f} {unit}"
-        count /= 1024
-    return f"{count:,.1f} TiB"
 
 
 def pages_text(count: int) -> str:

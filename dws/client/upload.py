@@ -383,15 +383,14 @@ class PutBatch(BatchOperation):
             if not outbox.acknowledged(serial, message.have):
                 self._committed = False
             self._on_staged(outbox.bytes_done + outbox.spans.bytes_done)
-            room_bytes = self._reserved.room_bytes if self._reserved is not None else -1
-            if 0 <= room_bytes < outbox.bytes_done:
+            if (reserved := self._reserved) is not None and 0 <= reserved.room_bytes < outbox.bytes_done:
                 # Imported here, because nothing else in this package needs the configuration records.
                 from dws.tenancy.config import top_folder
                 from dws.tenancy.records import ROOT
 
                 bucket = top_folder(self._items[0].name) or ROOT
-                room = f"the bucket {bucket!r} has room for only {room_bytes:,} more bytes"
-                advice = "Remove files, or raise the quota with `dws bucket set`"
+                room = f"the bucket {bucket!r} has room for only {reserved.room_bytes:,} more bytes"
+                advice = reserved.quota_advice or "Remove files, or raise the quota with `dws bucket set`"
                 return self.give_up(Full(f"quota exceeded: {room}. {advice}", reason=ErrorReason.QUOTA), now)
         return self._stage_more(now)
 
@@ -449,7 +448,8 @@ class PutBatch(BatchOperation):
             self._met_full = True
             return self._place_elsewhere(now)
         if error.code == Full.code and self._reserved is not None:
-            return self.give_up(Full(f"{error.text}: {space_remedy(self._reserved.kept_bytes)}"), now)
+            advice = self._reserved.full_advice or f"To make room, {space_remedy(self._reserved.kept_bytes)}"
+            return self.give_up(Full(f"{error.text}. {advice}"), now)
         if error.code not in (Stale.code, NotHeld.code):
             return self.give_up(error.exception(), now)
         if not self.can_repeat():

@@ -537,6 +537,15 @@ class ReleaseStore:
 
         return await self._change(removed, step.by, "preview rm", lambda _: detail)
 
+    async def remove_releases(self, numbers: list[int], by: str) -> None:
+        """Remove releases from the site's list, except one that has become active meanwhile."""
+
+        def removed(state: SiteState) -> SiteState:
+            staying = (it for it in state.releases if it.number == state.shown or it.number not in numbers)
+            return replace(state, releases=tuple(staying))
+
+        await self._change(removed, by, "release rm", lambda _: f"release {', '.join(map(str, numbers))}")
+
     async def _show(self, step: Show) -> StepResult:
         before, _ = await self._state()
         revealed: list[str] = []

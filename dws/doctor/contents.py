@@ -15,6 +15,7 @@ from dws.protocol.releases import is_state, read_state, state_name
 from dws.sdk.calls import ClientCalls
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import DOMAINS
+from dws.tenancy.space import space_document
 from dws.tenancy.validation import unicode_host
 
 
@@ -33,12 +34,14 @@ class Contents(Struct):
     size_bytes: int
     free_bytes: int
     sites: list[str]
+    space: dict[str, object] | None = None
 
 
 def contents_of(status: ClusterStatus, sites: Sites) -> Contents:
     return Contents(
         (status.files or 0) + sites.files, (status.file_bytes or 0) + sites.size_bytes,
         Capacity.of(status.servers, status.copies).free_bytes, sites.names,
+        space_document(status.space, is_for_disks=True) if status.space else None,
     )  # fmt: skip
 
 

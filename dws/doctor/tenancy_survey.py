@@ -44,7 +44,7 @@ def check_tenancy(client: Client, status: ClusterStatus, key: ClientKey | None) 
         if is_filled or any(bucket.quota_bytes for bucket in config.buckets.values()):
             infos = client.buckets()
             sizes, kept = {it.name: it.size_bytes for it in infos}, {it.name: it.kept_bytes for it in infos}
-            yield from rules.quota_findings(config, sizes, kept)
+            yield from rules.quota_findings(config, sizes, kept, {it.name: it.space for it in infos})
             if is_filled:
                 yield history_finding(status, {it.name: it.kept_bytes + it.inherited_bytes for it in infos})
         yield from _sandboxed_sites(client, config)

@@ -163,6 +163,15 @@ def size_warning(text: str) -> str:
     return ""
 
 
+def bytes_text(count: float) -> str:
+    """Format a byte count with a binary unit, such as `1.5 KiB` for 1536."""
+    for unit in ("B", "KiB", "MiB", "GiB"):
+        if count < 1024:
+            return f"{count:.0f} B" if unit == "B" else f"{count:.1f} {unit}"
+        count /= 1024
+    return f"{count:,.1f} TiB"
+
+
 def period_text(seconds: float) -> str:
     """Format a setting in whole seconds exactly, such as `7 days` or `90 minutes`."""
     units = ((86_400, "day"), (3_600, "hour"), (60, "minute"))

@@ -444,7 +444,9 @@ class Reserved(_Message, tag="reserved"):
         absent: Indexes of pages that do not currently exist, or None if this is not reported.
         level: Which protocol features the balancer supports (see limits.LEVEL).
         room_bytes: The size at which a page of unknown size exceeds its bucket's quota, or -1 for no limit.
-        kept_bytes: The size of the cluster's history, to explain a web server's `full` error.
+        kept_bytes: The size of the cluster's history, for the `full` errors of clients before 0.7.0.
+        full_advice: What to tell the user if a web server has no space. Empty for a small upload.
+        quota_advice: What to tell the user if the upload exceeds `room_bytes`.
     """
 
     epoch: Epoch
@@ -459,6 +461,11 @@ class Reserved(_Message, tag="reserved"):
     level: Count = 0
     room_bytes: int = -1
     kept_bytes: Count = 0
+    full_advice: Text = ""
+    quota_advice: Text = ""
+
+    def __post_init__(self) -> None:
+        self.full_advice, self.quota_advice = self.full_advice[:TEXT_MAX], self.quota_advice[:TEXT_MAX]
 
 
 class Await(_Message, tag="await"):
@@ -734,10 +741,31 @@ class FolderUsage(_Message):
     # The part of the kept versions that a removed bucket of the same name left. It counts towards no quota.
     inherited_bytes: Count = 0
     inherited_versions: Count = 0
+    release_bytes: Count | None = None  # the part of `size_bytes` in sites' releases; None before 0.7.0
 
     @property
     def charged_bytes(self) -> int:
         return self.size_bytes + self.parts_bytes + self.kept_bytes - self.inherited_bytes
+
+
+class SpaceUse(_Message):
+    """The parts of the space that a top-level folder or the whole cluster takes, without counting copies.
+
+    Attributes:
+        release_bytes: None if `file_bytes` includes the releases, because the balancer is older than 0.7.0.
+        upload_bytes: The size of the parts of unfinished multipart uploads.
+        folder: The top-level folder in which to free the largest part, or "" if none is known.
+        keeps_versions: True if files that are removed there stay in the history.
+        obsolete_bytes: An estimate of the removed data that the cluster's disks have yet to delete.
+    """
+
+    file_bytes: Count = 0
+    kept_bytes: Count = 0
+    release_bytes: Count | None = 0
+    upload_bytes: Count = 0
+    folder: Text = ""
+    keeps_versions: bool = False
+    obsolete_bytes: Count = 0
 
 
 class UsageIs(_Message, tag="usage-is"):
@@ -1044,6 +1072,7 @@ class ClusterStatus(_Message, tag="cluster"):
     default_history: Text = ""  # the balancer's setting of this name
     run_id: Text = ""  # differs between two copies of a catalog in the same epoch; empty before 0.6.0
     lost: LossStatus | None = None  # None until every web server has reported its pages, and before 0.6.0
+    space: SpaceUse | None = None  # None before 0.7.0
 
     @property
     def unavailable_pages(self) -> int:

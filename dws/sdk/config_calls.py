@@ -10,13 +10,13 @@ from math import inf
 from typing import Final
 from urllib.parse import urlsplit
 
-from msgspec import Struct
+from msgspec import Struct, field
 from msgspec.structs import replace
 
 from dws.access.visibility import published_at, visibility
 from dws.errors import BadName, BadRequest, ConfigError, Conflict, ErrorReason, NotConfigured, Refused
 from dws.protocol.limits import LIST_MAX_ENTRIES
-from dws.protocol.messages import ANY, ClusterStatus, FolderUsage, Versions, View
+from dws.protocol.messages import ANY, ClusterStatus, SpaceUse, Versions, View
 from dws.protocol.names import AUDIT_PREFIX, IMPORT_LEDGERS, KEY_USE_PREFIX, S3_BUCKETS, checked_site
 from dws.protocol.public_names import is_reserved_host
 from dws.runtime.optional_dependencies import how_to_install
@@ -43,6 +43,7 @@ from dws.tenancy.records import ROOT, AccessKey, Bucket, Domain, LifecycleRule, 
 from dws.tenancy.records.domains import PREVIEW_DOMAINS
 from dws.tenancy.records.old_nodes import require_features
 from dws.tenancy.redirects import redirects_of
+from dws.tenancy.space import space_document, space_of
 from dws.tenancy.state_rules import check_key_ids, check_removable
 
 _QUOTA_MAX_BYTES: Final = (1 << 63) - 1
@@ -61,6 +62,7 @@ class BucketInfo(Struct, frozen=True):
         published_at: The domains on which anyone can read at least a part of it, even if it is private.
         inherited_bytes: The history that a removed bucket of its name left. No other field includes it.
         redirects: The domains that redirect to it, directly or through others.
+        space: The parts of `size_bytes`.
     """
 
     name: str
@@ -77,6 +79,7 @@ class BucketInfo(Struct, frozen=True):
     inherited_bytes: int = 0
     inherited_versions: int = 0
     redirects: tuple[Domain, ...] = ()
+    space: SpaceUse = field(default_factory=SpaceUse)
 
     @property
     def document(self) -> dict[str, object]:
@@ -91,7 +94,7 @@ class BucketInfo(Struct, frozen=True):
             "kept_versions": self.kept_versions, "kept_bytes": self.kept_bytes,
             "inherited_versions": self.inherited_versions, "inherited_bytes": self.inherited_bytes,
             "domains": [it.host for it in self.domains], "redirects": [it.host for it in self.redirects],
-            "published_at": self.published_at,
+            "published_at": self.published_at, "space": space_document(self.space),
         }  # fmt: skip
 
 
@@ -184,9 +187,10 @@ class ConfigCalls(ClientCalls):
         setting = (await self.status()).default_history
         if (default_s := default_history_s(setting)) > folder_s:
             return default_s
-        if setting and may_shorten and await self.internal.usage_of([name]) == [FolderUsage()]:
-            return default_s
-        return None
+        if not (setting and may_shorten):
+            return None
+        [usage] = await self.internal.usage_of([name])
+        return None if usage.pages or usage.parts_bytes or usage.kept_versions else default_s
 
     async def set_bucket(
         self, name: str, *, public: bool | None = None, quota_bytes: int | None = None,
@@ -561,6 +565,7 @@ async def bucket_infos(
             history_of(settings, name), used.kept_bytes - used.inherited_bytes,
             used.kept_versions - used.inherited_versions, tuple(published_at(config, folder)),
             used.inherited_bytes, used.inherited_versions, tuple(redirects.get(name, ())),
+            space_of(name, used, history_of(settings, name).keeps_versions),
         )
         for name, folder, used in zip(names, folders, usage, strict=True)
     ]  # fmt: skip

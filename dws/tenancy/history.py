@@ -1,6 +1,5 @@
 """The history policy of a top-level folder: which old versions it keeps, and for how long."""
 
-import shlex
 from collections.abc import Mapping
 from math import inf
 from typing import Final
@@ -8,6 +7,7 @@ from typing import Final
 from msgspec import Struct
 
 from dws.errors import Refused
+from dws.primitives.printable import shell_word
 from dws.primitives.stored_times import credible
 from dws.primitives.units import parse_history
 from dws.protocol.messages import GOVERNANCE, ObjectLock
@@ -112,12 +112,12 @@ def default_history_s(setting: str) -> float:
 
 def purge_command(bucket: str = ROOT) -> str:
     """Return the command that purges a bucket's history. It never names `/`, which means all buckets."""
-    return f"dws history {'NAME' if bucket == ROOT else shlex.quote(f'/{bucket}/')} --purge"
+    return f"dws history {'NAME' if bucket == ROOT else shell_word(f'/{bucket}/')} --purge"
 
 
 def history_remedy(bucket: str) -> str:
     """Return the advice for a bucket whose history fills the disks."""
     return (
         f"`{purge_command(bucket)} --erase` frees the space of all old versions that are not locked, and"
-        f" `dws bucket set {shlex.quote(bucket)} --history TIME` keeps fewer of them; or add a disk"
+        f" `dws bucket set {shell_word(bucket)} --history TIME` keeps fewer of them; or add a disk"
     )

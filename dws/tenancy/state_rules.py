@@ -10,7 +10,6 @@ from collections.abc import Iterable, Mapping
 from dws.errors import Refused
 from dws.primitives.units import period_text
 from dws.protocol.messages import COMPLIANCE, ObjectLock
-from dws.protocol.names import MULTIPART_PARTS, MULTIPART_UPLOADS
 from dws.tenancy.records import AccessKey, Bucket
 from dws.tenancy.records.domains import domain_in_use
 
@@ -64,8 +63,7 @@ def check_removable(
         held = f"{pages:,} pages and {size_bytes:,} bytes, counting any unfinished uploads"
         advice = f"`dws bucket rm -r {name}` removes it with its files, domains and keys"
         if not pages and size_bytes:
-            folders = (f"{it}{name}/" for it in (MULTIPART_UPLOADS, MULTIPART_PARTS))
-            advice = f"`dws rm -r {shlex.join(folders)}` aborts its unfinished uploads"
+            advice = f"`dws bucket abort-uploads {shlex.quote(name)}` aborts its unfinished uploads"
         raise Refused(f"the bucket {name!r} is not empty: it holds {held}; {advice}")
     if has_s3_versions:
         advice = f"delete them with an S3 client, or with `dws history /{name}/ --purge`"

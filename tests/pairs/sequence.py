@@ -44,6 +44,7 @@ ENABLED_BY = {
     previews.remove_preview: previews.deploy_preview,
     sites.add_and_withdraw_file: sites.deploy,
     sites.edit: sites.deploy,
+    sites.prune_releases: sites.deploy,
     sites.remove_domain: sites.add_domain,
     sites.rollback: sites.deploy,
     sites.set_and_remove_password: sites.add_domain,

@@ -17,6 +17,8 @@ _COUNTERS = (
     "file_bytes",
     "kept_versions",
     "kept_bytes",
+    "release_bytes",
+    "parts_bytes",
     "revisions",
     "inherited",
     "entries_sum",

@@ -13,13 +13,14 @@ from dws.balancer.metadata.entries import Entry, decode_entry
 from dws.balancer.metadata.layout import FOLDERS, HISTORY
 from dws.balancer.metadata.tables import Tables, end_of
 from dws.balancer.metadata.totals import CounterRows, Totals
-from dws.protocol.messages import FolderUsage, Record
+from dws.protocol.messages import FolderUsage, Record, SpaceUse
 from dws.protocol.names import MULTIPART_PARTS
 from dws.protocol.namespace import Kind, kind_of
 from dws.tenancy.history import NO_HISTORY, HistoryPolicy, folder_of, history_of
 from dws.tenancy.records import ROOT, Bucket, bucket_named_by, checksum_of, setting_of
 from dws.tenancy.records.kind import KINDS_BY_TYPE, Effect
 from dws.tenancy.records.registry import required_prefixes
+from dws.tenancy.space import space_of
 
 #: The kept versions that one step of a recount examines.
 _RECOUNT_ROWS: Final = 200
@@ -103,6 +104,7 @@ class FolderTotals(Struct, array_like=True):
     usage: FolderUsage = field(default_factory=FolderUsage)
     past: int = 0
     listed: int = 0
+    release_bytes: int = 0
 
 
 _decode_folder = msgspec.msgpack.Decoder(FolderTotals).decode
@@ -121,7 +123,11 @@ class DiskTenants(Settings):
 
     def usage_of(self, folder: str) -> FolderUsage:
         """Return a copy of a top-level folder's counters."""
-        return replace(self.folders[folder].usage)
+        counted = self.folders[folder]
+        return replace(counted.usage, release_bytes=counted.release_bytes)
+
+    def space_of(self, folder: str) -> SpaceUse:
+        return space_of(folder, self.usage_of(folder), self.policy_of(folder).keeps_versions)
 
     def is_empty(self, folder: str) -> bool:
         return self.folders[folder].usage == FolderUsage()
@@ -145,12 +151,16 @@ class DiskTenants(Settings):
             totals.file_bytes += size_bytes
         if (folder := _charged_folder(name, kind)) is None:
             return
-        usage = self.folders.edit(folder).usage
+        counted = self.folders.edit(folder)
         if kind is Kind.UPLOAD:
-            usage.parts_bytes += size_bytes
-        else:
-            usage.size_bytes += size_bytes
-            usage.pages += count
+            counted.usage.parts_bytes += size_bytes
+            totals.parts_bytes += size_bytes
+            return
+        counted.usage.size_bytes += size_bytes
+        counted.usage.pages += count
+        if kind is Kind.RELEASE:
+            counted.release_bytes += size_bytes
+            totals.release_bytes += size_bytes
 
     def count_past(self, folder: str, key: bytes, entry: Entry, count: int) -> None:
         """Add the entry with this key in HISTORY to the counters, or subtract it if `count` is -1."""

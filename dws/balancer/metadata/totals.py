@@ -49,6 +49,8 @@ class Totals(Struct):
     abandoned: list[int] = []
     entries_sum: int = 0
     config_checksum: int | None = None
+    release_bytes: int = 0
+    parts_bytes: int = 0
 
     def next_number(self) -> int:
         self.last_number += 1

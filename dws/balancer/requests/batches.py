@@ -46,6 +46,7 @@ from dws.balancer.requests.expiry import Expiry
 from dws.balancer.requests.history_limit import HistoryLimit
 from dws.balancer.requests.placement import Placement
 from dws.balancer.requests.quotas import Quotas
+from dws.balancer.requests.space_use import full_advice
 from dws.balancer.requests.state_guard import StateGuard
 from dws.errors import Conflict, NeverStored, Stale, TryAgain
 from dws.protocol.config import Config
@@ -577,10 +578,12 @@ class Batches:
         left_s = max(0.0, batch.deadline - now)
         backups = self._placement.direct_backups(batch, now) if request.direct else []
         absent = [index for index, page in enumerate(request.pages) if not self._catalog.visible(page.name)]
+        room_bytes = self._quotas.room_bytes(batch)
         return Reserved(
             self._head.epoch, batch.version, primary, skip, left_s, batch.copies, backups, knows_ends=True,
-            absent=absent, level=LEVEL, room_bytes=self._quotas.room_bytes(batch),
-            kept_bytes=self._catalog.totals.kept_bytes,
+            absent=absent, level=LEVEL, room_bytes=room_bytes, kept_bytes=self._catalog.totals.kept_bytes,
+            full_advice="" if batch.may_be_direct else full_advice(self._catalog, batch.pages),
+            quota_advice=self._quotas.stream_advice(batch) if room_bytes >= 0 else "",
         )  # fmt: skip
 
     def _outcome(self, batch: Batch) -> Outcome:

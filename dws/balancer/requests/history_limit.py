@@ -18,6 +18,7 @@ from dws.protocol.limits import REFUSAL_MEMORY_S, REFUSED_MAX
 from dws.protocol.messages import Error
 from dws.protocol.names import is_in_releases
 from dws.tenancy.history import history_remedy
+from dws.tenancy.space import breakdown_text
 
 #: How long a measurement of the spare space is used, so that most uploads need no look at the servers.
 _MEASURE_S: Final = 0.1
@@ -94,7 +95,8 @@ class HistoryLimit:
             Full.code,
             f"not enough disk space for the bucket {folder!r}: its history takes"
             f" {self._catalog.tenants.own_kept_bytes(folder):,} bytes, so it must leave the last"
-            f" {self._floor_bytes(capacity, folder):,} free bytes to other buckets. {history_remedy(folder)}",
+            f" {self._floor_bytes(capacity, folder):,} free bytes to other buckets. It has"
+            f" {breakdown_text(self._catalog.tenants.space_of(folder))}. {history_remedy(folder)}",
         )
 
 

@@ -20,7 +20,8 @@ from dws.balancer.members.server import Server
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.requests.batch import Batch
 from dws.balancer.requests.control_allowance import ControlAllowance
-from dws.errors import Full, TooFewServers, TryAgain, space_remedy
+from dws.balancer.requests.space_use import full_advice, measured_space
+from dws.errors import Full, TooFewServers, TryAgain
 from dws.protocol.capacity import Capacity
 from dws.protocol.extras import without_former_id
 from dws.protocol.limits import CONTROL_LEVEL, INLINE_MAX_BYTES, REFUSAL_MEMORY_S
@@ -264,8 +265,13 @@ class Placement:
             return None
         names = ", ".join(sorted(by_number[number].name for number in batch.full))
         text = f"only {len(holders)} of {batch.copies} copies were stored: no disk space left on {names}"
-        remedy = space_remedy(self._catalog.totals.kept_bytes)
-        return Error(Full.code, f"{text}. {remedy[0].upper()}{remedy[1:]}")
+        return self._with_advice(batch, Error(Full.code, text))
+
+    def _with_advice(self, batch: Batch, error: Error) -> Error:
+        if error.code != Full.code:
+            return error
+        cluster = measured_space(self._catalog, self._loads, self._members.copies)
+        return Error(Full.code, f"{error.text}. {full_advice(self._catalog, batch.pages, cluster)}")
 
     def undecided_on(
         self, number: int, batches: Iterable[Batch], counting: Callable[[Iterable[int]], int]
@@ -361,7 +367,7 @@ class Placement:
                 able += full
             elif not able:
                 text = "not enough disk space, and this folder has used today's share of the reserved space"
-                return Error(Full.code, f"{text}: {space_remedy(self._catalog.totals.kept_bytes)}")
+                return Error(Full.code, text)
         if chosen := list(islice(self._in_order(able, batch.copies, [], avoid), batch.copies)):
             return chosen
         # One server is enough, so the client waits for one that is still joining.
@@ -479,7 +485,7 @@ class Placement:
         elif holders:
             batch.targets = holders
         else:
-            return self._with_restart_wait(batch, targets, now)
+            return self._with_restart_wait(batch, self._with_advice(batch, targets), now)
         return None
 
     def candidates(
@@ -516,7 +522,7 @@ class Placement:
         if lacks_servers and self._can_await_servers(batch, now):
             self._has_early_upload = True
             return Error(TryAgain.code, error.text, _STARTING_RETRY_S)
-        return self._with_restart_wait(batch, error, now)
+        return self._with_restart_wait(batch, self._with_advice(batch, error), now)
 
     def _with_restart_wait(self, batch: Batch, error: Error, now: float) -> Error:
         """Tell the client to retry until its deadline if the missing servers may be restarting."""
@@ -549,8 +555,7 @@ class Placement:
             if (free_bytes := self._largest_upload_bytes(copies)) < max(1, size_bytes):
                 where = f"each of {copies} servers" if copies > 1 else "any server"
                 text = f"not enough disk space for {size_bytes:,} bytes on {where}"
-                text += f" (available: {free_bytes:,} bytes)"
-                return Error(Full.code, f"{text}: {space_remedy(self._catalog.totals.kept_bytes)}")
+                return Error(Full.code, f"{text} (available: {free_bytes:,} bytes)")
             return Error(TryAgain.code, "servers with free space are busy or failed this client", _RETRY_S)
         # Any server that is not dead may become usable soon: it may not have registered since the balancer
         # started, or it may be briefly unresponsive.

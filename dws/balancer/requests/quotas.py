@@ -19,6 +19,7 @@ from dws.errors import RETRY_AFTER_UPLOADS, ErrorReason, Full
 from dws.protocol.messages import Error
 from dws.protocol.temporary_pages import upload_of
 from dws.tenancy.config import quota_of
+from dws.tenancy.space import quota_advice
 
 #: Beyond this many completed multipart uploads whose parts remain, the oldest ones count twice.
 _COMPLETIONS_MAX: Final = 100
@@ -48,11 +49,14 @@ class Quotas:
 
     def room_bytes(self, batch: Batch) -> int:
         """Return the size at which the client should give up a stream of unknown size, or -1 for no limit."""
-        stream = next((page.name for page in batch.pages.values() if page.size < 0), None)
-        folder = charged_folder(stream) if stream else None
-        if stream is None or folder is None or not (quota_bytes := quota_of(self._tenants.buckets, folder)):
+        stream, folder = _stream_of(batch)
+        if not folder or not (quota_bytes := quota_of(self._tenants.buckets, folder)):
             return -1
         return max(0, quota_bytes - self._used_bytes(folder, batch, False)) + self._freed_bytes(stream)
+
+    def stream_advice(self, batch: Batch) -> str:
+        """Return how to make room for a stream that exceeds `room_bytes`."""
+        return quota_advice(self._tenants.space_of(_stream_of(batch)[1]))
 
     def commit(self, batch: Batch) -> Error | None:
         """Return an error if a fully uploaded batch does not fit. Otherwise count it as being committed."""
@@ -131,16 +135,16 @@ class Quotas:
             pending_bytes = self._committing[folder] + (self._uploading[folder] if counts_claims else 0)
             if used_bytes + pending_bytes + more_bytes > quota_bytes:
                 in_progress = f", uploads in progress claim {pending_bytes:,}" if pending_bytes else ""
-                kept_bytes = self._tenants.own_kept_bytes(folder)
-                kept = f" ({kept_bytes:,} of them in its history)" if kept_bytes else ""
-                remedy = "Purge old versions with `dws history --purge`" if kept_bytes else "Remove files"
+                advice = quota_advice(self._tenants.space_of(folder))
                 if is_temporary := used_bytes + more_bytes <= quota_bytes:
-                    remedy = f"{RETRY_AFTER_UPLOADS} (an interrupted one ends within a minute)"
+                    advice = (
+                        f"{RETRY_AFTER_UPLOADS} (an interrupted one ends within a minute), or raise the quota"
+                        " with `dws bucket set`"
+                    )
                 return Error(
                     Full.code,
                     f"quota exceeded: the bucket {folder!r} may hold {quota_bytes:,} bytes. It holds"
-                    f" {used_bytes:,}{kept}{in_progress}, and this write adds {more_bytes:,}. {remedy}, or"
-                    " raise the quota with `dws bucket set`",
+                    f" {used_bytes:,}{in_progress}, and this write adds {more_bytes:,}. {advice}",
                     reason=ErrorReason.QUOTA,
                     is_temporary=is_temporary,
                 )
@@ -150,6 +154,12 @@ class Quotas:
         """Assert that the claims are exactly those of the open `batches`."""
         claims = sum((batch.growth for batch in batches), Counter[str]())
         assert claims == self._uploading + self._committing
+
+
+def _stream_of(batch: Batch) -> tuple[str, str]:
+    """Return a batch's page of unknown size and the folder that it is charged to. Either may be ""."""
+    stream = next((page.name for page in batch.pages.values() if page.size < 0), "")
+    return stream, stream and (charged_folder(stream) or "")
 
 
 def _upload_of(completion: Batch) -> str:

@@ -11,7 +11,7 @@ import click
 
 from dws.cli import exits, output, released
 from dws.cli.diagnostics.doctor import explain_outage
-from dws.cli.diagnostics.overview import Inspector, overview_text
+from dws.cli.diagnostics.overview import Inspector, overview_text, space_lines
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.client.tunnel import GATEWAYS_BALANCER
@@ -42,6 +42,7 @@ from dws.protocol.messages import (
 from dws.protocol.names import check_name, format_version
 from dws.protocol.places import is_configured
 from dws.protocol.urls import candidates
+from dws.tenancy.space import space_document
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client
@@ -74,9 +75,10 @@ Examples:
 def status(session: Session, /, watch: bool, details: bool = False) -> int:
     """Show the cluster's hosts, files, sites, last backup and problems.
 
-    The files are those that were uploaded, and those of each site's active release. The `free` column is the
-    space available for uploads: the free disk space or the remaining quota, minus a reserve (free_reserve,
-    5 % by default). --json, and a cluster without `dws host run`, always show the details.
+    The files are those that were uploaded, and those of each site's active release. Under `used by`, all
+    deployed files count as releases. The `free` column is the space available for uploads: the free disk
+    space or the remaining quota, minus a reserve (free_reserve, 5 % by default). --json, and a cluster
+    without `dws host run`, always show the details.
 
     Problems do not change the exit code; use `dws doctor` for that. The exit code is 4 if the balancer does
     not respond. With --watch, the error is shown and the command keeps retrying, unless a gateway refuses the
@@ -102,12 +104,13 @@ def _report(session: Session, client: "Client", inspector: Inspector | None) -> 
     relay, backups, bulk = client.relay, survey_backups(client, status), survey_bulk_changes(client, status)
     relay = session.gateway if relay == GATEWAYS_BALANCER else relay
     added = {"relay": relay, "backup": to_plain(backups.health), "bulk_changes": bulk.documents}
+    space = {"space": status.space and space_document(status.space, is_for_disks=True)}
     if inspector and session.cluster_has_keys and _is_known_to_run_on_hosts(client, status):
         lines = [f"backup    {backups.text or 'unknown'}", *_activity_text(status, bulk.findings)]
         text = overview_text(status, inspector.latest(client, status), lines)
     else:
         text = status_text(status, relay, backups.text, bulk.findings, session.gateway)
-    return to_plain(status) | added, text
+    return to_plain(status) | added | space, text
 
 
 def _is_known_to_run_on_hosts(client: "Client", status: ClusterStatus) -> bool:
@@ -142,6 +145,7 @@ def status_text(
             f"cluster   {status.cluster.hex() or 'none yet'}, epoch {status.epoch},"
             f" decision {status.decision:,}, up {output.duration_text(status.uptime_s)}",
             *_contents_text(status),
+            *map(output.printable, space_lines(status)),
             f"work      policy {status.policy}, {status.lookups:,} lookups,"
             f" {status.open_batches:,} uploads open, {status.garbage:,} obsolete copies to delete",
             *([] if jobs is None else [f"jobs      {output.counted(jobs, 'backup job')} sent (PUSH/PULL)"]),

@@ -19,6 +19,7 @@ from dws.protocol.capacity import Space
 from dws.protocol.messages import DEAD, JOINING, ClusterStatus, ServerStatus
 from dws.sdk.client import Client, calls_of
 from dws.sdk.transport.thread_runner import complete
+from dws.tenancy.space import breakdown_text, remedy_of
 
 _SITES_LISTED: Final = 5
 _PROBLEMS_LISTED: Final = 10
@@ -120,8 +121,17 @@ def _contents_lines(status: ClusterStatus, sites: Sites | str) -> Iterator[str]:
         yield f"files     {files}"
         yield f"sites     {', '.join(contents.sites[:_SITES_LISTED]) or 'none'}{more}"
     copies = output.counted(status.copies, "copy")
-    history = f"; history keeps {output.bytes_text(status.kept_bytes)}" if status.kept_bytes else ""
+    shows_history = status.kept_bytes and not status.space
+    history = f"; history keeps {output.bytes_text(status.kept_bytes)}" if shows_history else ""
     yield f"space     {output.bytes_text(contents.free_bytes)} left for files, with {copies} of each{history}"
+    yield from space_lines(status)
+
+
+def space_lines(status: ClusterStatus) -> Iterator[str]:
+    """Yield the lines that say what takes the space, unless nothing does or the balancer is too old."""
+    if status.space and (remedy := remedy_of(status.space, is_for_disks=True)):
+        yield f"used by   {breakdown_text(status.space)}"
+        yield f"to free   {remedy}"
 
 
 def _problem_lines(report: DoctorReport | str) -> Iterator[str]:

@@ -10,7 +10,7 @@ from dws.access.principal import Action, FrontEnd, Principal
 from dws.cli import exits, output, prompts, times, windows
 from dws.cli.option_groups import CLIENT_GROUPS, grouped
 from dws.cli.session import Session, client_command
-from dws.cli.tenancy import bucket_retention
+from dws.cli.tenancy import bucket_retention, bucket_space
 from dws.cli.tenancy.bucket_retention import RetentionFlags, settings_of
 from dws.errors import NotConfigured
 from dws.primitives.units import is_off
@@ -18,6 +18,7 @@ from dws.protocol.names import checked_site
 from dws.tenancy.bucket_history import HistoryChange
 from dws.tenancy.history import purge_command
 from dws.tenancy.records import ROOT, Bucket
+from dws.tenancy.space import breakdown_text, remedy_of, sizes_of
 from dws.tenancy.validation import checked_bucket
 
 if TYPE_CHECKING:
@@ -64,6 +65,7 @@ Examples:
   dws bucket set shop --history 30d      keep replaced and removed versions for 30 days
   dws bucket set / --private             make every folder private that has no setting of its own
   dws bucket ls
+  dws bucket uploads                     list the unfinished uploads, which take space
 """
 )
 def bucket() -> None:
@@ -183,8 +185,8 @@ def set_(
 def ls(session: Session, /) -> None:
     """List the buckets and other top-level folders, with their sizes, history and readers.
 
-    SIZE includes KEPT, the size of the replaced and removed versions. A removed bucket is listed for as long
-    as it keeps any.
+    SIZE is the sum of FILES, RELEASES, unfinished UPLOADS and KEPT, the replaced and removed versions. A
+    removed bucket is listed for as long as it keeps any.
     """
     with session.client() as client:
         buckets, keys, passwords = client.buckets(), _valid_keys(client), client.passwords()
@@ -196,14 +198,23 @@ def ls(session: Session, /) -> None:
             _quota_text(it),
             bucket_retention.history_text(it),
             output.bytes_text(it.kept_bytes + it.inherited_bytes),
+            output.bytes_text(it.space.file_bytes),
+            "?" if it.space.release_bytes is None else output.bytes_text(it.space.release_bytes),
+            output.bytes_text(it.space.upload_bytes),
             _readers_text(it, keys, passwords),
         )
         for it in buckets
     )
-    headings = ("BUCKET", ">SIZE", ">OBJECTS", ">QUOTA", ">HISTORY", ">KEPT", "READABLE BY")
+    headings = (
+        "BUCKET", ">SIZE", ">OBJECTS", ">QUOTA", ">HISTORY", ">KEPT", ">FILES", ">RELEASES", ">UPLOADS",
+        "READABLE BY",
+    )  # fmt: skip
     documents = (_document(each, keys) for each in buckets)
     empty = "there are no buckets; create one with `dws bucket create NAME`"
     session.print_list(documents, headings, rows, empty)
+    largest = max((it.space for it in buckets), key=lambda it: max(sizes_of(it).values()), default=None)
+    if largest and not session.json and (remedy := remedy_of(largest)):
+        output.say(output.printable(f"to free the most space, {remedy}"))
 
 
 @bucket.command(epilog="\b\nExamples:\n  dws bucket show shop\n")
@@ -218,10 +229,15 @@ def show(session: Session, /, name: str) -> None:
         return
     holders = [key for key in keys if _has_grant(key, info, Action.READ, Action.DEPLOY)]
     inherited = f"{output.bytes_text(info.inherited_bytes)} of a removed bucket's history, outside the quota"
+    contents = output.counted(info.pages, "object") + " and unfinished uploads" * bool(
+        info.space.upload_bytes
+    )
+    remedy = remedy_of(info.space)
     lines = [
         ("bucket", info.name),
         ("created", output.time_text(info.settings.created_at if info.settings else 0.0)),
-        ("size", f"{output.bytes_text(info.size_bytes)} in {output.counted(info.pages, 'object')}"),
+        ("size", f"{output.bytes_text(info.size_bytes)} in {contents}"),
+        *([("used by", breakdown_text(info.space)), ("to free", remedy)] if remedy else []),
         ("quota", _quota_text(info)),
         ("history", bucket_retention.history_text(info)),
         ("kept", f"{output.bytes_text(info.kept_bytes)} in {output.counted(info.kept_versions, 'version')}"),
@@ -325,6 +341,10 @@ def allow_app(session: Session, /, prefix: str) -> None:
     with session.client() as client:
         client.internal.run(bucket_reuse.allow_app, prefix)
     session.print_result({"prefix": prefix}, output.printable(f"apps may serve {prefix} again"))
+
+
+for _command in (bucket_space.uploads, bucket_space.abort_uploads, bucket_space.prune_releases):
+    bucket.add_command(_command)
 
 
 def _settings_in_use(client: "Client", name: str) -> Bucket:

@@ -10,6 +10,7 @@ from dws.protocol.limits import GIB
 from dws.protocol.messages import ALIVE, DRAINING, SUSPECT, ClusterStatus, ServerStatus
 from dws.tenancy.history import history_remedy
 from dws.tenancy.records import ROOT
+from dws.tenancy.space import breakdown_text, remedy_of
 
 #: History is named as a cause if it is more than this fraction of all stored data.
 _HISTORY_SHARE: Final = 0.05
@@ -36,23 +37,24 @@ def server_space_findings(
             f"its disk has {server.inodes_free:,} of {server.inodes:,} inodes left, and is full without any",
             "delete other files on that file system (see `du --inodes`), enlarge it, or add a disk",
         )  # fmt: skip
-    purge = "purge history, " if _has_much_history(status) else ""
+    free, stores = _freeing_remedy(status), _stores_text(status)
     quota = "" if server.disk_full else "raise its --quota if the disk has space, "
-    remedy = f"{purge}free disk space, {quota}or add another server"
+    remedy = f"{free}; or free disk space, {quota}or add another server"
     if Space.of(server).is_full:
+        is_spare = not Capacity.of(status.servers, status.copies).is_full
         yield problem(
             "disk-full", server.name,
             f"{'its disk' if server.disk_full else 'it'} is full: {server.bytes_free:,} bytes are left for "
-            "uploads, and larger uploads skip this server",
-            _full_disk_remedy(server, purge) if server.disk_full else f"{remedy} and drain this one",
+            f"uploads, and larger uploads {'skip this server' if is_spare else 'fail'}{stores}",
+            _full_disk_remedy(server, free) if server.disk_full else remedy,
         )  # fmt: skip
         return
     if server.refused_bytes:
         text = f"recently refused an upload for lack of space, at {server.refused_bytes:,} bytes"
         if server.refused_bytes <= server.bytes_free:
             text += "; the disk shows free space, so check the file system's own quotas"
-        yield problem("uploads-refused", server.name, text, remedy)
-    left = f"{server.bytes_free:,} of {Space.of(server).size_bytes:,} bytes are left"
+        yield problem("uploads-refused", server.name, text + stores, remedy)
+    left = f"{server.bytes_free:,} of {Space.of(server).size_bytes:,} bytes are left{stores}"
     remedy += " and run `dws rebalance`"
     if _is_low(server):
         yield notice("disk-low", server.name, f"is nearly full: {left}", remedy)
@@ -71,11 +73,11 @@ def _filled_by_others(server: ServerStatus, probe: ServerProbe) -> Iterator[Find
         yield notice("disk-low", server.name, text, remedy)
 
 
-def _full_disk_remedy(server: ServerStatus, purge: str) -> str:
+def _full_disk_remedy(server: ServerStatus, free: str) -> str:
     return (
         f"free disk space until `df` shows 100 MiB; uploads then resume by themselves. Pages take"
         f" {server.bytes_stored:,} bytes there. If other files take the rest (see `du -x`), stop the program"
-        f" that writes them and delete them. Otherwise {purge}enlarge the disk, or add another one"
+        f" that writes them and delete them. Otherwise {free}; or enlarge the disk, or add another one"
     )
 
 
@@ -93,14 +95,13 @@ def cluster_space_findings(status: ClusterStatus, live: Sequence[ServerStatus]) 
     fits = (
         f"at most {capacity.largest_upload_bytes:,} more bytes fit on {counted(status.copies, 'web server')}"
     )
-    remove = "purge history" if _has_much_history(status) else "remove pages and purge any history"
     quotas = "" if full and all(it.disk_full for it in full) else "raise --quota where disks have space, "
-    remedy = f"{remove}, {quotas}free disk space, or add web servers"
+    remedy = f"{_freeing_remedy(status)}; or {quotas}free disk space, or add web servers"
     if capacity.is_full:
-        yield problem("no-room", "cluster", f"{fits}: larger puts fail", remedy)
+        yield problem("no-room", "cluster", f"{fits}: larger puts fail{_stores_text(status)}", remedy)
     elif status.refused_bytes:
         text = f"an upload of {status.refused_bytes:,} bytes was recently refused for lack of space: {fits}"
-        yield problem("uploads-refused", "cluster", text, remedy)
+        yield problem("uploads-refused", "cluster", text + _stores_text(status), remedy)
 
 
 def is_filled_by_history(status: ClusterStatus) -> bool:
@@ -124,8 +125,18 @@ def history_finding(status: ClusterStatus, kept: Mapping[str, int]) -> Finding:
 
 
 def more_space_remedy(status: ClusterStatus) -> str:
-    purge = "purge history" if _has_much_history(status) else "remove pages"
-    return f"add a disk or a host, raise --quota where disks have space, or {purge}"
+    return f"add a disk or a host, raise --quota where disks have space, or {_freeing_remedy(status)}"
+
+
+def _freeing_remedy(status: ClusterStatus) -> str:
+    if status.space and (remedy := remedy_of(status.space, is_for_disks=True)):
+        return remedy
+    return "purge history" if _has_much_history(status) else "remove what `dws bucket ls` shows"
+
+
+def _stores_text(status: ClusterStatus) -> str:
+    """Return the end of a finding's text. A balancer before 0.7.0 does not report the parts."""
+    return f"; the cluster has {breakdown_text(status.space)}" if status.space else ""
 
 
 def _has_much_history(status: ClusterStatus) -> bool:

@@ -12,15 +12,16 @@ from typing import Final
 
 from dws.access.visibility import is_open_by_default, stored_visibility, visibility
 from dws.doctor.rules.findings import Finding, notice, problem
-from dws.protocol.messages import ClusterStatus, Record
+from dws.protocol.messages import ClusterStatus, Record, SpaceUse
 from dws.protocol.names import IGNORED_ACLS, reserved_app_prefix
 from dws.protocol.public_names import is_reserved_host
 from dws.protocol.temporary_pages import IGNORED_ACL_KEEP_S, UPLOAD_KEY
 from dws.tenancy.audit import time_text
 from dws.tenancy.certificates import CertificateInfo, CertificateState
 from dws.tenancy.config import ClusterConfig, quota_of
-from dws.tenancy.history import history_of, purge_command
+from dws.tenancy.history import history_of
 from dws.tenancy.records import AccessKey
+from dws.tenancy.space import breakdown_text, quota_remedy
 
 #: The quota that an older release's `dws restore` leaves on a bucket if it is interrupted.
 LIFTED_QUOTA_BYTES: Final = (1 << 63) - 2
@@ -105,27 +106,26 @@ def keyless_findings(config: ClusterConfig) -> Iterator[Finding]:
 
 
 def quota_findings(
-    config: ClusterConfig, sizes: Mapping[str, int], kept: Mapping[str, int]
-) -> Iterator[Finding]:
+    config: ClusterConfig, sizes: Mapping[str, int], kept: Mapping[str, int],
+    spaces: Mapping[str, SpaceUse] = {},
+) -> Iterator[Finding]:  # fmt: skip
     """Yield a finding for each bucket that is nearly full, or whose quota a restore has lifted.
 
     Args:
         sizes: The bytes that count towards each bucket's quota.
         kept: How many of those bytes belong to kept versions.
+        spaces: All parts of those bytes, where they are known.
     """
     for name, size_bytes in sizes.items():
         quota_bytes = quota_of(config.buckets, name)
         if quota_bytes and 100 * size_bytes >= _QUOTA_PERCENT * quota_bytes:
             percent = 100 * size_bytes // quota_bytes
             text = f"the bucket uses {percent} % of its quota: {size_bytes:,} of {quota_bytes:,} bytes"
-            free = "remove files"
-            if kept_bytes := kept.get(name):
-                text += f", of which its history keeps {kept_bytes:,}"
-                free = f"purge kept versions with `{purge_command(name)}`, shorten its --history"
-            elif history_of(config.buckets, name).keeps_versions:
-                free = f"remove files and purge them from its history with `{purge_command(name)}`"
-            remedy = f"{free}, or raise the quota: dws bucket set {shlex.quote(name)} --quota SIZE"
-            yield notice("bucket-full", name, text, remedy)
+            kept_bytes, keeps_versions = kept.get(name, 0), history_of(config.buckets, name).keeps_versions
+            use = spaces.get(
+                name, SpaceUse(size_bytes - kept_bytes, kept_bytes, None, 0, name, keeps_versions)
+            )
+            yield notice("bucket-full", name, f"{text}; it has {breakdown_text(use)}", quota_remedy(use))
     for name, bucket in config.buckets.items():
         if bucket.quota_bytes == LIFTED_QUOTA_BYTES:
             text = "the bucket's quota is not in force, because a restore has not finished"

@@ -90,7 +90,7 @@ class Pair:
         for folder in FOLDERS:
             assert catalog.tenants.folders[folder].listed == model.history.listed[folder]
             if folder not in totals.recounts:
-                assert catalog.tenants.usage_of(folder) == model.tenants.usage_of(folder)
+                assert catalog.tenants.folders[folder].usage == model.tenants.usage_of(folder)
             if model.history.dropped[folder]:
                 dropped = [set(it.history.dropped_before(folder, at, 1_000)) for it in (catalog, model)]
                 assert dropped[0] == dropped[1]

@@ -149,7 +149,7 @@ def test_full_error_names_the_history_but_no_bucket(cluster: Cluster) -> None:
         cluster.write(record("/shop/a", 0, bytes(5_000)))
     cluster.fill()
     text = cluster.reserve(99, page("/blog/a")).text
-    assert "history" in text and "5,000 bytes" in text and "--purge" in text and "shop" not in text
+    assert "history" in text and "--purge" in text and "shop" not in text and "KiB" not in text
 
 
 def test_removed_records_do_not_count_towards_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:

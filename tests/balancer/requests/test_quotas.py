@@ -105,7 +105,7 @@ def test_a_bucket_fills_up_exactly_and_others_are_not_affected(shop: Shop) -> No
     assert shop.put("/shop/a", 60) and not shop.put("/shop/b", 41) and shop.put("/shop/b", 40)
     assert shop.put("/shop/a", 60) and not shop.put("/shop/a", 61)
     assert shop.put("/shopping/a", 500)
-    assert shop.usage() == FolderUsage(100, 2, 0)
+    assert shop.usage() == FolderUsage(100, 2, 0, release_bytes=0)
 
 
 def test_a_bucket_above_its_quota_can_still_shrink(shop: Shop) -> None:

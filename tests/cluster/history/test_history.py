@@ -109,7 +109,7 @@ def test_history_counts_towards_the_quota_until_it_is_purged(client: dws.Client)
     client.put({"/quota/a": b"2" * 40})
     info = client.bucket("quota")
     assert (info.size_bytes, info.kept_bytes, info.kept_versions, info.pages) == (80, 40, 1, 1)
-    with pytest.raises(Full, match="40 of them in its history"):
+    with pytest.raises(Full, match="history 40 B"):
         client.put({"/quota/a": b"3" * 40})
     assert [it.version for it in client.purge("/quota/").purged] == [first]
     with pytest.raises(NotFound, match="no such version"):

@@ -53,7 +53,7 @@ def test_shortening_the_history_frees_full_disks(cluster: Make) -> None:
         client.put({"/logs/a": OLD})
         client.remove(["/logs/a"])
         for source in (NEW, io.BytesIO(NEW)):
-            with pytest.raises(Full, match=f"history .* {len(OLD):,} bytes.*--purge"):
+            with pytest.raises(Full, match=r"history 6\.0 MiB.*--purge"):
                 client.put({"/logs/a": source})
         client.set_bucket("logs", history_s=0)
         until(lambda: has_put(running, "/logs/a", NEW), "room once the history is purged")

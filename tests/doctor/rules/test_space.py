@@ -23,6 +23,13 @@ def test_lack_of_space_is_blamed_on_history_if_there_is_some(
     assert is_filled_by_history(seen) == bool(codes and kept_bytes)
 
 
+@pytest.mark.parametrize(("servers", "effect"), [(1, "fail"), (2, "skip this server")])
+def test_uploads_skip_a_full_server_only_if_another_takes_them(servers: int, effect: str) -> None:
+    seen = status(*[server(1, bytes_free=1, bytes_stored=99), server(2)][:servers], copies=1)
+    [finding] = [it for it in examine(Observations(seen, seen)) if it.code == "disk-full"]
+    assert finding.text.endswith(f"larger uploads {effect}")
+
+
 def test_history_finding_names_the_largest_buckets_and_never_suggests_purging_all() -> None:
     seen = status(kept_bytes=3000, bytes_visible=1000)
     finding = history_finding(seen, {"empty": 0, "shop": 500, "logs": 2500})

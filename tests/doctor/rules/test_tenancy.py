@@ -72,5 +72,5 @@ def test_doctor_reports_private_buckets_in_a_cluster_without_keys() -> None:
 
 def test_the_advice_for_a_full_bucket_names_its_history() -> None:
     config = config_of(Bucket("shop", quota_bytes=100, history_s=60))
-    [finding] = rules.quota_findings(config, {"shop": 95}, {"shop": 40})
-    assert "history keeps 40" in finding.text and "--purge" in finding.next
+    [finding] = rules.quota_findings(config, {"shop": 95}, {"shop": 60})
+    assert "history 60 B" in finding.text and "--purge" in finding.next

@@ -161,7 +161,11 @@ def abort_multipart_upload(step: Step) -> None:
     send, content = s3_client(step.cluster, step.bucket.key), step.new_content(PLAIN_FILES[0])
     upload = send.start_upload(step.bucket.folder + content.path)
     assert send(f"PUT {upload}&partNumber=1", content.body).status == HTTPStatus.OK
-    assert send(f"DELETE {upload}").status == HTTPStatus.NO_CONTENT
+    if step.flip("with the command"):
+        step.cluster.command("bucket", "abort-uploads", step.bucket.name, "--yes")
+        assert send(f"GET {upload}").code == "NoSuchUpload"
+    else:
+        assert send(f"DELETE {upload}").status == HTTPStatus.NO_CONTENT
 
 
 @operation(0.7, bucket_exists, accepts_uploads)

@@ -107,6 +107,12 @@ def rollback(step: Step) -> None:
     assert not had_password or is_refused(step, MEMBERS_PAGE), "the rollback has removed the password"
 
 
+@operation(0.7, bucket_exists, earlier_releases)
+def prune_releases(step: Step) -> None:
+    step.cluster.command("bucket", "prune-releases", step.bucket.name, "--yes")
+    assert not earlier_releases(step)
+
+
 def is_refused(step: Step, path: str) -> bool:
     return answer_to(lambda: visit(step.cluster, step.bucket, path, is_anonymous=True)).status in REFUSALS
 

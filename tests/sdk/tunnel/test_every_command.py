@@ -28,7 +28,7 @@ THROUGH_TUNNEL = {
         "history /shop/a", "host ls", "lost accept --yes", "lost ls", "ls", "password ls",
         "password set /shop ann", "put site --to /shop", "rebalance", "releases /blog", "restore {backup}",
         "sites", "stat /shop/a", "status", "trace get /shop/a", "trace put site/index.html", "why /shop/a",
-        "proxy ls",
+        "proxy ls", "bucket uploads", "bucket abort-uploads shop", "bucket prune-releases blog --yes",
     ],
     exits.NOT_FOUND: [
         "access-key revoke none", "alert rm none", "alert test none", "app-group rm /none east",

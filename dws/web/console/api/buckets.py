@@ -114,7 +114,9 @@ async def _bucket_document(call: Call, info: BucketInfo) -> Document:
     settings = info.settings
     is_in_use = bool(info.pages or not settings or not settings.removed_at)
     return folder_document(call, f"/{info.name}/") | {
-        **selected(info.document, "name", "size_bytes", "kept_bytes", "quota_bytes", "domains", "redirects"),
+        **selected(
+            info.document, "name", "size_bytes", "kept_bytes", "quota_bytes", "domains", "redirects", "space"
+        ),
         "files": info.pages,
         "is_removed": bool(settings and settings.removed_at),
         "may_delete": is_in_use and await may_delete(call, f"/{info.name}/", is_bucket=True),

@@ -52,10 +52,15 @@ export function visibility(folder) {
   return listable ? pill("names are public", "warn") : pill("private", "good");
 }
 
-function usage({size_bytes: sizeBytes, quota_bytes: quotaBytes, kept_bytes: keptBytes}) {
-  const kept = keptBytes > 0 && sub(`includes ${bytes(keptBytes)} of history`);
-  if (!quotaBytes) return [`${bytes(sizeBytes)}, no quota`, kept];
-  const share = Math.min(1, sizeBytes / quotaBytes), filled = el("i", {class: share >= .9 && "full"});
+function usage({size_bytes: sizeBytes, quota_bytes: quotaBytes, space}) {
+  const share = quotaBytes ? Math.min(1, sizeBytes / quotaBytes) : 0;
+  // The file list explains a bucket that has mostly files, so that one needs advice only when it is full.
+  const parts = [
+    sizeBytes > space.file_bytes && sub(space.text),
+    (share >= .9 || sizeBytes > 2 * space.file_bytes) && sub(`To free space, ${space.remedy}`),
+  ];
+  if (!quotaBytes) return [`${bytes(sizeBytes)}, no quota`, parts];
+  const filled = el("i", {class: share >= .9 && "full"});
   filled.style.width = `${sizeBytes && Math.max(1.5, 100 * share)}%`;
-  return [`${bytes(sizeBytes)} of ${bytes(quotaBytes)}`, el("span", {class: "bar", "aria-hidden": "true"}, filled), kept];
+  return [`${bytes(sizeBytes)} of ${bytes(quotaBytes)}`, el("span", {class: "bar", "aria-hidden": "true"}, filled), parts];
 }

@@ -34,10 +34,12 @@ export function clusterPage({signal}) {
   ];
 }
 
-const overview = ({files, size_bytes, free_bytes, sites}) => details([
+const overview = ({files, size_bytes, free_bytes, sites, space}) => details([
   ["Files", `${files.toLocaleString("en")} (${bytes(size_bytes)})`],
   ["Sites", sites.length.toLocaleString("en")],
   ["Space left", bytes(free_bytes)],
+  space?.remedy && ["Used by", space.text],
+  space?.remedy && ["To free space", space.remedy],
 ]);
 
 const BACKUP_TONES = {ok: "good", failed: "bad", overdue: "bad"};
