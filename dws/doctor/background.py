@@ -62,7 +62,7 @@ class Examiner:
 
     def __init__(self, balancer: str, keys: Path | None, limits: TimeLimits = _REPEATED) -> None:
         self._connection = _Connection(balancer, keys)
-        self._checks = Checks(self._connection, {}, limits)
+        self._checks = Checks(self._connection, {}, limits, reads_log=False)
 
     @property
     def is_conclusive(self) -> bool:

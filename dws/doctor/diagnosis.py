@@ -14,6 +14,7 @@ from dws.doctor.connection import Connection
 from dws.doctor.host_survey import HostSurvey, survey_hosts
 from dws.doctor.probes import clock_skew_s, probe_servers
 from dws.doctor.proxy_survey import survey_proxies
+from dws.doctor.refusal_survey import survey_refusals
 from dws.doctor.release_survey import CHECK_MAX_S
 from dws.doctor.reports import DoctorReport
 from dws.doctor.rules.cluster import examine
@@ -49,18 +50,25 @@ QUICK: Final = TimeLimits(scans_s=1.0, total_s=14.0, releases_s=1.0)
 
 
 class Checks:
-    """All checks of one cluster. A check that cannot run keeps its earlier findings, and adds a notice."""
+    """All checks of one cluster. A check that cannot run keeps its earlier findings, and adds a notice.
 
-    def __init__(self, session: Connection, sites: Mapping[str, str], limits: TimeLimits) -> None:
+    Strangers can fill the request log, so `reads_log` must be False for alerts and uptime checkers.
+    """
+
+    def __init__(
+        self, session: Connection, sites: Mapping[str, str], limits: TimeLimits, *, reads_log: bool = True
+    ) -> None:
         self.is_conclusive = False
         """True if the last run completed every check other than the scans."""
         self._session, self._sites, self._limits = session, sites, limits
+        self._reads_log = reads_log
         self._probes: dict[int, ServerProbe] = {}
         self._hosts = HostSurvey()
         self._hidden: dict[str, str] = {}
         self._scans = Scans(session, sites, limits.releases_s)
         self._server_survey = Survey("servers-unchecked", "the connections to the web servers")
         self._host_survey = Survey("hosts-unchecked", "the hosts")
+        self._refusal_survey = Survey("refusals-unchecked", "the refused requests")
         self._catalog_surveys: dict[Survey, Callable[[Client, ClusterStatus], Iterable[Finding]]] = {
             Survey("certificates-unchecked", "the certificates"): self._check_certificates,
             Survey("apps-unchecked", "the prefixes of apps"): self._check_apps,
@@ -76,6 +84,9 @@ class Checks:
         with session.client() as client:
             first = client.status()
             self._server_survey.start(partial(self._probe_servers, first))
+            if self._reads_log:
+                # It starts early, so that its wait for a down host overlaps those of the other checks.
+                self._refusal_survey.start(partial(survey_refusals, session, first))
             second_due = time.monotonic() + _BETWEEN_S
             unchecked = self._server_survey.wait(second_due)
             if unchecked or not is_steady(first, self._probes):
@@ -100,6 +111,7 @@ class Checks:
         found = [*examine(seen), *others]
         if hosts.snapshot is not None:
             found = adapted_to_hosts(found, hosts.snapshot)
+        found += self._refusal_survey.wait(scans_deadline)
         problems = [finding for finding in found if finding.level == "problem"]
         notices = [finding for finding in found if finding.level != "problem"]
         return Diagnosis(not problems, problems, notices), last
