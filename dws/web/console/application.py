@@ -10,6 +10,7 @@ from dws.errors import DwsError
 from dws.protocol.error_table import report_of
 from dws.sdk.client import Client
 from dws.web.base.link import ClusterLink
+from dws.web.base.log_reading import LogReading
 from dws.web.console.api.call import Call, Services
 from dws.web.console.api.routes import handler_for, operation_name
 from dws.web.console.assets import Assets
@@ -55,6 +56,7 @@ class Console:
                 link.calls, balancer, settings.name, url_of=lambda name: visitor_url(name, watch.config)
             ),
             doctor=Doctor(balancer, settings.keys),
+            logs=LogReading(link, settings.keys),
             key_file=settings.keys,
             gateway_url=settings.gateway_url,
             spool=spool,

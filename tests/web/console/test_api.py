@@ -65,7 +65,7 @@ FOLDER, FILE, SITE = {"path": "/ooo/"}, {"name": "/ooo/secret.txt"}, {"site": "/
 #: For each route, a valid request that concerns customer B. None marks a route that lists the caller's own.
 FOR_CUSTOMER_B = {
     "GET session": None, "GET hosts-behind": None, "GET buckets": None, "GET sites": None,
-    "GET bulk-changes": None, "DELETE bulk-changes": {"id": CHANGE.id},
+    "GET logs": None, "GET bulk-changes": None, "DELETE bulk-changes": {"id": CHANGE.id},
     "POST buckets": {"name": "new"}, "PATCH buckets": {"name": "ooo", "public": True},
     "GET folder": FOLDER, "DELETE folder": FOLDER, "GET folder-size": FOLDER, "GET deleted": FOLDER,
     "GET files/": {}, "PUT files/": {}, "DELETE files/": {}, "POST links": FILE | {"valid_s": 60},

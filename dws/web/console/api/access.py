@@ -6,13 +6,14 @@ from typing import Annotated, Final
 from msgspec import Meta
 from msgspec.structs import asdict
 
+from dws.access.log_readers import readable_folders
 from dws.access.principal import Action
 from dws.protocol.limits import TIME_MAX
 from dws.protocol.messages import Record
 from dws.protocol.names import AUDIT_PREFIX
 from dws.sdk.paging import pages_of
 from dws.tenancy import audit
-from dws.tenancy.records import view_of
+from dws.tenancy.records import ROOT, view_of
 from dws.web.console.api.call import Call, Document
 from dws.web.console.requests.parameters import Parameters
 
@@ -44,11 +45,13 @@ class _AuditQuery(Parameters):
 async def session(call: Call) -> Document:
     call.query(Parameters)
     caller = call.caller
+    logged = readable_folders(caller.principal, caller.config)
     return {
         "key": caller.principal.key and view_of(caller.principal.key),
         "is_admin": caller.may(Action.ADMINISTER),
         "folders": caller.folders(Action.READ),
         "deploy_folders": caller.folders(Action.DEPLOY),
+        "log_folders": [ROOT] if logged is None else sorted({it.prefix for it in logged}),
         "gateway_url": call.services.gateway_url,
     }
 

@@ -10,6 +10,7 @@ from dws.deploy.site import Site
 from dws.doctor.background import Doctor
 from dws.sdk.async_client import AsyncClient
 from dws.sdk.transport.config_watch import ConfigWatch
+from dws.web.base.log_reading import LogReading
 from dws.web.console.requests.authentication import Authenticator
 from dws.web.console.requests.caller import Caller
 from dws.web.console.requests.parameters import Parameters, body_of, query_of
@@ -31,6 +32,7 @@ class Services(Struct, frozen=True, kw_only=True):
 
     Attributes:
         client: A client with a node's rights. A handler must check the caller's rights before it uses this.
+        logs: The reader of the request log. It is optional only because release 0.6.0 had none.
         gateway_url: The URL at which visitors reach the HTTP gateway, or "" if it is unknown.
         spool: The directory for the files of deploys, or None for the system's temporary directory.
     """
@@ -45,6 +47,7 @@ class Services(Struct, frozen=True, kw_only=True):
     sites: SiteRunner
     monitoring: MonitoringRoutes
     doctor: Doctor
+    logs: LogReading | None = None
     key_file: Path | None = None
     gateway_url: str
     spool: Path | None

@@ -11,6 +11,7 @@ from dws.web.console.api import (
     deploys,
     files,
     history,
+    logs,
     moves,
     passwords,
     proxies,
@@ -70,6 +71,7 @@ ROUTES: Final[dict[str, dict[str, Handler]]] = {
     },
     "/api/keys": {"GET": access.list_keys, "POST": access.create_key, "DELETE": access.revoke_key},
     "/api/audit": {"GET": access.audit_log},
+    "/api/logs": {"GET": logs.list_entries},
     "/api/alerts": {
         "GET": alerts.list_receivers,
         "POST": alerts.add_receiver,

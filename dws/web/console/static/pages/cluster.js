@@ -10,6 +10,7 @@ import {emptyState, loader} from "../lists.js";
 import {button, card, command, details, el, fill, heading, note, pill, text} from "../ui.js";
 import {date, exactDate} from "../wording.js";
 import {alertsCard} from "./alerts.js";
+import {requestsCard} from "./requests.js";
 
 export function clusterPage({signal}) {
   const stop = startDashboard(query => new EventStream(`/api/events${query}`));
@@ -29,6 +30,7 @@ export function clusterPage({signal}) {
     heading("Cluster"),
     card("Overview", null, contents, command(dws("status"))),
     card("Health", button("Check again", check), health, command(dws("doctor"))),
+    requestsCard(),
     alertsCard(),
     card("Backup", null, backup, command(dws("status"))),
   ];

@@ -12,6 +12,7 @@ import {openFoldersText} from "../wording.js";
 import {visibility} from "./buckets.js";
 import {fileList} from "./file_list.js";
 import {passwordsCard} from "./passwords.js";
+import {bucketRequestsCard} from "./requests.js";
 import {uploadToSite} from "./site_files.js";
 import {crumbsOf, loadListing, mayDeploy, maySeeSite, sourceOf, titleOf} from "./sources.js";
 
@@ -27,7 +28,7 @@ export function folderPage({session, parameters: view, signal}) {
   });
   acceptDrops(signal, upload);
   addEventListener("dws-uploaded", content.reload, {signal});
-  return [heading(titleOf(view.path, source), {crumbs: crumbsOf(view.path, session, source), buttons}), content];
+  return [heading(titleOf(view.path, source), {crumbs: crumbsOf(view.path, session, source), buttons}), content, !source.site && bucketRequestsCard(session, view.path)];
 }
 
 const liveSource = folder => ({site: folder.deployed_site, release: folder.deployed_release});

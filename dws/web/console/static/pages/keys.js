@@ -7,6 +7,7 @@ import {BUTTONS, DATE, emptyState, loader, table} from "../lists.js";
 import {refresh} from "../routing.js";
 import {actions, button, card, checkbox, command, copyable, el, field, input, message, notify, pill, select, sub, text} from "../ui.js";
 import {DAY_S, date, period} from "../wording.js";
+import {keyRequestsButton} from "./requests.js";
 
 const COLUMNS = ["Key", "State", "Grants", ["Expires", DATE], ["Last used", DATE], BUTTONS];
 const GRANTS = {read: "May read", objects: "May read, upload and delete", write: "May also change settings and locks", deploy: "May deploy and roll back"};
@@ -36,7 +37,7 @@ function row(key, session) {
     [text(key.name), sub(key.id)],
     key.revoked_at ? pill("revoked", "bad") : hasExpired ? pill("expired", "warn") : pill("valid", "good"),
     text(grantsText(key)), key.expires_at ? date(key.expires_at) : "never", key.last_used_at ? date(key.last_used_at) : "never",
-    !key.revoked_at && actions(button("Revoke", () => revokeDialog(key, session), "quiet red", key.name)),
+    actions(keyRequestsButton(key), !key.revoked_at && button("Revoke", () => revokeDialog(key, session), "quiet red", key.name)),
   ];
 }
 

@@ -1,4 +1,4 @@
-// One site: its domains, releases and traffic.
+// One site: its domains, releases, traffic and recent requests.
 
 import {get} from "../api.js";
 import {bytes} from "../dashboard/format.js";
@@ -11,6 +11,7 @@ import {download} from "./file_actions.js";
 import {passwordsCard} from "./passwords.js";
 import {releasesCard} from "./releases.js";
 import {deleteSiteButton} from "./removal.js";
+import {siteRequestsCard} from "./requests.js";
 import {trafficCard} from "./traffic.js";
 
 export function sitePage({session, parameters, signal}) {
@@ -26,6 +27,7 @@ export function sitePage({session, parameters, signal}) {
       passwordsCard(site.site, {isSite: true}),
       domainsCard(session, site),
       trafficCard(site.site),
+      siteRequestsCard(session, site.site),
     ];
   });
   return [heading(parameters.site, {crumbs: link("Sites", "sites"), buttons}), content];
