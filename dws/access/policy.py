@@ -42,8 +42,16 @@ class Reason(Enum):
 
 
 class Denial(NamedTuple):
+    """Why an action is denied. `grants` is the part of `text` that lists the sender's grants."""
+
     reason: Reason
     text: str
+    grants: str = ""
+
+    @property
+    def logged(self) -> str:
+        """The text for the logs. A bucket's owner reads them, and the sender may be another customer."""
+        return self.text.replace(self.grants, "")
 
 
 def decide(
@@ -117,7 +125,8 @@ def decide_right(principal: Principal, right: Right, name: str) -> Denial | None
         return None
     if verb := BASIC_RIGHTS.get(right):
         text = f"the access key lacks the right to {verb} ({right}) for {name}"
-        return Denial(Reason.NOT_GRANTED, f"{text}; its grants are {key.grants_text}")
+        grants = f"; its grants are {key.grants_text}"
+        return Denial(Reason.NOT_GRANTED, text + grants, grants)
     text = (
         f"the access key lacks {right} for {name}, because its imported policy does not allow that; an"
         f" administrator can run `dws access-key unrestrict {key.name}`"
@@ -222,15 +231,17 @@ def _check_grants(principal: Principal, action: Action, name: str, config: Clust
     if path.startswith(prefixes):
         return None
     if key is not None:
-        text = f"the access key may not {action.value} {name}; its grants are {key.grants_text}"
+        grants = f"; its grants are {key.grants_text}"
+        text = f"the access key may not {action.value} {name}{grants}"
         if name.startswith(key.objects) and action is not Action.DEPLOY:
             text += ". Settings, locks and a site's _headers and _redirects files need a --write grant"
     elif f"{name}/" in prefixes and not _may_name_bucket(name, config):
         return None  # A stateless token can be for one file, as in `dws token --read /docs/a.pdf`.
     else:
         scope = f"only below {', '.join(prefixes)}" if prefixes else "nothing"
-        text = f"the token does not grant access to {name}: it may {action.value} {scope}"
-    return Denial(Reason.NOT_GRANTED, text)
+        grants = f": it may {action.value} {scope}"
+        text = f"the token does not grant access to {name}{grants}"
+    return Denial(Reason.NOT_GRANTED, text, grants)
 
 
 def _may_name_bucket(name: str, config: ClusterConfig) -> bool:

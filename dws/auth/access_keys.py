@@ -38,7 +38,7 @@ class AccessKeyChecker:
     def secret_of(self, key: AccessKey, now: float) -> str:
         """Return the secret with which a request must be signed. Raises BadToken."""
         if reason := key.why_invalid(now):
-            raise BadToken(reason)
+            raise BadToken(reason, f"the access key {reason}")
         secret = self._opened.get(key.sealed_secret)
         if secret is None:
             try:
@@ -54,5 +54,6 @@ class AccessKeyChecker:
         """Return the access key with this id and secret. Raises BadToken."""
         key = config.keys.get(key_id)
         if key is None or not hmac.compare_digest(self.secret_of(key, now).encode(), secret.encode()):
-            raise UnknownKey("is not that of a known access key")
+            reason = "the access key's secret is wrong" if key else "no access key has the ID in the token"
+            raise UnknownKey("is not that of a known access key", reason)
         return key

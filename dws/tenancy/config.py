@@ -148,6 +148,11 @@ class ClusterConfig:
         bucket = self.buckets.get(name)
         return None if bucket is None or bucket.removed_at else bucket
 
+    def key_name(self, key_id: str) -> str:
+        """Return the name of the access key with this ID, even of a revoked one, or "" if there is none."""
+        key = self.keys.get(key_id)
+        return key.name if key else ""
+
     def domain_of(self, host: str) -> Domain | None:
         """Return the domain for a normalized host name. An exact name takes precedence over a wildcard."""
         return self.domains.get(host) or self.domains.get(wildcard_for(host))

@@ -24,7 +24,14 @@ UNKNOWN_SERVER: Final = "unknown"
 
 
 class BadToken(Exception):
-    """A credential is invalid. The message is a predicate, such as "has expired", without a subject."""
+    """A credential is invalid. The message is a predicate, such as "has expired", without a subject.
+
+    `reason` is a sentence for the logs, which may say more than the sender is told.
+    """
+
+    def __init__(self, predicate: str, reason: str = "") -> None:
+        super().__init__(predicate)
+        self.reason = reason or f"the token {predicate}"
 
 
 class Grant(Struct, frozen=True):

@@ -10,6 +10,7 @@ from dws.protocol.messages import Ping
 from dws.protocol.urls import DOCTOR, HEALTH, LIVE
 from dws.web.base.content.builtin_pages import JSON_HEADERS, RETRY_AFTER
 from dws.web.base.link import ClusterLink
+from dws.web.base.reasons import refuse
 from dws.web.server.exchange import Exchange
 from dws.web.server.headers import TEXT_HEADERS
 
@@ -48,8 +49,8 @@ async def answer_health_check(request: Exchange, path: str, name: str, link: Clu
         return
     if path in MINIO_HEALTH_PATHS and "maintenance=true" in request.query_string:
         # At MinIO, 200 promises that the host can be stopped, and 412 says that it cannot.
-        text = "this check cannot tell whether the host can be stopped safely; see `dws status`\n"
-        request.response_str(412, [*TEXT_HEADERS], text)
+        text = "this check cannot tell whether the host can be stopped safely; see `dws status`"
+        refuse(request, 412, TEXT_HEADERS, text)
         return
     problem = "" if path in (LIVE, _MINIO_LIVE) else await readiness_problem(link)
     accepts_json = "application/json" in request.headers.get("accept", "").lower()
@@ -59,6 +60,7 @@ async def answer_health_check(request: Exchange, path: str, name: str, link: Clu
 def send_health(request: Exchange, name: str, problem: str, *, as_json: bool) -> None:
     """Send the result of a health check: 503 if there is a problem, and otherwise 200."""
     status, headers = (503, [RETRY_AFTER]) if problem else (200, [])
+    request.reason = problem and f"the health check failed: {problem}"
     if as_json:
         body = {"status": "healthy", "server": name}
         if problem:

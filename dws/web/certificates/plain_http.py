@@ -67,7 +67,7 @@ class RedirectApplication:
             if await answer_challenge(request, self._client):
                 return
         except DwsError:
-            request.response_str(503, _RETRY, "the cluster's balancer is not responding\n")
+            _refuse(request, "the cluster's balancer is not responding")
             return
         # A load balancer has no host name for its health checks, so it could not complete a TLS handshake.
         is_health_check = request.path in HEALTH_PATHS and not could_be_domain(host)
@@ -75,8 +75,13 @@ class RedirectApplication:
             await self._main(request, request)
         elif not (host and self._has_certificate(host)):
             # A redirect would end in a TLS error, which explains nothing.
-            request.response_str(503, _RETRY, "this host name has no certificate; see `dws cert ls`\n")
+            _refuse(request, "this host name has no certificate; see `dws cert ls`")
         else:
             origin = origin_of("https", str(Address(host, self._https_port)))
             status = 301 if request.method in READS else 308
             request.response_empty(status, [("location", origin + request.path_and_query)])
+
+
+def _refuse(request: Exchange, reason: str) -> None:
+    request.reason = reason
+    request.response_str(503, _RETRY, f"{reason}\n")

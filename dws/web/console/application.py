@@ -11,6 +11,7 @@ from dws.protocol.error_table import report_of
 from dws.sdk.client import Client
 from dws.web.base.link import ClusterLink
 from dws.web.base.log_reading import LogReading
+from dws.web.base.reasons import explain, internal_reason
 from dws.web.console.api.call import Call, Services
 from dws.web.console.api.routes import handler_for, operation_name
 from dws.web.console.assets import Assets
@@ -76,27 +77,29 @@ class Console:
 
     async def handle(self, request: Exchange) -> None:
         reader = BodyReader(request, -1, BodyLimits())
-        headers: tuple[tuple[str, str], ...] = ()
         try:
             await self._route(request, reader)
             return
         except (NeedsConsent, WouldExpose) as error:
             option = "allow_public" if isinstance(error, WouldExpose) else OPTION
-            send_json(request, {"error": str(error), "option": option}, report_of(error).http_status)
+            request.reason = str(error)
+            send_json(request, {"error": request.reason, "option": option}, report_of(error).http_status)
             return
         except HttpError as error:
-            status, text, headers = error.status, error.text, error.headers
+            failure = error
         except DwsError as error:
-            status, text = report_of(error).http_status, str(error)
+            failure = HttpError(report_of(error).http_status, str(error))
         except ClientGone:
             raise
-        except Exception:
+        except Exception as error:
             _log.exception("%s %s", request.method, ascii(request.path[:200]))
-            status, text = 500, "internal error; see the console's log"
+            failure = HttpError(500, "internal error; see the console's log", reason=internal_reason(error))
+        status, text = failure.status, failure.text
+        explain(request, status, failure.reason)
         if status != 408 and not reader.awaits_continue:
             await reader.drain()
         if request.path.startswith(_API):
-            send_error(request, status, text, headers)
+            send_error(request, status, text, failure.headers)
         else:
             request.response_str(status, [*INERT, TEXT], f"{text}\n")
 

@@ -17,6 +17,7 @@ from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import CorsRule
 from dws.web.base.auth import csrf
 from dws.web.base.content.builtin_pages import RETRY_AFTER
+from dws.web.base.reasons import explain, internal_reason
 from dws.web.base.transfers.resources import Transfers
 from dws.web.s3.addressing import Addressing
 from dws.web.s3.auth.authentication import Authenticator
@@ -71,13 +72,13 @@ class S3Gateway:
             # Without this, after an empty body botocore reuses this response's status for the next one.
             exchange.send_continue()
         request_id = f"{random.getrandbits(64):016X}"
-        bucket = self._addressing.host_bucket(exchange)
+        bucket = exchange.bucket = self._addressing.host_bucket(exchange)
         try:
             check_not_admin_call(exchange)
             # Only a bucket in the host name can need a lookup in the cluster.
             with self._transfers.admit(exchange, bucket) if bucket else nullcontext():
                 target = await self._addressing.target_of(exchange)
-            bucket = target.bucket
+            bucket = exchange.bucket = target.bucket
             if exchange.method == "OPTIONS":
                 await self._preflight(exchange, request_id, bucket)
                 return
@@ -90,9 +91,10 @@ class S3Gateway:
             error = s3_error(raised)
         except ClientGone:
             raise
-        except Exception:
+        except Exception as raised:
             _log.exception("request %s: %s %s", request_id, exchange.method, ascii(exchange.path[:200]))
-            error = S3Error("InternalError", "internal error; see the S3 gateway's log")
+            text = "internal error; see the S3 gateway's log"
+            error = S3Error("InternalError", text, reason=internal_reason(raised))
         # Error responses need CORS headers too, or the browser hides them from the calling script.
         self._set_common_headers(exchange, request_id, _rules_of(self._authenticator.last_config, bucket))
         self._send_error(exchange, request_id, error)
@@ -112,6 +114,8 @@ class S3Gateway:
             if form is not None:
                 target = _form_target(form, target)
             self._set_common_headers(exchange, request_id, rules)
+            if rules:
+                exchange.reason = cors.why_hidden(rules, exchange.method, exchange.headers)
             await self._operate(S3Request(exchange, request_id, target, sender, body, form))
 
     async def _preflight(self, exchange: Exchange, request_id: str, bucket: str) -> None:
@@ -147,6 +151,7 @@ class S3Gateway:
             self._warned_at = now
             _log.warning("S3 request failed with %s: %a (request %s)", error.code, str(error), request_id)
         document = DECLARATION.encode() + error.document(request_id, exchange.raw_path)
+        explain(exchange, error.status, error.reason)
         exchange.response_bytes(error.status, headers, document)
 
 

@@ -9,6 +9,7 @@ from dws.web.server.exchange import Exchange
 
 #: Patterns for the calls of MinIO's admin API, and what replaces them. The first match applies.
 _ADMIN_ADVICE: Final = {
+    "/(trace|log)$": "follow the requests and the nodes' warnings with `dws logs --all -f`",
     "import-iam|import-bucket": "bring buckets and access keys from MinIO with `dws import`",
     "export-": "save the buckets and access keys with `dws backup`",
     "set-bucket-quota": "set a quota with `dws bucket set BUCKET --quota SIZE`",

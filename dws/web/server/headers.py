@@ -44,13 +44,19 @@ def url_path(path: str) -> str:
 
 
 class HttpError(Exception):
-    """An error that ends a request, with the status, message and additional headers to send."""
+    """An error that ends a request, with the status, message and additional headers to send.
 
-    def __init__(self, status: int, text: str, headers: tuple[tuple[str, str], ...] = ()) -> None:
+    `reason` replaces the message in the logs.
+    """
+
+    def __init__(
+        self, status: int, text: str, headers: tuple[tuple[str, str], ...] = (), *, reason: str = ""
+    ) -> None:
         super().__init__(text)
         self.status = status
         self.text = text
         self.headers = headers
+        self.reason = reason or text
 
 
 class ResponseHead(Struct, frozen=True, gc=False):

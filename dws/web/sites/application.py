@@ -34,6 +34,7 @@ from dws.web.base.content.builtin_pages import PAGE_HEADERS
 from dws.web.base.health import answer_health_check
 from dws.web.base.link import ClusterLink
 from dws.web.base.process import FrontEndApp
+from dws.web.base.reasons import refuse
 from dws.web.base.settings import ProcessSettings
 from dws.web.certificates.plain_http import CHALLENGES, answer_challenge
 from dws.web.server.eager import run_eagerly
@@ -190,6 +191,7 @@ class Application(FrontEndApp):
         elif could_be_domain(host_of(request.known)):
             # A health check must get its answer even if the cluster has never been reached.
             await link.watch.recent()
+        pipeline.attribute(request)
         root, _, domain = pipeline.site_of(request)
         is_for_site = domain is not None or is_content(path)
         if is_for_site and not self.apps.are_known:
@@ -251,6 +253,7 @@ def _matches(route: str, path: str) -> bool:
 def _refuse_reserved(request: Exchange, path: str) -> None:
     """Respond to a request below /_dws/ that no route accepts."""
     if request.method in READS:
+        request.reason = "dws has no such route on this port"
         request.response_str(404, PAGE_HEADERS, builtin_pages.not_found(path))
     else:
-        request.response_str(405, [*TEXT_HEADERS, ONLY_READS], f"{path[:200]} is read-only\n")
+        refuse(request, 405, [*TEXT_HEADERS, ONLY_READS], f"{path[:200]} is read-only")

@@ -31,6 +31,7 @@ from dws.sdk.async_client import AsyncClient
 from dws.sdk.inputs.sources import SizedStream
 from dws.sdk.transport.hosts_behind import hosts_behind_warnings
 from dws.tenancy.history import folder_of
+from dws.web.base.reasons import refuse
 from dws.web.base.transfers.resources import Transfers
 from dws.web.base.transfers.upload_buffer import UploadBuffer
 from dws.web.server.bodies import BodyReader
@@ -59,6 +60,7 @@ class DeployHandler:
         reader = BodyReader(request, -1, self._transfers.body_limits)
         try:
             site = checked_site(path.removeprefix(DEPLOY))
+            request.site = f"{site}/"
             # A step whose client has disconnected must not undo a release that was made since.
             store = ReleaseStore(self._client, site, is_wanted=request.is_awaited, key_name=key_name)
             with self._transfers.admit(request, bucket := folder_of(f"{site}/")):
@@ -79,7 +81,7 @@ class DeployHandler:
             request.response_bytes(200, headers, msgspec.msgpack.encode(result))
             return
         headers = [*TEXT_HEADERS, (ERROR_FIELD, failure.code), (REASON_FIELD, str(failure.reason))]
-        request.response_str(status, headers, f"{failure}\n")
+        refuse(request, status, headers, str(failure))
 
     async def _store_file(
         self, store: ReleaseStore, digest: str, reader: BodyReader, bucket: str

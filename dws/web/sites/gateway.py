@@ -45,6 +45,7 @@ from dws.web.base.auth.permission import Permission
 from dws.web.base.content.builtin_pages import JSON_HEADERS
 from dws.web.base.link import ClusterLink
 from dws.web.base.process import Process
+from dws.web.base.reasons import refuse
 from dws.web.base.settings import ProcessSettings
 from dws.web.certificates.previews import PreviewCertificates
 from dws.web.certificates.settings import HTTPS_PORT
@@ -310,11 +311,11 @@ class Gateway(Application):
         host = host_name(parse_qs(request.query_string).get("domain", [""])[0])
         is_known = "*" not in host and (host in self.link.watch.config.domains or host in self._public_hosts)
         if not host:
-            request.response_str(400, TEXT_HEADERS, "the query must have a host name: ?domain=NAME\n")
+            refuse(request, 400, TEXT_HEADERS, "the query must have a host name: ?domain=NAME")
         elif is_known or await self._previews.admit_for_proxy(host):
             request.response_str(200, TEXT_HEADERS, "ok\n")
         else:
-            request.response_str(404, TEXT_HEADERS, "no such domain\n")
+            refuse(request, 404, TEXT_HEADERS, "no such domain")
 
     async def _why(self, name: str, request: Exchange) -> None:
         """Respond with an explanation of the replica choice for a page, in the format of `dws why --json`."""
@@ -322,13 +323,15 @@ class Gateway(Application):
             name += INDEX
         problem = page_name_error(name) if request.has_utf8_path else NOT_UTF8
         if problem:
-            body = {"name": name[:NAME_MAX_BYTES], "error": f"the page name {problem}"}
+            request.reason = f"the page name {problem}"
+            body = {"name": name[:NAME_MAX_BYTES], "error": request.reason}
             request.response_bytes(name_error_status(name), JSON_HEADERS, _json.encode(body))
             return
         page, _ = await self.pipeline.resolver.as_shown(name)
         explanation = page and await self.link.lookups.ask(Why(page.name, self._settings.place))
         if not isinstance(explanation, Because) or not explanation.version:
-            body = {"name": name, "error": "there is no such page"}
+            request.reason = "there is no such page"
+            body = {"name": name, "error": request.reason}
             request.response_bytes(404, JSON_HEADERS, _json.encode(body))
             return
         body = to_plain(explanation) | {

@@ -35,6 +35,7 @@ from dws.sdk.inputs.sources import HashedStream
 from dws.tenancy.history import folder_of
 from dws.web.base.auth.permission import Permission
 from dws.web.base.content.conditional import etag_matches_page, etags_of, parse_http_date
+from dws.web.base.reasons import internal_reason
 from dws.web.base.transfers.resources import Transfers
 from dws.web.base.transfers.upload_buffer import UploadBuffer
 from dws.web.server.bodies import BodyLimits, BodyReader, too_large
@@ -101,10 +102,11 @@ class UploadHandler:
                 raise _precondition_failed(head.name) from None
             return
         except HttpError as error:
-            status, text, headers = error.status, error.text, error.headers
+            status, text, headers, request.reason = error.status, error.text, error.headers, error.reason
         except DwsError as error:
-            status, text = report_of(error).http_status, str(error)
-        except Exception:
+            status, text, request.reason = report_of(error).http_status, str(error), str(error)
+        except Exception as error:
+            request.reason = internal_reason(error)
             _log.exception("internal error during an upload")
             status, text = 500, f"internal server error; see the log of {self._name}"
         if status != 408 and not reader.awaits_continue:

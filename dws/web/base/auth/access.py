@@ -27,7 +27,7 @@ def principal_of(authorization: Sequence[str], verify: Callable[[str], Principal
     try:
         return verify(token) if token else Principal(FrontEnd.HTTP)
     except BadToken as error:
-        raise _refused(401, "invalid_token", f"the token {error}", writes) from None
+        raise _refused(401, "invalid_token", f"the token {error}", writes, reason=error.reason) from None
 
 
 def refusal_for(denial: Denial, writes: bool, names: Sequence[str], private: Sequence[str]) -> HttpError:
@@ -39,7 +39,8 @@ def refusal_for(denial: Denial, writes: bool, names: Sequence[str], private: Seq
         return HttpError(503, text)
     if denial.reason is Reason.NO_CLUSTER_KEYS:
         return HttpError(403, text)
-    return _refused(403, "insufficient_scope", "the token does not grant access to this path", writes, text)
+    description = "the token does not grant access to this path"
+    return _refused(403, "insufficient_scope", description, writes, text, denial.logged)
 
 
 def is_bearer(authorization: Sequence[str]) -> bool:
@@ -81,13 +82,16 @@ def _token_required(writes: bool, names: Sequence[str], private: Sequence[str]) 
         f"{_printable(names[0])} {what}. Send it as Authorization: Bearer TOKEN, or as the password in a"
         f" browser. To create one, {advice}"
     )
-    return HttpError(401, text, _challenges('Bearer realm="dws"', writes))
+    reason = f"{names[0]} {what}, but the request has none"
+    return HttpError(401, text, _challenges('Bearer realm="dws"', writes), reason=reason)
 
 
-def _refused(status: int, code: str, description: str, writes: bool, text: str = "") -> HttpError:
+def _refused(
+    status: int, code: str, description: str, writes: bool, text: str = "", reason: str = ""
+) -> HttpError:
     """Build a refusal with a Bearer error code. The description goes into a header: use no double quotes."""
     bearer = f'Bearer realm="dws", error="{code}", error_description="{description}"'
-    return HttpError(status, text or description, _challenges(bearer, writes or status != 401))
+    return HttpError(status, text or description, _challenges(bearer, writes or status != 401), reason=reason)
 
 
 def _challenges(bearer: str, writes: bool) -> tuple[tuple[str, str], ...]:

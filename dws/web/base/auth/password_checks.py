@@ -43,11 +43,11 @@ class PasswordChecks:
         """Raise HttpError unless the values of a request's Authorization headers satisfy `protection`."""
         if isinstance(protection, AuthRule):
             if refusal := protection.refusal(authorization):
-                raise HttpError(*refusal)
+                raise HttpError(*refusal, reason="" if protection.error else _reason(authorization))
             return
         try:
             if not ((given := credentials_of(authorization)) and await self._accepts(protection, given)):
-                raise HttpError(*NEEDS_PASSWORD)
+                raise HttpError(*NEEDS_PASSWORD, reason=_reason(authorization))
         except TryAgain as error:
             raise HttpError(429, str(error), (RETRY_AFTER,)) from None
 
@@ -63,3 +63,10 @@ class PasswordChecks:
 
         digest = blake3(f"{setting.prefix} {credentials}".encode(), key=self._key).digest()
         return await self._results.load((record.scrypt, digest), verify)
+
+
+def _reason(authorization: Sequence[str]) -> str:
+    """Return the reason for a refusal. It omits the user name, which may be a password in the wrong field."""
+    if credentials_of(authorization):
+        return "the user name or the site's password is wrong"
+    return "the site requires a password, but the request has none"

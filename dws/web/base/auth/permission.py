@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
@@ -16,6 +17,7 @@ from dws.runtime.optional_dependencies import has_tokens, how_to_install
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import TOKEN_PREFIX, AccessKey
 from dws.web.base.auth import access, csrf
+from dws.web.base.reasons import refuse
 from dws.web.server.exchange import Exchange
 from dws.web.server.headers import TEXT_HEADERS, HttpError
 
@@ -44,14 +46,22 @@ class Permission:
             self._checker = access_keys.AccessKeyChecker(keyring.identity)
             self._secrets = keyring.secrets
 
-    def verify(self, token: str, front_end: FrontEnd = FrontEnd.HTTP) -> Principal:
-        """Return the owner of a token, on a cluster with keys, and note its use. Raises BadToken."""
+    def verify(
+        self, token: str, front_end: FrontEnd = FrontEnd.HTTP, request: Exchange | None = None
+    ) -> Principal:
+        """Return the owner of a token, on a cluster with keys, and note its use. Raises BadToken.
+
+        `request` gets the name of the token's access key, even if the token is refused.
+        """
         if not token.startswith(TOKEN_PREFIX):
             import dws.auth.tokens  # loaded on first use, because its libraries take 8 MiB
 
             return Principal(front_end, dws.auth.tokens.check(token, self._secrets(), time.time()))
         key_id, _, secret = token.removeprefix(TOKEN_PREFIX).partition(":")
-        key = self._checker.verify(self.config(), key_id, secret, time.time())
+        config = self.config()
+        if request is not None:
+            request.key = config.key_name(key_id)
+        key = self._checker.verify(config, key_id, secret, time.time())
         self.on_key_use(key)
         return Principal.of_key(front_end, key)
 
@@ -83,7 +93,7 @@ class Permission:
         """With keys, require a grant to read a route below /_dws/, even if that route is not private."""
         if self.has_keys:
             # The console's policy is the one under which nothing is open to everyone.
-            sender = access.principal_of(authorization(request), self.verify, False)
+            sender = self._sender_of(request, writes=False)
             sender = replace(sender, front_end=FrontEnd.CONSOLE)
             if denial := decide(sender, Action.READ, route, self.config()):
                 raise access.refusal_for(denial, False, [route], [RESERVED_PREFIX])
@@ -109,10 +119,10 @@ class Permission:
         if "origin" in request.headers:
             raise HttpError(403, "a web page may not manage the cluster")
         # A browser would add a cached Basic password by itself.
-        if not access.is_bearer(fields := authorization(request)):
+        if not access.is_bearer(authorization(request)):
             text = "managing the cluster requires an admin access key, sent as Authorization: Bearer TOKEN"
             raise HttpError(401, text, (("www-authenticate", 'Bearer realm="dws"'),))
-        return access.principal_of(fields, self.verify, True)
+        return self._sender_of(request, writes=True)
 
     def check_origin(self, request: Exchange, host: str = "") -> None:
         """Reject a cross-site request, which could abuse a browser's network access or cached password."""
@@ -122,9 +132,11 @@ class Permission:
         if reason := csrf.csrf_error(request.headers, self._own_hosts | {host} if host else self._own_hosts):
             raise HttpError(403, reason)
 
+    def _sender_of(self, request: Exchange, *, writes: bool) -> Principal:
+        return access.principal_of(authorization(request), partial(self.verify, request=request), writes)
+
     def _check(self, request: Exchange, actions: dict[str, Action], *, writes: bool) -> Principal:
-        config, verify = self.config(), self.verify
-        sender = access.principal_of(authorization(request), verify, writes) if self.has_keys else _KEYLESS
+        config, sender = self.config(), self._sender_of(request, writes=writes) if self.has_keys else _KEYLESS
         for name, action in actions.items():
             if denial := decide(sender, action, name, config):
                 raise access.refusal_for(denial, writes, list(actions), config.private)
@@ -142,4 +154,4 @@ def authorization(request: Exchange) -> list[str]:
 
 
 def send_error(request: Exchange, error: HttpError) -> None:
-    request.response_str(error.status, [*TEXT_HEADERS, *error.headers], f"{error.text}\n")
+    refuse(request, error.status, [*TEXT_HEADERS, *error.headers], error.text, error.reason)

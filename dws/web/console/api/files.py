@@ -18,6 +18,7 @@ from dws.protocol.names import format_version
 from dws.protocol.namespace import OBJECTS
 from dws.sdk.inputs.content_types import content_type
 from dws.tenancy.records.restrictions import Right
+from dws.web.base.reasons import known_bucket
 from dws.web.console.api.buckets import folder_document, password_for
 from dws.web.console.api.call import Call, Document
 from dws.web.console.api.serving import (
@@ -160,6 +161,7 @@ async def write_file(call: Call) -> None:
     """Store or remove a file, exactly as a PUT or DELETE at a gateway does."""
     query = call.query(_Upload if call.request.method == "PUT" else Parameters)
     name = call.request.path.removeprefix(FILES)
+    call.request.bucket = known_bucket(call.caller.config, name)
     call.caller.check_file(name, Action.WRITE if isinstance(query, _Upload) else Action.DELETE)
     if isinstance(query, _Upload) and not query.allow_unseen and (reason := await why_unseen(call, name)):
         raise Refused(reason)

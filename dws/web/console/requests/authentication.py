@@ -44,8 +44,9 @@ class Authenticator:
             )
         config = await self._watch.current_within(timeout_s)
         try:
-            return Caller(config, permission.verify(token, FrontEnd.CONSOLE))
-        except UnknownKey:
-            raise HttpError(401, "the access key's id or secret is wrong", _CHALLENGE) from None
+            return Caller(config, permission.verify(token, FrontEnd.CONSOLE, request))
+        except UnknownKey as error:
+            text = "the access key's id or secret is wrong"
+            raise HttpError(401, text, _CHALLENGE, reason=error.reason) from None
         except BadToken as error:
             raise HttpError(401, f"the access key {error}", _CHALLENGE) from None

@@ -51,7 +51,7 @@ class Caller(Struct, frozen=True):
 
     def check(self, action: Action, name: str = ROOT) -> None:
         if denial := decide(self.principal, action, name, self.config):
-            raise HttpError(403, denial.text)
+            raise HttpError(403, denial.text, reason=denial.logged)
 
     def check_file(self, name: str, action: Action = Action.READ) -> None:
         check_path("", name)
@@ -70,7 +70,7 @@ class Caller(Struct, frozen=True):
 
     def check_release(self, site: str, release: Release, path: str = "") -> None:
         if denial := decide_release(self.principal, site, release, path, self.config):
-            raise HttpError(403, denial.text)
+            raise HttpError(403, denial.text, reason=denial.logged)
 
     def checked_site(self, text: str, action: Action = Action.READ) -> str:
         """Return a site's prefix with a trailing slash. Whoever may deploy a site may also see it."""

@@ -109,6 +109,8 @@ class Downloads:
             with self._cluster.bodies.download(page, result.start, result.end) as content:
                 await content.send(request, result.status, headers)
         else:
+            if result.status >= 400:
+                request.reason = "the file does not satisfy the request's precondition or range"
             request.response_empty(result.status, headers)
 
     async def _send_zip(self, request: Exchange, download: Download, memory: Claim) -> None:

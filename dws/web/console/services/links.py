@@ -25,6 +25,7 @@ from dws.tenancy.config import DEFAULTS
 from dws.tenancy.history import folder_of
 from dws.tenancy.records import AccessKey, BadToken
 from dws.web.base.link import ClusterLink
+from dws.web.base.reasons import known_bucket
 from dws.web.console.requests.authentication import KEYLESS
 from dws.web.console.requests.caller import Caller
 from dws.web.console.requests.parameters import query_of
@@ -99,6 +100,8 @@ class Links:
     async def verified(self, request: Exchange) -> Download:
         """Check the link in a request, but not its key's grants. Raises HttpError or DwsError."""
         name, link = request.path.removeprefix(LINKS), query_of(request, Link)
+        config = await self._watch.current()
+        request.key, request.bucket = config.key_name(link.key), known_bucket(config, name)
         caller = await self.signer(name, link)
         if time.time() >= link.expires:
             raise HttpError(403, "this link has expired")

@@ -12,6 +12,7 @@ from dws.web.console.requests.owners import owner_of
 from dws.web.console.services.spool import DEPLOY_MAX_BYTES
 from dws.web.server.budget import SharedBudget
 from dws.web.server.exchange import Exchange
+from dws.web.server.headers import READS
 
 _DEPLOYS_MAX: Final = 4
 #: More than the deploys can occupy, so that a rollback never waits for one.
@@ -53,6 +54,9 @@ class SiteRunner:
         self, request: Exchange, caller: Caller, prefix: str, work: Callable[[Site], _Result]
     ) -> tuple[_Result, list[str]]:
         """Return the result of `work`, and messages for the user. This does not check the caller's grants."""
+        if request.method not in READS:
+            # The console's own reads would crowd out the visits in the site's log.
+            request.site = f"{prefix.rstrip('/')}/"
         notices: list[str] = []
         site = _RequestedSite(self._client, prefix, request, caller, notices.append)
         return await self.in_thread(caller, lambda: work(site)), notices

@@ -103,4 +103,5 @@ def _secret_key(access_key: str, secret: Secret) -> str:
 
 def invalid_key(why: str) -> S3Error:
     """Return the error for a named or stateless access key that cannot be used."""
-    return S3Error("InvalidAccessKeyId", f"the access key {why}. Create one with `dws access-key create`")
+    reason = f"the access key {why}"
+    return S3Error("InvalidAccessKeyId", f"{reason}. Create one with `dws access-key create`", reason=reason)

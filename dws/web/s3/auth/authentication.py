@@ -5,13 +5,16 @@ presigned with it. If the cluster has no authentication keys, every signature is
 signature is anonymous.
 """
 
+import re
 import time
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 from dws.access.principal import FrontEnd, Principal
 from dws.access.sigv4 import ALGORITHM
 from dws.auth.keyring import Keyring
+from dws.errors import DwsError
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import AccessKey, BadToken
 from dws.web.s3.auth import access_keys
@@ -26,6 +29,7 @@ from dws.web.server.headers import READS
 
 _ANONYMOUS: Final = Principal(FrontEnd.S3)
 _KEYLESS: Final = Principal(FrontEnd.S3, is_keyless=True, author="S3 client")
+_ID_IN_HEADER: Final = re.compile(r"(?:Credential=|^AWS +)([^/:, ]+)")
 
 
 class Authenticated(NamedTuple):
@@ -69,18 +73,25 @@ class Authenticator:
 
     async def authenticate(self, exchange: Exchange, target: Target, form: Form | None) -> Authenticated:
         """Verify the signature of a request's head, or of its form. Raises S3Error or DwsError."""
-        signature = _form_signature(form.fields) if form else _head_signature(exchange, target)
+        try:
+            signature = _form_signature(form.fields) if form else _head_signature(exchange, target)
+        except S3Error:
+            # The response is the same whether or not the key's name can be found.
+            with suppress(DwsError):
+                exchange.key = (await self.current_config()).key_name(_claimed_key_id(exchange, target))
+            raise
         if signature is None:
             if exchange.method not in READS:
-                raise S3Error("AccessDenied", WRITE_NOT_SIGNED)
+                raise S3Error("AccessDenied", WRITE_NOT_SIGNED, reason="the write request is not signed")
             if not target.bucket:
-                raise S3Error("AccessDenied", NOT_SIGNED)
+                raise S3Error("AccessDenied", NOT_SIGNED, reason="the request is not signed")
             return Authenticated(Permissions(await self.current_config(), _ANONYMOUS), UNSIGNED_PAYLOAD, None)
         config = await self.current_config(exchange.method not in READS)
         if self._keyring is None:
             return Authenticated(Permissions(config, _KEYLESS), signature.payload, None)
         # Named keys come first: an imported id can have any form, even that of a stateless key.
         if (key := config.keys.get(signature.access_key)) is not None:
+            exchange.key = key.name
             try:
                 sender, secret = Principal.of_key(FrontEnd.S3, key), self._checker.secret_of(key, time.time())
             except BadToken as error:
@@ -113,6 +124,13 @@ def _head_signature(exchange: Exchange, target: Target) -> Unverified | None:
     # This is AWS's exact wording, which clients recognize.
     text = f"The authorization mechanism you have provided is not supported. Please use {ALGORITHM}."
     raise S3Error("InvalidRequest", text)
+
+
+def _claimed_key_id(exchange: Exchange, target: Target) -> str:
+    """Return the access key ID in a signature that is malformed or out of date, or ""."""
+    if in_header := _ID_IN_HEADER.search(exchange.headers.get("authorization", "")):
+        return in_header[1]
+    return target.query.get("AWSAccessKeyId") or target.query.get("X-Amz-Credential", "").partition("/")[0]
 
 
 def _form_signature(fields: Mapping[str, str]) -> Unverified | None:

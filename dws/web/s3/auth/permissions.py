@@ -66,5 +66,8 @@ class Permissions(Struct, frozen=True):
 
 
 def enforce(denial: Denial | None) -> None:
-    if denial is not None:
-        raise S3Error("AccessDenied", NOT_SIGNED if denial.reason is Reason.NO_CREDENTIAL else denial.text)
+    if denial is None:
+        return
+    if denial.reason is Reason.NO_CREDENTIAL:
+        raise S3Error("AccessDenied", NOT_SIGNED, reason=f"the request is not signed, and {denial.text}")
+    raise S3Error("AccessDenied", denial.text, reason=denial.logged)

@@ -57,10 +57,10 @@ async def respond_when_done(
             await asyncio.wait([task], timeout=keepalive_s)
         try:
             document = root(name, task.result().elements).encode()
-        except S3Error as error:
+        except (S3Error, DwsError) as raised:
+            error = raised if isinstance(raised, S3Error) else s3_error(raised)
+            request.exchange.log_failure(error.status, error.reason)
             document = error.document(request.id, request.exchange.raw_path)
-        except DwsError as error:
-            document = s3_error(error).document(request.id, request.exchange.raw_path)
         await stream.send_bytes(document)
         stream.end()
     finally:

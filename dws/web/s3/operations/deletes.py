@@ -85,6 +85,9 @@ async def delete_objects(storage: Storage, request: S3Request) -> None:
     ordered = sorted(deletions, key=lambda it: stage_of(f"/{request.bucket}/{it.key}", is_removal=True))
     _keep_guards(request, ordered, ordered)
     await _commit(storage, request, ordered)
+    if errors := [it.error for it in deletions if it.error]:
+        counts = f"{len(errors):,} of {len(deletions):,}"
+        request.exchange.log_failure(errors[0].status, f"{counts} deletions failed: {errors[0].reason}")
     respond_xml(request, "DeleteResult", *(_result_xml(it) for it in deletions if it.error or not is_quiet))
 
 

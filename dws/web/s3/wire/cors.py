@@ -62,10 +62,24 @@ def preflight_headers(rules: Sequence[CorsRule], fields: Mapping[str, str]) -> H
             "BadRequest", f"Access-Control-Request-Headers must list up to {_ASKED_MAX} header names"
         )
     if (rule := rule_for(rules, method, fields, asked)) is None:
-        wanted = f"{method[:20]} from {fields['origin'][:200]}" + f" with {', '.join(asked)}" * bool(asked)
-        raise S3Error("AccessForbidden", f"no CORS rule of this bucket allows {wanted}")
+        with_headers = f" with {', '.join(asked)}" if asked else ""
+        raise S3Error("AccessForbidden", _no_rule(method, fields) + with_headers)
     headers = _headers_of(rule, fields["origin"])
     return [*headers, ("access-control-allow-headers", ", ".join(asked))] if asked else headers
+
+
+def why_hidden(rules: Sequence[CorsRule], method: str, fields: Mapping[str, str]) -> str:
+    """Return why a browser will hide the response from the script that sent a request, or ""."""
+    if not (rules and fields.get("origin")) or rule_for(rules, method, fields):
+        return ""
+    # Forms and a page's requests to its own origin have an Origin header too, but need no rule.
+    if fields.get("sec-fetch-mode", "cors") != "cors" or fields.get("sec-fetch-site") == "same-origin":
+        return ""
+    return f"{_no_rule(method, fields)}, so the browser hides the response from the page"
+
+
+def _no_rule(method: str, fields: Mapping[str, str]) -> str:
+    return f"no CORS rule of this bucket allows {method[:20]} from {fields['origin'][:200]}"
 
 
 def _headers_of(rule: CorsRule, origin: str) -> Headers:

@@ -42,16 +42,18 @@ STATUS: Final = {code: status for status, codes in _CODES.items() for code in co
 class S3Error(Exception):
     """An S3 error response with an AWS error code, such as NoSuchKey, and optional additional headers.
 
-    `status` replaces the code's usual HTTP status.
+    `status` replaces the code's usual HTTP status, and `reason` replaces the message in the logs.
     """
 
     def __init__(
-        self, code: str, message: str = "", headers: Sequence[tuple[str, str]] = (), status: int = 0
-    ) -> None:
+        self, code: str, message: str = "", headers: Sequence[tuple[str, str]] = (), status: int = 0,
+        *, reason: str = "",
+    ) -> None:  # fmt: skip
         super().__init__(message or code)
         self.code = code
         self.status = status or STATUS[code]
         self.headers = headers
+        self.reason = reason or str(self)
 
     def document(self, request_id: str = "", resource: str = "") -> bytes:
         """Return the S3 `<Error>` element. It omits `<?xml ...?>`, which may already have been sent."""

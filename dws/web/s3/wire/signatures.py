@@ -103,14 +103,24 @@ class SignatureChain:
 
 def mismatch(hint: str) -> S3Error:
     text = "the secret key is wrong, or the request was changed after it was signed"
-    return S3Error("SignatureDoesNotMatch", f"{text}. {hint}")
+    return S3Error("SignatureDoesNotMatch", f"{text}. {hint}", reason=text)
+
+
+def expired(overdue_s: float) -> S3Error:
+    reason = f"the presigned URL expired {overdue_s:,.0f} s ago"
+    return S3Error("AccessDenied", "Request has expired", reason=reason)
+
+
+def _wrong_clock(ahead_s: float) -> str:
+    difference = f"{abs(ahead_s):,.0f} s {'ahead of' if ahead_s > 0 else 'behind'}"
+    return f"the clock that signed the request is {difference} the server's clock (limit: {_SKEW_S} s)"
 
 
 def check_skew(signed_at: float, now: float) -> None:
     """Raise S3Error unless a request with a signature in its header was signed at about the present time."""
     if (skew_s := abs(now - signed_at)) > _SKEW_S:
         text = f"the request time differs from the server time by {skew_s:,.0f} s (limit: {_SKEW_S} s)"
-        raise S3Error("RequestTimeTooSkewed", text)
+        raise S3Error("RequestTimeTooSkewed", text, reason=_wrong_clock(signed_at - now))
 
 
 def from_header(authorization: str, exchange: "Exchange", target: "Target", now: float) -> Unverified:
@@ -140,8 +150,10 @@ def from_query(exchange: "Exchange", target: "Target", now: float) -> Unverified
         text = f"X-Amz-Expires must be from 0 to {_PRESIGNED_MAX_S} seconds (one week)"
         raise S3Error(malformed, text, status=403)
     age_s = now - _seconds(date)
-    if not -_SKEW_S <= age_s <= int(expires):
-        raise S3Error("AccessDenied", "Request has expired" if age_s > 0 else "Request is not valid yet")
+    if age_s > int(expires):
+        raise expired(age_s - int(expires))
+    if age_s < -_SKEW_S:
+        raise S3Error("AccessDenied", "Request is not valid yet", reason=_wrong_clock(-age_s))
     payload = fields.get(PAYLOAD_FIELD) if PAYLOAD_FIELD in names else query.get("X-Amz-Content-Sha256")
     signature = _signature(malformed, credential, date, names, payload or UNSIGNED_PAYLOAD, value)
     return Unverified(signature.access_key, signature.payload, partial(_verify, signature, exchange, target))

@@ -19,6 +19,7 @@ from dws.web.s3.wire.signatures import (
     UNSIGNED_PAYLOAD,
     Unverified,
     check_skew,
+    expired,
     joined,
     mismatch,
 )
@@ -62,7 +63,7 @@ def from_query(exchange: Exchange, target: Target, now: float) -> Unverified:
         text = "a presigned URL with a Signature also needs AWSAccessKeyId, and Expires in seconds since 1970"
         raise S3Error("AccessDenied", text)
     if now > int(expires):
-        raise S3Error("AccessDenied", "Request has expired")
+        raise expired(now - int(expires))
     # A plus sign that was not percent-encoded has been decoded as a space.
     return _unverified(access_key, target.query["Signature"].replace(" ", "+"), expires, exchange, target)
 

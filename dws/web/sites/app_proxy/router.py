@@ -54,6 +54,7 @@ from dws.tenancy.history import folder_of
 from dws.tenancy.records import AppGroups
 from dws.web.base.content import builtin_pages
 from dws.web.base.content.builtin_pages import PAGE_HEADERS, RETRY_AFTER
+from dws.web.base.reasons import refuse
 from dws.web.server.bodies import BodyReader
 from dws.web.server.budget import Claim
 from dws.web.server.exchange import Exchange
@@ -171,6 +172,7 @@ class _AppCall:
 
     def refuse(self, reason: str) -> None:
         """End the request with a 503 page."""
+        self.exchange.reason = reason[:1].lower() + reason[1:].removesuffix(".")
         self.exchange.response_str(503, [*PAGE_HEADERS, RETRY_AFTER], builtin_pages.unavailable(reason))
         self.settle()
 
@@ -391,7 +393,7 @@ class AppRouter:
         try:
             request.data = await self._read_first_part(body, visit.body_claim)
         except HttpError as error:
-            visit.exchange.response_str(error.status, TEXT_HEADERS, f"{error.text}\n")
+            refuse(visit.exchange, error.status, TEXT_HEADERS, error.text)
             visit.settle()
             return
         request.more = not body.is_complete
@@ -414,7 +416,7 @@ class AppRouter:
             if app.groups is not None:
                 visit.group = group_of(visit.request, app.groups.hash_by, app.groups.groups)
         except BadRequest as error:
-            visit.exchange.response_str(400, TEXT_HEADERS, f"{error}\n")
+            refuse(visit.exchange, 400, TEXT_HEADERS, str(error))
             visit.settle()
             return
         visit.deadline = min(visit.deadline, now + _QUEUE_TIMEOUT_S)
@@ -502,6 +504,8 @@ class AppRouter:
         if head.status == 101 and visit.request.websocket:
             self._open_tunnel(visit, head)
             return
+        if head.status >= 400:
+            visit.exchange.reason = "the app itself responded with this status"
         # For HEAD and 304, Content-Length does not describe the (empty) body that is sent.
         keeps_length = head.more or (not head.data and (visit.request.method == "HEAD" or head.status == 304))
         headers = filter_response_headers(head.headers, keeps_length=keeps_length)
@@ -593,6 +597,7 @@ class AppRouter:
             text = "the process of the app at %s was lost while handling this request"
             _log.warning("%s %s: " + text, method, path, visit.app.prefix)
             body = builtin_pages.page("Bad gateway", "<p>The app stopped responding during this request.</p>")
+            visit.exchange.reason = "the app's process was lost while it handled this request"
             visit.exchange.response_str(502, PAGE_HEADERS, body)
             visit.settle()
         else:
@@ -621,7 +626,7 @@ class AppRouter:
                 self._leave(visit)
                 if not visit.is_answered:
                     visit.is_answered = True
-                    visit.exchange.response_str(error.status, TEXT_HEADERS, f"{error.text}\n")
+                    refuse(visit.exchange, error.status, TEXT_HEADERS, error.text)
                     visit.settle()
 
     def _request_part(self, visit: _AppCall, max_bytes: int) -> asyncio.Future[AppPart | Exception]:
@@ -640,6 +645,7 @@ class AppRouter:
             _log.debug("the client disconnected from the app at %s", visit.app.prefix)
         except DwsError as error:
             _log.warning("%s", error)
+            visit.exchange.log_failure(502, f"the response was aborted: {error}")
         finally:
             visit.settle()
             if visit.process is not None:

@@ -36,6 +36,7 @@ from dws.protocol.response_times import quantile
 from dws.sdk.transport.asyncio_rpc import LoopCalls
 from dws.tenancy.certificates import CertificateInfo
 from dws.tenancy.config import ClusterConfig
+from dws.web.base.reasons import refuse
 from dws.web.server.exchange import Exchange, Stream
 from dws.web.server.headers import NO_STORE, NOSNIFF, READS, TEXT, Headers
 from dws.web.sites.monitoring.buckets import BucketSize, query_bucket_sizes
@@ -140,7 +141,7 @@ class MonitoringRoutes:
         if path not in PATHS:
             return False
         if request.method not in READS:
-            request.response_str(405, [*_TEXT, ("allow", "GET, HEAD")], f"{path} is read-only\n")
+            refuse(request, 405, [*_TEXT, ("allow", "GET, HEAD")], f"{path} is read-only")
         elif path == _DASHBOARD_WITHOUT_SLASH:
             request.response_empty(302, [*_FRESH, ("location", _DASHBOARD)])
         elif path == _DASHBOARD:
@@ -258,7 +259,7 @@ class MonitoringRoutes:
         """Send the dashboard's updates as server-sent events."""
         if self._subscribers >= SUBSCRIBERS_MAX or self._closed:
             headers = [*_TEXT, ("retry-after", "10")]
-            request.response_str(503, headers, f"too many open dashboards (limit: {SUBSCRIBERS_MAX})\n")
+            refuse(request, 503, headers, f"too many open dashboards (limit: {SUBSCRIBERS_MAX})")
             return
         self._subscribers += 1
         gone = asyncio.ensure_future(request.client_disconnect())
@@ -346,7 +347,8 @@ class MonitoringRoutes:
         try:
             snapshot = await self.snapshot()
         except DwsError as error:
-            body = _json.encode({"gateway": self.name, "error": str(error)})
+            request.reason = str(error)
+            body = _json.encode({"gateway": self.name, "error": request.reason})
             request.response_bytes(503, [*_JSON, ("retry-after", "1")], body)
             return
         counts = self.redirects.counts

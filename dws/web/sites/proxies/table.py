@@ -18,6 +18,7 @@ from dws.tenancy.records import Proxy, page_of
 from dws.web.base.content import builtin_pages
 from dws.web.base.content.builtin_pages import PAGE_HEADERS, RETRY_AFTER
 from dws.web.base.link import ClusterLink
+from dws.web.base.reasons import explain
 from dws.web.relay.connection import UpstreamError
 from dws.web.relay.dialer import NotConnected
 from dws.web.relay.relay import Relay
@@ -107,7 +108,7 @@ class ProxyTable:
     async def serve(self, exchange: Exchange, route: AppRoute, name: str, *, hides_token: bool) -> None:
         """Relay an authorized request. This needs no asyncio task. Raises HttpError or ClientGone."""
         if (record := self._records.get(name)) is None:
-            _send_error_page(exchange, 503, b"")  # the proxy was removed just now
+            _send_error_page(exchange, 503, b"", "the proxy was removed just now")
             return
         entry, visitor = self._entry(record), None
         request = route.request(exchange, self._own_origins, self._proxies, hides_token)
@@ -117,12 +118,12 @@ class ProxyTable:
             await entry.relay.forward(request, visitor)
         except NotConnected as error:
             # The relay has logged why each upstream is down.
-            _send_error_page(exchange, error.status, entry.error_page)
+            _send_error_page(exchange, error.status, entry.error_page, str(error))
         except (UpstreamError, TryAgain) as error:
             _warn(entry, exchange, str(error))
             # If the response has begun, this aborts it.
             status = error.status if isinstance(error, UpstreamError) else 503
-            _send_error_page(exchange, status, entry.error_page)
+            _send_error_page(exchange, status, entry.error_page, str(error))
         except HttpError as error:
             if error.status >= 500:
                 _warn(entry, exchange, error.text)
@@ -197,7 +198,8 @@ def _warn(entry: _Entry, exchange: Exchange, cause: str) -> None:
     _log.warning("%s: %s %s: %s%s", name, exchange.method, path, cause, more)
 
 
-def _send_error_page(exchange: Exchange, status: int, own_page: bytes) -> None:
+def _send_error_page(exchange: Exchange, status: int, own_page: bytes, reason: str) -> None:
+    explain(exchange, status, reason)
     headers = [*(_OWN_PAGE_HEADERS if own_page else PAGE_HEADERS), *[RETRY_AFTER] * (status == 503)]
     text = "<p>This site's backend did not respond.</p>\n<p>Please try again in a moment.</p>"
     exchange.response_bytes(status, headers, own_page or builtin_pages.page(_TITLES[status], text).encode())

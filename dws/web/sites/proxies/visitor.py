@@ -70,6 +70,8 @@ class HttpVisitor:
     async def respond(self, status: int, headers: Headers, part: bytes, more: bool) -> None:
         exchange, compresses = self._exchange, self._proxy.compress
         headers = self._changed(status, headers)
+        if status >= 400:
+            exchange.reason = "the upstream itself responded with this status"
         if not more:
             if compresses:
                 headers, part = compress_whole(exchange, status, headers, part)

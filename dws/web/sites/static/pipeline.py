@@ -30,7 +30,8 @@ from dws.client.lookup import NotInSync
 from dws.errors import DwsError, TimedOut, TryAgain, Unavailable, Unreachable, WrongCluster
 from dws.primitives.cache import Section
 from dws.protocol.error_table import FAILED_READ_STATUS
-from dws.protocol.urls import STATE, VERSIONS, is_content, is_reserved, is_rules_file
+from dws.protocol.releases import DEPLOY
+from dws.protocol.urls import STATE, VERSIONS, is_content, is_reserved, is_rules_file, normalize_path
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.history import folder_of
 from dws.tenancy.preview_hosts import parse_preview_host
@@ -44,6 +45,7 @@ from dws.web.base.content.conditional import ConditionResult, content_range, eva
 from dws.web.base.content.encodings import accepted_encodings
 from dws.web.base.content.release_affinity import Visitor, visitor_of
 from dws.web.base.link import ClusterLink
+from dws.web.base.reasons import explain, internal_reason, known_bucket, refuse
 from dws.web.base.sites.domains import redirect_domain
 from dws.web.base.transfers.resources import WRITE_TIMEOUT_S
 from dws.web.server.exchange import Exchange
@@ -64,7 +66,7 @@ from dws.web.sites.app_proxy.router import AppRouter
 from dws.web.sites.app_proxy.routes import AppRoute, MountedProxy
 from dws.web.sites.app_proxy.translate import is_websocket_upgrade
 from dws.web.sites.proxies.table import ProxyTable
-from dws.web.sites.static.attribution import assign_site, site_of_host
+from dws.web.sites.static.attribution import assign_site, configured_site, site_of_host
 from dws.web.sites.static.preview_gate import admit_to_preview
 from dws.web.sites.static.resolver import Resolver
 from dws.web.sites.static.routes import (
@@ -92,7 +94,7 @@ _SITE_FILES_STALE_S: Final = 0.5
 _WARN_EVERY_S: Final = 1.0
 ONLY_READS: Final = ("allow", "GET, HEAD, OPTIONS")
 _DOMAIN_REDIRECT: Final = Route(Reply(301, []))
-_REFUSALS: Final = {412: "precondition failed: the page has changed\n", 416: "range not satisfiable\n"}
+_REFUSALS: Final = {412: "precondition failed: the page has changed", 416: "range not satisfiable"}
 
 #: Maps (encoded URL path, query, numbers of the page's servers) to redirect headers. None: serve it here.
 Redirector = Callable[[str, str, list[int]], Headers | None]
@@ -178,6 +180,18 @@ class Pipeline:
             return domain.prefix[:-1], host, domain
         return self._sites.get(host, ""), "", None
 
+    def attribute(self, request: Exchange) -> None:
+        """Set the site and the bucket of a request for the logs, as far as the configuration tells them."""
+        root, host, domain = self.site_of(request)
+        if domain is None:
+            path, config = normalize_path(request.path), self._watch.config
+            name = path.removeprefix(DEPLOY) if is_reserved(path) else root + path
+            request.site = request.site or configured_site(name, config) or site_of_host(root, host)
+            request.bucket = known_bucket(config, name)
+        elif domain.prefix or domain.is_for_proxies:
+            # The host name of a preview can spell a site that does not exist.
+            request.site = request.site or site_of_host(root, host)
+
     async def update_config(self, request: Exchange, path: str) -> None:
         """Bring the buckets, access keys and domains up to date for a request. Raises DwsError.
 
@@ -258,6 +272,9 @@ class Pipeline:
                         if not (redirector and await self._redirect(request, key, target, redirector, began)):
                             await self._send_page(request, key, route, target, began)
                     elif type(target) is Reply:
+                        if target.reason:
+                            self.attribute(request)
+                            request.reason = target.reason
                         request.response_bytes(target.status, target.headers, target.body)
                     elif target is None:
                         refuse_method(request, is_domain=domain is not None)
@@ -297,12 +314,15 @@ class Pipeline:
             is_private |= other.is_private
             has_password |= bool(other.passwords)
             if isinstance(other.target, Reply | PageTarget) and other.target.status >= 400:
-                raise HttpError(other.target.status, "this URL is not available")
+                reason = f"the upstream could read the path as {reading}: {other.target.reason}"
+                raise HttpError(other.target.status, "this URL is not available", reason=reason)
         if is_private:
             app = app._replace(is_private=True)
         # An upstream may be a customer's, and must not learn the operator's token.
         hides = may_be_proxy and self._permission.has_token(request)
         request.is_forwarded = True
+        if not key.host:
+            request.bucket = known_bucket(self._watch.config, key.root + key.path)
         if type(app.app) is not MountedProxy:
             await self._apps.serve(request, app, hides_token=hides)
         elif self._relays is None:
@@ -386,8 +406,11 @@ class Pipeline:
         may_encode: bool = True,
     ) -> None:  # fmt: skip
         fields, method = request.known, request.method
-        # Conditions apply to the requested page, not to an error page such as 404.html.
-        conditions = fields if target.status == 200 else NO_FIELDS
+        conditions = fields
+        if target.status != 200:
+            # Conditions apply to the requested page, not to an error page such as 404.html.
+            conditions, request.reason = NO_FIELDS, target.reason
+            self.attribute(request)
 
         # 3. Select the representation. Ranges refer to the page as it is stored.
         may_encode = may_encode and conditions.range is None
@@ -405,7 +428,7 @@ class Pipeline:
         source, compression = variant.source, variant.compression
         if result.status in _REFUSALS:
             headers = response_headers(target, variant, result)
-            request.response_str(result.status, headers, _REFUSALS[result.status])
+            refuse(request, result.status, headers, _REFUSALS[result.status])
             self.visits.add(target, began)
         elif result.start == result.end or (method == "HEAD" and not compression):
             head = variant.heads.get(result.status) or await self._build_head(key, target, variant, result)
@@ -468,6 +491,7 @@ class Pipeline:
             except DwsError as error:
                 # The head is already sent, so aborting the response is the only way to signal the error.
                 _log.warning("aborted the response for %s: %s", ascii(target.name[:200]), error)
+                request.log_failure(FAILED_READ_STATUS, f"the response was aborted: {error}")
                 self._metrics.failed()
 
     async def _build_head(
@@ -502,14 +526,14 @@ class Pipeline:
         if isinstance(error, ClientGone):
             request.connection.abort()
             return
-        root, host, _ = self.site_of(request)
-        request.site = request.site or site_of_host(root, host)
+        self.attribute(request)
         if isinstance(error, HttpError):
             send_error(request, error)
             return
         self._metrics.failed()
         if not isinstance(error, DwsError):
             _log.error("%s %s", request.method, ascii(request.path[:200]), exc_info=error)
+            explain(request, 500, internal_reason(error))
             request.fail()
             return
         if (now := monotonic()) - self._warned_at >= _WARN_EVERY_S:
@@ -519,7 +543,8 @@ class Pipeline:
         reason = f"{str(error)[:1].upper()}{str(error)[1:]}."
         if isinstance(error, Unreachable):
             reason = "The cluster's balancer is not responding. It may be starting."
-        body = builtin_pages.unavailable(reason, dashboard="" if host else "/_dws/")
+        body = builtin_pages.unavailable(reason, dashboard="" if self.site_of(request)[1] else "/_dws/")
+        explain(request, FAILED_READ_STATUS, str(error))
         request.response_str(FAILED_READ_STATUS, [*PAGE_HEADERS, RETRY_AFTER], body)
 
 
@@ -536,7 +561,7 @@ def refuse_method(request: Exchange, *, is_domain: bool) -> None:
     if request.method == "OPTIONS":
         request.response_empty(204, PREFLIGHT)
     elif is_domain:
-        text = "a domain is read-only; send uploads and deploys to the gateway's own address\n"
-        request.response_str(405, [*TEXT_HEADERS, ONLY_READS], text)
+        text = "a domain is read-only; send uploads and deploys to the gateway's own address"
+        refuse(request, 405, [*TEXT_HEADERS, ONLY_READS], text)
     else:
-        request.response_str(405, [*TEXT_HEADERS, ALLOW], f"method {request.method[:20]} is not allowed\n")
+        refuse(request, 405, [*TEXT_HEADERS, ALLOW], f"method {request.method[:20]} is not allowed")

@@ -31,11 +31,13 @@ async def admit_to_preview(link: ClusterLink, request: Exchange, host: str, visi
     if (release := await _release_at(link, preview)) is None:
         # Otherwise a service worker would keep showing the preview. No site has data in this origin.
         raise HttpError(404, _MISSING, (("clear-site-data", '"storage"'),))
+    request.site = f"{preview.root}/"
     if any(map(release.has_secret, in_query)):
         cookie = f"{SECRET_FIELD}={release.link_secret}; Path=/; Max-Age={_COOKIE_S}; HttpOnly; SameSite=Lax"
         request.extra_lines += f"set-cookie: {cookie}{'; Secure' if visitor.is_https else ''}\r\n".encode()
     elif not any(map(release.has_secret, _COOKIES.findall(request.known.cookie or b""))):
-        raise HttpError(403, f"to see this preview, open its complete link, which has ?{SECRET_FIELD}=SECRET")
+        text = f"to see this preview, open its complete link, which has ?{SECRET_FIELD}=SECRET"
+        raise HttpError(403, text, reason="the secret of the preview's link is missing or wrong")
     # After a preview is activated, its host shows the live site.
     return visitor if release.shown_at else in_preview(visitor, preview.site, release)
 

@@ -47,6 +47,12 @@ from dws.web.sites.static.rule_targets import RuleTargets, SiteRules, Target, ru
 
 #: The expiry time of a route that depends on more than its lookups, and so cannot be reused.
 _UNCACHEABLE: Final = 0.0
+_NO_FILE: Final = "no file matches this URL"
+_NOT_DEPLOYED: Final = "no file of the site's release matches this URL"
+_RULES_FILE: Final = "a site's _headers, _redirects and netlify.toml files are never served"
+_RELEASE_DATA: Final = "the URL leads to the data of a site's releases, which is never served"
+_NO_PROXY: Final = "the domain has no folder, and none of its proxies matches this path"
+_NO_VERSION: Final = "this version of the file does not exist, or is not public"
 
 
 class Resolver:
@@ -81,12 +87,13 @@ class Resolver:
         elif kind_of(name) not in (Kind.RELEASE, Kind.LOCK):
             if (app := self._apps.root_route(key.root, key.path)) and (key.host or not is_reserved(name)):
                 return await self.resolve_proxy(key, app)
-            route.target = html_reply(name_error_status(name), builtin_pages.bad_name(reason))
+            body = builtin_pages.bad_name(reason)
+            route.target = html_reply(name_error_status(name), body, f"the page name {reason}")
         elif headers := await view.preview(key.path, key.query):
             route.target, route.uses_query = _switch_release(key.visitor, headers), True
         else:
             render = builtin_pages.not_on_domain if key.host else builtin_pages.not_found
-            route.target = html_reply(404, render(key.path))
+            route.target = html_reply(404, render(key.path), _RELEASE_DATA)
         route.expires_at = min(route.expires_at, view.expires_at)
         return route
 
@@ -102,7 +109,8 @@ class Resolver:
     def resolve_without_folder(self, key: RouteKey, app: AppRoute | None) -> Route:
         """Return the route of a URL on a domain that has only proxies. It depends on no page."""
         config, name = self._link.watch.config, key.root + key.path
-        route = Route(app or html_reply(404, builtin_pages.not_on_domain(key.path)), site=f"{key.root}/")
+        target = app or html_reply(404, builtin_pages.not_on_domain(key.path), _NO_PROXY)
+        route = Route(target, site=f"{key.root}/")
         if config.withheld and config.withheld_by(name):
             route.names = (name,)
         if config.passwords:
@@ -237,21 +245,25 @@ class Resolver:
                 if name in found.pages:
                     self._builder.require_access(view, route, name, found.auth, key.host)
                     return _redirect(key, route, key.path[:-1])
+        reason = _NOT_DEPLOYED if view.is_deployed else _NO_FILE
+        if is_rules_file(key.root + key.path):
+            reason = _RULES_FILE
         names = not_found_pages(key.root, key.path)
         found = await view.locate(names)
         for name in filter(found.pages.__contains__, names):
             if found.pages[name].holders:
-                return await self._builder.page(key, view, route, rules, found, name, 404, [])
+                page = await self._builder.page(key, view, route, rules, found, name, 404, [])
+                return replace(page, reason=reason)
             view.expires_at = _UNCACHEABLE
         if key.host:
-            return html_reply(404, builtin_pages.not_on_domain(key.path))
+            return html_reply(404, builtin_pages.not_on_domain(key.path), reason)
         if view.is_deployed:
-            return html_reply(404, builtin_pages.not_in_release(key.path))
+            return html_reply(404, builtin_pages.not_in_release(key.path), reason)
         if key.path != "/":
-            return html_reply(404, builtin_pages.not_found(key.path))
+            return html_reply(404, builtin_pages.not_found(key.path), reason)
         view.expires_at = _UNCACHEABLE
         if count := (await self._link.lookups.status()).pages:
-            return html_reply(404, builtin_pages.no_index(count))
+            return html_reply(404, builtin_pages.no_index(count), reason)
         return html_reply(200, builtin_pages.empty(self._url))
 
     async def _listing(self, key: RouteKey, view: SiteView, route: Route, auth: AuthFiles) -> Reply | None:
@@ -280,7 +292,7 @@ class Resolver:
 
         Any other version may have been protected by a password that has been removed since.
         """
-        not_found = html_reply(404, builtin_pages.not_found(path))
+        not_found = html_reply(404, builtin_pages.not_found(path), _NO_VERSION)
         wanted = parse_version_path(path)
         # Pages below an app's prefix are never served directly, because the app may store data there.
         if wanted is None or is_rules_file(wanted.name) or self._apps.route("", wanted.name):

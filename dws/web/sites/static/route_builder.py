@@ -81,5 +81,5 @@ def name_of(path: str) -> str:
     return path + INDEX if path.endswith("/") else path
 
 
-def html_reply(status: int, text: str) -> Reply:
-    return Reply(status, PAGE_HEADERS, text.encode())
+def html_reply(status: int, text: str, reason: str = "") -> Reply:
+    return Reply(status, PAGE_HEADERS, text.encode(), reason)

@@ -22,6 +22,7 @@ from dws.web.sites.app_proxy.routes import AppRoute
 _ROUTE_BYTES: Final = 700
 _PAGE_BYTES: Final = 700
 _FIELD_BYTES: Final = 200
+BY_RULE: Final = "a redirect rule of the site gives this URL its status"
 
 
 class RouteKey(Struct, frozen=True, gc=False):
@@ -63,11 +64,15 @@ class RouteKey(Struct, frozen=True, gc=False):
 
 
 class Reply(Struct, frozen=True, gc=False):
-    """A response that needs no stored page, such as a redirect, a folder listing or a built-in error page."""
+    """A response that needs no stored page, such as a redirect, a folder listing or a built-in error page.
+
+    An error has a `reason` for the logs.
+    """
 
     status: int
     headers: Headers
     body: bytes = b""
+    reason: str = ""
 
 
 class Variant(Struct, gc=False):
@@ -107,6 +112,7 @@ class PageTarget(Struct, gc=False):
         visits: The requests served since the last report, with their `sent_bytes`. `demand` counts those that
             began at the first byte, so that a download in many ranges counts once for hot-page detection.
         rules_path: The path whose header rules apply, if the URL has it in another letter case.
+        reason: Why `status` is not 200, for the logs.
     """
 
     page: LocatedPage
@@ -125,6 +131,7 @@ class PageTarget(Struct, gc=False):
     sent_bytes: int = 0
     demand: int = 0
     rules_path: str = ""
+    reason: str = BY_RULE
 
     def status_for(self, result: ConditionResult) -> int:
         """Return the response's status, given the outcome of the request's conditions."""

@@ -21,7 +21,7 @@ from dws.web.sites.app_proxy.router import AppRouter
 from dws.web.sites.app_proxy.routes import AppRoute, proxy_route
 from dws.web.sites.static.attribution import domain_site
 from dws.web.sites.static.route_builder import RouteBuilder, html_reply, name_of
-from dws.web.sites.static.routes import PageTarget, Reply, Route, RouteKey
+from dws.web.sites.static.routes import BY_RULE, PageTarget, Reply, Route, RouteKey
 
 Target = Reply | PageTarget | AppRoute
 
@@ -156,7 +156,8 @@ class RuleTargets:
                 return target
             # The app at the root gets all requests that a page cannot accept.
             if app.root:
-                return Reply(405, [("allow", "GET, HEAD"), NO_STORE])
+                reason = "a rule of the site rewrites this URL to a file, which can only be read"
+                return Reply(405, [("allow", "GET, HEAD"), NO_STORE], reason=reason)
         elif isinstance(rule, Rewrite) and not (app.root or self.app_at(key.root, key.host, rule.path)):
             if target := await self._rewrite_to_app(key, route, site, app._replace(path=rule.path), rule):
                 return target
@@ -189,9 +190,8 @@ class RuleTargets:
                 # The page is from the live release, and must not move the visitor out of another one.
                 target.released = replace(target.released, cookies=(), cookie_removals=())
         elif rule.status != 200:
-            return html_reply(
-                rule.status, builtin_pages.page("Not available", "<p>This URL is not available.</p>")
-            )
+            body = builtin_pages.page("Not available", "<p>This URL is not available.</p>")
+            return html_reply(rule.status, body, BY_RULE)
         return target
 
     async def _rewrite_to_app(

@@ -46,7 +46,7 @@ class TunnelHandler:
         with self._link.transfers.admit(request, OWNER) as claim:
             claim.add(BUFFERS_BYTES)
             socket = EnvelopeSocket(request, request.switch_protocols("websocket", headers))
-            await TunnelSession(self._link, self._forwarder, socket, check_key).run()
+            await TunnelSession(self._link, self._forwarder, socket, check_key, request.log_failure).run()
 
 
 def _accept_value(request: Exchange) -> str:

@@ -16,6 +16,7 @@ from websockets.frames import CloseCode
 from dws.access.tunnel_rules import checked_request
 from dws.client.tunnel import PING_EVERY_S, Envelope
 from dws.errors import BadRequest, DwsError, OverBound, TryAgain, Unreachable, WrongCluster
+from dws.protocol.error_table import report_of
 from dws.protocol.messages import Error, encode
 from dws.web.base.link import ClusterLink
 from dws.web.server.budget import Claim
@@ -37,11 +38,16 @@ _NO_MEMORY: Final = encode(Error(TryAgain.code, "the gateway has no memory left 
 
 
 class TunnelSession:
-    """`check_key` returns the access key's name in the audit log, or raises HttpError if it is invalid."""
+    """`check_key` returns the access key's name in the audit log, or raises HttpError if it is invalid.
+
+    `log_failure` gets the HTTP status and the reason of each refusal.
+    """
 
     def __init__(
-        self, link: ClusterLink, forwarder: Forwarder, socket: EnvelopeSocket, check_key: Callable[[], str]
-    ) -> None:
+        self, link: ClusterLink, forwarder: Forwarder, socket: EnvelopeSocket, check_key: Callable[[], str],
+        log_failure: Callable[[int, str], None] = lambda status, reason: None,
+    ) -> None:  # fmt: skip
+        self._log_failure = log_failure
         self._watch = link.watch
         self._forwarder = forwarder
         self._socket = socket
@@ -58,7 +64,11 @@ class TunnelSession:
                 for loop in (self._forward_requests, self._return_replies, self._watch_key, self._ping):
                     tasks.create_task(loop())
         except* (ClientGone, HttpError, DwsError, RemoteError) as errors:
-            code, reason = _close_for(errors.exceptions[0])
+            code, reason = _close_for(error := errors.exceptions[0])
+            if isinstance(error, HttpError):
+                self._log_failure(error.status, f"the tunnel was closed: {error.reason}")
+            elif isinstance(error, DwsError):
+                self._log_failure(report_of(error).http_status, f"the tunnel was closed: {error}")
             _log.debug("closing a tunnel: %s", reason)
             self._socket.close(code, reason)
         finally:
@@ -100,6 +110,7 @@ class TunnelSession:
         except Unreachable:
             raise
         except DwsError as error:
+            self._log_failure(report_of(error).http_status, f"a request in the tunnel was refused: {error}")
             reply(claim.moved(), encode(Error.of(error, _RETRY_S if isinstance(error, TryAgain) else 0.0)))
             return
         held = claim.moved()

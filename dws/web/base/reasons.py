@@ -1,0 +1,34 @@
+"""Tells the logs why a request was refused or failed.
+
+A reason is for the owner of the request's site or bucket. It may say more than the response does, but nothing
+about other customers.
+"""
+
+from dws.tenancy.config import ClusterConfig, top_folder
+from dws.web.server.exchange import Exchange
+from dws.web.server.headers import Headers
+
+
+def explain(request: Exchange, status: int, reason: str) -> None:
+    """Give the reason for the error that will be sent next, or that ends a response which has begun."""
+    if request.stream is not None:
+        request.log_failure(status, f"the response was aborted: {reason}")
+    else:
+        request.reason = reason
+
+
+def refuse(request: Exchange, status: int, headers: Headers, text: str, reason: str = "") -> None:
+    """Respond with one line of text, which is also the reason unless another is given."""
+    explain(request, status, reason or text)
+    request.response_str(status, headers, f"{text}\n")
+
+
+def internal_reason(error: Exception) -> str:
+    """Return the reason for an unexpected exception. Its message is left out, as it may contain anything."""
+    return f"internal error ({type(error).__name__}); the node's log has the details"
+
+
+def known_bucket(config: ClusterConfig, name: str) -> str:
+    """Return the bucket that contains a page name, or "" if no such bucket was created."""
+    bucket = config.bucket(top_folder(name))
+    return bucket.name if bucket else ""
