@@ -13,8 +13,8 @@ NODE_GROUPS: Final = {
     " --public-url --site --threads --timeout",
     "HTTPS": "--acme --acme-directory --acme-ca --https --tls-cert --tls-key --no-http2 --redirect-port",
     "S3 and the console": "--s3-port --s3-hostname --s3-domain --s3-region --console-port --console-hostname",
-    "Logs and monitoring": "--log-level --dashboard --access-log --access-log-host --access-log-site"
-    " --record --record-max",
+    "Logs and monitoring": "--log-level --dashboard --access-log --access-log-format --access-log-host"
+    " --access-log-site --record --record-max",
     "Tuning": "--copies --policy --period --quota --set",
     "Recovery": "--rebuild --from-backup --at --backup-key --as-of --allow-incomplete",
 }

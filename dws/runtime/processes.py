@@ -57,22 +57,27 @@ class Backoff:
 AUTO_CACHE_BYTES: Final = -1
 #: The access log path that means standard output.
 STANDARD_OUTPUT: Final = "-"
+#: The formats of the access log.
+COMBINED_FORMAT: Final = "combined"
+JSON_FORMAT: Final = "json"
 
 
 class AccessLogSettings(Struct, frozen=True):
     """The access log settings of a node that serves HTTP. `path` is a file, STANDARD_OUTPUT, or "" for no
     log. `proxies` lists the trusted proxy networks. With `has_site`, each line ends with the site. With
-    `has_host`, it starts with the host name."""
+    `has_host`, it starts with the host name. A line in JSON_FORMAT always has both."""
 
     path: str = ""
     proxies: tuple[str, ...] = ()
     has_site: bool = False
     has_host: bool = False
+    format: str = COMBINED_FORMAT
 
     def __post_init__(self) -> None:
-        if (self.has_site or self.has_host) and not self.path:
-            flag = "--access-log-site" if self.has_site else "--access-log-host"
-            raise ConfigError(f"{flag} requires an access log; add --access-log FILE")
+        options = {"site": self.has_site, "host": self.has_host, "format": self.format != COMBINED_FORMAT}
+        for option, is_given in options.items():
+            if is_given and not self.path:
+                raise ConfigError(f"--access-log-{option} requires an access log; add --access-log FILE")
 
 
 def tls_flags(cert: Path | None, key: Path | None) -> list[str]:

@@ -143,7 +143,9 @@ DECLARATIONS: Final = (
         "Also serve plain HTTP at this address, such as 127.0.0.1:8080, and show the dashboard, status and"
         " metrics only there.", ("gateway", CLUSTER)),
     Setting("serve.access_log", "DWS_ACCESS_LOG", "--access-log FILE", parse_path_text, "",
-        "Log each HTTP request to this file, in the combined format. Use - for standard output.",
+        "Log each HTTP request to this file. Use - for standard output.", _HTTP_PORTS),
+    Setting("serve.access_log_format", "DWS_ACCESS_LOG_FORMAT", "--access-log-format FORMAT",
+        parsers.parse_access_log_format, "combined", "The format of the access log: combined or json.",
         _HTTP_PORTS),
     Setting("serve.access_log_host", "DWS_ACCESS_LOG_HOST", "--access-log-host", parsers.parse_bool, False,
         "Start each line of the access log with HOST:PORT, as in the vhost_combined format.", _HTTP_PORTS),

@@ -64,6 +64,14 @@ def parse_log_level(text: str) -> str:
     return text.lower()
 
 
+def parse_access_log_format(text: str) -> str:
+    from dws.runtime.processes import COMBINED_FORMAT, JSON_FORMAT
+
+    if (name := text.strip().lower()) not in (COMBINED_FORMAT, JSON_FORMAT):
+        raise ValueError(f"{text!r} is neither {COMBINED_FORMAT} nor {JSON_FORMAT}")
+    return name
+
+
 def parse_key(text: str) -> "ClientKey":
     from dws.auth.keys import ClientKey
 

@@ -152,7 +152,8 @@ def check(options: ClusterOptions) -> None:
     # Raise the nodes' error before any of them starts.
     given = options.node_settings
     has_site, has_host = bool(given.get("access_log_site")), bool(given.get("access_log_host"))
-    AccessLogSettings(str(given.get("access_log", options.access_log.path)), (), has_site, has_host)
+    path, log_format = given.get("access_log", options.access_log.path), given.get("access_log_format")
+    AccessLogSettings(str(path), (), has_site, has_host, str(log_format or options.access_log.format))
 
 
 def check_announced(host: str) -> None:
@@ -268,7 +269,7 @@ def node_flags(options: ClusterOptions, role: str, number: int = 1) -> list[str]
     log, places = options.access_log, options.places
     values |= {"mode": options.http_mode, "access_log": log.path, "trust_proxy": log.proxies}
     values |= {"access_log_site": log.has_site, "access_log_host": log.has_host}
-    values |= options.node_settings
+    values |= {"access_log_format": log.format} | dict(options.node_settings)
     started_before = {"s3": [options.http_port], "console": [options.http_port, options.s3_port]}
     if any(port is not None for port in started_before.get(role, ())):
         # Only the first gateway listens on the redirect port. It answers the others' ACME challenges too.

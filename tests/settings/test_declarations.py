@@ -22,7 +22,7 @@ from dws.web.gateway.settings import CombinedSettings
 from dws.web.s3.process import S3GatewaySettings
 from tests.support.command_line import root_context
 
-ACCESS_LOG = {"trust_proxy", "access_log_site", "access_log_host"}
+ACCESS_LOG = {"trust_proxy", "access_log_site", "access_log_host", "access_log_format"}
 #: For each role: its settings structures, and the settings that its command handles in another way.
 RECEIVERS = {
     "balancer": ([BalancerSettings], {"record_max"}),
@@ -35,7 +35,7 @@ RECEIVERS = {
 SHARED = {
     "no_http2": True,
     "log_level": "debug", "mode": "proxy", "max_stale_s": 1.5, "listings": True, "access_log": "-",
-    "tls_cert": Path("my cert.pem"), "tls_key": Path("key.pem"),
+    "tls_cert": Path("my cert.pem"), "tls_key": Path("key.pem"), "access_log_format": "json",
     "trust_proxy": ("10.0.0.0/8", "127.0.0.1/32"), "access_log_site": True, "access_log_host": True,
     "public_urls": ("https://a.test", "https://b.test"), "s3_hosts": ("s3.a.test", "s3.b.test"),
     "s3_domains": ("s3.a.test",), "s3_region": "eu-1",

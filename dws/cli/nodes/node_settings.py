@@ -98,5 +98,6 @@ def build(kind: type[_Struct], values: Mapping[str, Any], **overrides: object) -
     fields = {**values, **overrides}
     if "access_log" in values:
         path, proxies, has_site = values["access_log"], values["trust_proxy"], values["access_log_site"]
-        fields["access_log"] = AccessLogSettings(path, proxies, has_site, values["access_log_host"])
+        has_host, log_format = values["access_log_host"], values["access_log_format"]
+        fields["access_log"] = AccessLogSettings(path, proxies, has_site, has_host, log_format)
     return kind(**{name: fields[name] for name in kind.__struct_fields__ if fields.get(name) is not None})

@@ -1,6 +1,6 @@
-"""The access log: one line per response, in the combined format of Apache and nginx.
+"""The access log: one line per response, in the combined format of Apache and nginx, or as JSON.
 
-Client input is escaped and credentials are removed, so every entry is one valid line of printable ASCII.
+Client input is escaped and credentials are removed, so every entry is one valid, printable line.
 """
 
 import re
@@ -8,12 +8,15 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from email.utils import formatdate
 from functools import lru_cache
+from socket import gethostname
 from time import time
 from typing import Final, Protocol
 
-from dws.logs.redaction import without_credentials
+import msgspec
+
+from dws.logs.redaction import entry_text, request_entry, without_credentials
 from dws.protocol.addresses import host_name
-from dws.runtime.processes import AccessLogSettings
+from dws.runtime.processes import JSON_FORMAT, AccessLogSettings
 from dws.web.server.headers import url_path
 from dws.web.server.log_file import LogFile
 from dws.web.server.request_fields import HeaderFields
@@ -24,6 +27,9 @@ _FIELD_MAX_CHARS: Final = 1200
 _METHOD_MAX_CHARS: Final = 20
 _SITE_MAX_CHARS: Final = 200
 _HOST_MAX_CHARS: Final = 150
+#: A longer line of JSON has each text cut to `_SHORT_TEXT_CHARS`, and then fits whatever its characters are.
+_LINE_MAX_BYTES: Final = 4096
+_SHORT_TEXT_CHARS: Final = 64
 #: Cache size for each kind of formatted field. Clients send the same values repeatedly.
 _CACHE_SIZE: Final = 512
 
@@ -35,10 +41,14 @@ _PORT: Final = re.compile(r":([0-9]{1,5})$")
 
 class LoggedRequest(Protocol):
     method: str
+    raw_path: str
     path: str
     query_string: str
     http_version: str
     site: str
+    bucket: str
+    key: str
+    reason: str
 
     @property
     def scheme(self) -> str: ...
@@ -83,6 +93,32 @@ class AccessLog:
         )
 
 
+class JsonAccessLog(AccessLog):
+    """A formatter of access log entries as JSON lines, with the fields of `dws logs` and three more."""
+
+    def __init__(self, file: LogFile, proxies: Sequence[str] = ()) -> None:
+        super().__init__(file, proxies)
+        self._host = gethostname()
+
+    def record(self, request: LoggedRequest, peer: str, status: int, size_bytes: int | None) -> None:
+        fields = request.headers
+        entry = request_entry(
+            round(time(), 3), self._host, self._visitor(peer, fields), fields.get("host", ""), request.site,
+            request.bucket, request.method, request.raw_path, request.query_string, status, request.key,
+            request.reason,
+        )  # fmt: skip
+        values: dict[str, object] = msgspec.to_builtins(entry) | {
+            "size_bytes": size_bytes,
+            "referer": entry_text(fields.get("referer", "")),
+            "user_agent": entry_text(fields.get("user-agent", "")),
+        }
+        if len(line := msgspec.json.encode(values)) >= _LINE_MAX_BYTES:
+            texts = {name: it for name, it in values.items() if isinstance(it, str)}
+            values |= {name: entry_text(it, _SHORT_TEXT_CHARS) for name, it in texts.items()}
+            line = msgspec.json.encode(values)
+        self._append(f"{line.decode()}\n")
+
+
 @contextmanager
 def access_log_of(settings: AccessLogSettings) -> Iterator[AccessLog | None]:
     """Open the access log, or yield None if it is disabled. Raises ConfigError if it cannot be opened."""
@@ -90,7 +126,10 @@ def access_log_of(settings: AccessLogSettings) -> Iterator[AccessLog | None]:
         yield None
         return
     with LogFile(settings.path) as file:
-        yield AccessLog(file, settings.proxies, settings.has_site, settings.has_host)
+        if settings.format == JSON_FORMAT:
+            yield JsonAccessLog(file, settings.proxies)
+        else:
+            yield AccessLog(file, settings.proxies, settings.has_site, settings.has_host)
 
 
 def time_field(now: float) -> str:

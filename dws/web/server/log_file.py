@@ -31,7 +31,7 @@ class LogFile:
         self._path = path
         self._waiting: deque[str] = deque(maxlen=WAITING_MAX)
         self.append = self._waiting.append
-        """Queue one ASCII line, including its newline, of at most PIPE_BUF bytes."""
+        """Queue one line, including its newline, of at most PIPE_BUF bytes."""
         self._failure = ""
         self._closing = threading.Event()
         self._writer = threading.Thread(target=self._write_loop, name="access-log", daemon=True)

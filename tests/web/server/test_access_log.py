@@ -4,12 +4,14 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import msgspec
 import pytest
 
 from dws.errors import ConfigError
+from dws.logs.entries import RequestEntry
 from dws.runtime.processes import AccessLogSettings
 from dws.settings.parsers import parse_proxies
-from dws.web.server.access_log import AccessLog, time_field
+from dws.web.server.access_log import AccessLog, JsonAccessLog, time_field
 from dws.web.server.log_file import WAITING_MAX, LogFile
 from dws.web.server.request_fields import HeaderFields
 
@@ -81,6 +83,32 @@ def test_host_is_logged_as_the_first_field_if_enabled(host: str, scheme: str, st
     assert line_of({"host": host}).startswith("10.0.0.1 - - [")
 
 
+def json_line_of(fields: dict[str, str], **request: str) -> str:
+    usual = dict.fromkeys(("raw_path", "query_string", "site", "bucket", "key", "reason"), "")
+    lines: Any = []
+    scope = SimpleNamespace(**usual | {"method": "GET"} | request, headers=HeaderFields(fields))
+    JsonAccessLog(lines, parse_proxies("10.0.0.1")).record(scope, "10.0.0.1", 403, 3)
+    return str(lines[0])
+
+
+def test_json_line_is_an_entry_of_the_request_log_with_three_more_fields() -> None:
+    fields = {"host": "S3.test:9000", "x-forwarded-for": "192.0.2.7", "referer": "//a.test/?token=x"}
+    line = json_line_of(fields, raw_path="/b/a", query_string="sig=x", bucket="b", key="app", reason="a\nb")
+    entry = msgspec.json.decode(line, type=RequestEntry)
+    assert entry == RequestEntry(
+        entry.at, entry.host, "192.0.2.7", "s3.test", "", "b", "GET", "/b/a?sig=REDACTED", 403, "app", r"a\nb"
+    )
+    assert line.startswith('{"kind":"request",')
+    assert line.endswith(',"size_bytes":3,"referer":"//a.test/?token=REDACTED","user_agent":""}\n')
+
+
+def test_the_longest_json_line_fits_a_pipe() -> None:
+    long = "\U0001f600" * 9_000
+    request = dict.fromkeys(("method", "raw_path", "query_string", "site", "bucket", "key", "reason"), long)
+    line = json_line_of(dict.fromkeys(("host", "referer", "user-agent"), long), **request)
+    assert len(line.encode()) <= 4096 and msgspec.json.decode(line)["status"] == 403
+
+
 def test_the_longest_line_fits_a_pipe() -> None:
     long = "abc" + '"' * 9_000
     line = line_of({"referer": long, "user-agent": long}, path=long, method="M" * 9_000)
@@ -114,6 +142,8 @@ def test_bad_settings_name_their_cause(tmp_path: Path) -> None:
         AccessLogSettings(has_site=True)
     with pytest.raises(ConfigError, match="--access-log-host requires an access log"):
         AccessLogSettings(has_host=True)
+    with pytest.raises(ConfigError, match="--access-log-format requires an access log"):
+        AccessLogSettings(format="json")
     with pytest.raises(ValueError, match="'nginx' is not an address or network"):
         parse_proxies("nginx")
     with pytest.raises(ConfigError, match=r"cannot write the access log .*: Is a directory"):
