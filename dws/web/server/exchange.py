@@ -297,12 +297,14 @@ class Exchange(Struct, eq=False):
 
     def fail(self) -> None:
         """Send 500, or abort the stream in progress. Does nothing if the response is already complete."""
+        self.reason = self.reason or "internal error; the node's log has the details"
         self.response_str(500, TEXT_HEADERS, "internal server error; see the server log\n")
 
     def finish(self) -> None:
         """Make sure that the client is not left waiting after the handler has returned."""
         if not self.is_answered:
             if self.connection.left.is_set():
+                self.reason = "the client disconnected before the response"
                 self.connection.abort()
             self.fail()
 

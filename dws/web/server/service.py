@@ -125,7 +125,7 @@ class HttpService:
             exchange.fail()
             return
         if refusal is not None:
-            exchange.keep_alive = False
+            exchange.keep_alive, exchange.reason = False, refusal.reason
             exchange.response_str(refusal.status, [*TEXT_HEADERS, ALLOW], f"{refusal.text}\n")
             return
         task = self._loop.create_task(self._respond(exchange))

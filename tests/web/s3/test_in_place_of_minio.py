@@ -77,6 +77,8 @@ def test_usual_script_works_with_mc(root, tmp_path):
         "admin user ls root": "dws access-key ls",
         "admin user rm root app": "dws access-key revoke",
         "admin config get root region": "dws config",
+        "admin trace root": "dws logs",
+        "admin logs root": "dws logs",
         "quota set root/media --size 1GiB": "dws bucket set BUCKET --quota",
         "anonymous set public root/media": "dws access-key create",
         "rm --purge --force root/media/hello.txt": "dws rm -r",

@@ -241,11 +241,8 @@ def test_slow_operation_sends_keepalive_whitespace_before_its_result(
     error: Exception | None, told: str
 ) -> None:
     client: Any = WaitingClient()
-    client.settings, client.id, client.exchange = (
-        Bucket("bucket"),
-        "ID",
-        SimpleNamespace(raw_path="/bucket/a", response_stream=client.response_stream),
-    )
+    client.settings, client.id, log = Bucket("bucket"), "ID", Mock()
+    client.exchange = Mock(raw_path="/bucket/a", response_stream=client.response_stream, log_failure=log)
 
     async def work() -> Result:
         await client.has_waited.wait()
@@ -255,3 +252,4 @@ def test_slow_operation_sends_keepalive_whitespace_before_its_result(
 
     asyncio.run(respond_when_done(client, "Result", work(), keepalive_s=0))
     assert client.document[0].text == told
+    assert [call.args[1] for call in log.call_args_list] == ([str(error)] if error else [])

@@ -118,7 +118,8 @@ class Visit:
         parser = Http1(connection, asyncio.Event()).parser
         head, end, body = wire.partition(b"\r\n\r\n")
         parser.feed(head + end)
-        task = asyncio.create_task(door.handle(exchange := parser.requests[0]))
+        exchange = self.exchange = parser.requests[0]
+        task = asyncio.create_task(door.handle(exchange))
         for at in range(0, len(body), read_bytes):
             await asyncio.sleep(0)
             # As a connection reads no more while bytes wait for their reader.
