@@ -1,6 +1,7 @@
 """The sender of a request, the actions that it can attempt, and the prefixes that it was granted for each."""
 
 from enum import Enum, auto
+from functools import lru_cache
 from math import inf
 from typing import Self
 
@@ -8,6 +9,7 @@ from msgspec import Struct
 
 from dws.protocol.names import RESERVED_PREFIX
 from dws.protocol.releases import DEPLOY
+from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import ROOT, AccessKey, Grant
 
 
@@ -100,3 +102,9 @@ class Principal(Struct, frozen=True):
     def has_grant_in(self, bucket: str, *actions: Action) -> bool:
         """Return True if a grant names this bucket in particular, or a folder in it."""
         return any(it.startswith(f"/{bucket}/") for action in actions for it in self.prefixes(action))
+
+
+@lru_cache(1)
+def deployable_sites(config: ClusterConfig) -> frozenset[str]:
+    """Return the prefixes that the deploy grant of any access key names, except the root."""
+    return frozenset(prefix for key in config.keys.values() for prefix in key.deploy) - {ROOT}

@@ -29,7 +29,7 @@ class BadToken(Exception):
     `reason` is a sentence for the logs, which may say more than the sender is told.
     """
 
-    def __init__(self, predicate: str, reason: str = "") -> None:
+    def __init__(self, predicate: str = "is invalid", reason: str = "") -> None:
         super().__init__(predicate)
         self.reason = reason or f"the token {predicate}"
 

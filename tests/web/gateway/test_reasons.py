@@ -13,14 +13,16 @@ from urllib.parse import urlsplit
 
 import pytest
 from botocore.credentials import Credentials
+from websockets.sync.client import connect
 
 from dws.client.tunnel import PATH as TUNNEL
+from dws.client.tunnel import SUBPROTOCOL
 from tests.support.launcher.cluster import new_name
 from tests.support.launcher.launch import launch
 from tests.support.ports import free_port
 from tests.support.waiting import WITHIN_S, until
 from tests.web.console.api_client import fetch
-from tests.web.s3.sender import Sender
+from tests.web.s3.sender import Sender, deletions_xml
 
 pytestmark = pytest.mark.slow
 
@@ -211,3 +213,26 @@ def test_log_names_the_cause_and_nothing_secret(host, cause):
     assert (entry["status"], entry["key"], entry["site"] or entry["bucket"]) == (status, key, owner)
     assert re.search(reason, entry["reason"]), entry["reason"]
     assert HIDDEN not in line and not any(it.secret in line for it in host.keys.values())
+
+
+def wait_for_entry(host, key, reason):
+    def is_shown():
+        return reason in host.cluster.command("logs", "--key", key, "--json").stdout
+
+    until(is_shown, f"dws logs shows {reason!r}")
+
+
+def test_failed_deletions_within_a_successful_response_are_shown(host):
+    made = host.cluster.admin.create_access_key("tidy", objects=["/data/tmp/"])
+    host.keys["tidy"] = made
+    assert host.sender("tidy")("POST /data?delete", deletions_xml("tmp/a", "a")).status == 200
+    wait_for_entry(host, "tidy", "1 of 2 deletions failed: the access key may not")
+
+
+def test_tunnel_that_ends_with_its_key_is_shown(host):
+    made, parts = host.cluster.admin.create_access_key("laptop", admin=True), urlsplit(host.cluster.gateway)
+    headers = {"Authorization": f"Bearer {made.token}"}
+    url = f"ws://{parts.netloc}{TUNNEL}"
+    with connect(url, additional_headers=headers, subprotocols=[SUBPROTOCOL], proxy=None):
+        host.cluster.admin.revoke_access_key("laptop")
+        wait_for_entry(host, "laptop", "the tunnel was closed: the access key was revoked")

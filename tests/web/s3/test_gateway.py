@@ -8,6 +8,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any
+from unittest.mock import AsyncMock
 from xml.etree import ElementTree
 
 import pytest
@@ -223,3 +224,10 @@ def test_errors_are_escaped_xml_and_transient_errors_return_503() -> None:
     assert ElementTree.fromstring(document).findtext("Message") == r"<a>&\x00\udc80"
     passing = (errors.TryAgain, errors.Unreachable, errors.OutcomeUnknown, errors.TooFewServers)
     assert {s3_error(kind()).status for kind in passing} == {503}
+
+
+def test_reason_for_an_internal_error_omits_the_exception_message(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Visit, "_operate", AsyncMock(side_effect=KeyError("/other/file")))
+    visit = Visit(signed())
+    assert (visit.status, visit.exchange.bucket) == (500, "own")
+    assert visit.exchange.reason == "internal error (KeyError); the node's log has the details"

@@ -7,10 +7,10 @@ from collections.abc import Mapping
 from functools import lru_cache
 
 from dws.access.basic_auth import states_above
+from dws.access.principal import deployable_sites
 from dws.access.visibility import visibility
 from dws.protocol.names import site_of
 from dws.tenancy.config import ClusterConfig
-from dws.tenancy.records import ROOT
 from dws.tenancy.validation import unicode_host
 from dws.web.sites.static.routes import PageTarget, Route, RouteKey
 
@@ -62,12 +62,7 @@ def domain_site(name: str, config: ClusterConfig) -> str:
 def configured_site(name: str, config: ClusterConfig) -> str:
     """Return the site of a page without a lookup: a prefix with a domain, or else with a deploy grant."""
     above = (f"{site_of(state)}/" for state in states_above(name))
-    return domain_site(name, config) or next(filter(_deployable(config).__contains__, above), "")
-
-
-@lru_cache(1)
-def _deployable(config: ClusterConfig) -> frozenset[str]:
-    return frozenset(prefix for key in config.keys.values() for prefix in key.deploy) - {ROOT}
+    return domain_site(name, config) or next(filter(deployable_sites(config).__contains__, above), "")
 
 
 def visitor_url(name: str, config: ClusterConfig) -> str:

@@ -106,6 +106,8 @@ class Transport:
 
 
 class Proto:
+    stream = None
+
     def __init__(self, method: str, query: str) -> None:
         self.method, self.query_string = method, query
         self.status = 0
