@@ -9,8 +9,8 @@ from dws.errors import DwsError
 from dws.protocol.messages import Ping
 from dws.protocol.urls import DOCTOR, HEALTH, LIVE
 from dws.web.base.content.builtin_pages import JSON_HEADERS, RETRY_AFTER
+from dws.web.base.content.reasons import refuse
 from dws.web.base.link import ClusterLink
-from dws.web.base.reasons import refuse
 from dws.web.server.exchange import Exchange
 from dws.web.server.headers import TEXT_HEADERS
 

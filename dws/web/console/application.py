@@ -9,9 +9,9 @@ from dws.doctor.background import Doctor
 from dws.errors import DwsError
 from dws.protocol.error_table import report_of
 from dws.sdk.client import Client
+from dws.web.base.content.reasons import explain, internal_reason
 from dws.web.base.link import ClusterLink
 from dws.web.base.log_reading import LogReading
-from dws.web.base.reasons import explain, internal_reason
 from dws.web.console.api.call import Call, Services
 from dws.web.console.api.routes import handler_for, operation_name
 from dws.web.console.assets import Assets

@@ -17,7 +17,7 @@ from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import CorsRule
 from dws.web.base.auth import csrf
 from dws.web.base.content.builtin_pages import RETRY_AFTER
-from dws.web.base.reasons import explain, internal_reason
+from dws.web.base.content.reasons import explain, internal_reason
 from dws.web.base.transfers.resources import Transfers
 from dws.web.s3.addressing import Addressing
 from dws.web.s3.auth.authentication import Authenticator

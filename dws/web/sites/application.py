@@ -31,10 +31,10 @@ from dws.tenancy.records import AccessKey
 from dws.tenancy.validation import could_be_domain
 from dws.web.base.content import builtin_pages
 from dws.web.base.content.builtin_pages import PAGE_HEADERS
+from dws.web.base.content.reasons import refuse
 from dws.web.base.health import answer_health_check
 from dws.web.base.link import ClusterLink
 from dws.web.base.process import FrontEndApp
-from dws.web.base.reasons import refuse
 from dws.web.base.settings import ProcessSettings
 from dws.web.certificates.plain_http import CHALLENGES, answer_challenge
 from dws.web.server.eager import run_eagerly

@@ -31,7 +31,7 @@ from dws.sdk.async_client import AsyncClient
 from dws.sdk.inputs.sources import SizedStream
 from dws.sdk.transport.hosts_behind import hosts_behind_warnings
 from dws.tenancy.history import folder_of
-from dws.web.base.reasons import refuse
+from dws.web.base.content.reasons import refuse
 from dws.web.base.transfers.resources import Transfers
 from dws.web.base.transfers.upload_buffer import UploadBuffer
 from dws.web.server.bodies import BodyReader

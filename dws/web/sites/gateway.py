@@ -43,9 +43,9 @@ from dws.web.base.api_front_end import ApiFrontEnd
 from dws.web.base.auth.csrf import own_hosts
 from dws.web.base.auth.permission import Permission
 from dws.web.base.content.builtin_pages import JSON_HEADERS
+from dws.web.base.content.reasons import refuse
 from dws.web.base.link import ClusterLink
 from dws.web.base.process import Process
-from dws.web.base.reasons import refuse
 from dws.web.base.settings import ProcessSettings
 from dws.web.certificates.previews import PreviewCertificates
 from dws.web.certificates.settings import HTTPS_PORT

@@ -35,7 +35,7 @@ from dws.sdk.inputs.sources import HashedStream
 from dws.tenancy.history import folder_of
 from dws.web.base.auth.permission import Permission
 from dws.web.base.content.conditional import etag_matches_page, etags_of, parse_http_date
-from dws.web.base.reasons import internal_reason
+from dws.web.base.content.reasons import internal_reason
 from dws.web.base.transfers.resources import Transfers
 from dws.web.base.transfers.upload_buffer import UploadBuffer
 from dws.web.server.bodies import BodyLimits, BodyReader, too_large

@@ -17,7 +17,7 @@ from dws.runtime.optional_dependencies import has_tokens, how_to_install
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import TOKEN_PREFIX, AccessKey
 from dws.web.base.auth import access, csrf
-from dws.web.base.reasons import refuse
+from dws.web.base.content.reasons import refuse
 from dws.web.server.exchange import Exchange
 from dws.web.server.headers import TEXT_HEADERS, HttpError
 

@@ -18,7 +18,7 @@ from dws.protocol.names import format_version
 from dws.protocol.namespace import OBJECTS
 from dws.sdk.inputs.content_types import content_type
 from dws.tenancy.records.restrictions import Right
-from dws.web.base.reasons import known_bucket
+from dws.web.base.content.reasons import known_bucket
 from dws.web.console.api.buckets import folder_document, password_for
 from dws.web.console.api.call import Call, Document
 from dws.web.console.api.serving import (

@@ -24,8 +24,8 @@ from dws.errors import OverBound
 from dws.tenancy.config import DEFAULTS
 from dws.tenancy.history import folder_of
 from dws.tenancy.records import AccessKey, BadToken
+from dws.web.base.content.reasons import known_bucket
 from dws.web.base.link import ClusterLink
-from dws.web.base.reasons import known_bucket
 from dws.web.console.requests.authentication import KEYLESS
 from dws.web.console.requests.caller import Caller
 from dws.web.console.requests.parameters import query_of

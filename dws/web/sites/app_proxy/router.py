@@ -54,7 +54,7 @@ from dws.tenancy.history import folder_of
 from dws.tenancy.records import AppGroups
 from dws.web.base.content import builtin_pages
 from dws.web.base.content.builtin_pages import PAGE_HEADERS, RETRY_AFTER
-from dws.web.base.reasons import refuse
+from dws.web.base.content.reasons import refuse
 from dws.web.server.bodies import BodyReader
 from dws.web.server.budget import Claim
 from dws.web.server.exchange import Exchange

@@ -36,7 +36,7 @@ from dws.protocol.response_times import quantile
 from dws.sdk.transport.asyncio_rpc import LoopCalls
 from dws.tenancy.certificates import CertificateInfo
 from dws.tenancy.config import ClusterConfig
-from dws.web.base.reasons import refuse
+from dws.web.base.content.reasons import refuse
 from dws.web.server.exchange import Exchange, Stream
 from dws.web.server.headers import NO_STORE, NOSNIFF, READS, TEXT, Headers
 from dws.web.sites.monitoring.buckets import BucketSize, query_bucket_sizes

@@ -17,8 +17,8 @@ from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import Proxy, page_of
 from dws.web.base.content import builtin_pages
 from dws.web.base.content.builtin_pages import PAGE_HEADERS, RETRY_AFTER
+from dws.web.base.content.reasons import explain
 from dws.web.base.link import ClusterLink
-from dws.web.base.reasons import explain
 from dws.web.relay.connection import UpstreamError
 from dws.web.relay.dialer import NotConnected
 from dws.web.relay.relay import Relay

@@ -43,9 +43,9 @@ from dws.web.base.content import builtin_pages
 from dws.web.base.content.builtin_pages import PAGE_HEADERS, PREFLIGHT, RETRY_AFTER
 from dws.web.base.content.conditional import ConditionResult, content_range, evaluate_conditions, may_be_old
 from dws.web.base.content.encodings import accepted_encodings
+from dws.web.base.content.reasons import explain, internal_reason, known_bucket, refuse
 from dws.web.base.content.release_affinity import Visitor, visitor_of
 from dws.web.base.link import ClusterLink
-from dws.web.base.reasons import explain, internal_reason, known_bucket, refuse
 from dws.web.base.sites.domains import redirect_domain
 from dws.web.base.transfers.resources import WRITE_TIMEOUT_S
 from dws.web.server.exchange import Exchange
