@@ -3,14 +3,18 @@
 That role can also read the secrets of backups, overwrite the hosts' records, and forge or remove audit
 entries. An access key can do none of this through any other front end, so these rules refuse it here too.
 Listings need no rule, because the metadata of a page never has an unencrypted secret.
+
+The gateway also replaces what a client claims about the origin of a change: the author and the records of an
+audit entry, and the maker of an access key.
 """
 
-from collections.abc import Iterable
-from typing import Final
+from collections.abc import Iterable, Mapping
+from typing import Final, TypeVar
 
+import msgspec
 from msgspec.structs import replace
 
-from dws.errors import BadRequest, NotAllowed
+from dws.errors import BadName, BadRequest, NotAllowed
 from dws.protocol import messages, names
 from dws.protocol.extras import is_extra, pack_extra, unpack_extra
 from dws.protocol.messages import ABSENT, Action, CommitPage, PutPage, Relay
@@ -19,13 +23,15 @@ from dws.protocol.roles import admin_only_page
 from dws.protocol.temporary_pages import AUDIT_KEEP_S
 from dws.tenancy import audit
 from dws.tenancy.orders import ORDERS
+from dws.tenancy.records import DOCUMENT, KEYS, AccessKey, Setting, key_in
+from dws.tenancy.records.access_keys import AUTHOR_PREFIX
 from dws.tenancy.records.kind import Write
 from dws.tenancy.records.registry import record_kind
+from dws.tenancy.validation import checked_key_name
 
 Request = messages.ClientRequest | messages.PageRequest
-
-#: How far the time of a change's audit entry may be from the gateway's. S3 allows as much for a signature.
-_CLOCK_SKEW_MAX_S: Final = 900
+_Page = TypeVar("_Page", PutPage, CommitPage)
+_Records = Mapping[str, Setting]
 
 #: The requests that neither return a page's content nor choose a page to change.
 UNRESTRICTED: Final = frozenset({
@@ -47,14 +53,20 @@ _LOG_WRITES: Final = {
 }
 
 
-def checked_request(body: bytes | memoryview, author: str, now: float, *, is_for_balancer: bool) -> Request:
-    """Return the request to forward for the access key that `author` names. Raises DwsError."""
+def checked_request(
+    body: bytes | memoryview, author: str, now: float, *, is_for_balancer: bool,
+    records: _Records | None = None,
+) -> Request:  # fmt: skip
+    """Return the request to forward for the access key that `author` names. Raises DwsError.
+
+    `records` is the current configuration, by page name.
+    """
     request = _decoded(body, is_for_balancer)
     if not isinstance(request, Relay):
-        return _checked(request, author, now)
+        return _checked(request, author, now, records or {})
     if isinstance(inner := _decoded(request.request, True), Relay):
         raise BadRequest("a relayed request cannot be relayed again")
-    return replace(request, request=messages.encode(_checked(inner, author, now)))
+    return replace(request, request=messages.encode(_checked(inner, author, now, records or {})))
 
 
 def _decoded(body: bytes | memoryview, is_for_balancer: bool) -> Request:
@@ -65,7 +77,7 @@ def _decoded(body: bytes | memoryview, is_for_balancer: bool) -> Request:
         raise BadRequest(f"this is not a client's request: {error}") from None
 
 
-def _checked(request: Request, author: str, now: float) -> Request:
+def _checked(request: Request, author: str, now: float, records: _Records) -> Request:
     match request:
         case messages.Read() | messages.Digests():
             _check_readable([request.name])
@@ -79,9 +91,11 @@ def _checked(request: Request, author: str, now: float) -> Request:
         case messages.Reserve():
             _check_readable(name for name, _ in request.origins)
             _check_audited(request.pages, now)
-            return replace(request, pages=[_reserved(it, request.keep_s, author) for it in request.pages])
+            for page in request.pages:
+                _check_reserved(page, request.keep_s)
+            return replace(request, pages=_attributed(request.pages, author, records))
         case messages.Commit():
-            return replace(request, pages=[_committed(it, author) for it in request.pages])
+            return replace(request, pages=_attributed(list(map(_committed, request.pages)), author, records))
         case messages.Remove():
             if name := admin_only_page(request):
                 raise _denied(name, "cannot be removed")
@@ -118,10 +132,10 @@ def _check_audited(pages: list[PutPage], now: float) -> None:
     skews_s = [abs(audit.time_of(it.name) - now) for it in pages if it.name.startswith(names.AUDIT_PREFIX)]
     if not skews_s:
         raise _denied(changed[0], f"can be written {Write.AUDITED.value}")
-    if min(skews_s) > _CLOCK_SKEW_MAX_S:
+    if min(skews_s) > audit.CLOCK_SKEW_MAX_S:
         raise BadRequest(
             f"the time of this change differs from the gateway's by {min(skews_s):,.0f} s"
-            f" (limit: {_CLOCK_SKEW_MAX_S} s); correct the clock of this computer or of the host"
+            f" (limit: {audit.CLOCK_SKEW_MAX_S} s); correct the clock of this computer or of the host"
         )
 
 
@@ -135,28 +149,59 @@ def _check_writable(page: PutPage | CommitPage) -> None:
         raise _denied(page.name, f"can be written {rule.value}")
 
 
-def _reserved(page: PutPage, keep_s: float, author: str) -> PutPage:
+def _check_reserved(page: PutPage, keep_s: float) -> None:
     _check_writable(page)
-    if not page.name.startswith(names.AUDIT_PREFIX):
-        return page
-    kept_until = int(audit.time_of(page.name)) + AUDIT_KEEP_S
-    if keep_s or 0 < page.expires < kept_until:
-        raise _denied(page.name, "cannot expire before other audit entries")
-    return replace(page, packed_extra=_attributed(page, author))
+    if page.name.startswith(names.AUDIT_PREFIX):
+        kept_until = int(audit.time_of(page.name)) + AUDIT_KEEP_S
+        if keep_s or 0 < page.expires < kept_until:
+            raise _denied(page.name, "cannot expire before other audit entries")
 
 
-def _committed(page: CommitPage, author: str) -> CommitPage:
+def _committed(page: CommitPage) -> CommitPage:
     """Check a web server's copy. The catalog takes its time from there, and a rebuild takes all of it."""
     _check_writable(page)
     if not page.name.startswith(names.AUDIT_PREFIX):
         return page
-    return replace(page, modified=audit.time_of(page.name), packed_extra=_attributed(page, author))
+    return replace(page, modified=audit.time_of(page.name))
 
 
-def _attributed(entry: PutPage | CommitPage, author: str) -> bytes:
-    if not is_extra(entry.packed_extra):
-        raise BadRequest(f"the metadata of {entry.name} must be a msgpack map of strings to strings")
-    return pack_extra(audit.attributed(unpack_extra(entry.packed_extra), author))
+def _attributed(pages: list[_Page], author: str, records: _Records) -> list[_Page]:
+    """Return the pages of a batch, with their verified origin in its audit entries and access keys."""
+    written = [it.name for it in pages if it.name.startswith(names.CONFIG_PREFIX)]
+
+    def attributed(page: _Page) -> _Page:
+        if not is_extra(page.packed_extra):
+            raise BadRequest(f"the metadata of {page.name} must be a msgpack map of strings to strings")
+        extra = unpack_extra(page.packed_extra)
+        if page.name.startswith(KEYS):
+            extra = _with_maker(page.name, extra, author.removeprefix(AUTHOR_PREFIX), records)
+        else:
+            extra = audit.with_records(audit.attributed(extra, author), written)
+        return replace(page, packed_extra=pack_extra(extra))
+
+    return [attributed(it) if it.name.startswith((names.AUDIT_PREFIX, KEYS)) else it for it in pages]
+
+
+def _with_maker(page: str, extra: dict[str, str], sender: str, records: _Records) -> dict[str, str]:
+    """Return a key's metadata with its true maker: whoever chose its id and its secret."""
+    # A key with any other name could pose as another author, and `dws access-key revoke` would reject it.
+    if KEYS + checked_key_name(page.removeprefix(KEYS)) != page:
+        raise BadName(f"invalid access key name {page.removeprefix(KEYS)!r}: it begins or ends with a space")
+    try:
+        if (key := key_in(page, extra)) is None:
+            return extra
+        fields = msgspec.json.decode(extra[DOCUMENT], type=dict[str, msgspec.Raw])
+    except RecursionError:
+        raise BadRequest(f"the JSON in the metadata of {page} is nested too deeply") from None
+    stored, own = records.get(page), records.get(KEYS + sender)
+    maker = sender, own.id if isinstance(own, AccessKey) else ""
+    if isinstance(stored, AccessKey) and stored.id == key.id:
+        if key.revoked_at or key.sealed_secret == stored.sealed_secret:
+            maker = stored.made_by, stored.made_by_id
+    if maker == (key.made_by, key.made_by_id):
+        return extra
+    document = {**fields, "made_by": maker[0], "made_by_id": maker[1]}
+    return extra | {DOCUMENT: msgspec.json.encode(document).decode()}
 
 
 def _denied(name: str, rule: str) -> NotAllowed:

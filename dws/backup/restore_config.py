@@ -383,9 +383,7 @@ class ConfigRestore:
     def _other_records(self, current: Mapping[str, Record]) -> Iterator[PlannedRestore]:
         names = filter(self._job.is_wanted, self._entries)
         wanted = {name: self._entries[name] for name in names if not _precedes_pages(self._entries[name])}
-        same = {
-            name for name, it in self._entries.items() if name in current and current[name].extra == it.extra
-        }
+        same = {name for name, it in self._entries.items() if name in current and _is_same(current[name], it)}
         # The same credential may have been imported, and even revoked, under another name.
         taken_ids = ClusterConfig(record for name, record in current.items() if name not in same).keys
         is_too_old = may_predate_forgotten(map(record_of, self._entries.values()), current.values())
@@ -551,6 +549,14 @@ def _owner_of(name: str) -> str:
 def _is_open(buckets: Mapping[str, Bucket], folder: str) -> bool:
     """Return True if anyone may read a top-level folder."""
     return stored_visibility(buckets, ROOT if folder == ROOT else f"/{folder}/").is_open
+
+
+def _is_same(record: Record, entry: BackupEntry) -> bool:
+    """Return True if a record equals its backup. A restore through the tunnel changes a key's maker."""
+    own, saved = setting_of(record), setting_of(record_of(entry))
+    if isinstance(own, AccessKey) and isinstance(saved, AccessKey) and own.made_by_id != saved.made_by_id:
+        return replace(own, made_by=saved.made_by, made_by_id=saved.made_by_id) == saved
+    return record.extra == entry.extra
 
 
 def _precedes_pages(entry: BackupEntry) -> bool:

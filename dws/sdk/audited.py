@@ -18,7 +18,7 @@ from dws.protocol.extras import pack_extra
 from dws.protocol.messages import ABSENT, ANY
 from dws.protocol.temporary_pages import AUDIT_KEEP_S
 from dws.sdk.calls import ClientCalls, IsWanted
-from dws.tenancy.audit import AuditEntry
+from dws.tenancy.audit import AuditEntry, with_records
 from dws.tenancy.records import Setting, extra_of, page_of
 from dws.tenancy.records.old_nodes import CONFIGURATION, require_features
 from dws.tenancy.records.registry import check_readable, features_needed, unstored_page
@@ -56,8 +56,8 @@ async def put_audited(
     try:
         await client.put(
             {**pages, name: b""}, conditions={**(conditions or {}), name: ABSENT}, modified={name: entry.at},
-            extras={**(extras or {}), name: entry.extra}, expires={name: entry.at + AUDIT_KEEP_S},
-            content_types=content_types, is_wanted=is_wanted,
+            extras={**(extras or {}), name: with_records(entry.extra, pages)},
+            expires={name: entry.at + AUDIT_KEEP_S}, content_types=content_types, is_wanted=is_wanted,
         )  # fmt: skip
     except BadName as error:
         if error.reason == ErrorReason.OLD_NODE:

@@ -20,7 +20,7 @@ from dws.protocol.messages import ANY, ClusterStatus, SpaceUse, Versions, View
 from dws.protocol.names import AUDIT_PREFIX, IMPORT_LEDGERS, KEY_USE_PREFIX, S3_BUCKETS, checked_site
 from dws.protocol.public_names import is_reserved_host
 from dws.runtime.optional_dependencies import how_to_install
-from dws.sdk.audited import OLD_BALANCER, RecordWrite, write_records
+from dws.sdk.audited import OLD_BALANCER, RecordWrite, author_of, write_records
 from dws.sdk.bucket_reuse import back_in_use, closing_apps, reopen_apps
 from dws.sdk.calls import ClientCalls
 from dws.sdk.paging import pages_of, versions_of
@@ -40,6 +40,7 @@ from dws.tenancy.history import (
 from dws.tenancy.preview_hosts import check_preview_domain
 from dws.tenancy.proxy_domains import check_may_get_folder, check_no_upstream
 from dws.tenancy.records import ROOT, AccessKey, Bucket, Domain, LifecycleRule, LockSettings, Setting
+from dws.tenancy.records.access_keys import AUTHOR_PREFIX
 from dws.tenancy.records.domains import PREVIEW_DOMAINS
 from dws.tenancy.records.old_nodes import require_features
 from dws.tenancy.redirects import redirects_of
@@ -373,6 +374,7 @@ class ConfigCalls(ClientCalls):
             check_key_ids(
                 [key], {it.name: it for it in await self.internal.settings(records.KEYS, AccessKey)}
             )
+        key = await with_maker(self, key, by)
         await self._change(key, version, by, "access-key create", name, key.grants_text)
         return Credentials(key, secret)
 
@@ -588,6 +590,15 @@ async def sealed_credentials(
     key_id, secret = imported or new_credentials()
     validation.check_credentials(key_id, secret)
     return key_id, secret, seal(secret, public_key), public_key.decode()
+
+
+async def with_maker(client: ClientCalls, key: AccessKey, by: str = "") -> AccessKey:
+    """Return a new key with the name and the id of the access key that creates it, if one does."""
+    author = await author_of(client, by)
+    if not author.startswith(AUTHOR_PREFIX):
+        return key
+    maker, _ = await client.internal.setting(records.KEYS + author.removeprefix(AUTHOR_PREFIX), AccessKey)
+    return replace(key, made_by=maker.name, made_by_id=maker.id) if maker else key
 
 
 async def amend_access_key(

@@ -5,20 +5,27 @@ that a listing returns entries in order, and its user metadata holds the rest.
 """
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime
 from typing import Final
 
 from msgspec import Struct
 
-from dws.errors import BadName
+from dws.errors import BadName, OverBound
+from dws.protocol.extras import pack_extra
 from dws.protocol.messages import Record
-from dws.protocol.names import AUDIT_PREFIX
+from dws.protocol.names import AUDIT_PREFIX, CONFIG_PREFIX, KEYS_PREFIX
 
 PURGE_ACTION: Final = "history purge"
 BUCKET_REMOVAL_ACTION: Final = "bucket rm"
 #: Three fields of this length fit in a page's user metadata, even at four bytes per character.
 FIELD_MAX_CHARS: Final = 320
+#: How far the time of a change's entry may be from the gateway's. S3 allows as much for a signature.
+CLOCK_SKEW_MAX_S: Final = 900
+#: The metadata entry that names the configuration pages in an entry's batch, one per line.
+_RECORDS: Final = "records"
+#: The last line of that entry if the other pages did not fit.
+MORE_RECORDS: Final = f"{CONFIG_PREFIX}..."
 
 
 class AuditEntry(Struct, frozen=True):
@@ -57,6 +64,33 @@ def attributed(extra: Mapping[str, str], author: str) -> dict[str, str]:
     claimed = extra.get("by", "")
     by = author if claimed in ("", author) else f"{author} (unverified: {claimed})"
     return {**extra, "by": by[:FIELD_MAX_CHARS]}
+
+
+def with_records(extra: Mapping[str, str], pages: Iterable[str]) -> dict[str, str]:
+    """Return an entry's metadata with the configuration pages among `pages`. Raises OverBound.
+
+    The action and the target of an entry are only its writer's claims, but a gateway can verify this list.
+    """
+    if not (records := [it for it in pages if it.startswith(CONFIG_PREFIX)]):
+        return dict(extra)
+    records.sort(key=lambda it: (not it.startswith(KEYS_PREFIX), it))
+    count = len(records)
+    while True:
+        listed = records[:count] + [MORE_RECORDS] * (count < len(records))
+        result = {**extra, _RECORDS: "\n".join(it.removeprefix(CONFIG_PREFIX) for it in listed)}
+        try:
+            pack_extra(result)
+        except OverBound:
+            if not count:
+                raise
+            count //= 2
+        else:
+            return result
+
+
+def records_of(entry: Record) -> list[str]:
+    """Return the configuration pages that were written with an entry. Entries before 0.7.0 name none."""
+    return [CONFIG_PREFIX + it for it in entry.extra.get(_RECORDS, "").split("\n") if it]
 
 
 def entry_of(record: Record) -> AuditEntry:

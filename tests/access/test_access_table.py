@@ -122,6 +122,7 @@ REQUESTS = {
     "console GET /api/bucket-removal?name=BUCKET": "",
     "console DELETE /api/buckets?name=BUCKET&plan=old": "",
     "console GET /api/keys": "",
+    "console GET /api/key-changes?name=none": "",
     "console GET /api/backup": "",
     "console GET /api/contents": "",
     "s3 GET /BUCKET/f": "",

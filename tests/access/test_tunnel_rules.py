@@ -1,6 +1,7 @@
 """The rules that narrow the admin client role for an access key."""
 
 import pytest
+from msgspec.structs import replace
 
 from dws.access.tunnel_rules import UNRESTRICTED, checked_request
 from dws.errors import BadName, BadRequest, NotAllowed
@@ -9,7 +10,9 @@ from dws.protocol.extras import pack_extra, unpack_extra
 from dws.protocol.messages import ABSENT, ANY, Action, Ping, Relay, encode
 from dws.protocol.roles import ADMIN, ALLOWED
 from dws.protocol.temporary_pages import AUDIT_KEEP_S
-from dws.tenancy.audit import first_page_at
+from dws.tenancy.audit import first_page_at, records_of
+from dws.tenancy.records import AccessKey, extra_of, key_in, page_of
+from dws.tenancy.records.registry import unstored_page
 from tests.access.tables import assert_table
 
 NOW, AUTHOR, BATCH = 1_800_000_000, "access key laptop", bytes(16)
@@ -24,9 +27,9 @@ RECORDS = (
 PAGES = ("/shop/a", BUCKET, *(names.RESERVED_PREFIX + it for it in RECORDS), f"{first_page_at(NOW)}-b")
 
 
-def checked(request):
+def checked(request, **options):
     is_for_balancer = isinstance(request, messages.ClientRequest)
-    return checked_request(encode(request), AUTHOR, NOW, is_for_balancer=is_for_balancer)
+    return checked_request(encode(request), AUTHOR, NOW, is_for_balancer=is_for_balancer, **options)
 
 
 def page(name, condition=ABSENT, size=1, **fields):
@@ -124,3 +127,34 @@ def test_audit_entry_gets_the_verified_author_and_the_time_of_its_name(claim, by
 
 def test_ping_never_asks_for_a_local_socket():
     assert checked(Ping(wants_balancers=True, wants_local_socket=True)) == Ping(wants_balancers=True)
+
+
+def test_audit_entry_names_the_records_of_its_batch_instead_of_the_claimed_ones():
+    request = reserve(page(ENTRY, packed_extra=pack_extra({"records": "root"})), page(BUCKET), page("/a"))
+    assert records_of(unstored_page(ENTRY, checked(request).pages[0].packed_extra)) == [BUCKET]
+
+
+@pytest.mark.parametrize(
+    ("changes", "maker"),
+    [
+        ({"name": "new"}, ("laptop", "L")), ({"id": "other"}, ("laptop", "L")),
+        ({"sealed_secret": b"other"}, ("laptop", "L")), ({"admin": True}, ("desktop", "D")),
+        ({"sealed_secret": b"", "revoked_at": 1.0}, ("desktop", "D")),
+    ],
+)  # fmt: skip
+@pytest.mark.parametrize("claim", ["", "eve"])
+def test_maker_of_a_key_is_whoever_chose_its_secret(changes, maker, claim):
+    stored = AccessKey("ci", "C", b"secret", made_by="desktop", made_by_id="D")
+    records = {page_of(it): it for it in (stored, AccessKey("laptop", "L"))}
+    key = replace(stored, made_by=claim, made_by_id=claim, **changes)
+    name, extra = page_of(key), pack_extra({"config": extra_of(key)["config"][:-1] + ',"newer":1}'})
+    for request in (reserve(page(name, packed_extra=extra), page(ENTRY)), commit(name, extra)):
+        written = unpack_extra(checked(request, records=records).pages[0].packed_extra)
+        assert key_in(name, written) == replace(key, made_by=maker[0], made_by_id=maker[1])
+        assert '"newer":1' in written["config"]
+
+
+@pytest.mark.parametrize("name", ["a (unverified: b)", " a", "a/b"])
+def test_key_with_a_name_that_cannot_be_revoked_is_refused(name):
+    with pytest.raises(BadName, match="invalid access key name"):
+        checked(reserve(page(names.KEYS_PREFIX + name), page(ENTRY)))

@@ -2,7 +2,7 @@
 
 from bisect import bisect
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 from dws.access.earlier_config import affected_prefix, opens, rewound
@@ -12,9 +12,12 @@ from dws.protocol.names import folders_above
 from dws.tenancy.audit import PURGE_ACTION, AuditEntry, time_text
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.history import folder_of
-from dws.tenancy.records import ROOT, Bucket
+from dws.tenancy.records import ROOT, Bucket, Domain
+from dws.tenancy.records.kind import KINDS
 
 _SHOWN_MAX: Final = 10
+#: These actions write a record, but are routine work that nobody would reverse.
+_NO_SETTINGS: Final = ("cert order", "cert renew", "cert review", "alert test", "backup-schedule run")
 
 
 class AuditTrail:
@@ -23,8 +26,9 @@ class AuditTrail:
     Customers see its texts, so these name no author, no key and nothing about other buckets.
     """
 
-    def __init__(self, folder: str, buckets: Mapping[str, Bucket]) -> None:
+    def __init__(self, folder: str, buckets: Mapping[str, Bucket], domains: Iterable[Domain] = ()) -> None:
         self._folder = folder
+        self._hosts = {it.host for it in domains if self._contains(it.prefix)}
         self._since = buckets[folder].grants_since if folder in buckets else 0.0
         self._newest: deque[str] = deque(maxlen=_SHOWN_MAX)
         self._count = 0
@@ -73,15 +77,28 @@ class AuditTrail:
 
     def _setting_text(self, entry: AuditEntry) -> str:
         """Describe an entry if it changed a setting that applies to the folder. Otherwise return ""."""
+        if entry.action in _NO_SETTINGS:
+            return ""
         subject = entry.action.partition(" ")[0]
         if subject == "bucket" and (entry.target == ROOT or self._folder in (ROOT, entry.target)):
             return f"{entry.action} {entry.target}" + (f" ({entry.detail})" if entry.detail else "")
-        if subject == "domain" and self._contains(entry.detail):
+        if (
+            (subject == "domain" and self._contains(entry.detail))
+            or (subject in ("domain", "proxy", "cert") and self._serves(entry.target.partition("/")[0]))
+            or (subject in ("password", "app-group") and self._contains(entry.target))
+            or (subject == "password" and entry.target == ROOT)
+        ):
             return f"{entry.action} {entry.target}"
         prefixes = (grant.partition(" ")[2] for grant in entry.detail.split(", "))
         if entry.action == "access-key create" and any(map(self._contains, prefixes)):
             return "an access key was created"
-        return ""
+        if entry.action == "access-key create" and entry.detail.startswith("admin"):
+            return "an admin access key was created"
+        is_setting = self._folder == ROOT and any(subject == it.subject for it in KINDS.values())
+        return entry.action if is_setting else ""
+
+    def _serves(self, host: str) -> bool:
+        return self._folder == ROOT or host in self._hosts
 
     def _contains(self, prefix: str) -> bool:
         return self._folder == ROOT or (prefix.startswith("/") and folder_of(prefix) == self._folder)

@@ -28,7 +28,7 @@ from dws.sdk.paging import pages_of, versions_of
 from dws.tenancy.audit import entry_of, first_page_at
 from dws.tenancy.history import folder_of, history_of
 from dws.tenancy.lifecycle import Candidate, covers, expiry_of, noncurrent_due_at
-from dws.tenancy.records import ROOT, Bucket, LifecycleRule
+from dws.tenancy.records import DOMAINS, ROOT, Bucket, Domain, LifecycleRule
 
 _FORGOTTEN: Final = "the version of that time was purged or has expired; `dws history` lists the others"
 _UNCERTAIN: Final = "a version of that time may have been purged or expired; if there was none, use `dws rm`"
@@ -46,7 +46,7 @@ class UndoResult(Struct, frozen=True):
             `/` stands for the top-level files. It is empty unless the target is `/`.
         warnings: Texts about the pages in `left`, about passwords, apps and lifecycle rules.
         left: The pages that stay as they are because they cannot be brought back, each with the reason.
-        changed_settings: Texts about buckets, domains and keys that have changed since then, and stay so.
+        changed_settings: Texts about the settings and the keys that have changed since then, and stay so.
     """
 
     changes: list[UndoChange]
@@ -253,7 +253,7 @@ async def _hiding_apps(client: ClientCalls, target: str, changes: Collection[Und
 async def _audit_trail(
     client: ClientCalls, name: str, buckets: Mapping[str, Bucket], at: float
 ) -> AuditTrail:
-    trail = AuditTrail(folder_of(name), buckets)
+    trail = AuditTrail(folder_of(name), buckets, await client.internal.settings(DOMAINS, Domain))
     async for record in pages_of(client, AUDIT_PREFIX, after=first_page_at(at)).records():
         trail.add(entry_of(record))
     if trail.has_opened:

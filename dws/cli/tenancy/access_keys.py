@@ -12,15 +12,15 @@ from dws.access.policy import decide_right, has_ended
 from dws.access.principal import Action, FrontEnd, Principal
 from dws.cli import output, windows
 from dws.cli.history_text import command_text
-from dws.cli.key_check import is_rejected
 from dws.cli.local_path import LocalPath
 from dws.cli.session import Session, client_command, client_options, pass_session
 from dws.cli.tenancy.credential_files import read_credentials
+from dws.cli.tenancy.revocation import revoke
 from dws.cli.times import keep_seconds
-from dws.errors import NotAllowed, NotFound, OutcomeUnknown, Refused
+from dws.errors import NotFound, Refused
 from dws.tenancy.config import ClusterConfig, top_folder
 from dws.tenancy.history import history_of
-from dws.tenancy.records import BUCKETS, UNKNOWN_SERVER, token_of, view_of
+from dws.tenancy.records import BUCKETS, UNKNOWN_SERVER, view_of
 from dws.tenancy.records.restrictions import Restriction, Right
 from dws.tenancy.validation import NEW_BUCKET_RULE, checked_key_name, is_bucket, is_dns_bucket
 
@@ -196,29 +196,7 @@ def _amend(client: "Client", name: str, detail: str, **changes: object) -> "Acce
     return client.internal.run(amend_access_key, name, changes, detail)
 
 
-@access_key.command(epilog="\b\nExamples:\n  dws access-key revoke shop-ci\n")
-@click.argument("name")
-@client_options
-@pass_session
-def revoke(session: Session, /, name: str) -> None:
-    """Revoke an access key, with its token and its presigned URLs."""
-    with session.client() as client:
-        if not _is_own_key(session, client, checked_key_name(name)):
-            return output.say(f"revoked the access key {client.revoke_access_key(name).name}")
-        try:
-            client.revoke_access_key(name)
-        except (NotAllowed, OutcomeUnknown):
-            # The gateway may close the tunnel before the reply has passed through it.
-            if not is_rejected(session.gateway, session.token):
-                raise
-        client.internal.set_exit_hook(None)  # the check of the other hosts would need the key
-    output.say(f"revoked the access key {name}")
-    output.warn(f"this command used that key; to sign in with another one, run `dws login {session.gateway}`")
-
-
-def _is_own_key(session: Session, client: "Client", name: str) -> bool:
-    ids = (it.key.id for it in client.access_keys() if it.key.name == name) if session.gateway else ()
-    return any(session.token.startswith(token_of(key_id, "")) for key_id in ids)
+access_key.add_command(revoke)
 
 
 def _grants_text(key: "AccessKey", config: ClusterConfig) -> str:

@@ -124,6 +124,9 @@ def _show_plan(session: Session, target: str, to: float, plan: UndoReport, *, as
         heading = f"to bring {target} back to {moment_text(to)}:"
         prompts.preview(session, [heading, *_preview(plan.changes)], asks=asks)
     output.warn_of_each([*plan.warnings, *plan.changed_settings])
+    if plan.changed_settings:
+        command = command_text(session, "access-key", "revoke", "NAME", "--dry-run")
+        output.say(f"if a stolen key made such changes, `{command}` shows how to reverse them")
 
 
 def _apply(

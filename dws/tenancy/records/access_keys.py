@@ -21,6 +21,8 @@ TOKEN_PREFIX: Final = "dwskey:"
 _RESTRICTED_MARK: Final = "\t"
 #: The origin of a key that `dws access-key create` took from an IAM export, which does not name its server.
 UNKNOWN_SERVER: Final = "unknown"
+#: In the audit log, this precedes the name of the access key that made a change.
+AUTHOR_PREFIX: Final = "access key "
 
 
 class BadToken(Exception):
@@ -61,6 +63,8 @@ class AccessKey(Struct, frozen=True, omit_defaults=True):
         withheld: The parts of its grants that it lacks.
         is_unrestricted: True if an administrator has left only basic rights in `withheld`. Imports do too.
         imported_from: The URL of the MinIO server that has its account, or UNKNOWN_SERVER, or "".
+        made_by: The name of the access key that chose its secret. It is empty if the cluster's own keys were
+            used, and in keys from before 0.7.0. `made_by_id` tells apart the keys that have had that name.
     """
 
     name: str
@@ -78,11 +82,13 @@ class AccessKey(Struct, frozen=True, omit_defaults=True):
     withheld: tuple[Restriction, ...] = ()
     is_unrestricted: bool = False
     imported_from: str = ""
+    made_by: str = ""
+    made_by_id: str = ""
 
     @property
     def author(self) -> str:
         """The key's name in the audit log."""
-        return f"access key {self.name}"
+        return AUTHOR_PREFIX + self.name
 
     @property
     def grants(self) -> dict[str, tuple[str, ...]]:
@@ -96,6 +102,7 @@ class AccessKey(Struct, frozen=True, omit_defaults=True):
             "name": self.name, "id": self.id, **self.grants, "admin": self.admin,
             "created_at": self.created_at, "expires_at": self.expires_at or None,
             "revoked_at": self.revoked_at or None,
+            **({"made_by": self.made_by} if self.made_by else {}),
             **({"withheld": msgspec.to_builtins(self.withheld)} if self.withheld else {}),
         }  # fmt: skip
 
@@ -167,5 +174,7 @@ ACCESS_KEY_KIND: Final[RecordKind[AccessKey]] = declare(
         ends_with_bucket=True,
         describe=lambda it: f"record of the access key {it.name!r}",
         view=lambda it: it.document,
+        subject="access-key",
+        reversals=lambda it, _: [("create", it.name, "GRANTS") if it.revoked_at else ("revoke", it.name)],
     )
 )

@@ -62,5 +62,7 @@ APP_GROUPS_KIND: Final[RecordKind[AppGroups]] = declare(
         effect=Effect.NONE,
         covers=lambda it: [it.prefix],
         removal_refusal=lambda it, bucket: groups_in_use(it, f"/{bucket}/"),
+        subject="app-group",
+        reversals=lambda it, _: [(verb, it.prefix, "GROUP") for verb in ("add", "rm")],
     )
 )

@@ -197,6 +197,8 @@ _SCHEDULE_KIND: Final[RecordKind[BackupSchedule]] = declare(
         remote_write=Write.EMPTIED,
         loss_remedy="the credentials for backups are lost: run `dws backup-schedule set` again, or `off`",
         view=_schedule_view,
+        subject="backup-schedule",
+        reversal_if_empty=("set", "TARGET"),
     )
 )
 _REQUEST_KIND: Final[RecordKind[RunOptions]] = declare(

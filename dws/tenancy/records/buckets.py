@@ -12,7 +12,7 @@ from dws.primitives.years import longest_years_s, years_after
 from dws.protocol.limits import EXTRA_MAX_BYTES
 from dws.protocol.messages import COMPLIANCE, Record
 from dws.protocol.names import CONFIG_PREFIX
-from dws.tenancy.records.kind import DOCUMENT, Effect, RecordKind, declare
+from dws.tenancy.records.kind import DOCUMENT, Effect, RecordKind, Words, declare
 from dws.tenancy.records.old_nodes import Feature
 
 #: The name of the bucket whose settings apply to top-level files, and to every folder without its own.
@@ -435,6 +435,24 @@ def _lock_view(lock: LockSettings) -> dict[str, object]:
     return {"mode": lock.mode, "retain_s": lock.retain_s, **years}
 
 
+def _reversals(bucket: Bucket, changes: str) -> list[Words]:
+    if bucket.removed_at:
+        return [("reopen", bucket.name)]
+    is_open = bucket.public is not False or bool(bucket.opened_prefixes)
+    flags = {
+        "--private": is_open and any(it in changes for it in ("public", "listable", "bucket rm")),
+        "--public": not is_open and "private" in changes,
+        "--quota SIZE": "quota" in changes,
+        "--history PERIOD": "history" in changes,
+        "--versioning enabled": bucket.versioning == SUSPENDED and "versioning" in changes,
+        "--clear-lifecycle": bool(bucket.lifecycle) and "lifecycle" in changes,
+        "--site": not bucket.is_site and "not a site" in changes,
+    }
+    words = " ".join(flag for flag, is_needed in flags.items() if is_needed).split()
+    removal: list[Words] = [("rm", bucket.name)] * changes.startswith("bucket create")
+    return removal or [("set" if words else "show", bucket.name, *words)]
+
+
 BUCKET_KIND: Final[RecordKind[Bucket]] = declare(
     RecordKind(
         prefix=BUCKETS,
@@ -448,6 +466,8 @@ BUCKET_KIND: Final[RecordKind[Bucket]] = declare(
         is_set_by_customers=True,
         describe=lambda it: f"settings for the bucket {it.name!r}",
         view=_view,
+        subject="bucket",
+        reversals=_reversals,
     )
 )
 declare(replace(BUCKET_KIND, prefix=_ROOT_PAGE, from_page=lambda page: stored_bucket(ROOT, page)))

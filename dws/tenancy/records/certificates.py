@@ -68,5 +68,7 @@ CERTIFICATE_KIND: Final[RecordKind[HostCertificate]] = declare(
         effect=Effect.NONE,
         describe=lambda it: f"record of the certificate for {it.host!r}",
         view=certificate_view,
+        subject="cert",
+        reversals=lambda it, _: [("attach", it.host, "CHAIN", "KEY") if it.removed_at else ("rm", it.host)],
     )
 )

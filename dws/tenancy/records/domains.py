@@ -5,7 +5,7 @@ from typing import Annotated, Final
 from msgspec import Meta, Struct
 
 from dws.protocol.names import CONFIG_PREFIX
-from dws.tenancy.records.kind import Effect, RecordKind, declare
+from dws.tenancy.records.kind import Effect, RecordKind, Words, declare
 from dws.tenancy.records.old_nodes import Feature
 
 DOMAINS: Final = f"{CONFIG_PREFIX}domains/"
@@ -61,6 +61,16 @@ def _view(domain: Domain) -> dict[str, object]:
     }
 
 
+def _reversals(domain: Domain, changes: str) -> list[Words]:
+    if not domain.removed_at:
+        return [("set", domain.host, "--hsts", "off")] * ("HSTS" in changes) + [("rm", domain.host)]
+    if domain.is_for_proxies:
+        return []  # it returns with its first proxy
+    if domain.is_for_previews:
+        return [("add", domain.host, "--previews")]
+    return [("add", domain.host, "--to" if domain.prefix else "--redirect-to", domain.target)]
+
+
 DOMAIN_KIND: Final[RecordKind[Domain]] = declare(
     RecordKind(
         prefix=DOMAINS,
@@ -72,5 +82,7 @@ DOMAIN_KIND: Final[RecordKind[Domain]] = declare(
         removal_refusal=lambda it, bucket: domain_in_use(bucket, it.host),
         describe=lambda it: f"record of the domain {it.host!r}",
         view=_view,
+        subject="domain",
+        reversals=_reversals,
     )
 )

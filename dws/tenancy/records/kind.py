@@ -13,6 +13,8 @@ from dws.tenancy.records.old_nodes import CONFIGURATION, Feature
 from dws.tenancy.records.views import default_view
 
 Extra = Mapping[str, str]
+#: The arguments of a command. A word in capitals stands for a value that only the user knows.
+Words = tuple[str, ...]
 _R = TypeVar("_R", bound=Struct)
 
 #: The metadata entry that holds a record's JSON document.
@@ -104,6 +106,14 @@ class RecordKind(Struct, Generic[_R], frozen=True, kw_only=True, eq=False):
     """Returns a record's name in messages, without an article. The default names its page."""
     view: Callable[[_R], dict[str, object]] = default_view
     """Returns a record for JSON output, without any secret. The default leaves out the fields with bytes."""
+
+    # Changes by a stolen key.
+    subject: str = ""
+    """The `dws` command that manages the kind. The actions of its audit entries start with this word."""
+    reversals: Callable[[_R, str], Iterable[Words]] = lambda record, changes: ()
+    """Returns alternative arguments for that command which reverse `changes`, the text of audit entries."""
+    reversal_if_empty: Words = ()
+    """The arguments that bring back a record whose removal leaves an empty page."""
 
     def page_of(self, record: _R) -> str:
         return self.page(record) if self.page else self.prefix

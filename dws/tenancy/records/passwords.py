@@ -7,8 +7,9 @@ from urllib.parse import quote, unquote
 from msgspec import Struct
 
 from dws.protocol.names import CONFIG_PREFIX
-from dws.tenancy.records.kind import Effect, RecordKind, declare
+from dws.tenancy.records.kind import Effect, RecordKind, Words, declare
 from dws.tenancy.records.old_nodes import Feature
+from dws.tenancy.records.proxies import DOMAIN_SCOPES
 
 PASSWORDS: Final = f"{CONFIG_PREFIX}passwords/"
 
@@ -44,6 +45,11 @@ def _page(password: SitePassword) -> str:
     return f"{PASSWORDS}{password.prefix[1:]}{scope}:{quote(password.user, safe='')}"
 
 
+def _reversals(password: SitePassword, _: str) -> list[Words]:
+    user = (password.prefix.removeprefix(DOMAIN_SCOPES), password.user, *["--previews"] * password.previews)
+    return [("set", *user)] + [("rm", *user)] * (not password.removed_at)
+
+
 PASSWORD_KIND: Final[RecordKind[SitePassword]] = declare(
     RecordKind(
         prefix=PASSWORDS,
@@ -56,5 +62,7 @@ PASSWORD_KIND: Final[RecordKind[SitePassword]] = declare(
         ends_with_bucket=True,
         is_set_by_customers=True,
         describe=lambda it: f"password setting for the user {it.user!r} of {it.prefix!r}",
+        subject="password",
+        reversals=_reversals,
     )
 )

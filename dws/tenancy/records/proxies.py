@@ -6,7 +6,7 @@ from msgspec import Meta, Struct
 
 from dws.protocol.limits import PROXY_TIMEOUT_S, UPSTREAMS_MAX
 from dws.protocol.names import CONFIG_PREFIX, RESERVED_PREFIX
-from dws.tenancy.records.kind import Effect, RecordKind, declare
+from dws.tenancy.records.kind import Effect, RecordKind, Words, declare
 from dws.tenancy.records.old_nodes import Feature
 from dws.tenancy.records.views import default_view
 
@@ -95,6 +95,12 @@ def _view(proxy: Proxy) -> dict[str, object]:
     return {"name": proxy.name, **view, "request_headers": hidden}
 
 
+def _reversals(proxy: Proxy, changes: str) -> list[Words]:
+    if proxy.removed_at:
+        return [("add", proxy.name, "UPSTREAM")]
+    return [("set", proxy.name, "UPSTREAM")] * ("proxy set" in changes) + [("rm", proxy.name)]
+
+
 PROXY_KIND: Final[RecordKind[Proxy]] = declare(
     RecordKind(
         prefix=PROXIES,
@@ -105,5 +111,7 @@ PROXY_KIND: Final[RecordKind[Proxy]] = declare(
         is_disposable=True,
         describe=lambda it: f"record of the proxy {it.name!r}",
         view=_view,
+        subject="proxy",
+        reversals=_reversals,
     )
 )

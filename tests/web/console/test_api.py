@@ -83,6 +83,7 @@ FOR_CUSTOMER_B = {
     "DELETE passwords": FOLDER | {"user": "ann"}, "POST open-folders": {"paths": ["/ooo/"]},
     "POST certificate-retries": {"host": "ooo.test"},
     "GET keys": {}, "POST keys": {"name": "evil", "admin": True}, "DELETE keys": {"name": "boss"},
+    "GET key-changes": {"name": "boss"},
     "GET audit": {}, "GET backup": {}, "GET contents": {}, "GET doctor": {}, "GET events": {},
     "GET alerts": {}, "POST alerts": {"url": ""}, "DELETE alerts": {"id": "0"},
     "POST alert-tests": {"id": "0"},

@@ -406,6 +406,26 @@ def test_an_admin_manages_buckets_domains_and_keys(console, cluster, client, buc
     ]
 
 
+def test_revoking_a_key_shows_its_changes_and_offers_to_end_its_descendants(console, cluster, client, bucket):
+    stolen = client.create_access_key("stolen", admin=True)
+    spare = Api(cluster.console, stolen.token).ok("POST", "keys", name="spare", admin=True)
+    Api(cluster.console, spare["token"]).ok("POST", "passwords", path=bucket, user=MARKUP, password="x")
+    console.sign_in(cluster.admin_key)
+    console.go("access")
+    console.sees("made by stolen")
+    console.click("Revoke stolen")
+    console.sees("dws access-key revoke spare", f"dws password rm {bucket} '{MARKUP}'")
+    console.control("descendants").click()
+    console.photograph("revoke")
+    console.confirm("Revoke")
+    console.sees("Revoked the keys stolen, spare")
+    assert Api(cluster.console, spare["token"]).send("GET", "session").status == 401
+    console.click("Show what is left")
+    console.sees("What stolen has left", f"dws password rm {bucket}")
+    assert "dws access-key revoke spare" not in console.text
+    console.dismiss()
+
+
 def test_an_admin_retries_a_failed_certificate_order(console, cluster, client, bucket):
     host = client.add_domain("umzüge.test", to=bucket).host
     failed = Order(host, "account", True, error_kind="dns", error="no such record", retry_at=4e9)

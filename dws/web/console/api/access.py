@@ -6,12 +6,15 @@ from typing import Annotated, Final
 from msgspec import Meta
 from msgspec.structs import asdict
 
+from dws.access.key_changes import KeyChanges
 from dws.access.log_readers import readable_folders
 from dws.access.principal import Action
+from dws.errors import BadRequest
 from dws.protocol.limits import TIME_MAX
 from dws.protocol.messages import Record
 from dws.protocol.names import AUDIT_PREFIX
 from dws.sdk.paging import pages_of
+from dws.sdk.revocation import changes_by_key, revoke_descendants
 from dws.tenancy import audit
 from dws.tenancy.records import ROOT, view_of
 from dws.web.console.api.call import Call, Document
@@ -33,8 +36,13 @@ class _NewKey(Parameters):
     allow_delete: tuple[str, ...] = ()
 
 
-class _KeyName(Parameters):
+class _KeyQuery(Parameters):
     name: str
+    since: Annotated[float, Meta(ge=0, le=TIME_MAX)] | None = None
+
+
+class _Revocation(_KeyQuery):
+    descendants: bool = False
 
 
 class _AuditQuery(Parameters):
@@ -72,8 +80,23 @@ async def create_key(call: Call) -> Document:
 
 async def revoke_key(call: Call) -> Document:
     call.caller.check(Action.ADMINISTER)
-    name = call.query(_KeyName).name
-    return view_of(await call.client.revoke_access_key(name, by=call.caller.author))
+    query, own, by = call.query(_Revocation), call.caller.principal.key, call.caller.author
+    if not query.descendants:
+        if query.since is not None:
+            raise BadRequest("the parameter `since` applies only with `descendants`")
+        return view_of(await call.client.revoke_access_key(query.name, by=by))
+    revoked: list[str] = []
+    left = await revoke_descendants(
+        call.client, query.name, query.since, keep=own.name if own else "", on_revoked=revoked.append, by=by
+    )
+    key = await call.client.revoke_access_key(query.name, by=by)
+    return view_of(key) | {"descendants": revoked, "changes": left}
+
+
+async def key_changes(call: Call) -> KeyChanges:
+    call.caller.check(Action.ADMINISTER)
+    query = call.query(_KeyQuery)
+    return await changes_by_key(call.client, query.name, query.since)
 
 
 async def audit_log(call: Call) -> Document:

@@ -70,6 +70,7 @@ ROUTES: Final[dict[str, dict[str, Handler]]] = {
         "DELETE": proxies.remove_proxy,
     },
     "/api/keys": {"GET": access.list_keys, "POST": access.create_key, "DELETE": access.revoke_key},
+    "/api/key-changes": {"GET": access.key_changes},
     "/api/audit": {"GET": access.audit_log},
     "/api/logs": {"GET": logs.list_entries},
     "/api/alerts": {

@@ -99,13 +99,15 @@ class TunnelSession:
         """Forward a request or refuse it. In both cases, its reply takes over the claim."""
         body = self._replier.receive(envelope.frame)
         reply = partial(self._reply, envelope.endpoint, envelope.frame[:HEADER_BYTES])
-        await self._watch.current()
+        config = await self._watch.current()
         author = self._check_key()
         try:
             if not self._replier.realm_matches(envelope.frame):
                 raise WrongCluster("the gateway now serves another cluster; connect again")
             endpoint, is_for_balancer = await self._forwarder.resolve(envelope.endpoint)
-            request = checked_request(body, author, time.time(), is_for_balancer=is_for_balancer)
+            request = checked_request(
+                body, author, time.time(), is_for_balancer=is_for_balancer, records=config.records
+            )
             await self._window.wait_for(claim, expected_reply_bytes(request))
         except Unreachable:
             raise

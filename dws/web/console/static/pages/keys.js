@@ -5,14 +5,16 @@ import {dws, periodArgument} from "../commands.js";
 import {openDialog} from "../dialog.js";
 import {BUTTONS, DATE, emptyState, loader, table} from "../lists.js";
 import {refresh} from "../routing.js";
-import {actions, button, card, checkbox, command, copyable, el, field, input, message, notify, pill, select, sub, text} from "../ui.js";
+import {actions, button, card, checkbox, command, copyable, el, field, input, message, note, notify, pill, select, sub, text} from "../ui.js";
 import {DAY_S, date, period} from "../wording.js";
+import {changesView, hasChanges} from "./key_changes.js";
 import {keyRequestsButton} from "./requests.js";
 
 const COLUMNS = ["Key", "State", "Grants", ["Expires", DATE], ["Last used", DATE], BUTTONS];
 const GRANTS = {read: "May read", objects: "May read, upload and delete", write: "May also change settings and locks", deploy: "May deploy and roll back"};
 const HINTS = {objects: "--objects: recommended for applications.", write: "--write: includes reading, uploading, deleting, and making a bucket public."};
 const LIFETIMES = [1, 30, 90, 365].map(days => days * DAY_S);
+const THEFT_AGES = [1, 7, 30].map(days => days * DAY_S);
 
 export const grantsText = key =>
   [...key.admin ? ["admin"] : [], ...Object.keys(GRANTS).flatMap(verb => key[verb].map(prefix => `${verb} ${prefix}`))].join(", ")
@@ -34,10 +36,10 @@ export function keysCard(session) {
 function row(key, session) {
   const hasExpired = key.expires_at && key.expires_at * 1000 <= Date.now();
   return [
-    [text(key.name), sub(key.id)],
+    [text(key.name), sub(key.id), sub(key.made_by && `made by ${key.made_by}`)],
     key.revoked_at ? pill("revoked", "bad") : hasExpired ? pill("expired", "warn") : pill("valid", "good"),
     text(grantsText(key)), key.expires_at ? date(key.expires_at) : "never", key.last_used_at ? date(key.last_used_at) : "never",
-    actions(keyRequestsButton(key), !key.revoked_at && button("Revoke", () => revokeDialog(key, session), "quiet red", key.name)),
+    actions(keyRequestsButton(key), button(key.revoked_at ? "Review" : "Revoke", () => revokeDialog(key, session), key.revoked_at ? "quiet" : "quiet red", key.name)),
   ];
 }
 
@@ -72,17 +74,33 @@ function createDialog() {
 }
 
 function revokeDialog(key, session) {
-  const line = () => dws("access-key", "revoke", key.name);
-  openDialog(`Revoke ${key.name}?`, {
+  const descendants = input("descendants", {type: "checkbox"});
+  const since = select("since", [[0, "at any time"], ...THEFT_AGES.map(each => [each, `in the last ${period(each)}`])], 0);
+  const ageS = () => Number(since.value);
+  const query = () => ({name: key.name, since: ageS() ? Date.now() / 1000 - ageS() : null});
+  const line = () => dws("access-key", "revoke", key.name, descendants.checked && "--descendants", ageS() && ["--since", periodArgument(ageS())]);
+  let shown = null;
+  const changes = loader(() => get("key-changes", query()), found => {
+    shown = found;
+    if (!hasChanges(found)) return note("It has left no other keys and no changed settings.");
+    const hint = Object.hasOwn(found.keys, session.key.name) && "Your own key stays valid.";
+    return el("div", {class: "stack"}, changesView(found), Object.keys(found.keys).length > 0 && checkbox("Revoke the listed keys too", descendants, hint));
+  });
+  since.onchange = () => changes.reload();
+  openDialog(key.revoked_at ? `What ${key.name} has left` : `Revoke ${key.name}?`, {
     body: [
-      el("p", {}, "Every program, console session and share link that uses this key stops working at once. This cannot be undone."),
+      !key.revoked_at && el("p", {}, "Every program, console session and share link that uses this key stops working at once. This cannot be undone."),
       key.id === session.key.id && message("warn", "This is your own key, so you will be signed out."),
+      field("Show its changes", since), changes,
     ],
     line, submit: "Revoke", isDestructive: true,
     run: async () => {
-      await remove("keys", {name: key.name});
+      const result = await remove("keys", descendants.checked ? {...query(), descendants: true} : {name: key.name});
+      const names = [key.name, ...result.descendants ?? []], left = result.changes ?? shown;
       refresh();
-      notify(`Revoked the key ${key.name}.`, {line: line()});
+      notify(`Revoked the ${names.length > 1 ? "keys" : "key"} ${names.join(", ")}.`, {
+        line: line(), offer: left && hasChanges(left) && button("Show what is left", () => revokeDialog(result, session)),
+      });
     },
   });
 }
