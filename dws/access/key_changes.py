@@ -146,14 +146,15 @@ class ChangeFinder:
             entry = batch.entry
             if suspects.isdisjoint(_AUTHOR.findall(entry.by)):
                 for page in batch.pages & histories.keys():
-                    histories[page].after = entry
+                    if page in self._config and self._config[page].version >= batch.version:
+                        histories[page].after = entry
                 if entry.action == _CREATION and entry.target != self._name:
                     suspects.discard(entry.target)  # the name now belongs to an unrelated key
                     histories.pop(KEYS + entry.target, None)
                 elif entry.action == _CREATION and self._since == -inf:
                     suspects, histories, unmatched = {self._name}, {}, []
             elif entry.at >= self._since:
-                for page in batch.pages:
+                for page in sorted(batch.pages, reverse=True):  # a proxy comes before its domain
                     history = histories.setdefault(page, _History(latest.get(page)))
                     history.entries.append(entry)
                     history.after = None

@@ -139,6 +139,13 @@ def test_a_removal_is_listed_unless_the_thief_had_added_the_record(log):
     assert log.commands() == ["domain add shop.test --to /shop/", "password set /shop/ bob"]
 
 
+def test_a_removed_password_stays_listed_when_another_user_of_its_folder_changes(log):
+    log.write("laptop", "password rm", "/shop/", replace(BOB, removed_at=NOW))
+    for _ in range(2):
+        log.write(OWNER, "password set", "/shop/", replace(BOB, user="ann"))
+    assert log.commands() == ["password set /shop/ bob"]
+
+
 def test_an_old_entry_without_a_record_is_still_listed():
     log = Log()
     log.write("laptop", "proxy add", "shop.test/api")

@@ -100,6 +100,14 @@ def test_previous_commands_deploy_a_site_and_change_its_settings(shared_cluster,
     assert get(page, authorization=f"Bearer {token}").status_code == 401
 
 
+def test_a_key_that_a_previous_command_makes_and_revokes_names_its_maker(shared_cluster, previous):
+    name, variables = shared_cluster.bucket(), previous | shared_cluster.laptop_environment
+    for words in (("create", name, "--admin"), ("revoke", name)):
+        finish(shared_cluster.spawn("access-key", *words, env=variables), True)
+        [key] = (it.key for it in shared_cluster.admin.access_keys() if it.key.name == name)
+        assert key.made_by == "laptop"
+
+
 def test_backups_of_either_version_keep_a_password_in_force(shared_cluster, old_dws, tmp_path):
     admin, folder = shared_cluster.admin, f"/{shared_cluster.bucket(public=True)}/"
     name = f"{folder}pay.txt"

@@ -113,11 +113,10 @@ def _show(session: Session, name: str, since: float | None, changes: "KeyChanges
         lines.append(f"settings that {name} or its descendants changed, which `dws undo` does not reverse:")
         lines += (line for it in changes.settings for line in _record_lines(session, it))
     prompts.preview(session, lines, asks=False)
-    if others := changes.keys.keys() - {own}:
+    if changes.keys.keys() - {own}:
         period = () if since is None else ("--since", f"@{since}")
         command = command_text(session, "access-key", "revoke", name, "--descendants", *period)
-        keys = output.counted(len(others), "key")
-        output.warn(output.printable(f"{name} leaves {keys} behind; to revoke all, run `{command}`"))
+        output.warn(output.printable(f"the listed keys are not revoked; to revoke all, run `{command}`"))
     if own in changes.keys:
         output.warn(f"{own} stays valid, because this command uses it; if it is not safe, revoke it by name")
     if not changes.is_complete:

@@ -49,7 +49,7 @@ RECEIVER_KIND: Final[RecordKind[Receiver]] = declare(
         view=lambda it: {"id": it.id, "url": it.shown, "heartbeat": it.is_heartbeat, "added_at": it.added_at},
         describe=lambda it: f"record of the alert receiver {it.shown}",
         subject="alert",
-        reversals=lambda it, _: [("rm", it.id)],
+        reversals=lambda it, changes: [("ls",)] * changes.startswith("alert test") + [("rm", it.id)],
         reversal_if_empty=("add", "URL"),
     )
 )

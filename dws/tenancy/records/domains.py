@@ -63,7 +63,10 @@ def _view(domain: Domain) -> dict[str, object]:
 
 def _reversals(domain: Domain, changes: str) -> list[Words]:
     if not domain.removed_at:
-        return [("set", domain.host, "--hsts", "off")] * ("HSTS" in changes) + [("rm", domain.host)]
+        if "domain add" in changes:
+            return [("rm", domain.host)]
+        # The change of a proxy also stores its domain again, which is no reason to remove that.
+        return [("set", domain.host, "--hsts", "off") if "HSTS" in changes else ("ls",)]
     if domain.is_for_proxies:
         return []  # it returns with its first proxy
     if domain.is_for_previews:

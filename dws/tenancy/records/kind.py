@@ -111,7 +111,8 @@ class RecordKind(Struct, Generic[_R], frozen=True, kw_only=True, eq=False):
     subject: str = ""
     """The `dws` command that manages the kind. The actions of its audit entries start with this word."""
     reversals: Callable[[_R, str], Iterable[Words]] = lambda record, changes: ()
-    """Returns alternative arguments for that command which reverse `changes`, the text of audit entries."""
+    """Returns alternative arguments for that command which reverse `changes`, the text of audit entries.
+    If the right command is unclear, it returns one that only shows the record."""
     reversal_if_empty: Words = ()
     """The arguments that bring back a record whose removal leaves an empty page."""
 

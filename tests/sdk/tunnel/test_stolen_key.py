@@ -75,7 +75,8 @@ def test_the_printed_commands_reverse_what_a_thief_did(shared_cluster, family):
     assert not cluster.admin.bucket(bucket).public
     assert [it.user for it in cluster.admin.passwords() if it.prefix == f"/{bucket}/"] == ["bob"]
     left = json.loads(cluster.command("access-key", "revoke", stolen, "--json").stdout)["changes"]
-    assert [it["after"]["action"] for it in left["settings"]] == ["password set", "bucket set"]
+    assert [it["commands"][0][0] for it in left["settings"]] == ["password", "bucket", "domain"]
+    assert host in [it.host for it in cluster.admin.domains()]
 
 
 @pytest.mark.parametrize("answer", ["y", "n"])

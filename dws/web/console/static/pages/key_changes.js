@@ -12,7 +12,7 @@ const recordView = record => el("div", {class: "stack"},
     entryLine("Before:", record.before), record.entries.map(entry => entryLine("Changed:", entry)), entryLine("Later:", record.after)),
   record.commands.map((words, index) => copyable(index ? "Or" : "Run", dws(words))));
 
-const section = (title, records) => records.length > 0 && [el("h3", {}, title), records.map(recordView)];
+const section = (title, records) => records.length > 0 && [el("strong", {}, title), records.map(recordView)];
 
 export const hasChanges = changes => Object.keys(changes.keys).length > 0 || changes.settings.length > 0 || !changes.is_complete;
 
