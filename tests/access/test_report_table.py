@@ -5,7 +5,7 @@ from base64 import b64encode
 
 import pytest
 
-from dws.protocol.urls import REPORTS
+from dws.protocol.urls import LOGS, REPORTS
 from tests.access.tables import assert_table
 from tests.web.console.api_client import fetch
 
@@ -36,5 +36,6 @@ def test_only_a_program_with_an_admin_key_gets_a_report(shared_cluster):
         reply = fetch(cluster.gateway + path, "GET", None, headers)
         return " ".join([str(reply.status), *(json.loads(reply.body) if reply.status == 200 else ())])
 
-    rows = [[name, *(cell(path, headers) for path in REPORTS)] for name, headers in callers.items()]
-    assert_table("report_requests.txt", [["caller", *(f"GET {path}" for path in REPORTS)], *rows])
+    paths = [it for it in REPORTS if it != LOGS]  # which has a table of its own
+    rows = [[name, *(cell(path, headers) for path in paths)] for name, headers in callers.items()]
+    assert_table("report_requests.txt", [["caller", *(f"GET {path}" for path in paths)], *rows])

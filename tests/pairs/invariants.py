@@ -10,6 +10,7 @@ from urllib.parse import quote
 
 import dws
 from tests.access.upstream import BACKEND
+from tests.logs.samples import log_path
 from tests.pairs.cluster import FaultyCluster
 from tests.pairs.model import (
     MEMBERS_PAGE,
@@ -122,6 +123,22 @@ def nothing_is_exposed(cluster: FaultyCluster, model: Model) -> None:
             check_proxy(cluster, bucket)
 
 
+def log_shows_customers_only_their_own(cluster: FaultyCluster, model: Model) -> None:
+    """`dws logs` shows a bucket's key nothing about another bucket, and a former key nothing at all."""
+
+    def log_for(key: Credential) -> list[dict]:
+        url, headers = cluster.gateway + log_path(has_routine=True), {"Authorization": f"Bearer {key.token}"}
+        reply = answer_to(partial(fetch, url, headers=headers))
+        return json.loads(reply.body)["report"]["entries"] if reply.status == HTTPStatus.OK else []
+
+    for bucket in model.buckets.values():
+        for entry in log_for(bucket.key):
+            owner = entry["bucket"] or entry["site"].split("/")[1]
+            assert owner == bucket.name, f"{bucket.name} sees {entry}"
+        for key in bucket.former_keys[-1:]:
+            assert not log_for(key), f"the former key {key.name} reads the log"
+
+
 def quota_matches_storage(cluster: FaultyCluster, model: Model) -> None:
     """A bucket is charged for exactly the versions that it stores, and stores nothing that it refused."""
     for bucket in model.buckets.values():
@@ -160,6 +177,7 @@ INVARIANTS = (
     metadata_stays_with_content,
     version_id_names_one_content,
     nothing_is_exposed,
+    log_shows_customers_only_their_own,
     quota_matches_storage,
     no_change_is_unfinished,
     receiver_stays_with_its_cluster,

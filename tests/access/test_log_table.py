@@ -1,0 +1,60 @@
+"""Which entries of `dws logs` each caller gets. The answers are in log_entries.txt."""
+
+import json
+from base64 import b64encode
+
+import pytest
+
+from dws.logs.query import Folder
+from tests.access.tables import assert_table
+from tests.logs.samples import log_path
+from tests.support.waiting import until
+from tests.web.console.api_client import fetch
+
+pytestmark = pytest.mark.slow
+
+
+def test_caller_sees_only_the_requests_for_what_they_manage(shared_cluster):
+    cluster, admin = shared_cluster, shared_cluster.admin_token
+    own, other = (cluster.bucket() for _ in range(2))
+    for bucket in (own, other):
+        cluster.admin.add_domain(f"{bucket}.example", to=f"/{bucket}/")
+
+    def bearer(name, **rights):
+        return {"Authorization": f"Bearer {cluster.admin.create_access_key(f'log-{name}', **rights).token}"}
+
+    folder = [f"/{own}/"]
+    callers = {
+        "none": {},
+        "wrong key": {"Authorization": "Bearer wrong"},
+        "read /": bearer("read", read=["/"]),
+        "objects": bearer("objects", objects=folder),
+        "deploy": bearer("deploy", deploy=folder),
+        "write": bearer("write", write=folder),
+        "write a subfolder": bearer("subfolder", write=[f"/{own}/part/"]),
+        "revoked admin": bearer("revoked", admin=True),
+        "admin as a password": {"Authorization": f"Basic {b64encode(f'x:{admin}'.encode()).decode()}"},
+        "admin in a web page": {"Authorization": f"Bearer {admin}", "Origin": cluster.gateway},
+        "admin": {"Authorization": f"Bearer {admin}"},
+    }
+    cluster.admin.revoke_access_key("log-revoked")
+    requests = {
+        "own-site": (cluster.gateway, {"Host": f"{own}.example"}),
+        "own-bucket": (f"{cluster.s3}/{own}", {}),
+        "other-site": (cluster.gateway, {"Host": f"{other}.example"}),
+        "other-bucket": (f"{cluster.s3}/{other}", {}),
+        "no-site": (cluster.gateway, {}),
+    }
+    for name, (url, headers) in requests.items():
+        assert fetch(f"{url}/{name}", "GET", None, headers).status >= 400
+
+    def cells(headers):
+        # The gateway must ignore the rights that a caller claims.
+        reply = fetch(cluster.gateway + log_path(folders=(Folder("/", 0, True),)), "GET", None, headers)
+        entries = json.loads(reply.body)["report"]["entries"] if reply.status == 200 else []
+        shown = {it.get("path", "").rpartition("/")[2] for it in entries}
+        return [str(reply.status), *("yes" if name in shown else "-" for name in requests)]
+
+    until(lambda: "-" not in cells(callers["admin"]), "the log has all requests")
+    rows = [[name, *cells(headers)] for name, headers in callers.items()]
+    assert_table("log_entries.txt", [["caller", "status", *requests], *rows])

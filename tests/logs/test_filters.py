@@ -1,0 +1,65 @@
+import pytest
+from msgspec.structs import replace
+
+from dws.errors import BadName
+from dws.logs.filters import query_of
+from dws.logs.query import Folder, Query
+from tests.logs.samples import request, warning
+
+ENTRIES = {
+    "visit": request(1, 200, site="/shop/", domain="xn--bcher-kva.example"),
+    "password": request(2, 401, site="/shop/", domain="xn--bcher-kva.example"),
+    "blog": request(3, 502, site="/shop/blog/"),
+    "s3": request(4, 403, bucket="shop", key="app"),
+    "cors": request(5, 200, bucket="shop2", reason="no rule allows the origin"),
+    "scan": request(6, 404),
+    "warning": warning(7),
+}
+
+
+def shown(query):
+    return " ".join(name for name, entry in ENTRIES.items() if query.matches(entry))
+
+
+@pytest.mark.parametrize(
+    ("filters", "expected"),
+    [
+        ({}, "password blog s3 cors scan warning"),
+        ({"has_routine": True}, "visit password blog s3 cors scan warning"),
+        *(({"site": it}, "password") for it in ("shop", "/shop", "shop/", " /shop/\r")),
+        *(({"site": it}, "password") for it in ("Bücher.example", "https://bücher.example:443/a")),
+        ({"site": "shop/blog"}, "blog"),
+        *(({"bucket": it}, "password blog s3") for it in ("shop", "/shop/", "s3://shop")),
+        ({"key": "app"}, "s3"),
+        ({"statuses": ["5XX", "401, 404"]}, "password blog scan"),
+        ({"statuses": ["200-401"], "bucket": "shop"}, "visit password"),
+    ],
+)
+def test_filters_select_entries(filters, expected):
+    assert shown(query_of(**filters)) == expected
+
+
+@pytest.mark.parametrize(
+    "filters",
+    [
+        *({"statuses": [it]} for it in ("", "4", "600", "409-400", "4xx-5xx", "٤٠٤")),
+        {"site": ""}, {"site": "https://"}, {"site": "/a/../b"}, {"bucket": "/"}, {"key": " "},
+    ],
+)  # fmt: skip
+def test_bad_filters_are_refused(filters):
+    with pytest.raises(BadName):
+        query_of(**filters)
+
+
+@pytest.mark.parametrize(
+    ("folders", "expected"),
+    [
+        ([], ""),
+        ([Folder("/shop/", 0, has_s3=True)], "visit password blog s3"),
+        ([Folder("/shop/", 0, has_s3=False)], "visit password blog"),
+        ([Folder("/shop/blog/", 0, has_s3=True)], "blog"),
+        ([Folder("/shop/", 2.5, has_s3=True)], "blog s3"),
+    ],
+)
+def test_reader_sees_only_the_requests_in_their_folders(folders, expected):
+    assert shown(replace(Query(has_routine=True), folders=tuple(folders))) == expected

@@ -1,0 +1,59 @@
+import asyncio
+from types import SimpleNamespace
+
+from dws.logs.entries import Counts
+from dws.protocol.urls import LOGS
+from dws.web.base.log_recorder import BATCH_MAX, GROUP_MAX, RequestRecorder
+from dws.web.server.request_fields import HeaderFields
+from dws.web.server.trusted_proxies import TrustedProxies
+
+
+def exchange(path="/", key=""):
+    return SimpleNamespace(
+        path=path, raw_path=path, query_string="token=secret", method="GET", site="", bucket="", key=key,
+        headers=HeaderFields({"host": "Shop.example:80", "x-forwarded-for": "192.0.2.7"}),
+        connection=SimpleNamespace(host="127.0.0.1"),
+    )  # fmt: skip
+
+
+def published(responses, refusals=0):
+    """Return the first batch that the collector takes, after it has refused some."""
+
+    async def run():
+        batches, answers = asyncio.Queue(), iter([False] * refusals)
+
+        def publish(batch):
+            if is_taken := next(answers, True):
+                batches.put_nowait(batch)
+            return is_taken
+
+        recorder = RequestRecorder("one", TrustedProxies(["127.0.0.0/8"]), publish)
+        for request, status in responses:
+            recorder.record(request, status, "")
+        return await batches.get()
+
+    return asyncio.run(run())
+
+
+def test_flood_is_only_counted_and_leaves_room_for_other_errors():
+    batch = published([*[(exchange(), 404), (exchange(), 200)] * 1000, (exchange(key="app"), 404)])
+    assert len(batch.entries) == 2 * GROUP_MAX + 1
+    assert batch.omitted == Counts(1000 - GROUP_MAX, 1000 - GROUP_MAX)
+    last = batch.entries[-1]
+    assert (last.key, last.address, last.domain) == ("app", "192.0.2.7", "shop.example")
+    assert last.path == "/?token=REDACTED"
+
+
+def test_batch_is_bounded_with_any_number_of_keys():
+    batch = published((exchange(key=f"key-{number}"), 403) for number in range(BATCH_MAX + 5))
+    assert (len(batch.entries), batch.omitted) == (BATCH_MAX, Counts(5))
+
+
+def test_entries_that_a_slow_collector_refuses_are_counted():
+    batch = published([(exchange(), 403), (exchange(), 200)], refusals=2)
+    assert (batch.entries, batch.omitted) == ([], Counts(1, 1))
+
+
+def test_only_refused_reads_of_the_log_are_recorded():
+    batch = published([(exchange(LOGS), 200), (exchange(LOGS), 401)])
+    assert ([it.status for it in batch.entries], batch.omitted) == ([401], Counts())
