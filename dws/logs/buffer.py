@@ -20,7 +20,7 @@ from dws.logs.entries import Batch, Counts, Entry, RequestEntry
 from dws.logs.query import Query, newest
 from dws.protocol.limits import MIB
 
-BUFFER_BYTES: Final = 4 * MIB
+BUFFER_BYTES: Final = 3 * MIB
 #: The memory that a stored entry takes, apart from the entry itself and its fields.
 _OVERHEAD_BYTES: Final = 200
 #: The part of the largest group that is dropped at once, so that finding that group is rare.

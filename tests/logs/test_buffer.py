@@ -39,7 +39,7 @@ def test_largest_entries_fit_into_the_memory_limit_and_into_one_reply(text):
     tracemalloc.start()
     try:
         buffer = LogBuffer("a")
-        for _ in range(2500):
+        for _ in range(1600):
             buffer.add(msgspec.json.decode(b'{"entries": [%b]}' % encoded, type=Batch))
         assert BUFFER_BYTES / 2 < tracemalloc.get_traced_memory()[0] <= BUFFER_BYTES
     finally:

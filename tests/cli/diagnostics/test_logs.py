@@ -84,7 +84,7 @@ def test_follower_gets_new_entries_until_its_key_is_revoked(shared_cluster):
 @slow
 @pytest.mark.parametrize("has_keys", [False, True])
 def test_gateway_without_an_agent_keeps_the_log_of_its_workers(tmp_path, has_keys):
-    with launch(tmp_path, layout=NodeCluster, servers=1, keys=has_keys) as cluster:
+    with launch(tmp_path, layout=NodeCluster, webservers=1, keys=has_keys) as cluster:
         url = cluster.serve("gateway", "front", "--workers", 2)
         for number in range(20):
             fetch(f"{url}/missing-{number}")
