@@ -1,7 +1,6 @@
 """`dws logs` against real processes."""
 
 import json
-import signal
 
 import pytest
 
@@ -62,18 +61,19 @@ def test_laptop_sees_all_hosts_and_a_killed_gateway_loses_nothing(tmp_path):
 
 
 @slow
-def test_follower_gets_new_entries_until_its_key_is_revoked(shared_cluster):
+def test_follower_gets_new_entries_until_its_key_is_revoked(shared_cluster, tmp_path):
     cluster, bucket = shared_cluster, shared_cluster.bucket()
     token = cluster.admin.create_access_key("log-follower", write=[f"/{bucket}/"]).token
     fetch(f"{cluster.s3}/{bucket}/before")
-    follower = cluster.spawn("logs", "-f", env=cluster.laptop_environment | {"DWS_TOKEN": token})
+    with (printed := tmp_path / "printed").open("w") as file:
+        env = cluster.laptop_environment | {"DWS_TOKEN": token}
+        follower = cluster.spawn("logs", "-f", env=env, stdout=file)
     try:
-        assert f"/{bucket}/before" in follower.stdout.readline()
-        follower.send_signal(signal.SIGSTOP)
+        until(lambda: f"/{bucket}/before" in printed.read_text(), "the earlier request is shown")
         fetch(f"{cluster.s3}/other/after")
         fetch(f"{cluster.s3}/{bucket}/after")
-        follower.send_signal(signal.SIGCONT)
-        assert f"/{bucket}/after" in follower.stdout.readline()
+        until(lambda: f"/{bucket}/after" in printed.read_text(), "the later request is shown")
+        assert len(printed.read_text().splitlines()) == 2
         cluster.admin.revoke_access_key("log-follower")
         until(lambda: follower.poll() is not None, "the command has ended")
     finally:
