@@ -106,7 +106,7 @@ class ReadPool(Generic[_Caller]):
 
     def submit(self, request: DiskRequest, caller: _Caller) -> None:
         self._count(read := DiskRead(request, caller), 1)
-        self._start(self._threads, self._sort if read.is_background else self._read, read)
+        self._start(self._threads, self._route_background if read.is_background else self._read, read)
 
     def results(self) -> Iterator[DiskRead[_Caller]]:
         """Yield the finished requests. Raise the exception of one that has failed, such as IndexDamaged."""
@@ -161,9 +161,11 @@ class ReadPool(Generic[_Caller]):
         self._done.append(result)
         os.eventfd_write(self.descriptor, 1)
 
-    def _sort(self, read: DiskRead[_Caller]) -> None:
-        """Queue background work behind its own kind, unless its first page is in the page cache. A client
-        waits for the copy of a new upload, which must therefore not wait for a repair."""
+    def _route_background(self, read: DiskRead[_Caller]) -> None:
+        """Pass a read to the background threads if its first page is cold, and otherwise do it at once.
+
+        A cached page is usually a new upload. Its client waits for the copy, so it must not follow a repair.
+        """
         request = read.request
         assert isinstance(request, Fetch | Read)
         first = self._slices_of_range(request) if isinstance(request, Read) else []
