@@ -1,8 +1,11 @@
 """The entries that `dws logs` shows, and that the access log writes as JSON."""
 
 from collections.abc import Sequence
+from typing import Final
 
 from msgspec import Struct
+
+FIRST_ERROR_STATUS: Final = 400
 
 
 class RequestEntry(Struct, frozen=True, gc=False, tag_field="kind", tag="request"):
@@ -77,4 +80,4 @@ class Batch(Struct, frozen=True):
 
 def is_routine(status: int, has_reason: bool) -> bool:
     """Return True for a request that succeeded, and about which there is nothing to tell the owner."""
-    return status < 400 and not has_reason
+    return status < FIRST_ERROR_STATUS and not has_reason

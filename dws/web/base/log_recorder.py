@@ -14,7 +14,7 @@ import msgspec
 import zmq
 
 from dws.host.logs.collector import local_socket, publishing_endpoint
-from dws.logs.entries import Batch, Counts, Entry, is_routine
+from dws.logs.entries import FIRST_ERROR_STATUS, Batch, Counts, Entry, is_routine
 from dws.logs.redaction import request_entry
 from dws.protocol.urls import LOGS
 from dws.web.base.link import ClusterLink
@@ -37,17 +37,21 @@ class RequestRecorder:
         self._proxies = proxies
         self._publish = publish
         self._counts: dict[tuple[str, int, bool], int] = {}
+        self._visit_count = 0
         self._entries: list[Entry] = []
         self._unpublished = Counts()
         self._timer: asyncio.TimerHandle | None = None
 
     def record(self, request: Exchange, status: int, reason: str) -> None:
-        group, counts = (request.key, status, reason != ""), self._counts
-        count = counts[group] = counts.get(group, 0) + 1
+        if status < FIRST_ERROR_STATUS and not (reason or request.key):
+            # This is the path of nearly all requests, and a dictionary would triple its cost.
+            count = self._visit_count = self._visit_count + 1
+        elif status == 200 and request.path == LOGS:
+            return  # A reader would otherwise follow its own requests.
+        else:
+            group = request.key, status, bool(reason)
+            count = self._counts[group] = self._counts.get(group, 0) + 1
         if count > GROUP_MAX:
-            return
-        if request.path == LOGS and status == 200:
-            counts[group] -= 1  # A reader would otherwise follow its own requests.
             return
         self._flush_later()
         if len(self._entries) < BATCH_MAX:
@@ -77,8 +81,9 @@ class RequestRecorder:
     def _take_batch(self) -> Batch:
         counts, entries = self._counts, self._entries
         routine = sum(n for (_, status, has_reason), n in counts.items() if is_routine(status, has_reason))
-        omitted = self._unpublished + Counts(sum(counts.values()) - routine, routine) - Counts.of(entries)
-        self._counts, self._entries, self._unpublished = {}, [], Counts()
+        recorded = Counts(sum(counts.values()) - routine, routine + self._visit_count)
+        omitted = self._unpublished + recorded - Counts.of(entries)
+        self._counts, self._visit_count, self._entries, self._unpublished = {}, 0, [], Counts()
         return Batch(entries, omitted)
 
 

@@ -55,5 +55,5 @@ def test_entries_that_a_slow_collector_refuses_are_counted():
 
 
 def test_only_refused_reads_of_the_log_are_recorded():
-    batch = published([(exchange(LOGS), 200), (exchange(LOGS), 401)])
+    batch = published([(exchange(LOGS, "admin"), 200), (exchange(LOGS), 401)])
     assert ([it.status for it in batch.entries], batch.omitted) == ([401], Counts())
