@@ -1,9 +1,10 @@
 """Decides which part of the request log a reader may see."""
 
-from dws.access.policy import decide, has_ended
+from dws.access.policy import decide, decide_right
 from dws.access.principal import Action, Principal
 from dws.logs.query import Folder
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
+from dws.tenancy.records.restrictions import Right
 
 
 def readable_folders(principal: Principal, config: ClusterConfig) -> tuple[Folder, ...] | None:
@@ -15,12 +16,12 @@ def readable_folders(principal: Principal, config: ClusterConfig) -> tuple[Folde
     if principal.is_admin:
         return None
 
-    def folder(prefix: str, has_s3: bool) -> Folder:
-        return Folder(prefix, config.buckets.get(top_folder(prefix), DEFAULTS).created_at, has_s3)
+    def created_at(prefix: str) -> float:
+        return config.buckets.get(top_folder(prefix), DEFAULTS).created_at
 
     return tuple(
-        folder(prefix, has_s3=needed is Action.LIST)
-        for granted, needed in ((Action.CONFIGURE, Action.LIST), (Action.DEPLOY, Action.DEPLOY))
-        for prefix in principal.folders(granted)
-        if not (has_ended(principal, prefix, config) or decide(principal, needed, prefix, config))
+        Folder(prefix, created_at(prefix), has_s3=action is Action.CONFIGURE)
+        for action in (Action.CONFIGURE, Action.DEPLOY)
+        for prefix in principal.folders(action)
+        if not (decide(principal, action, prefix, config) or decide_right(principal, Right.LIST, prefix))
     )

@@ -29,6 +29,7 @@ def test_caller_sees_only_the_requests_for_what_they_manage(shared_cluster):
         "wrong key": {"Authorization": "Bearer wrong"},
         "read /": bearer("read", read=["/"]),
         "objects": bearer("objects", objects=folder),
+        "write, no list": bearer("unlisted", write=folder, no_list=True),
         "deploy": bearer("deploy", deploy=folder),
         "write": bearer("write", write=folder),
         "write a subfolder": bearer("subfolder", write=[f"/{own}/part/"]),

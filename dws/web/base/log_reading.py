@@ -9,17 +9,17 @@ from msgspec.structs import replace
 
 from dws.access.log_readers import readable_folders
 from dws.access.principal import Principal
-from dws.errors import NotAllowed
 from dws.host.logs.reader import read_logs
 from dws.logs.reading import LogPage, LogRequest
 from dws.sdk.client import connect
 from dws.web.base.link import ClusterLink
 from dws.web.server.budget import Claim, SharedBudget
+from dws.web.server.headers import HttpError
 
 #: Each read takes a thread, for several seconds if a host is down.
 _READS_MAX: Final = 4
 _TIMEOUT_S: Final = 5.0
-_NO_RIGHT: Final = "reading the log takes an admin access key, or one that may write or deploy to a folder"
+_NO_RIGHT: Final = "reading the log takes an access key with --admin, --deploy or --write, that may list"
 _HOST_MISSING: Final = "it cannot report its requests at the moment"
 
 
@@ -32,11 +32,11 @@ class LogReading:
         self._reads = SharedBudget(_READS_MAX, "too many readers of the log; try again")
 
     async def read(self, reader: Principal, request: LogRequest) -> LogPage:
-        """Return the entries that match the request and that the reader may see. Raises DwsError."""
+        """Return the matching entries that the reader may see. Raises HttpError or DwsError."""
         link = self._link
         folders = readable_folders(reader, link.watch.config)
         if folders == ():
-            raise NotAllowed(_NO_RIGHT)
+            raise HttpError(403, _NO_RIGHT)
         request = replace(request, query=replace(request.query, folders=folders))
         key = link.key() if link.key else None
         client = partial(connect, link.balancer, key=key, timeout_s=_TIMEOUT_S, on_silence=None)

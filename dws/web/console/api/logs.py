@@ -2,14 +2,12 @@
 
 from msgspec.structs import replace
 
-from dws.errors import NotAllowed
 from dws.logs.entries import Entry, RequestEntry
 from dws.logs.filters import query_of
 from dws.logs.query import DEFAULT_LIMIT, LIMIT_MAX, newest
 from dws.logs.reading import LogRequest
 from dws.web.console.api.call import Call, Document
 from dws.web.console.requests.parameters import Parameters
-from dws.web.server.headers import HttpError
 
 
 class _Filters(Parameters):
@@ -26,10 +24,7 @@ async def list_entries(call: Call) -> Document:
     if wanted.all:
         query = replace(query, limit=LIMIT_MAX)  # The reads of this route are left out below.
     assert call.services.logs is not None
-    try:
-        page = await call.services.logs.read(call.caller.principal, LogRequest(query))
-    except NotAllowed as error:
-        raise HttpError(403, str(error)) from None
+    page = await call.services.logs.read(call.caller.principal, LogRequest(query))
     entries = (it for it in page.entries if not _is_read_of(call.request.path, it))
     return {
         "entries": newest(entries, DEFAULT_LIMIT)[::-1],
