@@ -17,7 +17,7 @@ class RequestEntry(Struct, frozen=True, gc=False, tag_field="kind", tag="request
         address: The client's IP address.
         domain: The host name that the client asked for.
         site: The prefix of the site that the request belongs to, such as `/shop/`, or "".
-        bucket: The bucket of an S3 request, or "".
+        bucket: The bucket of an S3 request, or of an upload or a failure without a domain, or "".
         path: The path and query, percent-encoded.
         key: The name of the access key that the request named, even if its secret was wrong, or "".
         reason: Why the request was refused or failed, or "".

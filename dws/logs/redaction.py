@@ -35,6 +35,8 @@ _IN_ENTRIES: Final = re.compile(
     rf"|(?:{SECRET_FIELD}|AWSAccessKeyId)(?:=|%3D))[^/?&;# ]+",
     re.I,
 )
+#: Each of the patterns above needs one of these. Most texts have none, and are then not searched.
+_MAY_HAVE_SECRET: Final = re.compile("[=@%]|eyJ|[Dd][Ww][Ss]")
 
 
 def without_credentials(text: str) -> str:
@@ -48,7 +50,7 @@ def without_credentials(text: str) -> str:
 
 def entry_text(text: str, max_chars: int = _TEXT_MAX_CHARS) -> str:
     """Return `text` as a log entry has it: without secrets, printable, and cut to `max_chars`."""
-    if not text:
+    if len(text) <= max_chars and text.isprintable() and not _MAY_HAVE_SECRET.search(text):
         return text
     text = printable(_IN_ENTRIES.sub(rf"\1{_REDACTED}", without_credentials(text[:_INPUT_MAX_CHARS])))
     return text if len(text) <= max_chars else text[: max_chars - len(_CUT)] + _CUT

@@ -23,7 +23,7 @@ from dws.web.s3.addressing import Addressing
 from dws.web.s3.auth.authentication import Authenticator
 from dws.web.s3.auth.form_policy import check_policy
 from dws.web.s3.context.request import S3Request
-from dws.web.s3.minio_extensions import check_not_admin_call
+from dws.web.s3.minio_extensions import check_not_admin_call, refuse_trace
 from dws.web.s3.routing import operation_name
 from dws.web.s3.wire import cors
 from dws.web.s3.wire.bodies import RawBody
@@ -71,6 +71,8 @@ class S3Gateway:
         if exchange.is_received:
             # Without this, after an empty body botocore reuses this response's status for the next one.
             exchange.send_continue()
+        if refuse_trace(exchange):
+            return
         request_id = f"{random.getrandbits(64):016X}"
         bucket = exchange.bucket = self._addressing.host_bucket(exchange)
         try:

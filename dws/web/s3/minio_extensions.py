@@ -1,7 +1,10 @@
 """Refusals of the extensions of MinIO that dws lacks. Each says what to do instead."""
 
 import re
+from datetime import UTC, datetime
 from typing import Final
+
+import msgspec
 
 from dws.web.s3.context.request import S3Request
 from dws.web.s3.wire.errors import S3Error
@@ -9,7 +12,7 @@ from dws.web.server.exchange import Exchange
 
 #: Patterns for the calls of MinIO's admin API, and what replaces them. The first match applies.
 _ADMIN_ADVICE: Final = {
-    "/(trace|log)$": "follow the requests and the nodes' warnings with `dws logs --all -f`",
+    "/log$": "show the nodes' warnings and the refused requests with `dws logs`",
     "import-iam|import-bucket": "bring buckets and access keys from MinIO with `dws import`",
     "export-": "save the buckets and access keys with `dws backup`",
     "set-bucket-quota": "set a quota with `dws bucket set BUCKET --quota SIZE`",
@@ -32,6 +35,8 @@ _ADMIN_ADVICE: Final = {
 _OTHER_ADMIN_ADVICE: Final = (
     "show the cluster with `dws status`, or check that it serves with `dws host ready`"
 )
+#: A type of trace entry for which mc needs no details.
+_OS_TRACE: Final = 1
 
 _PREFIX: Final = "x-minio-"
 _EXTRACT: Final = "x-minio-extract"
@@ -46,9 +51,27 @@ _OPTION_ADVICE: Final = {
 }
 
 
+def _is_admin_call(exchange: Exchange) -> bool:
+    """Return True for a request of `mc admin`. Other clients may use a bucket named `minio`."""
+    return exchange.path.startswith("/minio/admin/") and "madmin-go" in exchange.headers.get("user-agent", "")
+
+
+def refuse_trace(exchange: Exchange) -> bool:
+    """Answer `mc admin trace` with advice and return True, or return False for any other request.
+
+    That command discards the body of an error. So it gets one trace entry, and fails when the stream ends.
+    """
+    if not (exchange.path.endswith("/trace") and _is_admin_call(exchange)):
+        return False
+    exchange.reason = "`mc admin trace` is not supported; follow the requests with `dws logs --all -f`"
+    entry = {"type": _OS_TRACE, "time": datetime.now(UTC), "path": exchange.reason}
+    exchange.response_bytes(200, [("content-type", "application/json")], msgspec.json.encode(entry))
+    return True
+
+
 def check_not_admin_call(exchange: Exchange) -> None:
-    """Raise S3Error for a request of `mc admin`. Other clients may use a bucket named `minio`."""
-    if exchange.path.startswith("/minio/admin/") and "madmin-go" in exchange.headers.get("user-agent", ""):
+    """Raise S3Error for a request of `mc admin`."""
+    if _is_admin_call(exchange):
         matching = (advice for pattern, advice in _ADMIN_ADVICE.items() if re.search(pattern, exchange.path))
         raise S3Error("NotImplemented", f"`mc admin` is not supported; {next(matching, _OTHER_ADMIN_ADVICE)}")
 

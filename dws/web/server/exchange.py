@@ -106,7 +106,7 @@ class Exchange(Struct, eq=False):
         sent_bytes: The bytes of the response body that were queued so far, except those sent from files.
         has_empty_query: True if the target ends with a question mark that starts no query.
         is_forwarded: True once an app or a proxy has taken the request over. The application sets it.
-        bucket: The bucket of an S3 request, for the logs. The application sets it before it responds.
+        bucket: The request's bucket, for the logs. The application sets it before it responds.
         key: The name of the access key that the request names, even with a wrong secret. Likewise.
         reason: The sentence that tells the owner why the request was refused or failed. Likewise.
     """

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 from xml.etree import ElementTree
 
 import pytest
@@ -21,6 +21,7 @@ from dws.web.base.transfers.resources import Transfers
 from dws.web.s3.auth.access_keys import issue
 from dws.web.s3.wire.errors import S3Error, s3_error
 from dws.web.server.budget import SharedBudget
+from dws.web.server.exchange import Exchange
 from tests.web.s3.visits import (
     CHUNKS,
     DATA,
@@ -231,3 +232,14 @@ def test_reason_for_an_internal_error_omits_the_exception_message(monkeypatch: p
     visit = Visit(signed())
     assert (visit.status, visit.exchange.bucket) == (500, "own")
     assert visit.exchange.reason == "internal error (KeyError); the node's log has the details"
+
+
+def test_failure_after_the_response_began_is_logged_on_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def fail_late(_: Visit, request: Any) -> None:
+        request.respond(200)
+        raise errors.Unreachable("the server left")
+
+    monkeypatch.setattr(Visit, "_operate", fail_late)
+    monkeypatch.setattr(Exchange, "log_failure", log_failure := Mock())
+    assert Visit(signed()).status == 200
+    log_failure.assert_called_once_with(503, "the response was aborted: the server left")

@@ -11,7 +11,7 @@ from dws.web.server.headers import Headers
 
 def explain(request: Exchange, status: int, reason: str) -> None:
     """Give the reason for the error that will be sent next, or that ends a response which has begun."""
-    if request.stream is not None:
+    if request.status or request.stream is not None:
         request.log_failure(status, f"the response was aborted: {reason}")
     else:
         request.reason = reason

@@ -54,7 +54,7 @@ from dws.tenancy.history import folder_of
 from dws.tenancy.records import AppGroups
 from dws.web.base.content import builtin_pages
 from dws.web.base.content.builtin_pages import PAGE_HEADERS, RETRY_AFTER
-from dws.web.base.content.reasons import refuse
+from dws.web.base.content.reasons import explain, refuse
 from dws.web.server.bodies import BodyReader
 from dws.web.server.budget import Claim
 from dws.web.server.exchange import Exchange
@@ -645,7 +645,7 @@ class AppRouter:
             _log.debug("the client disconnected from the app at %s", visit.app.prefix)
         except DwsError as error:
             _log.warning("%s", error)
-            visit.exchange.log_failure(502, f"the response was aborted: {error}")
+            explain(visit.exchange, 502, str(error))
         finally:
             visit.settle()
             if visit.process is not None:

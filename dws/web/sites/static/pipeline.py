@@ -491,7 +491,7 @@ class Pipeline:
             except DwsError as error:
                 # The head is already sent, so aborting the response is the only way to signal the error.
                 _log.warning("aborted the response for %s: %s", ascii(target.name[:200]), error)
-                request.log_failure(FAILED_READ_STATUS, f"the response was aborted: {error}")
+                explain(request, FAILED_READ_STATUS, str(error))
                 self._metrics.failed()
 
     async def _build_head(

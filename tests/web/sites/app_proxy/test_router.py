@@ -86,14 +86,14 @@ class Visitor:
     """The server's side of a request."""
 
     scheme, client, query_string, path, raw_path = "http", "192.0.2.7:5001", "", "/shop/", "/shop/"
-    known, has_empty_query = NO_FIELDS, False
+    known, has_empty_query, status, reason = NO_FIELDS, False, 0, ""
 
     def __init__(self, method: str = "GET", body: bytes = b"") -> None:
         self.method = method
         self.headers = {"host": "example.org", "content-length": str(len(body))}
         self.answers: list[tuple[int, bytes | str]] = []
         self.stream = Mock(Stream, __enter__=Stream.__enter__, __exit__=Stream.__exit__)
-        self.connection = Mock(writer=AsyncMock())
+        self.connection, self.log_failure = Mock(writer=AsyncMock()), Mock()
         self.is_received = self.is_readable = True
         self._parts = [body] if body else []
 
@@ -185,6 +185,7 @@ def test_reserved_prefix_without_an_app_returns_503_until_released() -> None:
         front.tick(monotonic())
         assert front.route("", "/shop/cart") is None
         assert [status for status, _ in visitor.answers] == [503]
+        assert visitor.reason == "the app is not running"
 
     play(test)
 
@@ -274,7 +275,7 @@ def test_started_post_returns_502_without_a_retry_if_the_process_hangs() -> None
         calls.hung.add(process)
         while not visitor.answers:
             await asyncio.sleep(0.001)
-        assert visitor.answers[0][0] == 502
+        assert visitor.answers[0][0] == 502 and "process was lost" in visitor.reason
         assert not calls.items
 
     play(test, ONE, TWO)
