@@ -121,9 +121,9 @@ def full_disks_advice(own: SpaceUse, cluster: SpaceUse) -> str:
 
 
 def space_document(use: SpaceUse, *, is_for_disks: bool = False) -> dict[str, object]:
-    """Return the parts as JSON, with the texts that describe them and the remedy."""
+    """Return the parts as JSON, with the texts that describe them. An unknown size is None."""
     return {
-        "file_bytes": use.file_bytes, "kept_bytes": use.kept_bytes, "release_bytes": use.release_bytes,
-        "upload_bytes": use.upload_bytes, "text": breakdown_text(use),
+        "file_bytes": None if use.release_bytes is None else use.file_bytes, "kept_bytes": use.kept_bytes,
+        "release_bytes": use.release_bytes, "upload_bytes": use.upload_bytes, "text": breakdown_text(use),
         "remedy": remedy_of(use, is_for_disks=is_for_disks) or None,
     }  # fmt: skip

@@ -16,6 +16,7 @@ from tests.cluster.actions import write_tree
 from tests.pairs.readers import new_key, s3_client
 from tests.support.launcher.launch import launch
 from tests.support.waiting import until
+from tests.web.sites.test_customers import send as send_http
 
 pytestmark = pytest.mark.slow
 
@@ -119,3 +120,18 @@ def test_advice_frees_earlier_releases_and_keeps_the_active_one_and_previews(clu
     assert len(cluster.admin.get(site.files()[0].page)) == MIB
     cluster.command("bucket", "rm", "-r", "--yes", "sites")
     until(lambda: cluster.admin.status().servers[0].bytes_free > 7 * MIB, "the disk to free the site")
+
+
+def test_status_of_a_gateway_does_not_name_the_largest_bucket(cluster):
+    cluster.admin.create_bucket("secret", history_s=0)
+    cluster.admin.put({"/secret/a": bytes(MIB)})
+    assert cluster.admin.status().space.folder == "secret"
+
+    def space_with_the_file():
+        answer = send_http(cluster.gateway, "/_dws/status", token=cluster.admin_token)
+        space = json.loads(answer.body)["cluster"]["space"]
+        return space["file_bytes"] >= MIB and space
+
+    assert until(space_with_the_file, "a new status")["folder"] == ""
+    cluster.admin.remove(["/secret/a"])
+    until(lambda: cluster.admin.status().servers[0].bytes_free > 7 * MIB, "the disk to free the file")

@@ -198,8 +198,7 @@ def ls(session: Session, /) -> None:
             _quota_text(it),
             bucket_retention.history_text(it),
             output.bytes_text(it.kept_bytes + it.inherited_bytes),
-            output.bytes_text(it.space.file_bytes),
-            "?" if it.space.release_bytes is None else output.bytes_text(it.space.release_bytes),
+            *_file_and_release_cells(it),
             output.bytes_text(it.space.upload_bytes),
             _readers_text(it, keys, passwords),
         )
@@ -431,6 +430,12 @@ def _reading_keys(info: "BucketInfo", keys: "list[AccessKey]") -> list[str]:
 
 def _is_removed(info: "BucketInfo") -> bool:
     return bool(info.settings and info.settings.removed_at and info.kept_versions and not info.pages)
+
+
+def _file_and_release_cells(info: "BucketInfo") -> tuple[str, str]:
+    if info.space.release_bytes is None:
+        return "?", "?"  # a balancer before 0.7.0 counts them together
+    return output.bytes_text(info.space.file_bytes), output.bytes_text(info.space.release_bytes)
 
 
 def _quota_text(info: "BucketInfo") -> str:

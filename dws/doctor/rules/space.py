@@ -41,11 +41,11 @@ def server_space_findings(
     quota = "" if server.disk_full else "raise its --quota if the disk has space, "
     remedy = f"{free}; or free disk space, {quota}or add another server"
     if Space.of(server).is_full:
-        is_spare = not Capacity.of(status.servers, status.copies).is_full
+        has_other_room = not Capacity.of(status.servers, status.copies).is_full
         yield problem(
             "disk-full", server.name,
             f"{'its disk' if server.disk_full else 'it'} is full: {server.bytes_free:,} bytes are left for "
-            f"uploads, and larger uploads {'skip this server' if is_spare else 'fail'}{stores}",
+            f"uploads, and larger uploads {'skip this server' if has_other_room else 'fail'}{stores}",
             _full_disk_remedy(server, free) if server.disk_full else remedy,
         )  # fmt: skip
         return

@@ -5,7 +5,7 @@ import pytest
 from dws.doctor.rules.cluster import Observations, examine
 from dws.protocol.messages import FolderUsage, SpaceUse, Status
 from dws.tenancy.records import Bucket
-from dws.tenancy.space import breakdown_text, remedy_of, space_of
+from dws.tenancy.space import breakdown_text, remedy_of, space_document, space_of
 from tests.balancer.desk import page, record
 from tests.balancer.requests.test_control_records import Cluster
 
@@ -76,5 +76,6 @@ def test_reports_find_the_largest_of_many_folders(monkeypatch: pytest.MonkeyPatc
 
 
 def test_older_balancer_does_not_make_releases_look_like_files() -> None:
-    text = breakdown_text(space_of("shop", FolderUsage(5, 1, 7), keeps_versions=False))
-    assert text == "files and releases 5 B, history 0 B, unfinished uploads 7 B"
+    document = space_document(space_of("shop", FolderUsage(5, 1, 7), keeps_versions=False))
+    assert document["text"] == "files and releases 5 B, history 0 B, unfinished uploads 7 B"
+    assert (document["file_bytes"], document["release_bytes"], document["upload_bytes"]) == (None, None, 7)

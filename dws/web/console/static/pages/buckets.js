@@ -34,7 +34,7 @@ function row(bucket, session) {
   const hosts = isCounted ? withRedirects(bucket.domains, bucket.redirects) : [];
   return [
     [name, sub(bucket.is_removed ? "Removed; its history remains" : hosts.join(", "))],
-    isCounted && usage(bucket), isCounted && count(bucket.files), visibility(bucket), historyText(bucket), buttons,
+    isCounted && usage(bucket, session), isCounted && count(bucket.files), visibility(bucket), historyText(bucket), buttons,
   ];
 }
 
@@ -52,12 +52,12 @@ export function visibility(folder) {
   return listable ? pill("names are public", "warn") : pill("private", "good");
 }
 
-function usage({size_bytes: sizeBytes, quota_bytes: quotaBytes, space}) {
+function usage({size_bytes: sizeBytes, quota_bytes: quotaBytes, space}, session) {
   const share = quotaBytes ? Math.min(1, sizeBytes / quotaBytes) : 0;
   // The file list explains a bucket that has mostly files, so that one needs advice only when it is full.
   const parts = [
     sizeBytes > space.file_bytes && sub(space.text),
-    (share >= .9 || sizeBytes > 2 * space.file_bytes) && sub(`To free space, ${space.remedy}`),
+    (share >= .9 || sizeBytes > 2 * space.file_bytes) && sub(`To free space, ${session.is_admin ? "" : "an admin can "}${space.remedy}`),
   ];
   if (!quotaBytes) return [`${bytes(sizeBytes)}, no quota`, parts];
   const filled = el("i", {class: share >= .9 && "full"});
