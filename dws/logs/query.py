@@ -83,10 +83,17 @@ class Query(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknow
 
 
 def newest(entries: Iterable[Entry], limit: int) -> list[Entry]:
-    """Return up to `limit` recent entries, oldest first. The status 404 may displace at most half of them."""
-    missing: list[Entry] = []
+    """Return up to `limit` recent entries, oldest first. Likely noise can displace at most half of them."""
+    noise: list[Entry] = []
     others: list[Entry] = []
     for entry in entries:
-        (missing if isinstance(entry, RequestEntry) and entry.status == _NOT_FOUND else others).append(entry)
-    missing = nlargest(max(limit // 2, limit - len(others)), missing, key=_TIME)
-    return sorted(nlargest(limit, missing + others, key=_TIME), key=_TIME)
+        (noise if _may_be_noise(entry) else others).append(entry)
+    noise = nlargest(max(limit // 2, limit - len(others)), noise, key=_TIME)
+    return sorted(nlargest(limit, noise + others, key=_TIME), key=_TIME)
+
+
+def _may_be_noise(entry: Entry) -> bool:
+    """Return True for what a scanner causes, and for an application's test of whether an object exists."""
+    return isinstance(entry, RequestEntry) and (
+        entry.status == _NOT_FOUND or (entry.status // 100 == 4 and not entry.key)
+    )

@@ -25,9 +25,10 @@ def test_flood_from_strangers_displaces_no_error_of_an_application(status):
     assert kept[:4] == errors and kept[-1].path == "/4999" and len(kept) < 200
 
 
-def test_flood_of_404_leaves_half_of_a_page_to_other_entries():
+@pytest.mark.parametrize(("status", "key"), [(404, ""), (401, ""), (404, "app")])
+def test_noise_leaves_half_of_a_page_to_other_entries(status, key):
     buffer = LogBuffer("a")
-    buffer.add(Batch([request(n, 403 if n < 20 else 404) for n in range(100)]))
+    buffer.add(Batch([request(n, key="app") if n < 20 else request(n, status, key=key) for n in range(100)]))
     assert [it.at for it in buffer.read(Query(limit=10)).entries] == [15, 16, 17, 18, 19, 95, 96, 97, 98, 99]
     assert len(buffer.read(Query(limit=70)).entries) == 70
 

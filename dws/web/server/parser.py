@@ -22,6 +22,8 @@ _OVERHEAD_BYTES: Final = FIELD_OVERHEAD_BYTES // 2
 _UNKNOWN_METHOD: Final = "unsupported HTTP method"
 #: The refusal of a valid request with a method such as LIST, unless the application takes it.
 OTHER_METHOD: Final = HttpError(501, _UNKNOWN_METHOD)
+_TLS_HANDSHAKE: Final = b"\x16\x03"
+_SPEAKS_TLS: Final = "the client uses HTTPS, but this port expects plain HTTP"
 _METHOD_MAX_BYTES: Final = 20
 _REQUEST_LINE: Final = re.compile(rb"[A-Z_-]{1,%d} " % _METHOD_MAX_BYTES)
 _SLASH: Final = ord("/")
@@ -156,7 +158,7 @@ class RequestParser:
         """
         line = _REQUEST_LINE.match(data)
         if line is None or self._buffered_bytes != len(data) or self._target:
-            self.refuse(HttpError(501, _UNKNOWN_METHOD))
+            self.refuse(HttpError(501, _UNKNOWN_METHOD, reason=_SPEAKS_TLS * data.startswith(_TLS_HANDSHAKE)))
             return b""
         self._parser, self._buffered_bytes = httptools.HttpRequestParser(self), 0
         self._other_method = line[0].decode().rstrip()

@@ -7,6 +7,7 @@ import ssl
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -380,3 +381,10 @@ def test_the_date_is_current_between_ticks(wire: Wire, monkeypatch: pytest.Monke
     monkeypatch.setattr("dws.web.server.service.time", lambda: 86_400.5)
     wire.send(NOW)
     assert b"date: Fri, 02 Jan 1970 00:00:00 GMT" in wire.out
+
+
+def test_tls_handshake_on_a_plain_port_is_explained_in_the_log(wire: Wire) -> None:
+    reasons: list[str] = []
+    wire.service.request_log = SimpleNamespace(record=lambda request, status, reason: reasons.append(reason))
+    assert wire.send("\x16\x03\x01\x02\x00\x01\x00\x01\xfc").startswith("HTTP/1.1 501")
+    assert reasons == ["the client uses HTTPS, but this port expects plain HTTP"]
