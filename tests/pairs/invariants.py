@@ -9,6 +9,7 @@ from itertools import product
 from urllib.parse import quote
 
 import dws
+from dws.sdk.revocation import revoke_descendants
 from tests.access.upstream import BACKEND
 from tests.logs.samples import log_path
 from tests.pairs.cluster import FaultyCluster
@@ -46,13 +47,16 @@ SAMPLE_SIZE = 3
 
 
 def revocation_succeeds(cluster: FaultyCluster, model: Model) -> None:
-    """A key that all gateways accept can be revoked, and then none accepts it."""
+    """A key that all gateways accept can be revoked with its descendant, and then none accepts it."""
     if key := model.stolen_key:
         assert all(gateways_accepting(cluster, key).values()), "a valid key is refused"
-        cluster.admin.revoke_access_key(key.name)
+        revoked: list[str] = []
+        cluster.admin.internal.run(revoke_descendants, key.name, None, keep="", on_revoked=revoked.append)
+        assert revoked == ["spare"], f"the revoked descendants are {revoked}"
         accepting = gateways_accepting(cluster, key)
         assert not any(accepting.values()), f"a revoked key is accepted: {accepting}"
     model.stolen_key = new_key(cluster, "stolen", "/")
+    cluster.admin.create_access_key("spare", read=["/"], by="access key stolen")
 
 
 def nothing_is_lost(cluster: FaultyCluster, model: Model) -> None:

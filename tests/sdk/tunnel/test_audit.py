@@ -65,12 +65,16 @@ def test_backup_restores_files_configuration_and_audit_log(tmp_path):
     backup = tmp_path / "backup"
     with launch(tmp_path / "old") as old:
         old.admin.create_bucket("shop", by="alice")
+        old.admin.create_access_key("ci", read=["/shop/"])
         old.admin.put({"/shop/a": b"a"})
         assert "warning" not in old.command("backup", backup, env=old.laptop_environment).output
         restored = old.command("restore", backup, "--json", env=old.laptop_environment)
         assert json.loads(restored.stdout)["unusable_keys"] == []
     with launch(tmp_path / "new") as new:
         new.command("restore", backup, env=new.laptop_environment)
+        assert [it.key.made_by for it in new.admin.access_keys() if it.key.name == "ci"] == ["laptop"]
+        again = new.command("restore", backup, env=new.laptop_environment)
+        assert "keeping the cluster's record of the access key 'ci'" not in again.output
         assert new.admin.get("/shop/a") == b"a"
         assert not new.admin.bucket("shop").public
         assert f"{AUTHOR} (unverified: alice)" in {it.by for it in new.admin.audit_log()}
