@@ -304,7 +304,6 @@ class Exchange(Struct, eq=False):
         """Make sure that the client is not left waiting after the handler has returned."""
         if not self.is_answered:
             if self.connection.left.is_set():
-                self.reason = "the client disconnected before the response"
                 self.connection.abort()
             self.fail()
 

@@ -29,6 +29,7 @@ THROUGH_TUNNEL = {
         "password set /shop ann", "put site --to /shop", "rebalance", "releases /blog", "restore {backup}",
         "sites", "stat /shop/a", "status", "trace get /shop/a", "trace put site/index.html", "why /shop/a",
         "proxy ls", "bucket uploads", "bucket abort-uploads shop", "bucket prune-releases blog --yes",
+        "logs",
     ],
     exits.NOT_FOUND: [
         "access-key revoke none", "alert rm none", "alert test none", "app-group rm /none east",
@@ -44,8 +45,8 @@ THROUGH_TUNNEL = {
     ],
     exits.USAGE: ["app-group add /none east", "import s3://shop --yes"],
 }  # fmt: skip
-#: The commands that do not open exactly one tunnel. They use the HTTP API for deploys, as any deploy key can.
-TUNNEL_COUNTS = {"release": 0, "releases": 0, "rollback": 0}
+#: The commands that do not open exactly one tunnel. They use HTTP routes, which a deploy key can use too.
+TUNNEL_COUNTS = {"logs": 0, "release": 0, "releases": 0, "rollback": 0}
 REFUSED = [
     "backup-key", "backup-schedule set s3://shop/backups", "config set default_history=1d", "config show",
     "config unset default_history", "host invite", "host ready", "host recover", "host remove other",
