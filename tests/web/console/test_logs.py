@@ -71,9 +71,15 @@ def test_separate_console_shows_a_gateways_requests_but_not_its_own_reads(tmp_pa
     with launch(tmp_path, layout=NodeCluster, webservers=1, keys=has_keys) as cluster:
         gateway = cluster.serve("gateway", "front")
         api = Api(cluster.serve("console", "desk"), cluster.admin_token if has_keys else "")
-        fetch(f"{gateway}/missing")
-        wait_logged(api, "/missing")
-        api.ok("GET", "session")
-        wait_logged(api, "/api/session", all="true")
+
+        def logs_both_processes():
+            # A process that has just started may not be connected to its collector yet.
+            fetch(f"{gateway}/missing")
+            api.ok("GET", "session")
+            paths = {it.get("path") for it in api.ok("GET", "logs", all="true")["entries"]}
+            return paths >= {"/missing", "/api/session"}
+
+        api.ok("GET", "logs")
+        until(logs_both_processes, "the requests of both processes are shown")
         assert b"/api/logs" not in api.send("GET", "logs", all="true").body
         assert api.send("GET", "logs", site="").status == 400
