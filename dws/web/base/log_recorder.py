@@ -21,16 +21,18 @@ from dws.web.base.link import ClusterLink
 from dws.web.base.settings import ProcessSettings
 from dws.web.server.exchange import Exchange
 from dws.web.server.trusted_proxies import TrustedProxies
+from patterns.zeromq.sockets import is_readable
 
 BATCH_S: Final = 0.25
 #: The limits on the entries of one batch: for each key and status, and in all.
 GROUP_MAX: Final = 40
 BATCH_MAX: Final = 600
 _LAST_BATCH_WITHIN_MS: Final = 100
+_SUBSCRIBE: Final = b"\x01"
 
 
 class RequestRecorder:
-    """Use it only on the event loop's thread. `publish` returns False if it cannot take a batch."""
+    """Use it only on the event loop's thread. `publish` returns False if it cannot take a batch yet."""
 
     def __init__(self, name: str, proxies: TrustedProxies, publish: Callable[[Batch], bool]) -> None:
         self._name = name
@@ -75,7 +77,7 @@ class RequestRecorder:
     def _flush(self) -> None:
         self._timer, batch = None, self._take_batch()
         if not self._publish(batch):
-            self._unpublished = batch.omitted + Counts.of(batch.entries)
+            self._entries, self._unpublished = batch.entries, batch.omitted + Counts.of(batch.entries)
             self._flush_later()
 
     def _take_batch(self) -> Batch:
@@ -90,18 +92,25 @@ class RequestRecorder:
 @contextmanager
 def recorder_of(link: ClusterLink, settings: ProcessSettings, owner: str) -> Iterator[RequestRecorder]:
     """Yield a recorder that publishes to the collector of `owner`."""
-    socket = local_socket(link.calls.context, zmq.PUB, link.keyring.secure if link.keyring else None)
+    socket = local_socket(link.calls.context, zmq.XPUB, link.keyring.secure if link.keyring else None)
+    is_subscribed = False
 
     def publish(batch: Batch) -> bool:
+        nonlocal is_subscribed
+        # Before the collector's subscription has arrived, the socket would drop the batch silently.
+        while is_readable(socket):
+            is_subscribed = socket.recv().startswith(_SUBSCRIBE)
         try:
-            socket.send(msgspec.json.encode(batch), zmq.NOBLOCK)
+            if is_subscribed:
+                socket.send(msgspec.json.encode(batch), zmq.NOBLOCK)
         except zmq.Again:
             return False
-        return True
+        return is_subscribed
 
     try:
-        # A full queue then fails the send, so that readers can be told what they have missed.
+        # With these options, a full queue fails the send, and a lost connection ends the subscription.
         socket.setsockopt(zmq.XPUB_NODROP, 1)
+        socket.setsockopt(zmq.IMMEDIATE, 1)
         socket.connect(publishing_endpoint(owner))
         proxies = TrustedProxies(settings.access_log.proxies)
         with closing(RequestRecorder(settings.name, proxies, publish)) as recorder:

@@ -1,11 +1,17 @@
 import asyncio
 from types import SimpleNamespace
 
+from dws.host.link.messages import GetLog
+from dws.host.logs.collector import LogCollector
 from dws.logs.entries import Counts
+from dws.logs.query import Query
 from dws.protocol.urls import LOGS
-from dws.web.base.log_recorder import BATCH_MAX, GROUP_MAX, RequestRecorder
+from dws.runtime.processes import AccessLogSettings
+from dws.web.base.log_recorder import BATCH_MAX, BATCH_S, GROUP_MAX, RequestRecorder, recorder_of
 from dws.web.server.request_fields import HeaderFields
 from dws.web.server.trusted_proxies import TrustedProxies
+from patterns.zeromq.sockets import make_context
+from tests.support.waiting import until
 
 
 def exchange(path="/", key=""):
@@ -49,9 +55,26 @@ def test_batch_is_bounded_with_any_number_of_keys():
     assert (len(batch.entries), batch.omitted) == (BATCH_MAX, Counts(5))
 
 
-def test_entries_that_a_slow_collector_refuses_are_counted():
-    batch = published([(exchange(), 403), (exchange(), 200)], refusals=2)
-    assert (batch.entries, batch.omitted) == ([], Counts(1, 1))
+def test_entries_wait_for_a_slow_collector():
+    batch = published([(exchange(), 403), *[(exchange(), 200)] * (GROUP_MAX + 1)], refusals=2)
+    assert (Counts.of(batch.entries), batch.omitted) == (Counts(1, GROUP_MAX), Counts(0, 1))
+
+
+def test_entries_reach_a_collector_that_starts_later(tmp_path):
+    collector, settings = LogCollector(), SimpleNamespace(name="one", access_log=AccessLogSettings())
+
+    async def run(link):
+        with recorder_of(link, settings, str(tmp_path)) as recorder:
+            recorder.record(exchange("/early"), 403, "")
+            await asyncio.sleep(2 * BATCH_S)  # The first attempt to publish finds no collector.
+            with collector.subscribed(str(tmp_path), None):
+                return await asyncio.to_thread(
+                    until, lambda: collector.read(GetLog(Query())).excerpt.entries, "the entry arrives", 30
+                )
+
+    with make_context() as context:
+        [entry] = asyncio.run(run(SimpleNamespace(calls=SimpleNamespace(context=context), keyring=None)))
+    assert entry.path.startswith("/early")
 
 
 def test_only_refused_reads_of_the_log_are_recorded():
