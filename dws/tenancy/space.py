@@ -8,10 +8,15 @@ from typing import Final
 
 from dws.primitives.printable import shell_word
 from dws.primitives.units import bytes_text
+from dws.protocol.limits import MIB
 from dws.protocol.messages import FolderUsage, SpaceUse
 from dws.tenancy.history import purge_command
 from dws.tenancy.records import ROOT
 
+#: Even an empty cluster has some obsolete data, such as replaced settings.
+_OBSOLETE_MIN_BYTES: Final = MIB
+#: Freeing less than this share of the largest part is not worth mentioning.
+_WORTHWHILE_SHARE: Final = 1 / 4
 _WAIT: Final = "wait until the disks have deleted what was removed, which usually takes a minute"
 _MORE_SPACE: Final = (
     "raise the --quota of `dws host run` if the disk has space, or add a server. If other programs' files"
@@ -64,15 +69,28 @@ def remedy_of(use: SpaceUse, *, is_for_disks: bool = False) -> str:
     Args:
         is_for_disks: True if the disks lack the space, and not a quota. A purge must then also erase.
     """
-    if _awaits_deletion(use):
+    if _awaits_deletion(use) and use.obsolete_bytes >= _OBSOLETE_MIN_BYTES:
         return _WAIT
-    part = largest_part(use)
-    return _remedy(part, use.folder, use.keeps_versions, is_for_disks) if part else ""
+    if (part := largest_part(use)) is None:
+        return ""
+    return _cheaper_remedy(use, is_for_disks) + _remedy(part, use.folder, use.keeps_versions, is_for_disks)
+
+
+def _cheaper_remedy(use: SpaceUse, is_for_disks: bool) -> str:
+    """Return what to offer before the removal of current files, with its conjunction, or ""."""
+    sizes = sizes_of(use)
+    part = max((SpacePart.UPLOADS, SpacePart.HISTORY), key=sizes.__getitem__)
+    if largest_part(use) is not SpacePart.FILES or sizes[part] < _WORTHWHILE_SHARE * use.file_bytes:
+        return ""
+    # The folder of the cluster's report is the one with the most files.
+    folder = "" if is_for_disks else use.folder
+    where = "" if folder else " (`dws bucket ls` shows where)"
+    return f"{_remedy(part, folder, use.keeps_versions, is_for_disks)}{where}, or else "
 
 
 def _awaits_deletion(use: SpaceUse) -> bool:
-    """Return True if the largest part has just been freed, so that nothing else needs to be removed."""
-    return use.obsolete_bytes > max(sizes_of(use).values())
+    """Return True if so much has just been freed that nothing else needs to be removed."""
+    return use.obsolete_bytes > _WORTHWHILE_SHARE * max(sizes_of(use).values())
 
 
 def _remedy(part: SpacePart, folder: str, keeps_versions: bool, is_for_disks: bool) -> str:
@@ -117,7 +135,7 @@ def full_disks_advice(own: SpaceUse, cluster: SpaceUse) -> str:
     else:
         remedy = _remedy(part, "", cluster.keeps_versions, is_for_disks=True)
         remedy += "; `dws status` names the bucket"
-    return f"{has}To make room, {remedy}. Otherwise {_MORE_SPACE}"
+    return f"{has}To make room, {_cheaper_remedy(cluster, is_for_disks=True)}{remedy}. Otherwise {_MORE_SPACE}"
 
 
 def space_document(use: SpaceUse, *, is_for_disks: bool = False) -> dict[str, object]:

@@ -69,6 +69,19 @@ def test_nothing_more_is_to_be_removed_while_the_disks_delete_the_largest_part()
     assert "dws rm" in remedy_of(cluster.get(Status()).space)
 
 
+@pytest.mark.parametrize(
+    ("use", "start"),
+    [
+        (SpaceUse(85, 80, folder="shop"), "purge history with `dws history /shop/ --purge`, or else remove"),
+        (SpaceUse(85, 8, folder="shop"), "remove files"),
+        (SpaceUse(85_000_000, folder="shop", obsolete_bytes=80_000_000), "wait until"),
+        (SpaceUse(5, folder="shop", obsolete_bytes=900), "remove files"),
+    ],
+)
+def test_removing_current_files_is_the_last_resort(use: SpaceUse, start: str) -> None:
+    assert remedy_of(use).startswith(start)
+
+
 def test_reports_find_the_largest_of_many_folders(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("dws.balancer.requests.space_use._FOLDERS_PER_REPORT", 2)
     cluster = filled("/a/1", "/b/1", "/c/1", "/d/1", "/e/1", "/e/2")
