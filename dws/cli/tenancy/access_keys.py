@@ -19,7 +19,6 @@ from dws.cli.tenancy.revocation import revoke
 from dws.cli.times import keep_seconds
 from dws.errors import NotFound, Refused
 from dws.tenancy.config import ClusterConfig, top_folder
-from dws.tenancy.history import history_of
 from dws.tenancy.records import BUCKETS, UNKNOWN_SERVER, view_of
 from dws.tenancy.records.restrictions import Restriction, Right
 from dws.tenancy.validation import NEW_BUCKET_RULE, checked_key_name, is_bucket, is_dns_bucket
@@ -213,7 +212,7 @@ def _warn_of_buckets(session: Session, client: "Client", owner: Principal) -> No
     prefixes = owner.folders(Action.WRITE, Action.DEPLOY)
     for name in dict.fromkeys(filter(is_bucket, map(top_folder, prefixes))):
         try:
-            client.bucket(name)
+            history = client.bucket(name).history
         except NotFound:
             shown = output.printable(name)
             effect = ", so uploads over HTTP would be public" if client.bucket("/").public else ""
@@ -223,17 +222,12 @@ def _warn_of_buckets(session: Session, client: "Client", owner: Principal) -> No
                 remedy = f"choose another folder, because a new bucket's name must have {NEW_BUCKET_RULE}"
             output.warn(f"there is no bucket {shown!r} yet{effect}; {remedy}")
         else:
-            if decide_right(owner, Right.DELETE, f"/{name}/") and not _keeps_overwritten(client, name):
+            if decide_right(owner, Right.DELETE, f"/{name}/") and history.complete_since(time.time()) is None:
                 command = command_text(session, "bucket", "set", name, "--history", "30d")
                 output.warn(
                     f"the key can still destroy files by overwriting them, because {output.printable(name)}"
                     f" has no history; run `{command}`"
                 )
-
-
-def _keeps_overwritten(client: "Client", bucket: str) -> bool:
-    policy = history_of(ClusterConfig(client.list(BUCKETS)).buckets, bucket)
-    return policy.complete_since(time.time()) is not None
 
 
 def _expiry_text(key: "AccessKey") -> str:
