@@ -447,6 +447,7 @@ def _reversals(bucket: Bucket, changes: str) -> list[Words]:
         "--versioning enabled": bucket.versioning == SUSPENDED and "versioning" in changes,
         "--clear-lifecycle": bool(bucket.lifecycle) and "lifecycle" in changes,
         "--site": not bucket.is_site and "not a site" in changes,
+        "--no-site": bool(bucket.is_site) and ("site" in changes or "domain add" in changes),
     }
     words = " ".join(flag for flag, is_needed in flags.items() if is_needed).split()
     removal: list[Words] = [("rm", bucket.name)] * changes.startswith("bucket create")
