@@ -1,8 +1,7 @@
 """The recent log entries of one host, within a memory limit.
 
-Entries are grouped by key and status, or by the node that warns. A full buffer drops the oldest entries of
-its largest group, so a flood displaces only its own kind. A stranger cannot invent groups, because an entry
-names only keys that exist.
+A full buffer drops the oldest entries of its largest group, so a flood displaces only its own kind. The
+groups that may be noise get at most half of the memory, however many sites a scanner visits.
 
 The buffer keeps no state for its readers. A reader returns the position of its last read, and gets the newer
 entries and the number of those that it has missed. A slow reader therefore delays nothing.
@@ -16,7 +15,7 @@ from typing import Final, NamedTuple
 from msgspec import Struct
 from msgspec.structs import astuple
 
-from dws.logs.entries import Batch, Counts, Entry, RequestEntry
+from dws.logs.entries import Batch, Counts, Entry, Group
 from dws.logs.query import Query, newest
 from dws.protocol.limits import MIB
 
@@ -48,7 +47,7 @@ class _Stored(NamedTuple):
     entry: Entry
 
 
-class _Group:
+class _Queue:
     def __init__(self) -> None:
         self.stored: deque[_Stored] = deque()
         self.size_bytes = 0
@@ -59,17 +58,16 @@ class LogBuffer:
         self.size_bytes = 0
         self._id = buffer_id
         self._max_bytes = max_bytes
-        self._groups: dict[tuple[str, int, bool], _Group] = {}
+        self._queues: dict[Group, _Queue] = {}
         self._received = Counts()
 
     def add(self, batch: Batch) -> None:
         self._received += batch.omitted
         for number, entry in enumerate(batch.entries, _total(self._received) + 1):
             size_bytes = _OVERHEAD_BYTES + getsizeof(entry) + sum(map(getsizeof, astuple(entry)))
-            name = _group_of(entry)
-            group = self._groups.get(name) or self._groups.setdefault(name, _Group())
-            group.stored.append(_Stored(number, size_bytes, entry))
-            group.size_bytes += size_bytes
+            queue = self._queues.get(entry.group) or self._queues.setdefault(entry.group, _Queue())
+            queue.stored.append(_Stored(number, size_bytes, entry))
+            queue.size_bytes += size_bytes
             self.size_bytes += size_bytes
             while self.size_bytes > self._max_bytes:
                 self._drop_some()
@@ -81,8 +79,8 @@ class LogBuffer:
         last_read = _total(start)
         kept = [
             stored.entry
-            for group in self._groups.values()
-            for stored in takewhile(lambda it: it.number > last_read, reversed(group.stored))
+            for queue in self._queues.values()
+            for stored in takewhile(lambda it: it.number > last_read, reversed(queue.stored))
         ]
         matching = list(filter(query.matches, kept))
         entries = newest(matching, query.limit)
@@ -91,19 +89,16 @@ class LogBuffer:
         return Excerpt(entries, Position(self._id, self._received), max(missed, 0) if after else 0)
 
     def _drop_some(self) -> None:
-        name, group = max(self._groups.items(), key=lambda item: item[1].size_bytes)
-        for _ in range(1 + len(group.stored) // _DROPPED_PART):
-            size_bytes = group.stored.popleft().size_bytes
-            group.size_bytes -= size_bytes
+        noise = [it for it in self._queues if it.may_be_noise]
+        is_noisy = 2 * sum(self._queues[it].size_bytes for it in noise) > self._max_bytes
+        group = max(noise if is_noisy else self._queues, key=lambda it: self._queues[it].size_bytes)
+        queue = self._queues[group]
+        for _ in range(1 + len(queue.stored) // _DROPPED_PART):
+            size_bytes = queue.stored.popleft().size_bytes
+            queue.size_bytes -= size_bytes
             self.size_bytes -= size_bytes
-        if not group.stored:
-            del self._groups[name]
-
-
-def _group_of(entry: Entry) -> tuple[str, int, bool]:
-    if isinstance(entry, RequestEntry):
-        return entry.key, entry.status, bool(entry.reason)
-    return entry.node, 0, True
+        if not queue.stored:
+            del self._queues[group]
 
 
 def _total(counts: Counts) -> int:

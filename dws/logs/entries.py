@@ -1,11 +1,37 @@
 """The entries that `dws logs` shows, and that the access log writes as JSON."""
 
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec import Struct
 
 FIRST_ERROR_STATUS: Final = 400
+_NOT_FOUND: Final = 404
+
+
+class Group(NamedTuple):
+    """Entries that may displace each other. Only existing keys, sites and buckets get a group of their own.
+
+    Attributes:
+        owner: The name of an access key, or of a node that warns, or "".
+        place: The site or bucket of a request without a key.
+        status: The HTTP status, or 0 for warnings.
+    """
+
+    owner: str
+    place: str
+    status: int
+    has_reason: bool
+
+    @property
+    def is_routine(self) -> bool:
+        """True for requests that succeeded, and about which there is nothing to tell the owner."""
+        return self.status < FIRST_ERROR_STATUS and not self.has_reason
+
+    @property
+    def may_be_noise(self) -> bool:
+        """True for what a scanner causes, and for an application's tests of whether an object exists."""
+        return self.status == _NOT_FOUND or (self.status // 100 == 4 and not self.owner)
 
 
 class RequestEntry(Struct, frozen=True, gc=False, tag_field="kind", tag="request"):
@@ -36,8 +62,8 @@ class RequestEntry(Struct, frozen=True, gc=False, tag_field="kind", tag="request
     reason: str
 
     @property
-    def is_routine(self) -> bool:
-        return is_routine(self.status, has_reason=bool(self.reason))
+    def group(self) -> Group:
+        return request_group(self.key, self.bucket or self.site, self.status, self.reason)
 
 
 class WarningEntry(Struct, frozen=True, gc=False, tag_field="kind", tag="warning"):
@@ -48,6 +74,10 @@ class WarningEntry(Struct, frozen=True, gc=False, tag_field="kind", tag="warning
     node: str
     level: str
     text: str
+
+    @property
+    def group(self) -> Group:
+        return Group(self.node, "", 0, has_reason=True)
 
 
 Entry = RequestEntry | WarningEntry
@@ -61,7 +91,7 @@ class Counts(Struct, frozen=True, array_like=True):
 
     @classmethod
     def of(cls, entries: Sequence[Entry]) -> "Counts":
-        routine = sum(isinstance(it, RequestEntry) and it.is_routine for it in entries)
+        routine = sum(it.group.is_routine for it in entries)
         return cls(len(entries) - routine, routine)
 
     def __add__(self, other: "Counts") -> "Counts":
@@ -78,6 +108,5 @@ class Batch(Struct, frozen=True):
     omitted: Counts = Counts()
 
 
-def is_routine(status: int, has_reason: bool) -> bool:
-    """Return True for a request that succeeded, and about which there is nothing to tell the owner."""
-    return status < FIRST_ERROR_STATUS and not has_reason
+def request_group(key: str, place: str, status: int, reason: str) -> Group:
+    return Group(key, "" if key else place, status, bool(reason))

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from dws.errors import BadName
-from dws.logs.entries import is_routine
+from dws.logs.entries import FIRST_ERROR_STATUS
 from dws.logs.query import Query
 from dws.protocol.addresses import ascii_host, host_name
 from dws.protocol.names import checked_site
@@ -29,7 +29,7 @@ def query_of(
     ranges = tuple(_range(word) for text in statuses for word in text.replace(",", " ").split() or [text])
     return Query(
         site=prefix, domain=domain, bucket=bucket or "", key=(key or "").strip(), statuses=ranges,
-        has_routine=has_routine or any(is_routine(first, has_reason=False) for first, _ in ranges),
+        has_routine=has_routine or any(first < FIRST_ERROR_STATUS for first, _ in ranges),
     )  # fmt: skip
 
 

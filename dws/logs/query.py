@@ -13,7 +13,6 @@ from dws.logs.entries import Entry, RequestEntry
 LIMIT_MAX: Final = 1000
 DEFAULT_LIMIT: Final = 50
 
-_NOT_FOUND: Final = 404
 _TIME: Final = attrgetter("at")
 
 
@@ -69,7 +68,7 @@ class Query(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknow
         if not isinstance(entry, RequestEntry):
             return self.folders is None and not self.has_filter
         return (
-            (self.has_routine or not entry.is_routine)
+            (self.has_routine or not entry.group.is_routine)
             and (self.folders is None or any(folder.covers(entry) for folder in self.folders))
             and (not self.key or entry.key == self.key)
             and (not self.bucket or self.bucket in (entry.bucket, entry.site[1:].partition("/")[0]))
@@ -87,13 +86,6 @@ def newest(entries: Iterable[Entry], limit: int) -> list[Entry]:
     noise: list[Entry] = []
     others: list[Entry] = []
     for entry in entries:
-        (noise if _may_be_noise(entry) else others).append(entry)
-    noise = nlargest(max(limit // 2, limit - len(others)), noise, key=_TIME)
+        (noise if entry.group.may_be_noise else others).append(entry)
+    noise = nlargest(max((limit + 1) // 2, limit - len(others)), noise, key=_TIME)
     return sorted(nlargest(limit, noise + others, key=_TIME), key=_TIME)
-
-
-def _may_be_noise(entry: Entry) -> bool:
-    """Return True for what a scanner causes, and for an application's test of whether an object exists."""
-    return isinstance(entry, RequestEntry) and (
-        entry.status == _NOT_FOUND or (entry.status // 100 == 4 and not entry.key)
-    )

@@ -18,11 +18,19 @@ EVERYTHING = Query(has_routine=True, limit=LIMIT_MAX)
 @pytest.mark.parametrize("status", [404, 403, 200])
 def test_flood_from_strangers_displaces_no_error_of_an_application(status):
     buffer = LogBuffer("a", 100_000)
-    errors = [request(1, key="app"), request(2, 502, site="/shop/"), request(3, 404, key="app"), warning(4)]
+    errors = [request(1, key="app"), request(2, 502), request(3, 404, key="app"), request(4, bucket="b")]
+    errors.append(warning(4.5))
     buffer.add(Batch(errors))
-    buffer.add(Batch([request(5 + n, status, path=f"/{n}", bucket=f"b{n}") for n in range(5000)]))
+    buffer.add(Batch([request(5 + n, status, path=f"/{n}") for n in range(5000)]))
     kept = buffer.read(EVERYTHING).entries
-    assert kept[:4] == errors and kept[-1].path == "/4999" and len(kept) < 200
+    assert kept[:5] == errors and kept[-1].path == "/4999" and len(kept) < 200
+
+
+def test_scan_of_many_sites_leaves_half_of_the_memory_to_other_entries():
+    buffer, errors = LogBuffer("a", 100_000), [request(n, key="app") for n in range(40)]
+    buffer.add(Batch(errors))
+    buffer.add(Batch([request(50 + n, 404, site=f"/{n % 100}/") for n in range(2000)]))
+    assert buffer.read(Query(key="app")).entries == errors
 
 
 @pytest.mark.parametrize(("status", "key"), [(404, ""), (401, ""), (404, "app")])

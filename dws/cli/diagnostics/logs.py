@@ -22,6 +22,10 @@ from dws.settings.declarations import DECLARED
 
 _POLL_INTERVAL_S: Final = 1.0
 _TIMEOUT_S: Final = 15.0
+_FILTER_HINT: Final = (
+    "filters take exact names, such as a key's name and not its id. A key without --admin sees only what it"
+    " manages, and a flood displaces older entries of its own kind"
+)
 
 _Read = Callable[[LogRequest], LogPage]
 
@@ -63,7 +67,8 @@ def logs(
     bucket, the path, the access key and the reason. Without a filter, an admin also sees the warnings of the
     hosts' processes. Any other key sees only the sites and buckets that it manages. --json prints JSON Lines.
 
-    Each host keeps these entries in memory until it restarts. For a complete record, set `access_log`.
+    If there are more entries than lines, 404s and other refusals without a key get at most half of the lines.
+    Each host keeps its entries in memory until it restarts. For a complete record, set `access_log`.
     """
     try:
         query = query_of(site=site, bucket=bucket, key=key, statuses=status, has_routine=has_routine)
@@ -79,6 +84,8 @@ def logs(
     if not page.entries and lines:
         kind = "requests" if query.has_routine else "refused or failed requests"
         output.say(f"no recent {kind}{' match' * (query.has_filter or bool(since))}")
+        if query.has_filter:
+            output.say(_FILTER_HINT)
     return exits.OK
 
 

@@ -47,7 +47,8 @@ def login(session: Session, /, url: str, allow_http: bool) -> None:
     """Sign in to a cluster, to manage it from this computer.
 
     This asks for an access key, or reads it from standard input. It checks the key, and saves it in a file
-    that only you can read. A key without --admin works only for deploys. The first login becomes the default.
+    that only you can read. A key without --admin works only for deploys and logs. The first login becomes the
+    default.
     """
     if is_remote_http(url) and not (allow_http or session.settings.get("allow_http")):
         raise click.UsageError(
@@ -75,8 +76,8 @@ def login(session: Session, /, url: str, allow_http: bool) -> None:
     output.say(f"signed in to {url}; saved as the profile {name} in {path}")
     if not is_admin:
         output.warn(
-            "this is not an admin key, so only `dws deploy`, `releases`, `release` and `rollback` work, for"
-            " the sites that it may deploy; others need a key from `dws access-key create NAME --admin`"
+            "this is not an admin key, so only `dws deploy`, `releases`, `release`, `rollback` and `logs`"
+            " work, for its own sites; others need a key from `dws access-key create NAME --admin`"
         )
     _explain_use(profiles, name)
 

@@ -19,7 +19,7 @@ from dws.web.server.headers import HttpError
 #: Each read takes a thread, for several seconds if a host is down.
 _READS_MAX: Final = 4
 _TIMEOUT_S: Final = 5.0
-_NO_RIGHT: Final = "reading the log takes an access key with --admin, --deploy or --write, that may list"
+_NO_RIGHT: Final = "reading the log needs an access key with --admin, --deploy or --write, and no --no-list"
 _HOST_MISSING: Final = "it cannot report its requests at the moment"
 
 

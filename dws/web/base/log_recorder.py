@@ -1,7 +1,7 @@
 """Records the responses of one process, and publishes them to its collector (dws/host/logs/collector.py).
 
-Beyond a limit for each key and status, responses are only counted. So the cost of the log does not grow with
-the request rate, and a flood leaves room for other errors. Nothing here waits.
+Beyond a limit for each group of entries, responses are only counted. So the cost of the log does not grow
+with the request rate, and a flood leaves room for other errors. Nothing here waits.
 """
 
 import asyncio
@@ -14,7 +14,7 @@ import msgspec
 import zmq
 
 from dws.host.logs.collector import local_socket, publishing_endpoint
-from dws.logs.entries import FIRST_ERROR_STATUS, Batch, Counts, Entry, is_routine
+from dws.logs.entries import FIRST_ERROR_STATUS, Batch, Counts, Entry, Group, request_group
 from dws.logs.redaction import request_entry
 from dws.protocol.urls import LOGS
 from dws.web.base.link import ClusterLink
@@ -24,7 +24,7 @@ from dws.web.server.trusted_proxies import TrustedProxies
 from patterns.zeromq.sockets import is_readable
 
 BATCH_S: Final = 0.25
-#: The limits on the entries of one batch: for each key and status, and in all.
+#: The limits on the entries of one batch: for each group, and in all. Possible noise may take half of them.
 GROUP_MAX: Final = 40
 BATCH_MAX: Final = 600
 _LAST_BATCH_WITHIN_MS: Final = 100
@@ -38,7 +38,7 @@ class RequestRecorder:
         self._name = name
         self._proxies = proxies
         self._publish = publish
-        self._counts: dict[tuple[str, int, bool], int] = {}
+        self._counts: dict[Group, int] = {}
         self._visit_count = 0
         self._entries: list[Entry] = []
         self._unpublished = Counts()
@@ -47,16 +47,23 @@ class RequestRecorder:
     def record(self, request: Exchange, status: int, reason: str) -> None:
         if status < FIRST_ERROR_STATUS and not (reason or request.key):
             # This is the path of nearly all requests, and a dictionary would triple its cost.
-            count = self._visit_count = self._visit_count + 1
-        elif status == 200 and request.path == LOGS:
-            return  # A reader would otherwise follow its own requests.
-        else:
-            group = request.key, status, bool(reason)
+            self._visit_count += 1
+            if self._visit_count <= GROUP_MAX:
+                self._keep(request, status, reason, BATCH_MAX)
+        elif not (status == 200 and request.path == LOGS):  # A reader would follow its own requests.
+            group = request_group(request.key, request.bucket or request.site, status, reason)
             count = self._counts[group] = self._counts.get(group, 0) + 1
-        if count > GROUP_MAX:
-            return
+            if count <= GROUP_MAX:
+                self._keep(request, status, reason, BATCH_MAX // 2 if group.may_be_noise else BATCH_MAX)
+
+    def close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._publish(self._take_batch())
+
+    def _keep(self, request: Exchange, status: int, reason: str, entries_max: int) -> None:
         self._flush_later()
-        if len(self._entries) < BATCH_MAX:
+        if len(self._entries) < entries_max:
             headers = request.headers
             address = self._proxies.visitor(request.connection.host, headers)
             entry = request_entry(
@@ -64,11 +71,6 @@ class RequestRecorder:
                 request.method, request.raw_path, request.query_string, status, request.key, reason,
             )  # fmt: skip
             self._entries.append(entry)
-
-    def close(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._publish(self._take_batch())
 
     def _flush_later(self) -> None:
         if self._timer is None:
@@ -82,7 +84,7 @@ class RequestRecorder:
 
     def _take_batch(self) -> Batch:
         counts, entries = self._counts, self._entries
-        routine = sum(n for (_, status, has_reason), n in counts.items() if is_routine(status, has_reason))
+        routine = sum(count for group, count in counts.items() if group.is_routine)
         recorded = Counts(sum(counts.values()) - routine, routine + self._visit_count)
         omitted = self._unpublished + recorded - Counts.of(entries)
         self._counts, self._visit_count, self._entries, self._unpublished = {}, 0, [], Counts()

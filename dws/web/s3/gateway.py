@@ -17,7 +17,7 @@ from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import CorsRule
 from dws.web.base.auth import csrf
 from dws.web.base.content.builtin_pages import RETRY_AFTER
-from dws.web.base.content.reasons import explain, internal_reason
+from dws.web.base.content.reasons import explain, internal_reason, known_bucket
 from dws.web.base.transfers.resources import Transfers
 from dws.web.s3.addressing import Addressing
 from dws.web.s3.auth.authentication import Authenticator
@@ -153,6 +153,9 @@ class S3Gateway:
             self._warned_at = now
             _log.warning("S3 request failed with %s: %a (request %s)", error.code, str(error), request_id)
         document = DECLARATION.encode() + error.document(request_id, exchange.raw_path)
+        if not exchange.key:
+            # A scanner could otherwise give each of its requests a group of its own in the log.
+            exchange.bucket = known_bucket(self._authenticator.last_config, f"/{exchange.bucket}/")
         explain(exchange, error.status, error.reason)
         exchange.response_bytes(error.status, headers, document)
 

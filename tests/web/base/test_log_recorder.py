@@ -14,9 +14,9 @@ from patterns.zeromq.sockets import make_context
 from tests.support.waiting import until
 
 
-def exchange(path="/", key=""):
+def exchange(path="/", key="", site=""):
     return SimpleNamespace(
-        path=path, raw_path=path, query_string="token=secret", method="GET", site="", bucket="", key=key,
+        path=path, raw_path=path, query_string="token=secret", method="GET", site=site, bucket="", key=key,
         headers=HeaderFields({"host": "Shop.example:80", "x-forwarded-for": "192.0.2.7"}),
         connection=SimpleNamespace(host="127.0.0.1"),
     )  # fmt: skip
@@ -48,6 +48,11 @@ def test_flood_is_only_counted_and_leaves_room_for_other_errors():
     last = batch.entries[-1]
     assert (last.key, last.address, last.domain) == ("app", "192.0.2.7", "shop.example")
     assert last.path == "/?token=REDACTED"
+
+
+def test_scan_of_many_sites_leaves_room_for_other_errors():
+    scan = [(exchange(site=f"/{number}/"), 404) for number in range(BATCH_MAX)]
+    assert published([*scan, (exchange(), 502)]).entries[-1].status == 502
 
 
 def test_batch_is_bounded_with_any_number_of_keys():

@@ -35,4 +35,4 @@ async def list_entries(call: Call) -> Document:
 def _is_read_of(route: str, entry: Entry) -> bool:
     if not isinstance(entry, RequestEntry) or entry.site or entry.bucket:
         return False
-    return entry.is_routine and entry.path.partition("?")[0] == route
+    return entry.group.is_routine and entry.path.partition("?")[0] == route
