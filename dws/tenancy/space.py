@@ -135,7 +135,8 @@ def full_disks_advice(own: SpaceUse, cluster: SpaceUse) -> str:
     else:
         remedy = _remedy(part, "", cluster.keeps_versions, is_for_disks=True)
         remedy += "; `dws status` names the bucket"
-    return f"{has}To make room, {_cheaper_remedy(cluster, is_for_disks=True)}{remedy}. Otherwise {_MORE_SPACE}"
+    remedy = _cheaper_remedy(cluster, is_for_disks=True) + remedy
+    return f"{has}To make room, {remedy}. Otherwise {_MORE_SPACE}"
 
 
 def space_document(use: SpaceUse, *, is_for_disks: bool = False) -> dict[str, object]:

@@ -192,11 +192,11 @@ def test_key_from_the_console_keeps_its_limits_after_unrestrict(cluster):
     assert "objects /b/ (no list; no delete except in /b/l/)" in listed and f"{name} lacks" not in listed
 
 
-@pytest.mark.parametrize("history_s", [0, 3600])
+@pytest.mark.parametrize("history_s", [0, 3600, None])
 def test_command_warns_if_nothing_protects_against_overwrites(cluster, history_s):
     grant = f"/{cluster.bucket(history_s=history_s)}/"
     output = cluster.command("access-key", "create", new_name(), "--objects", grant, "--no-delete").output
-    assert ("by overwriting" in output) == (not history_s)
+    assert ("by overwriting" in output) == (history_s == 0)
 
 
 def test_limited_key_is_refused_while_a_node_runs_0_6(cluster, monkeypatch):

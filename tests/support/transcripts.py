@@ -66,7 +66,7 @@ _SUBJECTS: Final = ("records", "pages", "blobs", "parts", "changes", "names", "s
 _LEFT_OUT: Final = frozenset(
     """
     batch cluster epoch nonce start_epoch start_nonce incarnation decision number job table
-    digest list_digest deadline_s keep_s time beat_s period_s knows_ends absent level
+    digest list_digest deadline_s keep_s time beat_s period_s knows_ends absent level full_advice
     kind tag handle data cost_bytes
     """.split()  # noqa: SIM905
 )

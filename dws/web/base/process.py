@@ -240,7 +240,7 @@ class Process(ABC, Generic[_Settings]):
             is_first=self.worker_number == 0,
         )  # fmt: skip
         with (
-            access_log_of(settings.access_log) as access_log,
+            access_log_of(settings.access_log, settings.name) as access_log,
             closing(ClusterLink(settings, self.keyring)) as link,
             closing(self.front_end(link, port)) as front_end,
             closing(Heartbeat(link, self._beat(port), front_end.report)) as heartbeat,

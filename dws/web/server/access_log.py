@@ -8,7 +8,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from email.utils import formatdate
 from functools import lru_cache
-from socket import gethostname
 from time import time
 from typing import Final, Protocol
 
@@ -96,9 +95,9 @@ class AccessLog:
 class JsonAccessLog(AccessLog):
     """A formatter of access log entries as JSON lines, with the fields of `dws logs` and three more."""
 
-    def __init__(self, file: LogFile, proxies: Sequence[str] = ()) -> None:
+    def __init__(self, file: LogFile, proxies: Sequence[str] = (), host: str = "") -> None:
         super().__init__(file, proxies)
-        self._host = gethostname()
+        self._host = host
 
     def record(self, request: LoggedRequest, peer: str, status: int, size_bytes: int | None) -> None:
         fields = request.headers
@@ -120,14 +119,14 @@ class JsonAccessLog(AccessLog):
 
 
 @contextmanager
-def access_log_of(settings: AccessLogSettings) -> Iterator[AccessLog | None]:
+def access_log_of(settings: AccessLogSettings, host: str = "") -> Iterator[AccessLog | None]:
     """Open the access log, or yield None if it is disabled. Raises ConfigError if it cannot be opened."""
     if not settings.path:
         yield None
         return
     with LogFile(settings.path) as file:
         if settings.format == JSON_FORMAT:
-            yield JsonAccessLog(file, settings.proxies)
+            yield JsonAccessLog(file, settings.proxies, host)
         else:
             yield AccessLog(file, settings.proxies, settings.has_site, settings.has_host)
 

@@ -177,6 +177,10 @@ CAUSES = {
     "tunnel": (lambda it: it.http(f"GET {TUNNEL}", it.token("app")), 403, "app", "", "only an admin"),
     "page": (lambda it: it.http("GET /", Host="shop.test"), 200, "", "/shop/", "^$"),
     "missing page": (lambda it: it.http("GET /a", Host="shop.test"), 404, "", "/shop/", "no file matches"),
+    "mistyped domain": (lambda it: it.http("GET /a", Host="shpo.test"), 404, "", "", "^shpo.test is not a"),
+    "S3 at the sites' address": (
+        lambda it: it.http("PUT /data/b", "AWS4-HMAC-SHA256 Credential=x"), 401, "", "data", "signed for S3",
+    ),
     "own error page": (lambda it: it.http("GET /a", Host="blog.test"), 404, "", "/blog/", "no file matches"),
     "rules file": (lambda it: it.http("GET /_headers", Host="shop.test"), 404, "", "/shop/", "never served"),
     "write to a domain": (lambda it: it.http("PUT /a", Host="shop.test"), 405, "", "/shop/", "read-only"),

@@ -38,7 +38,7 @@ class Permission:
         """Returns the buckets, access keys and domains that requests are checked against."""
         self.on_key_use: Callable[[AccessKey], None] = lambda key: None
         self.has_keys = keyring is not None
-        self._own_hosts = own_hosts
+        self.own_hosts = own_hosts
         if keyring is not None:
             # Imported lazily, because clusters without keys never need these packages.
             from dws.auth import access_keys
@@ -129,7 +129,7 @@ class Permission:
         if self.has_keys and access.is_bearer(authorization(request)):
             # Browsers never add a Bearer token automatically, so the sender really has the token.
             return
-        if reason := csrf.csrf_error(request.headers, self._own_hosts | {host} if host else self._own_hosts):
+        if reason := csrf.csrf_error(request.headers, self.own_hosts | {host} if host else self.own_hosts):
             raise HttpError(403, reason)
 
     def _sender_of(self, request: Exchange, *, writes: bool) -> Principal:

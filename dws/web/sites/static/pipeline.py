@@ -30,6 +30,7 @@ from dws.client.lookup import NotInSync
 from dws.errors import DwsError, TimedOut, TryAgain, Unavailable, Unreachable, WrongCluster
 from dws.primitives.cache import Section
 from dws.protocol.error_table import FAILED_READ_STATUS
+from dws.protocol.public_names import is_local_name
 from dws.protocol.releases import DEPLOY
 from dws.protocol.urls import STATE, VERSIONS, is_content, is_reserved, is_rules_file, normalize_path
 from dws.tenancy.config import ClusterConfig
@@ -37,6 +38,7 @@ from dws.tenancy.history import folder_of
 from dws.tenancy.preview_hosts import parse_preview_host
 from dws.tenancy.records import Domain
 from dws.tenancy.records.proxies import DOMAIN_SCOPES
+from dws.tenancy.validation import could_be_domain
 from dws.web.base.auth.password_checks import PasswordChecks
 from dws.web.base.auth.permission import Permission, authorization, has_access_key, send_error
 from dws.web.base.content import builtin_pages
@@ -192,6 +194,16 @@ class Pipeline:
             # The host name of a preview can spell a site that does not exist.
             request.site = request.site or site_of_host(root, host)
 
+    def _hint(self, request: Exchange) -> str:
+        """Return the start of the reason for a request that seems to be at the wrong address, or ""."""
+        if any(it.startswith("AWS") for it in authorization(request)):
+            return "the request is signed for S3, but this address serves sites; "
+        host = host_of(request.known)
+        is_known = self.site_of(request)[2] or host in self._sites or host in self._permission.own_hosts
+        if is_known or host == self._hostname or is_local_name(host) or not could_be_domain(host):
+            return ""
+        return f"{host} is not a domain of this cluster; "
+
     async def update_config(self, request: Exchange, path: str) -> None:
         """Bring the buckets, access keys and domains up to date for a request. Raises DwsError.
 
@@ -274,7 +286,7 @@ class Pipeline:
                     elif type(target) is Reply:
                         if target.reason:
                             self.attribute(request)
-                            request.reason = target.reason
+                            request.reason = self._hint(request) + target.reason
                         request.response_bytes(target.status, target.headers, target.body)
                     elif target is None:
                         refuse_method(request, is_domain=domain is not None)
@@ -528,6 +540,8 @@ class Pipeline:
             return
         self.attribute(request)
         if isinstance(error, HttpError):
+            if error.status == 401:
+                error = HttpError(401, error.text, error.headers, reason=self._hint(request) + error.reason)
             send_error(request, error)
             return
         self._metrics.failed()
