@@ -35,7 +35,7 @@ from dws.sdk.inputs.sources import HashedStream
 from dws.tenancy.history import folder_of
 from dws.web.base.auth.permission import Permission
 from dws.web.base.content.conditional import etag_matches_page, etags_of, parse_http_date
-from dws.web.base.content.reasons import internal_reason
+from dws.web.base.content.reasons import internal_reason, s3_hint
 from dws.web.base.transfers.resources import Transfers
 from dws.web.base.transfers.upload_buffer import UploadBuffer
 from dws.web.server.bodies import BodyLimits, BodyReader, too_large
@@ -102,7 +102,8 @@ class UploadHandler:
                 raise _precondition_failed(head.name) from None
             return
         except HttpError as error:
-            status, text, headers, request.reason = error.status, error.text, error.headers, error.reason
+            status, text, headers = error.status, error.text, error.headers
+            request.reason = s3_hint(request) + error.reason
         except DwsError as error:
             status, text, request.reason = report_of(error).http_status, str(error), str(error)
         except Exception as error:

@@ -28,6 +28,12 @@ def internal_reason(error: Exception) -> str:
     return f"internal error ({type(error).__name__}); the node's log has the details"
 
 
+def s3_hint(request: Exchange) -> str:
+    """Return the start of the reason for an S3 request at an address that serves sites, or ""."""
+    is_s3 = request.headers.get("authorization", "").startswith("AWS")
+    return "the request is signed for S3, but this address serves sites; " if is_s3 else ""
+
+
 def known_bucket(config: ClusterConfig, name: str) -> str:
     """Return the bucket that contains a page name, or "" if no such bucket was created."""
     bucket = config.bucket(top_folder(name))

@@ -45,7 +45,7 @@ from dws.web.base.content import builtin_pages
 from dws.web.base.content.builtin_pages import PAGE_HEADERS, PREFLIGHT, RETRY_AFTER
 from dws.web.base.content.conditional import ConditionResult, content_range, evaluate_conditions, may_be_old
 from dws.web.base.content.encodings import accepted_encodings
-from dws.web.base.content.reasons import explain, internal_reason, known_bucket, refuse
+from dws.web.base.content.reasons import explain, internal_reason, known_bucket, refuse, s3_hint
 from dws.web.base.content.release_affinity import Visitor, visitor_of
 from dws.web.base.link import ClusterLink
 from dws.web.base.sites.domains import redirect_domain
@@ -196,8 +196,8 @@ class Pipeline:
 
     def _hint(self, request: Exchange) -> str:
         """Return the start of the reason for a request that seems to be at the wrong address, or ""."""
-        if any(it.startswith("AWS") for it in authorization(request)):
-            return "the request is signed for S3, but this address serves sites; "
+        if hint := s3_hint(request):
+            return hint
         host = host_of(request.known)
         is_known = self.site_of(request)[2] or host in self._sites or host in self._permission.own_hosts
         if is_known or host == self._hostname or is_local_name(host) or not could_be_domain(host):
