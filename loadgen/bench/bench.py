@@ -34,6 +34,7 @@ from loadgen.bench.one_host.large_files import LARGE_FILE_STAGES
 from loadgen.bench.one_host.many_files import MANY_FILES_STAGES
 from loadgen.bench.one_host.page_loads import PAGE_LOAD_STAGES
 from loadgen.bench.one_host.proxies import PROXY_STAGES
+from loadgen.bench.one_host.request_speed import REQUEST_SPEED_STAGES
 from loadgen.bench.one_host.startup import STARTUP_STAGES
 from loadgen.bench.run import SMALL, Run, Say, Sizes, make_machine, write_noise
 from loadgen.bench.s3 import S3_STAGES
@@ -49,7 +50,7 @@ ALL_STAGES: Final = (
     *HTTP2_STAGES, *LARGE_FILE_STAGES, *S3_STAGES, *S3_TRANSFER_STAGES, *HISTORY_STAGES, *BACKUP_STAGES,
     *CROWD_STAGES, *BUSY_HOST_STAGES, *BULK_STAGES, *LAPTOP_STAGES, *IMPORT_STAGES, *THREE_HOST_STAGES,
     *MANY_FILES_STAGES, *CATALOG_SPEED_STAGES, *STARTUP_STAGES, *PROXY_STAGES, *COLD_JOB_STAGES,
-    *COLD_VISITOR_STAGES,
+    *COLD_VISITOR_STAGES, *REQUEST_SPEED_STAGES,
 )  # fmt: skip
 
 

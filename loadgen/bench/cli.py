@@ -13,10 +13,10 @@ import click
 import msgspec
 
 from dws.cli.local_path import LocalPath
-from loadgen.bench.table import ALL, CATALOG_SPEED, GROUPS, MANY_FILES, STARTUP, chosen
+from loadgen.bench.table import ALL, CATALOG_SPEED, GROUPS, MANY_FILES, REQUEST_SPEED, STARTUP, chosen
 from loadgen.cli_reports import OutputError, writable, write
 
-_BASELINE_GROUPS: Final = "`bulk`, `catalog-speed`, `backup-speed` or `startup`"
+_BASELINE_GROUPS: Final = "`bulk`, `catalog-speed`, `request-speed`, `backup-speed` or `startup`"
 _DATA_HELP: Final = (
     "Create the temporary data directory under this directory.  [default: the system's temporary directory]"
 )
@@ -152,7 +152,8 @@ def bench(
         raise click.UsageError(f"--only {error.args[0]}: unknown key or group; see `bench --help`") from None
     if files and not MANY_FILES.keys() & wanted:
         raise click.UsageError("--files needs `--only many-files`")
-    compared = any(key.startswith("baseline-") or key in CATALOG_SPEED | STARTUP for key in wanted)
+    paired = CATALOG_SPEED | STARTUP | REQUEST_SPEED
+    compared = any(key.startswith("baseline-") or key in paired for key in wanted)
     if baseline and not (compared and (baseline / "dws" / "__main__.py").exists()):
         raise click.UsageError(
             f"--baseline needs --only with {_BASELINE_GROUPS}, and a directory that contains dws/"

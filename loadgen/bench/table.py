@@ -279,6 +279,12 @@ STARTUP: Final = {
     for task, title in _STARTUP_TASKS.items()
     for side, release in (("startup", "dws"), ("baseline", "baseline"))
 }
+_REQUEST_TASKS: Final = {"pages": "cached pages of 4 kB", "objects": "signed S3 reads of 4 kB"}
+REQUEST_SPEED: Final = {
+    f"{side}-{task}": (f"{release}: {title}", "requests/s")
+    for task, title in _REQUEST_TASKS.items()
+    for side, release in (("cached", "dws"), ("baseline", "baseline"))
+}
 _PROXY_JOBS: Final = {"gets": "4,000 GETs", "posts": "4,000 POSTs", "down": "200 MB down", "up": "200 MB up"}
 PROXIES: Final = {
     "proxy-memory": ("dws host: memory added by ten proxies", "MiB"),
@@ -429,6 +435,7 @@ ALL: Final = {
     **ROUNDS, **KEYED, **S3_DWS, **S3_WEED, **_S3_TRANSFERS, **S3_HUGE, **HISTORY, **VERSIONS, **_BACKUPS,
     **PHOTOS, **IDLE_MEMORY, **SLOW_CROWDS, **BUSY_HOST, **BULK, **LAPTOP, **IMPORT, **THREE_HOSTS,
     **MANY_FILES, **CATALOG_SPEED, **STARTUP, **BACKUP_BASELINE, **IMPORT_BASELINE, **PROXIES, **COLD_DISK,
+    **REQUEST_SPEED,
     **GROWTH,
 }  # fmt: skip
 _BACKUP_SPEED_GOALS: Final = (
@@ -532,6 +539,10 @@ _STARTUP_GOALS: Final = tuple(
     Goal(f"startup-{task}", f"baseline-{task}", 1.1, f"{title}: CPU time vs the baseline", at_most=True)
     for task, title in _STARTUP_TASKS.items()
 )
+_REQUEST_SPEED_GOALS: Final = tuple(
+    Goal(f"cached-{task}", f"baseline-{task}", 0.97, f"{title} vs the baseline")
+    for task, title in _REQUEST_TASKS.items()
+)
 _PROXY_GOALS: Final = (
     Goal("proxy-memory", "", 40, "MiB added by ten proxies", at_most=True),
     *(
@@ -618,6 +629,7 @@ GOALS: Final = (
     *_MANY_FILES_GOALS,
     *_CATALOG_GOALS,
     *_STARTUP_GOALS,
+    *_REQUEST_SPEED_GOALS,
     *_PROXY_GOALS,
     *_LAPTOP_GOALS,
     Goal("import-time", "mirror-time", 1, "import from MinIO: time vs mc mirror", at_most=True),
@@ -745,6 +757,7 @@ GROUPS: Final = {
     **{f"many-{kind}": tuple(rows) for kind, rows in MANY_FILES_ROWS.items()},
     "catalog-speed": tuple(CATALOG_SPEED),
     "startup": tuple(STARTUP),
+    "request-speed": tuple(REQUEST_SPEED),
     "proxies": tuple(PROXIES),
     "laptop": tuple(LAPTOP),
     "import": tuple(IMPORT),

@@ -24,7 +24,7 @@ from dws.web.server.trusted_proxies import TrustedProxies
 from patterns.zeromq.sockets import is_readable
 
 BATCH_S: Final = 0.25
-#: The limits on the entries of one batch: for each group, and in all. Possible noise may take half of them.
+#: The limits on the entries of one batch: for each group, and in all. Successes and noise may fill half.
 GROUP_MAX: Final = 40
 BATCH_MAX: Final = 600
 _LAST_BATCH_WITHIN_MS: Final = 100
@@ -38,21 +38,22 @@ class RequestRecorder:
         self._name = name
         self._proxies = proxies
         self._publish = publish
-        self._counts: dict[Group, int] = {}
-        self._visit_count = 0
+        self._failures: dict[Group, int] = {}
+        self._successes: dict[str, int] = {}
         self._entries: list[Entry] = []
         self._unpublished = Counts()
         self._timer: asyncio.TimerHandle | None = None
 
     def record(self, request: Exchange, status: int, reason: str) -> None:
-        if status < FIRST_ERROR_STATUS and not (reason or request.key):
-            # This is the path of nearly all requests, and a dictionary would triple its cost.
-            self._visit_count += 1
-            if self._visit_count <= GROUP_MAX:
-                self._keep(request, status, reason, BATCH_MAX)
-        elif not (status == 200 and request.path == LOGS):  # A reader would follow its own requests.
+        if status < FIRST_ERROR_STATUS and not reason:
+            # Nearly all requests take this path, so it builds no `Group`.
+            if request.path != LOGS:  # A reader would follow its own requests.
+                count = self._successes[request.key] = self._successes.get(request.key, 0) + 1
+                if count <= GROUP_MAX:
+                    self._keep(request, status, reason, BATCH_MAX // 2)
+        else:
             group = request_group(request.key, request.bucket or request.site, status, reason)
-            count = self._counts[group] = self._counts.get(group, 0) + 1
+            count = self._failures[group] = self._failures.get(group, 0) + 1
             if count <= GROUP_MAX:
                 self._keep(request, status, reason, BATCH_MAX // 2 if group.may_be_noise else BATCH_MAX)
 
@@ -83,12 +84,10 @@ class RequestRecorder:
             self._flush_later()
 
     def _take_batch(self) -> Batch:
-        counts, entries = self._counts, self._entries
-        routine = sum(count for group, count in counts.items() if group.is_routine)
-        recorded = Counts(sum(counts.values()) - routine, routine + self._visit_count)
-        omitted = self._unpublished + recorded - Counts.of(entries)
-        self._counts, self._visit_count, self._entries, self._unpublished = {}, 0, [], Counts()
-        return Batch(entries, omitted)
+        recorded = Counts(sum(self._failures.values()), sum(self._successes.values()))
+        batch = Batch(self._entries, self._unpublished + recorded - Counts.of(self._entries))
+        self._failures, self._successes, self._entries, self._unpublished = {}, {}, [], Counts()
+        return batch
 
 
 @contextmanager

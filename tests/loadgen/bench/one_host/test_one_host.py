@@ -162,6 +162,7 @@ def test_missing_programs_are_named_with_packages(tmp_path: Path, monkeypatch: p
         pytest.param("laptop", ["aws", "mc"], marks=pytest.mark.release),
         pytest.param("import", ["minio", "mc", "time"], marks=pytest.mark.release),
         pytest.param("catalog-speed", [], marks=pytest.mark.release),
+        pytest.param("request-speed", ["wrk"], marks=pytest.mark.release),
         pytest.param("startup", [], marks=pytest.mark.release),
         pytest.param("proxies", ["caddy", "nginx", "h2load", "curl", "wrk"], marks=pytest.mark.release),
         pytest.param("bulk", ["time"], marks=pytest.mark.release),
