@@ -71,7 +71,7 @@ class Query(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknow
             (self.has_routine or not entry.group.is_routine)
             and (self.folders is None or any(folder.covers(entry) for folder in self.folders))
             and (not self.key or entry.key == self.key)
-            and (not self.bucket or self.bucket in (entry.bucket, entry.site[1:].partition("/")[0]))
+            and (not self.bucket or self.bucket == _top_folder(entry))
             and (not self.statuses or any(first <= entry.status <= last for first, last in self.statuses))
             and self._matches_site(entry)
         )
@@ -79,6 +79,11 @@ class Query(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknow
     def _matches_site(self, entry: RequestEntry) -> bool:
         wanted = [(self.site, entry.site), (self.domain, entry.domain)]
         return not (self.site or self.domain) or any(name and name == actual for name, actual in wanted)
+
+
+def _top_folder(entry: RequestEntry) -> str:
+    """Return a request's bucket. Only its path names one that was never created."""
+    return entry.bucket or (entry.site or entry.path.partition("?")[0])[1:].partition("/")[0]
 
 
 def newest(entries: Iterable[Entry], limit: int) -> list[Entry]:

@@ -12,7 +12,7 @@ ENTRIES = {
     "blog": request(3, 502, site="/shop/blog/"),
     "s3": request(4, 403, bucket="shop", key="app"),
     "cors": request(5, 200, bucket="shop2", reason="no rule allows the origin"),
-    "scan": request(6, 404),
+    "scan": request(6, 404, path="/shpo?acl"),
     "warning": warning(7),
 }
 
@@ -30,6 +30,7 @@ def shown(query):
         *(({"site": it}, "password") for it in ("Bücher.example", "https://bücher.example:443/a")),
         ({"site": "shop/blog"}, "blog"),
         *(({"bucket": it}, "password blog s3") for it in ("shop", "/shop/", "s3://shop")),
+        ({"bucket": "shpo"}, "scan"),
         ({"key": "app"}, "s3"),
         ({"statuses": ["5XX", "401, 404"]}, "password blog scan"),
         ({"statuses": ["200-401"], "bucket": "shop"}, "visit password"),

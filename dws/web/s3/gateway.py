@@ -153,7 +153,7 @@ class S3Gateway:
             self._warned_at = now
             _log.warning("S3 request failed with %s: %a (request %s)", error.code, str(error), request_id)
         document = DECLARATION.encode() + error.document(request_id, exchange.raw_path)
-        if not exchange.key:
+        if not (exchange.key or is_server_error):
             # A scanner could otherwise give each of its requests a group of its own in the log.
             exchange.bucket = known_bucket(self._authenticator.last_config, f"/{exchange.bucket}/")
         explain(exchange, error.status, error.reason)

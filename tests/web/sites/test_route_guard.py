@@ -19,6 +19,7 @@ from dws.runtime.memory_budget import own_budget
 from dws.tenancy.config import ClusterConfig
 from dws.web.base.auth.permission import Permission
 from dws.web.base.settings import ProcessSettings
+from dws.web.server.request_fields import NO_FIELDS
 from dws.web.sites.application import Application
 from dws.web.sites.static.pipeline import Pipeline
 
@@ -50,7 +51,7 @@ def status_of(method: str, keyring: Keyring | None = None, path: str = "/_dws/ne
     application = Careless(link, settings, frozenset())
     application.apps = Mock()
     application.pipeline = Pipeline(link, Mock(), application.permission, application.proxies, Mock())
-    request = Mock(method=method, path=path, headers=Fields(host=HOST, **fields))
+    request = Mock(method=method, path=path, known=NO_FIELDS, headers=Fields(host=HOST, **fields))
     asyncio.run(application.__rsgi__(request, request))
     [answer] = request.response_str.call_args_list
     return answer.args[0]
