@@ -14,7 +14,7 @@ class Group(NamedTuple):
 
     Attributes:
         owner: The name of an access key, or of a node that warns, or "".
-        place: The site or bucket of a request without a key.
+        place: The site or bucket of an error without a key.
         status: The HTTP status, or 0 for warnings.
     """
 
@@ -63,7 +63,7 @@ class RequestEntry(Struct, frozen=True, gc=False, tag_field="kind", tag="request
 
     @property
     def group(self) -> Group:
-        return request_group(self.key, self.bucket or self.site, self.status, self.reason)
+        return request_group(self.key, self.site, self.bucket, self.status, self.reason)
 
 
 class WarningEntry(Struct, frozen=True, gc=False, tag_field="kind", tag="warning"):
@@ -108,5 +108,8 @@ class Batch(Struct, frozen=True):
     omitted: Counts = Counts()
 
 
-def request_group(key: str, place: str, status: int, reason: str) -> Group:
-    return Group(key, "" if key else place, status, bool(reason))
+def request_group(key: str, site: str, bucket: str, status: int, reason: str) -> Group:
+    if key or (status < FIRST_ERROR_STATUS and not reason):
+        return Group(key, "", status, bool(reason))
+    # Only in a refusal is the bucket known to exist. Any client can invent one for a preflight or an outage.
+    return Group("", (status // 100 == 4 and bucket) or site, status, bool(reason))

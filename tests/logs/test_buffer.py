@@ -26,6 +26,14 @@ def test_flood_from_strangers_displaces_no_error_of_an_application(status):
     assert kept[:5] == errors and kept[-1].path == "/4999" and len(kept) < 200
 
 
+@pytest.mark.parametrize("status", [200, 503])
+def test_invented_buckets_displace_no_error_of_an_application(status):
+    buffer, errors = LogBuffer("a", 100_000), [request(n, key="app") for n in range(40)]
+    buffer.add(Batch(errors))
+    buffer.add(Batch([request(50 + n, status, bucket=f"b{n}") for n in range(2000)]))
+    assert buffer.read(Query(key="app")).entries == errors
+
+
 def test_scan_of_many_sites_leaves_half_of_the_memory_to_other_entries():
     buffer, errors = LogBuffer("a", 100_000), [request(n, key="app") for n in range(40)]
     buffer.add(Batch(errors))

@@ -52,7 +52,7 @@ class RequestRecorder:
                 if count <= GROUP_MAX:
                     self._keep(request, status, reason, BATCH_MAX // 2)
         else:
-            group = request_group(request.key, request.bucket or request.site, status, reason)
+            group = request_group(request.key, request.site, request.bucket, status, reason)
             count = self._failures[group] = self._failures.get(group, 0) + 1
             if count <= GROUP_MAX:
                 self._keep(request, status, reason, BATCH_MAX // 2 if group.may_be_noise else BATCH_MAX)
