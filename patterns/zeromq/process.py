@@ -35,6 +35,7 @@ _WINDOWS_FILES_MAX: Final = 8192
 # From malloc.h.
 _M_TRIM_THRESHOLD: Final = -1
 _M_MMAP_THRESHOLD: Final = -3
+_M_ARENA_MAX: Final = -8
 
 
 def prepare_process() -> None:
@@ -66,6 +67,12 @@ def keep_freed_memory() -> bool:
     if mallopt is None:
         return False
     return bool(mallopt(_M_MMAP_THRESHOLD, IN_HEAP_BYTES)) and bool(mallopt(_M_TRIM_THRESHOLD, KEPT_BYTES))
+
+
+def limit_heaps(count: int) -> None:
+    """Make all threads share `count` of malloc's heaps. Do nothing if libc is not glibc."""
+    if (mallopt := _glibc_function("mallopt")) is not None:
+        mallopt(_M_ARENA_MAX, count)
 
 
 def release_freed_memory() -> None:
