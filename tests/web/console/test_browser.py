@@ -76,6 +76,15 @@ def test_private_bucket_with_a_long_domain_is_shown_as_published(console, client
     console.photograph("published", widths=(380, 1280))
 
 
+def test_a_key_without_delete_gets_no_buttons_that_delete(console, client, bucket):
+    client.put({f"{bucket}a.txt": b"a"})
+    console.sign_in(client.create_access_key(f"keeps-{bucket[1:-1]}", objects=[bucket], no_delete=True))
+    for view in ({"path": bucket}, {"name": f"{bucket}a.txt"}):
+        console.go("files", **view)
+        console.sees("Share")
+        assert not {"Delete", "Rename", "Move"} & {it.text for it in console.all("button")}
+
+
 def test_a_revoked_key_is_refused_at_its_next_action(console, client, customer, bucket):
     client.put({f"{bucket}a.txt": b"a"})
     console.sign_in(customer)

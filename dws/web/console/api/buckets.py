@@ -78,6 +78,7 @@ def folder_document(call: Call, folder: str) -> Document:
     return {
         "path": folder,
         "may_write": call.caller.may(Action.WRITE, folder),
+        "may_delete_files": call.caller.may(Action.DELETE, folder),
         "public": visibility(config, folder).is_open,
         "published_at": hosts,
         "redirects": [it.host for it in redirecting_to(_redirects_of(config), folder, hosts)],

@@ -95,6 +95,7 @@ async def list_folder(call: Call) -> Document:
         "is_deployed": live is not None,
         "may_edit": live is not None and live == shown and call.caller.may(Action.DEPLOY, live.site),
         "may_write": not query.release and call.caller.may(Action.WRITE, path),
+        "may_delete_files": not query.release and call.caller.may(Action.DELETE, path),
         "deployed_site": active and active.site,
         "deployed_release": active and active.number,
         "has_releases": await has_releases(call.client, path),

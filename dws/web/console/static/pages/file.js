@@ -41,7 +41,7 @@ function storedFile(session, name, buttons) {
   return loader(() => Promise.all([describeFile(name), loadVersions()]), ([file, first]) => {
     const {folder} = first;
     fill(buttons, file && [
-      folder.may_write && [
+      folder.may_delete_files && [
         button("Delete", () => deleteDialog([file], folder)),
         button("Rename", () => renameDialog(name)),
         button("Move", () => moveDialog(session, [name], parentOf(name))),

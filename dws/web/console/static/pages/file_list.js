@@ -52,14 +52,15 @@ function outermost(items) {
   return items.filter(({name}) => !folders.some(folder => name !== folder && name.startsWith(folder)));
 }
 
-const mayChange = (folder, source) => source.site ? folder.may_edit : folder.may_write;
+// Moving or renaming a file also deletes it.
+const mayDelete = (folder, source) => source.site ? folder.may_edit : folder.may_delete_files;
 const askToDelete = (items, folder, source) => source.site ? deleteFromSite(items.map(item => item.name), source) : deleteDialog(items, folder);
 
 function selectionButtons(session, items, folder, source) {
   const names = items.map(item => item.name);
   return [
     button("Download", () => downloadSelection(folder.path, names, source), "", "the selection"),
-    mayChange(folder, source) && [
+    mayDelete(folder, source) && [
       button("Move", () => moveDialog(session, names, folder.path, source), "", "the selection"),
       button("Delete", () => askToDelete(items, folder, source), "red", "the selection"),
     ],
@@ -94,7 +95,7 @@ function row(item, view, {first: folder, source}, selection) {
       isFile && mayBePublic && button("Copy URL", () => copyPublicUrl(name, source), "quiet", `of ${label}`),
       isFile && !source.site && button("Share", () => shareDialog(name), "quiet", label),
       button("Download", () => download(name, source), "quiet", label),
-      mayChange(folder, source) && [
+      mayDelete(folder, source) && [
         button("Rename", () => renameDialog(name, source), "quiet", label),
         button("Delete", () => askToDelete([item], folder, source), "quiet red", label),
       ]),
