@@ -234,6 +234,13 @@ def test_reason_for_an_internal_error_omits_the_exception_message(monkeypatch: p
     assert visit.exchange.reason == "internal error (KeyError); the node's log has the details"
 
 
+def test_reason_for_a_cancelled_write_names_the_disconnect(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Visit, "_operate", AsyncMock(side_effect=errors.TryAgain("cancelled")))
+    assert Visit(signed()).exchange.reason == "cancelled"
+    monkeypatch.setattr(Exchange, "is_awaited", lambda _: False)
+    assert Visit(signed()).exchange.reason == "the client disconnected before the response: cancelled"
+
+
 def test_failure_after_the_response_began_is_logged_on_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
     async def fail_late(_: Visit, request: Any) -> None:
         request.respond(200)

@@ -113,7 +113,7 @@ class Visit:
         service = SimpleNamespace(end_of_head=lambda: b"\r\n", access_log=None, request_log=None)
         connection: Any = SimpleNamespace(
             service=service, tls=None, writer=SimpleNamespace(add=self.answer.extend), host="::1", port=9,
-            wake=lambda: None,
+            wake=lambda: None, has_client_closed=lambda: False,
         )  # fmt: skip
         parser = Http1(connection, asyncio.Event()).parser
         head, end, body = wire.partition(b"\r\n\r\n")

@@ -4,6 +4,8 @@ A reason is for the owner of the request's site or bucket. It may say more than 
 about other customers.
 """
 
+from http import HTTPStatus
+
 from dws.tenancy.config import ClusterConfig, top_folder
 from dws.web.server.exchange import Exchange
 from dws.web.server.headers import Headers
@@ -13,6 +15,9 @@ def explain(request: Exchange, status: int, reason: str) -> None:
     """Give the reason for the error that will be sent next, or that ends a response which has begun."""
     if request.status or request.stream is not None:
         request.log_failure(status, f"the response was aborted: {reason}")
+    elif status >= HTTPStatus.INTERNAL_SERVER_ERROR and not request.is_awaited():
+        # A killed client's upload is cancelled with 503, which would look like a fault of the cluster.
+        request.reason = f"the client disconnected before the response: {reason}"
     else:
         request.reason = reason
 
