@@ -103,7 +103,9 @@ def _remedy(part: SpacePart, folder: str, keeps_versions: bool, is_for_disks: bo
         case SpacePart.HISTORY:
             return f"purge history with {purge}"
         case SpacePart.RELEASES:
-            return f"remove old releases with `dws bucket prune-releases {name}`{then_purge}"
+            # The part includes the active releases, which pruning keeps.
+            whole = "a whole site with `dws rm -r --releases SITE`"
+            return f"remove old releases with `dws bucket prune-releases {name}`, or {whole}{then_purge}"
         case SpacePart.FILES:
             prefix = shell_word(ROOT if folder in ("", ROOT) else f"/{folder}/")
             return f"remove files with `dws rm` (`dws ls -l {prefix}` lists them){then_purge}"
