@@ -129,6 +129,9 @@ class Proto:
         self.response_bytes(status, headers, b"")
         return self.transport
 
+    def is_awaited(self) -> bool:
+        return not self.gone.done()
+
     async def client_disconnect(self) -> None:
         await self.gone
 
