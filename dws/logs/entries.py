@@ -31,7 +31,7 @@ class Group(NamedTuple):
     @property
     def may_be_noise(self) -> bool:
         """True for what a scanner causes, and for an application's tests of whether an object exists."""
-        return self.status == _NOT_FOUND or (self.status // 100 == 4 and not self.owner)
+        return self.status == _NOT_FOUND or (_is_client_error(self.status) and not self.owner)
 
 
 class RequestEntry(Struct, frozen=True, gc=False, tag_field="kind", tag="request"):
@@ -109,7 +109,14 @@ class Batch(Struct, frozen=True):
 
 
 def request_group(key: str, site: str, bucket: str, status: int, reason: str) -> Group:
+    """Return the group of a request. An error without a key is grouped by its bucket or site."""
     if key or (status < FIRST_ERROR_STATUS and not reason):
         return Group(key, "", status, bool(reason))
-    # Only in a refusal is the bucket known to exist. Any client can invent one for a preflight or an outage.
-    return Group("", (status // 100 == 4 and bucket) or site, status, bool(reason))
+    # The gateway checks that the bucket exists only for a 4xx response. With any other status, a client could
+    # create unlimited groups by inventing bucket names.
+    place = bucket if bucket and _is_client_error(status) else site
+    return Group("", place, status, bool(reason))
+
+
+def _is_client_error(status: int) -> bool:
+    return status // 100 == 4

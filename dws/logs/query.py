@@ -8,6 +8,7 @@ from typing import Annotated, Final
 from msgspec import Meta, Struct
 
 from dws.logs.entries import Entry, RequestEntry
+from dws.tenancy.config import top_folder
 
 #: The most entries in one reply. With entries of the largest size, they fit into one frame of an agent.
 LIMIT_MAX: Final = 1000
@@ -71,7 +72,7 @@ class Query(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknow
             (self.has_routine or not entry.group.is_routine)
             and (self.folders is None or any(folder.covers(entry) for folder in self.folders))
             and (not self.key or entry.key == self.key)
-            and (not self.bucket or self.bucket == _top_folder(entry))
+            and (not self.bucket or self.bucket == _bucket_of(entry))
             and (not self.statuses or any(first <= entry.status <= last for first, last in self.statuses))
             and self._matches_site(entry)
         )
@@ -81,9 +82,9 @@ class Query(Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknow
         return not (self.site or self.domain) or any(name and name == actual for name, actual in wanted)
 
 
-def _top_folder(entry: RequestEntry) -> str:
-    """Return a request's bucket. Only its path names one that was never created."""
-    return entry.bucket or (entry.site or entry.path.partition("?")[0])[1:].partition("/")[0]
+def _bucket_of(entry: RequestEntry) -> str:
+    """Return the bucket that a request was for. If the bucket does not exist, take its name from the path."""
+    return entry.bucket or top_folder(entry.site or entry.path.partition("?")[0])
 
 
 def newest(entries: Iterable[Entry], limit: int) -> list[Entry]:

@@ -91,11 +91,12 @@ async def list_folder(call: Call) -> Document:
     active = await active_release(call.client, path)
     live = active if active and is_deployed(call.caller.config, path, active) else None
     shown = (source.site, query.release) if isinstance(source, ReleaseFiles) else live
-    return folder_document(call, path) | {
+    folder = folder_document(call, path)
+    if query.release:
+        folder |= {"may_write": False, "may_delete_files": False}
+    return folder | {
         "is_deployed": live is not None,
         "may_edit": live is not None and live == shown and call.caller.may(Action.DEPLOY, live.site),
-        "may_write": not query.release and call.caller.may(Action.WRITE, path),
-        "may_delete_files": not query.release and call.caller.may(Action.DELETE, path),
         "deployed_site": active and active.site,
         "deployed_release": active and active.number,
         "has_releases": await has_releases(call.client, path),
