@@ -103,7 +103,7 @@ def _remedy(part: SpacePart, folder: str, keeps_versions: bool, is_for_disks: bo
         case SpacePart.HISTORY:
             return f"purge history with {purge}"
         case SpacePart.RELEASES:
-            # The part includes the active releases, which pruning keeps.
+            # Pruning keeps the active releases, so it may free nothing.
             whole = "a whole site with `dws rm -r --releases SITE`"
             return f"remove old releases with `dws bucket prune-releases {name}`, or {whole}{then_purge}"
         case SpacePart.FILES:

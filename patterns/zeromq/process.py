@@ -70,7 +70,7 @@ def keep_freed_memory() -> bool:
 
 
 def limit_heaps(count: int) -> None:
-    """Make all threads share `count` of malloc's heaps. Do nothing if libc is not glibc."""
+    """Limit malloc to `count` heaps (arenas) for all threads. Do nothing if libc is not glibc."""
     if (mallopt := _glibc_function("mallopt")) is not None:
         mallopt(_M_ARENA_MAX, count)
 

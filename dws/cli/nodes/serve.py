@@ -156,7 +156,7 @@ def webserver(session: Session, /, lifeline: int | None, pairs: tuple[str, ...])
     from dws.nodes.webserver import serve as run
     from patterns.zeromq.process import limit_heaps
 
-    # Otherwise each of the threads that read from the disk would keep its freed chunks in a heap of its own.
+    # By default, malloc gives each disk-reading thread its own heap, and each heap retains freed memory.
     limit_heaps(2)
     http = build(HttpSettings, values, port=values["http_port"])
     return run(build(WebServerSettings, values, http=http, record=record))

@@ -16,7 +16,7 @@ def explain(request: Exchange, status: int, reason: str) -> None:
     if request.status or request.stream is not None:
         request.log_failure(status, f"the response was aborted: {reason}")
     elif status >= HTTPStatus.INTERNAL_SERVER_ERROR and not request.is_awaited():
-        # A killed client's upload is cancelled with 503, which would look like a fault of the cluster.
+        # An upload ends with 503 if its client disconnects. The owner must not take that for a server fault.
         request.reason = f"the client disconnected before the response: {reason}"
     else:
         request.reason = reason
