@@ -59,3 +59,27 @@ def test_caller_sees_only_the_requests_for_what_they_manage(shared_cluster):
     until(lambda: "-" not in cells(callers["admin"]), "the log has all requests")
     rows = [[name, *cells(headers)] for name, headers in callers.items()]
     assert_table("log_entries.txt", [["caller", "status", *requests], *rows])
+
+
+def test_customer_does_not_learn_the_name_of_another_customers_key(shared_cluster):
+    cluster, own = shared_cluster, shared_cluster.bucket()
+    keys = {
+        "owner": cluster.admin.create_access_key("names-owner", write=[f"/{own}/"]),
+        "app": cluster.admin.create_access_key("names-app", read=[f"/{own}/part/"]),
+        "rival": cluster.admin.create_access_key("names-rival", write=[f"/{cluster.bucket()}/"]),
+        "admin": cluster.admin.create_access_key("names-admin", admin=True),
+    }
+
+    def send(sender, method, path, body=None):
+        return fetch(cluster.gateway + path, method, body, {"Authorization": f"Bearer {keys[sender].token}"})
+
+    def senders(reader):
+        entries = json.loads(send(reader, "GET", log_path(bucket=own)).body)["report"]["entries"]
+        return {it["path"].rpartition("/")[2]: it["key"] for it in entries}
+
+    for name in ("app", "rival"):
+        assert send(name, "PUT", f"/{own}/{name}", b"a").status == 403
+    until(lambda: senders("admin") == {"app": "names-app", "rival": "names-rival"}, "the log has both")
+    assert senders("owner") == {"app": "names-app", "rival": ""}
+    filtered = [send("owner", "GET", log_path(key=f"names-{it}")).status for it in ("app", "rival", "none")]
+    assert filtered == [200, 403, 403]
