@@ -418,7 +418,10 @@ MOVED_NAMES = {
     "dws.cli.serve": {"log_to_stderr": _ADAPTED},
     "dws.cli.session": {"load_settings": _ADAPTED, "setting_options": _ADAPTED},
     "dws.cli.setup.options": {"address_towards": _ADAPTED, "webserver_name": _ADAPTED},
-    "dws.cli.setup.services": {"gateway_front": _ADAPTED, "plain_http_listener": _ADAPTED},
+    "dws.cli.setup.services": {
+        "HOST": "dws.installation.units", "gateway_front": _ADAPTED, "plain_http_listener": _ADAPTED,
+    },
+    "dws.cli.setup.system": {"systemctl": "dws.installation.units"},
     "dws.cli.tenancy.bucket_retention": {"settings_json": _ADAPTED},
     "dws.cli.times": {"seconds": _ADAPTED},
     "dws.cli.trees": {"is_tenancy_name": _ADAPTED, "reject_tenancy_names": _ADAPTED},

@@ -6,7 +6,8 @@ from msgspec import Struct
 class NodeReport(Struct, frozen=True):
     """A node that the host should run. `problem` says why it is not running, and is "" if it is.
 
-    `kills` says how often a signal has recently ended the node, and `signal` names the last one.
+    `kills` says how often a signal has recently ended the node, and `signal` names the last one. `exits`
+    counts all its exits. `is_preparing` is True while it progresses with a long start, such as a migration.
     """
 
     role: str
@@ -15,6 +16,8 @@ class NodeReport(Struct, frozen=True):
     path: str = ""
     kills: int = 0
     signal: str = ""
+    exits: int = 0
+    is_preparing: bool = False
 
 
 class MemoryReport(Struct, frozen=True):

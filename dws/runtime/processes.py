@@ -13,7 +13,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import IO, Final
+from typing import IO, Final, Protocol
 
 from msgspec import Struct
 
@@ -90,6 +90,23 @@ def restart_text(delay_s: float) -> str:
     return f"restarting it in {delay_s:g} s" if delay_s else "restarting it"
 
 
+class Process(Protocol):
+    """A running node. `lifeline` is the supervisor's end of the pipe whose closing kills it."""
+
+    pid: int
+    lifeline: int
+
+    def poll(self) -> int | None: ...
+
+    def wait(self) -> int: ...
+
+    def send_signal(self, sig: int) -> None: ...
+
+    def terminate(self) -> None: ...
+
+    def finish(self, until: float = 0.0) -> bool: ...
+
+
 class ChildProcess(subprocess.Popen[bytes]):
     """One run of a `dws serve` command, in its own session and with a lifeline. Call `finish` once."""
 
@@ -97,14 +114,14 @@ class ChildProcess(subprocess.Popen[bytes]):
         self, command: Sequence[str], inherited: Sequence[int] = (), variables: Mapping[str, str] = {},
         stdout: IO[bytes] | None = None, stderr: IO[bytes] | None = None,
     ) -> None:  # fmt: skip
-        read, self._lifeline = os.pipe()
+        read, self.lifeline = os.pipe()
         try:
             super().__init__(
                 [*command, "--lifeline", str(read)], stdin=subprocess.DEVNULL, stdout=stdout, stderr=stderr,
                 pass_fds=[read, *inherited], start_new_session=True, env={**node_environment(), **variables},
             )  # fmt: skip
         except BaseException:
-            os.close(self._lifeline)
+            os.close(self.lifeline)
             raise
         finally:
             os.close(read)
@@ -125,7 +142,7 @@ class ChildProcess(subprocess.Popen[bytes]):
             self.wait()
             return False
         finally:
-            os.close(self._lifeline)
+            os.close(self.lifeline)
 
 
 class RestartableProcess(ABC):
@@ -142,7 +159,7 @@ class RestartableProcess(ABC):
         self.has_predecessor = False
         """True while the process that this one replaces still runs, and node.json belongs to that process."""
         self._backoff = backoff
-        self._process: ChildProcess | None = None
+        self._process: Process | None = None
         self._started_at = 0.0
 
     @abstractmethod
@@ -264,6 +281,7 @@ class NodeProcess(RestartableProcess):
 def node_environment() -> dict[str, str]:
     """Return a child node's environment. DWS_* settings are removed, so only its arguments configure it."""
     kept = {key: value for key, value in os.environ.items() if not is_setting(key)}
-    package = str(Path(dws.__file__).resolve().parent.parent)
+    # Links are not resolved, because an upgrade changes the files at their target.
+    package = str(Path(dws.__file__).absolute().parent.parent)
     path = [package, *filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))]
     return kept | {"DWS_CONFIG": "", "PYTHONPATH": os.pathsep.join(dict.fromkeys(path))}

@@ -18,7 +18,7 @@ from dws.cli.setup import conversion_rules as rules
 from dws.cli.setup import host_files, services, system
 from dws.cli.setup.host_plan import service_options
 from dws.cli.setup.plan import client_for
-from dws.cli.setup.services import BALANCER, HOST, WEBSERVER, role_of
+from dws.cli.setup.services import BALANCER, WEBSERVER, role_of
 from dws.cli.setup.settings_file import (
     DIRECTORY,
     ENVIRONMENT_FILE,
@@ -35,6 +35,7 @@ from dws.host.names import host_name
 from dws.host.roster import DEFAULT_PORT, Host, HostState, Roster
 from dws.host.roster_store import RosterStore
 from dws.host.shared_settings import with_settings
+from dws.installation.units import HOST, SHIPPED, UNITS, services_in, systemctl
 from dws.settings.resolution import SYSTEM_FILE, Settings
 from dws.stores.checked_files import SourceFile
 from patterns.address import Address
@@ -74,13 +75,13 @@ def convert(name: str) -> None:
         _fill_directory(conversion, settings)
     if units := [unit for unit in conversion.units if unit in system.enabled_units()]:
         output.say(f"stopping {', '.join(units)}")
-        system.systemctl("stop", *units)
-        system.systemctl("disable", "--quiet", *units)
+        systemctl("stop", *units)
+        systemctl("disable", "--quiet", *units)
     system.update(ENVIRONMENT_FILE, conversion.environment_text)
     system.update(SYSTEM_FILE, conversion.settings_text)
     for unit in conversion.units:
         # The drop-ins of a unit that becomes an alias would apply to dws.service.
-        if (drop_ins := system.UNITS / f"{unit}.service.d").exists():
+        if (drop_ins := UNITS / f"{unit}.service.d").exists():
             drop_ins.rename(drop_ins.with_suffix(".converted"))
     host_files.hand_over(settings.get("keys"))
     SourceFile(_FILE).remove()
@@ -132,8 +133,7 @@ def _decide(name: str) -> _Conversion:
 
 def _node_units() -> list[str]:
     """Return the services that dws.service replaces. Apps keep their own."""
-    listed = system.systemctl("list-units", "--plain", "--no-legend", "--state=active", "dws-*.service")
-    active = {line.split()[0].removesuffix(".service") for line in listed.splitlines()}
+    active = set(services_in("active"))
     enabled = system.enabled_units()
     if odd := sorted(unit for unit in active ^ set(enabled) if role_of(unit) in _ROLES):
         raise Refused(
@@ -165,11 +165,11 @@ def _web_servers(units: list[str], common_text: str) -> dict[str, Settings]:
 
 def _own_settings_file(unit: str) -> str:
     """Return a unit's DWS_CONFIG, or "". Raise Refused if it has other changes that dws.service lacks."""
-    shipped = system.SHIPPED / f"{''.join(unit.partition('@')[:2])}.service"
+    shipped = SHIPPED / f"{''.join(unit.partition('@')[:2])}.service"
     files = (shipped, *host_files.DROP_IN.parent.glob("*.conf"))
     known = {line.strip() for file in files for line in system.read(file).splitlines()}
     own = ""
-    for line in map(str.strip, system.systemctl("cat", unit).splitlines()):
+    for line in map(str.strip, systemctl("cat", unit).splitlines()):
         if match := _OWN_SETTINGS.fullmatch(line):
             own = match[1]
         elif line not in known and not line.startswith(("#", ";", "Description=")):

@@ -6,13 +6,14 @@ from typing import Final
 
 from dws.auth.keys import ClusterKeys
 from dws.cli.setup import system
-from dws.cli.setup.services import BALANCER, GATEWAY, HOST
+from dws.cli.setup.services import BALANCER, GATEWAY
 from dws.cli.setup.settings_file import DIRECTORY, KEYS_FILE, settings_of
+from dws.installation.units import HOST, UNITS
 from dws.protocol.addresses import split_list
 from dws.settings.resolution import SYSTEM_FILE
 
 #: Lets the service write to its disks. Its existence shows that the host's directory was once complete.
-DROP_IN: Final = system.UNITS / f"{HOST}.service.d/setup.conf"
+DROP_IN: Final = UNITS / f"{HOST}.service.d/setup.conf"
 #: /etc/dws/keys is only a link, so a backup of /etc/dws needs this copy.
 SAVED_KEYS: Final = KEYS_FILE.with_name("keys.saved")
 
@@ -44,7 +45,7 @@ def hand_over(keys: Path = KEYS_FILE) -> None:
     system.give_to_services(keys)
     # Scripts that restart these services keep working.
     for unit in (BALANCER, GATEWAY):
-        system.link(system.UNITS / f"{unit}.service", Path(f"{HOST}.service"))
+        system.link(UNITS / f"{unit}.service", Path(f"{HOST}.service"))
 
 
 def drop_in_text(disks: Iterable[Path]) -> str:

@@ -11,7 +11,7 @@ from dws.cli.hosts.run_checks import check_address, check_settings
 from dws.cli.hosts.run_settings import host_options
 from dws.cli.session import Session
 from dws.cli.setup import host_files, plan, services, settings_file, system
-from dws.cli.setup.services import HOST, Front
+from dws.cli.setup.services import Front
 from dws.cli.setup.settings_file import ACME_CA_FILE, DIRECTORY, ENVIRONMENT_FILE, Options, settings_of
 from dws.errors import ConfigError, Refused, Unreachable, WrongCluster
 from dws.host.agent.founding import check_unused
@@ -27,6 +27,7 @@ from dws.host.joining.invitation import Invitation
 from dws.host.moving.rules import moved
 from dws.host.roster import DEFAULT_PORT, Host, Roster
 from dws.host.shared_settings import gateway_values
+from dws.installation.units import HOST
 from dws.settings.declarations import uses_cluster_certificates
 from dws.settings.resolution import SYSTEM_FILE
 from dws.stores.etcd.address import NO_PEERS

@@ -18,7 +18,7 @@ from dws.cli.hosts.from_backup import pending_recovery, report_recovered
 from dws.cli.progress import ProgressBar
 from dws.cli.setup import host_files, packaged_etcd, report, system
 from dws.cli.setup.host_plan import HostPlan, make_host_plan, this_host
-from dws.cli.setup.services import HOST, START_TIMEOUT_S, Front, start_error
+from dws.cli.setup.services import START_TIMEOUT_S, Front, start_error
 from dws.cli.setup.settings_file import DIRECTORY, Options
 from dws.errors import DwsError, Refused
 from dws.host.agent.founding import found
@@ -26,7 +26,7 @@ from dws.host.agent.options import HostOptions
 from dws.host.agent.wanted import gateway_settings
 from dws.host.etcd.seats import can_vote
 from dws.host.joining.join import join
-from dws.host.overview.health import is_settled, problems_of
+from dws.host.overview.health import is_settled, problems_of, without_full_disks
 from dws.host.overview.observe import observe
 from dws.host.overview.snapshot import Snapshot
 from dws.host.overview.survival import survival
@@ -35,6 +35,7 @@ from dws.host.recovery_record import refuse_unfinished_recovery
 from dws.host.roster import DEFAULT_PORT, VOTERS, HostState, Roster
 from dws.host.roster_store import RosterStore
 from dws.host.shared_settings import PEERS
+from dws.installation.units import HOST, systemctl
 from dws.sdk.client import connect
 from dws.supervisor.node_group import GATEWAY
 from dws.tenancy.records import ROOT
@@ -69,7 +70,7 @@ def set_up(options: Options, request: RecoveryRequest | None) -> None:
         # Only now is it known whether the cluster serves HTTPS.
         plan = make_host_plan(options)
     if options.copies:
-        with _open_roster() as store:
+        with open_roster() as store:
             store.change(lambda roster: replace(roster, wanted_copies=options.copies))
     _start(plan, options, roster)
     if recovery:
@@ -79,7 +80,7 @@ def set_up(options: Options, request: RecoveryRequest | None) -> None:
     seen = _wait_until_ready(options.copies)
     if not seen.roster.external_peers:
         packaged_etcd.disable_if_unused()
-    with _open_roster() as store:
+    with open_roster() as store:
         if saved:
             _apply_default(store, options.is_private_by_default)
         seen = _settled(store, seen) if options.invitation else seen
@@ -129,18 +130,18 @@ def _start(plan: HostPlan, options: Options, roster: Roster) -> None:
         system.give_directory(disk)
     for path, text in plan.files.items():
         system.update(path, text)
-    system.systemctl("daemon-reload")
-    system.systemctl("enable", "--quiet", "--no-reload", HOST)
+    systemctl("daemon-reload")
+    systemctl("enable", "--quiet", "--no-reload", HOST)
     if _NEEDS_RESTART.exists() or not system.is_active(HOST):
         output.say(f"starting {HOST}.service")
-        system.systemctl("restart", HOST)
+        systemctl("restart", HOST)
         _NEEDS_RESTART.unlink(missing_ok=True)
 
 
 @contextmanager
-def _open_roster() -> Iterator[RosterStore]:
+def open_roster(timeout_s: float = _REQUEST_TIMEOUT_S) -> Iterator[RosterStore]:
     key = admin_key(DIRECTORY.keys)
-    with connect(DIRECTORY.balancers_url, key=key, timeout_s=_REQUEST_TIMEOUT_S) as client:
+    with connect(DIRECTORY.balancers_url, key=key, timeout_s=timeout_s) as client:
         yield RosterStore(client, ClusterKeys.load(DIRECTORY.keys))
 
 
@@ -149,7 +150,7 @@ def _wait_until_ready(copies: int) -> Snapshot:
     deadline = time.monotonic() + START_TIMEOUT_S
     while True:
         try:
-            with _open_roster() as store:
+            with open_roster() as store:
                 seen = observe(store)
             if not (obstacle := _obstacle(seen, copies)):
                 return seen
@@ -165,13 +166,9 @@ def _wait_until_ready(copies: int) -> Snapshot:
 def _obstacle(seen: Snapshot, copies: int) -> str:
     """Return what keeps this host from being ready, or ""."""
     host = this_host(seen.roster)
-    if seen.status:
-        if seen.status.copies < copies:
-            return f"the cluster does not keep {copies} copies yet"
-        # A full disk is no failure of the start. It is the usual reason for adding another.
-        servers = [replace(server, disk_full=False) for server in seen.status.servers]
-        seen = replace(seen, status=replace(seen.status, servers=servers))
-    if problems := problems_of(host, seen):
+    if seen.status and seen.status.copies < copies:
+        return f"the cluster does not keep {copies} copies yet"
+    if problems := problems_of(host, without_full_disks(seen)):
         return "; ".join(problems)
     return "it is still starting" if host.state is HostState.JOINING or not seen.nodes_of(host) else ""
 

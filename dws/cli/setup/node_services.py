@@ -8,6 +8,7 @@ from dws.cli.setup.plan import Plan, client_for, make_plan
 from dws.cli.setup.services import BALANCER, GATEWAY, Front
 from dws.cli.setup.settings_file import ACME_CA_FILE, ENVIRONMENT_FILE, Options, settings_of
 from dws.cli.setup.toml_edit import values_of
+from dws.installation.units import systemctl
 from dws.protocol.messages import ALIVE, ClusterStatus
 from dws.settings.resolution import SYSTEM_FILE, Settings
 
@@ -39,10 +40,10 @@ def _install(plan: Plan, settings: Settings) -> None:
     ):
         if system.update(path, text):
             outdated.update(readers)
-    system.systemctl("enable", "--quiet", *plan.units)
+    systemctl("enable", "--quiet", *plan.units)
     if starting := [unit for unit in plan.units if unit in outdated or not system.is_active(unit)]:
         output.say(f"starting {', '.join(starting)}")
-        system.systemctl("restart", *starting)
+        systemctl("restart", *starting)
 
 
 def _readers_of_changes(plan: Plan) -> list[str]:

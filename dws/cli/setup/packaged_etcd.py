@@ -11,6 +11,7 @@ import psutil
 
 from dws.cli import output
 from dws.cli.setup import system
+from dws.installation.units import systemctl, unit_property
 from dws.stores.etcd.address import PORT
 
 _UNIT: Final = "etcd"
@@ -26,22 +27,22 @@ def disable_if_unused() -> None:
         return
     if _is_configured() or _has_clients() or _may_have_data():
         return
-    system.systemctl("disable", "--quiet", "--now", _UNIT)
+    systemctl("disable", "--quiet", "--now", _UNIT)
     _DISABLED.touch()
     output.say("disabled the empty etcd.service, because dws starts its own etcd when it needs one")
 
 
 def _is_configured() -> bool:
-    if not system.unit_property(_UNIT, "FragmentPath").startswith(("/lib/", "/usr/lib/")):
+    if not unit_property(_UNIT, "FragmentPath").startswith(("/lib/", "/usr/lib/")):
         return True
-    if any(system.unit_property(_UNIT, name) for name in ("DropInPaths", "RequiredBy", "BoundBy")):
+    if any(unit_property(_UNIT, name) for name in ("DropInPaths", "RequiredBy", "BoundBy")):
         return True
     return re.search(r"^\s*\w", system.read(_SETTINGS), re.M) is not None
 
 
 def _has_clients() -> bool:
     # etcd also connects to itself.
-    etcd = int(system.unit_property(_UNIT, "MainPID"))
+    etcd = int(unit_property(_UNIT, "MainPID"))
     return any(
         each.status == psutil.CONN_ESTABLISHED and each.raddr and each.raddr.port == PORT and each.pid != etcd
         for each in psutil.net_connections("tcp")

@@ -11,6 +11,7 @@ from dws.errors import ConfigError, DwsError, NotAllowed, TimedOut, Unreachable
 from dws.host.joining.network import address_towards
 from dws.host.names import host_name
 from dws.host.roster import DEFAULT_PORT
+from dws.installation.units import SHIPPED
 from dws.protocol.messages import ALIVE, ClusterStatus
 from dws.runtime.endpoints import endpoints_of
 from dws.sdk.client import Client, connect
@@ -73,7 +74,7 @@ def settings_text(balancer: str, is_https: bool) -> str:
     """Return the text of dws.toml, or that of a new one with these values."""
     if SYSTEM_FILE.exists():
         return system.read(SYSTEM_FILE)
-    return settings_file.created(system.read(system.SHIPPED / "dws.toml"), balancer, is_https)
+    return settings_file.created(system.read(SHIPPED / "dws.toml"), balancer, is_https)
 
 
 def _first_balancer(setting: str) -> Address:

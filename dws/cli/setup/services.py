@@ -21,8 +21,7 @@ from dws.supervisor.options import BALANCER_PORTS
 from dws.web.certificates.settings import HTTP_PORT, HTTPS_PORT, HttpsSettings
 from patterns.address import Address
 
-#: The service that runs all nodes of a host. Each of the other services runs one node.
-HOST: Final = "dws"
+#: Each of these services runs one node.
 BALANCER: Final = "dws-balancer"
 GATEWAY: Final = "dws-gateway"
 #: A web server's unit is this prefix and the server's name.
@@ -112,7 +111,7 @@ def wait_until_ready(units: list[str], settings: Settings, client: Client) -> Cl
     """Wait until the services work. Raise DwsError with a service's log if it exits or takes too long."""
     deadline = time.monotonic() + START_TIMEOUT_S
     for unit in units:
-        while not _is_ready(unit, settings, client):
+        while not is_ready(unit, settings, client):
             if exited := next(filter(system.has_exited, units), ""):
                 raise start_error(exited, "exited")
             if time.monotonic() > deadline:
@@ -128,7 +127,7 @@ def start_error(unit: str, what: str) -> DwsError:
     )
 
 
-def _is_ready(unit: str, settings: Settings, client: Client) -> bool:
+def is_ready(unit: str, settings: Settings, client: Client) -> bool:
     try:
         if unit == GATEWAY and (plain := Front.of(gateway_values(settings)).plain):
             with closing(http.client.HTTPConnection(str(plain), timeout=_PROBE_TIMEOUT_S)) as connection:

@@ -1,26 +1,21 @@
 """The changes that `dws setup` makes to the operating system: a user, files and systemd services."""
 
-import fcntl
 import os
 import shutil
-import subprocess
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Final
 
 from dws.cli import output
 from dws.errors import ConfigError, DwsError
+from dws.installation.commands import run
+from dws.installation.units import PREFIX, SHIPPED, UNITS, install_units, locked, unit_property
 from dws.primitives.pasted import decoded
 from dws.runtime.optional_dependencies import has_tokens, how_to_install, is_installed
 from dws.stores.atomic_files import write_atomic
 
-#: The virtual environment that the systemd units start dws from.
-PREFIX: Final = Path("/opt/dws")
-SHIPPED: Final = PREFIX / "share/dws/systemd"
 USER: Final = "dws"
-UNITS: Final = Path("/etc/systemd/system")
 
 _COMMAND: Final = Path("/usr/local/bin/dws")
 #: This directory exists only if systemd is the init system; see sd_booted(3).
@@ -29,16 +24,18 @@ _LOCK: Final = Path("/run/dws-setup.lock")
 _LOG_LINES: Final = 10
 
 
-def check_host() -> None:
-    """Raise an error if the services cannot be installed on this host."""
+def check_host(command: str = "setup") -> None:
+    """Raise an error if a command that installs the services cannot run on this host."""
     if os.geteuid() != 0:
-        raise DwsError("dws setup must run as root, because it creates a user and systemd services; use sudo")
+        raise DwsError(f"dws {command} must run as root, because it installs systemd services; use sudo")
     if not _SYSTEMD_RUNS.is_dir():
-        raise DwsError("dws setup needs systemd, which is not running here; use `dws host run` instead")
+        remedy = "use `dws host run`" if command == "setup" else "use pip, or a new container image,"
+        raise DwsError(f"dws {command} needs systemd, which is not running here; {remedy} instead")
     if Path(sys.prefix).resolve() != PREFIX.resolve() or not SHIPPED.is_dir():
         raise ConfigError(
             f"the systemd services run {PREFIX}/bin/dws, but this dws is in {sys.prefix} or is an editable"
-            f" install. Create a virtual environment in {PREFIX}, install dws there, and run its `dws setup`"
+            f" install. Create a virtual environment in {PREFIX}, install dws there, and run its"
+            f" `dws {command}`"
         )
     if not (is_installed() and has_tokens()):
         raise ConfigError(how_to_install())
@@ -46,25 +43,15 @@ def check_host() -> None:
         raise DwsError(f"the user {USER} cannot run {PREFIX}/bin/dws; run: chmod -R a+rX {PREFIX}")
 
 
-@contextmanager
-def only_setup() -> Iterator[None]:
-    """Keep a second `dws setup` from running at the same time."""
-    _LOCK.touch(0o600)
-    with _LOCK.open() as file:
-        try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise DwsError("another `dws setup` is running on this host; wait until it has ended") from None
-        yield
+def only_setup() -> AbstractContextManager[None]:
+    """Keep a second `dws setup`, or an upgrade, from running at the same time."""
+    return locked(_LOCK, "another `dws setup` or `dws upgrade` is running here; wait until it has ended")
 
 
 def install() -> None:
     """Create the user, the systemd units and the `dws` command, as far as they are missing."""
-    _run("systemd-sysusers", str(SHIPPED / "dws.sysusers"))
-    for unit in SHIPPED.glob("*.service"):
-        if not os.path.lexists(UNITS / unit.name):
-            write(UNITS / unit.name, unit.read_text("utf-8"))
-    systemctl("daemon-reload")
+    run("systemd-sysusers", str(SHIPPED / "dws.sysusers"))
+    install_units(replaces=False)
     if not os.path.lexists(_COMMAND):
         _COMMAND.parent.mkdir(parents=True, exist_ok=True)
         _COMMAND.symlink_to(PREFIX / "bin/dws")
@@ -102,7 +89,7 @@ def give_directory(path: Path) -> None:
     """Make the services' user the owner of a directory and of its entries, without following their links."""
     path.mkdir(mode=0o750, exist_ok=True)
     entries = (str(each) for each in path.iterdir() if each.name != "lost+found")
-    _run("chown", "--no-dereference", f"{USER}:{USER}", str(path.resolve()), *entries)
+    run("chown", "--no-dereference", f"{USER}:{USER}", str(path.resolve()), *entries)
 
 
 def give_to_services(path: Path) -> None:
@@ -128,20 +115,5 @@ def has_exited(unit: str) -> bool:
 
 def log_tail(unit: str) -> str:
     """Return the last lines of a unit's log, indented for an error message."""
-    lines = _run("journalctl", "--quiet", "--output=cat", f"--lines={_LOG_LINES}", f"--unit={unit}")
+    lines = run("journalctl", "--quiet", "--output=cat", f"--lines={_LOG_LINES}", f"--unit={unit}")
     return "\n".join(f"  {line}" for line in lines.splitlines())
-
-
-def systemctl(*arguments: str) -> str:
-    return _run("systemctl", *arguments)
-
-
-def unit_property(unit: str, name: str) -> str:
-    return systemctl("show", "--value", f"--property={name}", unit)
-
-
-def _run(*command: str) -> str:
-    done = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
-    if done.returncode:
-        raise DwsError(f"`{' '.join(command)}` exited with status {done.returncode}: {done.stderr.strip()}")
-    return done.stdout.strip()

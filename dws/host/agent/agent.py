@@ -22,6 +22,7 @@ from dws.auth.keyring import Keyring
 from dws.errors import Refused
 from dws.host.agent.etcd_node import SeatMonitor
 from dws.host.agent.formation import Formation
+from dws.host.agent.handover import Handover
 from dws.host.agent.memory import MemoryMonitor
 from dws.host.agent.nodes import HostNodes, write_node_files
 from dws.host.agent.options import HostOptions
@@ -135,6 +136,8 @@ class Agent:
         Raises:
             HostRemoved: After all nodes have stopped.
         """
+        handover = Handover()
+        self.nodes.inherit(handover, self._directory, self._host.name)
         write_node_files(self._directory, self._options, self.roster, self._host)
         with ExitStack() as stack:
             stack.enter_context(self._warnings.installed())
@@ -162,6 +165,8 @@ class Agent:
             self._supervise(coordinator, on_up)
             _log.info("stopping")
             self._stopping.set()
+            if handover.is_requested:
+                self.nodes.hand_over(handover)
             return self.nodes.stop()
 
     def stop(self) -> None:

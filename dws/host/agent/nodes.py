@@ -11,6 +11,7 @@ from typing import Final
 import msgspec
 
 from dws.host.agent.etcd_node import EtcdNode
+from dws.host.agent.handover import FrontEnd, Handover, InheritedProcess
 from dws.host.agent.kills import RecentKills
 from dws.host.agent.options import HostOptions
 from dws.host.agent.output import FailureLog, RelayedNode
@@ -128,6 +129,12 @@ class _Node(RelayedNode):
         self._predecessor = None
         super().terminate()
 
+    def leave_to(self, handover: Handover) -> None:
+        if self._process is not None:
+            listeners = self._listeners.fileno() if self._listeners else None
+            descriptors = self._process.lifeline, self._log_descriptor, listeners
+            handover.leave(FrontEnd(self.role, self.wanted.bind, self._process.pid, *descriptors))
+
     def _close_listeners(self) -> None:
         if self._listeners is not None:
             self._listeners.close()
@@ -136,6 +143,18 @@ class _Node(RelayedNode):
 
 class _EtcdNode(_Node, EtcdNode):
     """A node that also finds the cause of its exits in etcd's log."""
+
+
+class _InheritedNode(_Node):
+    """A front end that an earlier agent has left running. It is replaced, and never restarted."""
+
+    def __init__(self, process: InheritedProcess, directory: HostDirectory, host_name: str) -> None:
+        left = process.front_end
+        wanted = WantedNode(left.role, host_name, directory.path / left.role, (), bind=left.bind)
+        super().__init__(wanted, (), None)
+        self._process = process
+        self._listeners = None if left.listeners is None else socket.socket(fileno=left.listeners)
+        self._start_relay(left.log)
 
 
 class HostNodes:
@@ -173,6 +192,27 @@ class HostNodes:
 
     def endpoint(self, role: str) -> str:
         return next((node.endpoint for node in self._group if node.role == role), "")
+
+    def inherit(self, handover: Handover, directory: HostDirectory, host_name: str) -> None:
+        """Take charge of the front ends that an earlier agent has left running."""
+        for process in handover.take():
+            node = _InheritedNode(process, directory, host_name)
+            if process.front_end.listeners is None or node.wanted in self._running:
+                node.terminate()
+                self._retiring[node] = time.monotonic() + _RETIRE_S
+            else:
+                self._running[node.wanted] = node
+
+    def hand_over(self, handover: Handover) -> None:
+        """Leave the working front ends to the next agent, so that `stop` does not end them."""
+        serving = [node for node in self._group if node.wanted.bind and not _problem(node)]
+        for node in (*serving, *self._retiring):
+            if node.is_running() and not isinstance(node, _InheritedNode):
+                with FailureLog(f"leave {node.name} running").attempt():
+                    node.leave_to(handover)
+                    _log.info("leaving %s, pid %s, to the next agent", node.name, node.pid)
+                    self._group.forget([node])
+                    self._retiring.pop(node, None)
 
     def match(self, wanted: Sequence[WantedNode]) -> None:
         """Stop the nodes that are unwanted or have changed, start the new ones, and restart dead ones."""
@@ -237,7 +277,10 @@ class HostNodes:
             return NodeReport(wanted.role, wanted.name, wanted.problem, str(wanted.data))
         node = self._running[wanted]
         kills = node.kills.count(time.monotonic())
-        return NodeReport(wanted.role, wanted.name, _problem(node), str(wanted.data), kills, node.last_signal)
+        return NodeReport(
+            wanted.role, wanted.name, _problem(node), str(wanted.data), kills, node.last_signal, node.exits,
+            node.is_preparing,
+        )  # fmt: skip
 
     def states(self) -> tuple[NodeState, ...]:
         """Return the state of each node that may run."""
@@ -247,8 +290,12 @@ class HostNodes:
         )
 
     def stop(self) -> bool:
-        """Stop all nodes in order. Return False if any had to be killed."""
-        retiring, self._retiring = self._retiring, {}
+        """Stop all nodes in order. Return False if any had to be killed.
+
+        Inherited front ends are left to systemd, so that they keep serving if this agent fails.
+        """
+        retiring = [node for node in self._retiring if not isinstance(node, _InheritedNode)]
+        self._retiring = {}
         return self._group.stop([*retiring, *self._group])
 
 

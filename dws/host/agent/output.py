@@ -32,15 +32,20 @@ class RelayedNode(RestartableProcess):
     last_line_at = -inf
     on_line: Callable[[str], None] | None = None
     _relay: threading.Thread | None = None
+    _log_descriptor = -1
 
     def _spawn(
         self, command: Sequence[str], inherited: Sequence[int] = (), variables: Mapping[str, str] = {}
     ) -> ChildProcess:
         read, write = os.pipe()
         with open(write, "wb") as log:
-            self._relay = threading.Thread(target=self._copy, args=[os.fdopen(read, "rb")], daemon=True)
-            self._relay.start()
+            self._start_relay(read)
             return ChildProcess(command, inherited, variables, stderr=log)
+
+    def _start_relay(self, descriptor: int) -> None:
+        self._log_descriptor = descriptor
+        self._relay = threading.Thread(target=self._copy, args=[os.fdopen(descriptor, "rb")], daemon=True)
+        self._relay.start()
 
     def _copy(self, log: IO[bytes]) -> None:
         with log:

@@ -2,6 +2,8 @@
 
 from collections.abc import Iterator
 
+from msgspec.structs import replace
+
 from dws.host.overview.snapshot import Snapshot
 from dws.host.roster import Host, HostState
 from dws.protocol.etcd_states import MemberState
@@ -84,6 +86,14 @@ def is_settled(seen: Snapshot) -> bool:
         health_of(host, seen) == "healthy" and seen.reports[host.id].generation >= seen.roster.generation
         for host in seen.roster.hosts
     )
+
+
+def without_full_disks(seen: Snapshot) -> Snapshot:
+    """Return the snapshot for judging a start. A full disk is no failure of the start."""
+    if seen.status is None:
+        return seen
+    servers = [replace(server, disk_full=False) for server in seen.status.servers]
+    return replace(seen, status=replace(seen.status, servers=servers))
 
 
 def _seen_by_balancer(host: Host, seen: Snapshot) -> Iterator[str]:

@@ -22,8 +22,8 @@ from dws.web.sites.last_known.state import HostState
 
 _ASK_EVERY_S: Final = 0.3
 _REPLY_TIMEOUT_S: Final = 1.0
-#: The agent restarts a web server of this host, so a visitor waits longer for it.
-_OWN_SERVER_TIMEOUT_S: Final = 5.0
+#: A web server of this host comes back after a crash or an upgrade, so a visitor waits longer for it.
+_OWN_SERVER_TIMEOUT_S: Final = 20.0
 
 
 def last_known_link(link: ClusterLink, state: HostState) -> ClusterLink:
