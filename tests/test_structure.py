@@ -36,7 +36,7 @@ IO_PACKAGES = (
     "patterns.zeromq", "patterns.easy", "patterns.demos", "patterns.bench",
     "dws.stores", "dws.settings", "dws.auth", "dws.runtime", "dws.sdk", "dws.web", "dws.nodes", "dws.deploy",
     "dws.supervisor", "dws.apps", "dws.filesystem", "dws.backup", "dws.host", "dws.cli", "dws.bulk",
-    "dws.doctor", "dws.importing", "dws.compatibility",
+    "dws.doctor", "dws.importing", "dws.compatibility", "dws.installation",
 )  # fmt: skip
 #: The modules and subpackages that must be pure nevertheless. The first entry stands only for its `__init__`.
 PURE_IN_IO_PACKAGES = (
@@ -57,10 +57,11 @@ PURE_IN_IO_PACKAGES = (
     "dws.doctor.rules", "dws.doctor.alerts.messages", "dws.doctor.alerts.state",
     "dws.doctor.alerts.watching.tracker", "dws.doctor.alerts.watching.notifier",
     "dws.doctor.alerts.receivers", "dws.web.relay.upstream_set", "dws.logs.redaction",
+    "dws.cli.upgrade.trial",
 )  # fmt: skip
 #: The components of `dws`, from the lowest layer up. The components of one layer do not import each other.
 LAYERS = (
-    ("stores", "tenancy"), ("logs",), ("access",),
+    ("stores", "tenancy"), ("logs", "installation"), ("access",),
     ("client", "balancer", "webserver", "auth", "runtime"), ("stores.pages",),
     ("stores.catalog", "recording", "settings", "sdk", "web.server"), ("bulk",), ("sdk.client",),
     ("sim", "nodes", "deploy", "supervisor", "web.certificates", "web.relay"), ("apps", "host"), ("doctor",),
