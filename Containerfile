@@ -52,7 +52,7 @@ RUN python3 -m venv --without-pip /opt/dws \
     && find . -regex '.*\.\(c\|cpp\|h\|pxd\|pxi\|pyx\|pyi\)' -delete \
     # No node loads these packages, so they can do without precompiled bytecode.
     && find loadgen dws/sim dws/importing dws/backup/salvage dws/cli/setup dws/cli/simulation \
-        patterns/bench patterns/demos patterns/easy rich cffi pycparser \
+        dws/cli/upgrade patterns/bench patterns/demos patterns/easy rich cffi pycparser \
         aiohttp yarl dws/compatibility/asgi_proxy websockets/legacy websockets/sync websockets/trio \
         -name __pycache__ -prune -exec rm -r {} + \
     && /opt/dws/bin/python /src/deploy/container/update_records.py \

@@ -67,6 +67,7 @@ _SECTIONS: Final = {
     },
     "Setup": {
         "setup": ("setup.command", "Set up this host as a server, with keys, settings and systemd services."),
+        "upgrade": ("upgrade.command", "Install another version of dws on this host, while it serves."),
         "config": ("hosts.config", "Show and change the settings that all hosts share."),
         "keys": ("nodes.keys", "Create, show and rotate the keys of a cluster."),
         "completion": ("completion", "Print a shell's completion script."),
@@ -144,7 +145,7 @@ class Program(LazyGroup):
 @click.group(
     cls=Program,
     sections=_SECTIONS,
-    linux_only=("setup", "config", "cluster", "serve", "sim", "salvage"),
+    linux_only=("setup", "upgrade", "config", "cluster", "serve", "sim", "salvage"),
     invoke_without_command=True,
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
     epilog=f"""\b

@@ -14,7 +14,10 @@ from dws.backup.archive import writable
 from dws.cli.program import program
 
 CONTENT = b"line\r\nline\n\x1a" + bytes(range(256))
-LINUX_ONLY = "setup", "config", "cluster", "serve", "sim", "salvage", "host run", "host ready", "host recover"
+LINUX_ONLY = (
+    "setup", "upgrade", "config", "cluster", "serve", "sim", "salvage", "host run", "host ready",
+    "host recover",
+)  # fmt: skip
 
 
 def dws(line, *more, code=0):

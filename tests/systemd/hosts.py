@@ -167,6 +167,13 @@ class Host:
             stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
         )  # fmt: skip
 
+    def kill_after(self, verb: str, command: str) -> None:
+        """Run a command, and kill it when it has run `systemctl VERB`."""
+        script = f'#!/bin/sh\n/usr/bin/systemctl "$@" || exit\n[ "$1" != {verb} ] || kill -KILL $PPID\n'
+        self.run(f"install -D /dev/stdin /root/killing/systemctl <<'END'\n{script}END")
+        done = self.attempt(f"PATH=/root/killing:$PATH {command}")
+        assert done.returncode in (-9, 137), done.stdout
+
     def fetched(self, url: str) -> str:
         """Return the body of a GET request from this host."""
         code = f"from urllib.request import urlopen; print(urlopen('{url}', timeout=60).read().decode())"

@@ -2,8 +2,11 @@
 
 import fcntl
 import os
+import shutil
 import subprocess
 import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 
 import dws
@@ -22,27 +25,40 @@ SHARED = {"/opt/dws": "dws", "/root/wheels": "wheels", "/mnt/shared": "shared"}
 def install_program(host: Host, directory: Path, archive: Path) -> None:
     """Fill the shared directories. The first caller runs pip, and later callers unpack its `archive`."""
     assert _APT.startswith("apt ") and _LINK.startswith("ln ")
-    # The lock is in the checkout, because other test runs write to the same dist/.
-    with (ROOT / "Makefile").open("rb") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
+    with only_build():
         if archive.exists():
             subprocess.run(["tar", "-xf", archive], cwd=directory, check=True)
             return
-        _build_wheels(directory)
+        build_wheels(directory)
         host.run("\n".join(["cd wheels", *PIP_COMMANDS]))
         subprocess.run(["tar", "-cf", archive, *SHARED.values()], cwd=directory, check=True)
 
 
-def _build_wheels(directory: Path) -> None:
-    """Collect the result of `make wheel`, and the tested versions of all that dws and the apps need."""
+@contextmanager
+def only_build() -> Iterator[None]:
+    """Hold a lock in the checkout, because other tests and test runs write to the same dist/."""
+    with (ROOT / "Makefile").open("rb") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
+
+
+def build_wheels(directory: Path, pythons: Sequence[str] = (PYTHON,), previous: Path | None = None) -> None:
+    """Collect the result of `make wheel`, and the tested versions of all that dws and the apps need.
+
+    Args:
+        previous: The source of an earlier release, whose wheel is added.
+    """
     settings = directory / "setuptools.cfg"
     settings.write_text(f"[build]\nbuild_base = {directory}/build\n")
     variables = os.environ | {"TMPDIR": str(directory), "DIST_EXTRA_CONFIG": str(settings)}
     subprocess.run(["make", "wheel"], cwd=ROOT, env=variables, check=True)
     [wheel] = (ROOT / "dist").glob(f"dws_cluster-{dws.__version__}-*.whl")
-    pip = [sys.executable, "-m", "pip", "--python", PYTHON, "wheel", "-q", "-c", ROOT / "constraints.txt"]
-    packages = [f"{wheel}[http]", "flask", "django"]
-    subprocess.run([*pip, "-w", directory / "wheels", *packages], env=variables, check=True)
+    del variables["DIST_EXTRA_CONFIG"]
+    jobs = [(python, [f"{wheel}[http]", "flask", "django"]) for python in pythons]
+    for python, packages in jobs + ([(PYTHON, [previous])] if previous else []):
+        pip = [sys.executable, "-m", "pip", "--python", shutil.which(python), "wheel", "-q"]
+        flags = ["-c", ROOT / "constraints.txt", "-w", directory / "wheels"]
+        subprocess.run([*pip, *flags, *packages], env=variables, check=True)
 
 
 def install_units(host: Host) -> None:

@@ -102,7 +102,7 @@ def move_the_balancer(hosts: list[Host], to: Host) -> None:
 
 
 def update(hosts: list[Host]) -> None:
-    script, wait = PAGE.commands("Update")
+    script, wait = PAGE.commands("Update from 0.6.0 or earlier")
     for host in reversed(hosts):
         host.run(f"cd wheels; {script}")
         poll(lambda host=host: host.attempt(wait).returncode == 0, f"all is well after {host.name}'s update")

@@ -9,8 +9,8 @@ ROOT = Path(__file__).resolve().parents[2]
 
 
 class Page:
-    def __init__(self, name: str) -> None:
-        self._text = (ROOT / "docs" / name).read_text("utf-8")
+    def __init__(self, name: str, root: Path = ROOT) -> None:
+        self._text = (root / "docs" / name).read_text("utf-8")
 
     def section(self, heading: str) -> str:
         """Return the text below a heading, including its subsections."""

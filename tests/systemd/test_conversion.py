@@ -14,6 +14,7 @@ from tests.systemd.pages import Page, configure
 from tests.systemd.several import ETCDS_PACKAGE, PAGE, needs_etcd, wait_until_redundant
 
 ADDRESSES = {"one": "192.0.2.11", "two": "192.0.2.12", "three": "192.0.2.13"}
+MAINTENANCE = Page("operations/maintenance.md")
 [CONVERT] = INSTALLING.commands("Convert to one service")
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800), needs_etcd]
@@ -36,14 +37,6 @@ def convert(host: Host, before: object, old_listeners: set[str]) -> None:
     assert identity(host) == before
     assert listeners(host) ^ old_listeners == {f"{host.address}:5603"}
     assert host.run("cd /etc/systemd/system/multi-user.target.wants; ls dws*") == "dws.service\n"
-
-
-def kill_after(host: Host, verb: str, command: str) -> None:
-    """Run a command, and kill it when it has run `systemctl VERB`."""
-    script = f'#!/bin/sh\n/usr/bin/systemctl "$@" || exit\n[ "$1" != {verb} ] || kill -KILL $PPID\n'
-    host.run(f"install -D /dev/stdin /root/killing/systemctl <<'END'\n{script}END")
-    done = host.attempt(f"PATH=/root/killing:$PATH {command}")
-    assert done.returncode in (-9, 137), done.stdout
 
 
 def join_by_address(first: Host, second: Host) -> None:
@@ -72,7 +65,7 @@ def convert_two_hosts(first: Host, second: Host) -> None:
     first.run("rm -r /etc/systemd/system.control; systemctl daemon-reload")
     before, old_listeners = identity(first), listeners(first)
     for verb in ("stop", "disable", "enable"):
-        kill_after(first, verb, CONVERT)
+        first.kill_after(verb, CONVERT)
     convert(first, before, old_listeners)
     convert(second, before, listeners(second))
 
@@ -90,7 +83,7 @@ def test_separate_services_convert_and_then_grow_by_invitation(hosts: Hosts) -> 
 
     command = f"/opt/dws/bin/dws setup --join {second.run('dws host invite 2>/dev/null')}"
     for verb in ("daemon-reload", "enable"):
-        kill_after(third, verb, command)
+        third.kill_after(verb, command)
     third.run(command)
     wait_until_redundant(third)
 
@@ -103,7 +96,7 @@ def test_script_for_separate_services_works_on_new_hosts(hosts: Hosts) -> None:
     first.run("systemctl enable --now dws-s3")
     until(lambda: f"{first.address}:9000" in listeners(first), "the S3 gateway listens")
     assert "Start etcd first" in first.attempt(INSTALLING.commands("Use your own etcd")[0]).stdout
-    _, update = Page("operations/maintenance.md").commands("Update")[0].split("\n", 1)
+    _, update = MAINTENANCE.commands("Update from 0.6.0 or earlier")[0].split("\n", 1)
     for restart in ("systemctl restart dws-gateway", "systemctl restart 'dws-*'", update):
         old = first.run("systemctl show --value -p MainPID dws")
         first.run(f"{restart}\ndws get /page -o - --timeout 60")

@@ -1,0 +1,1 @@
+"""`dws upgrade`: replacing the program of a host while it serves."""

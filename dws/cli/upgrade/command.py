@@ -1,0 +1,173 @@
+"""`dws upgrade`: build a new environment, switch to it, and return to the old one if the host fails."""
+
+import os
+import shutil
+import sys
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+import click
+import msgspec
+
+from dws.cli import exits, output, prompts
+from dws.cli.session import Session, pass_session
+from dws.cli.setup import system
+from dws.cli.upgrade.health import is_app, own_problems, problems_elsewhere
+from dws.cli.upgrade.probe import Description, describe
+from dws.cli.upgrade.trial import Problem, Trial, Verdict
+from dws.errors import ConfigError, DwsError, Refused
+from dws.installation import units
+from dws.installation.building import new_environment
+from dws.installation.environments import Environments
+from dws.installation.repair import only_change, put_into_use
+from dws.installation.sources import Source
+from dws.settings.resolution import SYSTEM_FILE
+
+_POLL_S: Final = 0.5
+_PROGRESS_EVERY_S: Final = 15.0
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  dws upgrade ./dws_cluster-0.7.0-py3-none-any.whl
+  dws upgrade https://git.example.org/team/dws.git@v0.7.0
+""",
+)
+@click.argument("source", metavar="WHEEL_OR_GIT_URL")
+@click.option("--force", is_flag=True, help="Upgrade even while another host is down.")
+@click.option("--python", metavar="PROGRAM", help="Change to this Python.  [default: the current one]")
+@prompts.yes_option
+@pass_session
+def upgrade(session: Session, /, source: str, force: bool, python: str | None, yes: bool) -> int:
+    """Install another version of dws on this host, while it serves.
+
+    Run it as root, on one host at a time. It builds a new Python environment with the packages that you have
+    added, checks it, restarts the services with it, and waits until the host is healthy. If that fails or is
+    interrupted, the host returns to the previous version. If the new version converts the data, so that there
+    is no way back, the command asks first.
+    """
+    if session.flags:
+        given = "-b" if "balancer" in session.flags else f"--{next(iter(session.flags))}"
+        raise click.UsageError(f"{given} does not apply to dws upgrade, which uses {SYSTEM_FILE}")
+    wanted = Source.parse(source)
+    if (interpreter := shutil.which(python or sys.executable)) is None:
+        raise ConfigError(f"--python: there is no program {python}")
+    system.check_host("upgrade")
+    # The services must be able to read the new files, and must not be able to change them.
+    os.umask(0o022)
+    with only_change(), system.only_setup():
+        environments = _settled_environments()
+        _refuse_outage(force)
+        output.say("building the new environment")
+        with new_environment(environments, os.path.realpath(interpreter), wanted, output.say) as built:
+            old, new = describe(), msgspec.json.decode(built.description, type=Description)
+            can_return = _can_return(old, new)
+            if not (can_return or _accepts_no_return(old, new, yes)):
+                return exits.FAILED
+            _refuse_outage(force)
+            _switch(environments, built.path, old, new, can_return)
+    return exits.OK
+
+
+def _settled_environments() -> Environments:
+    """Return the host's environments. If this process's files would change in the switch, start it again."""
+    environments = Environments(units.PREFIX)
+    environments.settle()
+    environments.make_launcher(environments.current)
+    if Path(sys.prefix) != environments.current:
+        os.execv(launcher := str(environments.current / "bin/dws"), [launcher, *sys.argv[1:]])
+    environments.prune()
+    return environments
+
+
+def _running_services() -> list[str]:
+    """Return the services to restart. A crashing one is among them, but one that was stopped is not."""
+    return units.services_in("active", "activating")
+
+
+def _refuse_outage(is_forced: bool) -> None:
+    if not is_forced and (running := _running_services()) and (problems := problems_elsewhere(running)):
+        raise Refused(
+            "another host is not healthy, so restarting this one could stop the cluster. Nothing was changed."
+            f" Wait for that host, or use --force:{_indented(problems)}"
+        )
+
+
+def _can_return(old: Description, new: Description) -> bool:
+    """Return True if `old` can read the data that `new` leaves. Raise DwsError if `new` cannot run here."""
+    if new.settings_error:
+        raise ConfigError(f"dws {new.version} refuses the settings of this host: {new.settings_error}")
+    for kind, number in old.formats.items():
+        if new.formats.get(kind, number) < number:
+            raise Refused(f"dws {new.version} cannot read the {kind} of dws {old.version}")
+    return new.formats == old.formats
+
+
+def _accepts_no_return(old: Description, new: Description, yes: bool) -> bool:
+    output.warn(
+        f"dws {new.version} converts the data of this host, which then cannot return to dws {old.version}."
+        " Make a backup first"
+    )
+    if not yes:
+        prompts.require_terminal("this upgrade")
+    return yes or prompts.confirm("Upgrade this host?")
+
+
+def _switch(
+    environments: Environments, built: Path, old: Description, new: Description, can_return: bool
+) -> None:
+    running = _running_services()
+    # An app needs the cluster, and restarts for a shorter time once that works again.
+    apps = [unit for unit in running if is_app(unit)]
+    stages = [it for it in ([unit for unit in running if unit not in apps], apps) if it]
+    before = own_problems(running)
+    try:
+        put_into_use(environments, built, is_trial=can_return)
+        for stage in stages:
+            _restart(stage, before, new.version)
+        environments.confirm()
+    except (DwsError, OSError, KeyboardInterrupt) as error:
+        environments.settle()
+        if environments.current != built:
+            raise
+        if (fallback := environments.fallback) is None:
+            output.warn(f"the host stays on dws {new.version}, because its data may be converted already")
+            raise
+        put_into_use(environments, fallback)
+        cause = "the upgrade was interrupted" if isinstance(error, KeyboardInterrupt) else error
+        # All services are restarted before anything is printed, because the terminal may be gone.
+        units.restart(running)
+        output.say(f"dws: error: {cause}")
+        _wait_until_healthy(running, before, old.version)
+        raise DwsError(f"the upgrade has failed, and the host has returned to dws {old.version}") from None
+    output.say(f"this host runs dws {new.version}" if running else f"dws {new.version} is installed")
+    output.warn_of_each(f"as before the upgrade, {problem.text}" for problem in own_problems(running))
+
+
+def _restart(stage: Sequence[str], before: Sequence[Problem], version: str) -> None:
+    output.say(f"restarting {', '.join(stage)} with dws {version}")
+    units.restart(stage)
+    _wait_until_healthy(stage, before, version)
+
+
+def _wait_until_healthy(stage: Sequence[str], before: Sequence[Problem], version: str) -> None:
+    trial, progress_at = Trial(before, time.monotonic()), time.monotonic() + _PROGRESS_EVERY_S
+    while (verdict := trial.observe(own_problems(stage), time.monotonic())) is Verdict.UNDECIDED:
+        if trial.problems and time.monotonic() >= progress_at:
+            progress_at = time.monotonic() + _PROGRESS_EVERY_S
+            output.say(f"waiting, because {output.printable(trial.problems[0].text)}")
+        time.sleep(_POLL_S)
+    if verdict is Verdict.FAILS:
+        named = (it for it in stage for problem in trial.problems if problem.subject == f"{it}.service")
+        unit = next(named, stage[0])
+        raise DwsError(
+            f"dws {version} does not work on this host:{_indented([it.text for it in trial.problems])}\n"
+            f"  The last lines of `journalctl -u {unit}` are:\n{system.log_tail(unit)}"
+        )
+
+
+def _indented(lines: Sequence[str]) -> str:
+    return "".join(f"\n  {line}" for line in lines)

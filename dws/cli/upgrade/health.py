@@ -1,0 +1,88 @@
+"""What does not work on this host, and on the others."""
+
+import socket
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from dws.cli.setup import host_files, host_service, plan, services, system
+from dws.cli.setup.host_plan import this_host
+from dws.cli.setup.settings_file import DIRECTORY, settings_of
+from dws.cli.upgrade.trial import Problem
+from dws.errors import DwsError
+from dws.host.overview.health import problems_of, without_full_disks
+from dws.host.overview.observe import observe
+from dws.host.overview.snapshot import Snapshot
+from dws.installation.units import HOST, unit_property
+from dws.protocol.messages import ALIVE, AWAY, DEAD
+from dws.sdk.client import Client
+from dws.settings.resolution import SYSTEM_FILE, Settings
+
+_REQUEST_TIMEOUT_S: Final = 2.0
+
+
+def is_app(unit: str) -> bool:
+    return services.role_of(unit) in ("app", "proxy")
+
+
+def own_problems(units: Sequence[str]) -> list[Problem]:
+    """Return the problems of these services."""
+    if stopped := [unit for unit in units if not system.is_active(unit)]:
+        exits = {unit: 1 + int(unit_property(unit, "NRestarts") or 0) for unit in stopped}
+        running = own_problems([unit for unit in units if unit not in stopped])
+        return [*(Problem(f"{unit}.service: it has exited", exits[unit]) for unit in stopped), *running]
+    problems = list(_problems_of_host()) if HOST in units else []
+    if others := [unit for unit in units if unit != HOST]:
+        settings = _settings()
+        with plan.client_for(settings, _REQUEST_TIMEOUT_S) as client:
+            waiting = [unit for unit in others if not _is_ready(unit, settings, client)]
+        problems += (Problem(f"{unit}.service: it is not ready") for unit in waiting)
+    return problems
+
+
+def problems_elsewhere(units: Sequence[str]) -> list[str]:
+    """Return why the cluster may not do without this host, which runs these services."""
+    if host_files.is_host():
+        seen = _snapshot()
+        others = [host for host in seen.roster.hosts if host != this_host(seen.roster)]
+        return [f"{host.name}: {problem}" for host in others for problem in problems_of(host, seen)]
+    try:
+        status = plan.status_of(_settings())
+    except DwsError as error:
+        return [] if services.BALANCER in units else [str(error)]
+    elsewhere = (it for it in status.servers if services.WEBSERVER + it.name not in units)
+    dead = (it.name for it in elsewhere if it.state == DEAD)
+    away = (it.endpoint for it in status.balancers if it.state == AWAY)
+    return [*(f"web server {it} is dead" for it in dead), *(f"the balancer at {it} is away" for it in away)]
+
+
+def _problems_of_host() -> Iterator[Problem]:
+    seen = _snapshot()
+    host = this_host(seen.roster)
+    nodes = {f"{node.role} {node.name}": node for node in seen.nodes_of(host)}
+    for problem in map(Problem, problems_of(host, seen)):
+        node = nodes.get(problem.subject)
+        yield Problem(problem.text, node.exits, node.is_preparing) if node else problem
+    if seen.status is None:
+        yield Problem(f"no balancer answers: {seen.error}")
+    if (report := seen.reports.get(host.id)) and not report.is_up:
+        yield Problem("the host is still starting")
+
+
+def _is_ready(unit: str, settings: Settings, client: Client) -> bool:
+    if not is_app(unit):
+        return services.is_ready(unit, settings, client)
+    # The units give each app this name.
+    name = f"{unit.partition('@')[2]}-{socket.gethostname().partition('.')[0]}"
+    try:
+        return any(it.name in (name, f"proxy-{name}") and it.state == ALIVE for it in client.status().apps)
+    except DwsError:
+        return False
+
+
+def _snapshot() -> Snapshot:
+    with host_service.open_roster(_REQUEST_TIMEOUT_S) as store:
+        return without_full_disks(observe(store, DIRECTORY.roster()))
+
+
+def _settings() -> Settings:
+    return settings_of(system.read(SYSTEM_FILE))

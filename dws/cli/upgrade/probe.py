@@ -1,0 +1,56 @@
+"""Run in a new environment, this module loads the program and prints its `Description` as JSON.
+
+Earlier releases run it when they upgrade, so its name and the fields of its output never change.
+"""
+
+from importlib import import_module
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+import dws
+from dws.cli.setup import host_files, system
+from dws.cli.setup.host_plan import service_options
+from dws.cli.setup.settings_file import ENVIRONMENT_FILE, settings_of
+from dws.errors import DwsError
+from dws.host import disks
+from dws.settings.resolution import SYSTEM_FILE
+from dws.stores.catalog import catalog_file
+from dws.stores.pages import page_tables
+
+#: These load the libraries that a host needs, and the code that returns to the previous version.
+_MODULES: Final = (
+    "dws.cli.hosts.run", "dws.cli.nodes.serve", "dws.nodes.balancer", "dws.nodes.webserver",
+    "dws.web.gateway.process", "dws.installation.repair", "lmdb", "uvloop",
+)  # fmt: skip
+
+
+class Description(Struct, frozen=True):
+    """A version of dws.
+
+    Attributes:
+        formats: The format in which it keeps each kind of data on a host. It migrates lower formats.
+        settings_error: Why it would refuse this host's settings, or "".
+    """
+
+    version: str
+    formats: dict[str, int]
+    settings_error: str = ""
+
+
+def describe() -> Description:
+    formats = {"catalog": catalog_file.FORMAT, "page store": int(page_tables.FORMAT), "disks": disks.FORMAT}
+    try:
+        settings_of(text := system.read(SYSTEM_FILE))
+        if host_files.is_host():
+            service_options(text, system.read(ENVIRONMENT_FILE))
+    except DwsError as error:
+        return Description(dws.__version__, formats, str(error))
+    return Description(dws.__version__, formats)
+
+
+if __name__ == "__main__":
+    for name in _MODULES:
+        import_module(name)
+    print(msgspec.json.encode(describe()).decode())
