@@ -11,7 +11,6 @@ from sphinx.cmd.build import build_main
 from docs.generator.commands import command_pages
 from docs.generator.pages import DOCS, ROOT, BrokenLinks, toctree, written_pages
 from docs.generator.python_api import api_pages
-from docs.generator.settings import settings_page
 
 OUTPUT = ROOT / "dist/docs"
 
@@ -21,7 +20,6 @@ def all_pages() -> dict[str, str]:
     pages = written_pages()
     generated = {
         "reference/cli.md": command_pages(),
-        "reference/settings.md": {"reference/all-settings.md": settings_page()},
         "reference/public-api.md": api_pages(),
     }
     for parent, children in generated.items():

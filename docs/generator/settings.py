@@ -1,31 +1,40 @@
-"""Generates the reference of all settings from their declarations."""
+"""Writes docs/reference/all-settings.md from the declarations: `python -m docs.generator.settings`."""
 
 import ast
 import inspect
+from collections.abc import Iterable
 from itertools import pairwise
 
 from docs.generator.commands import escaped
+from docs.generator.pages import DOCS
 from dws.protocol.config import Config
 from dws.settings.declarations import CLUSTER, CONFIG_FLAGS, DECLARATIONS, ROLES, Setting, as_text
 from dws.settings.resolution import SETTINGS
 
+PAGE = DOCS / "reference/all-settings.md"
+COMMAND = "python -m docs.generator.settings"
 _UNITS = (("TiB", 1 << 40), ("GiB", 1 << 30), ("MiB", 1 << 20))
+#: With more columns, a table would not fit on a phone.
+_TABLE_HEAD = "| Key, variable and flag | Meaning |\n| --- | --- |\n"
 
 
-def _entry(key: str, meaning: str, **facts: str) -> str:
-    """Return an item of a definition list, which fits on a phone where a table would not."""
-    listed = " ".join(f"{name.capitalize()}: {value}." for name, value in facts.items() if value)
-    return f"`{key}`\n: {escaped(meaning)}\n\n  {listed}\n"
+def _row(names: Iterable[str], meaning: str, **facts: str) -> str:
+    listed = "".join(f" {name.capitalize()}: {value}." for name, value in facts.items() if value)
+    cells = ["<br>".join(_code(name) for name in names if name), escaped(meaning) + listed]
+    return "| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |\n"
+
+
+def _table(rows: Iterable[str]) -> str:
+    return _TABLE_HEAD + "".join(rows)
 
 
 def _code(text: str) -> str:
     return f"`{text}`" if text else ""
 
 
-def _setting_entry(setting: Setting, roles: str = "") -> str:
+def _setting_row(setting: Setting, roles: str = "") -> str:
     default = _code(as_text(setting.default)) if setting.default else ""
-    variable, flag = _code(setting.variable), _code(setting.usage)
-    return _entry(setting.key, setting.help, default=default, variable=variable, flag=flag, roles=roles)
+    return _row([setting.key, setting.variable, setting.usage], setting.help, default=default, roles=roles)
 
 
 def _roles(setting: Setting) -> str:
@@ -44,7 +53,7 @@ def _config_default(field: str) -> str:
     return ",".join(f"{each:.10g}" if isinstance(each, float) else str(each) for each in values)
 
 
-def _config_entries() -> list[str]:
+def _config_rows() -> list[str]:
     [definition] = ast.parse(inspect.getsource(Config)).body
     assert isinstance(definition, ast.ClassDef)
     meanings = {
@@ -52,14 +61,12 @@ def _config_entries() -> list[str]:
         for field, docstring in pairwise(definition.body)
         if isinstance(field, ast.AnnAssign) and isinstance(docstring, ast.Expr)
     }
-    flags = {key: _code(usage) for key, (usage, _) in CONFIG_FLAGS.items()}
+    flags = {key: usage for key, (usage, _) in CONFIG_FLAGS.items()}
     return [
-        _entry(
-            name,
+        _row(
+            [name, SETTINGS[f"config.{name}"].variable, flags.get(name, "")],
             meanings[name],
             default=_code(_config_default(name)),
-            variable=_code(SETTINGS[f"config.{name}"].variable),
-            flag=flags.get(name, ""),
         )
         for name in Config.__struct_fields__
     ]
@@ -69,14 +76,20 @@ def settings_page() -> str:
     general = [each for each in DECLARATIONS if "." not in each.key and each.key != "sites"]
     parts = [
         "# All settings\n",
-        "[Settings](settings.md) explains where to put these keys, and how a host uses them.\n",
+        f"This page is generated from the code by `{COMMAND}`. Do not edit it.\n",
+        "[Settings](settings.md) explains where to put these keys.\n",
         "## General settings\n",
-        *map(_setting_entry, general),
+        _table(map(_setting_row, general)),
         "## Node settings\n",
-        "The defaults are those of `dws serve`. Some differ in [`dws host run`](dws/host.md#dws-host-run).\n",
-        *(_setting_entry(each, _roles(each)) for each in DECLARATIONS if each not in general),
+        "The defaults are those of `dws serve`. "
+        "Some differ in [`dws host run`](settings.md#settings-of-dws-host-run).\n",
+        _table(_setting_row(each, _roles(each)) for each in DECLARATIONS if each not in general),
         "## Tuning\n",
         "These keys belong in the `[config]` table.\n",
-        *_config_entries(),
+        _table(_config_rows()),
     ]
     return "\n".join(parts)
+
+
+if __name__ == "__main__":
+    PAGE.write_text(settings_page(), "utf-8")

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from docs.generator.settings import settings_page
+from docs.generator.settings import COMMAND, PAGE, settings_page
 from dws.apps.node import AppNodeSettings
 from dws.cli.nodes.node_settings import resolve
 from dws.cli.nodes.serve import serve
@@ -70,3 +70,7 @@ def test_a_node_gets_the_values_that_the_cluster_was_given(role: str) -> None:
 def test_the_generated_reference_lists_every_variable() -> None:
     page = settings_page()
     assert [it.key for it in SETTINGS.values() if f"`{it.variable}`" not in page] == []
+
+
+def test_the_committed_reference_matches_the_declarations() -> None:
+    assert PAGE.read_text("utf-8") == settings_page(), f"{PAGE.name} is outdated. Run `{COMMAND}`."
