@@ -135,8 +135,8 @@ class Config(Struct, frozen=True, kw_only=True):
 
     rebuild_quiet_s: float = 10.0
     """`--rebuild`, which recovers lost metadata from the web servers, finishes when all known servers have
-    been read and no new one has appeared for this long. Pages that only a later server holds are kept and
-    reported, but are not served until they are put again."""
+    been read and no new one has appeared for this long. The pages of a later server are added when it
+    returns."""
 
     rebuild_absent_s: float = 30.0
     """How long a metadata rebuild (`--rebuild`) waits for a web server that stops sending its page list,
