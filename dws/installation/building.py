@@ -44,7 +44,7 @@ def new_environment(
     built = environments.new_path()
     try:
         _build(environments.current, built, python, source, say)
-        description = run(built / "bin/python", "-I", "-m", _PROBE, name="the check of the new environment")
+        description = run(built / "bin/python", "-I", "-m", _PROBE, name=f"python -m {_PROBE}")
         environments.finish(built)
         yield NewEnvironment(built, description)
     finally:

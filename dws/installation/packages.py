@@ -38,7 +38,7 @@ class Package(NamedTuple):
 
     @property
     def fits_any_python(self) -> bool:
-        return any(tag.startswith(("py3-none-", "py2.py3-none-")) or "-abi3-" in tag for tag in self.tags)
+        return any(tag.startswith("py3-none-") for tag in self.tags)
 
 
 def site_packages(environment: Path) -> Path:

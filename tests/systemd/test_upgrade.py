@@ -153,7 +153,7 @@ def upgrade_under_load(server: Host, visitor: Host, wheels: Path) -> None:
 
 
 def refuse_bad_upgrades(server: Host, wheels: Path) -> None:
-    before = server.run("pgrep -f 'host run'")
+    before = server.run("systemctl show -p MainPID dws")
     refusals = {
         "wheels/flask-*.whl": "this is the package flask",
         "wheels/dws_cluster-0.6.0-*.whl": "needs dws 0.7.0 or later",
@@ -164,7 +164,7 @@ def refuse_bad_upgrades(server: Host, wheels: Path) -> None:
     for source, reason in refusals.items():
         done = server.attempt(f"dws upgrade {source}")
         assert done.returncode and reason in done.stdout, done.stdout
-    assert server.run("pgrep -f 'host run'") == before
+    assert server.run("systemctl show -p MainPID dws") == before
 
 
 def kill_upgrades(server: Host, wheels: Path, verbs: tuple[str, ...]) -> None:
@@ -211,6 +211,16 @@ def change_python(server: Host, visitor: Host) -> None:
     assert "needs no repair" in server.run(REPAIR)
 
 
+def change_python_while_serving(server: Host, visitor: Host) -> None:
+    """Return to the first Python. The timer would start the repair within five minutes."""
+    with visits(visitor):
+        server.run("umount -l /usr/bin; mount -t tmpfs none /mnt/python/bin; systemctl start dws-repair")
+        assert NEW_PYTHON not in server.run("readlink -f /opt/dws/bin/python")
+        agent = "pgrep -u dws -f $(sed -n 's/^environment=//p' /opt/dws/bin/dws)'/.* host run'"
+        poll(lambda: server.attempt(agent).returncode == 0, "the service has restarted")
+        assert version_of(server) == "0.99.0"
+
+
 def test_host_of_the_previous_release_upgrades_under_load_and_survives_a_change_of_python(
     hosts: tuple[Host, Host], directory: Path, is_release_run: bool
 ) -> None:
@@ -226,11 +236,13 @@ def test_host_of_the_previous_release_upgrades_under_load_and_survives_a_change_
         refuse_bad_upgrades(server, wheels)
     kill_upgrades(server, wheels, ("daemon-reload", "restart") if is_release_run else ("restart",))
     change_python(server, visitor)
+    if is_release_run:
+        change_python_while_serving(server, visitor)
 
     # The commands of the previous manual still work, and the service's user can change no code.
     server.run("python3 -m venv /opt/dws; /opt/dws/bin/pip install django")
     server.run("/opt/dws/bin/django-admin --version")
-    assert not server.run("find /opt ! -type l '(' ! -user root -o -perm /022 ')'")
+    assert not server.run("find /opt ! -type l '(' ! -user root -o ! -group root -o -perm /002 ')'")
     if is_release_run:
         refuse_while_a_host_is_down(server)
     server.run("systemctl stop dws dws-app@shop")
