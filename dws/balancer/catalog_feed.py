@@ -5,6 +5,9 @@ entries that follow. A standby reads them from etcd, and only learns here whethe
 
 A recovery finds newer uploads on the disks, but no trace of a removal or an undo. A single balancer therefore
 delays its reply to such a *withdrawal* until the running hosts have it. No other write waits for this feed.
+
+A single balancer also hands its catalog over through this feed. It retires when its successor is one reply
+behind, and only then tells the successor that a reply is final.
 """
 
 from collections import OrderedDict
@@ -107,6 +110,8 @@ class CatalogFeed:
 
     Attributes:
         hosts: The names of the hosts that serve from their own catalog while no balancer answers.
+        successor: The endpoint of the balancer that takes over from this single one, or "".
+        is_retired: Set this once the balancer will never again acknowledge or announce a decision.
         wake_at: When to call `poll` next.
     """
 
@@ -116,6 +121,9 @@ class CatalogFeed:
     ) -> None:  # fmt: skip
         self.backlog = backlog
         self.hosts: tuple[str, ...] = ()
+        self.successor = ""
+        self.is_retired = False
+        self._has_successor_caught_up = False
         self.wake_at = inf
         self._leader = leader
         self._knows_start = knows_start
@@ -126,6 +134,10 @@ class CatalogFeed:
         self._withdrawals: dict[int, _Withdrawal] = {}
         """Version → a write that a running host still lacks."""
         self.begin(now)
+
+    @property
+    def should_retire(self) -> bool:
+        return self._has_successor_caught_up and not self.is_retired
 
     def begin(self, now: float) -> None:
         """Give the hosts time to find this balancer, which has just started or become the leader."""
@@ -206,7 +218,8 @@ class CatalogFeed:
         for token, (request, asked_at) in list(self._polls.items()):
             has_news = request.wants_entries and (request.epoch, request.decision) != self.backlog.end
             delay_s = 0.0 if request.decision < awaited else COLLECT_S if has_news else POLL_S
-            if self._is_due(asked_at + (delay_s if request.may_wait else 0.0), now):
+            may_wait = request.may_wait and not self.is_retired
+            if self._is_due(asked_at + (delay_s if may_wait else 0.0), now):
                 del self._polls[token]
                 answers.append(Answer(token, self._reply(request)))
         return answers
@@ -220,6 +233,8 @@ class CatalogFeed:
         return request.epoch == self.backlog.end.epoch
 
     def _reply(self, request: Follow) -> Followed | Error:
+        if self.is_retired and request.takes_over:
+            return self._last_reply(request)
         leader, end = self._leader(), self.backlog.end
         if leader is None or (request.wants_entries and not self.backlog.is_wanted):
             return _NOT_READY
@@ -232,4 +247,12 @@ class CatalogFeed:
         entries, reached = self.backlog.after(Point(request.epoch, request.decision))
         batches = leader.batches
         horizon = Horizon(batches.newest_version, [batch.version for batch in batches.uncommitted])
+        if self.successor and request.takes_over and reached == end:
+            self._has_successor_caught_up = True
         return Followed(end.decision, entries, horizon if reached == end else None)
+
+    def _last_reply(self, request: Follow) -> Followed | Error:
+        if not self._continues(request):
+            return _NEEDS_SNAPSHOT
+        entries, reached = self.backlog.after(Point(request.epoch, request.decision))
+        return Followed(self.backlog.end.decision, entries, is_final=reached == self.backlog.end)

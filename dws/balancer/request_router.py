@@ -23,6 +23,7 @@ from dws.balancer.ha.standby import Standby
 from dws.balancer.members.apps import AppRegistry
 from dws.balancer.rebuild import Rebuild
 from dws.balancer.requests.catalog_room import Write
+from dws.balancer.retired import Retired
 from dws.errors import BadRequest, Refused, TryAgain
 from dws.protocol import messages
 from dws.protocol.effects import Answer, Effect
@@ -75,7 +76,7 @@ _TEXT_MAX: Final = 500
 _NO_CATALOG: Final = Error(Refused.code, "cannot copy the catalog while it is being rebuilt")
 _RECOVERING: Final = Error(TryAgain.code, "the balancer is adding the newest writes from the disks", 0.1)
 
-Machine = Balancer | Rebuild | Standby
+Machine = Balancer | Rebuild | Standby | Retired
 
 #: The limit on bytes being forwarded, and the overhead per request. Beyond it, clients get `try-again`.
 RELAYED_BYTES: Final = 16 << 20

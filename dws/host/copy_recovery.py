@@ -45,6 +45,13 @@ def cancel_promotion(directory: HostDirectory) -> None:
     sync_directory(directory.catalog_copy)
 
 
+def give_copy_to_balancer(directory: HostDirectory) -> None:
+    """Install the copy, which must be closed, as the balancer's catalog."""
+    # The balancer's directory may be on another disk.
+    with (directory.catalog_copy / CATALOG_NAME).open("rb") as file:
+        install_copy(directory.balancer, iter(partial(file.read, MIB), b""))
+
+
 def promote_copy(directory: HostDirectory) -> bool:
     """Install the copy as the balancer's catalog if that was requested, and return True if it was."""
     path = directory.catalog_copy
@@ -56,9 +63,7 @@ def promote_copy(directory: HostDirectory) -> bool:
     except (lmdb.Error, DamagedCatalog, ChildCrashed) as error:
         remedy = "move that directory away, and start this host once with --rebuild"
         raise Refused(f"cannot recover from the catalog in {path}: {error}; {remedy}") from error
-    # The balancer's directory may be on another disk.
-    with (path / CATALOG_NAME).open("rb") as file:
-        install_copy(directory.balancer, iter(partial(file.read, MIB), b""))
+    give_copy_to_balancer(directory)
     cancel_promotion(directory)
     _log.info("rebuilding the catalog from this host's copy, and from the newer writes on the disks")
     return True

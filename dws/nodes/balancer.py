@@ -105,6 +105,8 @@ def _serve(settings: BalancerSettings, store: LmdbCatalogStore, host: str) -> bo
     machine.counted_elsewhere = node.counters
     node.front.space_refusal = space.refusal
     node.on_tick = DirectivesWatcher(settings, node).poll
+    if sharing.feed.successor:
+        node.retire()  # an earlier run may have handed the catalog over
     pages = machine.catalog.totals.pages
     text = f"cluster {head.cluster.hex()[:8]}, epoch {head.epoch}, {pages} pages"
     with closing(node), closing(space):

@@ -36,8 +36,8 @@ from dws.balancer.core.events import (
     Tick,
     Unanswered,
 )
-from dws.balancer.ha.standby import Standby
 from dws.balancer.request_router import CLIENTS, SERVERS, Forward, Machine, RequestRouter, SendReply
+from dws.balancer.retired import Retired
 from dws.nodes.bad_frames import refuse
 from dws.nodes.catalog.archive_upkeep import ArchiveUpkeep
 from dws.nodes.catalog.event_gate import Message
@@ -264,7 +264,7 @@ class BalancerNode:
         if recorder is not None:
             self.front.locate = recorder.locate
 
-    def replace(self, machine: Balancer | Standby, recorder: "Recorder | None", cluster: bytes) -> None:
+    def replace(self, machine: Machine, recorder: "Recorder | None", cluster: bytes) -> None:
         """Swap the state machine, as when a standby becomes leader. Keep the listening sockets, and drop the
         old state machine's pending requests."""
         for number in list(self._links):
@@ -302,6 +302,17 @@ class BalancerNode:
         self._settings.directed = directives
         if self._sharing is not None:
             self._sharing.direct(directives)
+
+    def retire(self) -> None:
+        """Stop serving for good, and let the feed's successor have the catalog."""
+        assert self._sharing is not None
+        retired = Retired(self._sharing.feed.successor, time.monotonic())
+        if self._recorder is not None:
+            self._recorder.end("the balancer has moved")
+        self.replace(retired, None, self.cluster)
+        self.front.log_refusal = lambda: retired.refusal
+        self._sharing.feed.is_retired = True
+        _log.info("%s", retired.refusal.text)
 
     def stop(self) -> None:
         self._reactor.stop()
@@ -438,6 +449,8 @@ class BalancerNode:
         if self._sharing is not None:
             for answer in self._sharing.on_round(now):
                 self._do_reply(self.front.resolve(answer))
+            if self._sharing.feed.should_retire:
+                self.retire()
 
     def _poll_backups(self, now: float) -> None:
         """Run the backup schedule while leading. A cluster without a backup key never loads that code."""

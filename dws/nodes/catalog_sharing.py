@@ -70,6 +70,7 @@ class CatalogSharing:
 
     def direct(self, directives: Directives) -> None:
         self.feed.hosts = directives.last_known_hosts
+        self.feed.successor = directives.successor
         self.feed.backlog.is_wanted = directives.has_catalog_copies
 
     def committed(self, decisions: list[Decision]) -> None:

@@ -9,9 +9,11 @@ class Directives(Struct, frozen=True):
     Attributes:
         last_known_hosts: The names of the hosts that serve from their own catalog while no balancer answers.
         has_catalog_copies: True if some host runs no balancer, and so follows the leader's catalog.
+        successor: The endpoint of the balancer that takes over from this single one, if there is one.
     """
 
     copies: int
     peers: str = ""
     last_known_hosts: tuple[str, ...] = ()
     has_catalog_copies: bool = False
+    successor: str = ""

@@ -1345,6 +1345,7 @@ class Follow(_Message, tag="follow"):
     decision: Count
     may_wait: bool = False
     wants_entries: bool = False  # False from a standby balancer, which reads them from etcd
+    takes_over: bool = False  # True from the host to which a single balancer is moving
 
 
 class Horizon(_Value, frozen=True):
@@ -1363,6 +1364,7 @@ class Followed(_Message, tag="followed"):
     decision: Count
     entries: list[bytes] = []
     horizon: Horizon | None = None  # set if the entries make the host's catalog current
+    is_final: bool = False  # True if this balancer has retired, and the entries complete the host's catalog
 
 
 class Relayed(_Message, tag="relayed"):

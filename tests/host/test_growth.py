@@ -30,8 +30,8 @@ def test_cluster_grows_under_load_and_replaces_a_host_without_restarts(hosts: Ho
     before, name = (second.nodes(), third.nodes()), first.entry.name
     assert set(before[0]) == {"balancer", "webserver", "gateway", "etcd"}
     first.kill()
-    second.command("host", "remove", name)
     fourth = hosts.join(second)
+    second.command("host", "remove", name)
     fourth.wait_until_highly_available()
     assert (second.nodes(), third.nodes()) == before
     with fourth.client() as client:

@@ -1,38 +1,150 @@
 """Real hosts leave a cluster, by removal and by failure, until one is left."""
 
+import json
+from contextlib import closing
+
 import pytest
 
+from dws.cli import exits
+from tests.host.load import Load
+from tests.support.launcher.hosts import Host
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 
+PAGES = {f"/docs/{number}": b"%d" % number for number in range(12)}
+
+
+def fill(host: Host) -> None:
+    with host.client() as client:
+        for name, content in PAGES.items():
+            client.put({name: content})
+
+
+def check_pages(host: Host, written: list[str]) -> None:
+    wanted = PAGES | {name: name.encode() for name in written}
+    with host.client() as client:
+        client.put({"/docs/new": b"new"})
+        assert {name: client.get(name) for name in wanted} == wanted
+
+
+def check_as_founded(first: Host, *others: Host) -> None:
+    """Wait until the hosts are like those of a new cluster of one or two."""
+
+    def state() -> tuple:
+        listing = json.loads(first.command("host", "ls", "--json", check=False).stdout)
+        hosts = [(it["roles"], it["health"]) for it in listing["hosts"]]
+        patterns = "etcd", "*/catalog.mdb"
+        paths = [[str(it.relative_to(host.directory.path)) for pattern in patterns
+                  for it in host.directory.path.glob(pattern)] for host in (first, *others)]  # fmt: skip
+        return hosts, paths, listing["copies"], listing["waiting_for"], ["etcd" in it.nodes() for it in others]
+
+    roles, count = ["webserver", "gateway"], len(others)
+    hosts = [(["balancer", *roles], "healthy"), *[(roles, "healthy")] * count]
+    paths = [["balancer/catalog.mdb"], *[["catalog-copy/catalog.mdb"]] * count]
+    until(lambda: state() == (hosts, paths, 1 + count, "", [False] * count), "the state of a new cluster")
+    assert "etcd" not in first.nodes()
+    until(lambda: first.command("doctor", check=False).exit_code == 0, "the doctor finds no problem")
+
 
 @pytest.mark.timeout(900)
-def test_pages_survive_the_removal_of_the_leader_and_a_lost_majority(hosts):
-    pages = {f"/docs/{number}": b"%d" % number for number in range(12)}
+def test_three_hosts_shrink_to_two_under_load_and_the_second_recovers_from_the_loss_of_the_first(hosts):
     first = hosts.new().start("--name", "a", "--set", "dead_s=4", wait=False)
     # A script invites the next host without waiting for the first one's nodes.
     until(first.directory.balancers_file.exists, "the cluster is founded")
     second, third = hosts.join(first, "--name", "b"), hosts.join(first, "--name", "c")
-    with first.client() as client:
-        for name, content in pages.items():
-            client.put({name: content})
+    fill(first)
     first.wait_until_highly_available()
 
-    removal = first.command("host", "remove", "a")
+    with closing(Load(third)) as load:
+        removal = first.command("host", "remove", "a")
+    print(f"the longest wait was {load.longest_s:.1f} s")
     assert "a is removed" in removal.stdout and "not highly available" in removal.stderr
-    assert first.process.wait(120) == 7
+    assert first.process.wait(120) == exits.REMOVED
+    check_as_founded(second, third)
 
+    second.kill()
+    recover = ("host", "recover", "--yes", "--data", str(third.directory.path))
+    assert "stop this host first" in third.command(*recover, check=False).stderr
+    third.stop()
+    assert "dws host remove b" in third.command(*recover).stdout
+    third.start()
+    assert "falls to 1" in third.command("host", "remove", "b").stderr
+    check_pages(third, load.written)
+
+    assert second.start(wait=False).process.wait(120) == exits.REMOVED
+
+
+def test_single_host_moves_to_a_new_server_under_load(hosts):
+    old = hosts.new().start("--name", "old")
+    fill(old)
+    new = hosts.new()
+    volume = hosts.directory / "volume"
+    volume.mkdir()
+    new.directory.path.symlink_to(volume)
+    new.start("--join", old.invite(), "--name", "new")
+
+    old.command("proxy", "add", "app.test", f"unix:{hosts.directory}/app.sock", "--yes")
+    assert "dws proxy set app.test --on new" in old.command("host", "remove", "old", check=False).stderr
+    old.command("proxy", "rm", "app.test", "--yes")
+
+    with closing(Load(new)) as load:
+        assert "old is removed" in old.command("host", "remove", "old").stdout
+        load.wait_for_a_write()
+    print(f"the longest wait was {load.longest_s:.1f} s")
+    assert old.process.wait(120) == exits.REMOVED
+    check_as_founded(new)
+    check_pages(new, load.written)
+    assert "Traceback" not in hosts.output
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("victim", ["old", "new"])
+@pytest.mark.parametrize(
+    ("witness", "line"),
+    [
+        ("old", "moving the balancer to new"),
+        ("old", "the balancer is moving to"),
+        ("new", "took over the catalog"),
+        ("new", "started new/balancer"),
+    ],
+)
+def test_move_continues_after_a_host_is_killed(hosts, victim, witness, line):
+    old = hosts.new().start("--name", "old")
+    fill(old)
+    named = {"old": old, "new": (new := hosts.join(old, "--name", "new"))}
+    with closing(Load(old if victim == "new" else new)) as load:
+        old.command("host", "remove", "old", "--no-wait")
+        named[witness].wait_for_log(line)
+        named[victim].kill()
+        named[victim].start(wait=False)
+        new.wait_for_roster(lambda it: it.balancers == [new.entry.balancer.endpoint], "the handover ends")
+    assert old.process.wait(120) == exits.REMOVED
+    check_as_founded(new)
+    check_pages(new, load.written)
+
+
+@pytest.mark.release
+@pytest.mark.timeout(900)
+def test_three_hosts_shrink_to_one_and_grow_again(hosts):
+    first = hosts.new().start("--name", "a")
+    second, third = hosts.join(first, "--name", "b"), hosts.join(first, "--name", "c")
+    fill(first)
+    first.wait_until_highly_available()
     third.kill()
-    recover = ("host", "recover", "--yes", "--data", str(second.directory.path))
-    assert "stop this host first" in second.command(*recover, check=False).stderr
-    second.stop()
-    assert "dws host remove c" in second.command(*recover).stdout
-    second.start()
-    assert "falls to 1" in second.command("host", "remove", "c").stderr
-    with second.client() as client:
-        client.put({"/docs/new": b"new"})
-        assert {name: client.get(name) for name in pages} == pages
-        assert [server.name for server in client.status().servers] == ["b"]
+    second.command("host", "remove", "c")
+    check_as_founded(first, second)
 
-    assert third.start(wait=False).process.wait(120) == 7
+    with closing(Load(second)) as load:
+        fourth = hosts.join(second, "--name", "d")
+        second.wait_until_highly_available()
+        second.command("host", "remove", "d")
+        check_as_founded(first, second)
+        second.command("host", "remove", "a")
+        check_as_founded(second)
+        hosts.join(second), hosts.join(second)
+        second.wait_until_highly_available()
+    print(f"the longest wait was {load.longest_s:.1f} s")
+    assert [host.process.wait(120) for host in (first, fourth)] == [exits.REMOVED] * 2
+    check_pages(second, load.written)
+    assert "Traceback" not in hosts.output

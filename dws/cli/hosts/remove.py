@@ -11,13 +11,16 @@ from dws.cli.hosts.connection import host_command, open_roster
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session
 from dws.errors import NotConfigured, Refused, TimedOut, TryAgain, Unavailable, Unreachable
-from dws.host.coordinator.removal import begin_removal
+from dws.host.coordinator.removal import begin_removal, stranded_proxies
 from dws.host.coordinator.steps import REPORT_TIMEOUT_S, Observation
+from dws.host.coordinator.votes import gives_up_etcd
 from dws.host.link.client import fetch_reports
 from dws.host.overview.observe import observe
 from dws.host.overview.survival import survival
 from dws.host.roster import VOTERS, Host, HostState, Roster
 from dws.host.roster_store import RosterStore
+from dws.tenancy.config import ClusterConfig
+from dws.tenancy.records.proxies import PROXIES, Proxy
 
 _POLL_S: Final = 1.0
 #: The command stops waiting after this time without any progress.
@@ -40,8 +43,10 @@ def remove(session: Session, /, name: str, force: bool, no_wait: bool, cancel: b
     """Remove a live or dead host from the cluster.
 
     A live host keeps serving until other hosts have taken over its pages. It then stops, and keeps its files.
-    First take its address out of your DNS records. If it has a vote, a host without one takes it over. With
-    fewer than three hosts left, the cluster is no longer highly available.
+    First take its address out of your DNS records. If it has a vote or the only balancer, another host takes
+    that over. With fewer than three hosts left, the cluster is no longer highly available, and stops etcd.
+
+    To move a single host to a new server, let that server join, and then remove the old host.
 
     Ctrl-C stops waiting, but the removal continues. Run the command again to keep waiting.
     """
@@ -85,14 +90,23 @@ def _begin(store: RosterStore, name: str, force: bool) -> None:
         reports = fetch_reports(roster.hosts, store.keys, REPORT_TIMEOUT_S)
         is_silent = _named(roster, name).id not in reports
         seen = Observation(roster, store.client.status(), reports)
-        return begin_removal(seen, _named(roster, name), force=force)
+        leaving = begin_removal(seen, _named(roster, name), force=force)
+        if stranded and not is_silent:
+            raise Refused(f"cannot remove {name}: {stranded}")
+        return leaving
 
     before = store.read()
+    proxies = ClusterConfig(store.client.list(PROXIES)).in_use(Proxy)
+    stranded = stranded_proxies(proxies, before, _named(before, name))
     after = store.change(edit)
     if is_silent:
         output.warn(
             f"could not tell {name}. If it is only cut off, stop it, or it keeps serving public sites"
         )
+    if stranded:
+        output.warn(output.printable(stranded))
+    if after.balancers == [_named(after, name).balancer.endpoint]:
+        output.warn(f"the balancer moves, so native clients that name {after.balancers[0]} need a new address")
     if after.copies < before.copies:
         output.warn(f"the number of copies of each page falls to {after.copies} until another host joins")
     if _count_staying(after) < VOTERS <= _count_staying(before):
@@ -116,17 +130,17 @@ def _cancel(store: RosterStore, name: str) -> None:
 
 
 def _wait(store: RosterStore, host: Host) -> None:
-    """Show the progress until the host has left the roster. Raise DwsError if the removal stalls."""
+    """Show the progress until the removal has finished. Raise DwsError if it stalls."""
     last, changed_at = "", time.monotonic()
     with ProgressBar(f"remove {host.name}") as bar:
         while (progress := _progress(store, host)) is not None:
             if progress != last:
                 last, changed_at = progress, time.monotonic()
             elif time.monotonic() - changed_at > _STALLED_S:
-                raise TimedOut(
-                    f"the removal of {host.name} is still {progress}. It continues in the background;"
-                    f" `dws host remove {host.name} --cancel` ends it"
-                )
+                text = f"the removal of {host.name} is still {progress}. It continues in the background"
+                if store.known and store.known.host(host.id):
+                    text += f"; `dws host remove {host.name} --cancel` ends it"
+                raise TimedOut(text)
             bar.report(output.printable(progress))
             time.sleep(_POLL_S)
 
@@ -138,9 +152,9 @@ def _progress(store: RosterStore, host: Host) -> str | None:
     except (Unreachable, TimedOut, TryAgain, Unavailable):
         # The leading balancer may be the one that is leaving.
         return "waiting for a balancer to answer"
-    if (current := roster.host(host.id)) is None:
+    if (current := roster.host(host.id)) is None and not gives_up_etcd(roster):
         return None
-    if not current.state.is_leaving:
+    if current and not current.state.is_leaving:
         raise Refused(f"the removal of {host.name} was cancelled")
     reports = fetch_reports([it for it in roster.hosts if it.runs_balancer], store.keys, REPORT_TIMEOUT_S)
     awaited = max((it.waiting_for for it in reports.values()), default="")

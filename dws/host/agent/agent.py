@@ -34,11 +34,13 @@ from dws.host.agent.rollout_runner import RolloutRunner
 from dws.host.agent.roster_feed import RosterFeed, unpublished
 from dws.host.agent.scrubber import Scrubber
 from dws.host.agent.server import AgentServer
+from dws.host.agent.takeover import awaits_catalog
 from dws.host.agent.wanted import Situation, wanted_nodes
 from dws.host.coordinator.runner import Coordinator
 from dws.host.directory import HostDirectory
 from dws.host.disks import Disks
 from dws.host.etcd import seats
+from dws.host.etcd.certificates import remove_certificates
 from dws.host.joining.discovery import discovery_server
 from dws.host.logs.collector import LogCollector
 from dws.host.logs.warnings import HostWarnings
@@ -275,6 +277,7 @@ class Agent:
             directory=directory, options=self._options, roster=self.roster, host=self._host, bind=self._bind,
             disks=self._disks.check(self._feed.take_servers()), seat_problem=member.problem,
             has_lost_catalog=_has_lost_catalog(directory) and not self.nodes.is_rebuilding,
+            awaits_catalog=awaits_catalog(directory, self.roster, self._host),
             delays_front_ends=self._provisioner.delays_front_ends,
             unfinished_recovery=self._unfinished_recovery,
         )  # fmt: skip
@@ -295,6 +298,8 @@ class Agent:
             waiting_for=waiting_for, is_up=self._is_up, memory=self._memory.report(time.monotonic()),
         )  # fmt: skip
         seats.remove_former_seats(directory, seat)
+        if not self.roster.etcd_id and len(self.roster.hosts) < VOTERS:
+            remove_certificates(directory)
 
     def _scrub(self, disks: list[Path]) -> None:
         self._scrub_at = time.monotonic() + _SCRUB_S

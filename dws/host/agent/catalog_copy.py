@@ -1,6 +1,7 @@
 """Keeps a copy of the leader's catalog on a host that runs no balancer.
 
-The host's gateway reads the copy while no balancer answers, and `dws host recover` starts from it.
+The host's gateway reads the copy while no balancer answers, and `dws host recover` starts from it. In a
+handover, the copy follows the former balancer to its last decision, and then becomes this host's catalog.
 """
 
 import logging
@@ -15,7 +16,8 @@ import lmdb
 from dws.errors import BadRequest, DwsError, Refused, Stale
 from dws.host.agent.copy_process import CopyProcess
 from dws.host.agent.output import FailureLog
-from dws.host.copy_recovery import cancel_promotion
+from dws.host.agent.takeover import awaits_catalog, record_takeover
+from dws.host.copy_recovery import cancel_promotion, give_copy_to_balancer
 from dws.host.directory import HostDirectory
 from dws.host.roster import Host, Roster
 from dws.host.shared_settings import scrub_config
@@ -25,9 +27,10 @@ from dws.protocol.messages import Error, Follow, Followed
 from dws.runtime.endpoints import SERVERS_OFFSET, with_offset
 from dws.runtime.processes import Backoff
 from dws.stores.catalog import freshness
+from dws.stores.catalog.archive import catalog_exists
 from dws.stores.catalog.copy_store import CopyStore
 from dws.stores.catalog.findings import damage_in
-from dws.stores.catalog.shared_catalog_store import REPLACED_NAME, install_copy
+from dws.stores.catalog.shared_catalog_store import REPLACED_NAME, discard_catalog, install_copy
 from dws.stores.preallocation import is_out_of_space
 from dws.stores.repairs import report_repair
 from patterns.zeromq.curve import Secure
@@ -82,7 +85,8 @@ class CatalogCopy:
         pause_s = _AFTER_FAILURE_S
         with self._copying.attempt():
             try:
-                pause_s = self._retire() if host.runs_balancer else self._follow(roster, host)
+                follows = not host.runs_balancer or awaits_catalog(self._directory, roster, host)
+                pause_s = self._follow(roster, host) if follows else self._retire()
             except (DwsError, OSError, lmdb.Error) as error:
                 self._reason = str(error)
                 if damage := damage_in(error):
@@ -113,7 +117,7 @@ class CatalogCopy:
         return _IDLE_S
 
     def _follow(self, roster: Roster, host: Host) -> float:
-        if not (balancers := roster.balancers):
+        if not (balancers := roster.without_host(host.id).balancers):
             return _IDLE_S
         before, self._settings = self._settings, roster.settings
         if before != self._settings and scrub_config(before) != scrub_config(self._settings):
@@ -122,6 +126,8 @@ class CatalogCopy:
         reply = self._poll(endpoint, host)
         if isinstance(reply, Followed):
             self._apply(reply)
+            if reply.is_final:
+                self._take_over(roster)
             return 0.0
         self._is_current = False
         self._reason = reply.text if isinstance(reply, Error) else f"no answer from {endpoint}"
@@ -144,7 +150,9 @@ class CatalogCopy:
         head = self._store.head if self._store else None
         position = (head.epoch, head.nonce, head.decision) if head else (0, 0, 0)
         asked_at = time.monotonic()
-        poll = Follow(host.name, *position, may_wait=self._is_current, wants_entries=True)
+        poll = Follow(
+            host.name, *position, may_wait=self._is_current, wants_entries=True, takes_over=host.runs_balancer
+        )
         reply, _ = self._requests.ask(endpoint, poll, self._timeout_s, partial(self._is_listed, endpoint))
         if not isinstance(reply, Error):
             self._timeout_s = min(_TIMEOUT_MAX_S, max(_TIMEOUT_MIN_S, 2 * (time.monotonic() - asked_at)))
@@ -166,6 +174,21 @@ class CatalogCopy:
             freshness.revoke(self._directory.balancer)
             if not was_current:
                 (self._path / REPLACED_NAME).unlink(missing_ok=True)
+            # After a recovery, the catalog of this host's former balancer may have changes that were lost.
+            if catalog_exists(self._directory.balancer) and not self._store.head.rebuilt:
+                self._discard_former_catalog()
+
+    def _discard_former_catalog(self) -> None:
+        try:
+            discard_catalog(self._directory.balancer)
+        except Refused as error:
+            _log.debug("this host's balancer has not stopped yet: %s", error)
+
+    def _take_over(self, roster: Roster) -> None:
+        self.close()
+        give_copy_to_balancer(self._directory)
+        record_takeover(self._directory, roster)
+        _log.info("took over the catalog")
 
     def _replace(self, endpoint: str) -> float:
         """Download a snapshot. Each one costs the leader disk space, so repeated downloads back off."""

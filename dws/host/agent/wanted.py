@@ -70,6 +70,7 @@ class Situation(Struct, frozen=True, kw_only=True):
     bind: str
     disks: Sequence[DiskState]
     has_lost_catalog: bool = False
+    awaits_catalog: bool = False
     seat_problem: str = ""
     delays_front_ends: bool = False
     unfinished_recovery: str = ""
@@ -120,12 +121,15 @@ def _etcd(situation: Situation) -> Iterator[WantedNode]:
 
 
 def _balancer(situation: Situation) -> Iterator[WantedNode]:
-    directory, host = situation.directory, situation.host
+    directory, roster, host = situation.directory, situation.roster, situation.host
     if not host.runs_balancer:
         return
     problem = ""
     # One of several balancers gets the catalog from the leader.
-    if situation.has_lost_catalog and len(balancer_endpoints(situation.roster, situation.options)) == 1:
+    is_alone = roster.handover or len(balancer_endpoints(roster, situation.options)) == 1
+    if situation.awaits_catalog:
+        problem = "this host is still taking over the catalog"
+    elif situation.has_lost_catalog and is_alone:
         problem = (
             f"the catalog in {directory.balancer} is missing: mount its disk. If it is lost, stop this host"
             f" and start it once with `dws host run --data {directory.path} --rebuild` and its usual options."
@@ -134,7 +138,7 @@ def _balancer(situation: Situation) -> Iterator[WantedNode]:
     values = situation.options.nodes[BALANCER] | _addresses(situation) | {"port": host.port, "peers": None}
     arguments = _arguments(situation, BALANCER, host.name, directory.balancer, values)
     arguments += ("--directives", str(directory.directives_file))
-    yield WantedNode(BALANCER, host.name, directory.balancer, arguments, problem)
+    yield WantedNode(BALANCER, host.name, directory.balancer, arguments, problem, "", situation.awaits_catalog)
 
 
 def _webservers(situation: Situation) -> Iterator[WantedNode]:

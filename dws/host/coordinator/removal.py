@@ -1,24 +1,31 @@
 """The removal of a host: when it may begin, and its steps."""
 
+from collections.abc import Iterable
+
 from msgspec.structs import replace
 
 from dws.errors import Refused
+from dws.host.coordinator.handover import SINGLE_BALANCER_CHANGES, needs_handover, old_hosts
 from dws.host.coordinator.steps import DrainServer, ForgetGateway, ForgetNode, Observation, Save, Steps, Wait
 from dws.host.roster import Host, HostState, Roster
 from dws.protocol.capacity import Capacity, data_bytes_of, is_emptied
 from dws.protocol.limits import REBUILD_EPOCH_STEP
 from dws.protocol.messages import ALIVE, DEAD, JOINING, ServerStatus
+from dws.tenancy.records.proxies import Proxy
 
 
 def begin_removal(seen: Observation, host: Host, *, force: bool) -> Roster:
     """Return the roster in which `host` is leaving. Raise Refused if the cluster cannot do without it."""
     state = host.state if host.state.is_leaving else HostState.LEAVING
     roster = seen.roster.with_host(replace(host, state=state, is_forced_out=force))
-    staying = staying_servers(seen, roster)
     if not roster.wanted_copies:
-        roster = replace(roster, copies=min(roster.copies, len(staying)))
+        owners = {name: it.id for it in roster.hosts for name in it.servers}
+        storing = {owners.get(server.name, server.name) for server in staying_servers(seen, roster)}
+        roster = replace(roster, copies=min(roster.copies, len(storing)))
     if reason := _needed_for_votes(seen, roster, host) or _needed_for_pages(seen, roster, host, force):
         raise Refused(f"cannot remove {host.name}: {reason}")
+    if host.runs_balancer and needs_handover(roster) and (old := old_hosts(roster)):
+        raise SINGLE_BALANCER_CHANGES.refusal(old)
     return roster
 
 
@@ -28,17 +35,33 @@ def staying_servers(seen: Observation, roster: Roster) -> list[ServerStatus]:
     return [server for server in seen.status.servers if server.name not in leaving and not server.draining]
 
 
+def stranded_proxies(proxies: Iterable[Proxy], roster: Roster, host: Host) -> str:
+    """Return sentences about the proxies that have no upstream without `host`, or "" if there are none."""
+    staying = [it for it in roster.without_host(host.id).hosts if not it.state.is_leaving]
+    usable = {"", *(it.id for it in staying)}
+    owners = {proxy.name: {it.host_id for it in proxy.upstreams} for proxy in proxies}
+    names = sorted(name for name, ids in owners.items() if host.id in ids and not ids & usable)
+    if not (names and staying):
+        return ""
+    return (
+        f"only {host.name} reaches the application behind {', '.join(names)}. Start it on another host, and"
+        f" assign each proxy to that host, as in `dws proxy set {names[0]} --on {staying[0].name}`"
+    )
+
+
 def _needed_for_votes(seen: Observation, roster: Roster, host: Host) -> str:
     staying = [it for it in roster.hosts if not it.state.is_leaving]
     if not staying:
         return "it is the last host"
-    if host.runs_balancer and not any(
+    if roster.handover and roster.handover.host_id == host.id:
+        return (
+            "the balancer is moving to it. Let that finish or, if this host is lost, use `dws host recover`"
+            " on the host that had the balancer"
+        )
+    if host.runs_balancer and not needs_handover(roster) and not any(
         it.runs_balancer and it.balancer.endpoint in seen.live_balancers for it in staying
     ):
-        return (
-            "no other host has a working balancer. Add hosts until `dws host ls` shows three balancers, and"
-            " try again"
-        )
+        return "no other host has a working balancer. Try again when `dws host ls` shows no change under way"
     voters = [it for it in staying if it.seat and it.seat.is_voter]
     down = [it.name for it in voters if not seen.running(it, "etcd")]
     if roster.uses_etcd and host.seat and down and 2 * len(down) >= len(voters):
@@ -54,7 +77,7 @@ def _needed_for_pages(seen: Observation, roster: Roster, host: Host, force: bool
     if states - {DEAD} and host.id in seen.reports and live < roster.copies:
         return (
             f"{roster.copies} copies need {roster.copies} live web servers, but only {live} would remain."
-            " First add a host, or bring back or remove those that are down"
+            " First add a host, lower the setting `copies`, or bring back or remove those that are down"
         )
     # A dead host's copies are gone already, so keeping that host would save no space.
     if states - {DEAD} and host.id in seen.reports and not host.state.is_leaving:

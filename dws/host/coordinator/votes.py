@@ -2,7 +2,8 @@
 
 A host gains a vote in this order: a seat in the roster, a learner in etcd, its promotion, a balancer. It
 gives the vote up in the reverse order. The first balancer moves to etcd only when etcd has three voters, so
-until then a failed attempt can be thrown away.
+until then a failed attempt can be thrown away. With fewer than three hosts, all but one give up their vote,
+and the last balancer then continues without etcd.
 """
 
 from collections import Counter
@@ -10,6 +11,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from dws.host.coordinator.handover import needs_handover, old_hosts, plan_handover
 from dws.host.coordinator.steps import (
     AddLearner,
     ForgetNode,
@@ -34,8 +36,28 @@ def plan_votes(seen: Observation) -> Steps:
     elif roster.uses_etcd:
         yield from _plan_balancers(seen, wanted)
         yield from _plan_members(seen, wanted)
-    else:
+        if gives_up_etcd(roster):
+            yield from _leave_etcd(seen)
+    elif not needs_handover(roster):
         yield from _build_etcd(seen, wanted)
+    elif roster.etcd_id:
+        yield _discard_etcd(roster)
+    else:
+        yield from plan_handover(seen)
+
+
+def gives_up_etcd(roster: Roster) -> bool:
+    """Return True if the cluster still uses its etcd, but has too few hosts to gain anything from it."""
+    staying_count = sum(not host.state.is_leaving for host in roster.hosts)
+    return roster.uses_etcd and staying_count < VOTERS and not old_hosts(roster)
+
+
+def _leave_etcd(seen: Observation) -> Steps:
+    """Let the leader continue alone, once no other balancer or etcd member is left that could replace it."""
+    voters = [host for host in seen.roster.hosts if host.seat or host.runs_balancer]
+    balancers = [each.endpoint for each in seen.status.balancers]
+    if balancers == [host.balancer.endpoint for host in voters] and len(voters) == len(seen.members) == 1:
+        yield Save(f"{voters[0].name} continues without etcd", without_etcd(seen.roster))
 
 
 def _wanted_voters(seen: Observation) -> list[Host]:
@@ -45,6 +67,8 @@ def _wanted_voters(seen: Observation) -> list[Host]:
     """
     roster = seen.roster
     candidates = [host for host in roster.hosts if host.state is HostState.ACTIVE and _may_vote(seen, host)]
+    if gives_up_etcd(roster):
+        return sorted(candidates, key=lambda it: (not it.runs_balancer, not _is_working(seen, it)))[:1]
     unmanaged = seen.live_balancers - {host.balancer.endpoint for host in roster.hosts}
     unmanaged -= seen.former_balancers.keys()
     # An installation that is being converted has balancers outside the roster, and may have more than three.
@@ -57,6 +81,10 @@ def _wanted_voters(seen: Observation) -> list[Host]:
         regions[_region(host)] += 1
         chosen.append(host)
     return chosen
+
+
+def _is_working(seen: Observation, host: Host) -> bool:
+    return host.balancer.endpoint in seen.live_balancers and bool(seen.running(host, "etcd"))
 
 
 def _may_vote(seen: Observation, host: Host) -> bool:
@@ -77,6 +105,10 @@ def without_etcd(roster: Roster) -> Roster:
     return replace(roster, hosts=hosts, etcd_id="", etcd_version="", uses_etcd=False)
 
 
+def _discard_etcd(roster: Roster) -> Save:
+    return Save("discarding the unfinished etcd", without_etcd(roster))
+
+
 def _build_etcd(seen: Observation, wanted: list[Host]) -> Steps:
     roster = seen.roster
     seated = [host for host in roster.hosts if host.seat]
@@ -86,7 +118,7 @@ def _build_etcd(seen: Observation, wanted: list[Host]) -> Steps:
     if any(map(_has_vote, unusable)) or (
         seated and sum(host.state is HostState.ACTIVE for host in roster.hosts) < VOTERS
     ):
-        yield Save("discarding the unfinished etcd", without_etcd(roster))
+        yield _discard_etcd(roster)
     elif sum(it.is_healthy and not it.is_learner for it in seen.members) == VOTERS and all(
         host.seat and host.seat.is_voter for host in seated
     ):

@@ -17,18 +17,20 @@ from dws.stores.store_directory import if_space, make_directory
 from dws.supervisor.etcd_members import Tls
 
 _ISSUE_TIMEOUT_S: Final = 120.0
+_FILE_NAMES: Final = ("authority.pem", "host.pem", "certificates.lock")
 
 
 def ensure_certificates(directory: HostDirectory, etcd_id: str, address: str) -> Tls:
     """Return the host's TLS files. Reissue them if damaged, or made for another etcd, address or key."""
-    tls = Tls(directory.etcd / "authority.pem", directory.etcd / "host.pem")
+    authority, pair, lock_file = (directory.etcd / name for name in _FILE_NAMES)
+    tls = Tls(authority, pair)
     files = tls.authority, tls.pair
     identity = ClusterKeys.load(directory.keys).identity
     # Readers of PEM ignore text before the first block.
     heading = f"For {address} in the etcd {etcd_id} of the cluster {identity.public.hex()}\n"
     try:
         make_directory(directory.etcd)
-        with (directory.etcd / "certificates.lock").open("a") as lock:
+        with lock_file.open("a") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             bodies = {file: _read(file) for file in files}
             if not all(body.startswith(heading.encode()) for body in bodies.values()):
@@ -39,6 +41,15 @@ def ensure_certificates(directory: HostDirectory, etcd_id: str, address: str) ->
     except (OSError, subprocess.TimeoutExpired) as error:
         raise Refused(f"cannot write the certificates for etcd in {directory.etcd}: {error}") from None
     return tls
+
+
+def remove_certificates(directory: HostDirectory) -> None:
+    """Delete the files of an etcd that the cluster has given up, and their directory if it is then empty."""
+    if (directory.etcd / _FILE_NAMES[-1]).exists():
+        for name in _FILE_NAMES:
+            (directory.etcd / name).unlink(missing_ok=True)
+        if not (directory.etcd.is_symlink() or directory.etcd.is_mount() or any(directory.etcd.iterdir())):
+            directory.etcd.rmdir()
 
 
 def _read(file: Path) -> bytes:

@@ -13,11 +13,13 @@ from typing import Final
 import lmdb
 
 from dws.errors import Full, Refused
+from dws.stores.catalog.archive import Archive
 from dws.stores.catalog.catalog_file import remove_file
 from dws.stores.catalog.catalog_rebuild import install_catalog
 from dws.stores.catalog.catalog_store import LmdbCatalogStore
 from dws.stores.catalog.header import Header, RandomBytes
-from dws.stores.catalog.replay import DecisionGroup
+from dws.stores.catalog.installation_lock import installation_lock
+from dws.stores.catalog.replay import JOURNAL_NAME, DecisionGroup
 from dws.stores.catalog.snapshot import is_snapshot, unpack_snapshot
 from dws.stores.interface import CatalogHead, LogEntry, LogStep, Position, RememberedBatch
 from dws.stores.preallocation import is_out_of_space
@@ -108,6 +110,14 @@ def install_copy(path: Path, chunks: Iterable[bytes]) -> None:
             replaced.unlink(missing_ok=True)
             os.link(current, replaced)
         install_catalog(path, copying)
+
+
+def discard_catalog(path: Path) -> None:
+    """Delete the catalog in the directory `path`. Raises Refused if the directory is in use."""
+    with closing(DirectoryLock(path)), installation_lock(path):
+        Archive(path).discard()
+        for name in (REPLACED_NAME, JOURNAL_NAME, CATALOG_NAME):
+            remove_file(path / name)
 
 
 def _unpacked(snapshot: Path, target: Path) -> Path:

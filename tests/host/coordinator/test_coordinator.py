@@ -3,7 +3,7 @@
 import random
 import re
 from contextlib import nullcontext
-from itertools import count
+from itertools import count, permutations
 from types import SimpleNamespace
 
 import pytest
@@ -12,7 +12,8 @@ from msgspec.structs import replace
 from dws.errors import Refused, Stale
 from dws.host.coordinator import steps
 from dws.host.coordinator.plan import plan
-from dws.host.coordinator.removal import begin_removal
+from dws.host.coordinator.recovery import recovered
+from dws.host.coordinator.removal import begin_removal, stranded_proxies
 from dws.host.etcd.member import Member
 from dws.host.etcd.versions import version_problem
 from dws.host.moving.rules import moved
@@ -29,6 +30,9 @@ from dws.protocol.messages import (
     BalancerStatus,
     RefusedServer,
 )
+from dws.tenancy.records.proxies import Proxy, ProxyUpstream
+
+ROLES = ("etcd", "balancer", "webserver")
 
 
 def name_in(url):
@@ -41,20 +45,21 @@ class Cluster:
     def __init__(self, first=None, **fields):
         self.numbers = count(1)
         self.roster = Roster(id="r", hosts=(), **fields)
-        self.applied = {}
+        self.applied, self.rosters = {}, {}
+        self.taken_over, self.retired = set(), set()
         self.down, self.lost_seats = set(), set()
         self.servers, self.balancers = {}, set()
         self.etcd_id, self.learners, self.voters, self.started = "", set(), set(), {}
         self.urls, self.names = {}, {}
         self.former_balancers, self.rolled_back = {}, set()
         self.pages_without_copy = 0
-        self.log = []
+        self.last_alone, self.log = "h1", []
         self.join(state=HostState.ACTIVE, runs_balancer=True, **(first or {}))
         self.settle()
 
     def join(self, **fields):
         name = f"h{next(self.numbers)}"
-        fields = {"can_vote": True, "etcd_version": "3.5.16"} | fields
+        fields = {"can_vote": True, "version": "0.7.0", "etcd_version": "3.5.16"} | fields
         host = Host(id=name, name=name, address=name, servers=(name,), **fields)
         self.save(self.roster.with_host(host))
 
@@ -87,6 +92,10 @@ class Cluster:
         self.rolled_back.add(name)
 
     def save(self, roster):
+        if self.roster.uses_etcd and not roster.uses_etcd:
+            [last] = [host.name for host in roster.hosts if host.runs_balancer]
+            assert self.voters == self.balancers == {last}, "another balancer could still lead through etcd"
+            self.balancers = set()
         self.roster = replace(roster, generation=self.roster.generation + 1)
         if roster.etcd_id != self.etcd_id:
             self.etcd_id, self.learners, self.voters, self.started = roster.etcd_id, set(), set(), {}
@@ -95,7 +104,12 @@ class Cluster:
         name, seat = host.name, host.seat
         if name in self.down:
             return
-        self.applied[name] = host
+        self.applied[name], self.rosters[name] = host, self.roster
+        if host == self.roster.successor and (handover := self.roster.handover) not in self.taken_over:
+            [former] = [it.name for it in self.roster.hosts if it.runs_balancer and it != host]
+            if former not in self.down and self.rosters[former].handover == handover:
+                self.taken_over.add(handover)
+                self.retired.add((former, handover))
         if host.state is not HostState.STOPPING:
             new = SimpleNamespace(name=name, number=1, incarnation=1, draining=False, to_move=0)
             new.bytes_free, new.bytes_stored, new.disk_full = 100, 0, False
@@ -110,10 +124,18 @@ class Cluster:
         if name in self.voters and self.runs(name, "etcd") and self.has_quorum:
             self.urls[name] = steps.peer_url(host)
         if host.runs_balancer and (self.roster.uses_etcd or self.roster.external_peers):
-            assert self.balancers or self.former_balancers or name == "h1", (
+            assert self.balancers or self.former_balancers or name == self.last_alone, (
                 "an empty catalog started the shared log"
             )
             self.balancers.add(name)
+        if alone := [it for it in self.applied if self.serves_alone(it)]:
+            assert len(alone) == 1, f"two balancers serve: {self.log}"
+            self.last_alone = alone[0]
+
+    def serves_alone(self, name):
+        roster = self.rosters[name]
+        is_alone = self.runs(name, "balancer") and not (roster.uses_etcd or roster.external_peers)
+        return is_alone and (name, roster.handover) not in self.retired
 
     def runs(self, name, role):
         host = self.applied.get(name)
@@ -124,7 +146,9 @@ class Cluster:
             if version_problem(self.roster, host):
                 return False
             return bool(seat) and self.started.get(name) == seat and seat not in self.lost_seats
-        return host.runs_balancer or role == "webserver"
+        roster = self.rosters[name]
+        awaits_catalog = roster.successor == host and roster.handover not in self.taken_over
+        return (host.runs_balancer and not awaits_catalog) or role == "webserver"
 
     @property
     def has_quorum(self):
@@ -132,7 +156,10 @@ class Cluster:
 
     @property
     def is_serving(self):
-        has_balancer = any(self.runs(name, "balancer") for name in self.applied)
+        has_balancer = any(
+            self.runs(name, "balancer") and (name, self.rosters[name].handover) not in self.retired
+            for name in self.applied
+        )
         return has_balancer and (self.has_quorum or not self.roster.uses_etcd)
 
     def observe(self):
@@ -156,8 +183,8 @@ class Cluster:
         )  # fmt: skip
         reports = {
             name: HostReport(
-                host_id=name, version="", generation=0,
-                nodes=tuple(NodeReport(it, name) for it in ("etcd", "webserver") if self.runs(name, it)),
+                host_id=name, version="", generation=self.rosters[name].generation,
+                nodes=tuple(NodeReport(it, name) for it in ROLES if self.runs(name, it)),
                 lost_seat=host.seat.id if host.seat and host.seat.id in self.lost_seats else "",
             )
             for name, host in self.applied.items() if name not in self.down
@@ -257,6 +284,76 @@ def test_live_host_votes_until_its_successor_is_ready():
     assert [text for text in cluster.log if text in order] == order
 
 
+def roles(cluster):
+    """Return what makes clusters of one size alike, whatever their hosts are called."""
+    roster = cluster.roster
+    hosts = sorted((host.state, host.runs_balancer, bool(host.seat)) for host in roster.hosts)
+    return hosts, roster.copies, roster.uses_etcd, bool(roster.etcd_id), roster.handover, len(cluster.voters)
+
+
+@pytest.mark.parametrize("order", list(permutations(["h1", "h2", "h3"], 2)))
+@pytest.mark.parametrize("is_dead", [False, True])
+def test_cluster_that_shrinks_and_grows_is_like_one_that_was_founded_at_each_size(order, is_dead):
+    cluster = Cluster().grow(2)
+    cluster.down |= {order[0]} if is_dead else set()
+    for size, name in zip((2, 1), order, strict=True):
+        cluster.remove(name)
+        assert (cluster.settle(), roles(cluster)) == ([], roles(Cluster().grow(size - 1)))
+    for size in (2, 3):
+        assert roles(cluster.grow(1)) == roles(Cluster().grow(size - 1))
+
+
+def test_only_balancer_moves_after_the_pages():
+    cluster = Cluster({"can_vote": False}).grow(1, can_vote=False)
+    cluster.remove("h1")
+    assert cluster.settle() == []
+    assert cluster.log == [
+        "draining h1", "moving the balancer to h2", "the balancer has moved to h2", "stopping h1",
+        "forgetting the web server h1", "h1 is removed",
+    ]  # fmt: skip
+
+
+def test_handover_waits_for_a_successor_that_is_down_and_only_a_recovery_ends_it():
+    cluster = Cluster().grow(2, can_vote=False)
+    cluster.remove("h1")
+    while not cluster.roster.handover:
+        cluster.run_agent(cluster.roster.named("h1"))
+        cluster.coordinate()
+    cluster.down.add("h2")
+    assert "h2 to take over the catalog" in cluster.settle()
+    with pytest.raises(Refused, match=r"the balancer is moving to it.*dws host recover"):
+        cluster.remove("h2", force=True)
+    after = recovered(cluster.roster, cluster.roster.named("h1"))
+    assert (after.handover, after.balancers) == (None, ["tcp://h1:5600"])
+
+
+def test_old_host_keeps_etcd_in_use_and_the_only_balancer_in_place():
+    pair = Cluster().grow(1, version="0.6.0")
+    with pytest.raises(Refused, match=r"needs dws 0\.7\.0 .* first upgrade h2$"):
+        pair.remove("h1")
+    cluster = pair.grow(1)
+    cluster.remove("h3")
+    assert (cluster.settle(), cluster.voters) == ([], {"h1", "h2"})
+    cluster.restart(replace(cluster.roster.named("h2"), version="0.7.0"))
+    assert (cluster.settle(), cluster.voters) == ([], set())
+
+
+def test_last_host_keeps_one_copy_even_with_two_disks():
+    seen = Cluster().grow(1).observe()
+    seen.status.servers.append(SimpleNamespace(**vars(seen.status.servers[0]) | {"name": "h1-disk2"}))
+    roster = seen.roster.with_host(replace(seen.roster.named("h1"), servers=("h1", "h1-disk2")))
+    assert begin_removal(replace(seen, roster=roster), roster.named("h2"), force=False).copies == 1
+
+
+@pytest.mark.parametrize(
+    ("owners", "is_stranded"), [(["h1"], True), (["h1", "gone"], True), (["h1", "h2"], False), ([""], False)]
+)
+def test_proxy_is_stranded_if_only_the_leaving_host_reaches_an_upstream(owners, is_stranded):
+    roster = Cluster().grow(1).roster
+    proxy = Proxy("app.test", upstreams=tuple(ProxyUpstream("http://127.0.0.1:1", it) for it in owners))
+    assert ("dws proxy set app.test --on h2" in stranded_proxies([proxy], roster, roster.hosts[0])) == is_stranded
+
+
 def test_votes_spread_over_regions():
     cluster = Cluster({"place": "north"}).grow(2, place="north/b").grow(2, place="south")
     cluster.grow(1, place="west")
@@ -336,7 +433,7 @@ def test_operators_etcd_gets_three_balancers_and_no_members():
     ("hosts", "wanted_copies", "down", "name", "reason"),
     [
         (1, 0, "", "h1", "it is the last host"),
-        (2, 0, "", "h1", "no other host has a working balancer"),
+        (2, 0, "h2", "h1", "no other host has a live web server"),
         (2, 2, "", "h2", "2 copies need 2 live web servers"),
         (4, 0, "h3", "h2", "lose its majority. First bring back or remove h3"),
     ],
@@ -380,11 +477,11 @@ def test_removal_considers_a_web_server_that_the_balancer_has_not_seen(states, e
         assert begin_removal(seen, seen.roster.named("h3"), force=False).named("h3").state.is_leaving
 
 
-def disturb(cluster, rng):
+def disturb(cluster, rng, hosts_max):
     """Make one random change that the cluster is meant to survive."""
     host = rng.choice(cluster.roster.hosts)
     match rng.choice(["join", "join", "remove", "stop", "start", "roll back", "move", "upgrade etcd"]):
-        case "join" if len(cluster.roster.hosts) < 6:
+        case "join" if len(cluster.roster.hosts) < hosts_max:
             cluster.join(
                 place=rng.choice(["", "", "north", "south"]),
                 etcd_version=rng.choice(["3.5.16", "3.5.16", "3.5.16", "3.4.23"]),
@@ -408,12 +505,13 @@ def disturb(cluster, rng):
                 cluster.roll_back(host.name)
 
 
-@pytest.mark.parametrize("seed", [*range(40), 392])
-def test_overlapping_changes_never_stop_the_cluster_and_always_finish(seed):
+@pytest.mark.parametrize("hosts_max", [3, 6])
+@pytest.mark.parametrize("seed", [*range(25), 392])
+def test_overlapping_changes_never_stop_the_cluster_and_always_finish(seed, hosts_max):
     rng, cluster = random.Random(seed), Cluster()
     for _ in range(200):
         if rng.random() < 0.2:
-            disturb(cluster, rng)
+            disturb(cluster, rng, hosts_max)
         cluster.run_agent(rng.choice(cluster.roster.hosts))
         cluster.coordinate()
     cluster.down -= {host.name for host in cluster.roster.hosts}
@@ -426,5 +524,5 @@ def test_overlapping_changes_never_stop_the_cluster_and_always_finish(seed):
     assert {host.state for host in hosts} == {HostState.ACTIVE}
     assert set(cluster.servers) == {host.name for host in hosts}
     assert cluster.roster.copies == min(2, len(hosts))
-    assert len(cluster.voters) == (min(3, len(hosts)) if cluster.roster.uses_etcd or len(hosts) > 2 else 0)
+    assert len(cluster.voters) == (3 if len(hosts) > 2 else 0)
     assert cluster.balancers == cluster.voters == {it.name for it in hosts if cluster.runs(it.name, "etcd")}

@@ -1,0 +1,22 @@
+"""The record that this host has received the catalog in a handover, so that its balancer may start."""
+
+from pathlib import Path
+
+from dws.host.directory import HostDirectory
+from dws.host.roster import Host, Roster
+from dws.stores.atomic_files import write_atomic
+
+
+def awaits_catalog(directory: HostDirectory, roster: Roster, host: Host) -> bool:
+    """Return True if this host is the successor in a handover, and has yet to receive the catalog."""
+    handover = roster.handover
+    return handover is not None and handover.host_id == host.id and not _record(directory, roster).exists()
+
+
+def record_takeover(directory: HostDirectory, roster: Roster) -> None:
+    write_atomic(_record(directory, roster), "This host has received the catalog from another host.\n")
+
+
+def _record(directory: HostDirectory, roster: Roster) -> Path:
+    assert roster.handover is not None
+    return directory.balancer / f"handover-{roster.handover.generation}"

@@ -1,0 +1,62 @@
+"""Moves the only balancer of a cluster without etcd away from a host that is leaving.
+
+The roster first gives the successor a balancer too, which waits for the catalog. The two hosts then hand the
+catalog over by themselves, because the roster cannot be written in between. For the same reason, nothing can
+cancel a handover.
+"""
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from dws.host.coordinator.steps import Observation, Save, Steps, Wait
+from dws.host.roster import Handover, Host, HostState, Roster
+from dws.primitives.versions import is_at_least
+from dws.protocol.capacity import is_emptied
+from dws.tenancy.records.old_nodes import Feature
+
+#: An older agent would start the successor's balancer at once, and an older coordinator would keep etcd.
+SINGLE_BALANCER_CHANGES: Final = Feature("moving the only balancer needs", (0, 7))
+
+
+def old_hosts(roster: Roster) -> list[str]:
+    """Return the names of the hosts that keep the cluster from moving its balancer or giving up etcd."""
+    involved = (it for it in roster.hosts if it.runs_balancer or not it.state.is_leaving)
+    return [it.name for it in involved if not is_at_least(it.version, SINGLE_BALANCER_CHANGES.release)]
+
+
+def needs_handover(roster: Roster) -> bool:
+    """Return True if the only balancer is on a leaving host, or has begun to move."""
+    is_leaving = any(host.runs_balancer and host.state.is_leaving for host in roster.hosts)
+    return roster.handover is not None or (is_leaving and not (roster.uses_etcd or roster.external_peers))
+
+
+def plan_handover(seen: Observation) -> Steps:
+    roster = seen.roster
+    if roster.handover is None:
+        yield from _begin(seen, next(host for host in roster.hosts if host.runs_balancer))
+    elif successor := roster.successor:
+        report = seen.reports.get(successor.id)
+        if report and report.generation >= roster.handover.generation and seen.running(successor, "balancer"):
+            hosts = tuple(replace(host, runs_balancer=host == successor) for host in roster.hosts)
+            moved = replace(roster, hosts=hosts, handover=None)
+            yield Save(f"the balancer has moved to {successor.name}", moved)
+        else:
+            yield Wait(f"{successor.name} to take over the catalog")
+
+
+def _begin(seen: Observation, host: Host) -> Steps:
+    """Choose a successor. The pages move first, so that a removal can be cancelled for most of its time."""
+    roster = seen.roster
+    if not all(map(is_emptied, seen.servers_of(host))):
+        return
+    active = (it for it in roster.hosts if it.state is HostState.ACTIVE and it.id in seen.reports)
+    successor = next((it for it in active if not seen.reports[it.id].copy_problem), None)
+    if old := old_hosts(roster):
+        yield Wait(f"an upgrade of {', '.join(old)}")
+    elif successor is None:
+        yield Wait(f"a host with a current copy of the catalog to replace the balancer on {host.name}")
+    else:
+        begun = roster.with_host(replace(successor, runs_balancer=True))
+        handover = Handover(successor.id, roster.generation + 1)
+        yield Save(f"moving the balancer to {successor.name}", replace(begun, handover=handover))
