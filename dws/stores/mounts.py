@@ -14,7 +14,12 @@ _ESCAPE: Final = re.compile(r"\\([0-7]{3})")
 
 
 def refuse_unmounted(directory: Path) -> None:
-    """Raise Refused if /etc/fstab puts the directory on a file system that is not mounted."""
+    """Raise Refused if a link or /etc/fstab puts the directory on a file system that is not mounted."""
+    if directory.is_symlink() and not directory.exists():
+        raise Refused(
+            f"{directory} is a link to {directory.readlink()}, which is missing: mount its disk, or create"
+            " that directory"
+        )
     expected, mounted = _mount_point(directory, _EXPECTED), _mount_point(directory, _MOUNTED)
     if expected and mounted and not mounted.is_relative_to(expected):
         raise Refused(

@@ -6,6 +6,7 @@ from typing import Final
 
 from dws.auth.keys import ClusterKeys
 from dws.cli.setup import system
+from dws.cli.setup.options import checked_disk
 from dws.cli.setup.services import BALANCER, GATEWAY
 from dws.cli.setup.settings_file import DIRECTORY, KEYS_FILE, settings_of
 from dws.installation.units import HOST, UNITS
@@ -53,5 +54,10 @@ def drop_in_text(disks: Iterable[Path]) -> str:
     old = [line for line in system.read(DROP_IN).splitlines(keepends=True) if line.startswith("ReadWrite")]
     # With the minus sign, the service also starts while a disk is missing.
     new = [f'ReadWritePaths="-{disk.resolve()}"\n' for disk in disks]
-    paths = "".join(dict.fromkeys(old + new))
-    return f"# Written by `dws setup`. Make your own changes with `systemctl edit dws`.\n[Service]\n{paths}"
+    text = "# Written by `dws setup`. Make your own changes with `systemctl edit dws`.\n"
+    if not DIRECTORY.path.is_symlink():
+        return f"{text}[Service]\n{''.join(dict.fromkeys(old + new))}"
+    # systemd refuses a state directory that is a link, and would not wait for the volume behind it.
+    target = checked_disk(DIRECTORY.path.resolve(), f"the link {DIRECTORY.path}")
+    paths = "".join(dict.fromkeys([*old, *new, f"ReadWritePaths={DIRECTORY.path}\n"]))
+    return f'{text}[Unit]\nRequiresMountsFor="{target}"\n[Service]\nStateDirectory=\n{paths}'

@@ -47,11 +47,11 @@ def _as_endpoint(text: str) -> str:
     return f"tcp://{text}" if port else Address(host, DEFAULT_PORT).endpoint
 
 
-def checked_disk(flag: Path) -> Path:
-    """Return the absolute path of a --disk. Raise ConfigError if the service could not be given that path."""
+def checked_disk(flag: Path, label: str = "--disk") -> Path:
+    """Return the absolute path of a disk. Raise ConfigError if the service could not be given that path."""
     path = Path(os.path.abspath(flag))
     if not str(path).isprintable() or set(str(path)) & set(',"\\%'):
-        raise ConfigError(f'--disk: {str(path)!r} has one of , " \\ % or a control character; choose another')
+        raise ConfigError(f'{label}: {str(path)!r} has one of , " \\ % or a control character; rename it')
     if hidden := next(filter(path.resolve().is_relative_to, _HIDDEN), None):
-        raise ConfigError(f"--disk: the service's sandbox hides {hidden}; mount the disk below /mnt or /srv")
+        raise ConfigError(f"{label}: the service's sandbox hides {hidden}; mount the disk below /mnt or /srv")
     return path
