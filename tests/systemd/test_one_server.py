@@ -293,11 +293,11 @@ def switch_off_in_turn(chosen: list[Host], members: list[Host], visitor: Host, k
 
 
 def replace_dead_host(dead: Host, survivors: list[Host], new: Host, key: dict[str, str]) -> None:
-    remove, invite, setup = "".join(AVAILABILITY.commands("Replace a lost host")).splitlines()
+    invite, setup, remove = "".join(AVAILABILITY.commands("Replace a lost host")).splitlines()
     before = [installed_state(host) for host in survivors]
     dead.close()
-    print(survivors[0].run(remove.replace("NAME", dead.name)))
     join(survivors[0], new, invite, setup)
+    print(survivors[0].run(remove.replace("NAME", dead.name)))
     wait_until_redundant(new)
     assert s3(survivors[0], new, key, "first") == "first 200"
     assert [installed_state(host) for host in survivors] == before
