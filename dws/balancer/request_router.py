@@ -76,7 +76,7 @@ _TEXT_MAX: Final = 500
 _NO_CATALOG: Final = Error(Refused.code, "cannot copy the catalog while it is being rebuilt")
 _RECOVERING: Final = Error(TryAgain.code, "the balancer is adding the newest writes from the disks", 0.1)
 
-Machine = Balancer | Rebuild | Standby | Retired
+Machine = Balancer | Rebuild | Standby
 
 #: The limit on bytes being forwarded, and the overhead per request. Beyond it, clients get `try-again`.
 RELAYED_BYTES: Final = 16 << 20
@@ -186,7 +186,7 @@ class RequestRouter:
         self._held_back_bytes = 0
         self.take(machine)
 
-    def take(self, machine: Machine) -> None:
+    def take(self, machine: Machine | Retired) -> None:
         """Make `machine` (a leader, standby or catalog rebuild) the receiver of all further requests."""
         self.machine = machine
         self.locate: Callable[[Locate, float], Any] = machine.locate

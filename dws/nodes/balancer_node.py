@@ -256,7 +256,7 @@ class BalancerNode:
             Log: lambda effect: _log.log(logging.getLevelName(effect.level.upper()), effect.text),
         }
 
-    def _set_machine(self, machine: Machine, recorder: "Recorder | None") -> None:
+    def _set_machine(self, machine: Machine | Retired, recorder: "Recorder | None") -> None:
         self.machine = machine
         self._recorder = recorder
         self._handle_in = (recorder or machine).handle
@@ -264,7 +264,7 @@ class BalancerNode:
         if recorder is not None:
             self.front.locate = recorder.locate
 
-    def replace(self, machine: Machine, recorder: "Recorder | None", cluster: bytes) -> None:
+    def replace(self, machine: Machine | Retired, recorder: "Recorder | None", cluster: bytes) -> None:
         """Swap the state machine, as when a standby becomes leader. Keep the listening sockets, and drop the
         old state machine's pending requests."""
         for number in list(self._links):

@@ -7,6 +7,7 @@ from typing import Final
 
 from dws.balancer.balancer import Balancer
 from dws.balancer.rebuild import Rebuild
+from dws.balancer.retired import Retired
 from dws.protocol.names import format_version
 from dws.sim.cluster import apply_change
 from dws.sim.environment.buckets import bucket_of
@@ -101,7 +102,7 @@ class VersionChecks:
             return
         machine = node.machine
         # A leader shows a durable change only after the caching gateways have confirmed it.
-        if isinstance(machine, Rebuild) or (
+        if isinstance(machine, Rebuild | Retired) or (
             isinstance(machine, Balancer) and machine.decisions.durable != disk.decision
         ):
             return

@@ -9,6 +9,8 @@ from msgspec.structs import replace
 
 from dws.balancer import catalog_feed
 from dws.balancer.catalog_feed import HOLD_S, POLL_S, SILENT_S, WAIT_S, Backlog, CatalogFeed, Point
+from dws.balancer.core.events import ClientAsked, Persisted
+from dws.balancer.retired import Retired
 from dws.protocol.effects import Answer
 from dws.protocol.messages import Follow, Followed, HostsBehind, Outcome, Ping
 from dws.stores.catalog import freshness
@@ -100,6 +102,33 @@ def test_only_a_withdrawal_waits_and_only_for_a_running_host(name, is_removed, i
         assert leader.answers(10.0) == ([outcome] if host == "is down" else [])
         later = leader.ask(leader.poll(end), 10.1) if host == "follows" else leader.answers(10.0 + HOLD_S)
         assert (outcome in later) == (host != "is down")
+
+
+def test_successor_gets_a_final_reply_only_with_the_last_decision_of_a_retired_balancer(monkeypatch):
+    monkeypatch.setattr(catalog_feed, "_REPLY_BYTES", 1)
+    leader = Leader()
+    feed, end = leader.feed, leader.publish()
+    assert not leader.ask(leader.poll(end, takes_over=True))[0].is_final and not feed.should_retire
+
+    feed.successor = "tcp://b:5600"
+    for number in (1, 2):
+        leader.desk.put(number, f"/{number}", on=("a",))
+    end = leader.publish()
+    for poll in (leader.poll(end), leader.poll(end - 2, takes_over=True)):
+        assert not leader.ask(poll)[0].is_final and not feed.should_retire
+    assert not leader.ask(leader.poll(end - 1, takes_over=True))[0].is_final and feed.should_retire
+
+    feed.is_retired = True
+    polls = (leader.poll(it, takes_over=True, may_wait=True) for it in (end - 2, end - 1, end))
+    assert [leader.ask(poll)[0].is_final for poll in polls] == [False, True, True]
+    assert not leader.ask(leader.poll(end))[0].is_final
+    assert leader.ask(leader.poll(end, takes_over=True, nonce=1))[0].code == "stale"
+
+
+def test_retired_balancer_acknowledges_nothing_and_names_its_successor():
+    retired = Retired("tcp://b:5600", 0.0)
+    assert retired.handle(Persisted(1), 0.0) == []
+    assert retired.handle(ClientAsked(7, Ping()), 0.0)[0].message.leader == "tcp://b:5600"
 
 
 def test_replaced_catalog_does_not_look_current(tmp_path):

@@ -1,7 +1,10 @@
 """Real hosts leave a cluster, by removal and by failure, until one is left."""
 
 import json
-from contextlib import closing
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
 
 import pytest
 
@@ -21,6 +24,27 @@ def fill(host: Host) -> None:
             client.put({name: content})
 
 
+@contextmanager
+def writing(host: Host) -> Iterator[list[str]]:
+    """Write pages without a pause and without a gateway. Yield the list of the acknowledged ones."""
+    written, stopping = [], threading.Event()
+
+    def write() -> None:
+        with host.client(timeout_s=120) as client:
+            while not stopping.is_set():
+                name = f"/load/{len(written)}"
+                client.put({name: name.encode()})
+                written.append(name)
+
+    with ThreadPoolExecutor() as pool:
+        writer = pool.submit(write)
+        try:
+            yield written
+        finally:
+            stopping.set()
+    writer.result()
+
+
 def check_pages(host: Host, written: list[str]) -> None:
     wanted = PAGES | {name: name.encode() for name in written}
     with host.client() as client:
@@ -31,19 +55,21 @@ def check_pages(host: Host, written: list[str]) -> None:
 def check_as_founded(first: Host, *others: Host) -> None:
     """Wait until the hosts are like those of a new cluster of one or two."""
 
-    def state() -> tuple:
+    def listed() -> tuple:
         listing = json.loads(first.command("host", "ls", "--json", check=False).stdout)
         hosts = [(it["roles"], it["health"]) for it in listing["hosts"]]
-        patterns = "etcd", "*/catalog.mdb"
-        paths = [[str(it.relative_to(host.directory.path)) for pattern in patterns
-                  for it in host.directory.path.glob(pattern)] for host in (first, *others)]  # fmt: skip
-        return hosts, paths, listing["copies"], listing["waiting_for"], ["etcd" in it.nodes() for it in others]
+        return hosts, listing["copies"], listing["waiting_for"]
 
-    roles, count = ["webserver", "gateway"], len(others)
-    hosts = [(["balancer", *roles], "healthy"), *[(roles, "healthy")] * count]
-    paths = [["balancer/catalog.mdb"], *[["catalog-copy/catalog.mdb"]] * count]
-    until(lambda: state() == (hosts, paths, 1 + count, "", [False] * count), "the state of a new cluster")
-    assert "etcd" not in first.nodes()
+    def stores(host: Host) -> list[str]:
+        path = host.directory.path
+        return [it.parent.name for it in path.glob("*/catalog.mdb")] + [it.name for it in path.glob("etcd")]
+
+    roles = ["webserver", "gateway"]
+    hosts = [(["balancer", *roles], "healthy"), *((roles, "healthy") for _ in others)]
+    until(lambda: listed() == (hosts, len(hosts), ""), "the roles of a new cluster")
+    wanted = [["balancer"], *(["catalog-copy"] for _ in others)]
+    until(lambda: list(map(stores, (first, *others))) == wanted, "the files of a new cluster")
+    assert not any("etcd" in host.nodes() for host in (first, *others))
     until(lambda: first.command("doctor", check=False).exit_code == 0, "the doctor finds no problem")
 
 
@@ -79,14 +105,15 @@ def test_single_host_moves_to_a_new_server_under_load(hosts):
     old = hosts.new().start("--name", "old")
     fill(old)
     new = hosts.new()
-    volume = hosts.directory / "volume"
+    new.directory.path.symlink_to(volume := hosts.directory / "volume")
+    new.start(wait=False).wait_for_log("is missing: mount its disk")
+    new.process.wait(120)
     volume.mkdir()
-    new.directory.path.symlink_to(volume)
     new.start("--join", old.invite(), "--name", "new")
 
-    old.command("proxy", "add", "app.test", f"unix:{hosts.directory}/app.sock", "--yes")
+    old.command("proxy", "add", "app.test", f"unix:{hosts.directory}/app.sock")
     assert "dws proxy set app.test --on new" in old.command("host", "remove", "old", check=False).stderr
-    old.command("proxy", "rm", "app.test", "--yes")
+    old.command("proxy", "rm", "app.test")
 
     with closing(Load(new)) as load:
         assert "old is removed" in old.command("host", "remove", "old").stdout
@@ -113,15 +140,36 @@ def test_move_continues_after_a_host_is_killed(hosts, victim, witness, line):
     old = hosts.new().start("--name", "old")
     fill(old)
     named = {"old": old, "new": (new := hosts.join(old, "--name", "new"))}
-    with closing(Load(old if victim == "new" else new)) as load:
+    with writing(new) as written:
         old.command("host", "remove", "old", "--no-wait")
         named[witness].wait_for_log(line)
         named[victim].kill()
         named[victim].start(wait=False)
-        new.wait_for_roster(lambda it: it.balancers == [new.entry.balancer.endpoint], "the handover ends")
-    assert old.process.wait(120) == exits.REMOVED
+        assert old.process.wait(120) == exits.REMOVED
     check_as_founded(new)
-    check_pages(new, load.written)
+    check_pages(new, written)
+
+
+@pytest.mark.release
+@pytest.mark.timeout(900)
+def test_cluster_gives_up_etcd_although_its_hosts_are_killed(hosts):
+    first = hosts.new().start("--name", "a")
+    second, _ = hosts.join(first, "--name", "b"), hosts.join(first, "--name", "c")
+    fill(first)
+    first.wait_until_highly_available()
+    with writing(second) as written:
+        first.command("host", "remove", "c", "--no-wait")
+        for victim, has_come_far_enough in [
+            (second, lambda it: len(it.balancers) < 3),
+            (first, lambda it: sum(bool(host.seat) for host in it.hosts) <= 1),
+            (first, lambda it: not it.uses_etcd),
+        ]:
+            victim.wait_for_roster(has_come_far_enough, "the next step")
+            victim.kill()
+            victim.start(wait=False)
+        first.wait_for_log("\nup: ")
+    check_as_founded(first, second)
+    check_pages(first, written)
 
 
 @pytest.mark.release

@@ -106,7 +106,7 @@ def _begin(store: RosterStore, name: str, force: bool) -> None:
     if stranded:
         output.warn(output.printable(stranded))
     if after.balancers == [_named(after, name).balancer.endpoint]:
-        output.warn(f"the balancer moves, so native clients that name {after.balancers[0]} need a new address")
+        output.warn(f"the balancer moves, so native clients of {after.balancers[0]} need its new address")
     if after.copies < before.copies:
         output.warn(f"the number of copies of each page falls to {after.copies} until another host joins")
     if _count_staying(after) < VOTERS <= _count_staying(before):

@@ -138,7 +138,8 @@ def _balancer(situation: Situation) -> Iterator[WantedNode]:
     values = situation.options.nodes[BALANCER] | _addresses(situation) | {"port": host.port, "peers": None}
     arguments = _arguments(situation, BALANCER, host.name, directory.balancer, values)
     arguments += ("--directives", str(directory.directives_file))
-    yield WantedNode(BALANCER, host.name, directory.balancer, arguments, problem, "", situation.awaits_catalog)
+    is_waiting = situation.awaits_catalog
+    yield WantedNode(BALANCER, host.name, directory.balancer, arguments, problem, is_waiting=is_waiting)
 
 
 def _webservers(situation: Situation) -> Iterator[WantedNode]:

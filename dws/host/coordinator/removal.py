@@ -58,8 +58,10 @@ def _needed_for_votes(seen: Observation, roster: Roster, host: Host) -> str:
             "the balancer is moving to it. Let that finish or, if this host is lost, use `dws host recover`"
             " on the host that had the balancer"
         )
-    if host.runs_balancer and not needs_handover(roster) and not any(
-        it.runs_balancer and it.balancer.endpoint in seen.live_balancers for it in staying
+    if (
+        host.runs_balancer
+        and not needs_handover(roster)
+        and not any(it.runs_balancer and it.balancer.endpoint in seen.live_balancers for it in staying)
     ):
         return "no other host has a working balancer. Try again when `dws host ls` shows no change under way"
     voters = [it for it in staying if it.seat and it.seat.is_voter]

@@ -58,6 +58,8 @@ def _leave_etcd(seen: Observation) -> Steps:
     balancers = [each.endpoint for each in seen.status.balancers]
     if balancers == [host.balancer.endpoint for host in voters] and len(voters) == len(seen.members) == 1:
         yield Save(f"{voters[0].name} continues without etcd", without_etcd(seen.roster))
+    else:
+        yield Wait("all hosts but one to give up their vote")
 
 
 def _wanted_voters(seen: Observation) -> list[Host]:

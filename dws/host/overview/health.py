@@ -23,7 +23,7 @@ def roles_of(host: Host, seen: Snapshot) -> list[str]:
 
 def is_leader(host: Host, seen: Snapshot) -> bool:
     if seen.status and not seen.status.balancers:
-        return host.runs_balancer
+        return host.runs_balancer and host != seen.roster.successor
     balancer = seen.balancer_of(host)
     return balancer is not None and balancer.state == LEADING
 

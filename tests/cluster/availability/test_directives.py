@@ -6,20 +6,22 @@ from threading import Event
 
 import pytest
 
+from dws.errors import TimedOut, TryAgain, Unreachable
 from dws.host.directory import save_document
 from dws.nodes.directives import Directives
 from dws.supervisor import etcd_members
 from tests.support.launcher.launch import NodeCluster
+from tests.support.ports import free_port
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not etcd_members.is_installed(), reason="needs etcd")]
 
 
-def direct(running: NodeCluster, name: str, copies: int, peers: str = "") -> None:
+def direct(running: NodeCluster, name: str, copies: int, peers: str = "", successor: str = "") -> None:
     file = running.directory / f"{name}.json"
     if not file.exists():
         running.nodes[name].arguments += ["--directives", str(file), "--name", name]
-    save_document(file, Directives(copies, peers))
+    save_document(file, Directives(copies, peers, successor=successor))
 
 
 def start_etcd(running: NodeCluster) -> str:
@@ -84,3 +86,13 @@ def test_balancer_follows_its_directives_and_loses_no_write(cluster: Callable[..
             done.set()
     assert (running.data("balancer-2") / "catalog.mdb.replaced").exists()
     running.check_all_stored(writes.result())
+
+
+def test_balancer_that_starts_with_a_successor_serves_nobody(cluster: Callable[..., NodeCluster]) -> None:
+    running = cluster()
+    running.stop("balancer")
+    direct(running, "balancer", 1, successor=f"tcp://127.0.0.1:{free_port()}")
+    running.start("balancer")
+    running.wait_logged("balancer", "the balancer is moving to")
+    with running.client(timeout_s=1) as client, pytest.raises((TimedOut, TryAgain, Unreachable)):
+        client.put({"/late": b"late"})

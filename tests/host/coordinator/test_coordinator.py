@@ -351,7 +351,8 @@ def test_last_host_keeps_one_copy_even_with_two_disks():
 def test_proxy_is_stranded_if_only_the_leaving_host_reaches_an_upstream(owners, is_stranded):
     roster = Cluster().grow(1).roster
     proxy = Proxy("app.test", upstreams=tuple(ProxyUpstream("http://127.0.0.1:1", it) for it in owners))
-    assert ("dws proxy set app.test --on h2" in stranded_proxies([proxy], roster, roster.hosts[0])) == is_stranded
+    text = stranded_proxies([proxy], roster, roster.named("h1"))
+    assert ("dws proxy set app.test --on h2" in text) == is_stranded
 
 
 def test_votes_spread_over_regions():
