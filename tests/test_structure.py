@@ -46,6 +46,7 @@ PURE_IN_IO_PACKAGES = (
     "dws.host.coordinator.recovery", "dws.bulk.removal.plan", "dws.bulk.moves.rules",
     "dws.host.coordinator.steps", "dws.host.coordinator.plan", "dws.host.coordinator.votes",
     "dws.host.coordinator.removal", "dws.host.etcd.member", "dws.host.etcd.upkeep_policy",
+    "dws.host.coordinator.succession",
     "dws.host.joining.admission", "dws.host.joining.first_address", "dws.host.joining.invitation",
     "dws.host.moving.rules", "dws.host.etcd.versions", "dws.host.etcd.crashes",
     "dws.host.link.messages", "dws.host.overview.health", "dws.host.overview.snapshot",

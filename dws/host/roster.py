@@ -127,7 +127,7 @@ class Turn(Struct, frozen=True):
     digest: str
 
 
-class Handover(Struct, frozen=True):
+class Succession(Struct, frozen=True):
     """The move of the only balancer to this host. `generation` is that of the roster that began it."""
 
     host_id: str
@@ -147,7 +147,7 @@ class Roster(Struct, frozen=True, kw_only=True):
         etcd_version: The oldest version that a member of that etcd runs, or "" if it is unknown.
         uses_etcd: True once the balancers share their log through that etcd.
         external_peers: The address of an etcd that the operator runs. dws then manages none.
-        handover: While it is set, two hosts have `runs_balancer`, but at most one of them serves.
+        succession: While it is set, two hosts have `runs_balancer`, but at most one of them serves.
     """
 
     id: str
@@ -162,7 +162,7 @@ class Roster(Struct, frozen=True, kw_only=True):
     uses_etcd: bool = False
     external_peers: str = ""
     invitations: tuple[OpenInvitation, ...] = ()
-    handover: Handover | None = None
+    succession: Succession | None = None
 
     @property
     def balancers(self) -> list[str]:
@@ -172,7 +172,7 @@ class Roster(Struct, frozen=True, kw_only=True):
     @property
     def successor(self) -> Host | None:
         """The host to which the only balancer is moving, if it is."""
-        return self.host(self.handover.host_id) if self.handover else None
+        return self.host(self.succession.host_id) if self.succession else None
 
     @property
     def last_known_s(self) -> float:

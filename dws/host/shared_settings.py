@@ -95,7 +95,7 @@ def peers_error(roster: Roster, peers: str) -> str | None:
     """Return why the cluster cannot change to this value of --peers, or None if it can."""
     if peers != NO_PEERS and roster.etcd_id:
         return "this cluster already has an etcd that dws manages; leave out --peers"
-    if peers != NO_PEERS and roster.handover:
+    if peers != NO_PEERS and roster.succession:
         return "the balancer is moving to another host; leave out --peers until that has finished"
     if peers == NO_PEERS and roster.external_peers and len(roster.balancers) > 1:
         return (

@@ -138,7 +138,7 @@ def _wait(store: RosterStore, host: Host) -> None:
                 last, changed_at = progress, time.monotonic()
             elif time.monotonic() - changed_at > _STALLED_S:
                 text = f"the removal of {host.name} is still {progress}. It continues in the background"
-                if (roster := store.known) and roster.host(host.id) and not roster.handover:
+                if (roster := store.known) and roster.host(host.id) and not roster.succession:
                     text += f"; `dws host remove {host.name} --cancel` ends it"
                 raise TimedOut(text)
             bar.report(output.printable(progress))

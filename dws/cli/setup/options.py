@@ -51,7 +51,8 @@ def checked_disk(flag: Path, label: str = "--disk") -> Path:
     """Return the absolute path of a disk. Raise ConfigError if the service could not be given that path."""
     path = Path(os.path.abspath(flag))
     if not str(path).isprintable() or set(str(path)) & set(',"\\%'):
-        raise ConfigError(f'{label}: {str(path)!r} has one of , " \\ % or a control character; rename it')
+        text = f'{str(path)!r} has one of , " \\ % or a control character; choose another'
+        raise ConfigError(f"{label}: {text}")
     if hidden := next(filter(path.resolve().is_relative_to, _HIDDEN), None):
         raise ConfigError(f"{label}: the service's sandbox hides {hidden}; mount the disk below /mnt or /srv")
     return path

@@ -1,7 +1,7 @@
 """Keeps a copy of the leader's catalog on a host that runs no balancer.
 
-The host's gateway reads the copy while no balancer answers, and `dws host recover` starts from it. In a
-handover, the copy follows the former balancer to its last decision, and then becomes this host's catalog.
+The host's gateway reads the copy while no balancer answers, and `dws host recover` starts from it. If the
+only balancer moves to this host, the copy follows it to its last decision, and then becomes the catalog.
 """
 
 import logging

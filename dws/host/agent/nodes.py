@@ -76,7 +76,7 @@ def write_node_files(directory: HostDirectory, options: HostOptions, roster: Ros
     if host.runs_balancer:
         peers = seats.peers_of(directory, roster) if roster.uses_etcd else roster.external_peers or NO_PEERS
         successor = it.balancer.endpoint if (it := roster.successor) and it.id != host.id else ""
-        has_copies = bool(roster.handover) or not all(each.runs_balancer for each in roster.hosts)
+        has_copies = bool(roster.succession) or not all(each.runs_balancer for each in roster.hosts)
         directives = Directives(roster.copies, peers, last_known_hosts(roster), has_copies, successor)
         file = directory.directives_file
         update(file, JSON.with_checksum(file, msgspec.json.encode(directives)))

@@ -1,4 +1,4 @@
-"""The record that this host has received the catalog in a handover, so that its balancer may start."""
+"""The record that this host has taken over the only balancer's catalog, so that its balancer may start."""
 
 from pathlib import Path
 
@@ -8,9 +8,9 @@ from dws.stores.atomic_files import write_atomic
 
 
 def awaits_catalog(directory: HostDirectory, roster: Roster, host: Host) -> bool:
-    """Return True if this host is the successor in a handover, and has yet to receive the catalog."""
-    handover = roster.handover
-    return handover is not None and handover.host_id == host.id and not _record(directory, roster).exists()
+    """Return True if this host is the roster's successor, and has yet to receive the catalog."""
+    successor = roster.successor
+    return successor is not None and successor.id == host.id and not _record(directory, roster).exists()
 
 
 def record_takeover(directory: HostDirectory, roster: Roster) -> None:
@@ -18,5 +18,5 @@ def record_takeover(directory: HostDirectory, roster: Roster) -> None:
 
 
 def _record(directory: HostDirectory, roster: Roster) -> Path:
-    assert roster.handover is not None
-    return directory.balancer / f"handover-{roster.handover.generation}"
+    assert roster.succession is not None
+    return directory.balancer / f"succession-{roster.succession.generation}"

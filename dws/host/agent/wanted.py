@@ -126,7 +126,7 @@ def _balancer(situation: Situation) -> Iterator[WantedNode]:
         return
     problem = ""
     # One of several balancers gets the catalog from the leader.
-    is_alone = roster.handover or len(balancer_endpoints(roster, situation.options)) == 1
+    is_alone = roster.succession or len(balancer_endpoints(roster, situation.options)) == 1
     if situation.awaits_catalog:
         problem = "this host is still taking over the catalog"
     elif situation.has_lost_catalog and is_alone:

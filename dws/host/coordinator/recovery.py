@@ -13,7 +13,7 @@ _GENERATIONS_SKIPPED: Final = 1_000_000
 
 def recovered(roster: Roster, survivor: Host) -> Roster:
     """Return the roster in which `survivor` runs the only balancer, without any etcd. No host is removed."""
-    roster = replace(roster, external_peers="", handover=None)
+    roster = replace(roster, external_peers="", succession=None)
     roster = roster.with_host(replace(survivor, state=HostState.ACTIVE))
     hosts = tuple(replace(host, runs_balancer=host.id == survivor.id) for host in roster.hosts)
     # The saved roster may list an invitation as open that has been used since.

@@ -5,8 +5,8 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from dws.errors import Refused
-from dws.host.coordinator.handover import SINGLE_BALANCER_CHANGES, needs_handover, old_hosts
 from dws.host.coordinator.steps import DrainServer, ForgetGateway, ForgetNode, Observation, Save, Steps, Wait
+from dws.host.coordinator.succession import SINGLE_BALANCER_CHANGES, needs_succession, old_hosts
 from dws.host.roster import Host, HostState, Roster
 from dws.protocol.capacity import Capacity, data_bytes_of, is_emptied
 from dws.protocol.limits import REBUILD_EPOCH_STEP
@@ -24,7 +24,7 @@ def begin_removal(seen: Observation, host: Host, *, force: bool) -> Roster:
         roster = replace(roster, copies=min(roster.copies, len(storing)))
     if reason := _needed_for_votes(seen, roster, host) or _needed_for_pages(seen, roster, host, force):
         raise Refused(f"cannot remove {host.name}: {reason}")
-    if host.runs_balancer and needs_handover(roster) and (old := old_hosts(roster)):
+    if host.runs_balancer and needs_succession(roster) and (old := old_hosts(roster)):
         raise SINGLE_BALANCER_CHANGES.refusal(old)
     return roster
 
@@ -53,14 +53,14 @@ def _needed_for_votes(seen: Observation, roster: Roster, host: Host) -> str:
     staying = [it for it in roster.hosts if not it.state.is_leaving]
     if not staying:
         return "it is the last host"
-    if roster.handover and roster.handover.host_id == host.id:
+    if roster.succession and roster.succession.host_id == host.id:
         return (
             "the balancer is moving to it. Let that finish or, if this host is lost, use `dws host recover`"
             " on the host that had the balancer"
         )
     if (
         host.runs_balancer
-        and not needs_handover(roster)
+        and not needs_succession(roster)
         and not any(it.runs_balancer and it.balancer.endpoint in seen.live_balancers for it in staying)
     ):
         return "no other host has a working balancer. Try again when `dws host ls` shows no change under way"

@@ -11,7 +11,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dws.host.coordinator.handover import needs_handover, old_hosts, plan_handover
 from dws.host.coordinator.steps import (
     AddLearner,
     ForgetNode,
@@ -22,6 +21,7 @@ from dws.host.coordinator.steps import (
     Steps,
     Wait,
 )
+from dws.host.coordinator.succession import needs_succession, old_hosts, plan_succession
 from dws.host.etcd.member import Member, peer_url
 from dws.host.etcd.versions import parse_version, version_problem
 from dws.host.roster import VOTERS, Host, HostState, Roster, Seat
@@ -38,12 +38,12 @@ def plan_votes(seen: Observation) -> Steps:
         yield from _plan_members(seen, wanted)
         if gives_up_etcd(roster):
             yield from _leave_etcd(seen)
-    elif not needs_handover(roster):
+    elif not needs_succession(roster):
         yield from _build_etcd(seen, wanted)
     elif roster.etcd_id:
         yield _discard_etcd(roster)
     else:
-        yield from plan_handover(seen)
+        yield from plan_succession(seen)
 
 
 def gives_up_etcd(roster: Roster) -> bool:

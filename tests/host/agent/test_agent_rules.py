@@ -12,7 +12,7 @@ from dws.host.agent.wanted import Situation, WantedNode, wanted_nodes
 from dws.host.directory import HostDirectory
 from dws.host.disks import Disk, DiskState
 from dws.host.private_default import founding_settings
-from dws.host.roster import Handover, Host, HostState, Roster, Seat
+from dws.host.roster import Host, HostState, Roster, Seat, Succession
 from dws.host.shared_settings import with_settings
 
 A = Host(id="1", name="a", address="192.0.2.1", state=HostState.ACTIVE, runs_balancer=True)
@@ -60,9 +60,9 @@ def test_only_one_of_several_balancers_may_start_without_its_catalog() -> None:
     assert not nodes(PAIR, has_lost_catalog=True)["balancer"].problem
 
 
-def test_no_balancer_starts_without_the_catalog_during_a_handover() -> None:
-    assert nodes(replace(PAIR, handover=Handover(A.id, 1)), awaits_catalog=True)["balancer"].problem
-    assert nodes(replace(PAIR, handover=Handover(B.id, 1)), has_lost_catalog=True)["balancer"].problem
+def test_no_balancer_starts_without_the_catalog_during_a_succession() -> None:
+    assert nodes(replace(PAIR, succession=Succession(A.id, 1)), awaits_catalog=True)["balancer"].problem
+    assert nodes(replace(PAIR, succession=Succession(B.id, 1)), has_lost_catalog=True)["balancer"].problem
 
 
 def test_shared_acme_opens_the_gateway_but_not_its_dashboard() -> None:

@@ -105,11 +105,11 @@ class Cluster:
         if name in self.down:
             return
         self.applied[name], self.rosters[name] = host, self.roster
-        if host == self.roster.successor and (handover := self.roster.handover) not in self.taken_over:
+        if host == self.roster.successor and (succession := self.roster.succession) not in self.taken_over:
             [former] = [it.name for it in self.roster.hosts if it.runs_balancer and it != host]
-            if former not in self.down and self.rosters[former].handover == handover:
-                self.taken_over.add(handover)
-                self.retired.add((former, handover))
+            if former not in self.down and self.rosters[former].succession == succession:
+                self.taken_over.add(succession)
+                self.retired.add((former, succession))
         if host.state is not HostState.STOPPING:
             new = SimpleNamespace(name=name, number=1, incarnation=1, draining=False, to_move=0)
             new.bytes_free, new.bytes_stored, new.disk_full = 100, 0, False
@@ -135,7 +135,7 @@ class Cluster:
     def serves_alone(self, name):
         roster = self.rosters[name]
         is_alone = self.runs(name, "balancer") and not (roster.uses_etcd or roster.external_peers)
-        return is_alone and (name, roster.handover) not in self.retired
+        return is_alone and (name, roster.succession) not in self.retired
 
     def runs(self, name, role):
         host = self.applied.get(name)
@@ -147,7 +147,7 @@ class Cluster:
                 return False
             return bool(seat) and self.started.get(name) == seat and seat not in self.lost_seats
         roster = self.rosters[name]
-        awaits_catalog = roster.successor == host and roster.handover not in self.taken_over
+        awaits_catalog = roster.successor == host and roster.succession not in self.taken_over
         return (host.runs_balancer and not awaits_catalog) or role == "webserver"
 
     @property
@@ -157,7 +157,7 @@ class Cluster:
     @property
     def is_serving(self):
         has_balancer = any(
-            self.runs(name, "balancer") and (name, self.rosters[name].handover) not in self.retired
+            self.runs(name, "balancer") and (name, self.rosters[name].succession) not in self.retired
             for name in self.applied
         )
         return has_balancer and (self.has_quorum or not self.roster.uses_etcd)
@@ -288,7 +288,8 @@ def roles(cluster):
     """Return what makes clusters of one size alike, whatever their hosts are called."""
     roster = cluster.roster
     hosts = sorted((host.state, host.runs_balancer, bool(host.seat)) for host in roster.hosts)
-    return hosts, roster.copies, roster.uses_etcd, bool(roster.etcd_id), roster.handover, len(cluster.voters)
+    etcd = roster.uses_etcd, bool(roster.etcd_id), len(cluster.voters)
+    return hosts, roster.copies, roster.succession, etcd
 
 
 @pytest.mark.parametrize("order", list(permutations(["h1", "h2", "h3"], 2)))
@@ -313,10 +314,10 @@ def test_only_balancer_moves_after_the_pages():
     ]  # fmt: skip
 
 
-def test_handover_waits_for_a_successor_that_is_down_and_only_a_recovery_ends_it():
+def test_succession_waits_for_a_successor_that_is_down_and_only_a_recovery_ends_it():
     cluster = Cluster().grow(2, can_vote=False)
     cluster.remove("h1")
-    while not cluster.roster.handover:
+    while not cluster.roster.succession:
         cluster.run_agent(cluster.roster.named("h1"))
         cluster.coordinate()
     cluster.down.add("h2")
@@ -324,7 +325,7 @@ def test_handover_waits_for_a_successor_that_is_down_and_only_a_recovery_ends_it
     with pytest.raises(Refused, match=r"the balancer is moving to it.*dws host recover"):
         cluster.remove("h2", force=True)
     after = recovered(cluster.roster, cluster.roster.named("h1"))
-    assert (after.handover, after.balancers) == (None, ["tcp://h1:5600"])
+    assert (after.succession, after.balancers) == (None, ["tcp://h1:5600"])
 
 
 def test_old_host_keeps_etcd_in_use_and_the_only_balancer_in_place():

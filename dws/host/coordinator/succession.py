@@ -2,7 +2,7 @@
 
 The roster first gives the successor a balancer too, which waits for the catalog. The two hosts then hand the
 catalog over by themselves, because the roster cannot be written in between. For the same reason, nothing can
-cancel a handover.
+cancel a succession.
 """
 
 from typing import Final
@@ -10,7 +10,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from dws.host.coordinator.steps import Observation, Save, Steps, Wait
-from dws.host.roster import Handover, Host, HostState, Roster
+from dws.host.roster import Host, HostState, Roster, Succession
 from dws.primitives.versions import is_at_least
 from dws.protocol.capacity import is_emptied
 from dws.tenancy.records.old_nodes import Feature
@@ -25,21 +25,22 @@ def old_hosts(roster: Roster) -> list[str]:
     return [it.name for it in involved if not is_at_least(it.version, SINGLE_BALANCER_CHANGES.release)]
 
 
-def needs_handover(roster: Roster) -> bool:
+def needs_succession(roster: Roster) -> bool:
     """Return True if the only balancer is on a leaving host, or has begun to move."""
     is_leaving = any(host.runs_balancer and host.state.is_leaving for host in roster.hosts)
-    return roster.handover is not None or (is_leaving and not (roster.uses_etcd or roster.external_peers))
+    return roster.succession is not None or (is_leaving and not (roster.uses_etcd or roster.external_peers))
 
 
-def plan_handover(seen: Observation) -> Steps:
+def plan_succession(seen: Observation) -> Steps:
     roster = seen.roster
-    if roster.handover is None:
+    if roster.succession is None:
         yield from _begin(seen, next(host for host in roster.hosts if host.runs_balancer))
     elif successor := roster.successor:
         report = seen.reports.get(successor.id)
-        if report and report.generation >= roster.handover.generation and seen.running(successor, "balancer"):
+        is_current = report is not None and report.generation >= roster.succession.generation
+        if is_current and seen.running(successor, "balancer"):
             hosts = tuple(replace(host, runs_balancer=host == successor) for host in roster.hosts)
-            moved = replace(roster, hosts=hosts, handover=None)
+            moved = replace(roster, hosts=hosts, succession=None)
             yield Save(f"the balancer has moved to {successor.name}", moved)
         else:
             yield Wait(f"{successor.name} to take over the catalog")
@@ -58,5 +59,5 @@ def _begin(seen: Observation, host: Host) -> Steps:
         yield Wait(f"a host with a current copy of the catalog to replace the balancer on {host.name}")
     else:
         begun = roster.with_host(replace(successor, runs_balancer=True))
-        handover = Handover(successor.id, roster.generation + 1)
-        yield Save(f"moving the balancer to {successor.name}", replace(begun, handover=handover))
+        succession = Succession(successor.id, roster.generation + 1)
+        yield Save(f"moving the balancer to {successor.name}", replace(begun, succession=succession))
