@@ -23,6 +23,7 @@ from dws.balancer.ha.standby import Standby
 from dws.balancer.members.apps import AppRegistry
 from dws.balancer.rebuild import Rebuild
 from dws.balancer.requests.catalog_room import Write
+from dws.balancer.retired import Retired
 from dws.errors import BadRequest, Refused, TryAgain
 from dws.protocol import messages
 from dws.protocol.effects import Answer, Effect
@@ -185,7 +186,7 @@ class RequestRouter:
         self._held_back_bytes = 0
         self.take(machine)
 
-    def take(self, machine: Machine) -> None:
+    def take(self, machine: Machine | Retired) -> None:
         """Make `machine` (a leader, standby or catalog rebuild) the receiver of all further requests."""
         self.machine = machine
         self.locate: Callable[[Locate, float], Any] = machine.locate
