@@ -2,7 +2,9 @@
 
 import pytest
 
+from tests.support.waiting import until
 from tests.systemd.hosts import Host, Hosts
+from tests.systemd.pages import Page
 
 ADDRESSES = {"one": "192.0.2.10"}
 MOUNT = "mkdir -p /mnt/large; mount -t tmpfs none /mnt/large"
@@ -34,6 +36,8 @@ def test_host_is_set_up_behind_a_link(hosts: Hosts) -> None:
 def test_directory_moves_behind_a_link(hosts: Hosts) -> None:
     host = hosts["one"]
     host.run(f"{MOUNT}; /opt/dws/bin/dws setup; echo old > old.txt; dws put old.txt --to /old.txt")
-    host.run("systemctl stop dws; mv /var/lib/dws /mnt/large/dws; ln -s /mnt/large/dws /var/lib/dws")
-    assert host.run("dws setup >/dev/null 2>&1; dws get /old.txt -o -") == "old\n"
+    [commands] = Page("operations/maintenance.md").commands("Move the data to a larger volume")
+    # An operator may lose the files' owner in the move, and may start the service without `dws setup`.
+    host.run(commands.replace("dws setup", "chown -R root /mnt/large/dws; systemctl start dws"))
+    until(lambda: host.attempt("dws get /old.txt -o -").stdout == "old\n", "the host serves", every_s=1)
     check_works(host)

@@ -312,7 +312,7 @@ def lose_data_directory(host: Host) -> None:
 
 def start_over(host: Host) -> None:
     """Remove dws, try the setup for a reverse proxy, and remove dws again."""
-    _, remove = MAINTENANCE.commands("Remove a host")
+    remove, _ = MAINTENANCE.commands("Uninstall dws")
     follow(host, remove)
     host.run("systemd-run --wait --unit=first-boot dws setup --hostname dws.example.org; journalctl --sync")
     logged = host.run("journalctl -o cat -u first-boot")

@@ -245,8 +245,10 @@ def test_host_of_the_previous_release_upgrades_under_load_and_survives_a_change_
     assert not server.run("find /opt ! -type l '(' ! -user root -o ! -group root -o -perm /002 ')'")
     if is_release_run:
         refuse_while_a_host_is_down(server)
-    server.run("systemctl stop dws dws-app@shop")
+    server.run("systemctl stop dws; systemctl disable --now dws-app@shop")
     until(lambda: server.attempt("pgrep -u dws").returncode, "no process outlives the service", every_s=1)
     server.run(REPAIR)
     assert len(server.run("ls /opt/dws-environments").split()) == 1
     assert server.attempt("systemctl is-active dws-repair.timer").returncode
+    server.run("".join(MAINTENANCE.commands("Uninstall dws")))
+    assert not server.run("find /etc /opt /usr/local/bin /var/lib -name 'dws*'")

@@ -39,6 +39,8 @@ def adopt_keys(source: Path) -> None:
 def hand_over(keys: Path = KEYS_FILE) -> None:
     """Give the host's complete directory to the service, and make `keys` a link to its key file."""
     system.give_directory(DIRECTORY.path)
+    # Other users read the balancers' addresses here. Whatever is secret has a mode of its own.
+    DIRECTORY.path.chmod(0o755)
     SAVED_KEYS.parent.mkdir(exist_ok=True)
     ClusterKeys.load(DIRECTORY.keys).save(SAVED_KEYS)
     if keys.resolve() != DIRECTORY.keys.resolve():
@@ -55,9 +57,8 @@ def drop_in_text(disks: Iterable[Path]) -> str:
     # With the minus sign, the service also starts while a disk is missing.
     new = [f'ReadWritePaths="-{disk.resolve()}"\n' for disk in disks]
     text = "# Written by `dws setup`. Make your own changes with `systemctl edit dws`.\n"
-    if not DIRECTORY.path.is_symlink():
-        return f"{text}[Service]\n{''.join(dict.fromkeys(old + new))}"
-    # systemd refuses a state directory that is a link, and would not wait for the volume behind it.
-    target = checked_disk(DIRECTORY.path.resolve(), f"the link {DIRECTORY.path}")
-    paths = "".join(dict.fromkeys([*old, *new, f"ReadWritePaths={DIRECTORY.path}\n"]))
-    return f'{text}[Unit]\nRequiresMountsFor="{target}"\n[Service]\nStateDirectory=\n{paths}'
+    if DIRECTORY.path.is_symlink():
+        # systemd does not follow the link to find the volume that the service must wait for.
+        target = checked_disk(DIRECTORY.path.resolve(), f"the link {DIRECTORY.path}")
+        text += f'[Unit]\nRequiresMountsFor="{target}"\n'
+    return f"{text}[Service]\n{''.join(dict.fromkeys(old + new))}"
