@@ -107,6 +107,7 @@ class CatalogFeed:
 
     Attributes:
         hosts: The names of the hosts that serve from their own catalog while no balancer answers.
+        on_standby: Takes the name of a standby whose poll is answered, and returns the reply's `is_quiet`.
         wake_at: When to call `poll` next.
     """
 
@@ -116,6 +117,7 @@ class CatalogFeed:
     ) -> None:  # fmt: skip
         self.backlog = backlog
         self.hosts: tuple[str, ...] = ()
+        self.on_standby: Callable[[str], bool] = lambda name: False
         self.wake_at = inf
         self._leader = leader
         self._knows_start = knows_start
@@ -171,6 +173,11 @@ class CatalogFeed:
     def poll(self, now: float) -> list[Answer]:
         self.wake_at = inf
         return self._release_withdrawals(now) + self._answer_clients(now) + self._answer_hosts(now)
+
+    def dismiss_hosts(self) -> list[Answer]:
+        """Refuse the waiting polls, so that the standbys learn at once that this balancer stops."""
+        polls, self._polls = self._polls, {}
+        return [Answer(token, _NOT_READY) for token in polls]
 
     def _is_due(self, due_at: float, now: float) -> bool:
         if due_at > now:
@@ -228,7 +235,7 @@ class CatalogFeed:
             may_be_newer = request.decision > end.decision and leader.members.still_to_sync()
             return _NOT_READY if may_be_newer else _NEEDS_SNAPSHOT
         if not request.wants_entries:
-            return Followed(end.decision)
+            return Followed(end.decision, is_quiet=self.on_standby(request.host))
         entries, reached = self.backlog.after(Point(request.epoch, request.decision))
         batches = leader.batches
         horizon = Horizon(batches.newest_version, [batch.version for batch in batches.uncommitted])

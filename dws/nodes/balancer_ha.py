@@ -165,6 +165,8 @@ class _Incarnation:
         self._node.scrub(store)
         self._sharing = self._node.share(store)
         self._sharing.read_log = lambda: self._election.hurry(lease_clock())
+        self._sharing.on_leader_reply = lambda quiet: self._election.leader_replied(quiet, lease_clock())
+        self._sharing.feed.on_standby = lambda name: self._election.follower_polled(name, lease_clock())
         self._log.on_durable = self._on_durable
         self._node.front.peers = self._election.endpoints
         self._node.on_tick = DirectivesWatcher(settings, self._node, self._etcd).poll

@@ -323,6 +323,8 @@ class BalancerNode:
     def close(self) -> None:
         """Write the pending catalog updates, then release all resources, even if that write fails."""
         try:
+            for answer in self._sharing.feed.dismiss_hosts() if self._sharing is not None else ():
+                self._do_answer(answer)
             self._log.close()
         finally:
             if self._scrubber is not None:

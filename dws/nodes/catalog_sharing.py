@@ -46,6 +46,7 @@ class CatalogSharing:
         self._call = call
         self.read_log: Callable[[], None] = lambda: None
         """Makes a standby read the log in etcd without delay."""
+        self.on_leader_reply: Callable[[bool], None] = lambda is_quiet: None
         self._is_shared = isinstance(store, SharedLmdbCatalogStore)
         # A single balancer has recorded its start already, and the copies have yet to hear of it.
         start = Point(store.head.epoch if self._is_shared else store.head.epoch - 1, store.head.decision)
@@ -101,6 +102,7 @@ class CatalogSharing:
         except messages.MalformedMessage:
             reply = None
         self._is_asking, self._is_following = False, isinstance(reply, Followed)
+        self.on_leader_reply(isinstance(reply, Followed) and reply.is_quiet)
         if isinstance(reply, Followed):
             self._await(reply.decision, now)
             if reply.decision > self._store.head.decision:

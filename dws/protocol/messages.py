@@ -1363,6 +1363,7 @@ class Followed(_Message, tag="followed"):
     decision: Count
     entries: list[bytes] = []
     horizon: Horizon | None = None  # set if the entries make the host's catalog current
+    is_quiet: bool = False  # a standby may rely on these replies instead of reading the lease in etcd
 
 
 class Relayed(_Message, tag="relayed"):

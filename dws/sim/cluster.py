@@ -317,7 +317,7 @@ class Cluster:
         """
         catalog = self.catalog
         assert isinstance(catalog, SharedCatalogDisk)
-        if key == CLUSTER:
+        if key == CLUSTER and decode_log_identity(value).log != catalog.position.log:
             catalog.position = Position(decode_log_identity(value).log)
         elif key.startswith(LOG[0]):
             entry = decode_entry(value)

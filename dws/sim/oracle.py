@@ -51,6 +51,7 @@ from dws.sim.environment.observer import (
 from dws.sim.history_recorder import to_operation, without_pages
 from dws.sim.metadata_checks import MetadataChecks
 from dws.sim.processes.balancer_node import SimBalancerNode
+from dws.sim.processes.peer_node import PeerNode
 from dws.sim.processes.server_node import ServerNode
 from dws.sim.rules import require
 from dws.sim.version_checks import VersionChecks
@@ -442,7 +443,10 @@ class Oracle(SimObserver):
         return name not in call.got or self._world.contents.get((name, version)) == call.got[name]
 
     def check(self) -> None:
-        """Check the pages that the last event committed, and that client transfers respect flow control."""
+        """Check the leader's lease, the pages that the last event committed, and clients' flow control."""
+        if self._world.shared is not None:
+            serving = [it.name for it in self._world.balancers if isinstance(it, PeerNode) and it.serves]
+            require(len(serving) <= 1, "one-leader", f"{' and '.join(serving)} serve clients at once")
         self._metadata.check_committed_pages()
         self._metadata.check_outdated_catalog()
         if self._transfers:

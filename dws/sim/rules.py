@@ -17,6 +17,7 @@ RULES: Final = {
     "conflict": "a conflict is reported only if a condition of the write did not hold",
     "skipped": "a page that a put skips as unchanged has identical content when the put commits",
     "earlier-epoch": "a write begun before a balancer restart or failover is never committed after it",
+    "one-leader": "at most one balancer serves clients at a time",
     "epoch-reused": "the catalog's start counter (epoch) increases each time a balancer starts on it",
     "version-reused": "a version number is used by only one write batch and is committed only once",
     "located": "a lookup returns the current committed page versions and no others",

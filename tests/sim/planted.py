@@ -54,6 +54,13 @@ PLANTED = {
         old="if self._placement.has_enough(batch, holders, now):",
         new="if holders or not batch.pages:",
     ),
+    "one-leader": Planted(
+        description="A challenge does not stop the leader from renewing its lease by reading.",
+        module="dws/balancer/ha/election.py",
+        old="(self._leads(), self._stays_quiet())",
+        new="(self._leads(),)",
+        scenario="challenges",
+    ),
     "skipped": Planted(
         description="A page that a put skips as unchanged may change before the commit.",
         module="dws/balancer/requests/batches.py",

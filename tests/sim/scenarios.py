@@ -7,6 +7,7 @@ from collections.abc import Callable
 from copy import copy
 from functools import partial
 from itertools import product
+from math import inf
 from random import Random
 from typing import Any
 
@@ -15,6 +16,7 @@ from msgspec.structs import replace
 
 from dws.balancer.balancer import Balancer
 from dws.balancer.core.events import ClientAsked, Event, ServerAsked
+from dws.balancer.ha.log import CLUSTER, decode_log_identity
 from dws.protocol import messages
 from dws.protocol.effects import Answer
 from dws.protocol.limits import MIB
@@ -27,6 +29,7 @@ from dws.sim.processes.server_node import ServerNode
 from dws.sim.rules import require
 from dws.sim.world import World
 from dws.stores.interface import DropRecords, OpResult, PageStoreOp
+from dws.stores.shared_log import ReadRange, Transaction
 
 _EVERY_S = 0.2
 
@@ -447,6 +450,38 @@ def deposed(world: World) -> None:
     world.at(3.0, depose)
 
 
+def challenges(world: World) -> None:
+    """Whenever quiet mode has begun, the leader fails or loses some of its links for a few seconds."""
+    rng, shared = Random(f"challenges {world.seed}"), world.shared
+    assert shared is not None
+    shared.answers_s, shared.bytes_s = rng.choice([0.0, 0.1]), inf
+
+    def strike() -> None:
+        if not (world.faults.active and is_quiet(world)):
+            return world.at(0.2 + rng.random(), strike)
+        leader, for_s = world.balancer, rng.uniform(0.5, 5.0)
+        kind = rng.choice(["cut", "cut", "cut", "pause", "kill"])
+        if kind == "kill":
+            world.kill(leader, for_s)
+        elif kind == "pause":
+            leader.host.pause()
+            world.at(for_s, leader.host.resume)
+        else:
+            others = [HOST, *(it.name for it in world.balancers if it is not leader)]
+            for other in rng.sample(others, rng.randint(1, len(others))):
+                world.at(rng.random(), world.network.cut, *rng.sample([leader.name, other], 2))
+            world.at(1.0 + for_s, world.network.heal_all)
+        world.at(1.0 + for_s, strike)
+
+    world.at(0.0, strike)
+
+
+def is_quiet(world: World) -> bool:
+    """Return True if etcd says that the leader renews its lease by reading."""
+    (found,) = world.shared.items.transact(Transaction(then=(ReadRange(CLUSTER),))).found
+    return bool(found) and found[0].value != encode(decode_log_identity(found[0].value))
+
+
 SCENARIOS = {
     "": Scenario(),
     "late": Scenario(prepare=late),
@@ -466,6 +501,8 @@ SCENARIOS = {
                             "pages": 4, "clients": 6, "late_s": 0.0}, straggling),
     "late-etcd": Scenario({"balancers": 3, "faults": (), "seconds": 4.0}, late_etcd),
     "deposed": Scenario({"balancers": 3, "holders": 3, "clients": 6, "faults": (), "seconds": 5.0}, deposed),
+    "challenges": Scenario({"balancers": 3, "servers": 3, "clients": 1, "faults": (), "seconds": 40.0,
+                            "think_s": 2.0, "late_s": 0.0, "far_s": 0.0, "fsync_s": 0.02}, challenges),
     "torn": Scenario({"servers": 4, "copies": 2, "faults": (), "seconds": 40.0, "large": 0.2, "pages": 20,
                       "think_s": 0.2, "fsync_s": 0.02, "late_s": 0.0, "hwm": 1000, "rebalance": False}, torn),
     "large": Scenario({"large": 1.0, "seconds": 4.0, "faults": ("break",), "fault_s": 10.0}, large),

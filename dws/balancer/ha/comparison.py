@@ -60,8 +60,14 @@ class SumComparison:
         """Return True if another running balancer has the same entries, or if no other one is running."""
         return not self._running or any(it.difference == 0 for it in self._running)
 
-    def compare(self, statuses: Iterable[Item], now: float) -> None:
-        """Read the other balancers' status records. Raise DamagedCatalog if they outvote this balancer."""
+    def compare(self, statuses: Iterable[Item], now: float, is_quiet: bool = False) -> None:
+        """Read the other balancers' status records. Raise DamagedCatalog if they outvote this balancer.
+
+        In quiet mode, an unchanged record is no sign of a failure, because any failure ends that mode.
+        """
+        if is_quiet:
+            for peer in self._running:
+                peer.heard_at = now
         self._peers = {item.key: self._updated(item, now) for item in statuses}
         self._running = [it for it in self._peers.values() if now - it.heard_at < AWAY_S]
         for difference, votes in Counter(it.difference for it in self._running).items():

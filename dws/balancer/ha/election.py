@@ -3,6 +3,9 @@
 Guarantees:
   - At most one balancer serves clients at a time. The leader serves only until ANSWERS_S after it *sent* its
     last successful lease renewal. A follower takes over only after it has *seen* no renewal for LEASE_S.
+  - This also holds in *quiet mode*, in which the leader renews by a linearizable read. No takeover succeeds
+    in that mode. A follower must first end it by a *challenge*, which fails all later reads, and which every
+    follower counts as a renewal.
   - A new leader has the whole log: the takeover transaction also appends a log entry, and succeeds only if
     the candidate has applied the last entry.
   - Safety does not rest on the lease alone: each log entry is written only if its writer is still the leader.
@@ -28,6 +31,7 @@ from dws.balancer.ha.followers import AWAY_S, Followers
 from dws.balancer.ha.log import (
     ALIVE,
     BALANCERS,
+    CHALLENGED,
     CLUSTER,
     END,
     GONE,
@@ -40,6 +44,7 @@ from dws.balancer.ha.log import (
     decode_leader,
     decode_log_identity,
     end_at,
+    in_mode,
     key_of,
     number_of,
     sealed,
@@ -60,6 +65,10 @@ ANSWERS_S: Final = 1.4
 #: The interval between the leader's lease renewals, and between a follower's polls of etcd.
 ALIVE_EVERY_S: Final = 0.25
 POLL_EVERY_S: Final = 0.2
+#: The interval between renewals in quiet mode. That mode ends when the last successful renewal, or the last
+#: reply of the leader to a follower, is QUIET_LATE_S old.
+QUIET_EVERY_S: Final = 0.5
+QUIET_LATE_S: Final = 0.75
 #: A follower polls again after this long without a response, because the etcd member may be down.
 POLL_RETRY_S: Final = 0.5
 #: After this long without a renewal the leader may be down, so clients are no longer redirected to it.
@@ -85,12 +94,16 @@ class LogSettings(Struct, frozen=True):
     At least `kept_least` entries are kept for balancers that restart. Up to `kept_bytes` are kept for a
     lagging follower; one that lags further must copy the catalog. A balancer with an empty catalog waits
     `found_after_s` before it creates the log, in case a balancer with pages is about to create it.
+
+    Quiet mode begins `quiet_after_s` after the last disturbance. That must be well above AWAY_S, so that all
+    balancers know by then which of them are running.
     """
 
     kept_least: int = 1_000
     kept_bytes: int = 256 * MIB
     trim_every_s: float = 10.0
     found_after_s: float = 2.0
+    quiet_after_s: float = 15.0
 
 
 _PACE: Final = LogSettings()
@@ -130,14 +143,19 @@ class Takeover(Purpose, frozen=True):
 
 class LeaseRenewal(Purpose, frozen=True):
     """Identifies an etcd request, sent at time `at`, that renews the leader lease. If etcd rejects it, the
-    balancer steps down, unless `is_sure` is False: then it was sent before the election result was known."""
+    balancer steps down, unless `is_sure` is False: then it was sent before the election result was known,
+    or was a read that a challenge may have failed. `is_quiet` is True if it begins or continues quiet mode.
+    """
 
     at: float
     is_sure: bool
+    is_quiet: bool = False
 
 
 class StatusUpdate(Purpose, frozen=True):
     """Identifies the etcd request in which a balancer publishes its status for the others."""
+
+    status: FollowerStatus | None = None
 
 
 class Housekeeping(Purpose, frozen=True):
@@ -200,7 +218,13 @@ class LeaderElection:
         self._revisions = (-1, -1)
         """The last seen etcd revisions of the keys that name the leader and record its lease renewals."""
         self._heard_at = now
-        self._is_gone = False
+        self._alive = b""
+        """The last seen value of the key that records the leader's renewals."""
+        self._is_quiet = False
+        self._quiet_at = inf
+        """The time from which this leader may renew in quiet mode."""
+        self._challenge_at = inf
+        """The time at which this follower ends quiet mode, unless the leader replies to it before."""
         self._in_flight = 0
         """The number of pending etcd requests that read, take over or renew the leader lease."""
         self._reader = LogReader(LOG_LANE)
@@ -223,6 +247,8 @@ class LeaderElection:
         """The balancers' status records, as last read from etcd."""
         self._publish_at = now
         self._is_publishing = False
+        self._published: FollowerStatus | None = None
+        self._compacted = 0
         self._pace = pace
         self._sizes = EntrySizes()
         self._trim_at = now + pace.trim_every_s
@@ -239,7 +265,7 @@ class LeaderElection:
             waits.append(self._publish_at)
         if self._in_flight < LANES[LEASE_LANE]:
             if self.state == FOLLOWING:
-                waits.append(self._poll_at)
+                waits.append(self._poll_due_at())
             if self._should_renew():
                 waits.append(self._renew_at)
         if self._writer is not None and (again_at := self._writer.wake_at()) is not None:
@@ -259,19 +285,55 @@ class LeaderElection:
             if now >= self._trim_at:
                 effects += self._trim(now)
         if self._should_publish() and now >= self._publish_at:
-            self._publish_at = now + STATUS_EVERY_S
-            self._is_publishing = True
-            status = Put(self._status_key, encode(self._own_status()))
-            effects.append(self._transact(Transaction(then=(status, ReadRange(*BALANCERS))), StatusUpdate()))
+            effects += self._publish(now)
         if self._should_renew() and now >= self._renew_at and self._in_flight < LANES[LEASE_LANE]:
             effects += self._renew(now)
-        if self.state == FOLLOWING and now >= self._poll_at and self._in_flight < LANES[LEASE_LANE]:
+        if self.state == FOLLOWING and now >= self._poll_due_at() and self._in_flight < LANES[LEASE_LANE]:
             effects += self._take_over(now) if self._may_take_over(now) else self._poll_leader(now)
         return effects
 
     def hurry(self, now: float) -> None:
         """Make a follower poll etcd now, because the leader has reported newer entries."""
+        self._has_all = False
         self._poll_at = min(self._poll_at, now)
+
+    def follower_polled(self, name: str, now: float) -> bool:
+        """Note that a follower has polled this leader. Return the `is_quiet` for its `leader_replied`."""
+        return self._followers.polled(name, self._is_quiet, now) and self._may_be_quiet(now)
+
+    def leader_replied(self, is_quiet: bool, now: float) -> None:
+        """Note the result of this follower's poll of the leader. It affects no balancer's lease."""
+        if not self._is_quiet or self.state != FOLLOWING:
+            return
+        if is_quiet and not self._error:
+            self._heard_at, self._challenge_at = now, now + QUIET_LATE_S
+        else:
+            self._challenge_at = now
+
+    def _may_be_quiet(self, now: float) -> bool:
+        renewed_at = self._serves_until - ANSWERS_S
+        if now - renewed_at >= QUIET_LATE_S:
+            self._disturbed(now)
+        return now >= self._quiet_at
+
+    def _disturbed(self, now: float) -> None:
+        """Have quiet mode ended, by this leader's next renewal or by this follower's challenge."""
+        self._quiet_at, self._challenge_at = now + self._pace.quiet_after_s, now
+
+    def _poll_due_at(self) -> float:
+        """Return when this follower reads etcd next. In quiet mode, the leader tells it of new entries."""
+        if self._is_quiet and self._has_all:
+            return max(self._poll_at, min(self._challenge_at, self._check_at))
+        return self._poll_at
+
+    def _publish(self, now: float) -> Effects:
+        self._publish_at = now + STATUS_EVERY_S
+        status = self._own_status()
+        if self._is_quiet and status == self._published:
+            return []
+        self._is_publishing = True
+        steps = Put(self._status_key, encode(status)), ReadRange(*BALANCERS)
+        return [self._transact(Transaction(then=steps), StatusUpdate(status))]
 
     def _should_publish(self) -> bool:
         return self._identity is not None and not self._is_publishing
@@ -300,14 +362,21 @@ class LeaderElection:
                 return self._deposed() if effects is None else effects
             case StatusUpdate():
                 self._read_statuses(answer.found[0], now)
-                self._is_publishing = False
+                self._is_publishing, self._published = False, tag.status
                 return []
             case Housekeeping():
-                return [Compact(answer.revision)] if self.state == LEADING and answer.done else []
+                # A compaction is a write, even if there is nothing to discard.
+                if self.state != LEADING or not answer.done or answer.revision == self._compacted:
+                    return []
+                self._compacted = answer.revision
+                return [Compact(answer.revision)]
         raise AssertionError(f"no response handler for {type(tag).__name__}")
 
     def unanswered(self, tag: Purpose, trouble: str, is_refused: bool, now: float) -> Effects:
         """Handle an etcd request that failed. Unless `is_refused` is True, etcd may have executed it."""
+        # Only a successful write shows that etcd has recovered.
+        self._disturbed(now)
+        self._published = None
         if self.state == LEFT or isinstance(tag, Housekeeping):
             return []
         if isinstance(tag, StatusUpdate):
@@ -356,6 +425,7 @@ class LeaderElection:
         # This is safe because the others count from when they saw the takeover, which was later.
         self._serves_until = max(self._serves_until, own.at + ANSWERS_S)
         self._renew_at = now
+        self._disturbed(now)
         # Renewals that failed during an earlier takeover attempt do not count against this term.
         self._unanswered_since = None
         self._writer = LogWriter(LOG_LANE, own.leader_value, last, self._position)
@@ -377,7 +447,8 @@ class LeaderElection:
             text = self.trouble(now) or "this balancer has just become the leader and is not ready yet"
             return Error(TryAgain.code, text, 0.1, leader="")
         leader = self.leader
-        if leader is None or self._is_gone or now - self._heard_at >= SILENT_S or leader.id == self._me.id:
+        is_silent = self._alive in (GONE, CHALLENGED) or now - self._heard_at >= SILENT_S
+        if leader is None or is_silent or leader.id == self._me.id:
             return Error(TryAgain.code, self.trouble(now) or "no leader is elected yet", 0.1, leader="")
         return Error(TryAgain.code, f"the leader is {leader.endpoint}", 0.01, leader=leader.endpoint)
 
@@ -397,7 +468,7 @@ class LeaderElection:
         Nothing is released while a cache lease granted by this leader is still valid."""
         if self.state != LEADING or now < self._granted_until:
             return []
-        transaction = Transaction((self._leads(),), (Put(ALIVE, GONE),))
+        transaction = Transaction((self._leads(),), self._put_alive(GONE))
         return [Transact(LEASE_LANE, transaction, Housekeeping(), _LEASE_TIMEOUT_S)]
 
     def status(self, now: float) -> list[BalancerStatus]:
@@ -428,13 +499,20 @@ class LeaderElection:
             ReadRange(ALIVE),
             ReadRange(END),
             ReadRange(*LOG, 1, keys_only=True),
+            *([ReadRange(*BALANCERS)] if self._is_quiet else []),
         )
+        if self._is_quiet and now >= self._challenge_at:
+            challenge = Transaction((self._stays_quiet(),), (*self._put_alive(CHALLENGED), *reads), reads)
+            effect = self._ask(challenge, LeaderPoll(checks, now), now)
+            # etcd loses a write if its own leader has failed too, and no lease runs out before a challenge.
+            self._poll_at = now + POLL_EVERY_S
+            return [effect]
         transaction = Transaction(then=reads, may_lag=not checks)
         return [self._ask(transaction, LeaderPoll(checks, now), now)]
 
     def _polled(self, tag: LeaderPoll, answer: Transacted, now: float) -> Effects:
         self._poll_at = now + POLL_EVERY_S
-        cluster, leader, alive, end, oldest = answer.found
+        cluster, leader, alive, end, oldest, *statuses = answer.found
         if not cluster:
             if not tag.checks or tag.asked_at <= self._log_seen_at:
                 # The etcd member may be lagging, or this response may be out of order. Confirm with a quorum.
@@ -443,12 +521,14 @@ class LeaderElection:
             return self._no_log(now)
         self._log_seen_at = now
         self._error = ""
-        self._observe_leader(leader, alive, now)
         identity = decode_log_identity(cluster[0].value)
+        self._observe_leader(leader, alive, cluster[0].value != encode(identity), now)
         if self._has_created(identity, oldest, end):
             self._position = Position(identity.log, 1)
         if end_run := self._check_log(identity, leader, oldest):
             return end_run
+        if statuses:
+            self._read_statuses(statuses[0], now)
         self._oldest = number_of(oldest[0]) if oldest else 0
         self._has_all = bool(end) and int(end[0].value, 16) <= self._position.number
         return self._read(tag.checks, now) if tag.checks or not self._has_all else []
@@ -516,12 +596,15 @@ class LeaderElection:
         )
         return [EndRun(text, error=True, is_diverged=True)]
 
-    def _observe_leader(self, leader: Sequence[Item], alive: Sequence[Item], now: float) -> None:
+    def _observe_leader(
+        self, leader: Sequence[Item], alive: Sequence[Item], is_quiet: bool, now: float
+    ) -> None:
         revisions = leader[0].revision if leader else 0, alive[0].revision if alive else 0
         if revisions > self._revisions:
             self._revisions = revisions
             self._heard_at = now
-            self._is_gone = bool(alive) and alive[0].value == GONE
+            self._alive = alive[0].value if alive else b""
+            self._is_quiet, self._challenge_at = is_quiet, now + QUIET_LATE_S
             self.leader = decode_leader(leader[0].value) if leader else None
 
     def _read(self, checks: bool, now: float) -> Effects:
@@ -529,7 +612,7 @@ class LeaderElection:
         if self._reader.is_asking or self._is_applying:
             return []
         assert self._identity is not None
-        return [self._reader.ask(self._identity, self._position, checks, now)]
+        return [self._reader.ask(in_mode(self._identity, self._is_quiet), self._position, checks, now)]
 
     def _have_read(self, tag: LogRead, answer: Transacted, now: float) -> Effects:
         found = self._reader.answered(tag, answer, now)
@@ -552,12 +635,12 @@ class LeaderElection:
         return [ApplyEntries(found.steps)]
 
     def _may_take_over(self, now: float) -> bool:
-        if not self._has_all or self._is_applying:
+        if not self._has_all or self._is_applying or self._is_quiet:
             return False
         silent_s = now - self._heard_at
         if (self.is_preparing or not self.hears) and silent_s < LEASE_S + DEAF_S and self.leader is not None:
             return False  # defer to a balancer that may be able to serve at once
-        return self.leader is None or self._is_gone or silent_s >= LEASE_S
+        return self.leader is None or self._alive == GONE or silent_s >= LEASE_S
 
     def _take_over(self, now: float) -> Effects:
         assert self._identity is not None
@@ -611,6 +694,15 @@ class LeaderElection:
         assert self._proposal is not None
         return Has(LEADER, self._proposal.leader_value)
 
+    def _stays_quiet(self) -> Has:
+        assert self._identity is not None
+        return Has(CLUSTER, encode(in_mode(self._identity, True)))
+
+    def _put_alive(self, value: bytes, is_quiet: bool = False) -> tuple[Put, Put]:
+        """Return the steps that set the mode. They also make the followers count the lease from the start."""
+        assert self._identity is not None
+        return Put(ALIVE, value), Put(CLUSTER, encode(in_mode(self._identity, is_quiet)))
+
     def _step_down_reason(self, now: float) -> str:
         """Return the reason why this leader should step down, or "" if there is none."""
         assert self._writer is not None
@@ -627,25 +719,41 @@ class LeaderElection:
 
     def _renew(self, now: float) -> Effects:
         self._renew_at = now + ALIVE_EVERY_S
-        transaction = Transaction((self._leads(),), (Put(ALIVE, b""), ReadRange(*BALANCERS)))
+        is_quiet = self.state == LEADING and self._may_be_quiet(now)
+        if is_read := is_quiet and self._is_quiet:
+            transaction = Transaction((self._leads(), self._stays_quiet()), (ReadRange(*BALANCERS),))
+        else:
+            steps = *self._put_alive(b"", is_quiet), ReadRange(*BALANCERS)
+            transaction = Transaction((self._leads(),), steps)
         self._in_flight += 1
-        return [Transact(LEASE_LANE, transaction, LeaseRenewal(now, self.state == LEADING), _LEASE_TIMEOUT_S)]
+        tag = LeaseRenewal(now, self.state == LEADING and not is_read, is_quiet)
+        return [Transact(LEASE_LANE, transaction, tag, _LEASE_TIMEOUT_S)]
 
     def _renewed(self, tag: LeaseRenewal, answer: Transacted, now: float) -> Effects:
         if not answer.done:
+            if tag.is_quiet:
+                self._disturbed(now)
+                self._renew_at = now
             # A candidate's renewal may have reached etcd before its takeover did.
             return self._deposed() if tag.is_sure else []
         self._unanswered_since = None
         self._serves_until = max(self._serves_until, tag.at + ANSWERS_S)
         self._error = ""
+        if self.state == LEADING:
+            self._is_quiet = tag.is_quiet and now >= self._quiet_at
+        if self._is_quiet:
+            self._renew_at = max(self._renew_at, tag.at + QUIET_EVERY_S)
         self._read_statuses(answer.found[0], now)
         self._followers.read([item for item in answer.found[0] if item.key != self._status_key], now)
+        if not self._followers.allow_quiet(now):
+            self._disturbed(now)
         return []
 
     def _read_statuses(self, statuses: Sequence[Item], now: float) -> None:
         self._statuses = statuses
         if self.comparison is not None and self._follows_log:
-            self.comparison.compare([item for item in statuses if item.key != self._status_key], now)
+            others = [item for item in statuses if item.key != self._status_key]
+            self.comparison.compare(others, now, self._is_quiet)
 
     def _deposed(self) -> Effects:
         return self._leave("another balancer has become the leader")

@@ -5,12 +5,14 @@ it as missing. A forgotten balancer that writes its status again is tracked agai
 """
 
 from collections.abc import Sequence
+from math import inf
 from typing import Final
 
 from msgspec import Struct
 
 from dws.balancer.ha.log import FollowerStatus, decode_follower_status
 from dws.errors import Refused, TryAgain
+from dws.primitives.versions import is_at_least
 from dws.protocol.messages import AWAY, FOLLOWING, BalancerStatus, Error, Maintained
 from dws.stores.shared_log import Item
 
@@ -19,6 +21,9 @@ AWAY_S: Final = 10.0
 FORGET_S: Final = 86_400.0
 #: The retry delay for a request to forget a balancer. By then the leader has reread the statuses in etcd.
 _ASK_AGAIN_S: Final = 0.3
+#: A follower polls the leader twice a second. After this long without a poll, quiet mode ends.
+_POLLED_S: Final = 1.5
+_QUIET_SINCE: Final = (0, 7)
 
 
 class _Follower(Struct):
@@ -30,6 +35,7 @@ class _Follower(Struct):
     heard_at: float
     is_given_up: bool = False
     is_forgotten: bool = False
+    polled_at: float = -inf
 
 
 class Followers:
@@ -42,9 +48,30 @@ class Followers:
         for item in records:
             known = self._by_key.get(item.key)
             if known is None or known.revision != item.revision:
-                self._by_key[item.key] = _Follower(decode_follower_status(item.value), item.revision, now)
+                status = decode_follower_status(item.value)
+                polled_at = known.polled_at if known and known.status.id == status.id else -inf
+                self._by_key[item.key] = _Follower(status, item.revision, now, polled_at=polled_at)
         for key in self._by_key.keys() - {item.key for item in records}:
             self._by_key[key].is_forgotten = self._by_key[key].is_given_up
+
+    def polled(self, name: str, is_quiet: bool, now: float) -> bool:
+        """Note a follower's poll of the leader. Return False unless one running follower has this name."""
+        meant = [each for each in self._running(now) if each.status.name == name]
+        if len(meant) != 1:
+            return False
+        meant[0].polled_at = now
+        if is_quiet:
+            meant[0].heard_at = now
+        return True
+
+    def allow_quiet(self, now: float) -> bool:
+        """Return True if every running follower polls the leader, and every known one can challenge it."""
+        known = (each.status for each in self._by_key.values() if not each.is_forgotten)
+        are_polling = all(now - each.polled_at < _POLLED_S for each in self._running(now))
+        return are_polling and all(is_at_least(each.dws_version, _QUIET_SINCE) for each in known)
+
+    def _running(self, now: float) -> list[_Follower]:
+        return [each for each in self._by_key.values() if now - each.heard_at < AWAY_S]
 
     def heard_within(self, age_s: float, now: float) -> list[FollowerStatus]:
         return [each.status for each in self._by_key.values() if now - each.heard_at < age_s]

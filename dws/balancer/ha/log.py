@@ -2,9 +2,9 @@
 
 | key | value |
 | --- | --- |
-| `cluster` | LogIdentity: the ids of the cluster and of this log |
+| `cluster` | LogIdentity: the ids of the cluster and of this log; QuietIdentity in quiet mode |
 | `leader` | Leader: the current leader; changes at each takeover |
-| `alive` | rewritten at each lease renewal; GONE after the leader has resigned |
+| `alive` | rewritten at each written renewal; CHALLENGED after a challenge, GONE after a resignation |
 | `end` | the number of the last entry, as 16 hexadecimal digits |
 | `log/NUMBER` | one log entry; numbers have 16 hexadecimal digits and no gaps |
 | `balancer/ENDPOINT` | FollowerStatus: the progress that a balancer last reported |
@@ -32,6 +32,7 @@ LEADER: Final = "leader"
 ALIVE: Final = "alive"
 END: Final = "end"
 GONE: Final = b"gone"
+CHALLENGED: Final = b"challenged"
 #: Key ranges as (start, end). "0" is the character after "/".
 LOG: Final = ("log/", "log0")
 BALANCERS: Final = ("balancer/", "balancer0")
@@ -46,6 +47,16 @@ _UNSEALED: Final = b"\x95"
 class LogIdentity(Struct, array_like=True, frozen=True):
     cluster: bytes
     log: bytes
+
+
+class QuietIdentity(LogIdentity, array_like=True, frozen=True):
+    """The value of `cluster` while the leader renews its lease by reading.
+
+    In every release, a takeover requires the exact bytes of the LogIdentity. The additional field therefore
+    keeps even a balancer that knows nothing of quiet mode from taking over.
+    """
+
+    is_quiet: bool = True
 
 
 class Leader(Struct, array_like=True, frozen=True):
@@ -99,6 +110,11 @@ def unsealed(value: bytes) -> LogEntry | None:
         return decode_entry(value)
     except MalformedMessage:
         return None
+
+
+def in_mode(identity: LogIdentity, is_quiet: bool) -> LogIdentity:
+    """Return the value of the key `cluster` in quiet mode or outside it."""
+    return (QuietIdentity if is_quiet else LogIdentity)(identity.cluster, identity.log)
 
 
 def end_at(number: int) -> bytes:

@@ -1,7 +1,8 @@
 """A simulated etcd: the transactional store that high-availability balancers share.
 
 A transaction takes effect atomically and at most once, possibly after its caller has timed out. Replies can
-be late, slow or lost, reads can come from a lagging member, and the store can be full.
+be late, slow or lost, and the store can be full. A read needs a quorum, unless it may lag: then a
+lagging member can evaluate its conditions and answer it.
 
 The seed chooses the reply latency and the bandwidth. As with real etcd connections, each worker pool has a
 limited number of connections, and further requests wait. A request times out only if its reply has not
@@ -57,7 +58,7 @@ class Items:
 
     def transact(self, transaction: Transaction, revision: int | None = None) -> Transacted | None:
         """Run a transaction immediately, reading at `revision` if given. Return None if the store is full."""
-        done = all(self._holds(condition) for condition in transaction.conditions)
+        done = all(self._holds(condition, revision) for condition in transaction.conditions)
         steps = transaction.then if done else transaction.otherwise
         writes = [step for step in steps if not isinstance(step, ReadRange)]
         if self.is_full and any(isinstance(step, Put) for step in writes):
@@ -66,15 +67,12 @@ class Items:
             self.revision += 1
             for step in writes:
                 self._write(step)
-        found = tuple(
-            self._read(step, self.revision if revision is None else revision)
-            for step in steps
-            if isinstance(step, ReadRange)
-        )
-        return Transacted(done, self.revision, found)
+        revision = self.revision if revision is None else revision
+        found = tuple(self._read(step, revision) for step in steps if isinstance(step, ReadRange))
+        return Transacted(done, revision, found)
 
-    def _holds(self, condition: Has | Unchanged) -> bool:
-        item = self._at(condition.key, self.revision)
+    def _holds(self, condition: Has | Unchanged, revision: int | None) -> bool:
+        item = self._at(condition.key, self.revision if revision is None else revision)
         if isinstance(condition, Has):
             return item is not None and item.value == condition.value
         return (item.revision if item is not None else 0) == condition.revision
@@ -194,7 +192,8 @@ class SharedStoreInMemory:
         self._clock.after(delay_s, self._arrive, node, transaction, node.life, answered)
 
     def _arrive(self, node: Host, transaction: Transaction, life: int, answered: OnReply) -> None:
-        may_lag = transaction.may_lag and all(isinstance(each, ReadRange) for each in transaction.then)
+        only_reads = all(isinstance(each, ReadRange) for each in transaction.then)
+        may_lag = transaction.may_lag and only_reads
         if self.is_away and not may_lag:
             return
         answer = self.items.transact(transaction, self._lagging_revision() if may_lag else None)
@@ -203,7 +202,7 @@ class SharedStoreInMemory:
         if self._network.is_cut(self.host, node) or (self.is_unreliable and self._rng.random() < _LOST):
             return
         if node.life == life:
-            commit_s = 0.0 if may_lag else self._rng.uniform(0.1, 1) * self._fsync_longest_s()
+            commit_s = 0.0 if only_reads else self._rng.uniform(0.1, 1) * self._fsync_longest_s()
             delay_s = self._network.draw_delay_s() + commit_s + self.answers_s
             node.after(delay_s, answered, answer, answer is None)
 

@@ -5,6 +5,7 @@ from random import Random
 from typing import Any, Final
 
 from dws.balancer.balancer import Balancer
+from dws.balancer.catalog_feed import POLL_S
 from dws.balancer.core.effects import ApplyEntries, Compact, EndRun, Lead, Transact
 from dws.balancer.core.events import DecisionsApplied, Persisted
 from dws.balancer.ha.election import FOLLOWING, LEADING, LeaderElection, LogSettings
@@ -20,7 +21,9 @@ from dws.stores.shared_log import Transacted
 from patterns.request_reply import NO_REALM
 
 #: These limits are so low that the shared log is trimmed, and balancers fall behind it, within a few seconds.
-PACE: Final = LogSettings(kept_least=2, kept_bytes=4_000, trim_every_s=0.7, found_after_s=0.1)
+PACE: Final = LogSettings(
+    kept_least=2, kept_bytes=4_000, trim_every_s=0.7, found_after_s=0.1, quiet_after_s=2.0
+)
 _RESTART_S: Final = 0.3
 
 
@@ -71,6 +74,34 @@ class PeerNode(SimBalancerNode):
         self.entries: DiskWriter[list[LogStep], None] = DiskWriter(
             self, {"steps": (1, 100_000)}, 1, self._write_steps, self._sync_steps, self._on_entries_applied
         )
+        self.host.after(rng.random() * POLL_S, self._poll_leader)
+
+    @property
+    def serves(self) -> bool:
+        return self.up and self.election.refusal(self.now) is None
+
+    def _poll_leader(self) -> None:
+        """Imitate a standby's long polls of the leader, which are answered at a steady rate."""
+        self.host.after(POLL_S, self._poll_leader)
+        refusal = self.election.refusal(self.now)
+        for leader in self.world.balancers:
+            if refusal and refusal.leader == leader.clients_endpoint and isinstance(leader, PeerNode):
+                self._send_to(leader, leader._answer_poll, self)
+
+    def _answer_poll(self, standby: "PeerNode") -> None:
+        is_quiet = self.serves and self.election.follower_polled(standby.name, self.now)
+        self._send_to(standby, standby._on_leader_reply, is_quiet, self.disk.head.decision)
+
+    def _on_leader_reply(self, is_quiet: bool, decision: int) -> None:
+        self.election.leader_replied(is_quiet, self.now)
+        if decision > self.disk.head.decision:
+            self.election.hurry(self.now)
+        self.arm()
+
+    def _send_to(self, other: "PeerNode", receive: Callable[..., None], *args: object) -> None:
+        network = self.world.network
+        if other.up and not network.is_cut(self.host, other.host):
+            other.host.after(network.draw_delay_s(), receive, *args)
 
     def ended(self) -> None:
         self.disk.crash()
