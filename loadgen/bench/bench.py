@@ -41,6 +41,7 @@ from loadgen.bench.s3 import S3_STAGES
 from loadgen.bench.s3_transfers import S3_TRANSFER_STAGES
 from loadgen.bench.stages import STAGES, measure_round
 from loadgen.bench.tenants import TENANT_STAGES
+from loadgen.bench.three_hosts.idle import IDLE_HOST_STAGES
 from loadgen.bench.three_hosts.stage import THREE_HOST_STAGES
 from loadgen.connecting import own_cluster
 from patterns.zeromq import interrupts
@@ -50,7 +51,7 @@ ALL_STAGES: Final = (
     *HTTP2_STAGES, *LARGE_FILE_STAGES, *S3_STAGES, *S3_TRANSFER_STAGES, *HISTORY_STAGES, *BACKUP_STAGES,
     *CROWD_STAGES, *BUSY_HOST_STAGES, *BULK_STAGES, *LAPTOP_STAGES, *IMPORT_STAGES, *THREE_HOST_STAGES,
     *MANY_FILES_STAGES, *CATALOG_SPEED_STAGES, *STARTUP_STAGES, *PROXY_STAGES, *COLD_JOB_STAGES,
-    *COLD_VISITOR_STAGES, *REQUEST_SPEED_STAGES,
+    *COLD_VISITOR_STAGES, *REQUEST_SPEED_STAGES, *IDLE_HOST_STAGES,
 )  # fmt: skip
 
 

@@ -412,6 +412,16 @@ THREE_HOSTS: Final = {
     for row, (title, unit) in _THREE_HOST_ROWS.items()
     for side, cluster in (("dws3", "3 dws hosts"), ("minio3", "3 MinIO nodes"))
 }
+_IDLE_HOST_ROWS: Final = {
+    "idle-cpu": ("CPU time of the average host", "%"),
+    "idle-writes": ("most writes of a host in a day", "GB"),
+    "idle-failover": ("leader's host lost, longest request", "s"),
+}
+IDLE_HOSTS: Final = {
+    f"{side}-{row}": (f"{release}, 3 idle hosts: {title}", unit)
+    for row, (title, unit) in _IDLE_HOST_ROWS.items()
+    for side, release in (("hosts", "dws"), ("baseline", "baseline"))
+}
 GROWTH: Final = {
     "grow-lookup-few": ("lookup at 1,000 pages: balancer CPU per name", "µs"),
     "grow-lookup-many": ("lookup at 1,000,000 pages: balancer CPU per name", "µs"),
@@ -435,7 +445,7 @@ ALL: Final = {
     **ROUNDS, **KEYED, **S3_DWS, **S3_WEED, **_S3_TRANSFERS, **S3_HUGE, **HISTORY, **VERSIONS, **_BACKUPS,
     **PHOTOS, **IDLE_MEMORY, **SLOW_CROWDS, **BUSY_HOST, **BULK, **LAPTOP, **IMPORT, **THREE_HOSTS,
     **MANY_FILES, **CATALOG_SPEED, **STARTUP, **BACKUP_BASELINE, **IMPORT_BASELINE, **PROXIES, **COLD_DISK,
-    **REQUEST_SPEED,
+    **REQUEST_SPEED, **IDLE_HOSTS,
     **GROWTH,
 }  # fmt: skip
 _BACKUP_SPEED_GOALS: Final = (
@@ -629,6 +639,8 @@ GOALS: Final = (
     *_MANY_FILES_GOALS,
     *_CATALOG_GOALS,
     *_STARTUP_GOALS,
+    Goal("hosts-idle-cpu", "baseline-idle-cpu", 0.6, "idle host: CPU time vs the baseline", at_most=True),
+    Goal("hosts-idle-writes", "", 1.5, "GB that an idle host writes in a day", at_most=True),
     *_REQUEST_SPEED_GOALS,
     *_PROXY_GOALS,
     *_LAPTOP_GOALS,
@@ -709,6 +721,7 @@ def _sides(*goals: Goal) -> tuple[str, ...]:
 GROUPS: Final = {
     "one-host": _sides(*_ONE_HOST_GOALS),
     "three-hosts": tuple(THREE_HOSTS),
+    "idle-hosts": tuple(IDLE_HOSTS),
     "page-loads": tuple(PAGE_LOADS),
     "http2": tuple(HTTP2),
     "large-files": tuple(LARGE_FILES),

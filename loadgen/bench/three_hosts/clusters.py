@@ -112,18 +112,25 @@ class Cluster(Child, ABC):
 
 
 class DwsCluster(Cluster):
-    """Three voting hosts with the defaults: two copies, and encryption between the hosts."""
+    """Three voting hosts with the defaults: two copies, and encryption between the hosts.
+
+    `source` is the source tree of the release to run, if it is not this one.
+    """
+
+    def __init__(self, run: Run, lan: Lan, directory: Path, source: Path | None = None) -> None:
+        super().__init__(run, lan, directory)
+        self._variables = {"PYTHONPATH": str(source)} if source else {}
 
     def _start(self) -> None:
         find("etcd", "Debian package etcd-server")
         self._versions["dws"] = dws.__version__
-        environment = node_environment() | {
+        environment = node_environment() | self._variables | {
             "DWS_HOSTS": ",".join(map(address, HOSTS)),
             "DWS_CLUSTER_SECRET": secrets.token_hex(32),
             "DWS_ROOT_USER": ACCESS_KEY,
             "DWS_ROOT_PASSWORD": self._secret_key,
             "DWS_S3_PORT": str(_S3_PORT),
-        }
+        }  # fmt: skip
         commands = [
             [*DWS, "host", "run", f"--data={self._data(host)}", f"--name=h{host}", f"--bind={address(host)}"]
             for host in HOSTS

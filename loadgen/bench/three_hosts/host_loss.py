@@ -30,7 +30,7 @@ def lose_leader(cluster: Cluster, count: int) -> tuple[list[Outcome], list[Outco
     Requests start on a fixed schedule, so a server that stalls gets as many as one that refuses at once.
     """
     leader = cluster.leader()
-    survivor, witness = (_bucket(cluster, host) for host in HOSTS if host != leader)
+    survivor, witness = (bucket_at(cluster, host) for host in HOSTS if host != leader)
     # These objects arrive through another host and are read once, so no read comes from a gateway's cache.
     for number in range(count):
         witness.ask("PUT", f"before/{number}", _content(f"before/{number}"))
@@ -61,7 +61,7 @@ def timed_request(bucket: Bucket, method: str, key: str) -> Outcome:
     return Outcome(key, time.monotonic() - began)
 
 
-def _bucket(cluster: Cluster, host: int) -> Bucket:
+def bucket_at(cluster: Cluster, host: int) -> Bucket:
     url, secret_key = cluster.endpoint(host)
     return Bucket(url, ACCESS_KEY, secret_key)
 
