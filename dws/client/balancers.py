@@ -13,6 +13,7 @@ This module does no I/O. Its user sends each request to `asked`, encoded by `wra
 """
 
 from collections.abc import Iterable, Sequence
+from functools import lru_cache
 from typing import Any, Final
 
 from dws.client.operation import Directory
@@ -29,6 +30,9 @@ DIRECT_RETRY_S: Final = 1.0
 #: The timeout of a probe. A balancer replies to a Ping immediately, so a later reply is useless.
 PING_S: Final = 1.0
 SURVEY_EVERY_S: Final = 1.0
+#: A client that has sent fewer requests than this since its last survey delays the next one by _IDLE_S.
+_REQUESTS_PER_SURVEY: Final = 5
+_IDLE_S: Final = 4.0
 #: The limit on learned endpoints. It leaves room for a new set of balancers beside the old one.
 LEARNED_MAX: Final = 2 * BALANCERS_MAX
 
@@ -38,8 +42,12 @@ _RELAYED_PING: Final = Relay(encode(Ping()), PING_S)
 
 def usable_endpoints(advertised: Iterable[str]) -> list[str]:
     """Return those of the balancers' advertised endpoints that are valid to connect to."""
-    valid = [each for each in advertised if not endpoint_error(each, ports=3)]
-    return [each for each in valid if not is_wildcard(host_port(each)[0])]
+    return list(filter(_is_usable, advertised))
+
+
+@lru_cache(maxsize=LEARNED_MAX)  # every survey reports the same endpoints
+def _is_usable(endpoint: str) -> bool:
+    return not endpoint_error(endpoint, ports=3) and not is_wildcard(host_port(endpoint)[0])
 
 
 class LeaderTracker:
@@ -62,6 +70,7 @@ class LeaderTracker:
         self._foreign: set[str] = set()
         """The configured endpoints at which another cluster has replied."""
         self._survey_at = self._guess_probe_at = 0.0
+        self._requests_to_survey = 0
         self._directory = directory
         self._reported_leader = ""
         """The leader according to a standby balancer. It may be missing from the configured endpoints."""
@@ -103,8 +112,9 @@ class LeaderTracker:
     def due_probes(self, now: float) -> list[tuple[str, Ping | Relay]]:
         """Return the periodic pings that are due. Call this before each request to the balancer."""
         probes = self.direct_probes(now) if self.relay else []
-        if now >= self._survey_at:
-            self._survey_at = now + SURVEY_EVERY_S
+        self._requests_to_survey -= 1
+        if now >= self._survey_at and (self._requests_to_survey <= 0 or now >= self._survey_at + _IDLE_S):
+            self._survey_at, self._requests_to_survey = now + SURVEY_EVERY_S, _REQUESTS_PER_SURVEY
             probes.append((self.asked, SURVEY))
         if self._is_guess and now >= self._guess_probe_at:
             # A balancer that is cut off from etcd keeps replying, so no silence would start a search.
@@ -163,6 +173,8 @@ class LeaderTracker:
         """Take a leader's list of balancers, or add that of a standby, which may be incomplete."""
         if endpoint == self.asked:
             self.incarnation = answer.incarnation
+        if endpoint == self.endpoint and answer.leads:
+            self._is_guess = False
         # The replying balancer keeps the address at which it was reached, which may be that of a tunnel.
         others = usable_endpoints(each for each in answer.balancers if each != answer.endpoint)
         kept = [] if answer.leads else self.learned
@@ -212,7 +224,7 @@ class LeaderTracker:
     def _switch_to(self, endpoint: str, relay: str = "") -> None:
         self.endpoint = endpoint
         self.relay = relay
-        self._survey_at = 0.0
+        self._survey_at, self._requests_to_survey = 0.0, 0
         self.others_stand_by = self._has_timed_out = self._is_guess = self._has_pinged = False
         self.why_leaderless = ""
         self._leader_by_standby.clear()

@@ -21,7 +21,8 @@ from patterns.request_reply import NO_REALM
 
 #: The timeout of a survey. It includes the time to connect to a distant host.
 SURVEY_TIMEOUT_S: Final = 3.0
-#: While a leader replies, the other balancers are asked only this often.
+#: While a leader replies, it and the other balancers are asked only this often.
+_LEADER_EVERY_S: Final = 3.0
 _OTHERS_EVERY_S: Final = 5.0
 #: After a start, the configured balancers get this long to reply first, because they define the cluster.
 _HEAD_START_S: Final = 0.5
@@ -109,8 +110,8 @@ class KnownBalancers:
         elif type(answer) is Error and answer.code == WrongCluster.code:
             contact.advertised = ""
         has_leader = any(each.reply and each.reply.leads for each in self._contacts.values())
-        is_urgent = not has_leader or (reply is not None and reply.leads)
-        contact.ask_at = now + (SURVEY_EVERY_S if is_urgent else _OTHERS_EVERY_S)
+        pause_s = _LEADER_EVERY_S if reply is not None and reply.leads else _OTHERS_EVERY_S
+        contact.ask_at = now + (pause_s if has_leader else SURVEY_EVERY_S)
         if answer is None and not contact.advertised:
             # The survey waits in the socket, so a balancer that starts is found as soon as it listens.
             contact.ask_at = now

@@ -4,6 +4,7 @@ import json
 import os
 import random
 import sys
+from functools import lru_cache
 from pathlib import Path
 from stat import S_ISREG
 from typing import Final
@@ -50,6 +51,11 @@ def _endpoints_in(path: Path) -> list[str]:
         text = path.read_text("utf-8-sig", "replace")
     except OSError as error:
         raise ConfigError(f"{problem}: {error.strerror}") from None
+    return list(_endpoints_in_text(text, problem))
+
+
+@lru_cache(maxsize=8)  # nodes read the same file several times a second
+def _endpoints_in_text(text: str, problem: str) -> tuple[str, ...]:
     if "\0" in text:
         raise ConfigError(f"{problem}: it is not UTF-8 text; save it with that encoding")
     lines = [line.partition("#")[0].strip() for line in text.splitlines()]
@@ -60,7 +66,7 @@ def _endpoints_in(path: Path) -> list[str]:
             raise ConfigError(f"{problem}: line {number} is invalid; {expected}")
     if not any(lines):
         raise ConfigError(f"{problem}: the file is empty; {expected}")
-    return list(filter(None, lines))
+    return tuple(filter(None, lines))
 
 
 def with_offset(endpoint: str, offset: int) -> str:

@@ -206,3 +206,17 @@ def test_client_does_not_guess_an_address_of_another_cluster() -> None:
     balancers.answered(B, Error("wrong-cluster", ""), Ping())
     balancers.answered(A, stands_by(""))
     assert balancers.asked == C
+
+
+@pytest.mark.parametrize(("requests_per_s", "surveys"), [(1, 4), (10, 20)])
+def test_client_with_few_requests_surveys_less_often(requests_per_s: int, surveys: int) -> None:
+    balancers = known(A)
+    times = (number / requests_per_s for number in range(20 * requests_per_s))
+    assert sum(len(balancers.due_probes(now)) for now in times) == surveys
+
+
+def test_client_stops_probing_once_a_survey_confirms_its_guess() -> None:
+    balancers = known(A)
+    balancers.answered(A, stands_by(""))
+    balancers.answered(A, listing(A, B), SURVEY)
+    assert balancers.due_probes(1.0) == [(A, SURVEY)]
