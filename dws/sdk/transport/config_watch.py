@@ -26,6 +26,8 @@ _log = logging.getLogger("dws.http.config")
 #: How long a request that can do without the balancer waits for it.
 _BRIEF_WAIT_S: Final = 0.5
 _RETRY_S: Final = 0.1
+#: Periodic tasks share a lookup for this long.
+_PERIODIC_AGE_S: Final = 0.5
 #: A lookup that no lease covers.
 _UNCONFIRMED: Final = (Lookup((CONFIG_PREFIX,), {}, None),)
 
@@ -48,23 +50,32 @@ class ConfigWatch:
         self._loading: asyncio.Task[None] | None = None
         self._loads_begun = self._loads_done = 0
         self._probes: set[asyncio.Task[None]] = set()
-        self._unreachable_until = 0.0
+        self._unreachable_until = self._looked_up_at = 0.0
 
     def is_current(self) -> bool:
         """Return True if `config` is known to be current without asking the balancer."""
         return self._lease.covers(self._confirmed)
 
-    async def current(self) -> ClusterConfig:
-        """Return a configuration with every change that was complete before this call. Raises DwsError."""
-        if self.is_current():
+    def _is_fresh(self, is_periodic: bool) -> bool:
+        if is_periodic:
+            return self._calls.loop.time() < self._looked_up_at + _PERIODIC_AGE_S
+        return self.is_current()
+
+    async def current(self, *, is_periodic: bool = False) -> ClusterConfig:
+        """Return a configuration with every change that was complete before this call. Raises DwsError.
+
+        With `is_periodic`, the result may be half a second older. Such a call takes no lease, which an idle
+        process would otherwise renew five times a second.
+        """
+        if self._is_fresh(is_periodic):
             return self.config
-        loads_before = self._loads_begun
+        loads_before, began = self._loads_begun, self._calls.loop.time()
         lookup = await self._lookups.locate(CONFIG_PREFIX)
         # Any load that began after this call is new enough, even if changes keep coming.
         while not self._matches(lookup) and self._loads_done <= loads_before:
             await asyncio.shield(self._load(is_empty=not lookup.config))
         if self._matches(lookup):
-            self._confirmed = (lookup,)
+            self._confirmed, self._looked_up_at = (lookup,), began
         return self.config
 
     async def current_within(self, timeout_s: float) -> ClusterConfig:
@@ -78,11 +89,11 @@ class ConfigWatch:
                     raise
                 await asyncio.sleep(_RETRY_S)
 
-    async def recent(self) -> ClusterConfig:
+    async def recent(self, *, is_periodic: bool = False) -> ClusterConfig:
         """Return the current configuration, or the last known one if the balancer does not reply promptly."""
         is_unreachable = self._calls.loop.time() < self._unreachable_until
-        if not self.is_current() and not (is_unreachable and self._probes):
-            self._probes.add(probe := self._calls.loop.create_task(self._probe()))
+        if not self._is_fresh(is_periodic) and not (is_unreachable and self._probes):
+            self._probes.add(probe := self._calls.loop.create_task(self._probe(is_periodic)))
             probe.add_done_callback(self._probes.discard)
             if not is_unreachable:
                 await asyncio.wait([probe], timeout=_BRIEF_WAIT_S)
@@ -94,9 +105,9 @@ class ConfigWatch:
         """Give up the lease for good, so that no change waits for this process."""
         self._lease.release()
 
-    async def _probe(self) -> None:
+    async def _probe(self, is_periodic: bool) -> None:
         try:
-            await self.current()
+            await self.current(is_periodic=is_periodic)
             self._unreachable_until = 0.0
         except DwsError as error:
             _log.debug("using the last known buckets and domains: %s", error)

@@ -105,7 +105,7 @@ class HttpsFront:
             return
 
         async def update() -> None:
-            await store.update(await watch.current(), client)
+            await store.update(await watch.current(is_periodic=True), client)
             self._updated.set()
 
         previews = PreviewCertificates(client, watch)

@@ -92,7 +92,8 @@ class Issuer:
 
     async def start_due_orders(self) -> None:
         """Begin the orders that are due, up to the limit of concurrent orders. Raises DwsError."""
-        if len(self._running) >= _CONCURRENT_ORDERS or not (due := self._due(await self._watch.current())):
+        config = await self._watch.current(is_periodic=True)
+        if len(self._running) >= _CONCURRENT_ORDERS or not (due := self._due(config)):
             return
         orders = await read_orders(self._client, list(due))
         # Another gateway may have installed a certificate meanwhile. If it does so from now on, it changes

@@ -70,7 +70,7 @@ class PreviewCertificates:
 
     async def update(self) -> None:
         """Admit the previews that were just deployed, and clean up after those that were removed."""
-        config, since = await self._watch.current(), time.time() - _RECENT_S
+        config, since = await self._watch.current(is_periodic=True), time.time() - _RECENT_S
         if config.preview_domain or self.budget.hosts:
             entries = set(await self._client.audit_log(since))
             if new := entries - self._seen:

@@ -201,7 +201,7 @@ class Gateway(Application):
 
     async def _follow_config(self) -> None:
         """Learn of new proxies without a visitor, from the last known state if no balancer has answered."""
-        await self.link.watch.recent()
+        await self.link.watch.recent(is_periodic=True)
         if self.fallback is not None and not self.link.watch.generation:
             await self.fallback.refresh()
 
