@@ -61,6 +61,8 @@ if TYPE_CHECKING:
 _log = logging.getLogger("dws.host")
 
 _TICK_S: Final = 0.1
+#: A host that is up and unchanged looks for signals this often. New rosters and exits of nodes wake it.
+_IDLE_TICK_S: Final = 0.5
 #: The interval at which the disks are checked while nothing changes.
 _ROUND_S: Final = 1.0
 _SCRUB_S: Final = 3.0
@@ -105,6 +107,9 @@ class Agent:
         self._bind = ""
         self._report = HostReport(host_id=self._host.id, version=dws.__version__, generation=0)
         self._stopping = threading.Event()
+        self._has_news = threading.Event()
+        #: The events that wake the threads whose work depends on the roster.
+        self._roster_events: list[threading.Event] = []
         self._applying = FailureLog("apply the list of hosts")
         self._checking = FailureLog("check this host's directories")
         self._rewriting = FailureLog("check the files that the nodes read")
@@ -120,6 +125,7 @@ class Agent:
         self._collector = LogCollector()
         self._warnings = HostWarnings(self._collector, self._host.name)
         self.nodes = HostNodes(options.rebuild and not is_promoted, self._warnings.note_line)
+        self.nodes.on_exit = self._has_news.set
 
     @property
     def host_name(self) -> str:
@@ -143,17 +149,17 @@ class Agent:
             self._client = stack.enter_context(Client(url, key=key, timeout_s=_REQUEST_TIMEOUT_S))
             stack.enter_context(self._servers)
             stack.callback(self.nodes.stop)
-            stack.callback(self._stopping.set)
+            stack.callback(self.stop)
             self._listen(_own_entry(self._directory, self._feed.roster))
             self._feed.ask_agents()
             self._rollout.choose_first_settings()
             with if_space():  # otherwise the saved roster stays in effect for now
                 self._adopt(self._feed.roster_for(self._host))
             coordinator = Coordinator(self._directory, self._host.id, self._new_store())
-            self._repeat("dws-roster", partial(self._feed.step, self._new_store()))
-            self._repeat("dws-rollout", partial(self._rollout.step, self._new_store()))
-            self._repeat("dws-coordinator", coordinator.step)
-            self._repeat("dws-addresses", lambda: self._feed.addresses.step(self._feed.roster))
+            self._repeat("dws-roster", partial(self._follow_roster, self._new_store()))
+            self._repeat("dws-rollout", partial(self._rollout.step, self._new_store()), threading.Event())
+            self._repeat("dws-coordinator", coordinator.step, threading.Event())
+            self._repeat("dws-addresses", self._exchange_addresses, self._feed.addresses.has_news)
             self._repeat("dws-replication", self._start_replication)
             self._repeat("dws-provisioner", self._provision)
             self._repeat("dws-formation", partial(self._formation.step, self._new_store()))
@@ -161,12 +167,31 @@ class Agent:
                 self._repeat("dws-alerts", lambda: watch(self._new_store(), self.roster, self._host))
             self._supervise(coordinator, on_up)
             _log.info("stopping")
-            self._stopping.set()
+            self.stop()
             return self.nodes.stop()
 
     def stop(self) -> None:
         """Make `run` return. Any thread may call this."""
         self._stopping.set()
+        self._wake_threads()
+
+    def _wake_threads(self) -> None:
+        for event in self._roster_events:
+            event.set()
+
+    def _follow_roster(self, store: RosterStore) -> float:
+        pause_s = self._feed.step(store)
+        self._note_roster()
+        return pause_s
+
+    def _exchange_addresses(self) -> float:
+        pause_s = self._feed.addresses.step(self._feed.roster)
+        self._note_roster()
+        return pause_s
+
+    def _note_roster(self) -> None:
+        if self._feed.roster != self._adopted:
+            self._has_news.set()
 
     def _start_replication(self) -> float | None:
         """Start the threads for etcd and for the copy of the catalog, whose code a lone host never loads."""
@@ -183,7 +208,7 @@ class Agent:
         self._copy = CatalogCopy(directory, self._keyring.secure, lambda: (self.roster, self._host))
         self._repeat("dws-etcd-relay", Relay(directory).step)
         self._repeat("dws-etcd-upkeep", self._upkeep.step)
-        self._repeat("dws-catalog-copy", self._copy.step)
+        self._repeat("dws-catalog-copy", self._copy.step, threading.Event())
         return None
 
     def _provision(self) -> float | None:
@@ -197,13 +222,14 @@ class Agent:
         return self._provisioner.step(self._client)
 
     def _supervise(self, coordinator: Coordinator, on_up: Callable[[], None]) -> None:
-        round_at, was_up = 0.0, False
+        round_at, quick_until, was_up = 0.0, 0.0, False
         while not (interrupts.is_noted() or self._stopping.is_set()):
             roster = self._feed.roster_for(self._host)
             if roster != self._adopted or self._rollout.in_effect(roster) != self.roster:
                 with self._applying.attempt():
                     self._adopt(roster)
                     round_at = 0.0
+                    self._wake_threads()
             has_news = self._is_provisioned != self._provisioner.is_done or self._is_up != self._report.is_up
             if time.monotonic() >= round_at or has_news or self.nodes.need_matching():
                 round_at = time.monotonic() + _ROUND_S
@@ -212,7 +238,11 @@ class Agent:
             if not was_up and self._is_up:
                 was_up = True
                 on_up()
-            time.sleep(_TICK_S)
+            if not self._report.is_up or self._rollout.report.pending or time.monotonic() < quick_until:
+                time.sleep(_TICK_S)
+            elif self._has_news.wait(_IDLE_TICK_S):
+                self._has_news.clear()
+                quick_until = time.monotonic() + _ROUND_S
 
     @property
     def _is_up(self) -> bool:
@@ -300,12 +330,24 @@ class Agent:
                 for name in write_node_files(self._directory, self._options, self.roster, self._host):
                     report_repair(self._directory.path, f"{name} was damaged, and was written again")
 
-    def _repeat(self, name: str, step: Callable[[], float | None]) -> None:
-        """Call `step` in a thread until the agent stops. `step` returns the next pause, or None to end."""
+    def _repeat(
+        self, name: str, step: Callable[[], float | None], wake: threading.Event | None = None
+    ) -> None:
+        """Call `step` in a thread until the agent stops. `step` returns the next pause, or None to end.
+
+        Setting `wake` ends a pause. The agent sets it whenever it has put a new roster into effect.
+        """
+        if wake is not None:
+            self._roster_events.append(wake)
 
         def loop() -> None:
             pause_s: float | None = 0.0
-            while pause_s is not None and not self._stopping.wait(pause_s):
+            while pause_s is not None:
+                (wake or self._stopping).wait(pause_s)
+                if self._stopping.is_set():
+                    return
+                if wake is not None:
+                    wake.clear()
                 try:
                     pause_s = step()
                 except Exception:

@@ -35,6 +35,8 @@ from patterns.zeromq.curve import Secure
 _log = logging.getLogger("dws.host")
 
 _IDLE_S: Final = 0.25
+#: The pause on a host that needs no copy. A new roster ends it.
+_RETIRED_S: Final = 5.0
 _RETRY_S: Final = 0.1
 _AFTER_FAILURE_S: Final = 5.0
 #: A restarted balancer has lost the pending poll, so the timeout is short. It grows on a slow link.
@@ -110,7 +112,7 @@ class CatalogCopy:
         if self._path.exists() and freshness.confirmed_at(self._directory.balancer) > copy_at:
             freshness.revoke(self._path)
             shutil.rmtree(self._path)
-        return _IDLE_S
+        return _IDLE_S if self._path.exists() else _RETIRED_S
 
     def _follow(self, roster: Roster, host: Host) -> float:
         if not (balancers := roster.balancers):

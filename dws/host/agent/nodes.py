@@ -147,6 +147,7 @@ class HostNodes:
     def __init__(self, is_rebuilding: bool, on_line: Callable[[str, str], None] = lambda *_: None) -> None:
         self.is_rebuilding = is_rebuilding
         self._on_line = on_line
+        self.on_exit: Callable[[], None] | None = None
         self._group = NodeGroup[_Node](_log.warning)
         self._wanted: dict[WantedNode, WantedNode] = {}
         #: By identity, like `_wanted`. This includes a front end whose successor is still starting.
@@ -221,6 +222,7 @@ class HostNodes:
         kind = _EtcdNode if wanted.role == ETCD else _Node
         node = self._running[wanted.identity] = kind(wanted, self._arguments(wanted), predecessor)
         node.on_line = partial(self._on_line, wanted.role)
+        node.on_exit = self.on_exit
         with self._starting.attempt():
             self._group.start(node)
             _log.info("started %s, pid %s", node.name, node.pid)

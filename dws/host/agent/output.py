@@ -31,6 +31,8 @@ class RelayedNode(RestartableProcess):
     last_line = ""
     last_line_at = -inf
     on_line: Callable[[str], None] | None = None
+    on_exit: Callable[[], None] | None = None
+    """Called in the relay thread when the log ends, which is usually just before the process does."""
     _relay: threading.Thread | None = None
 
     def _spawn(
@@ -51,6 +53,8 @@ class RelayedNode(RestartableProcess):
                 print_line(f"{self.name} | {text}")
                 if self.on_line:
                     self.on_line(text)
+        if self.on_exit:
+            self.on_exit()
 
     def _note(self, line: str) -> None:
         self.last_line = line

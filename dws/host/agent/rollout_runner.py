@@ -24,6 +24,7 @@ from dws.supervisor.node_group import BALANCER, WEBSERVER
 _log = logging.getLogger("dws.host")
 
 _POLL_S: Final = 0.5
+_IDLE_POLL_S: Final = 1.0
 _STOPPED_POLL_S: Final = 2.0
 _REPORT_TIMEOUT_S: Final = 3.0
 #: Shorter failures are normal while a balancer restarts.
@@ -97,7 +98,9 @@ class RolloutRunner:
                 self._publish(store, requested)
             elif turn != seen.roster.turn:
                 store.change(lambda current: _with_turn(current, seen.roster, turn))
-        return _STOPPED_POLL_S if self.report.problem else _POLL_S
+        if self.report.problem:
+            return _STOPPED_POLL_S
+        return _IDLE_POLL_S if self._rollout.is_idle(seen.roster) else _POLL_S
 
     def _observe(self, store: RosterStore, roster: Roster, nodes: tuple[NodeState, ...]) -> Observation:
         if self._rollout.is_idle(roster) or (host := roster.host(self._host_id)) is None:

@@ -72,7 +72,8 @@ class Coordinator:
         if has_acted:
             return _AFTER_STEP_S
         self._silent.clear()
-        pause_s = self._pace.pause_s(now) if reasons else POLL_S
+        pause_s = self._pace.pause_s(now) if reasons else max(POLL_S, self._idle_until - now)
+        # An idle coordinator keeps its connections, because TLS handshakes cost more than its requests.
         if pause_s == POLL_S:
             self._disconnect()
         return pause_s
@@ -83,12 +84,15 @@ class Coordinator:
         self._pace.note(roster, time.monotonic())
         host = roster.host(self._host_id)
         is_idle = roster.generation == self._idle_generation and time.monotonic() < self._idle_until
-        if host is None or not host.runs_balancer or is_idle:
+        if host is None or is_idle:
             return False
-        if _leads(host, status := self._store.client.status()):
+        self._idle_until = 0.0
+        if host.runs_balancer and _leads(host, status := self._store.client.status()):
             seen = steps.Observation(roster, status, self._reports(roster), self._members(roster, reasons))
             if self._store.read() != roster or self._take_first(seen, reasons):
                 return True
+        else:
+            self._disconnect()
         if not reasons and not any(each.state.is_leaving for each in roster.hosts):
             self._idle_generation, self._idle_until = roster.generation, time.monotonic() + _IDLE_S
         return False

@@ -1,11 +1,14 @@
 """Compares an etcd member's data with that of the others, because etcd's database has no checksums."""
 
 import time
+from collections.abc import Sequence
 from typing import Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
-from dws.stores.etcd.connection import base64
+from dws.errors import Unreachable
+from dws.stores.etcd.connection import Reply, base64
 from dws.stores.etcd.survey import Surveyor
 from patterns.address import Address
 
@@ -21,7 +24,7 @@ class _Item(Struct, frozen=True):
     mod_revision: int = 0
 
 
-class _Page(Struct, frozen=True):
+class _Page(Reply, frozen=True):
     kvs: tuple[_Item, ...] = ()
     more: bool = False
 
@@ -33,19 +36,19 @@ class Comparison:
         self._cursor = _ANY_KEY
         self._due_at = 0.0
 
-    def is_outvoted(self, surveyor: Surveyor, own: Address) -> bool:
+    def is_outvoted(self, surveyor: Surveyor, own: Address, others: Sequence[Address]) -> bool:
         """Return True if two other voters agree on data that differs from this member's. Raises DwsError."""
-        if time.monotonic() < self._due_at:
+        if time.monotonic() < self._due_at or len(others) < 2:
             return False
-        voters = [it for it in surveyor.survey([own]).members if it.is_healthy and not it.is_learner]
-        others = [it.address for it in voters if it.address and it.address != own]
-        if len(others) < 2:
-            return False
-        revision = min(it.status.header.revision for it in voters if it.status)
+        # A linearizable read makes a member catch up first, so the others know this revision too.
+        header = surveyor.call(own, "kv/range", {"key": base64(_ANY_KEY)}, Reply).header
 
         def read(member: Address, key: bytes) -> _Page:
             body = {"key": base64(key), "range_end": base64(_ANY_KEY), "limit": _PAGE_KEYS}
-            return surveyor.call(member, "kv/range", body | {"revision": revision}, _Page)
+            page = surveyor.call(member, "kv/range", body | {"revision": header.revision}, _Page)
+            if page.header.cluster_id != header.cluster_id:
+                raise Unreachable(f"the etcd member at {member} belongs to another cluster")
+            return replace(page, header=header)
 
         self._due_at = time.monotonic()
         for key in sorted({_ANY_KEY, self._cursor}):

@@ -49,6 +49,7 @@ class Upkeep:
         self._directory = directory
         self._defragmented_at = -math.inf
         self._comparison = Comparison()
+        self._surveyor: tuple[EtcdAddress, Surveyor] | None = None
         self.damaged_seat = ""
         """The id of the last seat whose data differed from that of the other members."""
 
@@ -59,16 +60,32 @@ class Upkeep:
             host = own_entry(self._directory, roster) if roster else None
             if roster and host and host.seat and host.seat.is_voter:
                 cluster = parse_etcd_address(peers_of(self._directory, roster))
-                with closing(Surveyor(cluster)) as surveyor:
-                    self._maintain(cluster, surveyor, host.etcd_client)
-                    if self._comparison.is_outvoted(surveyor, host.etcd_client):
-                        self.damaged_seat = host.seat.id
+                surveyor = self._surveyor_of(cluster)
+                self._maintain(cluster, surveyor, host.etcd_client)
+                voters = (it for it in roster.hosts if it.seat and it.seat.is_voter)
+                others = [it.etcd_client for it in voters if it != host]
+                if self._comparison.is_outvoted(surveyor, host.etcd_client, others):
+                    self.damaged_seat = host.seat.id
+            else:
+                self.close()
         except Unreachable as error:
             # The balancers and `dws doctor` already report a member that does not respond.
             _log.debug("postponed the upkeep of etcd: %s", error)
         except (DwsError, OSError) as error:
             _log.warning("the upkeep of etcd failed: %s", error)
         return _EVERY_S
+
+    def close(self) -> None:
+        if self._surveyor is not None:
+            self._surveyor[1].close()
+            self._surveyor = None
+
+    def _surveyor_of(self, cluster: EtcdAddress) -> Surveyor:
+        """Keep the connections between steps, because their TLS handshakes cost more than the requests."""
+        if self._surveyor is None or self._surveyor[0] != cluster:
+            self.close()
+            self._surveyor = cluster, Surveyor(cluster)
+        return self._surveyor[1]
 
     def _maintain(self, cluster: EtcdAddress, surveyor: Surveyor, own: Address) -> None:
         status = _status(surveyor, own)

@@ -1,6 +1,7 @@
 """The newest addresses that a running agent knows, including those that the stored roster still lacks."""
 
 import logging
+import threading
 import time
 from collections import deque
 from typing import Final
@@ -17,7 +18,6 @@ from dws.host.roster import Host, Roster
 
 _log = logging.getLogger("dws.host")
 
-_POLL_S: Final = 0.25
 _TELL_EVERY_S: Final = 5.0
 #: Further messages are dropped. Their senders repeat them.
 _RECEIVED_MAX: Final = 16
@@ -33,6 +33,8 @@ class AddressBook:
         self._locations = tuple(it for it in locations_in(saved, host_id).hosts if it.moves)
         self._received: deque[Locations] = deque(maxlen=_RECEIVED_MAX)
         self._tell_at = 0.0
+        self.has_news = threading.Event()
+        """Set when `step` should be called before its pause ends."""
         self._original: Host | None = None
 
     def applied(self, roster: Roster) -> Roster:
@@ -44,6 +46,7 @@ class AddressBook:
 
     def receive(self, told: Locations) -> None:
         self._received.append(told)
+        self.has_news.set()
 
     def is_clone(self, listed: Roster, own: Host) -> bool:
         """Return True if another agent with this host's id is running at the address in `listed`."""
@@ -83,7 +86,7 @@ class AddressBook:
                 self._learn(self.applied(roster), location)
             elif location.moves < own.moves:
                 self.is_clone(roster.with_host(host_at(own, location)), own)
-        return _POLL_S
+        return _TELL_EVERY_S
 
     def _learn(self, roster: Roster, location: Location) -> None:
         host = roster.host(location.host_id)

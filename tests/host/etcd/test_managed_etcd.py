@@ -173,8 +173,8 @@ def test_only_the_member_with_a_flipped_value_asks_for_its_replacement(hosts: Ho
     [database] = seats.seat_directory(hosts.directory("c"), host.seat).rglob("db")
     database.write_bytes(database.read_bytes().replace(b"value-0", b"value-1"))
     hosts.nodes["c"].start()
-    healthy, damaged = Upkeep(hosts.directory("b")), Upkeep(hosts.directory("c"))
-    until(lambda: damaged.step() and healthy.step() and damaged.damaged_seat, "the comparison")
+    with closing(Upkeep(hosts.directory("b"))) as healthy, closing(Upkeep(hosts.directory("c"))) as damaged:
+        until(lambda: damaged.step() and healthy.step() and damaged.damaged_seat, "the comparison")
     state = SeatMonitor(hosts.directory("c")).check(hosts.roster, host, None, damaged.damaged_seat)
     assert state.lost_seat == "c" and state.problem and not healthy.damaged_seat
 
@@ -191,8 +191,8 @@ def test_upkeep_frees_a_full_etcd_without_a_balancer(hosts: Hosts, monkeypatch: 
         etcd.transact(WRITE, PATIENT_S)
     [database] = seats.seat_directory(directory, host.seat).rglob("db")
     until(lambda: database.stat().st_size > 6 << 20, "etcd to write its database")
-    upkeep = Upkeep(directory)
-    until(lambda: upkeep.step() and database.stat().st_size < 4 << 20, "the database to shrink")
+    with closing(Upkeep(directory)) as upkeep:
+        until(lambda: upkeep.step() and database.stat().st_size < 4 << 20, "the database to shrink")
     assert etcd.transact(WRITE, PATIENT_S).done
 
 
