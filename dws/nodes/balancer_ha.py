@@ -161,7 +161,7 @@ class _Incarnation:
         except BaseException:
             store.close()
             raise
-        self._etcd_watch = MemberWatch(self._etcd, settings.data)
+        self._etcd_watch = MemberWatch(self._etcd, settings.data, self._election.follows_quietly)
         self._node.scrub(store)
         self._sharing = self._node.share(store)
         self._sharing.read_log = lambda: self._election.hurry(lease_clock())

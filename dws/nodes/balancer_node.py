@@ -9,6 +9,7 @@ import random
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
+from socket import gethostname
 from typing import TYPE_CHECKING, Any
 
 import zmq
@@ -72,7 +73,7 @@ from patterns.zeromq import endpoints, interrupts
 from patterns.zeromq.reactor import Reactor
 from patterns.zeromq.rotation import RekeyingMonitor
 from patterns.zeromq.service import Service
-from patterns.zeromq.sockets import make_context, make_socket
+from patterns.zeromq.sockets import is_readable, make_context, make_socket
 
 if TYPE_CHECKING:
     from dws.nodes.backup_launcher import BackupLauncher
@@ -233,7 +234,8 @@ class BalancerNode:
         self._scrubber: CatalogScrubber | None = None
         self._log = make_log(self._context, self.handle, used, self.endpoint)
         self.front.log_refusal = self._log.refusal
-        self._reactor.add(self._beats, self._drain_beats, config.round_beats, is_told=True)
+        self._wakes_for_beats = False
+        self._wake_for_beats(True)
         self._reactor.add(servers, self._services[SERVERS].drain, config.round_servers, is_told=True)
         self._log.attend(self._reactor)
         self._working = working
@@ -284,7 +286,7 @@ class BalancerNode:
     def share(self, store: LmdbCatalogStore) -> CatalogSharing:
         """Let the other hosts follow the catalog, until this node is closed."""
         self._sharing = CatalogSharing(
-            store, self._settings.name, self._settings.directed, self.front,
+            store, self._settings.name or gethostname(), self._settings.directed, self.front,
             lambda endpoint, body, until: self._calls.call(endpoint, body, (self._sharing, None), until),
         )  # fmt: skip
         return self._sharing
@@ -369,16 +371,24 @@ class BalancerNode:
         self.machine.counters[f"refused servers: {reason}"] += 1
         refuse(self._services[SERVERS], peer, frame, reason)
 
-    def _drain_beats(self, limit: int) -> None:
-        for _ in range(limit):
-            try:
-                frame = self._beats.recv(zmq.NOBLOCK)
-            except zmq.Again:
-                return
+    def _wake_for_beats(self, is_wanted: bool) -> None:
+        if is_wanted and not self._wakes_for_beats:
+            self._reactor.add(self._beats, self._drain_beats, self._settings.config.round_beats, is_told=True)
+        elif self._wakes_for_beats and not is_wanted:
+            self._reactor.remove(self._beats)
+        self._wakes_for_beats = is_wanted
+
+    def _drain_beats(self, limit: int) -> int:
+        """Handle up to `limit` heartbeats, and return their number."""
+        for handled in range(limit):
+            if not is_readable(self._beats):
+                return handled
+            frame = self._beats.recv(zmq.NOBLOCK)
             while self._beats.getsockopt(zmq.RCVMORE):
                 self._beats.recv()
             if event := self.front.beaten(frame, time.monotonic()):
                 self.handle(event)
+        return limit
 
     def _on_reply(self, request: tuple[object, Any], body: memoryview | None, data: object = None) -> None:
         """Pass a reply, or None after a timeout, to the request's sender, unless that has been replaced."""
@@ -422,7 +432,10 @@ class BalancerNode:
             self._working.release(self.handle)
         if now >= self.machine.wake_at():
             # Read the queued heartbeats first, so that no live server is marked as unresponsive.
-            self._drain_beats(self._settings.config.round_beats)
+            limit = self._settings.config.round_beats
+            has_more = self._drain_beats(limit) == limit
+            # A standby does not judge by the time of a heartbeat's arrival, so a few can wait for its tick.
+            self._wake_for_beats(has_more or not isinstance(self.machine, Standby))
             self._reactor.used(self._beats)
             for step in self.front.poll(now):
                 self._perform_by[type(step)](step)

@@ -27,6 +27,8 @@ from dws.stores.interface import Decision, LogEntry
 
 _REPLY_TIMEOUT_S: Final = 1.5
 _RETRY_S: Final = 0.1
+#: While nothing changes, the time of the catalog is recorded this often. Each record dirties a disk block.
+_RECORD_S: Final = 3.0
 
 
 class CatalogSharing:
@@ -62,6 +64,8 @@ class CatalogSharing:
         # The disk may hang, so another thread records the time, once at a time.
         self._thread = ThreadPoolExecutor(1, "dws-freshness")
         self._recording: Future[None] | None = None
+        self._recorded = -1, freshness.NEVER
+        """The last recorded goal."""
         self._goal: tuple[int, float] | None = None
         """A decision that is not on the disk yet, and the Unix time at which it was the latest."""
         self._reported = -1
@@ -90,7 +94,7 @@ class CatalogSharing:
             self._check(now)
             self._backup_snapshots.expire(now)
         if self._goal is not None and stored >= self._goal[0]:
-            self._record(self._goal[1])
+            self._record(*self._goal)
             self._goal = None
             self._ask_leader(now)
         return self.feed.poll(now) if now >= self.feed.wake_at else []
@@ -129,7 +133,7 @@ class CatalogSharing:
             self._ask_leader(now)
         elif _is_incomplete(machine):
             self._goal = None
-            self._record(freshness.NEVER)
+            self._record(-1, freshness.NEVER)
         elif self._leader() is not None:
             self._await(self.feed.backlog.end.decision, now)
 
@@ -146,8 +150,10 @@ class CatalogSharing:
             poll = Follow(self._name, head.epoch, head.nonce, head.decision, may_wait=self._is_following)
             self._call(with_offset(refusal.leader, SERVERS_OFFSET), encode(poll), now + _REPLY_TIMEOUT_S)
 
-    def _record(self, at: float) -> None:
-        if self._recording is None or self._recording.done():
+    def _record(self, decision: int, at: float) -> None:
+        is_recent = decision == self._recorded[0] and 0 < at - self._recorded[1] < _RECORD_S
+        if not is_recent and (self._recording is None or self._recording.done()):
+            self._recorded = decision, at
             self._recording = self._thread.submit(freshness.confirm, self._store.path, at)
 
 

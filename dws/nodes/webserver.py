@@ -113,6 +113,8 @@ _ROUND_JOBS = 16
 _CPU_INTERVAL_S = 0.2
 #: The time limit for the consistency check at startup, unless the previous run failed or crashed.
 _BRIEF_CHECK_S = 0.1
+#: The balancers are looked up this much early or late, if that saves the loop a wake-up.
+_LOOK_UP_SLACK_S = 0.1
 #: The number of frames verified with each disk probe, and at most with each step of the scrubber.
 _PROBED_FRAMES = 64
 #: The share of the time that verifying frames may take. Each frame costs two reads from the disk.
@@ -657,13 +659,13 @@ class WebServerNode:
             self._lifecycle.tick(now)
             self._traffic.poll(time.time())
             self._heap.tick(now)
-        if now >= self._balancers.look_up_at:
+        if now >= self._balancers.look_up_at - _LOOK_UP_SLACK_S:
             self._balancers.look_up(now)
         self._disk.begin()
 
     def _wake_at(self) -> float:
         expiry = self._calls.requester.wake_at()
-        wake_at = min(self._machine.wake_at(), self._balancers.look_up_at)
+        wake_at = min(self._machine.wake_at(), self._balancers.look_up_at + _LOOK_UP_SLACK_S)
         return wake_at if expiry is None else min(wake_at, expiry)
 
     # -- effects out ---------------------------------------------------------------------------

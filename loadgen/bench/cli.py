@@ -16,7 +16,9 @@ from dws.cli.local_path import LocalPath
 from loadgen.bench.table import ALL, CATALOG_SPEED, GROUPS, MANY_FILES, REQUEST_SPEED, STARTUP, chosen
 from loadgen.cli_reports import OutputError, writable, write
 
-_BASELINE_GROUPS: Final = "`bulk`, `catalog-speed`, `request-speed`, `backup-speed`, `idle-hosts` or `startup`"
+_BASELINE_GROUPS: Final = (
+    "`bulk`, `catalog-speed`, `request-speed`, `backup-speed`, `idle-hosts` or `startup`"
+)
 _DATA_HELP: Final = (
     "Create the temporary data directory under this directory.  [default: the system's temporary directory]"
 )

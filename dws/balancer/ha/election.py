@@ -153,7 +153,7 @@ class LeaseRenewal(Purpose, frozen=True):
 
 
 class StatusUpdate(Purpose, frozen=True):
-    """Identifies the etcd request in which a balancer publishes its status for the others."""
+    """Identifies the etcd request in which a balancer publishes `status` for the others."""
 
     status: FollowerStatus | None = None
 
@@ -248,7 +248,7 @@ class LeaderElection:
         self._publish_at = now
         self._is_publishing = False
         self._published: FollowerStatus | None = None
-        self._compacted = 0
+        self._compacted_revision = 0
         self._pace = pace
         self._sizes = EntrySizes()
         self._trim_at = now + pace.trim_every_s
@@ -303,14 +303,19 @@ class LeaderElection:
 
     def leader_replied(self, is_quiet: bool, now: float) -> None:
         """Note the result of this follower's poll of the leader. It affects no balancer's lease."""
-        if not self._is_quiet or self.state != FOLLOWING:
+        if not self.follows_quietly():
             return
         if is_quiet and not self._error:
             self._heard_at, self._challenge_at = now, now + QUIET_LATE_S
         else:
             self._challenge_at = now
 
+    def follows_quietly(self) -> bool:
+        """Return True for a follower in quiet mode. Any thread may call this."""
+        return self._is_quiet and self.state == FOLLOWING
+
     def _may_be_quiet(self, now: float) -> bool:
+        # Reads only extend an unbroken lease, because some versions of etcd return stale data after a pause.
         renewed_at = self._serves_until - ANSWERS_S
         if now - renewed_at >= QUIET_LATE_S:
             self._disturbed(now)
@@ -366,15 +371,15 @@ class LeaderElection:
                 return []
             case Housekeeping():
                 # A compaction is a write, even if there is nothing to discard.
-                if self.state != LEADING or not answer.done or answer.revision == self._compacted:
+                if self.state != LEADING or not answer.done or answer.revision == self._compacted_revision:
                     return []
-                self._compacted = answer.revision
+                self._compacted_revision = answer.revision
                 return [Compact(answer.revision)]
         raise AssertionError(f"no response handler for {type(tag).__name__}")
 
     def unanswered(self, tag: Purpose, trouble: str, is_refused: bool, now: float) -> Effects:
         """Handle an etcd request that failed. Unless `is_refused` is True, etcd may have executed it."""
-        # Only a successful write shows that etcd has recovered.
+        # Writes must follow, because only a successful write shows that etcd has recovered.
         self._disturbed(now)
         self._published = None
         if self.state == LEFT or isinstance(tag, Housekeeping):
@@ -504,7 +509,7 @@ class LeaderElection:
         if self._is_quiet and now >= self._challenge_at:
             challenge = Transaction((self._stays_quiet(),), (*self._put_alive(CHALLENGED), *reads), reads)
             effect = self._ask(challenge, LeaderPoll(checks, now), now)
-            # etcd loses a write if its own leader has failed too, and no lease runs out before a challenge.
+            # Retry early, because etcd loses the write if its own leader has failed too.
             self._poll_at = now + POLL_EVERY_S
             return [effect]
         transaction = Transaction(then=reads, may_lag=not checks)
@@ -523,6 +528,8 @@ class LeaderElection:
         self._error = ""
         identity = decode_log_identity(cluster[0].value)
         self._observe_leader(leader, alive, cluster[0].value != encode(identity), now)
+        if now < self._heard_at + LEASE_S:
+            self._poll_at = min(self._poll_at, self._heard_at + LEASE_S)
         if self._has_created(identity, oldest, end):
             self._position = Position(identity.log, 1)
         if end_run := self._check_log(identity, leader, oldest):
@@ -699,7 +706,7 @@ class LeaderElection:
         return Has(CLUSTER, encode(in_mode(self._identity, True)))
 
     def _put_alive(self, value: bytes, is_quiet: bool = False) -> tuple[Put, Put]:
-        """Return the steps that set the mode. They also make the followers count the lease from the start."""
+        """Return the steps that write `alive`, which restarts the followers' wait, and set the mode."""
         assert self._identity is not None
         return Put(ALIVE, value), Put(CLUSTER, encode(in_mode(self._identity, is_quiet)))
 

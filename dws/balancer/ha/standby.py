@@ -31,7 +31,7 @@ from dws.protocol.limits import SERVERS_MAX
 from dws.protocol.messages import Changes, ChangesAre, Error, Hello, Locate, ManifestPage, SumsAre
 from dws.stores.interface import CatalogHead, Decision, KnownServer
 
-_TICK_S: Final = 0.1
+_TICK_S: Final = 0.25
 _TIMEOUT_S: Final = 2.0
 #: A server counts as reachable for this long after its last heartbeat.
 _HEARD_S: Final = 1.0

@@ -36,9 +36,10 @@ _SWEEP_MAX = 2_000
 #: The pause after a pass, for each stray that it has left. Waiting strays then cost little time.
 _PAUSE_PER_STRAY_S = 1e-4
 #: A pass that leaves `_MANY_STRAYS` is repeated at most this often per grace period. A smaller pass is
-#: repeated proportionally more often.
+#: repeated proportionally more often, but counts as at least `_FEW_STRAYS`.
 _PASSES_MAX = 30
 _MANY_STRAYS = 1_000
+_FEW_STRAYS = 250
 
 
 class _Pass(Struct):
@@ -146,7 +147,7 @@ class GarbageCollector:
 
     def _pause_s(self, strays: int) -> float:
         grace_s = self._config.garbage_s
-        shortest_s = grace_s / _PASSES_MAX * min(1, strays / _MANY_STRAYS)
+        shortest_s = grace_s / _PASSES_MAX * min(1, max(strays, _FEW_STRAYS) / _MANY_STRAYS)
         return min(max(strays * _PAUSE_PER_STRAY_S, shortest_s), grace_s)
 
     def _is_busy(self, number: int) -> bool:

@@ -86,13 +86,13 @@ class PeerNode(SimBalancerNode):
         refusal = self.election.refusal(self.now)
         for leader in self.world.balancers:
             if refusal and refusal.leader == leader.clients_endpoint and isinstance(leader, PeerNode):
-                self._send_to(leader, leader._answer_poll, self)
+                self._send_to(leader, leader.answer_poll, self)
 
-    def _answer_poll(self, standby: "PeerNode") -> None:
+    def answer_poll(self, standby: "PeerNode") -> None:
         is_quiet = self.serves and self.election.follower_polled(standby.name, self.now)
-        self._send_to(standby, standby._on_leader_reply, is_quiet, self.disk.head.decision)
+        self._send_to(standby, standby.on_leader_reply, is_quiet, self.disk.head.decision)
 
-    def _on_leader_reply(self, is_quiet: bool, decision: int) -> None:
+    def on_leader_reply(self, is_quiet: bool, decision: int) -> None:
         self.election.leader_replied(is_quiet, self.now)
         if decision > self.disk.head.decision:
             self.election.hurry(self.now)

@@ -6,6 +6,8 @@ saved address is used only after a probe has found the same cluster there.
 
 import logging
 import threading
+import time
+from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 from typing import Final
@@ -26,6 +28,7 @@ _log = logging.getLogger("dws.peers")
 
 _FILE: Final = "etcd-members.json"
 _EVERY_S: Final = 5.0
+_RESTING_EVERY_S: Final = 30.0
 _AFTER_FAILURE_S: Final = 1.0
 #: A balancer that steps down does not wait longer than this for the probe of a dead host.
 _CLOSE_S: Final = 0.2
@@ -41,10 +44,14 @@ class _Known(Struct, frozen=True):
 
 
 class MemberWatch:
-    """Follows the members of `etcd`, and saves their addresses in the directory `data`."""
+    """Follows the members of `etcd`, and saves their addresses in the directory `data`.
 
-    def __init__(self, etcd: Etcd, data: Path) -> None:
+    Healthy members are probed less often while `may_rest` returns True. The watch's thread calls it.
+    """
+
+    def __init__(self, etcd: Etcd, data: Path, may_rest: Callable[[], bool] = lambda: False) -> None:
         self._etcd = etcd
+        self._may_rest = may_rest
         self._file = data / _FILE
         self._known = self._load()
         self._has_failed = False
@@ -64,7 +71,13 @@ class MemberWatch:
     def _run(self) -> None:
         with closing(self._surveyor):
             while not self._closed.is_set():
-                self._closed.wait(_EVERY_S if self._refresh() else _AFTER_FAILURE_S)
+                address, until = self._etcd.address, time.monotonic() + _RESTING_EVERY_S
+                if not self._refresh():
+                    self._closed.wait(_AFTER_FAILURE_S)
+                    continue
+                while not self._closed.wait(_EVERY_S):
+                    if not self._may_rest() or address != self._etcd.address or time.monotonic() >= until:
+                        break
 
     def _refresh(self) -> bool:
         """Probe the members and apply the result. Return True if no probe has failed."""
