@@ -85,7 +85,7 @@ class PeerNode(SimBalancerNode):
         self.host.after(POLL_S, self._poll_leader)
         refusal = self.election.refusal(self.now)
         for leader in self.world.balancers:
-            if refusal and refusal.leader == leader.clients_endpoint and isinstance(leader, PeerNode):
+            if isinstance(leader, PeerNode) and refusal and refusal.leader == leader.clients_endpoint:
                 self._send_to(leader, leader.answer_poll, self)
 
     def answer_poll(self, standby: "PeerNode") -> None:
