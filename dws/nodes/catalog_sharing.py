@@ -49,6 +49,7 @@ class CatalogSharing:
         self.read_log: Callable[[], None] = lambda: None
         """Makes a standby read the log in etcd without delay."""
         self.on_leader_reply: Callable[[bool], None] = lambda is_quiet: None
+        """Called after each of a standby's polls, with False if the poll has failed."""
         self._is_shared = isinstance(store, SharedLmdbCatalogStore)
         # A single balancer has recorded its start already, and the copies have yet to hear of it.
         start = Point(store.head.epoch if self._is_shared else store.head.epoch - 1, store.head.decision)

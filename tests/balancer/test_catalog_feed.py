@@ -155,3 +155,13 @@ def test_recovery_keeps_every_upload_and_every_removal_that_the_copy_saw(seed, t
     removed_unseen = {name for decision in unseen for name in decision.removes if not desk.version(name)}
     for name in {f"/{number}" for number in range(8)} - removed_unseen:
         assert after.version(name) == desk.version(name), name
+
+
+def test_standby_learns_of_quiet_mode_and_of_the_leaders_stop():
+    leader = Leader()
+    leader.feed.on_standby = lambda name: name == "b"
+    standby = leader.poll(end := leader.publish(), wants_entries=False, may_wait=True)
+    assert leader.ask(standby) + leader.answers(POLL_S) == [Followed(end, is_quiet=True)]
+    assert leader.ask(standby, 1.0) == []
+    assert [it.message.code for it in leader.feed.dismiss_hosts()] == ["try-again"]
+    assert leader.answers(1.0 + POLL_S) == []

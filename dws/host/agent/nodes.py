@@ -148,6 +148,7 @@ class HostNodes:
         self.is_rebuilding = is_rebuilding
         self._on_line = on_line
         self.on_exit: Callable[[], None] | None = None
+        """Called in a node's relay thread when that node exits."""
         self._group = NodeGroup[_Node](_log.warning)
         self._wanted: dict[WantedNode, WantedNode] = {}
         #: By identity, like `_wanted`. This includes a front end whose successor is still starting.

@@ -5,9 +5,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from msgspec import Struct
-from msgspec.structs import replace
 
-from dws.errors import Unreachable
 from dws.stores.etcd.connection import Reply, base64
 from dws.stores.etcd.survey import Surveyor
 from patterns.address import Address
@@ -24,7 +22,7 @@ class _Item(Struct, frozen=True):
     mod_revision: int = 0
 
 
-class _Page(Reply, frozen=True):
+class _Page(Struct, frozen=True):
     kvs: tuple[_Item, ...] = ()
     more: bool = False
 
@@ -40,15 +38,15 @@ class Comparison:
         """Return True if two other voters agree on data that differs from this member's. Raises DwsError."""
         if time.monotonic() < self._due_at or len(others) < 2:
             return False
-        # A linearizable read makes a member catch up first, so the others know this revision too.
-        header = surveyor.call(own, "kv/range", {"key": base64(_ANY_KEY)}, Reply).header
+        probe = {"key": base64(_ANY_KEY)}
+        headers = [surveyor.call(it, "kv/range", probe, Reply).header for it in (own, *others[:2])]
+        if len({it.cluster_id for it in headers}) > 1:
+            return False
+        revision = min(it.revision for it in headers)
 
         def read(member: Address, key: bytes) -> _Page:
             body = {"key": base64(key), "range_end": base64(_ANY_KEY), "limit": _PAGE_KEYS}
-            page = surveyor.call(member, "kv/range", body | {"revision": header.revision}, _Page)
-            if page.header.cluster_id != header.cluster_id:
-                raise Unreachable(f"the etcd member at {member} belongs to another cluster")
-            return replace(page, header=header)
+            return surveyor.call(member, "kv/range", body | {"revision": revision}, _Page)
 
         self._due_at = time.monotonic()
         for key in sorted({_ANY_KEY, self._cursor}):
