@@ -36,12 +36,15 @@ def _usage(cluster: Cluster, host: int) -> tuple[float, int]:
 
 
 def _measure(run: Run, cluster: Cluster) -> dict[str, float]:
-    bucket_at(cluster, HOSTS[0]).ask("PUT", "")
     interrupts.sleep(_SMALL_S if run.result.small else _SETTLE_S)
     with run.watched():
         began, before = time.monotonic(), [_usage(cluster, host) for host in HOSTS]
         interrupts.sleep(_SMALL_S if run.result.small else _MEASURE_S)
         elapsed_s, after = time.monotonic() - began, [_usage(cluster, host) for host in HOSTS]
+        bucket_at(cluster, HOSTS[0]).ask("PUT", "")
+        # A host's first S3 request starts a process, which must not count as part of the failover.
+        for host in HOSTS:
+            bucket_at(cluster, host).ask("GET", "")
         reads, writes = lose_leader(cluster, _LOSS_REQUESTS)
     if errors := [it.error for it in reads + writes if it.error]:
         raise DriverFailed(f"{len(errors)} requests failed after the loss of a host: {errors[-1]}")
