@@ -6,6 +6,7 @@ from dws.host.agent.kills import RecentKills
 from dws.host.report import MemoryReport
 from dws.runtime import cgroups
 
+#: Measuring the memory reads several files, so it is done only this often.
 _EVERY_S: Final = 5.0
 
 
@@ -15,19 +16,16 @@ class MemoryMonitor:
     def __init__(self) -> None:
         self._total = cgroups.out_of_memory_kills()
         self._kills = RecentKills()
-        self._report: MemoryReport | None = None
+        self._pool: cgroups.MemoryPool | None = None
         self._measure_at = 0.0
 
     def report(self, now: float) -> MemoryReport | None:
-        """Return the state of the memory, or None if the system hides it. It may be five seconds old."""
-        if now >= self._measure_at:
-            self._report, self._measure_at = self._measure(now), now + _EVERY_S
-        return self._report
-
-    def _measure(self, now: float) -> MemoryReport | None:
+        """Return the state of the memory, or None if the system hides it."""
         if (total := cgroups.out_of_memory_kills()) > self._total:
             self._kills.add(now, total - self._total)
             self._total = total
-        if (pool := cgroups.scarcest_memory()) is None:
+        if now >= self._measure_at:
+            self._pool, self._measure_at = cgroups.scarcest_memory(), now + _EVERY_S
+        if (pool := self._pool) is None:
             return None
         return MemoryReport(pool.total_bytes, pool.available_bytes, pool.is_cgroup, self._kills.count(now))
