@@ -508,8 +508,10 @@ class LeaderElection:
         )
         if self._is_quiet and now >= self._challenge_at:
             challenge = Transaction((self._stays_quiet(),), (*self._put_alive(CHALLENGED), *reads), reads)
-            effect = self._ask(challenge, LeaderPoll(checks, now), now)
-            # Retry early, because etcd loses the write if its own leader has failed too.
+            # etcd loses the write if its own leader has failed too. A short first timeout lets the client
+            # find the working members before the takeover, and the next challenge does not wait for it.
+            timeout_s = _LEASE_TIMEOUT_S if self._error else POLL_RETRY_S
+            effect = self._ask(challenge, LeaderPoll(checks, now), now, timeout_s)
             self._poll_at = now + POLL_EVERY_S
             return [effect]
         transaction = Transaction(then=reads, may_lag=not checks)
@@ -791,10 +793,12 @@ class LeaderElection:
             me.id, me.name, me.endpoint, number, self.hears, __version__, self.is_preparing, entries
         )
 
-    def _ask(self, transaction: Transaction, tag: Purpose, now: float) -> Transact:
+    def _ask(
+        self, transaction: Transaction, tag: Purpose, now: float, timeout_s: float = _LEASE_TIMEOUT_S
+    ) -> Transact:
         self._in_flight += 1
         self._poll_at = now + POLL_RETRY_S
-        return Transact(LEASE_LANE, transaction, tag, _LEASE_TIMEOUT_S)
+        return Transact(LEASE_LANE, transaction, tag, timeout_s)
 
     def _transact(self, transaction: Transaction, tag: Purpose) -> Transact:
         return Transact(LOG_LANE, transaction, tag, _LOG_TIMEOUT_S)
