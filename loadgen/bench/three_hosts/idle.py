@@ -61,6 +61,8 @@ def measure_idle_hosts(run: Run, directory: Path) -> None:
     sources = [("hosts", Path(dws.__file__).resolve().parents[1])]
     sources += [("baseline", run.baseline.resolve())] if run.baseline else []
     for side, source in in_turn(run, sources):
+        if not any(key.startswith(f"{side}-idle-") for key in run.keys):
+            continue
         try:
             with closing(Lan()) as lan, DwsCluster(run, lan, directory / side, source) as cluster:
                 for row, value in _measure(run, cluster).items():
