@@ -112,6 +112,7 @@ class CatalogFeed:
         hosts: The names of the hosts that serve from their own catalog while no balancer answers.
         successor: The endpoint of the balancer that takes over from this single one, or "".
         is_retired: Set this once the balancer will never again acknowledge or announce a decision.
+        on_standby: Takes the name of a standby whose poll is answered, and returns the reply's `is_quiet`.
         wake_at: When to call `poll` next.
     """
 
@@ -124,6 +125,7 @@ class CatalogFeed:
         self.successor = ""
         self.is_retired = False
         self._has_successor_caught_up = False
+        self.on_standby: Callable[[str], bool] = lambda name: False
         self.wake_at = inf
         self._leader = leader
         self._knows_start = knows_start
@@ -184,6 +186,11 @@ class CatalogFeed:
         self.wake_at = inf
         return self._release_withdrawals(now) + self._answer_clients(now) + self._answer_hosts(now)
 
+    def dismiss_hosts(self) -> list[Answer]:
+        """Refuse the waiting polls, so that the standbys learn at once that this balancer stops."""
+        polls, self._polls = self._polls, {}
+        return [Answer(token, _NOT_READY) for token in polls]
+
     def _is_due(self, due_at: float, now: float) -> bool:
         if due_at > now:
             self.wake_at = min(self.wake_at, due_at)
@@ -243,7 +250,7 @@ class CatalogFeed:
             may_be_newer = request.decision > end.decision and leader.members.still_to_sync()
             return _NOT_READY if may_be_newer else _NEEDS_SNAPSHOT
         if not request.wants_entries:
-            return Followed(end.decision)
+            return Followed(end.decision, is_quiet=self.on_standby(request.host))
         entries, reached = self.backlog.after(Point(request.epoch, request.decision))
         batches = leader.batches
         horizon = Horizon(batches.newest_version, [batch.version for batch in batches.uncommitted])

@@ -161,10 +161,12 @@ class _Incarnation:
         except BaseException:
             store.close()
             raise
-        self._etcd_watch = MemberWatch(self._etcd, settings.data)
+        self._etcd_watch = MemberWatch(self._etcd, settings.data, self._election.follows_quietly)
         self._node.scrub(store)
         self._sharing = self._node.share(store)
         self._sharing.read_log = lambda: self._election.hurry(lease_clock())
+        self._sharing.on_leader_reply = lambda quiet: self._election.leader_replied(quiet, lease_clock())
+        self._sharing.feed.on_standby = lambda name: self._election.follower_polled(name, lease_clock())
         self._log.on_durable = self._on_durable
         self._node.front.peers = self._election.endpoints
         self._node.on_tick = DirectivesWatcher(settings, self._node, self._etcd).poll

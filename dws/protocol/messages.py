@@ -1365,6 +1365,7 @@ class Followed(_Message, tag="followed"):
     entries: list[bytes] = []
     horizon: Horizon | None = None  # set if the entries make the host's catalog current
     is_final: bool = False  # True if this balancer has retired, and the entries complete the host's catalog
+    is_quiet: bool = False  # a standby may rely on these replies instead of reading the lease in etcd
 
 
 class Relayed(_Message, tag="relayed"):

@@ -1,11 +1,12 @@
 """Compares an etcd member's data with that of the others, because etcd's database has no checksums."""
 
 import time
+from collections.abc import Sequence
 from typing import Final
 
 from msgspec import Struct
 
-from dws.stores.etcd.connection import base64
+from dws.stores.etcd.connection import Reply, base64
 from dws.stores.etcd.survey import Surveyor
 from patterns.address import Address
 
@@ -33,15 +34,15 @@ class Comparison:
         self._cursor = _ANY_KEY
         self._due_at = 0.0
 
-    def is_outvoted(self, surveyor: Surveyor, own: Address) -> bool:
+    def is_outvoted(self, surveyor: Surveyor, own: Address, others: Sequence[Address]) -> bool:
         """Return True if two other voters agree on data that differs from this member's. Raises DwsError."""
-        if time.monotonic() < self._due_at:
+        if time.monotonic() < self._due_at or len(others) < 2:
             return False
-        voters = [it for it in surveyor.survey([own]).members if it.is_healthy and not it.is_learner]
-        others = [it.address for it in voters if it.address and it.address != own]
-        if len(others) < 2:
+        probe = {"key": base64(_ANY_KEY)}
+        headers = [surveyor.call(it, "kv/range", probe, Reply).header for it in (own, *others[:2])]
+        if len({it.cluster_id for it in headers}) > 1:
             return False
-        revision = min(it.status.header.revision for it in voters if it.status)
+        revision = min(it.revision for it in headers)
 
         def read(member: Address, key: bytes) -> _Page:
             body = {"key": base64(key), "range_end": base64(_ANY_KEY), "limit": _PAGE_KEYS}
