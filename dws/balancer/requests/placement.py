@@ -485,7 +485,7 @@ class Placement:
         elif holders:
             batch.targets = holders
         else:
-            return self._with_restart_wait(batch, self._with_advice(batch, targets), now)
+            return self._reply(batch, targets, now)
         return None
 
     def candidates(
@@ -514,7 +514,7 @@ class Placement:
 
         The client of a cluster that is still starting is told to retry, while its deadline leaves time.
         """
-        if error.code == Full.code:
+        if error.code == Full.code and not _may_fit_soon(batch, error, now):
             self._refusal = _Refusal(batch.size_bytes, batch.copies, now + REFUSAL_MEMORY_S)
         # A cluster with servers for its default copies counts as complete, unless uploads already wait.
         needed = batch.copies if self._has_early_upload else min(batch.copies, self._members.copies)
@@ -522,6 +522,11 @@ class Placement:
         if lacks_servers and self._can_await_servers(batch, now):
             self._has_early_upload = True
             return Error(TryAgain.code, error.text, _STARTING_RETRY_S)
+        return self._reply(batch, error, now)
+
+    def _reply(self, batch: Batch, error: Error, now: float) -> Error:
+        if _may_fit_soon(batch, error, now):
+            return replace(error, code=TryAgain.code)
         return self._with_restart_wait(batch, self._with_advice(batch, error), now)
 
     def _with_restart_wait(self, batch: Batch, error: Error, now: float) -> Error:
@@ -529,11 +534,10 @@ class Placement:
         needed = 1 if batch.is_control else batch.copies
         if error.code != TooFewServers.code or self._members.count_expected(now) < needed:
             return error
-        has_time = now + 2 * _STARTING_RETRY_S < batch.deadline
-        return replace(error, retry_s=_STARTING_RETRY_S if has_time else 0.0, is_temporary=True)
+        return replace(error, retry_s=_STARTING_RETRY_S if _has_time(batch, now) else 0.0, is_temporary=True)
 
     def _can_await_servers(self, batch: Batch, now: float) -> bool:
-        return self._members.is_starting(now) and now + 2 * _STARTING_RETRY_S < batch.deadline
+        return self._members.is_starting(now) and _has_time(batch, now)
 
     def refused_bytes(self, now: float) -> int:
         """Return the size of an upload that was recently refused and that still does not fit, or 0."""
@@ -541,9 +545,9 @@ class Placement:
         is_refused = now < last.until and self._largest_upload_bytes(last.copies) < last.size_bytes
         return last.size_bytes if is_refused else 0
 
-    def _largest_upload_bytes(self, copies: int) -> int:
+    def _largest_upload_bytes(self, copies: int, with_pending: bool = True) -> int:
         takers = (server.number for server in self._members.by_id.values() if server.accepts_writes)
-        return Capacity([*map(self._loads.space, takers)], copies).largest_upload_bytes
+        return Capacity([self._loads.space(it, with_pending) for it in takers], copies).largest_upload_bytes
 
     def _no_targets(self, copies: int, size_bytes: int) -> Error:
         servers = self._members.by_number.values()
@@ -555,7 +559,10 @@ class Placement:
             if (free_bytes := self._largest_upload_bytes(copies)) < max(1, size_bytes):
                 where = f"each of {copies} servers" if copies > 1 else "any server"
                 text = f"not enough disk space for {size_bytes:,} bytes on {where}"
-                return Error(Full.code, f"{text} (available: {free_bytes:,} bytes)")
+                # Until its reservation ends, an upload counts twice if a heartbeat includes a part of it.
+                may_fit = self._largest_upload_bytes(copies, with_pending=False) >= max(1, size_bytes)
+                retry_s = _RETRY_S if may_fit else 0.0
+                return Error(Full.code, f"{text} (available: {free_bytes:,} bytes)", retry_s)
             return Error(TryAgain.code, "servers with free space are busy or failed this client", _RETRY_S)
         # Any server that is not dead may become usable soon: it may not have registered since the balancer
         # started, or it may be briefly unresponsive.
@@ -567,6 +574,16 @@ class Placement:
             return Error(TooFewServers.code, text)
         text = f"{copies} copies need {copies} live servers, there are {len(alive)}. "
         return Error(TooFewServers.code, text + "Start more web servers, or ask for fewer copies")
+
+
+def _has_time(batch: Batch, now: float) -> bool:
+    """Return True if a client can retry and still get a final reply before its deadline."""
+    return now + 2 * _STARTING_RETRY_S < batch.deadline
+
+
+def _may_fit_soon(batch: Batch, error: Error, now: float) -> bool:
+    """Return True if a batch lacks only space that is reserved for other uploads, and its client can wait."""
+    return error.code == Full.code and error.retry_s > 0 and _has_time(batch, now)
 
 
 def _is_copy(first: Record, record: Record) -> bool:

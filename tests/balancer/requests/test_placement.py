@@ -112,3 +112,36 @@ def test_new_cluster_reports_too_few_servers_when_waiting_cannot_help(
     refusal = desk.reserve(1, page("/a"), copies=servers + 1, deadline_s=deadline_s)
     assert (refusal.code, refusal.retry_s) == ("too-few-servers", 0.0)
     assert f"there are {servers}. Start more web servers" in refusal.text
+
+
+@pytest.mark.parametrize(
+    ("size_mib", "deadline_s", "beats", "code"),
+    [
+        (5, 30.0, 0, ""),
+        (8, 30.0, 0, "try-again"),
+        (8, 30.0, 1, ""),
+        (8, 0.5, 0, "full"),
+        (12, 30.0, 0, "try-again"),
+        (12, 30.0, 1, "full"),
+        (16, 30.0, 0, "full"),
+    ],
+)
+def test_upload_waits_for_a_heartbeat_if_only_reservations_keep_it_from_fitting(
+    size_mib: int, deadline_s: float, beats: int, code: str
+) -> None:
+    desk = Desk(*SERVERS[:2])
+
+    def report(stored_mib: int, free_mib: int) -> None:
+        for figure in desk.figures.values():
+            desk.beat(figure, bytes_stored=stored_mib * MIB, bytes_free=free_mib * MIB)
+
+    report(0, 20)
+    assert isinstance(desk.balancer.placement.targets(8 * MIB, 2, set()), list)
+    # Half of that upload has arrived. It takes space, and is still reserved in full.
+    report(0, 16)
+    for _ in range(beats):
+        report(8, 12)
+    reply = desk.get(Reserve(batch_id(1), desk.epoch, [page("/next", bytes(size_mib * MIB))], 2, deadline_s))
+    assert getattr(reply, "code", "") == code
+    assert bool(getattr(reply, "retry_s", 0)) == (code == "try-again")
+    assert bool(desk.balancer.placement.refused_bytes(desk.now)) == (code == "full")
