@@ -123,6 +123,13 @@ class _HeartbeatLinks:
         self._reactor.remove(self._monitor.socket)
         self._monitor.close()
 
+    def revive(self) -> None:
+        """Reconnect if libzmq has given up a connection. Call this when a balancer has accepted this node."""
+        self._drain(1)
+        if self._monitor.has_given_up:
+            self._monitor.has_given_up = False
+            self.dialer.reconnect()
+
     def _drain(self, limit: int) -> None:
         self._monitor.drain()
         if self._monitor.rekey():
@@ -173,9 +180,10 @@ class _Link:
         if self._is_up:
             return
         self.refusals.silent(self.endpoint)
-        if self.refusals.given_up():
-            self.disconnect()
-            self._connect()
+        if self._monitor.has_given_up:
+            self.unwatch()
+            self.calls.drop(self.endpoint)
+            self._socket = self.calls.link(self.endpoint, self._prepare)
 
     def _drain(self, limit: int) -> None:
         for came_up in self._monitor.drain():
@@ -189,6 +197,7 @@ class _Link:
             if came_up:
                 # Polling makes libzmq notice the new connection, which a send could briefly miss.
                 is_readable(self._socket)
+                self.beats.revive()
                 self.came_up()
         if self._monitor.rekey():
             self.disconnect()

@@ -179,7 +179,7 @@ class Calls(Generic[Tag]):
             self._dialers.pop(socket).close()
 
     def drain_monitors(self) -> None:
-        """Close disconnected sockets with an outdated CURVE key, so that the next request opens new ones.
+        """Close the sockets that have an outdated CURVE key or no longer reconnect. Requests open new ones.
 
         If keys can rotate, call this regularly whenever no event loop is polling the sockets.
         """
@@ -189,7 +189,7 @@ class Calls(Generic[Tag]):
     def _drain_monitor(self, endpoint: str) -> None:
         monitor = self._monitors[endpoint]
         monitor.drain()
-        if monitor.rekey():
+        if monitor.has_given_up or monitor.rekey():
             self.drop(endpoint)
 
     def _add_monitor(self, endpoint: str, socket: "zmq.Socket[bytes]") -> None:

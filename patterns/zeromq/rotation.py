@@ -38,17 +38,27 @@ class RekeyingMonitor(Monitor):
 
     Create the monitor before the socket connects. Read the connection events with `drain`, then call `rekey`.
     The callback `secure` sets the socket's keys. Unless it is a `Rotating`, `rekey` always returns False.
+
+    Attributes:
+        has_given_up: True once a handshake has failed in a way after which libzmq never reconnects, such as
+            when only one side has keys. The socket's owner must then connect again.
     """
 
     def __init__(self, socket: "zmq.Socket[bytes]", secure: Secure | None) -> None:
-        super().__init__(socket)
+        super().__init__(socket, zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL)
+        self.has_given_up = False
         self._secure = secure
         self._key: KeyPair | None = None
         self._is_down = False
         self._update_key()
 
     def drain(self) -> list[bool]:
-        events = super().drain()
+        seen = self.events()
+        self.has_given_up |= zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL in seen
+        # That failure is followed by a disconnect, which must be reported only once.
+        events = [
+            it == zmq.EVENT_HANDSHAKE_SUCCEEDED for it in seen if it != zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
+        ]
         # Every refused handshake is reported as a disconnect, so a key that changes later is noticed too.
         self._is_down = bool(events) and not events[-1]
         return events

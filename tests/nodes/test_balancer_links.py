@@ -1,7 +1,8 @@
 """A web server's connections to its balancers, over real sockets: one for each address of a name."""
 
 import socket
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import closing
 from random import Random
 from typing import Any
 
@@ -10,12 +11,15 @@ import zmq
 
 from dws.nodes.balancer_links import BalancerLinks
 from dws.protocol.limits import FRAME_MAX_BYTES
+from dws.runtime.endpoints import BEATS_OFFSET, SERVERS_OFFSET
 from dws.webserver.events import BalancerAdded, BalancerUp
 from patterns.request_reply import Requester
 from patterns.zeromq.calls import Calls
 from patterns.zeromq.reactor import Reactor
 from patterns.zeromq.sockets import make_socket
+from tests.support.mismatched_peer import refuse_once
 from tests.support.name_server import reset_resolver
+from tests.support.ports import free_ports
 from tests.support.waiting import until
 
 FIRST, SECOND, THIRD, FOURTH = (f"127.0.0.{number}" for number in range(2, 6))
@@ -128,3 +132,28 @@ def test_host_name_with_one_address_is_kept_in_the_endpoint(links: Links) -> Non
         links.until()
     assert links.places(1) == [f"tcp://localhost:{links.port + 1}"]
     assert not links.events
+
+
+@pytest.mark.parametrize("refused", [[SERVERS_OFFSET], [BEATS_OFFSET], [SERVERS_OFFSET, BEATS_OFFSET]])
+def test_node_connects_to_a_balancer_that_had_other_security_settings_before_its_restart(
+    refused: list[int], context: "zmq.Context[zmq.Socket[bytes]]", sockets: Callable[..., "zmq.Socket[bytes]"]
+) -> None:
+    port, *_ = free_ports(1 + BEATS_OFFSET)
+    balancer, beats, events = f"tcp://127.0.0.1:{port}", sockets(zmq.PUB), []
+    with (
+        closing(Reactor(lambda: None, lambda now: None, longest_wait_s=0.01)) as reactor,
+        closing(Calls(context, Requester(1), lambda *_: None, frame_max_bytes=FRAME_MAX_BYTES)) as calls,
+        closing(BalancerLinks([balancer], calls, beats, reactor, None, events.append)) as links,
+    ):
+        for offset in refused:
+            refuse_once(port + offset)
+        sockets(zmq.ROUTER, bind=f"tcp://127.0.0.1:{port + SERVERS_OFFSET}")
+        heard = sockets(zmq.SUB, bind=f"tcp://127.0.0.1:{port + BEATS_OFFSET}", SUBSCRIBE=b"")
+
+        def is_connected() -> bool:
+            reactor.run_once()
+            links.silent(0)
+            beats.send(b"heartbeat")
+            return bool(heard.poll(0)) and BalancerUp(0) in events
+
+        until(is_connected, "requests and heartbeats reach the balancer")

@@ -1,6 +1,7 @@
 """Sockets whose CURVE key changes: they keep their connection, and use the new key for the next one."""
 
 from collections.abc import Iterator
+from contextlib import closing
 
 import pytest
 import zmq
@@ -11,6 +12,8 @@ from patterns.zeromq.curve import KeyPair, listen
 from patterns.zeromq.rotation import RekeyingMonitor, Rotating
 from patterns.zeromq.sockets import make_socket
 from patterns.zeromq.zap import ZapHandler
+from tests.support.mismatched_peer import refuse_once
+from tests.support.ports import free_port
 from tests.support.waiting import until
 
 SERVER, OLD, NEW = (KeyPair.of(bytes([number]) * 32) for number in range(1, 4))
@@ -127,3 +130,23 @@ def test_calls_keep_a_connection_until_it_is_lost(
     assert peer_of(b"after the restart")
     calls.close()
     assert not polled
+
+
+def test_calls_reach_a_server_that_had_other_security_settings_before_its_restart(
+    context: "zmq.Context[zmq.Socket[bytes]]", network: Network
+) -> None:
+    endpoint = f"tcp://127.0.0.1:{(port := free_port())}"
+    calls: Calls[None] = Calls(
+        context, Requester(1), lambda *_: None, frame_max_bytes=1000, secure=network.secure
+    )
+
+    def arrives() -> bool:
+        calls.drain_monitors()
+        calls.call(endpoint, b"request", None, 1e9)
+        return bool(network.servers[0].receive())
+
+    with closing(calls):
+        calls.link(endpoint)
+        refuse_once(port)
+        network.servers.append(Server(zmq.ROUTER, network.key, endpoint))
+        until(arrives, "a request arrives")
