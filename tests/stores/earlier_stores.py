@@ -15,6 +15,7 @@ A change of format adds a file, with the same pages, and keeps the others.
 | backup-4 | 0.5.0 | two encrypted backups of a restore of backup-2; the second also has ADDED |
 | catalog-5 | 0.7.0 | only the `balancer` of page-3-catalog-4, after its web servers have reported |
 | page-5 | 0.7.0 | only the `web-1` of page-3-catalog-3, after its migration |
+| host-2 | 0.7.0 | only the JSON files of `host`, a single host named vm, without its keys and stores |
 """
 
 import tarfile
@@ -35,6 +36,7 @@ ENCRYPTED_BACKUP = _EARLIER / "backup-4.tar.xz"
 PUBLIC_TEST_KEY = "AGE-SECRET-KEY-1GFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPQ4EGAEX"
 ADDED = {"/in-two-blocks.txt": b"0123456789" * 420_000}
 SELF_DESCRIBING = _EARLIER / "page-5.tar.xz"
+HOST_DIRECTORY = _EARLIER / "host-2.tar.xz"
 WITH_FRAGMENTS = _EARLIER / "page-4.tar.xz"
 #: The name, version and content of a page made of three parts.
 FRAGMENTED = "/joined", 2, b"a" * 1_100_000 + b"b" * 10 + b"c" * 300_000

@@ -14,6 +14,8 @@ from dws.backup.encrypted.keys import RecoveryKey
 from dws.backup.targets import open_reader
 from dws.balancer.metadata.consistency import check_catalog
 from dws.errors import Refused
+from dws.host.directory import HostDirectory, load_saved_settings
+from dws.host.disks import listed_paths, listed_ports
 from dws.protocol.messages import Record
 from dws.protocol.names import RESERVED_PREFIX, epoch_of
 from dws.stores.catalog import catalog_file
@@ -34,6 +36,7 @@ from tests.stores.earlier_stores import (
     ENCRYPTED_BACKUP,
     FRAGMENTED,
     HISTORY,
+    HOST_DIRECTORY,
     LEFT_ON_DRAINED,
     OF_SEVERAL,
     ORDERED_CATALOG,
@@ -121,6 +124,17 @@ def test_ordered_catalog_has_valid_checksums_indexes_and_locations(tmp_path: Pat
         assert list(rows.verified())
         check_catalog(catalog := replayed(rows))
         assert {len(entry.holders) for entry in catalog.pages.values()} == {2}
+
+
+def test_host_directory_has_its_roster_disk_and_settings(tmp_path: Path) -> None:
+    unpack(HOST_DIRECTORY, tmp_path)
+    directory = HostDirectory(tmp_path / "host")
+    host = directory.own_host()
+    assert host is not None and (host.name, host.port, host.servers) == ("vm", 5600, ("vm",))
+    assert listed_ports(directory) == {"vm": 5610}
+    assert listed_paths(directory) == {directory.webserver: True}
+    assert load_saved_settings(directory.published_file) == {"config.copies": "1"}
+    assert load_saved_settings(directory.proven_file) == {"serve.hostname": "localhost"}
 
 
 def test_every_locked_version_is_in_the_backup_with_locks(tmp_path: Path) -> None:
