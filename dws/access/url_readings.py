@@ -15,11 +15,13 @@ from dws.protocol.urls import normalize_path
 _AMBIGUOUS: Final = re.compile(r"[/\\]\.\.([/\\;]|$)|^/[/\\]")
 _READINGS_MAX: Final = 16
 _PATH_MAX_CHARS: Final = 2048
-#: What some servers replace before they resolve `..`. The last takes `//host/path` for a URL.
+#: What some servers replace before they resolve `..`. Python's URL library removes the parameters of only
+#: the final segment. The last variant takes `//host/path` for a URL.
 _VARIANTS: Final = tuple(
     (re.compile(pattern, re.IGNORECASE), replacement)
     for pattern, replacement in (
-        ("%2e", "."), ("%2f", "/"), (r"\\|%5c", "/"), ("(;|%3b)[^/]*", ""), ("^//+[^/]*/?", "/"),
+        ("%2e", "."), ("%2f", "/"), (r"\\|%5c", "/"), ("(;|%3b)[^/]*", ""), (";[^/]*$", ""),
+        ("^//+[^/]*/?", "/"),
     )
 )  # fmt: skip
 

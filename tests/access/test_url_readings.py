@@ -25,6 +25,7 @@ def readings(raw):
         ("/x%2Fy/../admin", {"/x/y/", "/admin"}),
         ("/x//../admin", {"/x/", "/x/admin"}),
         ("/open/..;/admin", {"/open/", "/admin"}),
+        ("/a;x/b/..;", {"/a", "/a/b/", "/a;x", "/a;x/b/"}),
         ("/open/..\\admin", {"/open/", "/admin"}),
         ("//host/admin", {"/admin"}),
         ("".join(f"/{it}/.." for it in range(20)), None),
