@@ -2,6 +2,8 @@
 
 import pytest
 
+from dws.auth.keys import ClusterKeys
+from dws.auth.sealing import unseal
 from dws.tenancy.records import page_of
 from tests.doctor.alerts.receivers import Webhook
 from tests.support.launcher.cluster import new_name
@@ -58,7 +60,9 @@ def test_admin_adds_changes_protects_and_removes_a_proxy(console, cluster, clien
         console.type("request_headers", "x-token: (hidden)")
         console.confirm("Save")
         console.sees("--forget-header cookie")
-        assert client.proxies()[0].proxy.request_headers == {"x-token": "hunter2"}
+        stored = client.proxies()[0].proxy
+        assert stored.request_headers == {"x-token": "(hidden)"}
+        assert unseal(stored.sealed_headers["x-token"], ClusterKeys.load(cluster.keys).identity) == "hunter2"
 
         console.click("Set password")
         console.type("user", "ann")
