@@ -37,6 +37,7 @@ from dws.balancer.core.events import (
     Tick,
     Unanswered,
 )
+from dws.balancer.ha.standby import Standby
 from dws.balancer.request_router import CLIENTS, SERVERS, Forward, Machine, RequestRouter, SendReply
 from dws.balancer.retired import Retired
 from dws.nodes.bad_frames import refuse
