@@ -407,7 +407,7 @@ class PageReader:
         try:
             if record.size > INLINE_MAX_BYTES:
                 is_intact = checks.large(key, record, rows.digests, part)
-            elif extent is not None:
+            elif extent is not None and record.size:  # an empty page is intact even without its segment
                 is_intact = checks.small(record, extent, part)
             else:
                 is_intact = has_digest(data or b"", record)

@@ -20,6 +20,7 @@ from dws.stores.pages.lifecycle import StoreLifecycle, Walk
 from dws.stores.pages.page_store import LmdbPageStore
 from dws.stores.pages.page_tables import IndexDamaged, inline_key, record_key
 from dws.stores.pages.segment_scan import StoredPage, _sorted_statements, read_content
+from dws.stores.pages.segments import unpack_extent
 from tests.stores.earlier_stores import ARCHIVES, PAGES, SELF_DESCRIBING, WITH_FRAGMENTS, unpack
 from tests.stores.interruptions import failing
 from tests.stores.pages.samples import (
@@ -151,6 +152,13 @@ def test_scrubber_restores_the_metadata_of_damaged_frames(path: Path, pages: Pag
             spoil_byte(file, 13)
         assert described(path) != pages
         assert settle(store) == pages == described(path)
+
+
+def test_empty_page_survives_the_loss_of_its_segment(path: Path, pages: Pages) -> None:
+    [place] = (place for record, place in stored_pages(path) if record.name == "/empty")
+    (path / "segments" / f"{unpack_extent(place)[0]:08x}").unlink()
+    with started(path) as store:
+        assert settle(store)["/empty", 1] == described(path)["/empty", 1] == b""
 
 
 def test_write_after_the_active_segment_was_deleted_is_durable(path: Path) -> None:
