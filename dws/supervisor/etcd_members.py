@@ -38,6 +38,8 @@ _FLAGS: Final = (
     *("--heartbeat-interval", "100", "--election-timeout", "500", "--pre-vote"),
     # etcd keeps log entries in memory until the next snapshot, and some have hundreds of kilobytes.
     *("--snapshot-count", "1000", "--quota-backend-bytes", str(QUOTA_BYTES)),
+    # A write is durable once it is in etcd's own log, so its database can be committed less often.
+    *("--backend-batch-interval", "1s"),
     *("--logger", "zap", "--log-outputs", "stderr", "--log-level", "warn"),
 )
 
@@ -227,4 +229,5 @@ def _environment() -> dict[str, str]:
     if architecture := _GO_ARCHITECTURES.get(platform.machine()):
         environment["ETCD_UNSUPPORTED_ARCH"] = architecture
     # Collecting garbage twice as often saves a fifth of the memory, and costs a fifth more CPU time.
-    return {"GOGC": "50"} | environment
+    # One core is enough for a balancer's log, and Go then wakes a third less often while etcd is idle.
+    return {"GOGC": "50", "GOMAXPROCS": "1"} | environment
