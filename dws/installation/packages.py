@@ -50,7 +50,9 @@ def site_packages(environment: Path) -> Path:
 
 
 def installed(site: Path) -> dict[str, Package]:
-    return {it.name: it for it in map(_package, distributions(path=[str(site)]))}
+    # An interrupted pip can leave a directory without metadata.
+    whole = (it for it in distributions(path=[str(site)]) if any(map(it.read_text, ("METADATA", "PKG-INFO"))))
+    return {it.name: it for it in map(_package, whole)}
 
 
 def _package(found: Distribution) -> Package:

@@ -37,6 +37,7 @@ def site(tmp_path: Path) -> Path:
     add(site, "psycopg2", "cp311-cp311-linux_x86_64")
     add(site, "shop", PURE, "psycopg2", files={"direct_url.json": json.dumps(GIT)})
     add(site, "pip", PURE, files={"REQUESTED": ""})
+    (site / "interrupted-1.0.dist-info").mkdir()
     return site
 
 
