@@ -130,11 +130,21 @@ def _empty(seen: Observation, host: Host, server: ServerStatus) -> Steps:
         yield Wait(f"the web server {server.name} to reach the balancer")
     elif server.state == DEAD:
         yield _forget(host, server)
+    elif not server.draining and _may_want_more_copies(seen):
+        yield Wait("the balancer to apply the number of copies")
     elif not server.draining:
         yield DrainServer(f"draining {server.name}", server)
     elif not is_emptied(server):
         reason = f": {seen.status.repair.text}" if seen.status.repair.text else ""
         yield Wait(f"the pages of {server.name} to move ({server.to_move:,} left{reason})")
+
+
+def _may_want_more_copies(seen: Observation) -> bool:
+    """Return True until the balancer knows that the copies have fallen. A drain would make uploads fail."""
+    roster = seen.roster
+    reports = [seen.reports.get(host.id) for host in roster.hosts if host.runs_balancer]
+    is_behind = all(report and report.generation < roster.generation for report in reports)
+    return is_behind or seen.status.copies > roster.copies
 
 
 def _forget(host: Host, server: ServerStatus) -> ForgetNode:

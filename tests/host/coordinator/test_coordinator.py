@@ -179,7 +179,7 @@ class Cluster:
             refused=[RefusedServer(name, 1, Stale.code, "", 0.0) for name in self.rolled_back],
             servers=list(self.servers.values()), balancers=balancers, front_ends=[], epoch=1,
             unavailable_pages=self.pages_without_copy, repair=SimpleNamespace(text="", missing_bytes=0),
-            copies=2, bytes_visible=0, kept_bytes=0,
+            copies=self.roster.copies, bytes_visible=0, kept_bytes=0,
         )  # fmt: skip
         reports = {
             name: HostReport(
@@ -337,6 +337,15 @@ def test_old_host_keeps_etcd_in_use_and_the_only_balancer_in_place():
     assert (cluster.settle(), cluster.voters) == ([], {"h1", "h2"})
     cluster.restart(replace(cluster.roster.named("h2"), version="0.7.0"))
     assert (cluster.settle(), cluster.voters) == ([], set())
+
+
+@pytest.mark.parametrize(("copies", "lag", "drains"), [(2, 0, False), (1, 1, False), (1, 0, True)])
+def test_drain_waits_until_the_balancer_keeps_fewer_copies(copies, lag, drains):
+    seen = Cluster().grow(1).observe()
+    roster = begin_removal(seen, seen.roster.named("h2"), force=False)
+    seen.status.copies = copies
+    step = next(plan(replace(seen, roster=replace(roster, generation=roster.generation + lag))))
+    assert isinstance(step, steps.DrainServer) is drains
 
 
 def test_last_host_keeps_one_copy_even_with_two_disks():
