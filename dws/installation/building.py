@@ -55,6 +55,8 @@ def new_environment(
 def _build(old: Path, built: Path, python: str, source: Source | None, say: Callable[[str], None]) -> None:
     old_site = packages.site_packages(old)
     before = packages.installed(old_site)
+    _check_space(built.parent, packages.to_keep(before, keeps_dws=True))
+    say(f"creating {built}")
     run(python, "-I", "-m", "venv", built)
     [site] = built.glob("lib/python3*/site-packages")
 
@@ -71,7 +73,8 @@ def _build(old: Path, built: Path, python: str, source: Source | None, say: Call
     # /tmp may be in memory, or too small for the packages.
     with tempfile.TemporaryDirectory(dir=built) as scratch:
         pip = ("env", f"TMPDIR={scratch}", built / "bin/python", *_PIP)
-        dws = [_wheel_of(source, pip, Path(scratch)) + source.extras] if source else []
+        dws = [_wheel_of(source, pip, Path(scratch), say) + source.extras] if source else []
+        say("installing the packages")
         try:
             run(*pip, "install", *dws, *packages.pip_arguments(kept, copied, "=="), name="pip install")
         except DwsError:
@@ -88,10 +91,21 @@ def _build(old: Path, built: Path, python: str, source: Source | None, say: Call
     subprocess.run([built / "bin/python", "-I", "-m", "compileall", "-qq", site], check=False)
 
 
-def _wheel_of(source: Source, pip: tuple[str | Path, ...], scratch: Path) -> str:
+def _check_space(directory: Path, installed: Iterable[packages.Package]) -> None:
+    """Raise DwsError unless the packages fit a second time. A full disk would also stop uploads."""
+    needed_bytes = sum(file.stat().st_size for it in installed for file in it.files if file.exists())
+    if (free_bytes := shutil.disk_usage(directory).free) < needed_bytes:
+        raise DwsError(
+            f"the new environment needs about {needed_bytes >> 20} MiB, but the disk of {directory} has only"
+            f" {free_bytes >> 20} MiB free. Nothing was changed; free some space, and try again"
+        )
+
+
+def _wheel_of(source: Source, pip: tuple[str | Path, ...], scratch: Path, say: Callable[[str], None]) -> str:
     """Fetch or build the source's wheel, and return its path."""
     if source.location.startswith("git+") and not shutil.which("git"):
         raise DwsError("a git URL needs the program git; install it, as with `apt install git`")
+    say("fetching the new version")
     run(*pip, "wheel", "--no-deps", "--wheel-dir", scratch / "wheel", source.location, name="pip wheel")
     [wheel] = (scratch / "wheel").iterdir()
     name, version, _ = wheel.name.split("-", 2)

@@ -179,6 +179,18 @@ def kill_upgrades(server: Host, wheels: Path, verbs: tuple[str, ...]) -> None:
         assert version_of(server) == "0.99.0"
 
 
+def stop_during_an_upgrade(server: Host) -> None:
+    with ThreadPoolExecutor() as pool:
+        before = server.run("systemctl show -p InvocationID dws")
+        upgrade = pool.submit(server.attempt, f"dws upgrade wheels/{WHEEL}")
+        until(lambda: server.run("systemctl show -p InvocationID dws") != before, "the restart", 600, 0.2)
+        until(lambda: server.attempt("systemctl is-active dws").returncode == 0, "the start")
+        server.run("systemctl stop dws")
+    assert "dws.service was stopped" in upgrade.result().stdout
+    assert "0.99.0" in server.run("dws --version") and server.attempt("systemctl is-active dws").returncode
+    server.run("systemctl start dws")
+
+
 def refuse_while_a_host_is_down(server: Host) -> None:
     invitation = server.run("dws host invite 2>/dev/null").strip()
     flags = f"--data /srv/other --name other --port 5700 --no-http --join {invitation}"
@@ -234,6 +246,7 @@ def test_host_of_the_previous_release_upgrades_under_load_and_survives_a_change_
     upgrade_under_load(server, visitor, wheels)
     if is_release_run:
         refuse_bad_upgrades(server, wheels)
+        stop_during_an_upgrade(server)
     kill_upgrades(server, wheels, ("daemon-reload", "restart") if is_release_run else ("restart",))
     change_python(server, visitor)
     if is_release_run:

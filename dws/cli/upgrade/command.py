@@ -61,7 +61,6 @@ def upgrade(session: Session, /, source: str, force: bool, python: str | None, y
     with only_change(), system.only_setup():
         environments = _settled_environments()
         _refuse_outage(force)
-        output.say("building the new environment")
         with new_environment(environments, os.path.realpath(interpreter), wanted, output.say) as built:
             old, new = describe(), msgspec.json.decode(built.description, type=Description)
             can_return = _can_return(old, new)
@@ -86,6 +85,11 @@ def _settled_environments() -> Environments:
 def _running_services() -> list[str]:
     """Return the services to restart. A crashing one is among them, but one that was stopped is not."""
     return units.services_in("active", "activating")
+
+
+def _is_stopped(unit: str) -> bool:
+    """Return True if an operator has stopped a service. After a crash, systemd would be restarting it."""
+    return units.unit_property(unit, "ActiveState") == "inactive"
 
 
 def _refuse_outage(is_forced: bool) -> None:
@@ -137,13 +141,18 @@ def _switch(
             output.warn(f"the host stays on dws {new.version}, because its data may be converted already")
             raise
         put_into_use(environments, fallback)
-        cause = "the upgrade was interrupted" if isinstance(error, KeyboardInterrupt) else error
-        # All services are restarted before anything is printed, because the terminal may be gone.
+        # The services are restarted before anything is printed, because the terminal may be gone.
+        running = [unit for unit in running if not _is_stopped(unit)]
+        if isinstance(error, KeyboardInterrupt):
+            units.restart(running, waits=False)
+            output.say(f"the host returns to dws {old.version}")
+            raise
         units.restart(running)
-        output.say(f"dws: error: {cause}")
+        output.say(f"dws: error: {error}")
         _wait_until_healthy(running, before, old.version)
         raise DwsError(f"the upgrade has failed, and the host has returned to dws {old.version}") from None
-    output.say(f"this host runs dws {new.version}" if running else f"dws {new.version} is installed")
+    stopped = f"dws {new.version} is installed; its services were stopped, and stay so"
+    output.say(f"this host runs dws {new.version}" if running else stopped)
     output.warn_of_each(f"as before the upgrade, {problem.text}" for problem in own_problems(running))
 
 
@@ -156,6 +165,8 @@ def _restart(stage: Sequence[str], before: Sequence[Problem], version: str) -> N
 def _wait_until_healthy(stage: Sequence[str], before: Sequence[Problem], version: str) -> None:
     trial, progress_at = Trial(before, time.monotonic()), time.monotonic() + _PROGRESS_EVERY_S
     while (verdict := trial.observe(own_problems(stage), time.monotonic())) is Verdict.UNDECIDED:
+        if stopped := next(filter(_is_stopped, stage), ""):
+            raise DwsError(f"{stopped}.service was stopped before dws {version} had proven to work")
         if trial.problems and time.monotonic() >= progress_at:
             progress_at = time.monotonic() + _PROGRESS_EVERY_S
             output.say(f"waiting, because {output.printable(trial.problems[0].text)}")
