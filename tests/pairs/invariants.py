@@ -9,6 +9,8 @@ from itertools import product
 from urllib.parse import quote
 
 import dws
+from dws.errors import NotFound
+from dws.protocol.releases import is_blob
 from dws.sdk.revocation import revoke_descendants
 from tests.access.upstream import BACKEND
 from tests.logs.samples import log_path
@@ -148,11 +150,13 @@ def quota_matches_storage(cluster: FaultyCluster, model: Model) -> None:
     for bucket in model.buckets.values():
         if bucket.is_removed:
             continue
-        bodies = stored_bodies(cluster, bucket)
+        used_bytes, bodies = cluster.admin.bucket(bucket.name).size_bytes, stored_bodies(cluster, bucket)
+        while used_bytes > (later_bytes := cluster.admin.bucket(bucket.name).size_bytes):
+            used_bytes, bodies = later_bytes, stored_bodies(cluster, bucket)  # a purge has come in between
         refused = {model.contents[body] for body in bodies if body in model.contents} - bucket.acknowledged
         if not bucket.has_object_lock:  # a default retention locks each file before its deploy is refused
             assert not refused, f"{bucket.name} is charged for refused uploads: {refused}"
-        stored_bytes, used_bytes = sum(map(len, bodies)), cluster.admin.bucket(bucket.name).size_bytes
+        stored_bytes = sum(map(len, bodies))
         assert used_bytes == stored_bytes, f"{bucket.name} stores {stored_bytes} bytes, but uses {used_bytes}"
 
 
@@ -253,8 +257,15 @@ def stored_bodies(cluster: FaultyCluster, bucket: Bucket) -> list[bytes]:
     """Download the current and kept versions that count towards a bucket's quota."""
     # A site's current list of releases is free, so that a full bucket can be rolled back.
     state = f"{bucket.folder}_dws-releases/state"
-    return [
-        cluster.admin.get(name, version=version)
-        for (name, version), page in cluster.versions(bucket.folder).items()
-        if (name, version) not in bucket.inherited and not (name == state and page.revision.is_current)
-    ]
+    bodies = []
+    for (name, version), page in cluster.versions(bucket.folder).items():
+        if (name, version) in bucket.inherited or (name == state and page.revision.is_current):
+            continue
+        try:
+            bodies.append(cluster.admin.get(name, version=version))
+        except NotFound:
+            # Without history, the balancer purges the files of removed releases within seconds.
+            may_be_purged = is_blob(name) and not page.revision.is_current and not bucket.has_history
+            if not may_be_purged or (name, version) in cluster.versions(bucket.folder):
+                raise
+    return bodies
