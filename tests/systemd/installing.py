@@ -2,7 +2,6 @@
 
 import fcntl
 import os
-import shutil
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
@@ -56,8 +55,12 @@ def build_wheels(directory: Path, pythons: Sequence[str] = (PYTHON,), previous: 
     del variables["DIST_EXTRA_CONFIG"]
     jobs = [(python, [f"{wheel}[http]", "flask", "django"]) for python in pythons]
     for python, packages in jobs + ([(PYTHON, [previous])] if previous else []):
-        pip = [sys.executable, "-m", "pip", "--python", shutil.which(python), "wheel", "-q"]
-        flags = ["-c", ROOT / "constraints.txt", "-w", directory / "wheels"]
+        pip = [sys.executable, "-m", "pip", "--python", PYTHON]
+        if python != PYTHON:
+            # The pip of these tests may be too old for a newer Python.
+            subprocess.run([python, "-m", "venv", directory / python], check=True)
+            pip = [directory / python / "bin/pip"]
+        flags = ["wheel", "-q", "-c", ROOT / "constraints.txt", "-w", directory / "wheels"]
         subprocess.run([*pip, *flags, *packages], env=variables, check=True)
 
 
