@@ -148,7 +148,7 @@ def upgrade_under_load(server: Host, visitor: Host, wheels: Path) -> None:
         assert version_of(server) == "0.99.0"
     assert serves_app(visitor)
     print(failed := server.attempt(f"dws upgrade {broken}").stdout)
-    assert "webserver one: it has stopped" in failed and "has returned to dws 0.99.0" in failed
+    assert "webserver one: it has exited" in failed and "has returned to dws 0.99.0" in failed
     assert version_of(server) == "0.99.0" and serves_app(visitor)
 
 

@@ -60,8 +60,12 @@ def _problems_of_host() -> Iterator[Problem]:
     host = this_host(seen.roster)
     nodes = {f"{node.role} {node.name}": node for node in seen.nodes_of(host)}
     for problem in map(Problem, problems_of(host, seen)):
-        node = nodes.get(problem.subject)
-        yield Problem(problem.text, node.exits, node.is_preparing) if node else problem
+        if (node := nodes.get(problem.subject)) is None:
+            yield problem
+        else:
+            # A node that keeps exiting may be in the middle of another start.
+            text = f"{problem.subject}: it has exited {node.exits} times" if node.exits > 1 else problem.text
+            yield Problem(text, node.exits, node.is_preparing)
     if seen.status is None:
         yield Problem(f"no balancer answers: {seen.error}")
     if (report := seen.reports.get(host.id)) and not report.is_up:
