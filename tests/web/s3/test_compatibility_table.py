@@ -1,6 +1,7 @@
 """The table of operations agrees with the documentation, and with botocore's model of the S3 API."""
 
-from botocore.session import get_session
+from botocore.loaders import Loader
+from botocore.model import ServiceModel
 
 from dws.web.s3.operations.unsupported import UNSUPPORTED
 from dws.web.s3.routing import OPERATIONS
@@ -14,7 +15,8 @@ def test_the_documented_table_is_current() -> None:
 
 
 def test_each_operation_has_the_route_that_the_api_gives_it() -> None:
-    model = get_session().get_service_model("s3")
+    # The sessions of all tests share one loader, and botocore's clients remove the bucket from its routes.
+    model = ServiceModel(Loader().load_service_model("s3", "service-2"))
 
     def route_of(name: str) -> tuple[str, str, str]:
         operation = model.operation_model(name)
