@@ -14,14 +14,14 @@ _ARCHIVES: Final = (".whl", ".tar.gz", ".zip")
 
 
 class Source(NamedTuple):
-    """A location as pip takes it, and pip's extras with their brackets."""
+    """A path or URL that pip can install, and optional extras such as `[fsspec]`."""
 
     location: str
     extras: str = ""
 
     @classmethod
     def parse(cls, text: str) -> "Source":
-        """Raise ConfigError for anything else, such as a name that pip would look up in an index."""
+        """Parse a path or URL. Raise ConfigError for a package name, which pip would look up in an index."""
         found = _EXTRAS.fullmatch(text.strip())
         location, extras = found.groups("") if found else ("", "")
         if short := _SHORT_SSH.fullmatch(location):

@@ -7,6 +7,8 @@ import pytest
 from dws.errors import ConfigError
 from dws.installation.sources import Source
 
+ARCHIVE = "example.org/dws_cluster-1-py3-none-any.whl"
+
 
 @pytest.mark.parametrize(
     ("text", "location"),
@@ -15,7 +17,7 @@ from dws.installation.sources import Source
         (" HTTPS://git.example.org/team/dws\n", "git+https://git.example.org/team/dws"),
         ("git+ssh://git@example.org/dws.git", "git+ssh://git@example.org/dws.git"),
         ("git@example.org:team/dws.git@main", "git+ssh://git@example.org/team/dws.git@main"),
-        ("https://example.org/dws_cluster-1-py3-none-any.whl#sha256=0", None),
+        (f"https://{ARCHIVE}#sha256=0", None),
     ],
 )
 def test_url_becomes_one_that_pip_takes(text: str, location: str | None) -> None:
@@ -33,7 +35,7 @@ def test_file_becomes_an_absolute_path(tmp_path: Path, monkeypatch: pytest.Monke
     [
         ("", "no file"),
         ("dws-cluster", "no file"),
-        ("http://example.org/a.whl", "https"),
+        (f"http://{ARCHIVE}", "https"),
         ("git://a/b", "https"),
     ],
 )

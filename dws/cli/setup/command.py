@@ -93,9 +93,7 @@ def setup(
     again, also with further flags or after an interruption: it never overwrites keys or edited settings, and
     restarts the service only if it changes its settings.
     """
-    if session.flags:
-        given = "-b" if "balancer" in session.flags else f"--{next(iter(session.flags))}"
-        raise click.UsageError(f"{given} does not apply to dws setup, which uses {SYSTEM_FILE}")
+    flags.refuse_client_flags(session.flags, "setup")
     if join == "":
         raise ConfigError("--join is empty; run `dws host invite` on a host of the cluster")
     request = recovery_request(from_backup, at, as_of, backup_key, allow_incomplete)

@@ -1,15 +1,18 @@
 """Validation of the flags of `dws setup`."""
 
 import os
+from collections.abc import Collection
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
+
+import click
 
 from dws.errors import ConfigError
 from dws.host.roster import DEFAULT_PORT
 from dws.protocol.addresses import split_list, split_netloc
 from dws.settings.parsers import parse_endpoints
-from dws.settings.resolution import Settings
+from dws.settings.resolution import SYSTEM_FILE, Settings
 from patterns.address import Address, plain_host
 
 #: The directories that dws.service cannot see, or sees only a temporary version of.
@@ -56,3 +59,10 @@ def checked_disk(flag: Path, label: str = "--disk") -> Path:
     if hidden := next(filter(path.resolve().is_relative_to, _HIDDEN), None):
         raise ConfigError(f"{label}: the service's sandbox hides {hidden}; mount the disk below /mnt or /srv")
     return path
+
+
+def refuse_client_flags(names: Collection[str], command: str) -> None:
+    """Raise UsageError if a flag such as -b was given to a command that always acts on this host."""
+    if names:
+        given = "-b" if "balancer" in names else f"--{next(iter(names))}"
+        raise click.UsageError(f"{given} does not apply to dws {command}, which uses {SYSTEM_FILE}")

@@ -13,6 +13,7 @@ import msgspec
 
 from dws.cli import exits, output, prompts
 from dws.cli.session import Session, pass_session
+from dws.cli.setup import options as flags
 from dws.cli.setup import system
 from dws.cli.upgrade.health import is_app, own_problems, problems_elsewhere
 from dws.cli.upgrade.probe import Description, describe
@@ -23,7 +24,6 @@ from dws.installation.building import new_environment
 from dws.installation.environments import Environments
 from dws.installation.repair import only_change, put_into_use
 from dws.installation.sources import Source
-from dws.settings.resolution import SYSTEM_FILE
 
 _POLL_S: Final = 0.5
 _PROGRESS_EVERY_S: Final = 15.0
@@ -49,9 +49,7 @@ def upgrade(session: Session, /, source: str, force: bool, python: str | None, y
     interrupted, the host returns to the previous version. If the new version converts the data, so that there
     is no way back, the command asks first.
     """
-    if session.flags:
-        given = "-b" if "balancer" in session.flags else f"--{next(iter(session.flags))}"
-        raise click.UsageError(f"{given} does not apply to dws upgrade, which uses {SYSTEM_FILE}")
+    flags.refuse_client_flags(session.flags, "upgrade")
     wanted = Source.parse(source)
     if (interpreter := shutil.which(python or sys.executable)) is None:
         raise ConfigError(f"--python: there is no program {python}")

@@ -1,4 +1,4 @@
-"""Run in a new environment, this module loads the program and prints its `Description` as JSON.
+"""Loads the program and prints its `Description` as JSON. An upgrade runs this in the new environment.
 
 Earlier releases run it when they upgrade, so its name and the fields of its output never change.
 """

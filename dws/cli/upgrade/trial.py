@@ -1,4 +1,4 @@
-"""The decision whether a new version works on a host. There is no I/O."""
+"""Decides whether a host is healthy after an upgrade. There is no I/O."""
 
 from collections.abc import Iterable
 from enum import Enum, auto

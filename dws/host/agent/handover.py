@@ -37,7 +37,7 @@ class FrontEnd(NamedTuple):
     listeners: int | None
 
     def name_of(self, kind: str) -> str:
-        """Return a descriptor's name in systemd's store. The next release reads this format."""
+        """Return a descriptor's name in systemd's store. Keep the format, because newer agents parse it."""
         return f"{kind} {self.role} {quote(self.bind)} {self.pid}"
 
 
