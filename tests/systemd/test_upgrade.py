@@ -204,9 +204,13 @@ def refuse_while_a_host_is_down(server: Host) -> None:
 
 def change_python(server: Host, visitor: Host) -> None:
     old = Path(PYTHON).resolve().name
+    # As in a distribution, the standard library is in /usr/lib. `python3 -m venv` looks for it there.
     server.run(f"""
-        mkdir /run/upper /run/work
-        mount -t overlay overlay -o lowerdir=/usr/bin,upperdir=/run/upper,workdir=/run/work /usr/bin
+        for it in /usr/bin /usr/lib; do
+            mkdir -p /run/upper$it /run/work$it
+            mount -t overlay overlay -o lowerdir=$it,upperdir=/run/upper$it,workdir=/run/work$it $it
+        done
+        test -e /usr/lib/{NEW_PYTHON} || ln -s /mnt/python/lib/{NEW_PYTHON} /usr/lib
         ln -sf /mnt/python/bin/{NEW_PYTHON} {PYTHON}
         /opt/dws/bin/dws host ready
         rm /usr/bin/{old}
