@@ -26,16 +26,16 @@ def is_app(unit: str) -> bool:
 
 def own_problems(units: Sequence[str]) -> list[Problem]:
     """Return the problems of these services."""
-    if stopped := [unit for unit in units if not system.is_active(unit)]:
-        exits = {unit: 1 + int(unit_property(unit, "NRestarts") or 0) for unit in stopped}
-        running = own_problems([unit for unit in units if unit not in stopped])
-        return [*(Problem(f"{unit}.service: it has exited", exits[unit]) for unit in stopped), *running]
-    problems = list(_problems_of_host()) if HOST in units else []
-    if others := [unit for unit in units if unit != HOST]:
-        settings = _settings()
-        with plan.client_for(settings, _REQUEST_TIMEOUT_S) as client:
-            waiting = [unit for unit in others if not _is_ready(unit, settings, client)]
-        problems += (Problem(f"{unit}.service: it is not ready") for unit in waiting)
+    running = [unit for unit in units if system.is_active(unit)]
+    problems = [
+        Problem(f"{unit}.service: it has exited", 1 + int(unit_property(unit, "NRestarts") or 0))
+        for unit in units
+        if unit not in running
+    ]
+    if HOST in running:
+        problems += _problems_of_host()
+    if others := [unit for unit in running if unit != HOST]:
+        problems += (Problem(f"{unit}.service: it is not ready") for unit in _not_ready(others))
     return problems
 
 
@@ -72,15 +72,28 @@ def _problems_of_host() -> Iterator[Problem]:
         yield Problem("the host is still starting")
 
 
-def _is_ready(unit: str, settings: Settings, client: Client) -> bool:
-    if not is_app(unit):
-        return services.is_ready(unit, settings, client)
-    # The units give each app this name.
-    name = f"{unit.partition('@')[2]}-{socket.gethostname().partition('.')[0]}"
+def _not_ready(units: Sequence[str]) -> list[str]:
+    settings = _settings()
+    with plan.client_for(settings, _REQUEST_TIMEOUT_S) as client:
+        alive = _alive_apps(client) if any(map(is_app, units)) else set()
+        return [
+            unit
+            for unit in units
+            if not (alive & _app_names(unit) if is_app(unit) else services.is_ready(unit, settings, client))
+        ]
+
+
+def _alive_apps(client: Client) -> set[str]:
     try:
-        return any(it.name in (name, f"proxy-{name}") and it.state == ALIVE for it in client.status().apps)
+        return {app.name for app in client.status().apps if app.state == ALIVE}
     except DwsError:
-        return False
+        return set()
+
+
+def _app_names(unit: str) -> set[str]:
+    """Return the names under which the units register an app or a proxy."""
+    name = f"{unit.partition('@')[2]}-{socket.gethostname().partition('.')[0]}"
+    return {name, f"proxy-{name}"}
 
 
 def _snapshot() -> Snapshot:
