@@ -5,6 +5,7 @@ secret, the `write` and `read` claims are lists of prefixes such as `/site/`, an
 without `iat` counts as older than any bucket. Error messages never contain any part of a token.
 """
 
+from base64 import urlsafe_b64encode
 from collections.abc import Iterable
 from typing import Annotated, Any, Final
 
@@ -36,7 +37,7 @@ def issue(grant: Grant, secret: Secret) -> str:
     """Return a signed token for `grant`. Raise ConfigError if the token would be too long."""
     claims = {"write": grant.write, "read": grant.read, "exp": int(grant.until), "iat": grant.issued_at}
     nonempty = {name: value for name, value in claims.items() if value}
-    token = jwt.encode(nonempty, secret.signing(), algorithm=_ALGORITHM, headers={"kid": secret.key_id()})
+    token = jwt.encode(nonempty, _key_of(secret), algorithm=_ALGORITHM, headers={"kid": secret.key_id()})
     if len(token) > TOKEN_MAX_CHARS:
         raise ConfigError(
             f"the token would be too long: {len(token):,} characters (limit: {TOKEN_MAX_CHARS:,});"
@@ -55,7 +56,7 @@ def check(token: str, secrets: Iterable[Secret], now: float) -> Grant:
         raise BadToken("is malformed or truncated") from None
     if header.get("alg") != _ALGORITHM:
         raise BadToken("uses an unsupported signature algorithm")
-    key = next((secret.signing() for secret in secrets if secret.key_id() == header.get("kid")), None)
+    key = next((_key_of(secret) for secret in secrets if secret.key_id() == header.get("kid")), None)
     if key is None:
         raise BadToken("was signed by another cluster, or with a key that is no longer valid")
     claims = _claims(token, key)
@@ -75,7 +76,12 @@ def is_of_cluster(token: str, secrets: Iterable[Secret]) -> bool:
     return any(secret.key_id() == key_id for secret in secrets)
 
 
-def _claims(token: str, key: bytes) -> _Claims:
+def _key_of(secret: Secret) -> jwt.PyJWK:
+    """Return the signing key as a JSON Web Key (RFC 7517), because PyJWT has deprecated plain bytes."""
+    return jwt.PyJWK({"kty": "oct", "k": urlsafe_b64encode(secret.signing()).decode()}, _ALGORITHM)
+
+
+def _claims(token: str, key: jwt.PyJWK) -> _Claims:
     # PyJWT's time checks are disabled, because `check` compares the times with the caller's clock.
     options: Any = {"require": ["exp"], "verify_exp": False, "verify_nbf": False, "verify_iat": False}
     try:

@@ -128,7 +128,8 @@ def test_upstream_gets_its_own_credentials_but_no_token_of_dws(cluster: Cluster,
         url = f"http://127.0.0.1:{server.server_port}"
         stack.enter_context(ServedApp(cluster, tmp_path / "log", url, "/customer/api", *flags))
         until(lambda: seen("/api", "own", Host="customer.test") == b"Bearer own", "the proxy answers")
-        foreign = jwt.encode({"sub": "ann"}, bytes(32), headers={"kid": "of the upstream"})
+        upstream_key = jwt.Key.load(bytes(32), "HS256")
+        foreign = jwt.encode({"sub": "ann"}, upstream_key, headers={"kid": "of the upstream"})
         assert seen("/api", foreign, Host="customer.test") == f"Bearer {foreign}".encode()
         for token in (key, stateless):
             assert seen("/api", token, Host="customer.test") == seen("/customer/api", token) == b"None"

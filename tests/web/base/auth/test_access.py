@@ -41,9 +41,8 @@ def token(
 
 def by_hand(claims: dict[str, Any], algorithm: str = "HS256", **head: Any) -> str:
     """A token that no `dws token` makes, signed with the right key all the same."""
-    key: Any = None if algorithm == "none" else SECRET.signing() * 2
-    if algorithm == "HS256":
-        key = SECRET.signing()
+    secret = SECRET.signing() * (1 if algorithm == "HS256" else 2)
+    key = None if algorithm == "none" else jwt.Key.load(secret, algorithm)
     return jwt.encode(claims, key, algorithm=algorithm, headers={"kid": SECRET.key_id()} | head)
 
 
