@@ -55,7 +55,7 @@ RUN python3 -m venv --without-pip /opt/dws \
     && find loadgen dws/sim dws/importing dws/backup/salvage dws/cli/setup dws/cli/simulation \
         dws/cli/upgrade dws/compatibility dws/filesystem patterns/bench patterns/demos patterns/easy \
         patterns/mutex patterns/sim rich cffi pycparser \
-        aiohttp yarl websockets/legacy websockets/sync websockets/trio \
+        aiohttp apprise yarl websockets/legacy websockets/sync websockets/trio \
         -name __pycache__ -prune -exec rm -r {} + \
     && /opt/dws/bin/python /src/deploy/container/update_records.py \
     && chmod -R a+rX /opt/dws \
