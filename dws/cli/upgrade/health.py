@@ -63,7 +63,7 @@ def _problems_of_host() -> Iterator[Problem]:
         if (node := nodes.get(problem.subject)) is None:
             yield problem
         else:
-            # A node that keeps exiting may be in the middle of another start.
+            # A node in a restart loop often reports that it is starting, which would hide its exits.
             text = f"{problem.subject}: it has exited {node.exits} times" if node.exits > 1 else problem.text
             yield Problem(text, node.exits, node.is_preparing)
     if seen.status is None:
@@ -76,11 +76,13 @@ def _not_ready(units: Sequence[str]) -> list[str]:
     settings = _settings()
     with plan.client_for(settings, _REQUEST_TIMEOUT_S) as client:
         alive = _alive_apps(client) if any(map(is_app, units)) else set()
-        return [
-            unit
-            for unit in units
-            if not (alive & _app_names(unit) if is_app(unit) else services.is_ready(unit, settings, client))
-        ]
+
+        def is_ready(unit: str) -> bool:
+            if is_app(unit):
+                return any(name in alive for name in _app_names(unit))
+            return services.is_ready(unit, settings, client)
+
+        return [unit for unit in units if not is_ready(unit)]
 
 
 def _alive_apps(client: Client) -> set[str]:
@@ -91,7 +93,7 @@ def _alive_apps(client: Client) -> set[str]:
 
 
 def _app_names(unit: str) -> set[str]:
-    """Return the names under which the units register an app or a proxy."""
+    """Return the names that a dws-app@ or dws-proxy@ service may have in the cluster's status."""
     name = f"{unit.partition('@')[2]}-{socket.gethostname().partition('.')[0]}"
     return {name, f"proxy-{name}"}
 

@@ -37,7 +37,7 @@ _UNDECLARED: Final = {
     "workflows": ("sp", "sv"), "google_chat": ("threadkey",),
 }  # fmt: skip
 _MAIL_MAX_BYTES: Final = 30_000
-_BODY_MAX_CHARS: Final = 2000
+_REPLY_MAX_CHARS: Final = 2000
 _ESCAPE_ADVICE: Final = "percent-encode these in a password: %2F for /, %3F for ?, %23 for # and %25 for %"
 
 
@@ -47,7 +47,7 @@ class _Attempt(threading.local):
     warning = ""
     error: BaseException | None = None
     response: requests.Response | None = None
-    body = ""
+    reply = ""
 
 
 _attempt: Final = _Attempt()
@@ -64,8 +64,9 @@ class _LogReader(logging.Handler):
 
 
 def _keep_response(response: requests.Response, **_: object) -> None:
-    # The body is read now, because it is gone once a plugin has streamed it.
-    _attempt.response, _attempt.body, _attempt.error = response, response.text[:_BODY_MAX_CHARS], None
+    _attempt.response, _attempt.error = response, None
+    # A streamed response can be read only once, so it is read and cached before the plugin gets it.
+    _attempt.reply = response.text[:_REPLY_MAX_CHARS]
 
 
 def _observe() -> None:
@@ -222,7 +223,7 @@ def _failure(url: str) -> Outcome:
             return Outcome(cause_of(error))
     if (response := _attempt.response) is not None:
         # Slack answers with one word such as channel_not_found, or with status 200 and an error in JSON.
-        found = re.search(r'(?:"(?:error|description|message)":\s*"|^(?=\w+_\w+$))([^"]+)', _attempt.body)
+        found = re.search(r'(?:"(?:error|description|message)":\s*"|^(?=\w+_\w+$))([^"]+)', _attempt.reply)
         if found or response.status_code >= 300:
             detail = without_secrets(found[1], url) if found else ""
             return http_failure(response.status_code, response.headers.get("Retry-After", ""), detail)
