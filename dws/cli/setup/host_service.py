@@ -18,7 +18,7 @@ from dws.cli.hosts.from_backup import pending_recovery, report_recovered
 from dws.cli.progress import ProgressBar
 from dws.cli.setup import host_files, packaged_etcd, report, system
 from dws.cli.setup.host_plan import HostPlan, make_host_plan, this_host
-from dws.cli.setup.services import START_TIMEOUT_S, Front, start_error
+from dws.cli.setup.services import START_TIMEOUT_S, Front, start_error, wait_for_web_servers
 from dws.cli.setup.settings_file import DIRECTORY, Options
 from dws.errors import DwsError, Refused
 from dws.host.agent.founding import found
@@ -83,7 +83,11 @@ def set_up(options: Options, request: RecoveryRequest | None) -> None:
     with open_roster() as store:
         if saved:
             _apply_default(store, options.is_private_by_default)
-        seen = _settled(store, seen) if options.invitation else seen
+        if options.invitation:
+            seen = _settled(store, seen)
+        else:
+            wait_for_web_servers(store.client)
+            seen = observe(store, seen.roster)
         _report(store, seen, plan.host, options, may_restore)
 
 

@@ -12,9 +12,9 @@ from dws.cli.nodes.https_settings import gateway_port, https_settings
 from dws.cli.nodes.node_settings import Values, resolve
 from dws.cli.session import Session
 from dws.cli.setup import system
-from dws.errors import ConfigError, DwsError, Refused
+from dws.errors import ConfigError, DwsError, Refused, TimedOut, Unreachable
 from dws.host.roster import DEFAULT_PORT
-from dws.protocol.messages import ALIVE, ClusterStatus
+from dws.protocol.messages import ALIVE, JOINING, ClusterStatus
 from dws.sdk.client import Client
 from dws.settings.resolution import Settings
 from dws.supervisor.options import BALANCER_PORTS
@@ -28,6 +28,8 @@ GATEWAY: Final = "dws-gateway"
 WEBSERVER: Final = "dws-webserver@"
 
 START_TIMEOUT_S: Final = 120.0
+#: This exceeds the default of `dead_s`, after which a web server that is down no longer counts as joining.
+_JOINING_TIMEOUT_S: Final = 20.0
 _PROBE_TIMEOUT_S: Final = 2.0
 _POLL_S: Final = 0.2
 
@@ -117,6 +119,21 @@ def wait_until_ready(units: list[str], settings: Settings, client: Client) -> Cl
             if time.monotonic() > deadline:
                 raise start_error(unit, f"is not ready after {START_TIMEOUT_S:.0f} s")
             time.sleep(_POLL_S)
+    return wait_for_web_servers(client)
+
+
+def wait_for_web_servers(client: Client) -> ClusterStatus:
+    """Return the status once no web server is joining, or when that has taken too long.
+
+    After a restart of the balancer, the web servers of other hosts may reconnect later than this host's.
+    """
+    deadline = time.monotonic() + _JOINING_TIMEOUT_S
+    while time.monotonic() < deadline:
+        with suppress(TimedOut, Unreachable):
+            status = client.status()
+            if all(server.state != JOINING for server in status.servers):
+                return status
+        time.sleep(_POLL_S)
     return client.status()
 
 

@@ -10,10 +10,11 @@ from click.testing import CliRunner
 from dws.cli.setup import host_service, options, report, services, system
 from dws.cli.setup.settings_file import DIRECTORY, Options, created, settings_of, with_options
 from dws.cli.setup.toml_edit import values_of, with_value
-from dws.errors import ConfigError, DwsError
+from dws.errors import ConfigError, DwsError, TimedOut
 from dws.host.agent.options import HostOptions
 from patterns.address import Address
 from tests.cli.fake_client import Run
+from tests.doctor.rules.test_cluster import server, status
 
 TEMPLATE = (Path(__file__).resolve().parents[3] / "deploy/systemd/dws.toml").read_text("utf-8")
 HTTPS = Options(acme="ann@example.org")
@@ -158,3 +159,17 @@ def test_only_a_terminal_gets_a_private_cluster_without_the_flag(flag, answer, e
     monkeypatch.setattr(host_service, "is_interactive", lambda: answer is not None)
     with CliRunner().isolation(answer):
         assert host_service._wants_private(Options(is_private_by_default=flag), HostOptions()) is expected
+
+
+@pytest.mark.parametrize("last_state", ["alive", "dead"])
+def test_setup_waits_for_the_web_servers_of_other_hosts(last_state, client, statuses, monkeypatch) -> None:
+    monkeypatch.setattr(services, "_POLL_S", 0.0)
+    restarted, settled = (status(server(1), server(2, state)) for state in ("joining", last_state))
+    statuses += [restarted, restarted, TimedOut("no answer"), settled]
+    assert services.wait_until_ready([services.BALANCER], settings_of(""), client) == settled
+
+
+def test_setup_reports_a_web_server_that_keeps_joining(client, statuses, monkeypatch) -> None:
+    monkeypatch.setattr(services, "_JOINING_TIMEOUT_S", 0.0)
+    statuses.append(joining := status(server(1), server(2, "joining")))
+    assert services.wait_for_web_servers(client) == joining
