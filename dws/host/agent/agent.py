@@ -264,6 +264,10 @@ class Agent:
         host = _own_entry(self._directory, roster)
         if host.agent != self._host.agent:
             self._listen(host)
+        if self.roster.uses_etcd and not roster.uses_etcd:
+            # The balancer gives up its lease to run alone. While etcd runs, the balancer of a removed host
+            # that was cut off could take that lease, and both would accept writes.
+            self.nodes.stop_etcd()
         in_effect = self._rollout.in_effect(roster)
         self._are_files_current = False
         write_node_files(self._directory, self._options, in_effect, host)

@@ -235,6 +235,11 @@ class HostNodes:
         with self._starting.attempt():
             self._group.watch()
 
+    def stop_etcd(self) -> None:
+        """Stop the etcd member, if there is one, and wait until it has exited."""
+        self._wanted = {identity: each for identity, each in self._wanted.items() if each.role != ETCD}
+        self._remove_unwanted()
+
     def _remove_unwanted(self) -> None:
         """Stop the unwanted nodes. A working front end serves until its successor does."""
         stopping = []
