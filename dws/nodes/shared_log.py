@@ -19,7 +19,7 @@ from msgspec import Struct
 
 from dws.balancer.core.effects import ApplyEntries, Compact, EndRun, Lead, Transact
 from dws.balancer.core.events import DecisionsApplied, Persisted
-from dws.balancer.ha.election import FOLLOWING, LANES, LEADING, LOG_LANE, LeaderElection
+from dws.balancer.ha.election import FOLLOWING, LANES, LOG_LANE, LeaderElection
 from dws.balancer.ha.operator_notices import NO_MAJORITY, OperatorNotices
 from dws.errors import DwsError, Unreachable
 from dws.nodes.decision_log import QUEUE_DECISIONS, Handle, Used
@@ -212,6 +212,7 @@ class SharedLog:
                     DecisionsApplied([decision for step in steps for decision in step.entry.decisions])
                 )
             self._perform(self._election.entries_applied(steps, lease_clock()))
+            self._report_persisted(self._election.acknowledge(steps))
 
     def _log_leader(self, now: float) -> None:
         if self._election.state == FOLLOWING:
@@ -232,12 +233,14 @@ class SharedLog:
             raise RuntimeError(f"write queue overflow: over {QUEUE_DECISIONS} log entries wait for the disk")
         for step in effect.steps:
             self.on_durable(step.entry)
-        if self._election.state == LEADING:
-            # A decision is durable once it is in etcd, so do not wait for the local catalog.
-            self._store.coming(effect.steps)
-            for step in effect.steps:
-                for decision in step.entry.decisions:
-                    self._handle(Persisted(decision.number))
+        durable = self._election.acknowledge(effect.steps)
+        self._store.coming(durable)
+        self._report_persisted(durable)
+
+    def _report_persisted(self, steps: Sequence[LogStep]) -> None:
+        for step in steps:
+            for decision in step.entry.decisions:
+                self._handle(Persisted(decision.number))
 
     def _do_leave(self, effect: EndRun) -> None:
         if effect.error:

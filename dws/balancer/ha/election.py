@@ -242,6 +242,8 @@ class LeaderElection:
         self._renew_at = now
         self._unanswered_since: float | None = None
         self._writer: LogWriter | None = None
+        self._acknowledged = 0
+        """The number of the last log entry that `acknowledge` has returned."""
         self._followers = Followers(me)
         self._statuses: Sequence[Item] = ()
         """The balancers' status records, as last read from etcd."""
@@ -434,6 +436,7 @@ class LeaderElection:
         # Renewals that failed during an earlier takeover attempt do not count against this term.
         self._unanswered_since = None
         self._writer = LogWriter(LOG_LANE, own.leader_value, last, self._position)
+        self._acknowledged = self._position.number
         return [Lead(), *self.poll(now)]
 
     def append(self, decision: Decision, now: float) -> Effects:
@@ -443,6 +446,21 @@ class LeaderElection:
         assert self._writer is not None
         self._writer.add(decision)
         return self._writer.poll(now)
+
+    def acknowledge(self, steps: Sequence[LogStep]) -> list[LogStep]:
+        """Return those of these entries that the leader may now report as durable, each once and in order.
+
+        Call this when the entries are in etcd, and again after `entries_applied`. A leader without followers
+        waits for its own catalog, because it may be restarted without etcd.
+        """
+        durable = []
+        for step in steps if self.state == LEADING else ():
+            number = step.position.number
+            is_durable = self._followers.known() or number <= self._position.number
+            if is_durable and number == self._acknowledged + 1:
+                self._acknowledged = number
+                durable.append(step)
+        return durable
 
     def refusal(self, now: float) -> Error | None:
         """Return the error to send to clients, or None if this balancer holds a valid leader lease."""

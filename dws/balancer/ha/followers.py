@@ -66,9 +66,12 @@ class Followers:
 
     def allow_quiet(self, now: float) -> bool:
         """Return True if every running follower polls the leader, and every known one can challenge it."""
-        known = (each.status for each in self._by_key.values() if not each.is_forgotten)
         are_polling = all(now - each.polled_at < _POLLED_S for each in self._running(now))
-        return are_polling and all(is_at_least(each.dws_version, _QUIET_SINCE) for each in known)
+        return are_polling and all(is_at_least(each.dws_version, _QUIET_SINCE) for each in self.known())
+
+    def known(self) -> list[FollowerStatus]:
+        """Return the followers that have not been forgotten, including those that are offline."""
+        return [each.status for each in self._by_key.values() if not each.is_forgotten]
 
     def _running(self, now: float) -> list[_Follower]:
         return [each for each in self._by_key.values() if now - each.heard_at < AWAY_S]

@@ -142,11 +142,14 @@ class PeerNode(SimBalancerNode):
 
     def _do_apply_entries(self, effect: ApplyEntries) -> None:
         assert self.entries.submit("steps", effect.steps, 1), "the log entry queue must never be full"
-        if self.election.state == LEADING:
-            self.disk.coming(effect.steps)
-            for step in effect.steps:
-                for decision in step.entry.decisions:
-                    self.handle(Persisted(decision.number))
+        durable = self.election.acknowledge(effect.steps)
+        self.disk.coming(durable)
+        self._report_persisted(durable)
+
+    def _report_persisted(self, steps: list[LogStep]) -> None:
+        for step in steps:
+            for decision in step.entry.decisions:
+                self.handle(Persisted(decision.number))
 
     def _write_steps(self, jobs: list[list[LogStep]]) -> None:
         try:
@@ -164,6 +167,7 @@ class PeerNode(SimBalancerNode):
         if self.election.state == FOLLOWING:
             self.handle(DecisionsApplied([decision for step in steps for decision in step.entry.decisions]))
         self.perform_log(self.election.entries_applied(steps, self.now))
+        self._report_persisted(self.election.acknowledge(steps))
 
     def _lead(self) -> None:
         standby, world, disk = self.machine, self.world, self.disk

@@ -53,6 +53,7 @@ class Peer:
         self.position = Position()
         self.cluster, self.epoch = b"", 0
         self.decided: list[int] = []
+        self.acknowledged: list[int] = []
         self.pace = pace
         self.is_up = True
         self.disk_hangs = False
@@ -90,6 +91,7 @@ class Peer:
                     self.lab.transact(self, effect)
                 case ApplyEntries():
                     self.unread += effect.steps
+                    self.acknowledge(effect.steps)
                     if not self.disk_hangs:
                         self.take_in()
                 case Lead():
@@ -105,7 +107,13 @@ class Peer:
             assert step.position.number == self.position.number + 1 or not self.position.log
             self.position, self.cluster, self.epoch = step.position, step.entry.cluster, step.entry.epoch
             self.decided += [each.number for each in step.entry.decisions]
-        self.perform(self.machine.entries_applied(steps, self.lab.now))
+        effects = self.machine.entries_applied(steps, self.lab.now)
+        self.acknowledge(steps)
+        self.perform(effects)
+
+    def acknowledge(self, steps: list[LogStep]) -> None:
+        for step in self.machine.acknowledge(steps):
+            self.acknowledged += [each.number for each in step.entry.decisions]
 
 
 class Lab:
@@ -517,6 +525,41 @@ def test_forgotten_balancer_stays_unlisted_across_failover_until_it_returns(name
     lab["c"].is_up = True
     lab.run(2.0)
     assert "c" in known_to(lab["b"])
+
+
+def test_leader_waits_for_its_own_catalog_only_while_it_knows_no_follower() -> None:
+    lab = Lab("a", "b").led_by("a")
+    leader, follower = lab["a"], lab["b"]
+
+    def decide_with_hanging_disk(number: int) -> None:
+        leader.disk_hangs = True
+        leader.decide(number)
+
+    def release_disk() -> None:
+        leader.disk_hangs = False
+        leader.take_in()
+
+    follower.is_up = False
+    lab.run(AWAY_S + 1)
+    decide_with_hanging_disk(1)
+    assert leader.acknowledged == [1]
+    release_disk()
+
+    forget(leader, "b")
+    lab.run(0.5)
+    assert known_to(leader) == ["a"]
+    decide_with_hanging_disk(2)
+    assert leader.acknowledged == [1]
+
+    # The follower's return must not let a later change overtake the waiting one.
+    follower.is_up = True
+    lab.run(2.0)
+    assert known_to(leader) == ["a", "b"]
+    decide_with_hanging_disk(3)
+    assert leader.acknowledged == [1]
+    release_disk()
+    decide_with_hanging_disk(4)
+    assert (leader.acknowledged, follower.acknowledged) == ([1, 2, 3, 4], [])
 
 
 @pytest.mark.parametrize("has_run_alone_since", [False, True])

@@ -2,11 +2,12 @@
 
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from threading import Event
 
 import pytest
 
-from dws.errors import TimedOut, TryAgain, Unreachable
+from dws.errors import DwsError, TimedOut, TryAgain, Unreachable
 from dws.host.directory import save_document
 from dws.nodes.directives import Directives
 from dws.supervisor import etcd_members
@@ -86,6 +87,30 @@ def test_balancer_follows_its_directives_and_loses_no_write(cluster: Callable[..
             done.set()
     assert (running.data("balancer-2") / "catalog.mdb.replaced").exists()
     running.check_all_stored(writes.result())
+
+
+def test_only_balancer_that_is_killed_as_it_leaves_etcd_loses_no_write(
+    cluster: Callable[..., NodeCluster],
+) -> None:
+    running = cluster()
+    peers = start_etcd(running)
+    running.stop("balancer")
+    direct(running, "balancer", 2, peers)
+    running.start("balancer")
+    running.wait_logged("balancer", "now the leader")
+    acknowledged = {"/first": b"first"}
+    with running.client() as client:
+        client.put(acknowledged)
+
+    with running.hold_disk("balancer"):
+        with running.client() as client, suppress(DwsError):
+            client.put({"/late": b"late"}, timeout_s=2)
+            acknowledged["/late"] = b"late"
+        running.kill("balancer")
+    direct(running, "balancer", 2, "none")
+    running.start("balancer")
+    with running.client() as client:
+        assert {name: client.get(name) for name in acknowledged} == acknowledged
 
 
 def test_balancer_that_starts_with_a_successor_serves_nobody(cluster: Callable[..., NodeCluster]) -> None:
