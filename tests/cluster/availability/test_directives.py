@@ -119,5 +119,5 @@ def test_balancer_that_starts_with_a_successor_serves_nobody(cluster: Callable[.
     direct(running, "balancer", 1, successor=f"tcp://127.0.0.1:{free_port()}")
     running.start("balancer")
     running.wait_logged("balancer", "the balancer is moving to")
-    with running.client(timeout_s=1) as client, pytest.raises((TimedOut, TryAgain, Unreachable)):
-        client.put({"/late": b"late"})
+    with running.client() as client, pytest.raises((TimedOut, TryAgain, Unreachable)):
+        client.put({"/late": b"late"}, timeout_s=2)
