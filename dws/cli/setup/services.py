@@ -28,7 +28,7 @@ GATEWAY: Final = "dws-gateway"
 WEBSERVER: Final = "dws-webserver@"
 
 START_TIMEOUT_S: Final = 120.0
-#: This exceeds the default of `dead_s`, after which a web server that is down no longer counts as joining.
+#: A new balancer lists a web server that is down as joining for `dead_s`, so this exceeds that default.
 _JOINING_TIMEOUT_S: Final = 20.0
 _PROBE_TIMEOUT_S: Final = 2.0
 _POLL_S: Final = 0.2
@@ -123,7 +123,7 @@ def wait_until_ready(units: list[str], settings: Settings, client: Client) -> Cl
 
 
 def wait_for_web_servers(client: Client) -> ClusterStatus:
-    """Return the status once no web server is joining, or when that has taken too long.
+    """Wait until no web server is joining, and return the status. On a timeout, return the status anyway.
 
     After a restart of the balancer, the web servers of other hosts may reconnect later than this host's.
     """

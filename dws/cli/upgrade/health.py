@@ -63,7 +63,7 @@ def _problems_of_host() -> Iterator[Problem]:
         if (node := nodes.get(problem.subject)) is None:
             yield problem
         else:
-            # A node in a restart loop often reports that it is starting, which would hide its exits.
+            # In a restart loop, the reported problem is often just "it is starting", so show the exits.
             text = f"{problem.subject}: it has exited {node.exits} times" if node.exits > 1 else problem.text
             yield Problem(text, node.exits, node.is_preparing)
     if seen.status is None:

@@ -65,7 +65,7 @@ class _LogReader(logging.Handler):
 
 def _keep_response(response: requests.Response, **_: object) -> None:
     _attempt.response, _attempt.error = response, None
-    # A streamed response can be read only once, so it is read and cached before the plugin gets it.
+    # A streamed body can be read only once. Reading `text` here caches the body for the plugin too.
     _attempt.reply = response.text[:_REPLY_MAX_CHARS]
 
 

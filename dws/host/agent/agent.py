@@ -265,8 +265,8 @@ class Agent:
         if host.agent != self._host.agent:
             self._listen(host)
         if self.roster.uses_etcd and not roster.uses_etcd:
-            # The balancer gives up its lease to run alone. While etcd runs, the balancer of a removed host
-            # that was cut off could take that lease, and both would accept writes.
+            # The new files make the balancer release its lease and run alone. If etcd were still running,
+            # a removed host that missed its removal could take the lease and become a second leader.
             self.nodes.stop_etcd()
         in_effect = self._rollout.in_effect(roster)
         self._are_files_current = False
