@@ -56,6 +56,11 @@ class Versions:
             def follower_polled(self, name, now):
                 return False
 
+            def acknowledge(self, steps):
+                """Acknowledge as 0.6.0 does: as soon as a leader's entries are in etcd."""
+                unapplied = [it for it in steps if it.position.number > self._position.number]
+                return unapplied if self.state == released.LEADING else []
+
             def poll(self, now):
                 return [it for it in super().poll(now) if not (versions.is_unseen and is_status(it))]
 
