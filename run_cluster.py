@@ -6,7 +6,7 @@ from patterns.zeromq import interrupts
 if __name__ == "__main__":
     interrupts.begin("run_cluster.py: interrupted")
 
-from dws.runtime.optional_dependencies import requirements
+from dws.cli import requirements
 from patterns.zeromq.installation import reporting_missing_packages
 
 

@@ -3,8 +3,7 @@
 import sys
 from typing import NoReturn
 
-from dws.cli import handle_version_flag
-from dws.runtime.optional_dependencies import requirements
+from dws.cli import handle_version_flag, requirements
 from patterns.zeromq import interrupts
 from patterns.zeromq.installation import reporting_missing_packages
 

@@ -30,7 +30,6 @@ from dws.protocol.config import Config
 from dws.protocol.limits import CHUNK_BYTES, LOCATE_MAX_NAMES, MIB
 from dws.protocol.messages import ClusterStatus, PageStat
 from dws.protocol.names import name_error
-from dws.runtime.optional_dependencies import is_installed
 from dws.supervisor.options import KEYS_FILE, ClusterOptions
 from dws.supervisor.supervisor import Supervisor
 from loadgen import runner
@@ -123,7 +122,7 @@ class Story:
             data=self._directory / "cluster",
             webservers=options.webservers,
             port=0,
-            http_port=0 if is_installed() else None,
+            http_port=0,
             config=Config(copies=2),
             keys=self._directory / KEYS_FILE if options.keys else None,
         )

@@ -5,6 +5,7 @@ The libraries for encryption and S3 are loaded on demand, because plain backups 
 
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, closing, nullcontext
+from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -16,8 +17,8 @@ from dws.backup.stores.interface import Store
 from dws.backup.stores.s3_access import S3Access, S3Location
 from dws.backup.stores.survey import survey
 from dws.errors import ConfigError
-from dws.runtime import optional_dependencies
 from dws.tenancy.records.backup_results import BucketReport
+from patterns.zeromq.installation import install_command
 
 if TYPE_CHECKING:
     from dws.backup.encrypted.keys import RecoveryKey, WriteKey
@@ -33,9 +34,12 @@ def is_encrypted(target: Target) -> bool:
 
 
 def check_libraries() -> None:
-    """Raise ConfigError unless the libraries for encrypted backups are installed."""
-    if not optional_dependencies.has_backups():
-        raise ConfigError(f"cannot use encrypted backups: {optional_dependencies.how_to_install()}")
+    """Raise ConfigError unless the libraries for encrypted backups are installed.
+
+    On macOS and Windows, only the extra `http` installs them.
+    """
+    if missing := [name for name in ("botocore", "pyrage", "zstandard") if find_spec(name) is None]:
+        raise ConfigError(f"encrypted backups need more Python packages; run: {install_command(missing)}")
 
 
 def open_reader(

@@ -7,6 +7,7 @@ does not even load click.
 
 import atexit
 import gc
+import os
 import sys
 import threading
 from collections.abc import Sequence
@@ -14,9 +15,25 @@ from typing import NoReturn
 
 import dws
 from dws.runtime import collector
-from dws.runtime.optional_dependencies import requirements
 from patterns.zeromq import interrupts
 from patterns.zeromq.installation import reporting_missing_packages
+
+
+def requirements() -> list[str]:
+    """Return the arguments with which `pip install` completes this installation.
+
+    They never name dws, which is on no index.
+    """
+    root = os.path.dirname(os.path.dirname(os.path.dirname(__file__)))
+    if os.path.exists(os.path.join(root, "pyproject.toml")):
+        return ["-e", root if sys.platform == "linux" else f"{root}[http]"]
+    import importlib.metadata  # loaded on demand, to save memory in every node
+
+    markers = {"", f'sys_platform == "{sys.platform}"'}
+    if sys.platform != "linux":
+        markers.add('sys_platform != "linux" and extra == "http"')
+    parts = (it.partition(";") for it in importlib.metadata.requires("dws-cluster") or ())
+    return [package for package, _, marker in parts if marker.strip() in markers]
 
 
 @reporting_missing_packages("dws", requirements)

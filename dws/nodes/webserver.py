@@ -50,7 +50,6 @@ from dws.runtime.endpoints import (
 )
 from dws.runtime.heap import HeapTrimmer
 from dws.runtime.local_socket import bind_local, remove_sockets
-from dws.runtime.optional_dependencies import how_to_install, is_installed
 from dws.stores.interface import GOOD, UNREADABLE, OpResult
 from dws.stores.pages.background_check import BackgroundCheck
 from dws.stores.pages.consistency_check import walk
@@ -512,9 +511,6 @@ class WebServerNode:
     def _make_http(self) -> EndpointProcess | None:
         settings = self._settings
         if settings.http.port < 0:
-            return None
-        if not is_installed():
-            _log.warning("%s cannot serve HTTP: %s", settings.name, how_to_install())
             return None
         endpoint = EndpointProcessSettings(
             settings.name, settings.data, self._sockets.endpoints.pages, settings.balancer,

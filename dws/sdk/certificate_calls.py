@@ -13,7 +13,6 @@ from dws.errors import ConfigError, Conflict, IntegrityError, NotConfigured, Ref
 from dws.protocol.limits import KIB
 from dws.protocol.messages import ABSENT, ANY
 from dws.protocol.names import CONFIG_PREFIX
-from dws.runtime.optional_dependencies import has_tokens, how_to_install
 from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.calls import ClientCalls
 from dws.tenancy import records, validation
@@ -66,8 +65,6 @@ class CertificateCalls(ClientCalls):
                 "certificates need a cluster with keys, which encrypt their private keys, and a client with"
                 " its admin key (--keys or --key)"
             )
-        if not has_tokens():
-            raise ConfigError(how_to_install())
         pair = await self._runner.offload(TlsPair.read, Path(chain), Path(key))
         details = pair.check(now)
         if details.not_after <= now:

@@ -19,7 +19,6 @@ from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import ANY, ClusterStatus, SpaceUse, Versions, View
 from dws.protocol.names import AUDIT_PREFIX, IMPORT_LEDGERS, KEY_USE_PREFIX, S3_BUCKETS, checked_site
 from dws.protocol.public_names import is_reserved_host
-from dws.runtime.optional_dependencies import how_to_install
 from dws.sdk.audited import OLD_BALANCER, RecordWrite, author_of, write_records
 from dws.sdk.bucket_reuse import back_in_use, closing_apps, reopen_apps
 from dws.sdk.calls import ClientCalls
@@ -582,11 +581,9 @@ async def sealed_credentials(
             "access keys need a cluster with keys, and a client with its admin key (--keys or --key)."
             " A cluster without keys checks no credentials"
         )
-    try:
-        from dws.auth.access_keys import new_credentials
-        from dws.auth.sealing import seal
-    except ImportError:
-        raise ConfigError(how_to_install()) from None
+    from dws.auth.access_keys import new_credentials
+    from dws.auth.sealing import seal
+
     key_id, secret = imported or new_credentials()
     validation.check_credentials(key_id, secret)
     return key_id, secret, seal(secret, public_key), public_key.decode()

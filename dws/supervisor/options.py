@@ -12,7 +12,6 @@ from msgspec import Struct
 from dws.errors import ConfigError, DwsError
 from dws.protocol.addresses import host_error, is_wildcard
 from dws.protocol.config import REDIRECT, Config
-from dws.runtime.optional_dependencies import how_to_install, is_installed
 from dws.runtime.processes import AccessLogSettings
 from dws.settings.declarations import CLUSTER, as_text, declared_for, flags_for, uses_cluster_certificates
 from patterns.address import bracketed, is_ipv6
@@ -192,8 +191,6 @@ def _check_webserver_ports(options: ClusterOptions) -> None:
 def _check_http(port: int) -> None:
     if not 0 <= port <= 65_535:
         raise ConfigError(f"invalid HTTP port {port}: use 1 to 65535, or 0 to pick a free one")
-    if not is_installed():
-        raise ConfigError(how_to_install())
 
 
 def check_ports(options: ClusterOptions) -> None:

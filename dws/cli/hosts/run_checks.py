@@ -17,7 +17,6 @@ from dws.host.joining.admission import address_error, port_range
 from dws.host.roster import DEFAULT_PORT
 from dws.host.shared_settings import ACME_CA, config_pairs
 from dws.protocol.addresses import is_wildcard
-from dws.runtime.optional_dependencies import how_to_install, is_installed
 from dws.settings.resolution import Settings
 from dws.stores.mounts import is_anonymous_volume
 from dws.supervisor.node_group import GATEWAY
@@ -63,8 +62,6 @@ def check_settings(directory: HostDirectory, options: HostOptions, shared: dict[
     Settings({}, {}).config(config_pairs(shared | changes) | options.config)
     if GATEWAY not in options.nodes:
         return
-    if not is_installed():
-        raise ConfigError(how_to_install())
     values = gateway_settings(options, shared | changes)
     values["acme_directory"] = changes.get("serve.acme_directory", "")
     _http_ports(values if ACME_CA in changes else values | {"acme_ca": None})

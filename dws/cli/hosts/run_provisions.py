@@ -6,7 +6,6 @@ from typing import Final
 from dws.cli.hosts.run_minio import MINIO_SECRETS
 from dws.cli.tenancy.credential_files import credential_text, is_placeholder
 from dws.errors import BadRequest, ConfigError
-from dws.runtime.optional_dependencies import how_to_install, is_installed
 from dws.runtime.variables import BACKUP_KEY_VARIABLE
 from dws.settings.declarations import DECLARED
 from dws.settings.resolution import Settings
@@ -54,8 +53,6 @@ def _root_login(settings: Settings) -> RootLogin | None:
             "DWS_ROOT_PASSWORD is in quotes, which `--env-file` and the lists in compose files keep as a part"
             " of the value; remove them"
         )
-    if not is_installed():
-        raise ConfigError(f"DWS_ROOT_USER: {how_to_install()}")
     return RootLogin(user, password)
 
 

@@ -5,7 +5,6 @@ from typing import Final
 
 from dws.cli.nodes.node_settings import Values
 from dws.errors import ConfigError
-from dws.runtime.optional_dependencies import has_acme, has_tokens, how_to_install
 from dws.settings.declarations import uses_cluster_certificates
 from dws.web.certificates.settings import HTTP_PORT, HTTPS_PORT, NO_PORT, HttpsSettings
 
@@ -24,8 +23,6 @@ def https_settings(role: str, values: Values, *, has_keys: bool) -> HttpsSetting
             "--acme and --https require a cluster with keys, which encrypt the certificates' private keys."
             " Add --keys; see `dws keys --help`"
         )
-    if (uses_cluster and not has_tokens()) or (acme and not has_acme()):
-        raise ConfigError(how_to_install())
     if roots is not None:
         check_roots(roots)
     redirect_port = values["redirect_port"]

@@ -25,7 +25,6 @@ from dws.protocol.limits import PROXY_TIMEOUT_S
 from dws.protocol.names import normalize_prefix
 from dws.runtime.child_command import decode_argument
 from dws.runtime.log_format import log_to
-from dws.runtime.optional_dependencies import has_s3, has_tokens, how_to_install, is_installed
 from dws.settings.declarations import declared_for, is_unused
 from dws.supervisor.options import check_announced, check_private
 from dws.web.certificates.settings import HttpsSettings
@@ -135,8 +134,6 @@ Examples:
   dws serve webserver --name web-3 --data ./web-3 --http-port 8081
 """,
 )
-# Accepted for compatibility with existing scripts. It has no effect: every web server serves the whole site.
-@click.option("--gateway", hidden=True, expose_value=False)
 @_node_command("webserver")
 def webserver(session: Session, /, lifeline: int | None, pairs: tuple[str, ...]) -> int:
     """Run a web server.
@@ -216,8 +213,6 @@ def s3(session: Session, /, lifeline: int | None, pairs: tuple[str, ...]) -> int
     gateways are stateless, so you can run any number of them. With --data, the gateway writes its URL to
     node.json in that directory.
     """
-    if not has_s3():
-        raise ConfigError(how_to_install())
     from dws.web.s3.process import S3GatewaySettings, S3Process
 
     values = _front_end_values(session, "s3", pairs)
@@ -241,8 +236,6 @@ def console(session: Session, /, lifeline: int | None, pairs: tuple[str, ...]) -
     Users sign in with an access key from `dws access-key create`, and see only what it grants. On a cluster
     without keys there is no login, so the console listens only on loopback.
     """
-    if not (is_installed() and has_tokens()):
-        raise ConfigError(how_to_install())
     from dws.web.console.process import ConsoleProcess
     from dws.web.console.settings import ConsoleSettings
 
@@ -314,8 +307,6 @@ def proxy(
         upstream = parse_upstream(url, strip_prefix)
     except ValueError as error:
         raise click.UsageError(str(error)) from None
-    if not is_installed():
-        raise ConfigError(how_to_install())
     values = _app_values(session, "proxy", pairs, at, "proxy") | _group_values(group, hash_by)
     timeout_s = timeout or PROXY_TIMEOUT_S
     node = _prepare_app(values, lifeline, threads, timeout_s, app=upstream.url, upstream=upstream)

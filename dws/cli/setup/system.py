@@ -12,7 +12,6 @@ from dws.errors import ConfigError, DwsError
 from dws.installation.commands import run
 from dws.installation.units import PREFIX, SHIPPED, UNITS, install_units, locked, unit_property
 from dws.primitives.pasted import decoded
-from dws.runtime.optional_dependencies import has_tokens, how_to_install, is_installed
 from dws.stores.atomic_files import write_atomic
 
 USER: Final = "dws"
@@ -37,8 +36,6 @@ def check_host(command: str = "setup") -> None:
             f" install. Create a virtual environment in {PREFIX}, install dws there, and run its"
             f" `dws {command}`"
         )
-    if not (is_installed() and has_tokens()):
-        raise ConfigError(how_to_install())
     if not all(path.stat().st_mode & os.X_OK for path in (PREFIX, PREFIX / "bin/dws", SHIPPED)):
         raise DwsError(f"the user {USER} cannot run {PREFIX}/bin/dws; run: chmod -R a+rX {PREFIX}")
 

@@ -11,7 +11,6 @@ from dws.cli.times import seconds_up_to
 from dws.errors import ConfigError
 from dws.protocol.names import normalize_prefix
 from dws.protocol.releases import DEPLOY
-from dws.runtime.optional_dependencies import how_to_install
 from dws.tenancy.records import Grant
 
 if TYPE_CHECKING:
@@ -126,10 +125,8 @@ def token(
 
 
 def _token(grant: Grant, secret: "Secret") -> dict[str, str]:
-    try:
-        from dws.auth.tokens import issue
-    except ImportError:
-        raise ConfigError(how_to_install()) from None
+    from dws.auth.tokens import issue
+
     return {"token": issue(grant, secret)}
 
 

@@ -32,10 +32,6 @@ def _deliver(receiver: str, url: str, message: Message) -> None:
             from dws.doctor.alerts.apprise_client import notify
 
             outcome = notify(url, message)
-    except ModuleNotFoundError as error:
-        outcome = Outcome(
-            f"the Python package {error.name} is missing on {message.host}; reinstall dws there"
-        )
     except Exception as error:
         outcome = Outcome(cause_of(error))
     # A short write to a pipe is atomic, so the threads need no lock.

@@ -13,7 +13,6 @@ from dws.auth.sending import is_on_this_computer
 from dws.doctor.alerts.services import SERVICES, service_scheme
 from dws.errors import ConfigError, TimedOut
 from dws.primitives.pasted import unquoted
-from dws.runtime.optional_dependencies import how_to_install
 from dws.runtime.processes import node_environment
 
 _URL_MAX_BYTES: Final = 1000
@@ -97,8 +96,6 @@ def _check_with_apprise(url: str) -> None:
         raise TimedOut(f"the URL was not checked within {_CHECK_TIMEOUT_S:.0f} s; try again") from None
     except OSError as error:
         raise ConfigError(f"cannot start the process that checks the URL: {error.strerror}") from None
-    if b"ModuleNotFoundError" in child.stderr:
-        raise ConfigError(how_to_install())
     if child.returncode:
         raise ConfigError(
             child.stdout.decode() or f"the check of the URL ended with status {child.returncode}"

@@ -1,7 +1,6 @@
 """The etcd member of a seat in the roster: its addresses, its data directory and its start."""
 
 import shutil
-from importlib.util import find_spec
 from pathlib import Path
 from typing import NoReturn
 from urllib.parse import urlencode
@@ -18,7 +17,7 @@ from dws.supervisor.etcd_members import EtcdMember
 
 def can_vote() -> bool:
     """Return True if this host has the software to run an etcd member."""
-    return etcd_members.is_installed() and find_spec("cryptography") is not None
+    return etcd_members.is_installed()
 
 
 def own_entry(directory: HostDirectory, roster: Roster) -> Host | None:

@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Final
 from dws.auth.keyring import Keyring
 from dws.errors import DwsError, Refused
 from dws.protocol.addresses import host_name
-from dws.runtime.optional_dependencies import has_tokens
 from dws.sdk.async_client import AsyncClient
 from dws.sdk.transport.config_watch import ConfigWatch
 from dws.tenancy.validation import could_be_domain
@@ -76,9 +75,8 @@ class HttpsFront:
         self._visits: RetryTrigger | None = None
         self._tasks: list[asyncio.Task[None]] = []
         self._updated = asyncio.Event()
-        # A cluster without keys stores no certificates. An installation that lacks the packages to decrypt
-        # them still serves its certificate files.
-        if keyring is not None and settings.is_https and has_tokens():
+        # A cluster without keys stores no certificates.
+        if keyring is not None and settings.is_https:
             from dws.web.certificates import store
 
             file = data / "certificates.json" if data else _cache_file(name, keyring.identity.public)

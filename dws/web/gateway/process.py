@@ -3,8 +3,7 @@
 import logging
 from contextlib import ExitStack
 
-from dws.errors import ConfigError, Refused
-from dws.runtime.optional_dependencies import has_s3, how_to_install
+from dws.errors import Refused
 from dws.web.base.api_front_end import ApiFrontEnd
 from dws.web.base.link import ClusterLink
 from dws.web.base.process import FrontEndApp
@@ -28,8 +27,6 @@ class CombinedProcess(GatewayProcess):
 
     def prepare(self, stack: ExitStack) -> None:
         settings = self.settings
-        if settings.has_s3 and not has_s3():
-            raise ConfigError(how_to_install())
         super().prepare(stack)
         for role, port in settings.api_ports.items():
             try:

@@ -3,9 +3,7 @@
 import logging
 from contextlib import ExitStack
 
-from dws.errors import ConfigError
 from dws.protocol.urls import HEALTH, METRICS
-from dws.runtime.optional_dependencies import has_tokens, how_to_install
 from dws.web.base.api_front_end import Api, ApiFrontEnd
 from dws.web.base.auth.csrf import own_hosts
 from dws.web.base.health import MINIO_HEALTH_PATHS
@@ -69,8 +67,6 @@ class S3Process(Process[S3GatewaySettings]):
     def prepare(self, stack: ExitStack) -> None:
         if self.keyring is None:
             _log.info("no cluster keys are configured: any access key may read and write all public buckets")
-        elif not has_tokens():
-            raise ConfigError(how_to_install())
 
     def on_listening(self, port: int) -> None:
         settings, url = self.settings, self.url(port)

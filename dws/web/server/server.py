@@ -25,7 +25,6 @@ from dws.auth.tls_pair import server_context
 from dws.errors import ConfigError, Refused
 from dws.protocol.limits import KIB
 from dws.runtime.listener_store import take_inherited
-from dws.runtime.optional_dependencies import how_to_install, is_installed
 from dws.runtime.prefork import DRAIN_S
 from dws.web.server.certificates import Certificate, ExpiryReminder
 from dws.web.server.connection import Connection
@@ -113,10 +112,8 @@ def listen(host: str, port: int, previous_port: int = 0) -> socket.socket:
     """Return an exclusive listening socket. For port 0, try `previous_port` and then a random free port.
 
     The host `::` means all addresses of both families, or all IPv4 addresses if the system lacks IPv6.
-    Raises Refused if the port is in use, and ConfigError for a non-local address or missing HTTP packages.
+    Raises Refused if the port is in use, and ConfigError for a non-local address.
     """
-    if not is_installed():
-        raise ConfigError(how_to_install())
     if port:
         return _listen(host, port)
     if previous_port:

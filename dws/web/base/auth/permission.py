@@ -11,9 +11,7 @@ from dws.access.policy import decide, decide_index
 from dws.access.principal import Action, FrontEnd, Principal
 from dws.access.visibility import visibility
 from dws.auth.keyring import Keyring
-from dws.errors import ConfigError
 from dws.protocol.names import RESERVED_PREFIX
-from dws.runtime.optional_dependencies import has_tokens, how_to_install
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import TOKEN_PREFIX, AccessKey
 from dws.web.base.auth import access, csrf
@@ -28,12 +26,9 @@ class Permission:
     """The token and CSRF checks of one HTTP process.
 
     `keyring` holds the cluster's security keys, if any, and `own_hosts` the trusted host names and origins.
-    Raises ConfigError if there are keys but the packages for verifying tokens are not installed.
     """
 
     def __init__(self, keyring: Keyring | None = None, own_hosts: frozenset[str] = frozenset()) -> None:
-        if keyring is not None and not has_tokens():
-            raise ConfigError(how_to_install())
         self.config: Callable[[], ClusterConfig] = ClusterConfig
         """Returns the buckets, access keys and domains that requests are checked against."""
         self.on_key_use: Callable[[AccessKey], None] = lambda key: None

@@ -11,7 +11,9 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
-from dws.runtime import optional_dependencies
+import dws.cli
+from dws.backup.targets import check_libraries
+from dws.errors import ConfigError
 from patterns.zeromq.installation import install_command, reporting_missing_packages
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -76,9 +78,15 @@ def test_install_command_uses_the_tool_of_the_environment(present, command, tmp_
 @pytest.mark.parametrize("platform", ["linux", "darwin", "win32"])
 def test_installed_copy_names_its_dependencies_and_not_dws(platform, tmp_path, monkeypatch):
     expected = names_on(platform, PROJECT["dependencies"] + HTTP_EXTRA)
-    monkeypatch.setattr(optional_dependencies, "__file__", str(tmp_path / "dws/runtime/module.py"))
+    monkeypatch.setattr(dws.cli, "__file__", str(tmp_path / "dws/cli/__init__.py"))
     monkeypatch.setattr(sys, "platform", platform)
-    assert {Requirement(it).name for it in optional_dependencies.requirements()} == expected
+    assert {Requirement(it).name for it in dws.cli.requirements()} == expected
+
+
+def test_encrypted_backups_name_the_packages_that_are_missing(monkeypatch):
+    monkeypatch.setitem(sys.modules, "pyrage", None)
+    with pytest.raises(ConfigError, match=r"need more Python packages; run: .* pyrage$"):
+        check_libraries()
 
 
 def test_http_extra_adds_nothing_on_linux():
