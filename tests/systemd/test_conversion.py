@@ -1,20 +1,18 @@
-"""Hosts with a service for each node keep working with `dws setup`, and convert to dws.service in place."""
+"""Hosts with a service for each node convert to dws.service in place."""
 
 import json
 import re
 
 import pytest
 
-from dws.cli.setup.settings_file import ONE_COPY
 from tests.support.waiting import until
 from tests.systemd.hosts import Host, Hosts
 from tests.systemd.installing import PAGE as INSTALLING
 from tests.systemd.installing import give_keys, install_units
-from tests.systemd.pages import Page, configure
+from tests.systemd.pages import configure
 from tests.systemd.several import ETCDS_PACKAGE, PAGE, needs_etcd, wait_until_redundant
 
 ADDRESSES = {"one": "192.0.2.11", "two": "192.0.2.12", "three": "192.0.2.13"}
-MAINTENANCE = Page("operations/maintenance.md")
 [CONVERT] = INSTALLING.commands("Convert to one service")
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800), needs_etcd]
@@ -39,18 +37,35 @@ def convert(host: Host, before: object, old_listeners: set[str]) -> None:
     assert host.run("cd /etc/systemd/system/multi-user.target.wants; ls dws*") == "dws.service\n"
 
 
-def join_by_address(first: Host, second: Host) -> None:
-    first.run(f"echo text | dws put - --to /page; dws setup --private-address {first.address}")
-    keys = first.run("cat /etc/dws/keys")
-    second.run(f"install -D -m 600 /dev/stdin /etc/dws/keys <<'END'\n{keys}END")
-    second.run(f"/opt/dws/bin/dws setup --join {first.address}")
-    assert "2 web servers, 2 copies" in first.run("dws setup --copies 2")
-    assert "127.0.0.1:8080" in listeners(first)
+def wait_for_web_servers(host: Host, count: int) -> None:
+    def alive() -> int:
+        status = json.loads(host.attempt("dws status --json 2>/dev/null").stdout or "{}")
+        return sum(server["state"] == "alive" for server in status.get("servers", ()))
+
+    until(lambda: alive() == count, f"{count} web servers are alive")
+
+
+def install_separate_nodes(first: Host, second: Host) -> None:
+    """Follow the manual, but give the balancer's host a web server too."""
+    for host in (first, second):
+        install_units(host)
+    give_keys(first, [second])
+    for_balancer, for_others = INSTALLING.settings("Settings")
+    configure(first, for_balancer.replace("192.0.2.10", first.address))
+    configure(second, for_others.replace("192.0.2.11", second.address).replace("192.0.2.10", first.address))
+    start_balancer, start_web_server, _ = INSTALLING.commands("Start")
+    first.run(start_balancer + start_web_server)
+    second.run(start_web_server.replace("web-1", "web-2"))
+    wait_for_web_servers(first, 2)
+    first.run("echo text | dws put - --to /page")
+    until(lambda: all(f"{it.address}:8081" in listeners(it) for it in (first, second)), "they serve HTTP")
 
 
 def add_web_server_and_s3(host: Host) -> None:
     [drop_in] = INSTALLING.files("Use several disks and cores", "ini")
-    host.run("sed 's/= 5610/= 5620/; s/= 5611/= 5621/' /etc/dws/dws.toml > /etc/dws/web-3.toml")
+    host.run(
+        "sed 's/= 5610/= 5620/; s/= 5611/= 5621/; s/= 8081/= -1/' /etc/dws/dws.toml > /etc/dws/web-3.toml"
+    )
     file = "/etc/systemd/system/dws-webserver@web-3.service.d/override.conf"
     host.run(f"install -D -m 644 /dev/stdin {file} <<'END'\n{drop_in}END")
     host.run("systemctl enable --now dws-webserver@web-3 dws-s3")
@@ -72,12 +87,8 @@ def convert_two_hosts(first: Host, second: Host) -> None:
 
 def test_separate_services_convert_and_then_grow_by_invitation(hosts: Hosts) -> None:
     first, second, third = hosts.values()
-    install_units(first)
-    give_keys(first, [])
-    configure(first, 'keys = "/etc/dws/keys"\n[serve.webserver]\nhttp_port = -1')
-    configure(first, '[serve.gateway]\nmode = "proxy"')
-    first.run("\n".join(["cat > /etc/dws/dws.env <<'END'", *ONE_COPY, "END", "dws setup"]))
-    join_by_address(first, second)
+    install_separate_nodes(first, second)
+    assert CONVERT.strip() in first.attempt("dws setup").stdout
     add_web_server_and_s3(first)
     convert_two_hosts(first, second)
 
@@ -89,15 +100,11 @@ def test_separate_services_convert_and_then_grow_by_invitation(hosts: Hosts) -> 
 
 
 @pytest.mark.release
-def test_script_for_separate_services_works_on_new_hosts(hosts: Hosts) -> None:
-    first, second, _ = hosts.values()
-    first.run("/opt/dws/bin/dws setup")
-    join_by_address(first, second)
-    first.run("systemctl enable --now dws-s3")
-    until(lambda: f"{first.address}:9000" in listeners(first), "the S3 gateway listens")
+def test_commands_for_separate_services_restart_the_one_service(hosts: Hosts) -> None:
+    first, *_ = hosts.values()
+    first.run("/opt/dws/bin/dws setup; echo text | dws put - --to /page")
     assert "Start etcd first" in first.attempt(INSTALLING.commands("Use your own etcd")[0]).stdout
-    _, update = MAINTENANCE.commands("Update from 0.6.0 or earlier")[0].split("\n", 1)
-    for restart in ("systemctl restart dws-gateway", "systemctl restart 'dws-*'", update):
+    for restart in ("systemctl restart dws-gateway", "systemctl restart 'dws-*'"):
         old = first.run("systemctl show --value -p MainPID dws")
         first.run(f"{restart}\ndws get /page -o - --timeout 60")
         assert first.run("systemctl show --value -p MainPID dws") != old
@@ -130,8 +137,7 @@ def test_hosts_with_the_operators_etcd_convert_one_by_one(hosts: Hosts) -> None:
         configure(host, f'balancer = "{balancers}"\nkeys = "/etc/dws/keys"\n[serve]\nbind = "{host.address}"')
         configure(host, f'[serve.balancer]\npeers = "{peers}"')
         host.run(f"systemctl enable --now dws-balancer dws-gateway dws-webserver@web-{host.name}")
-    for host in hosts.values():
-        host.run("dws setup")
+    wait_for_web_servers(first, 3)
     first.run("echo text | dws put - --to /page")
     before = identity(first)
     for host in hosts.values():

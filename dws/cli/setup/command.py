@@ -1,4 +1,4 @@
-"""The flags of `dws setup`, and the choice between one service and a service for each node."""
+"""The `dws setup` command and its flags."""
 
 import os
 from pathlib import Path
@@ -11,11 +11,11 @@ from dws.cli.hosts.from_backup import recovery_options, recovery_request
 from dws.cli.local_path import LocalPath
 from dws.cli.option_groups import NODE_GROUPS, grouped
 from dws.cli.session import Session, pass_session
-from dws.cli.setup import conversion, host_files, host_service, node_services, system
+from dws.cli.setup import conversion, host_files, host_service, system
 from dws.cli.setup import options as flags
 from dws.cli.setup.settings_file import ENVIRONMENT_FILE, Options
-from dws.errors import ConfigError, Refused
-from dws.host.joining.invitation import Invitation, looks_like_invitation
+from dws.errors import Refused
+from dws.host.joining.invitation import Invitation
 from dws.host.names import host_name
 from dws.runtime.variables import BACKUP_KEY_VARIABLE, own_variables
 from dws.settings.resolution import SYSTEM_FILE
@@ -57,11 +57,7 @@ Examples:
     help="The IP address on which this host's nodes listen for other hosts.  [default: 127.0.0.1 until"
     " `dws host invite`, or with --join the address that reaches the cluster]",
 )  # fmt: skip
-@click.option(
-    "--join", metavar="INVITATION",
-    help="Join the cluster on which `dws host invite` printed this invitation. With a balancer's address"
-    " instead, and a copy of /etc/dws/keys, install only a web server, and with --acme a gateway.",
-)  # fmt: skip
+@click.option("--join", metavar="INVITATION", help="Join a cluster with the output of its `dws host invite`.")
 @click.option(
     "--disk", "disks", metavar="DIR", multiple=True, type=LocalPath(path_type=Path, file_okay=False),
     help="Also store pages in this directory, which should be on another disk. Repeatable.",
@@ -94,8 +90,7 @@ def setup(
     restarts the service only if it changes its settings.
     """
     flags.refuse_client_flags(session.flags, "setup")
-    if join == "":
-        raise ConfigError("--join is empty; run `dws host invite` on a host of the cluster")
+    invitation = "" if join is None else Invitation.parse(join).line()
     request = recovery_request(from_backup, at, as_of, backup_key, allow_incomplete)
     if request and (join or convert):
         raise click.UsageError("--from-backup starts a cluster, so it excludes --join and --convert")
@@ -104,13 +99,11 @@ def setup(
             "with --join or --from-backup, the cluster keeps its default visibility; leave out"
             " --private-by-default or its opposite, and use `dws bucket set / --private` afterwards"
         )
-    invitation = Invitation.parse(join).line() if join and looks_like_invitation(join) else ""
     options = Options(
         acme=flags.checked_setting("serve.acme", acme),
         acme_directory=flags.checked_setting("serve.acme_directory", acme_directory),
         acme_ca=acme_ca,
         private_address="" if private_address is None else flags.checked_address(private_address),
-        join=flags.checked_endpoints(join) if join and not invitation else "",
         invitation=invitation,
         hostname=flags.checked_setting("serve.hostname", hostname),
         peers=flags.checked_setting("serve.peers", peers),
@@ -132,12 +125,10 @@ def setup(
             conversion.convert(options.name)
         elif conversion.is_unfinished():
             raise Refused("the conversion of this host was interrupted; finish it with `dws setup --convert`")
-        if host_files.is_host() or not (options.join or SYSTEM_FILE.exists() or system.enabled_units()):
-            host_service.set_up(options, request)
-        elif request:
+        if not host_files.is_host() and (SYSTEM_FILE.exists() or system.enabled_units()):
             raise Refused(
-                f"--from-backup needs an empty host, but this one has services or a {SYSTEM_FILE} for single"
-                " nodes; remove them, or use `dws restore`"
+                f"dws setup manages only dws.service, but this machine has services or a {SYSTEM_FILE} for"
+                " separate nodes. To keep their data, run `dws setup --convert` first. To start anew, disable"
+                " the services and move that file away"
             )
-        else:
-            node_services.set_up(options)
+        host_service.set_up(options, request)

@@ -17,8 +17,7 @@ from dws.cli.hosts.run_checks import check_address, check_settings
 from dws.cli.setup import conversion_rules as rules
 from dws.cli.setup import host_files, services, system
 from dws.cli.setup.host_plan import service_options
-from dws.cli.setup.plan import client_for
-from dws.cli.setup.services import BALANCER, WEBSERVER, role_of
+from dws.cli.setup.services import BALANCER, WEBSERVER, client_for, role_of
 from dws.cli.setup.settings_file import (
     DIRECTORY,
     ENVIRONMENT_FILE,
@@ -35,7 +34,7 @@ from dws.host.names import host_name
 from dws.host.roster import DEFAULT_PORT, Host, HostState, Roster
 from dws.host.roster_store import RosterStore
 from dws.host.shared_settings import with_settings
-from dws.installation.units import HOST, SHIPPED, UNITS, services_in, systemctl
+from dws.installation.units import SHIPPED, UNITS, services_in, systemctl
 from dws.settings.resolution import SYSTEM_FILE, Settings
 from dws.stores.checked_files import SourceFile
 from patterns.address import Address
@@ -89,7 +88,7 @@ def convert(name: str) -> None:
 
 def _fill_directory(conversion: _Conversion, settings: Settings) -> None:
     host, roster = conversion.host, conversion.roster
-    # A single balancer may still run a version that refuses the roster. Its own host publishes that later.
+    # The host of a single balancer publishes the roster when dws.service starts.
     if roster.external_peers or not host.runs_balancer:
         with client_for(settings) as client:
             store = RosterStore(client, ClusterKeys.load(settings.get("keys")), roster)
@@ -124,7 +123,7 @@ def _decide(name: str) -> _Conversion:
         servers=tuple(disk.name for disk in disks), state=HostState.ACTIVE, runs_balancer=BALANCER in units,
     )  # fmt: skip
     new_ports = range(host.agent.port, host.etcd_peer.port + 1)
-    services.check_ports(HOST, [Address(options.bind or host.address, port) for port in new_ports])
+    services.check_ports([Address(options.bind or host.address, port) for port in new_ports])
     roster = _roster_for(host, options, old)
     check_settings(DIRECTORY, options, roster.settings)
     servers = [(disk.name, disk.port, disk.jobs_port) for disk in disks]

@@ -6,8 +6,7 @@ from typing import Final
 
 import dws
 from dws.cli.setup.services import GATEWAY, gateway_values
-from dws.cli.setup.settings_file import DIRECTORY
-from dws.cli.setup.toml_edit import values_of, with_value
+from dws.cli.setup.settings_file import DIRECTORY, values_of, with_value
 from dws.errors import Refused
 from dws.host import shared_settings
 from dws.host.agent.options import HostOptions

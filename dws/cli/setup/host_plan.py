@@ -1,4 +1,4 @@
-"""What `dws setup` does on a host with dws.service. It refuses here, before it changes anything."""
+"""What `dws setup` will write. It refuses here, before it changes anything."""
 
 from contextlib import closing
 from pathlib import Path
@@ -10,10 +10,10 @@ from dws.auth.keys import ClusterKeys
 from dws.cli.hosts.run_checks import check_address, check_settings
 from dws.cli.hosts.run_settings import host_options
 from dws.cli.session import Session
-from dws.cli.setup import host_files, plan, services, settings_file, system
+from dws.cli.setup import host_files, services, settings_file, system
 from dws.cli.setup.services import Front
 from dws.cli.setup.settings_file import ACME_CA_FILE, DIRECTORY, ENVIRONMENT_FILE, Options, settings_of
-from dws.errors import ConfigError, Refused, Unreachable, WrongCluster
+from dws.errors import ConfigError, DwsError, Refused, Unreachable, WrongCluster
 from dws.host.agent.founding import check_unused
 from dws.host.agent.options import LOOPBACK, HostOptions
 from dws.host.agent.own_changes import check_options
@@ -27,7 +27,8 @@ from dws.host.joining.invitation import Invitation
 from dws.host.moving.rules import moved
 from dws.host.roster import DEFAULT_PORT, Host, Roster
 from dws.host.shared_settings import gateway_values
-from dws.installation.units import HOST
+from dws.installation.units import HOST, SHIPPED
+from dws.protocol.messages import ALIVE
 from dws.settings.declarations import uses_cluster_certificates
 from dws.settings.resolution import SYSTEM_FILE
 from dws.stores.etcd.address import NO_PEERS
@@ -52,13 +53,15 @@ def make_host_plan(options: Options, recovered: dict[str, str] | None = None) ->
     roster = DIRECTORY.roster()
     shared = roster.settings if roster else recovered or {}
     is_https = bool(options.acme) or uses_cluster_certificates(gateway_values(shared))
-    old_text = plan.settings_text(DIRECTORY.balancers_url, is_https)
-    # The roster holds the copies, and the address of a host that joins.
+    if SYSTEM_FILE.exists():
+        old_text = system.read(SYSTEM_FILE)
+    else:
+        old_text = settings_file.created(system.read(SHIPPED / "dws.toml"), is_https)
+    # The roster holds the address of a host that joins.
     address = options.private_address
     if options.invitation and (roster is None or this_host(roster).address == address):
         address = ""
-    written = options._replace(copies=0, join="", private_address=address)
-    text = settings_file.with_options(old_text, written, is_https=is_https)
+    text = settings_file.with_options(old_text, options._replace(private_address=address), is_https)
     host = service_options(text, system.read(ENVIRONMENT_FILE), options.acme_ca)
     check_address(host)
     check_settings(DIRECTORY, host, shared)
@@ -74,8 +77,8 @@ def make_host_plan(options: Options, recovered: dict[str, str] | None = None) ->
     held = []
     if system.is_active(HOST):
         held = _gateway_listeners(service_options(old_text, system.read(ENVIRONMENT_FILE)), shared)
-    services.check_ports(HOST, _gateway_listeners(host, shared | unpublished(DIRECTORY, host.shared)), held)
-    files = {ACME_CA_FILE: plan.acme_ca_text(options), SYSTEM_FILE: text}
+    services.check_ports(_gateway_listeners(host, shared | unpublished(DIRECTORY, host.shared)), held)
+    files = {ACME_CA_FILE: _acme_ca_text(options), SYSTEM_FILE: text}
     return HostPlan(files | {host_files.DROP_IN: host_files.drop_in_text(host.disks)}, host)
 
 
@@ -98,14 +101,24 @@ def this_host(roster: Roster) -> Host:
     )
 
 
+def _acme_ca_text(options: Options) -> str:
+    installed = system.read(ACME_CA_FILE)
+    if options.acme_ca is None:
+        return installed
+    text = options.acme_ca.read_text("utf-8-sig", "replace")
+    if "PRIVATE KEY" in text:
+        raise ConfigError(f"--acme-ca: {options.acme_ca} contains a private key; pass only the certificate")
+    if installed not in ("", text):
+        raise ConfigError(f"{ACME_CA_FILE} differs from {options.acme_ca}; remove it to use the new file")
+    return text
+
+
 def _gateway_listeners(host: HostOptions, shared: dict[str, str]) -> list[Address]:
     return Front.of(gateway_settings(host, shared)).listeners if GATEWAY in host.nodes else []
 
 
 def _check_member(roster: Roster, options: Options, host: HostOptions) -> None:
     entry = this_host(roster)
-    if options.join and not set(options.join.split(",")) & set(roster.balancers):
-        raise ConfigError("--join is for a new host, but this host belongs to a cluster with other balancers")
     if options.name not in ("", entry.name):
         raise ConfigError(f"--name cannot rename a host; this one is called {entry.name}")
     check_options(roster, entry, host, unpublished(DIRECTORY, host.shared))
@@ -114,10 +127,6 @@ def _check_member(roster: Roster, options: Options, host: HostOptions) -> None:
 
 
 def _check_new(options: Options, host: HostOptions) -> None:
-    if options.join:
-        raise ConfigError(
-            f"{SYSTEM_FILE} is for dws.service, so --join needs the output of `dws host invite`"
-        )
     check_unused(DIRECTORY)
     _check_invitation(options.invitation)
     if options.invitation:
@@ -128,7 +137,7 @@ def _check_new(options: Options, host: HostOptions) -> None:
             f" data is lost, use --join INVITATION, or delete {host_files.DROP_IN} to start a new cluster"
         )
     ports = port_range(host.port or DEFAULT_PORT, 1 + len(host.disks))
-    services.check_ports(HOST, [Address(host.bind or host.address or LOOPBACK, port) for port in ports])
+    services.check_ports([Address(host.bind or host.address or LOOPBACK, port) for port in ports])
 
 
 def _check_invitation(invitation: str) -> None:
@@ -160,7 +169,14 @@ def _check_peers(peers: str) -> None:
 
 
 def _check_copies(settings_text: str, copies: int, roster: Roster | None) -> None:
-    plan.check_copies(settings_of(settings_text), copies, has_balancer=system.is_active(HOST))
+    if not system.is_active(HOST):
+        raise ConfigError("--copies changes a running cluster: use it on one of its hosts, after --join")
+    servers = services.status_of(settings_of(settings_text)).servers
+    if (live := sum(server.state == ALIVE for server in servers)) < copies:
+        raise DwsError(
+            f"{copies} copies need {copies} live web servers, but the cluster has {live}, so uploads would"
+            " fail; add hosts with `dws setup --join` first"
+        )
     if roster and copies < roster.copies:
         raise ConfigError(
             f"--copies only raises the copies, and the cluster keeps {roster.copies}. To lower them, set"

@@ -1,4 +1,4 @@
-"""`dws setup` on a host with dws.service. After an interruption at any step, it can run again."""
+"""The steps of `dws setup`. After an interruption at any step, it can run again."""
 
 import time
 from collections.abc import Iterator
@@ -18,7 +18,7 @@ from dws.cli.hosts.from_backup import pending_recovery, report_recovered
 from dws.cli.progress import ProgressBar
 from dws.cli.setup import host_files, packaged_etcd, report, system
 from dws.cli.setup.host_plan import HostPlan, make_host_plan, this_host
-from dws.cli.setup.services import START_TIMEOUT_S, Front, start_error, wait_for_web_servers
+from dws.cli.setup.services import Front, wait_for_web_servers
 from dws.cli.setup.settings_file import DIRECTORY, Options
 from dws.errors import DwsError, Refused
 from dws.host.agent.founding import found
@@ -43,6 +43,7 @@ from dws.tenancy.records import ROOT
 #: Exists from a change of the settings until the restart, so that an interruption does not lose the restart.
 _NEEDS_RESTART: Final = Path("/run/dws-setup.restart")
 _REQUEST_TIMEOUT_S: Final = 10.0
+_START_TIMEOUT_S: Final = 120.0
 _SETTLE_TIMEOUT_S: Final = 90.0
 _POLL_S: Final = 0.5
 
@@ -151,7 +152,7 @@ def open_roster(timeout_s: float = _REQUEST_TIMEOUT_S) -> Iterator[RosterStore]:
 
 def _wait_until_ready(copies: int) -> Snapshot:
     """Wait until this host works. Raise DwsError with its log if it exits or takes too long."""
-    deadline = time.monotonic() + START_TIMEOUT_S
+    deadline = time.monotonic() + _START_TIMEOUT_S
     while True:
         try:
             with open_roster() as store:
@@ -161,10 +162,17 @@ def _wait_until_ready(copies: int) -> Snapshot:
         except DwsError as error:
             obstacle = str(error)
         if system.has_exited(HOST):
-            raise start_error(HOST, "exited")
+            raise _start_error("exited")
         if time.monotonic() > deadline:
-            raise start_error(HOST, f"is not ready after {START_TIMEOUT_S:.0f} s: {obstacle}")
+            raise _start_error(f"is not ready after {_START_TIMEOUT_S:.0f} s: {obstacle}")
         time.sleep(_POLL_S)
+
+
+def _start_error(what: str) -> DwsError:
+    return DwsError(
+        f"{HOST} {what}. Fix the cause, and run `dws setup` again. The last lines of `journalctl -u {HOST}`"
+        f" are:\n{system.log_tail(HOST)}"
+    )
 
 
 def _obstacle(seen: Snapshot, copies: int) -> str:

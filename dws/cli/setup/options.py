@@ -9,11 +9,8 @@ from typing import Final
 import click
 
 from dws.errors import ConfigError
-from dws.host.roster import DEFAULT_PORT
-from dws.protocol.addresses import split_list, split_netloc
-from dws.settings.parsers import parse_endpoints
 from dws.settings.resolution import SYSTEM_FILE, Settings
-from patterns.address import Address, plain_host
+from patterns.address import plain_host
 
 #: The directories that dws.service cannot see, or sees only a temporary version of.
 _HIDDEN: Final = ("/home", "/root", "/run/user", "/tmp", "/var/tmp", "/dev")
@@ -33,21 +30,6 @@ def checked_address(text: str) -> str:
     if address.is_unspecified or address.is_loopback:
         raise ConfigError(f"--private-address: other hosts cannot connect to {address}; see `ip address`")
     return str(address)
-
-
-def checked_endpoints(text: str) -> str:
-    """Return the balancer endpoints for --join, which also accepts HOST and HOST:PORT."""
-    try:
-        return parse_endpoints(",".join(map(_as_endpoint, split_list(text))))
-    except ValueError as error:
-        raise ConfigError(f"--join: {error}") from None
-
-
-def _as_endpoint(text: str) -> str:
-    if "://" in text:
-        return text
-    host, port = split_netloc(text)
-    return f"tcp://{text}" if port else Address(host, DEFAULT_PORT).endpoint
 
 
 def checked_disk(flag: Path, label: str = "--disk") -> Path:

@@ -1,13 +1,11 @@
 """The etcd.service that Debian starts when its package is installed. dws needs only the package's program."""
 
-import http.client
-import json
 import re
-from contextlib import closing
 from pathlib import Path
 from typing import Final
 
 import psutil
+import urllib3
 
 from dws.cli import output
 from dws.cli.setup import system
@@ -52,8 +50,8 @@ def _has_clients() -> bool:
 def _may_have_data() -> bool:
     """Return False only if etcd's revision shows that no key was ever written."""
     try:
-        with closing(http.client.HTTPConnection("127.0.0.1", PORT, timeout=_TIMEOUT_S)) as connection:
-            connection.request("POST", "/v3/kv/range", '{"key": "AA=="}')
-            return int(json.load(connection.getresponse())["header"]["revision"]) > 1
-    except (OSError, http.client.HTTPException, ValueError, KeyError):
+        with urllib3.HTTPConnectionPool("127.0.0.1", PORT, timeout=_TIMEOUT_S, retries=False) as etcd:
+            reply = etcd.request("POST", "/v3/kv/range", json={"key": "AA=="})
+        return int(reply.json()["header"]["revision"]) > 1
+    except (urllib3.exceptions.HTTPError, ValueError, KeyError):
         return True

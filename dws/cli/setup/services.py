@@ -1,23 +1,21 @@
-"""The services that `dws setup` starts: their ports, and the checks before and after their start."""
+"""The systemd services of a machine: their names, their ports, and the cluster that they belong to."""
 
-import http.client
 import time
 from collections.abc import Iterable
-from contextlib import closing, suppress
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 import psutil
 
+from dws.auth.keys import admin_key
 from dws.cli.nodes.https_settings import gateway_port, https_settings
 from dws.cli.nodes.node_settings import Values, resolve
 from dws.cli.session import Session
-from dws.cli.setup import system
 from dws.errors import ConfigError, DwsError, Refused, TimedOut, Unreachable
-from dws.host.roster import DEFAULT_PORT
-from dws.protocol.messages import ALIVE, JOINING, ClusterStatus
-from dws.sdk.client import Client
+from dws.installation.units import HOST
+from dws.protocol.messages import JOINING, ClusterStatus
+from dws.sdk.client import Client, connect
 from dws.settings.resolution import Settings
-from dws.supervisor.options import BALANCER_PORTS
 from dws.web.certificates.settings import HTTP_PORT, HTTPS_PORT, HttpsSettings
 from patterns.address import Address
 
@@ -27,10 +25,9 @@ GATEWAY: Final = "dws-gateway"
 #: A web server's unit is this prefix and the server's name.
 WEBSERVER: Final = "dws-webserver@"
 
-START_TIMEOUT_S: Final = 120.0
 #: A new balancer lists a web server that is down as joining for `dead_s`, so this exceeds that default.
 _JOINING_TIMEOUT_S: Final = 20.0
-_PROBE_TIMEOUT_S: Final = 2.0
+_REQUEST_TIMEOUT_S: Final = 10.0
 _POLL_S: Final = 0.2
 
 
@@ -70,20 +67,8 @@ def role_of(unit: str) -> str:
     return unit.removeprefix("dws-").partition("@")[0]
 
 
-def listeners_of(unit: str, settings: Settings) -> list[Address]:
-    """Return where a node's service listens. A port that the service picks by itself is left out."""
-    if unit == GATEWAY:
-        return Front.of(gateway_values(settings)).listeners
-    get, ports = settings.of(role_of(unit)).get, []
-    if unit == BALANCER:
-        ports = [(get("serve.port") or DEFAULT_PORT) + offset for offset in range(BALANCER_PORTS)]
-    elif unit.startswith(WEBSERVER):
-        ports = [get("serve.port") or 0, get("serve.jobs_port")]
-    return [Address(get("serve.bind"), port) for port in ports if port > 0]
-
-
-def check_ports(unit: str, listeners: Iterable[Address], held: Iterable[Address] = ()) -> None:
-    """Raise DwsError if a service could not listen on these addresses. It already has the `held` ports."""
+def check_ports(listeners: Iterable[Address], held: Iterable[Address] = ()) -> None:
+    """Raise DwsError if dws.service could not listen on these addresses. It already has the `held` ports."""
     from dws.web.server.server import listen
 
     held_ports = {each.port for each in held}
@@ -95,7 +80,7 @@ def check_ports(unit: str, listeners: Iterable[Address], held: Iterable[Address]
         except Refused:
             proxy = ". To keep it as a reverse proxy, omit --acme" if port in (HTTP_PORT, HTTPS_PORT) else ""
             raise DwsError(
-                f"port {port} is in use by {_program_on(port)}, but {unit} needs it; stop that program{proxy}"
+                f"port {port} is in use by {_program_on(port)}, but {HOST} needs it; stop that program{proxy}"
             ) from None
         except ConfigError:
             raise ConfigError(f"{listener.host} is not an address of this host; see `ip address`") from None
@@ -107,19 +92,6 @@ def _program_on(port: int) -> str:
             if each.status == psutil.CONN_LISTEN and each.laddr and each.laddr.port == port and each.pid:
                 return f"{psutil.Process(each.pid).name()} (process {each.pid})"
     return "another program"
-
-
-def wait_until_ready(units: list[str], settings: Settings, client: Client) -> ClusterStatus:
-    """Wait until the services work. Raise DwsError with a service's log if it exits or takes too long."""
-    deadline = time.monotonic() + START_TIMEOUT_S
-    for unit in units:
-        while not is_ready(unit, settings, client):
-            if exited := next(filter(system.has_exited, units), ""):
-                raise start_error(exited, "exited")
-            if time.monotonic() > deadline:
-                raise start_error(unit, f"is not ready after {START_TIMEOUT_S:.0f} s")
-            time.sleep(_POLL_S)
-    return wait_for_web_servers(client)
 
 
 def wait_for_web_servers(client: Client) -> ClusterStatus:
@@ -137,22 +109,10 @@ def wait_for_web_servers(client: Client) -> ClusterStatus:
     return client.status()
 
 
-def start_error(unit: str, what: str) -> DwsError:
-    return DwsError(
-        f"{unit} {what}. Fix the cause, and run `dws setup` again. The last lines of `journalctl -u {unit}`"
-        f" are:\n{system.log_tail(unit)}"
-    )
+def client_for(settings: Settings, timeout_s: float = _REQUEST_TIMEOUT_S) -> Client:
+    return connect(settings.get("balancer"), key=admin_key(settings.get("keys")), timeout_s=timeout_s)
 
 
-def is_ready(unit: str, settings: Settings, client: Client) -> bool:
-    try:
-        if unit == GATEWAY and (plain := Front.of(gateway_values(settings)).plain):
-            with closing(http.client.HTTPConnection(str(plain), timeout=_PROBE_TIMEOUT_S)) as connection:
-                connection.request("GET", "/_dws/readyz")
-                return connection.getresponse().status == http.HTTPStatus.OK
-        if unit == BALANCER or unit.startswith(WEBSERVER):
-            alive = {WEBSERVER + each.name for each in client.status().servers if each.state == ALIVE}
-            return unit == BALANCER or unit in alive
-    except (OSError, http.client.HTTPException, DwsError):
-        return False
-    return system.is_active(unit)
+def status_of(settings: Settings) -> ClusterStatus:
+    with client_for(settings) as client:
+        return client.status()

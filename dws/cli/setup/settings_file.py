@@ -7,20 +7,21 @@ import re
 import tomllib
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
-from dws.cli.setup.toml_edit import toml_text, values_of, with_value
+import tomlkit
+
 from dws.errors import ConfigError
 from dws.host.directory import HostDirectory
-from dws.protocol.config import PROXY, Config
-from dws.settings.resolution import SYSTEM_FILE, Settings
+from dws.protocol.config import PROXY
+from dws.settings.resolution import SYSTEM_FILE, Settings, dotted_items
 
 DIRECTORY: Final = HostDirectory(Path("/var/lib/dws"))
 KEYS_FILE: Final = SYSTEM_FILE.with_name("keys")
 ACME_CA_FILE: Final = SYSTEM_FILE.with_name("acme-ca.pem")
 ENVIRONMENT_FILE: Final = SYSTEM_FILE.with_name("dws.env")
 
-#: The lines in dws.env of a lone host that has a service for each node.
+#: A lone host with separate nodes may have these lines in dws.env. A conversion removes them.
 ONE_COPY: Final = (
     "# This cluster stores one copy of each page. `dws setup --copies 2` removes this line and the next.",
     "DWS_COPIES=1",
@@ -29,6 +30,7 @@ ONE_COPY: Final = (
 _LOOPBACK: Final = "127.0.0.1"
 _GATEWAY_BIND: Final = "serve.gateway.bind"
 _INITIAL: Final[dict[str, object]] = {
+    "balancer": DIRECTORY.balancers_url,
     "keys": str(KEYS_FILE),
     "serve.webserver.http_port": -1,
     "serve.gateway.mode": PROXY,
@@ -49,8 +51,6 @@ class Options(NamedTuple):
     acme_directory: str = ""
     acme_ca: Path | None = None
     private_address: str = ""
-    join: str = ""
-    """The endpoints of a cluster to join with a copy of its key file."""
     invitation: str = ""
     hostname: str = ""
     peers: str = ""
@@ -69,6 +69,27 @@ def settings_of(text: str, variables: Mapping[str, str] | None = None) -> Settin
         raise ConfigError(f"{SYSTEM_FILE} is not valid TOML: {error}") from None
 
 
+def values_of(text: str) -> dict[str, object]:
+    """Return the values of a TOML document by dotted key, such as `serve.gateway.mode`."""
+    return dict(dotted_items(tomllib.loads(text)))
+
+
+def with_value(text: str, key: str, value: object) -> str:
+    """Return a TOML document with the dotted `key` set, or removed for None. The comments stay."""
+    *tables, name = key.split(".")
+    document = tomlkit.parse(text)
+    table: Any = document
+    for each in tables:
+        # The result of `setdefault` is not part of the document if other tables interrupt this one.
+        table.setdefault(each, {})
+        table = table[each]
+    if value is None:
+        del table[name]
+    else:
+        table[name] = value
+    return document.as_string()
+
+
 def variables_of(environment_text: str) -> dict[str, str]:
     """Return the `DWS_` variables in the text of dws.env."""
     lines = re.findall(r"^[ \t]*(DWS_\w+)[ \t]*=(.*)", environment_text, re.M)
@@ -79,24 +100,22 @@ def without_one_copy(environment_text: str) -> str:
     return "".join(f"{line}\n" for line in environment_text.splitlines() if line not in ONE_COPY)
 
 
-def created(template: str, balancer: str, is_https: bool) -> str:
+def created(template: str, is_https: bool) -> str:
     """Return a new settings file, based on the commented one that comes with the systemd units."""
-    for key, value in ({"balancer": balancer} | _INITIAL | ({} if is_https else _BEHIND_PROXY)).items():
+    for key, value in (_INITIAL | ({} if is_https else _BEHIND_PROXY)).items():
         template = with_value(template, key, value)
     return template
 
 
-def with_options(text: str, options: Options, own_balancer: str = "", is_https: bool = False) -> str:
+def with_options(text: str, options: Options, is_https: bool = False) -> str:
     """Return the settings file with the options applied. Raise ConfigError if one conflicts with the file.
 
     Args:
-        own_balancer: The endpoint of a separate balancer service that listens on `options.private_address`.
         is_https: True if the cluster's shared settings make every gateway serve HTTPS.
     """
     current = values_of(text)
     # The settings that a flag names must take its value. Those that it only implies yield to an edit.
     named: dict[str, object] = {
-        "balancer": options.join,
         "place": options.place,
         "serve.bind": options.private_address,
         "serve.balancer.peers": options.peers,
@@ -105,18 +124,16 @@ def with_options(text: str, options: Options, own_balancer: str = "", is_https: 
         "serve.gateway.acme_directory": options.acme_directory,
         "serve.gateway.acme_ca": options.acme_ca and str(ACME_CA_FILE),
     }
-    if options.copies != current.get("config.copies", Config().copies):
-        named["config.copies"] = options.copies
     named = {key: value for key, value in named.items() if value}
-    for key, value in (_implied(current, options, own_balancer, is_https) | named).items():
+    for key, value in (_implied(current, options, is_https) | named).items():
         if current.get(key) == value:
             continue
         if current.get(key) in (None, _REPLACEABLE.get(key)):
             text = with_value(text, key, value)
         elif key in named:
             raise ConfigError(
-                f"{SYSTEM_FILE} sets {key} to {toml_text(current[key])}, and dws setup does not overwrite it."
-                f" To use {toml_text(value)}, edit the file and run: systemctl restart 'dws*'"
+                f'{SYSTEM_FILE} sets {key} to "{current[key]}", and dws setup does not overwrite it. To use'
+                f' "{value}", edit the file and run: systemctl restart dws'
             )
     listed = settings_of(text).get("serve.disks")
     if new := [path for path in dict.fromkeys(options.disks) if path not in listed]:
@@ -124,12 +141,8 @@ def with_options(text: str, options: Options, own_balancer: str = "", is_https: 
     return text
 
 
-def _implied(
-    current: Mapping[str, object], options: Options, own_balancer: str, is_https: bool
-) -> dict[str, object]:
+def _implied(current: Mapping[str, object], options: Options, is_https: bool) -> dict[str, object]:
     implied: dict[str, object] = {}
-    if options.private_address and own_balancer:
-        implied["balancer"] = own_balancer
     if options.private_address and "serve.bind" not in current and not is_https:
         implied[_GATEWAY_BIND] = _LOOPBACK
     if options.acme:

@@ -2,9 +2,12 @@
 
 import socket
 from collections.abc import Iterator, Sequence
+from http import HTTPStatus
 from typing import Final
 
-from dws.cli.setup import host_files, host_service, plan, services, system
+import urllib3
+
+from dws.cli.setup import host_files, host_service, services, system
 from dws.cli.setup.host_plan import this_host
 from dws.cli.setup.settings_file import DIRECTORY, settings_of
 from dws.cli.upgrade.trial import Problem
@@ -46,7 +49,7 @@ def problems_elsewhere(units: Sequence[str]) -> list[str]:
         others = [host for host in seen.roster.hosts if host != this_host(seen.roster)]
         return [f"{host.name}: {problem}" for host in others for problem in problems_of(host, seen)]
     try:
-        status = plan.status_of(_settings())
+        status = services.status_of(_settings())
     except DwsError as error:
         return [] if services.BALANCER in units else [str(error)]
     elsewhere = (it for it in status.servers if services.WEBSERVER + it.name not in units)
@@ -74,22 +77,24 @@ def _problems_of_host() -> Iterator[Problem]:
 
 def _not_ready(units: Sequence[str]) -> list[str]:
     settings = _settings()
-    with plan.client_for(settings, _REQUEST_TIMEOUT_S) as client:
-        alive = _alive_apps(client) if any(map(is_app, units)) else set()
-
-        def is_ready(unit: str) -> bool:
-            if is_app(unit):
-                return any(name in alive for name in _app_names(unit))
-            return services.is_ready(unit, settings, client)
-
-        return [unit for unit in units if not is_ready(unit)]
+    with services.client_for(settings, _REQUEST_TIMEOUT_S) as client:
+        return [unit for unit in units if not _is_ready(unit, settings, client)]
 
 
-def _alive_apps(client: Client) -> set[str]:
+def _is_ready(unit: str, settings: Settings, client: Client) -> bool:
+    """Return True if the service of an app or of a separate node works."""
     try:
-        return {app.name for app in client.status().apps if app.state == ALIVE}
-    except DwsError:
-        return set()
+        if is_app(unit):
+            return any(app.state == ALIVE and app.name in _app_names(unit) for app in client.status().apps)
+        if unit == services.GATEWAY and (plain := services.Front.of(services.gateway_values(settings)).plain):
+            with urllib3.PoolManager(timeout=_REQUEST_TIMEOUT_S, retries=False) as pool:
+                return pool.request("GET", f"{plain.url('http')}/_dws/readyz").status == HTTPStatus.OK
+        if unit == services.BALANCER or unit.startswith(services.WEBSERVER):
+            alive = {services.WEBSERVER + it.name for it in client.status().servers if it.state == ALIVE}
+            return unit == services.BALANCER or unit in alive
+    except (urllib3.exceptions.HTTPError, DwsError):
+        return False
+    return system.is_active(unit)
 
 
 def _app_names(unit: str) -> set[str]:

@@ -21,8 +21,6 @@ _KEY_BYTES: Final = 32
 _CHECK_BYTES: Final = 4
 #: What terminals, mail and chat programs add to a copied line: spaces, line breaks, quotes and brackets.
 _PASTE_NOISE: Final = re.compile("[\\s\"'`\\\\<>\u00ad\u200b\u2018\u2019\u201c\u201d\ufeff]")
-#: A host name may start with the prefix too, but its labels are shorter than this.
-_SHAPE: Final = re.compile(rf"{_PREFIX}[a-z0-9]{{24,}}|.*[a-z0-9]{{64}}")
 
 
 @dataclass(frozen=True)
@@ -40,7 +38,7 @@ class Invitation:
     @classmethod
     def parse(cls, text: str) -> Self:
         """Parse a pasted invitation. Raise ConfigError if it is incomplete or altered."""
-        line = _cleaned(text)
+        line = _PASTE_NOISE.sub("", text).lower()
         if not line.startswith(_PREFIX):
             raise ConfigError(
                 f"this is not an invitation, which starts with {_PREFIX}; `dws host invite` prints one on a"
@@ -62,12 +60,3 @@ class Invitation:
         if invitation.line() != line or len(cluster_key) != _KEY_BYTES or not agents:
             raise ValueError("wrong checksum or content")
         return invitation
-
-
-def looks_like_invitation(text: str) -> bool:
-    """Return True if `text` is an invitation, even a damaged one, and not an address."""
-    return _SHAPE.match(_cleaned(text)) is not None
-
-
-def _cleaned(text: str) -> str:
-    return _PASTE_NOISE.sub("", text).lower()

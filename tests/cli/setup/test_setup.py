@@ -1,24 +1,26 @@
 """The settings that `dws setup` writes, and its refusals. tests/systemd/test_one_server.py runs it."""
 
 import os
+import re
 import socket
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
 
-from dws.cli.setup import host_service, options, report, services, system
-from dws.cli.setup.settings_file import DIRECTORY, Options, created, settings_of, with_options
-from dws.cli.setup.toml_edit import values_of, with_value
+from dws.cli.setup import command, conversion, host_files, host_service, report, services, system
+from dws.cli.setup.host_plan import service_options
+from dws.cli.setup.settings_file import Options, created, settings_of, values_of, with_options, with_value
 from dws.errors import ConfigError, DwsError, TimedOut
 from dws.host.agent.options import HostOptions
+from dws.host.agent.wanted import gateway_settings
 from patterns.address import Address
 from tests.cli.fake_client import Run
 from tests.doctor.rules.test_cluster import server, status
 
 TEMPLATE = (Path(__file__).resolve().parents[3] / "deploy/systemd/dws.toml").read_text("utf-8")
 HTTPS = Options(acme="ann@example.org")
-OWN_BALANCER = "tcp://10.0.0.1:5600"
 
 
 @pytest.fixture(autouse=True)
@@ -28,55 +30,53 @@ def not_root(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def first_run(flags: Options) -> str:
-    return with_options(created(TEMPLATE, DIRECTORY.balancers_url, bool(flags.acme)), flags, OWN_BALANCER)
+    return with_options(created(TEMPLATE, bool(flags.acme)), flags)
 
 
-def listeners(text: str) -> set[tuple[str, int]]:
-    units = (services.BALANCER, f"{services.WEBSERVER}one", services.GATEWAY)
-    return {(it.host, it.port) for unit in units for it in services.listeners_of(unit, settings_of(text))}
+def gateway_listeners(text: str) -> set[tuple[str, int]]:
+    host = service_options(text, "")
+    return {(it.host, it.port) for it in services.Front.of(gateway_settings(host, host.shared)).listeners}
 
 
 @pytest.mark.parametrize(
-    ("before", "after"),
+    "text",
     [
-        ("[a]\n# About b.\n#b = 1\n", "[a]\n# About b.\nb = 2\n"),
-        ("[a]\n#b = 0\n  b=1\n", "[a]\n#b = 0\nb = 2\n"),
-        ("#b = 1\n[a] # a table\nbb = 1\n[c]\nb = 1\n", "#b = 1\n[a] # a table\nb = 2\nbb = 1\n[c]\nb = 1\n"),
-        ("b = 1", "b = 1\n\n[a]\nb = 2\n"),
+        "",
+        "[a.b]\n# About c.\n#c = 1\n",
+        "[a.b]\nc = [\n1]\nd = 1 # About d.\n",
+        "a = { b = { c = 1 } }\n",
+        "a.b.c = 1\na.d = 1\n",
+        "[a]\nd = 1\n[e]\nc = 1\n[a.b]\nd = 1\n",
+        "[a.f]\nd = 1\n[e]\nc = 1\n[a.g]\nd = 1",
     ],
 )
-def test_an_edit_changes_one_line(before: str, after: str) -> None:
-    assert with_value(before, "a.b", 2) == after
-
-
-@pytest.mark.parametrize("text", ["a = { b = 1 }\n", "a.b = 1\n", "[a]\nb = [\n1]\n"])
-def test_config_edit_refuses_an_unsupported_toml_layout(text: str) -> None:
-    with pytest.raises(ConfigError, match=r"cannot change a\.b"):
-        with_value(text, "a.b", 2)
+@pytest.mark.parametrize("key", ["a.b.c", "a.c", "c"])
+def test_an_edit_keeps_the_other_values_and_the_comments(text: str, key: str) -> None:
+    edited = with_value(text, key, 2)
+    assert values_of(edited) == values_of(text) | {key: 2}
+    assert re.findall("#.*", edited) == re.findall("#.*", text)
+    assert key not in values_of(with_value(edited, key, None))
 
 
 def test_only_https_opens_public_ports() -> None:
-    internal = {("127.0.0.1", port) for port in (5600, 5601, 5602, 5610, 5611, 8080)}
     public, dashboard = {("::", 80), ("::", 443)}, {("127.0.0.1", 8090)}
-    assert listeners(first_run(Options())) == internal | dashboard
-    assert listeners(first_run(HTTPS)) == internal | public
-    later = listeners(with_options(first_run(Options()), HTTPS, OWN_BALANCER))
-    assert later == internal - {("127.0.0.1", 8080)} | public | dashboard
+    assert gateway_listeners(first_run(Options())) == {("127.0.0.1", 8080)} | dashboard
+    assert gateway_listeners(first_run(HTTPS)) == {("127.0.0.1", 8080)} | public
+    assert gateway_listeners(with_options(first_run(Options()), HTTPS)) == public | dashboard
 
 
 def test_a_private_address_moves_the_nodes_but_not_the_gateway() -> None:
-    text = with_options(
-        with_value(first_run(Options()), "balancer", None), Options(private_address="10.0.0.1"), OWN_BALANCER
-    )
-    assert values_of(text)["balancer"] == OWN_BALANCER
-    assert {port for host, port in listeners(text) if host != "10.0.0.1"} == {8080, 8090}
+    assert service_options(first_run(Options()), "").address == ""
+    text = with_options(first_run(Options()), Options(private_address="10.0.0.1"))
+    assert service_options(text, "").address == "10.0.0.1"
+    assert gateway_listeners(text) == {("127.0.0.1", 8080), ("127.0.0.1", 8090)}
 
 
 def test_a_second_run_keeps_edits() -> None:
     edited = first_run(HTTPS).replace('bind = "::"', 'bind = "192.0.2.10"').replace('mode = "proxy"', "")
-    assert with_options(edited, HTTPS, OWN_BALANCER) == edited
+    assert with_options(edited, HTTPS) == edited
     with pytest.raises(ConfigError, match=r'sets serve\.gateway\.acme to "ann@example\.org"'):
-        with_options(edited, Options(acme="bob@example.org"), OWN_BALANCER)
+        with_options(edited, Options(acme="bob@example.org"))
 
 
 def test_disks_add_up_over_several_runs() -> None:
@@ -90,27 +90,6 @@ def test_dns_records_never_name_a_private_address() -> None:
     assert record.split(None, 2) == ["dws.example.org", "A", "(this host's public address)"]
 
 
-def test_the_default_number_of_copies_is_not_written() -> None:
-    """`dws put` would store it with each page, and a later change would then not apply to these pages."""
-    text = first_run(HTTPS)
-    assert "config.copies" not in values_of(with_options(text, Options(copies=2), OWN_BALANCER))
-    assert values_of(with_options(text, Options(copies=3), OWN_BALANCER))["config.copies"] == 3
-
-
-@pytest.mark.parametrize(
-    ("typed", "endpoint"),
-    [
-        ("10.0.0.1", "tcp://10.0.0.1:5600"),
-        ("2001:db8::10", "tcp://[2001:db8::10]:5600"),
-        ("[2001:db8::10]:5700", "tcp://[2001:db8::10]:5700"),
-        ("one.example.org:5700", "tcp://one.example.org:5700"),
-        ("tcp://10.0.0.1:5600, 10.0.0.2", "tcp://10.0.0.1:5600,tcp://10.0.0.2:5600"),
-    ],
-)
-def test_join_accepts_an_address_or_an_endpoint(typed: str, endpoint: str) -> None:
-    assert options.checked_endpoints(typed) == endpoint
-
-
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
@@ -120,10 +99,10 @@ def test_join_accepts_an_address_or_an_endpoint(typed: str, endpoint: str) -> No
         (["setup", "--acme-directory", "http://ca.example.org"], "is not an HTTPS URL"),
         (["setup", "--private-address", "10.0.0.1/24"], "is not an IP address"),
         (["setup", "--private-address", "0.0.0.0"], "other hosts cannot connect"),
-        (["setup", "--join", "http://10.0.0.1"], "--join: "),
+        (["setup", "--join", "10.0.0.1"], "`dws host invite` prints one"),
         (["setup", "--name", "a/b"], "invalid host name"),
         (["setup", "--from-backup", "/mnt/backup", "--private-by-default"], "keeps its default visibility"),
-        (["setup", "--join", ""], "--join is empty"),
+        (["setup", "--join", ""], "this is not an invitation"),
         (["setup", "--hostname", "10.0.0.1"], "--hostname: "),
         (["setup", "--disk", "/tmp/disk"], "sandbox hides /tmp"),
         (["setup", "--disk", "/mnt/a,b"], "choose another"),
@@ -138,6 +117,22 @@ def test_setup_rejects_invalid_invocations_with_a_reason(
     assert result.exit_code and message in result.stderr
 
 
+@pytest.mark.parametrize(("units", "has_settings"), [(["dws-balancer"], False), ([], True)])
+def test_setup_refuses_a_machine_with_separate_nodes(run, units, has_settings, monkeypatch, tmp_path) -> None:
+    if has_settings:
+        (tmp_path / "system.toml").touch()
+    monkeypatch.setattr(command, "SYSTEM_FILE", tmp_path / "system.toml")
+    monkeypatch.setattr(os, "umask", lambda mask: mask)
+    monkeypatch.setattr(system, "check_host", lambda: None)
+    monkeypatch.setattr(system, "only_setup", nullcontext)
+    monkeypatch.setattr(system, "enabled_units", lambda: units)
+    monkeypatch.setattr(conversion, "is_unfinished", lambda: False)
+    monkeypatch.setattr(host_files, "is_host", lambda: False)
+    monkeypatch.setattr(host_service, "set_up", lambda *_: pytest.fail("the machine was set up"))
+    result = run("setup")
+    assert result.exit_code and "`dws setup --convert`" in result.stderr
+
+
 def test_a_host_without_systemd_is_refused(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     monkeypatch.setattr(system, "_SYSTEMD_RUNS", tmp_path / "absent")
@@ -148,7 +143,7 @@ def test_a_host_without_systemd_is_refused(monkeypatch: pytest.MonkeyPatch, tmp_
 def test_a_port_in_use_is_reported_with_its_process() -> None:
     message = rf"in use by .+ \(process {os.getpid()}\)"
     with socket.create_server(("127.0.0.1", 0)) as taken, pytest.raises(DwsError, match=message):
-        services.check_ports(services.GATEWAY, [Address(*taken.getsockname())])
+        services.check_ports([Address(*taken.getsockname())])
 
 
 @pytest.mark.parametrize(
@@ -166,7 +161,7 @@ def test_setup_waits_for_the_web_servers_of_other_hosts(last_state, client, stat
     monkeypatch.setattr(services, "_POLL_S", 0.0)
     restarted, settled = (status(server(1), server(2, state)) for state in ("joining", last_state))
     statuses += [restarted, restarted, TimedOut("no answer"), settled]
-    assert services.wait_until_ready([services.BALANCER], settings_of(""), client) == settled
+    assert services.wait_for_web_servers(client) == settled
 
 
 def test_setup_reports_a_web_server_that_keeps_joining(client, statuses, monkeypatch) -> None:

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from dws.errors import ConfigError, NotAllowed, Refused
 from dws.host.joining.admission import admitted, with_invitation
 from dws.host.joining.first_address import choose_address, with_address
-from dws.host.joining.invitation import Invitation, looks_like_invitation
+from dws.host.joining.invitation import Invitation
 from dws.host.link.messages import Redeem
 from dws.host.roster import Host, HostState, Roster
 from patterns.address import Address
@@ -26,7 +26,7 @@ JOINED = admitted(INVITING, REQUEST, 1)
 @pytest.mark.parametrize("form", ["{}{}", ' "{}{}"\n', "{}\r\n  {}", "{} \\\n{}", "\u201c{}\n> {}\u201d"])
 def test_pasted_invitation_is_parsed(form):
     text = form.format(LINE[:50], LINE[50:])
-    assert Invitation.parse(text) == INVITATION and looks_like_invitation(text)
+    assert Invitation.parse(text) == INVITATION
 
 
 def test_invitation_needs_no_quoting_and_stays_out_of_representations():
@@ -40,11 +40,6 @@ def test_every_changed_or_truncated_invitation_is_refused_without_being_quoted()
             with pytest.raises(ConfigError, match="dws host invite") as refusal:
                 Invitation.parse(text)
             assert LINE[10:20] not in str(refusal.value)
-
-
-def test_damaged_invitation_is_distinguished_from_an_address():
-    assert looks_like_invitation(LINE[3:]) and looks_like_invitation(LINE[:40])
-    assert not any(map(looks_like_invitation, ["10.0.0.1", "dws1-north.example.org", "tcp://[::1]:5600"]))
 
 
 def test_only_the_same_host_can_repeat_a_join_and_even_after_expiry():
