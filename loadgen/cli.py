@@ -48,7 +48,6 @@ _LATER: Final = {
     "bench": ("loadgen.bench.cli", "bench"),
     "drill": ("loadgen.drill.cli", "drill"),
     "scale": ("loadgen.cli_scale", "scale_clusters"),
-    "sizing": ("loadgen.sizing.cli", "sizing"),
 }
 
 

@@ -12,6 +12,7 @@ from patterns.zeromq import interrupts
 if __name__ == "__main__":
     interrupts.begin()
 
+import select
 import subprocess
 import sys
 import time
@@ -23,7 +24,6 @@ from typing import Final
 import click
 import zmq
 
-from loadgen.bench.limits import run_router
 from loadgen.clients import RunError, environment
 from loadgen.plan import Plan, PlanError
 from loadgen.reports.report import Report, summarise
@@ -32,16 +32,22 @@ from loadgen.runner import run_scenario
 #: Of the bare loop's rate, at least.
 GOAL: Final = 0.7
 _SCENARIO: Final = "loadgen.router_scenario:EchoScenario"
+_NAP_MS: Final = 100
 
 
 def echo() -> int:
     """Send everything back, until standard input ends. Says first where."""
-
-    def serve(router: "zmq.Socket[bytes]") -> None:
+    with zmq.Context() as context, context.socket(zmq.ROUTER) as router:
+        router.setsockopt(zmq.LINGER, 0)
+        router.setsockopt(zmq.RCVTIMEO, _NAP_MS)
+        port = router.bind_to_random_port("tcp://127.0.0.1")
+        print(f"tcp://127.0.0.1:{port}", flush=True)
         while True:
-            router.send_multipart(router.recv_multipart())
-
-    return run_router(serve)
+            try:
+                router.send_multipart(router.recv_multipart())
+            except zmq.Again:
+                if select.select([sys.stdin], [], [], 0)[0]:
+                    return 0
 
 
 def bare(endpoint: str, window: int, size_bytes: int, seconds: float) -> int:

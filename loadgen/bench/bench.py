@@ -1,7 +1,6 @@
-"""The bench: rounds of everything, growth among it if wanted, then what it comes to.
+"""The bench: rounds of everything, then what it comes to.
 
-What lives here: the order, and how a run ends. What must not: measuring (stages, s3, browsers, long_tail,
-growth), judging (figures).
+What lives here: the order, and how a run ends. What must not: measuring (stages), judging (figures).
 """
 
 import os
@@ -14,16 +13,12 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from loadgen.bench import table
-from loadgen.bench.browsers import BROWSER_STAGES
-from loadgen.bench.certificates import CERTIFICATE_STAGES
+from loadgen.bench.callers import CALLER_STAGES
 from loadgen.bench.figures import Result, conclude
-from loadgen.bench.growth import measure_growth
-from loadgen.bench.history import HISTORY_STAGES
 from loadgen.bench.long_tail import LONG_TAIL_STAGES
 from loadgen.bench.one_host.backups import BACKUP_STAGES
 from loadgen.bench.one_host.bulk_changes import BULK_STAGES
 from loadgen.bench.one_host.busy_host import BUSY_HOST_STAGES
-from loadgen.bench.one_host.catalog_speed import CATALOG_SPEED_STAGES
 from loadgen.bench.one_host.cold_disk import COLD_JOB_STAGES
 from loadgen.bench.one_host.cold_visitors import COLD_VISITOR_STAGES
 from loadgen.bench.one_host.crowds import CROWD_STAGES
@@ -34,24 +29,17 @@ from loadgen.bench.one_host.large_files import LARGE_FILE_STAGES
 from loadgen.bench.one_host.many_files import MANY_FILES_STAGES
 from loadgen.bench.one_host.page_loads import PAGE_LOAD_STAGES
 from loadgen.bench.one_host.proxies import PROXY_STAGES
-from loadgen.bench.one_host.request_speed import REQUEST_SPEED_STAGES
-from loadgen.bench.one_host.startup import STARTUP_STAGES
-from loadgen.bench.run import SMALL, Run, Say, Sizes, make_machine, write_noise
-from loadgen.bench.s3 import S3_STAGES
-from loadgen.bench.s3_transfers import S3_TRANSFER_STAGES
-from loadgen.bench.stages import STAGES, measure_round
-from loadgen.bench.tenants import TENANT_STAGES
+from loadgen.bench.run import SMALL, Run, Say, Sizes, make_machine
+from loadgen.bench.stages import measure_round
 from loadgen.bench.three_hosts.idle import IDLE_HOST_STAGES
 from loadgen.bench.three_hosts.stage import THREE_HOST_STAGES
 from loadgen.connecting import own_cluster
 from patterns.zeromq import interrupts
 
 ALL_STAGES: Final = (
-    *STAGES, *BROWSER_STAGES, *LONG_TAIL_STAGES, *TENANT_STAGES, *CERTIFICATE_STAGES, *PAGE_LOAD_STAGES,
-    *HTTP2_STAGES, *LARGE_FILE_STAGES, *S3_STAGES, *S3_TRANSFER_STAGES, *HISTORY_STAGES, *BACKUP_STAGES,
+    *CALLER_STAGES, *LONG_TAIL_STAGES, *PAGE_LOAD_STAGES, *HTTP2_STAGES, *LARGE_FILE_STAGES, *BACKUP_STAGES,
     *CROWD_STAGES, *BUSY_HOST_STAGES, *BULK_STAGES, *LAPTOP_STAGES, *IMPORT_STAGES, *THREE_HOST_STAGES,
-    *MANY_FILES_STAGES, *CATALOG_SPEED_STAGES, *STARTUP_STAGES, *PROXY_STAGES, *COLD_JOB_STAGES,
-    *COLD_VISITOR_STAGES, *REQUEST_SPEED_STAGES, *IDLE_HOST_STAGES,
+    *MANY_FILES_STAGES, *PROXY_STAGES, *COLD_JOB_STAGES, *COLD_VISITOR_STAGES, *IDLE_HOST_STAGES,
 )  # fmt: skip
 
 
@@ -91,12 +79,8 @@ def bench(options: Options, command: Sequence[str], say: Say) -> Result:
 
 
 def _measure(run: Run, options: Options) -> None:
-    if run.wants("up", "down"):
-        write_noise(run.directory / "large.bin", run.sizes.large_bytes)
     for number in range(1, options.rounds + 1):
         run.say(f"round {number} of {options.rounds}")
         run.begin_round(number)
         measure_round(run, ALL_STAGES)
-        if run.wants(*table.GROWTH):
-            measure_growth(run)
         run.end_round()

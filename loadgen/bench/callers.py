@@ -1,115 +1,88 @@
-"""Many callers in one program, one page a call, by the documented clients alone.
+"""Small reads and writes by the Python client, and by SeaweedFS with its own load generator."""
 
-What lives here: their threads or tasks, and counting. What must not: processes (driving), the cluster's
-operations without a client around them (clients).
-
-Tasks run on asyncio's own loop, which every program has.
-"""
-
-import asyncio
-import random
-import threading
-import time
-from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
-from itertools import cycle
+import os
+import sys
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
+
+import msgspec
 
 import dws
-from loadgen.bench.jobs import Callers, Done
-from loadgen.connecting import connect, connect_async
+from dws.primitives.grouping import grouped
+from dws.supervisor.node_group import WEBSERVER
+from dws.supervisor.options import ClusterOptions
+from dws.supervisor.supervisor import Supervisor
+from loadgen.bench import table
+from loadgen.bench.driver import TASKS, Done, Job, page_names
+from loadgen.bench.driving import Measured
+from loadgen.bench.peers import SeaweedFS, output_of
+from loadgen.bench.quiet import cpu_of, cpu_of_ended
+from loadgen.bench.run import Run
+from loadgen.bench.stages import Stages
+from loadgen.clients import environment
+from patterns.zeromq import interrupts
 
-#: Read before it counts, from all over the site: then a client is connected to every server.
-_FIRST_PAGES: Final = 50
-_UNIQUE_BYTES: Final = 16
-
-
-class _Calls:
-    """What all callers ask for and what came of it, from the moment at which it is made. For any thread."""
-
-    def __init__(self, job: Callers, names: list[str]) -> None:
-        self.done = Done(0, job.seconds, 0)
-        self._prefix = job.prefix
-        self._names = names
-        self._drawn = random.Random(f"{job.seed}{job.prefix}")
-        self._noise = self._drawn.randbytes(job.size_bytes - _UNIQUE_BYTES)
-        self._lock = threading.Lock()
-        self._begins_s = time.monotonic() + job.warm_s
-        self._ends_s = self._begins_s + job.seconds
-
-    def in_thread(self, client: dws.Client) -> None:
-        while time.monotonic() < self._ends_s:
-            try:
-                self._call(client)
-            except dws.DwsError as error:
-                self._failed(error)
-            else:
-                self._succeeded()
-
-    async def in_task(self, client: dws.AsyncClient) -> None:
-        while time.monotonic() < self._ends_s:
-            try:
-                await self._call(client)
-            except dws.DwsError as error:
-                self._failed(error)
-            else:
-                self._succeeded()
-
-    def _call(self, client: dws.Client | dws.AsyncClient) -> Any:
-        if not self._prefix:
-            return client.get(self._drawn.choice(self._names))
-        # No two alike: the cluster would know their digests.
-        unique = self._drawn.randbytes(_UNIQUE_BYTES)
-        return client.put({f"{self._prefix}/{unique.hex()}": unique + self._noise})
-
-    def _succeeded(self) -> None:
-        is_counted = self._begins_s <= time.monotonic() < self._ends_s
-        with self._lock:
-            self.done.total += 1
-            self.done.units += is_counted
-
-    def _failed(self, error: dws.DwsError) -> None:
-        with self._lock:
-            self.done.bad += 1
-            self.done.problem = self.done.problem or f"{type(error).__name__}: {error}"
+_WEBSERVERS: Final = 4
+_BATCH_PAGES: Final = 500
+_DRIVER: Final = (sys.executable, "-P", "-m", "loadgen.bench.driver")
 
 
-def calls(job: Callers, go: Callable[[], None]) -> Done:
-    names = Path(job.names).read_text("utf-8").split("\n")
-    if job.way == "tasks":
-        return asyncio.run(_by_tasks(job, names, go))
-    return _by_threads(job, names, go)
+def measure_callers(run: Run, directory: Path) -> None:
+    run.say(f"dws with concurrent callers in one process: 1 balancer, {_WEBSERVERS} web servers")
+    run.result.versions["dws"] = dws.__version__
+    options = ClusterOptions(data=directory / "dws", webservers=_WEBSERVERS, port=0, restart=False)
+    with Supervisor(options) as cluster:
+        with cluster.client(timeout_s=30) as client:
+            for names in grouped(page_names(run.sizes.pages), _BATCH_PAGES):
+                interrupts.check()
+                client.put({name: os.urandom(run.sizes.page_bytes) for name in names})
+        nodes = [("web servers" if it.role == WEBSERVER else it.role, it.pid) for it in cluster.nodes]
+        for key in filter(run.wants, table.CALLERS):
+            job = Job(
+                balancer=cluster.endpoint,
+                nodes=nodes,
+                writes=key == "tasks-put",
+                pages=run.sizes.pages,
+                size_bytes=run.sizes.page_bytes,
+                seconds=run.seconds,
+                warm_s=run.warm_s,
+                seed=run.round,
+            )
+            with run.watched():
+                output = output_of([*_DRIVER, msgspec.json.encode(job).decode()], environment())
+            done = msgspec.json.decode(output, type=Done)
+            cpu = _per_million(done.cpu_s, done.total)
+            run.note(key, done.counted / run.seconds, Measured(cpu=cpu, bad=done.bad, problem=done.problem))
 
 
-async def _by_tasks(job: Callers, names: list[str], go: Callable[[], None]) -> Done:
-    async with connect_async(job.balancer) as client:
-        await client.get_many(_first(names))
-        go()
-        made = _Calls(job, names)
-        await asyncio.gather(*(made.in_task(client) for _ in range(job.callers)))
-    return made.done
+def measure_weed(run: Run, directory: Path) -> None:
+    run.say("SeaweedFS: 1 master, 2 volume servers")
+    with SeaweedFS(directory) as weed:
+        run.result.versions["SeaweedFS"] = weed.version
+        # The first writes create the volumes, so they are not measured.
+        weed.benchmark("write", 200, run.sizes.page_bytes, TASKS)
+        # The reads need the files of these writes.
+        _weed_benchmark(run, weed, "write", run.sizes.weed_files)
+        if run.wants("weed-read"):
+            _weed_benchmark(run, weed, "read", 8 * run.sizes.weed_files)
 
 
-def _by_threads(job: Callers, names: list[str], go: Callable[[], None]) -> Done:
-    with ExitStack() as stack:
-        # A client that one thread has to itself is made there, as a program would.
-        threads = [stack.enter_context(ThreadPoolExecutor(1)) for _ in range(job.callers)]
-        clients = []
-        for thread in threads if job.way == "apart" else threads[:1]:
-            client = thread.submit(connect, job.balancer).result()
-            stack.callback(thread.submit, client.close)
-            clients.append(client)
-        callers = list(zip(threads, cycle(clients)))
-        for thread, client in callers:
-            thread.submit(client.get_many, _first(names)).result()
-        go()
-        made = _Calls(job, names)
-        for running in [thread.submit(made.in_thread, client) for thread, client in callers]:
-            running.result()
-    return made.done
+def _weed_benchmark(run: Run, weed: SeaweedFS, operation: str, guessed_rate: float) -> None:
+    """Send as many requests as fit into `--seconds`, at the previous round's rate or at `guessed_rate`."""
+    key = f"weed-{operation}"
+    rate = next((it.rates[-1] for it in run.result.series if it.key == key and it.rates), guessed_rate)
+    before, client_s = cpu_of(weed.nodes), cpu_of_ended()
+    with run.watched():
+        found = weed.benchmark(operation, max(500, round(rate * run.seconds)), run.sizes.page_bytes, TASKS)
+    used = {name: cpu_s - before[name] for name, cpu_s in cpu_of(weed.nodes).items() if name in before}
+    used["weed benchmark"] = cpu_of_ended() - client_s
+    if run.wants(key):
+        cpu = _per_million(used, found.requests)
+        run.note(key, found.requests_per_s, Measured(cpu=cpu, bad=found.failed))
 
 
-def _first(names: list[str]) -> list[str]:
-    return names[:: max(1, len(names) // _FIRST_PAGES)]
+def _per_million(cpu_s: dict[str, float], requests: int) -> dict[str, float]:
+    return {name: used_s * 1e6 / requests for name, used_s in cpu_s.items()} if requests else {}
+
+
+CALLER_STAGES: Final[Stages] = ((tuple(table.CALLERS), measure_callers), (tuple(table.WEED), measure_weed))

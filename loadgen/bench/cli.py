@@ -13,12 +13,10 @@ import click
 import msgspec
 
 from dws.cli.local_path import LocalPath
-from loadgen.bench.table import ALL, CATALOG_SPEED, GROUPS, MANY_FILES, REQUEST_SPEED, STARTUP, chosen
+from loadgen.bench.table import ALL, GROUPS, MANY_FILES, chosen
 from loadgen.cli_reports import OutputError, writable, write
 
-_BASELINE_GROUPS: Final = (
-    "`bulk`, `catalog-speed`, `request-speed`, `backup-speed`, `idle-hosts` or `startup`"
-)
+_BASELINE_GROUPS: Final = "`bulk` or `idle-hosts`"
 _DATA_HELP: Final = (
     "Create the temporary data directory under this directory.  [default: the system's temporary directory]"
 )
@@ -34,9 +32,8 @@ Examples:
   dws-loadgen bench --only many-files --rounds 1             (needs root)
   dws-loadgen bench --only cold-disk --rounds 3              (needs root)
   dws-loadgen bench --only reads --rounds 3
-  dws-loadgen bench --only lookup-1 --only weed-lookup
-  dws-loadgen bench --only browsers --site ./public
-  dws-loadgen bench --only growth
+  dws-loadgen bench --only host-tail --only nginx-tail
+  dws-loadgen bench --only http2 --site ./public
   dws-loadgen bench --small --rounds 1 --show-unbelieved     (a smoke test)
 
 \b
@@ -77,17 +74,6 @@ Exit codes:
     help="Run only this measurement or group (listed below). Can be repeated.",
 )
 @click.option(
-    "--growth",
-    is_flag=True,
-    help="Also measure scaling with the number of pages, overwrites and servers. Adds two minutes per round.",
-)
-@click.option(
-    "--keys",
-    is_flag=True,
-    help="Measure the overhead of keys (encryption) by comparing clusters with and without them. Same as "
-    "--only keys.",
-)
-@click.option(
     "--small", is_flag=True, help="Use small data sets. The results are always marked as unreliable."
 )
 @click.option(
@@ -101,7 +87,7 @@ Exit codes:
 @click.option(
     "--site",
     type=LocalPath(exists=True, file_okay=False, path_type=Path),
-    help="The static site that the browser rows request.  [default: the Python documentation, from the "
+    help="The static site for the groups `http2` and `backup`.  [default: the Python documentation, from the "
     "Debian package python3.11-doc]",
 )
 @click.option(
@@ -128,16 +114,15 @@ Exit codes:
     help="Write the results to this file as self-contained HTML with charts.",
 )
 def bench(
-    rounds: int, seconds: float, only: tuple[str, ...], growth: bool, keys: bool, small: bool,
-    show_unbelieved: bool, data: Path | None, site: Path | None, baseline: Path | None, files: int | None,
-    json_path: Path | None, html_path: Path | None,
+    rounds: int, seconds: float, only: tuple[str, ...], small: bool, show_unbelieved: bool, data: Path | None,
+    site: Path | None, baseline: Path | None, files: int | None, json_path: Path | None,
+    html_path: Path | None,
 ) -> int:  # fmt: skip
     """Benchmark dws against Caddy, MinIO, nginx and SeaweedFS.
 
-    Everything runs on this machine. Each round measures bare sockets and disk, then a dws cluster of one
-    balancer and four web servers, then the other servers, and with --growth also growing clusters. Each is
-    stopped before the next one starts, except for browser traffic and the long tail, where the servers take
-    turns. The group one-host measures `dws host run` with its defaults. Results are medians over all rounds.
+    Everything runs on this machine. Each round measures dws and the other servers in turn, and results are
+    medians over all rounds. Without --only, it measures `dws host run` with its defaults (the group
+    one-host), and the Python client (the groups reads and writes).
 
     The machine must be otherwise idle. If other processes use too much CPU, the results are marked as
     unreliable and no ratios are printed.
@@ -149,13 +134,12 @@ def bench(
     from loadgen.bench.text import to_text
 
     try:
-        wanted = chosen((*only, "keys") if keys else only, growth=growth)
+        wanted = chosen(only)
     except KeyError as error:
         raise click.UsageError(f"--only {error.args[0]}: unknown key or group; see `bench --help`") from None
     if files and not MANY_FILES.keys() & wanted:
         raise click.UsageError("--files needs `--only many-files`")
-    paired = CATALOG_SPEED | STARTUP | REQUEST_SPEED
-    compared = any(key.startswith("baseline-") or key in paired for key in wanted)
+    compared = any(key.startswith("baseline-") for key in wanted)
     if baseline and not (compared and (baseline / "dws" / "__main__.py").exists()):
         raise click.UsageError(
             f"--baseline needs --only with {_BASELINE_GROUPS}, and a directory that contains dws/"

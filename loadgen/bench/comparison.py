@@ -4,7 +4,6 @@ from array import array
 from collections import defaultdict
 from collections.abc import Sequence
 from pathlib import Path
-from statistics import median
 from typing import Final, Protocol, TypeVar
 
 from loadgen.bench.driving import DriverFailed, Measured
@@ -73,7 +72,7 @@ class LoadSource(Protocol):
     key: str
     processes: Processes
 
-    def send(self, connections: int, count: int = 0) -> Asked: ...
+    def send(self, connections: int) -> Asked: ...
 
 
 class Sender:
@@ -119,23 +118,15 @@ def in_turn(run: Run, sides: Sequence[_T], turn: int = 0) -> Sequence[_T]:
     return sides[:: -1 if (run.round + turn) % 2 else 1]
 
 
-def compare(
-    run: Run, senders: Sequence[LoadSource], connections: int = CONNECTIONS, *, requests_max: int = 0
-) -> None:
-    """Measure each sender's row, and record its rate and CPU time. A row in µs gets the median latency.
-
-    Args:
-        requests_max: If given, each sender sends its first requests, at most this many, and none of them
-            twice. The turns then last as long as that takes.
-    """
-    turns = turn_count(run)
+def compare(run: Run, senders: Sequence[LoadSource], connections: int = CONNECTIONS) -> None:
+    """Measure each sender's row, and record its rate and CPU time."""
     results: dict[str, list[Asked]] = defaultdict(list)
     cpu_s: dict[str, dict[str, float]] = defaultdict(lambda: defaultdict(float))
     with run.watched():
-        for turn in range(turns):
+        for turn in range(turn_count(run)):
             for sender in in_turn(run, senders, turn):
                 before_s = _cpu_s(sender)
-                results[sender.key].append(sender.send(connections, requests_max // turns))
+                results[sender.key].append(sender.send(connections))
                 for name, after_s in _cpu_s(sender).items():
                     cpu_s[sender.key][name] += after_s - before_s[name]
     for sender in senders:
@@ -149,8 +140,6 @@ def _cpu_s(sender: LoadSource) -> dict[str, float]:
 def _record(run: Run, key: str, turns: Sequence[Asked], cpu_s: dict[str, float]) -> None:
     requests = sum(turn.requests for turn in turns)
     rate = requests * 1e6 / sum(turn.duration_us for turn in turns)
-    is_latency = any(series.key == key and series.unit == "µs" for series in run.result.series)
     cpu_us = {name: used_s * 1e6 / requests for name, used_s in cpu_s.items()}
     failures = sum(turn.status + turn.failed for turn in turns)
-    figure = median(turn.p50_us for turn in turns) if is_latency else rate
-    run.note(key, figure, Measured(rate, requests, cpu_us, failures))
+    run.note(key, rate, Measured(cpu=cpu_us, bad=failures))

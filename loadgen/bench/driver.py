@@ -1,69 +1,91 @@
-"""A driver process: `python -m loadgen.bench.driver`, one job in, what came of it out.
+"""A program whose tasks share one client, and each read or write one page after the other.
 
-What lives here: the pipe, and which function does which job. What must not: what they do.
-
-Lines on standard input: the job as JSON, then `go`. On standard output: `ready`, then a Done as JSON. If
-standard input ends first, nobody waits for it any more and it ends.
+`python -m loadgen.bench.driver JOB` takes a `Job` as JSON, and prints a `Done` as JSON. The tasks run on
+asyncio's own loop, which every program has.
 """
 
+import asyncio
 import gc
+import random
 import sys
 import time
-from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
 import msgspec
+from msgspec import Struct
 
-from loadgen.bench import callers, clients, jobs, limits
+import dws
+from loadgen.bench.quiet import cpu_of
+from loadgen.connecting import connect_async
 from patterns.zeromq.process import prepare_process
 
-_DOERS: Final[dict[type[Any], Callable[[Any, Callable[[], None]], jobs.Done]]] = {
-    jobs.Echoes: limits.echoes,
-    jobs.Chunks: limits.chunks,
-    jobs.Commits: limits.commits,
-    jobs.Appends: limits.appends,
-    jobs.Lookups: clients.lookups,
-    jobs.Reads: clients.reads,
-    jobs.Puts: clients.puts,
-    jobs.Callers: callers.calls,
-    jobs.Down: clients.down,
-    jobs.Up: clients.up,
-}
-_SERVERS: Final = {
-    "echo": limits.serve_echo,
-    "chunks": limits.serve_chunks,
-    "keys-chunks": limits.serve_keyed_chunks,
-}
+TASKS: Final = 16
+#: So many pages are read beforehand, which connects the client to every web server.
+_FIRST_PAGES: Final = 50
+_UNIQUE_BYTES: Final = 16
 
 
-class _NotWanted(Exception):
-    """Standard input ended before `go`."""
+class Job(Struct):
+    """The load on a cluster that stores `page_names(pages)`. `nodes` has each process's name and id."""
+
+    balancer: str
+    nodes: list[tuple[str, int]]
+    writes: bool
+    pages: int
+    size_bytes: int
+    seconds: float
+    warm_s: float
+    seed: int
 
 
-def main() -> int:
-    prepare_process()
-    if len(sys.argv) > 1:
-        return _SERVERS[sys.argv[1]]()
-    job: jobs.Job = msgspec.json.decode(sys.stdin.buffer.readline(), type=jobs.Job)
-    cpu_s = 0.0
+class Done(Struct):
+    """The result of a job. `total` and `cpu_s` include the warm-up, and `counted` does not."""
 
-    def go() -> None:
-        nonlocal cpu_s
+    counted: int = 0
+    total: int = 0
+    bad: int = 0
+    problem: str = ""
+    cpu_s: dict[str, float] = {}
+
+
+def page_names(count: int) -> list[str]:
+    return [f"/page/{number}" for number in range(count)]
+
+
+async def _run(job: Job) -> Done:
+    names, drawn, done = page_names(job.pages), random.Random(job.seed), Done()
+    noise = drawn.randbytes(job.size_bytes - _UNIQUE_BYTES)
+
+    async def call_repeatedly(client: dws.AsyncClient, begins_s: float, ends_s: float) -> None:
+        while time.monotonic() < ends_s:
+            try:
+                if job.writes:
+                    # The cluster would recognize the digest of a repeated page.
+                    unique = drawn.randbytes(_UNIQUE_BYTES)
+                    await client.put({f"/tasks/{unique.hex()}": unique + noise})
+                else:
+                    await client.get(drawn.choice(names))
+            except dws.DwsError as error:
+                done.bad += 1
+                done.problem = done.problem or f"{type(error).__name__}: {error}"
+            else:
+                done.total += 1
+                done.counted += begins_s <= time.monotonic() < ends_s
+
+    async with connect_async(job.balancer) as client:
+        await client.get_many(names[:: max(1, len(names) // _FIRST_PAGES)])
         gc.collect()
         gc.freeze()
-        print("ready", flush=True)
-        if sys.stdin.readline().strip() != "go":
-            raise _NotWanted
-        cpu_s = time.process_time()
-
-    try:
-        done = _DOERS[type(job)](job, go)
-    except _NotWanted:
-        return 1
-    done.cpu_s = time.process_time() - cpu_s
-    print(msgspec.json.encode(done).decode(), flush=True)
-    return 0
+        before, client_s = cpu_of(job.nodes), time.process_time()
+        begins_s = time.monotonic() + job.warm_s
+        ends_s = begins_s + job.seconds
+        await asyncio.gather(*(call_repeatedly(client, begins_s, ends_s) for _ in range(TASKS)))
+        client_s = time.process_time() - client_s
+        used = {name: cpu_s - before[name] for name, cpu_s in cpu_of(job.nodes).items() if name in before}
+        done.cpu_s = used | {"client": client_s}
+    return done
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    prepare_process()
+    print(msgspec.json.encode(asyncio.run(_run(msgspec.json.decode(sys.argv[1], type=Job)))).decode())

@@ -179,11 +179,6 @@ def doubts(result: Result) -> list[str]:
     return found
 
 
-def is_busy(machine: Machine) -> bool:
-    """Whether others had so much of the machine that no ratio may be trusted."""
-    return any(text.startswith("busy") for text in doubts(Result(machine, 0, 0, {}, [])))
-
-
 def notes(result: Result) -> list[str]:
     """What a reader must know before trusting the figures."""
     found = [f"missing: {text}" for text in result.missing]

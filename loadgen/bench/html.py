@@ -17,7 +17,7 @@ _FULL: Final = 2.0
 
 
 def to_html(result: Result) -> str:
-    title = result.title or "dws compared with other servers and with bare sockets and disk"
+    title = result.title or "dws compared with other servers"
     marks = [(_kind(one), outcome_line(one, result.believed)) for one in result.outcomes]
     marks += [("warn", text) for text in notes(result)]
     machine = result.machine

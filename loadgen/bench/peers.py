@@ -8,7 +8,6 @@ compared with what (stages, table).
 import json
 import os
 import re
-import secrets
 import shutil
 import signal
 import socket
@@ -18,7 +17,6 @@ import time
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Mapping, Sequence
-from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self
@@ -49,53 +47,10 @@ http {{
     client_body_temp_path body; proxy_temp_path proxy; fastcgi_temp_path fastcgi;
     uwsgi_temp_path uwsgi; scgi_temp_path scgi;
     {http_config}
-    server {{ listen 127.0.0.1:{port}; root {root}; {passes_on} {https} }}
+    server {{ listen 127.0.0.1:{port}; root {root}; {server_config} }}
 }}
 """
 
-# Within the server above.
-_PASSES_ON: Final = """\
-location / {{
-        proxy_pass http://127.0.0.1:{port}; proxy_http_version 1.1; proxy_set_header Connection "";
-    }}"""
-
-_HTTPS: Final = """\
-listen 127.0.0.1:{port} ssl; ssl_protocols TLSv1.2 TLSv1.3;
-        ssl_certificate {pem}; ssl_certificate_key {pem};"""
-
-# Requests are formatted before the run, so that every server is asked by the same little code.
-_WRK_SCRIPT: Final = """\
-local requests, count, at, pause_ms = {}, 0, 0, 0
-function init(args)
-  pause_ms = tonumber(args[2])
-  -- Even a delay of 0 costs wrk a timer and two system calls a request.
-  if pause_ms == 0 then delay = nil end
-  for path in io.lines(args[1]) do
-    count = count + 1
-    requests[count] = wrk.format("GET", path)
-  end
-end
-function delay()
-  -- Mean of a Poisson process of each connection.
-  return math.floor(0.5 - pause_ms * math.log(1 - math.random()))
-end
-function request()
-  at = at % count + 1
-  return requests[at]
-end
-"""
-
-# A new file each time, and no two alike.
-_WRK_PUT_SCRIPT: Final = """\
-local prefix, noise, count = "", "", 0
-function init(args)
-  prefix, noise = args[1], string.rep("x", tonumber(args[2]) - 16)
-end
-function request()
-  count = count + 1
-  return wrk.format("PUT", prefix .. count, nil, string.format("%016d", count) .. noise)
-end
-"""
 
 # Heads that were made elsewhere, one a line. No two bodies are alike, and a server gains nothing by
 # compressing them.
@@ -113,14 +68,12 @@ end
 """
 
 _WRK_RESULT: Final = """\
-function done(summary, latency)
+function done(summary)
   local errors = summary.errors
   io.write(string.format(
-    '\\nRESULT {"requests":%d,"bytes":%d,"duration_us":%d,"status":%d,"failed":%d,' ..
-    '"p50_us":%d,"p99_us":%d}\\n',
+    '\\nRESULT {"requests":%d,"bytes":%d,"duration_us":%d,"status":%d,"failed":%d}\\n',
     summary.requests, summary.bytes, summary.duration, errors.status,
-    errors.connect + errors.read + errors.write + errors.timeout,
-    latency:percentile(50), latency:percentile(99)))
+    errors.connect + errors.read + errors.write + errors.timeout))
 end
 """
 
@@ -137,56 +90,31 @@ class Asked(Struct):
     duration_us: int
     status: int
     failed: int
-    p50_us: int
-    p99_us: int
 
     @property
     def requests_per_s(self) -> float:
         return self.requests * 1e6 / self.duration_us
 
-    @property
-    def bytes_per_s(self) -> float:
-        return self.bytes * 1e6 / self.duration_us
-
 
 class Wrk:
-    """wrk with one thread, asking for the paths of a list in turn."""
+    """wrk with one thread."""
 
     def __init__(self, directory: Path) -> None:
         self._program = find("wrk", "Debian package wrk")
         self._directory = directory
-        self._script, self._put_script = directory / "ask.lua", directory / "put.lua"
-        self._script.write_text(_WRK_SCRIPT + _WRK_RESULT, "utf-8")
-        self._put_script.write_text(_WRK_PUT_SCRIPT + _WRK_RESULT, "utf-8")
-
-    def paths(self, name: str, paths: Sequence[str]) -> Path:
-        """A file of paths for `ask`."""
-        file = self._directory / f"{name}.txt"
-        file.write_text("".join(f"{path}\n" for path in paths), "utf-8")
-        return file
-
-    def ask(self, url: str, paths: Path, seconds: float, connections: int, pause_s: float = 0.0) -> Asked:
-        """pause_s: on average, between an answer and the next request on its connection."""
-        return self._run(url, seconds, connections, self._script, str(paths), str(1000 * pause_s))
-
-    def put(self, url: str, prefix: str, size_bytes: int, seconds: float, connections: int) -> Asked:
-        """Files of at least 16 bytes, named by the prefix and a number."""
-        return self._run(url, seconds, connections, self._put_script, prefix, str(size_bytes))
 
     def send(
         self, url: str, heads: Sequence[Sequence[str]], size_bytes: int, seconds: float, connections: int
     ) -> Asked:
         """These requests in turn, each given by its lines, with a body of no or more than 16 bytes."""
-        file = self.paths("heads", ["\t".join(lines) for lines in heads])
+        file = self._directory / "heads.txt"
+        file.write_text("".join("\t".join(lines) + "\n" for lines in heads), "utf-8")
         return self.run_script(url, _WRK_SEND_SCRIPT, seconds, connections, str(file), str(size_bytes))
 
     def run_script(self, url: str, source: str, seconds: float, connections: int, *arguments: str) -> Asked:
         """Run wrk with a Lua script that builds the requests."""
         script = self._directory / "send.lua"
         script.write_text(source + _WRK_RESULT, "utf-8")
-        return self._run(url, seconds, connections, script, *arguments)
-
-    def _run(self, url: str, seconds: float, connections: int, script: Path, *arguments: str) -> Asked:
         command = [
             *(self._program, "-t1", f"-c{connections}", f"-d{max(1, round(seconds))}s", "--timeout", "10s"),
             *("-s", str(script), url, "--", *arguments),
@@ -260,22 +188,19 @@ class Child:
 
 class Nginx(Child):
     """nginx on the files below `root`, one worker, no access log, else the distribution's defaults.
-    pem: a certificate with its key, for `https_url`.
     http_config, server_config: more directives for the `http` and the `server` block."""
 
     def __init__(
-        self, directory: Path, root: Path, pem: Path | None = None, *, http_config: str = "",
-        server_config: str = "",
-    ) -> None:  # fmt: skip
+        self, directory: Path, root: Path, *, http_config: str = "", server_config: str = ""
+    ) -> None:
         super().__init__()
         self._program = find("nginx", "Debian package nginx-light", Path("/usr/sbin"))
         self.version = _version([self._program, "-v"]).rpartition("/")[2]
         self._directory = directory
         self._root = root
         self._http_config = http_config
-        self._passes_on = server_config
-        self._pem = pem
-        self.url = self.https_url = ""
+        self._server_config = server_config
+        self.url = ""
 
     def _start(self) -> None:
         port, directory = free_port(), self._directory
@@ -284,13 +209,8 @@ class Nginx(Child):
         # A worker of root's becomes nobody, who may not read a directory of ours.
         user = "user root;\n" if os.geteuid() == 0 else ""
         conf = directory / "nginx.conf"
-        https = ""
-        if self._pem is not None:
-            https_port = free_port()
-            self.https_url = f"https://127.0.0.1:{https_port}"
-            https = _HTTPS.format(port=https_port, pem=self._pem)
         text = _NGINX_CONF.format(
-            user=user, port=port, root=self._root, passes_on=self._passes_on, https=https,
+            user=user, port=port, root=self._root, server_config=self._server_config,
             http_config=self._http_config,
         )  # fmt: skip
         conf.write_text(text, "utf-8")
@@ -304,33 +224,6 @@ class Nginx(Child):
         return self._processes[0].pid
 
 
-class GranianBehindNginx(Nginx):
-    """An app of this package under Granian with its defaults, reached by nginx, which keeps connections."""
-
-    def __init__(self, directory: Path, app: str) -> None:
-        super().__init__(directory, directory)
-        self._app = app
-        try:
-            self.version = f"{version('granian')} and {self.version}"
-        except PackageNotFoundError:
-            raise Missing("granian (pip install granian)") from None
-
-    def _start(self) -> None:
-        port = free_port()
-        self._directory.mkdir(parents=True, exist_ok=True)
-        self._run(
-            [sys.executable, "-m", "granian", "--interface", "wsgi", "--port", str(port), self._app],
-            self._directory / "granian.log", Path(__file__).resolve().parents[2],
-        )  # fmt: skip
-        self._passes_on = _PASSES_ON.format(port=port)
-        super()._start()
-
-    @property
-    def nodes(self) -> list[tuple[str, int]]:
-        granian, nginx = self._processes
-        return [("granian", granian.pid), ("nginx", nginx.pid)]
-
-
 class Benchmarked(Struct):
     """What `weed benchmark` said of one of its two tests."""
 
@@ -340,21 +233,16 @@ class Benchmarked(Struct):
 
 
 class SeaweedFS(Child):
-    """A master and volume servers; `put` stores files on the first and says their paths.
+    """A master and two volume servers."""
 
-    volumes: volume servers. volumes_each: how many volumes each may have.
-    """
-
-    def __init__(self, directory: Path, volumes: int = 1, volumes_each: int = 2) -> None:
+    def __init__(self, directory: Path) -> None:
         super().__init__()
         self._program = find(
             "weed", "conda-forge package seaweedfs", Path(sys.executable).parent
         )
         self.version = _version([self._program, "version"])
         self._directory = directory
-        self._volumes = volumes
-        self._volumes_each = volumes_each
-        self.master = self.volume = self._endpoint = ""
+        self.master = self._endpoint = ""
 
     def _start(self) -> None:
         directory = self._directory
@@ -370,11 +258,9 @@ class SeaweedFS(Child):
              f"-mdir={place}", "-peers=none", "-telemetry=false"], log, directory,
         )  # fmt: skip
         self._await(lambda: answers(f"{self.master}/cluster/status"), log)
-        self.volume, *_ = [
-            self._add_volume_server(number, self._volumes_each) for number in range(self._volumes)
-        ]
-        replication = "001" if self._volumes > 1 else "000"
-        self._await(lambda: "fid" in self._assign(1, f"&replication={replication}"), log)
+        for number in range(2):
+            self._add_volume_server(number)
+        self._await(lambda: "fid" in self._assign(), log)
 
     @property
     def nodes(self) -> list[tuple[str, int]]:
@@ -396,83 +282,24 @@ class SeaweedFS(Child):
             raise Missing(f"weed benchmark gave no result: {(done.stderr or done.stdout).strip()[-300:]}")
         return found
 
-    def _add_volume_server(self, number: int, volumes: int) -> str:
+    def _add_volume_server(self, number: int) -> None:
         port, grpc = free_port(), free_port()
         place = self._directory / f"volume-{number + 1}"
         place.mkdir()
         self._run(
             [self._program, "volume", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", f"-port={port}",
-             f"-port.grpc={grpc}", f"-dir={place}", f"-max={volumes}", f"-master={self._endpoint}",
+             f"-port.grpc={grpc}", f"-dir={place}", "-max=30", f"-master={self._endpoint}",
              "-preStopSeconds=0"], self._directory / "weed.log", self._directory,
         )  # fmt: skip
-        return f"http://127.0.0.1:{port}"
 
-    def put(self, contents: Sequence[bytes]) -> list[str]:
-        """Store these files; their paths on the volume server."""
-        fid = self._assign(len(contents))["fid"]
-        fids = [fid, *(f"{fid}_{number}" for number in range(1, len(contents)))]
-        for each, content in zip(fids, contents, strict=True):
-            request = urllib.request.Request(f"{self.volume}/{each}", content, method="POST")
-            request.add_header("Content-Type", "application/octet-stream")
-            with urllib.request.urlopen(request, timeout=10) as reply:
-                reply.read()
-        self.lookup = f"/dir/lookup?volumeId={fid.partition(',')[0]}"
-        return [f"/{each}" for each in fids]
-
-    def _assign(self, count: int, more: str = "") -> dict[str, Any]:
+    def _assign(self) -> dict[str, Any]:
         try:
-            url = f"{self.master}/dir/assign?count={count}{more}"
+            url = f"{self.master}/dir/assign?count=1&replication=001"
             with urllib.request.urlopen(url, timeout=10) as reply:
                 told: dict[str, Any] = json.load(reply)
                 return told
         except (OSError, ValueError):
             return {}
-
-
-class SeaweedS3(SeaweedFS):
-    """With a filer that stores two copies, and `weed s3` at `url`, which checks signatures."""
-
-    def __init__(self, directory: Path) -> None:
-        # A bucket gets several volumes of its own.
-        super().__init__(directory, volumes=2, volumes_each=32)
-        self.access_key, self.secret_key = secrets.token_hex(10), secrets.token_hex(20)
-        self.url = ""
-
-    def _start(self) -> None:
-        super()._start()
-        credentials = [{"accessKey": self.access_key, "secretKey": self.secret_key}]
-        identity = {"name": "bench", "credentials": credentials, "actions": ["Admin"]}
-        (self._directory / "s3.json").write_text(json.dumps({"identities": [identity]}), "utf-8")
-        master = f"-master={self._endpoint}"
-        port, grpc = self._add("filer", "-ip=127.0.0.1", master, "-defaultReplicaPlacement=001")
-        filer = f"-filer=127.0.0.1:{port}.{grpc}"
-        # Of these, a release refuses those that it does not have.
-        usage = _run_to_its_end([self._program, "s3", "-h"], _START_S).stderr.split()
-        newer = {"-ip": "127.0.0.1", "-port.iceberg": "0", "-port.lance": "0"}
-        flags = [f"{flag}={value}" for flag, value in newer.items() if flag in usage]
-        port, _ = self._add("s3", filer, "-config=s3.json", *flags)
-        self.url = f"http://127.0.0.1:{port}"
-
-    def _add(self, role: str, *flags: str) -> tuple[int, int]:
-        """Its ports for HTTP and gRPC, once it answers."""
-        port, grpc, log = free_port(), free_port(), self._directory / "weed.log"
-        self._run(
-            [self._program, role, "-ip.bind=127.0.0.1", f"-port={port}",
-             f"-port.grpc={grpc}", f"-localSocket={role}.sock", *flags], log, self._directory,
-        )  # fmt: skip
-        self._await(lambda: answers(f"http://127.0.0.1:{port}/"), log)
-        return port, grpc
-
-    @property
-    def nodes(self) -> list[tuple[str, int]]:
-        *below, (_, filer), (_, s3) = super().nodes
-        return [*below, ("filer", filer), ("s3", s3)]
-
-    def close(self) -> None:
-        """At once, since their data are thrown away."""
-        for process in self._processes:
-            process.kill()
-        super().close()
 
 
 def parse_benchmark(said: str) -> Benchmarked | None:
@@ -495,19 +322,6 @@ def find(name: str, package: str, beside: Path | None = None) -> str:
     if found is None:
         raise Missing(f"{name} ({package})")
     return found
-
-
-def self_signed(directory: Path) -> Path:
-    """A file with a new certificate and its key."""
-    pem = directory / "localhost.pem"
-    command = [
-        *(find("openssl", "Debian package openssl"), "req", "-x509", "-nodes", "-subj", "/CN=localhost"),
-        *("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-keyout", str(pem), "-out", str(pem)),
-    ]
-    done = _run_to_its_end(command, _START_S)
-    if done.returncode:
-        raise Missing(f"openssl failed to create a certificate: {done.stderr.strip()[-300:]}")
-    return pem
 
 
 def free_port() -> int:

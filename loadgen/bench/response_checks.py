@@ -1,7 +1,6 @@
 """Checks that a server answers the generated requests as intended, before it is measured.
 
-wrk counts only statuses of 400 and above as errors. It would not notice a redirect, an uncompressed body, or
-a 200 in place of a 304.
+wrk counts only statuses of 400 and above as errors. It would not notice a redirect or an uncompressed body.
 """
 
 import socket
@@ -14,11 +13,9 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from loadgen.bench.driving import DriverFailed
-from loadgen.bench.traffic import Browsers, Traffic
+from loadgen.bench.traffic import Browsers
 
 _TIMEOUT_S: Final = 30.0
-_SAMPLE_REQUESTS: Final = 200
-_REDIRECTS: Final = (302, 307)
 
 
 @dataclass(frozen=True)
@@ -55,17 +52,14 @@ def _connect(url: str) -> socket.socket:
     return context.wrap_socket(connection)
 
 
-def check_files(
-    browsers: Browsers, files: Mapping[str, bytes], compressed: Collection[str] = ()
-) -> dict[str, str]:
-    """Request every file once. Return the header lines with which a browser would revalidate each path.
+def check_files(browsers: Browsers, files: Mapping[str, bytes], compressed: Collection[str] = ()) -> None:
+    """Request every file once.
 
     Raises DriverFailed unless each response is a 200 with an ETag, and has a compressed body for the paths in
     `compressed`, and either a compressed body or the file's bytes for the others.
     """
     traffic = browsers.traffic(list(files))
     responses = fetch(browsers.url, [traffic.request(number) for number in range(len(files))])
-    validators = {}
     for (path, content), response in zip(files.items(), responses, strict=True):
         url, headers = browsers.url + path, response.headers
         is_compressed = "Content-Encoding" in headers and 0 < len(response.body) < len(content)
@@ -77,25 +71,6 @@ def check_files(
             raise DriverFailed(f"{url} returned a body that differs from the file")
         if "ETag" not in headers:
             raise DriverFailed(f"{url} returned no ETag, so it cannot be revalidated")
-        validators[path] = f"If-None-Match: {headers['ETag']}\r\n"
-        if "Last-Modified" in headers:
-            validators[path] += f"If-Modified-Since: {headers['Last-Modified']}\r\n"
-    return validators
-
-
-def check_statuses(url: str, traffic: Traffic, *, redirects: bool = False) -> None:
-    """Raise DriverFailed unless the first requests get 304 if they are conditional, and 200 otherwise.
-
-    With `redirects`, each of them must get a redirect instead.
-    """
-    requests = [traffic.request(number) for number in range(_SAMPLE_REQUESTS)]
-    for request, response in zip(requests, fetch(url, requests), strict=True):
-        expected = _REDIRECTS if redirects else (304 if "\r\nIf-None-Match: " in request else 200,)
-        if response.status not in expected:
-            raise DriverFailed(
-                f"{request.splitlines()[0]} at {url} returned status {response.status}, "
-                f"expected {' or '.join(map(str, expected))}"
-            )
 
 
 def cookie_set_by(url: str, page: str) -> str:

@@ -1,12 +1,11 @@
 """A run of the bench: what every stage is given, and what they add to.
 
 What lives here: sizes, the directory, the result under way, and looking who else uses the machine while
-something is measured. What must not: the stages (stages, growth), what it comes to (figures).
+something is measured. What must not: the stages (stages), what it comes to (figures).
 """
 
 import os
 import platform
-import random
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -17,15 +16,13 @@ import psutil
 from msgspec import Struct
 
 from dws.protocol.limits import GIB, KIB, MIB
-from loadgen.bench.driving import DriverFailed, Measured, drive
+from loadgen.bench.driving import Measured
 from loadgen.bench.figures import BUSY_SHARE, Machine, Result, Series
-from loadgen.bench.jobs import Job
 from loadgen.bench.quiet import Looks
 from loadgen.bench.text import figure_text
 from patterns.zeromq import interrupts
 
 _QUIET_S: Final = 1.0
-_NOISE_MIB: Final = 64
 #: Who is named when the machine is busy.
 _TOLD: Final = 3
 
@@ -38,15 +35,11 @@ class Sizes(Struct, frozen=True, kw_only=True):
     pages: int = 10_000
     page_bytes: int = 4 * KIB
     large_bytes: int = GIB
-    http_large_bytes: int = 256 * MIB
     disk_pages: int = 20_000
     """More than an HTTP process holds in memory."""
     weed_files: int = 1_500
     """A second, in the first round; then what it did in the round before."""
     listed_objects: int = 100_000
-    grow_few: int = 1_000
-    grow_many: int = 1_000_000
-    overwritten: int = 20_000
     many_files: int = 2_000_000
     photos: int = 250
     restored_bytes: int = 800_000_000
@@ -55,12 +48,9 @@ class Sizes(Struct, frozen=True, kw_only=True):
 SMALL: Final = Sizes(
     pages=1_000,
     large_bytes=32 * MIB,
-    http_large_bytes=16 * MIB,
     disk_pages=2_000,
     weed_files=500,
     listed_objects=2_000,
-    grow_many=20_000,
-    overwritten=1_000,
     many_files=10_000,
     photos=4,
     restored_bytes=12_000_000,
@@ -91,18 +81,6 @@ class Run:
         return not self.keys.isdisjoint(keys)
 
     # -- measuring -----------------------------------------------------------------------------
-
-    def drive(self, key: str, jobs: Sequence[Job], nodes: Sequence[tuple[str, int]] = ()) -> Measured:
-        """Measure one key, unless it is not wanted, and note its rate and CPU."""
-        if key not in self.keys:
-            return Measured(0.0, 0)
-        with self.watched():
-            try:
-                measured = drive(jobs, nodes)
-            except DriverFailed as error:
-                measured = Measured(0.0, 0, bad=1, problem=str(error))
-        self.note(key, measured.rate, measured)
-        return measured
 
     def note(self, key: str, value: float, measured: Measured | None = None) -> None:
         """One round's figure of a key."""
@@ -173,16 +151,6 @@ def make_machine(directory: Path) -> Machine:
         load_before=os.getloadavg()[0],
         storage=_storage(directory),
     )
-
-
-def write_noise(path: Path, size_bytes: int) -> None:
-    """A file that nothing compresses."""
-    drawn = random.Random(1)
-    blocks = [drawn.randbytes(MIB) for _ in range(min(_NOISE_MIB, size_bytes // MIB))]
-    with path.open("wb") as file:
-        for number in range(size_bytes // MIB):
-            interrupts.check()
-            file.write(blocks[number % len(blocks)])
 
 
 def _storage(directory: Path) -> str:

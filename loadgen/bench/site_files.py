@@ -1,6 +1,5 @@
 """The files that the benchmark serves: those of a real site, and random ones."""
 
-import gzip
 import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -41,9 +40,7 @@ def html_pages(files: Mapping[str, bytes]) -> list[str]:
     return [path for path in files if destination_of(path) == "document" and not path.endswith(".txt")]
 
 
-def precompress(
-    files: Mapping[str, bytes], compress: Callable[[bytes], bytes] = lambda body: gzip.compress(body, 6)
-) -> dict[str, bytes]:
+def precompress(files: Mapping[str, bytes], compress: Callable[[bytes], bytes]) -> dict[str, bytes]:
     """Return the compressed form of each text file that gets smaller, by the file's own path."""
     encoded = {path: compress(body) for path, body in files.items() if path.endswith(_TEXT_SUFFIXES)}
     return {path: body for path, body in encoded.items() if len(body) < len(files[path])}

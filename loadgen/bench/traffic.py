@@ -4,7 +4,7 @@ All random choices have fixed seeds, so every server gets the same pages in the 
 """
 
 import random
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import PurePosixPath
 from typing import Final
@@ -67,10 +67,6 @@ def draw_evenly(paths: Sequence[str], count: int = PAGE_DRAWS) -> list[str]:
     return random.Random("even").choices(paths, k=count)
 
 
-def draw_each_once(paths: Sequence[str]) -> list[str]:
-    return random.Random("once").sample(paths, len(paths))
-
-
 class Browsers:
     """The visitors of one site on one server.
 
@@ -89,23 +85,10 @@ class Browsers:
         referrers = draw_by_zipf(referring_paths, _REFERRER_DRAWS)
         self._referrers = [f"Referer: {url}{quote(path)}\r\n" for path in referrers]
 
-    def traffic(
-        self,
-        paths: Sequence[str],
-        revalidating_share: float = 0.0,
-        validators: Mapping[str, str] | None = None,
-    ) -> Traffic:
-        """Return GET requests for `paths`, in order.
-
-        Args:
-            revalidating_share: The share of requests that are conditional, from 0 to 1.
-            validators: The conditional header lines for each path. Required if any request is conditional.
-        """
-        rng = random.Random("revalidation")
-        plain = {path: self._page_fields(path) for path in set(paths)}
-        conditional = {path: plain[path] + validators[path] for path in plain} if validators else {}
-        pages = [(conditional if rng.random() < revalidating_share else plain)[path] for path in paths]
-        return Traffic((pages, self._referrers, self._visitors))
+    def traffic(self, paths: Sequence[str]) -> Traffic:
+        """Return GET requests for `paths`, in order."""
+        fields = {path: self._page_fields(path) for path in set(paths)}
+        return Traffic(([fields[path] for path in paths], self._referrers, self._visitors))
 
     def _page_fields(self, path: str) -> str:
         destination = destination_of(path)

@@ -1,5 +1,6 @@
 """Real SeaweedFS and Garage servers on loopback. A test is skipped if its server is not installed."""
 
+import json
 import os
 import secrets
 import shutil
@@ -10,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from loadgen.bench.peers import SeaweedS3, answers
+from loadgen.bench.peers import SeaweedFS, answers
 from tests.support.minio_server import S3Server
 from tests.support.ports import free_port
 from tests.support.waiting import until
@@ -28,6 +29,46 @@ rpc_secret = "{secret}"
 s3_region = "us-east-1"
 api_bind_addr = "{address}"
 """
+
+
+class SeaweedS3(SeaweedFS):
+    """With a filer that stores two copies, and `weed s3` at `url`, which checks signatures."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory)
+        self.access_key, self.secret_key = secrets.token_hex(10), secrets.token_hex(20)
+        self.url = ""
+
+    def _start(self) -> None:
+        super()._start()
+        credentials = [{"accessKey": self.access_key, "secretKey": self.secret_key}]
+        identity = {"name": "bench", "credentials": credentials, "actions": ["Admin"]}
+        (self._directory / "s3.json").write_text(json.dumps({"identities": [identity]}), "utf-8")
+        master = f"-master={self._endpoint}"
+        port, grpc = self._add("filer", "-ip=127.0.0.1", master, "-defaultReplicaPlacement=001")
+        filer = f"-filer=127.0.0.1:{port}.{grpc}"
+        # Of these, a release refuses those that it does not have.
+        usage = subprocess.run([self._program, "s3", "-h"], capture_output=True, text=True, check=False)
+        newer = {"-ip": "127.0.0.1", "-port.iceberg": "0", "-port.lance": "0"}
+        flags = [f"{flag}={value}" for flag, value in newer.items() if flag in usage.stderr.split()]
+        port, _ = self._add("s3", filer, "-config=s3.json", *flags)
+        self.url = f"http://127.0.0.1:{port}"
+
+    def _add(self, role: str, *flags: str) -> tuple[int, int]:
+        """Its ports for HTTP and gRPC, once it answers."""
+        port, grpc, log = free_port(), free_port(), self._directory / "weed.log"
+        self._run(
+            [self._program, role, "-ip.bind=127.0.0.1", f"-port={port}",
+             f"-port.grpc={grpc}", f"-localSocket={role}.sock", *flags], log, self._directory,
+        )  # fmt: skip
+        self._await(lambda: answers(f"http://127.0.0.1:{port}/"), log)
+        return port, grpc
+
+    def close(self) -> None:
+        """At once, since their data are thrown away."""
+        for process in self._processes:
+            process.kill()
+        super().close()
 
 
 @contextmanager

@@ -5,7 +5,7 @@ import random
 import secrets
 import shutil
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
@@ -15,7 +15,7 @@ from dws.protocol.limits import BATCH_MAX_PAGES, KIB, MIB
 from loadgen.bench import bucket, table
 from loadgen.bench.comparison import in_turn
 from loadgen.bench.driving import DriverFailed
-from loadgen.bench.one_host.commands import measure_command, time_command
+from loadgen.bench.one_host.commands import measure_command
 from loadgen.bench.one_host.large_files import write_random
 from loadgen.bench.one_host.servers import ACCESS_KEY, DWS, DwsHost, MinIO, s3_environment
 from loadgen.bench.peers import find, output_of
@@ -26,7 +26,6 @@ from loadgen.drill.line_process import LineProcess
 from patterns.zeromq import interrupts
 
 _TARGET: Final = f"s3://{bucket.NAME}/dws"
-_LOCAL_OPTIONS: Final = {"directory": ("--encrypt",), "plain": ()}
 _TIMEOUT_S: Final = 300.0
 _FOLDERS: Final = 100
 _EXCERPT_BYTES: Final = 4 * KIB
@@ -37,6 +36,7 @@ _MIX: Final = (
     ("log", 0.15, 8 * MIB, True),
     ("mp4", 0.35, 48 * MIB, False),
 )
+_RESTORED_FILE_BYTES: Final = 400_000
 _ROUND_TRIP_S: Final = 0.05
 #: restic's default is five connections, and its lock takes several round trips.
 _RESTIC_TUNING: Final = ("--no-lock", "--option", "s3.connections=16")
@@ -61,7 +61,6 @@ class _Testbed:
         self._store = store
         self.store_url = store.s3_url
         self._run = run
-        self._directory = directory
         self._environment = host.client_variables | s3_environment(store, directory)
         self._environment["RESTIC_PASSWORD"] = secrets.token_hex()
         self._environment["DWS_BACKUP_KEY"] = self.output_of(*DWS, "backup-key").strip()
@@ -88,21 +87,6 @@ class _Testbed:
     def back_up(self) -> _Cost:
         return self.measure(*DWS, "backup", _TARGET)
 
-    def time_local_backup(self, kind: str) -> float:
-        """Return the duration of a backup to a directory. `kind` is a key of `_LOCAL_OPTIONS`."""
-        command = (*DWS, "backup", str(self._directory / kind), *_LOCAL_OPTIONS[kind])
-        return time_command(self._run, command, self._environment)[0]
-
-    def time_full_restore(self, source: Path | None) -> float:
-        """Return the duration of a restore to a new host of the release in `source`, and check the pages."""
-        host = DwsHost(self._run, self._directory / "restored", source=source)
-        with host, host.client(_TIMEOUT_S) as client:
-            environment = self._environment | host.client_variables
-            elapsed_s, _ = time_command(self._run, (*DWS, "restore", _TARGET), environment)
-            if {record.name: record.digest for record in client.list("/site-")} != self._digests("/site-"):
-                raise DriverFailed("the restored pages differ from the original ones")
-        return elapsed_s
-
     def restore(self, folder: str) -> _Cost:
         """Remove a folder, measure its restore, and check the restored pages."""
         before = self._digests(folder)
@@ -120,11 +104,10 @@ class _Testbed:
 
 
 @contextmanager
-def _testbed(run: Run, directory: Path, source: Path | None = None) -> Iterator[_Testbed]:
-    directory.mkdir(exist_ok=True)
+def _testbed(run: Run, directory: Path) -> Iterator[_Testbed]:
     with (
         MinIO(run, directory / "minio") as store,
-        DwsHost(run, directory / "host", source=source) as host,
+        DwsHost(run, directory / "host") as host,
         host.client(_TIMEOUT_S) as client,
     ):
         client.internal.disable_upload_warnings()  # It would name each of the 100 public folders.
@@ -162,44 +145,16 @@ def measure_small_pages(run: Run, directory: Path) -> None:
     count, texts = run.sizes.listed_objects, _Texts(run)
     run.say(f"backups of {count:,} small pages")
     names = sorted(f"/site-{number % _FOLDERS}/page-{number}.html" for number in range(count))
-    # The releases, by the prefix of their rows.
-    sources: dict[str, Path | None] = {"": None}
-    if not run.baseline:
-        run.lacks(tuple(table.BACKUP_BASELINE), "the source tree of another dws release (--baseline)")
-    elif run.wants(*table.BACKUP_BASELINE):
-        sources["baseline-"] = run.baseline
-    with ExitStack() as stack:
-        testbeds = {}
-        for side, source in in_turn(run, list(sources.items())):
-            testbeds[side] = stack.enter_context(_testbed(run, directory / f"{side}pages", source))
-            _put_pages(testbeds[side].client, names, texts)
-        _measure_first_backups(run, testbeds)
-        for side, testbed in testbeds.items():
-            if run.wants(key := f"{side}restore-all-time"):
-                run.note(key, testbed.time_full_restore(sources[side]))
-        _put_pages(testbeds[""].client, random.Random(1).sample(names, count // 100), texts)
-        _measure_next_backups(run, testbeds[""])
-
-
-def _measure_first_backups(run: Run, testbeds: dict[str, _Testbed]) -> None:
-    for side, testbed in testbeds.items():
+    with _testbed(run, directory) as testbed:
+        _put_pages(testbed.client, names, texts)
         cost = testbed.back_up()
         figures = {"requests": cost.requests, "first": cost.uploaded_mb, "first-time": cost.elapsed_s}
-        _note(run, {f"{side}backup-{row}": figure for row, figure in figures.items()})
-    for kind in _LOCAL_OPTIONS:
-        for side, testbed in testbeds.items():
-            if run.wants(key := f"{side}{kind}-first-time", f"{side}{kind}-next-time"):
-                _note(run, {key: testbed.time_local_backup(kind)})
-
-
-def _measure_next_backups(run: Run, testbed: _Testbed) -> None:
-    cost = testbed.back_up()
-    _note(run, {"backup-next": cost.uploaded_mb, "backup-next-time": cost.elapsed_s})
-    for kind in _LOCAL_OPTIONS:
-        if run.wants(key := f"{kind}-next-time"):
-            run.note(key, testbed.time_local_backup(kind))
-    if run.wants("restore-folder"):
-        run.note("restore-folder", testbed.restore("/site-50/").downloaded_mb)
+        _note(run, {f"backup-{row}": figure for row, figure in figures.items()})
+        _put_pages(testbed.client, random.Random(1).sample(names, count // 100), texts)
+        cost = testbed.back_up()
+        _note(run, {"backup-next": cost.uploaded_mb, "backup-next-time": cost.elapsed_s})
+        if run.wants("restore-folder"):
+            run.note("restore-folder", testbed.restore("/site-50/").downloaded_mb)
 
 
 def _write_mixed_files(root: Path, total_bytes: int, texts: _Texts) -> None:
@@ -231,19 +186,11 @@ def measure_mixed_files(run: Run, directory: Path) -> None:
 
 
 def measure_distant_restore(run: Run, directory: Path) -> None:
-    for size, size_bytes in {"400k": 400_000, "3m": 3_000_000}.items():
-        if any(run.wants(key) for key in table.DISTANT_RESTORE if size in key):
-            run.say(f"a restore of files of {size_bytes:,} bytes from a distant store: dws, and restic")
-            for side, cost in _distant_restores(run, directory / size, size_bytes):
-                _note(run, {f"{side}-{size}": cost.elapsed_s, f"{side}-{size}-memory": cost.memory_mb})
-            shutil.rmtree(directory / size)
-
-
-def _distant_restores(run: Run, directory: Path, size_bytes: int) -> list[tuple[str, _Cost]]:
+    run.say(f"a restore of files of {_RESTORED_FILE_BYTES:,} bytes from a distant store: dws, and restic")
     program, files = find("restic", "conda-forge package restic"), directory / "files"
-    for number in range(run.sizes.restored_bytes // size_bytes):
+    for number in range(run.sizes.restored_bytes // _RESTORED_FILE_BYTES):
         interrupts.check()
-        write_files(files, {f"{number}.jpg": os.urandom(size_bytes)})
+        write_files(files, {f"{number}.jpg": os.urandom(_RESTORED_FILE_BYTES)})
     with _testbed(run, directory) as testbed, LineProcess(round_trip_s=_ROUND_TRIP_S) as line:
         run.result.versions["restic"] = testbed.output_of(program, "version").split()[1]
         restic = (program, "--repo", f"s3:{testbed.reach_store_through(line)}/{bucket.NAME}/restic")
@@ -253,10 +200,9 @@ def _distant_restores(run: Run, directory: Path, size_bytes: int) -> list[tuple[
         testbed.back_up()
         shutil.rmtree(files)
         command = (*restic, *_RESTIC_TUNING, "restore", "latest", "--target", str(files))
-        return [
-            (side, testbed.measure(*command) if side == "restic" else testbed.restore("/files/"))
-            for side in in_turn(run, ["restore", "restic"])
-        ]
+        for side in in_turn(run, ["restore", "restic"]):
+            cost = testbed.measure(*command) if side == "restic" else testbed.restore("/files/")
+            _note(run, {f"{side}-400k": cost.elapsed_s, f"{side}-400k-memory": cost.memory_mb})
 
 
 def measure_memory(run: Run, directory: Path) -> None:
@@ -272,7 +218,7 @@ def measure_memory(run: Run, directory: Path) -> None:
 
 
 BACKUP_STAGES: Final[Stages] = (
-    ((*table.BACKUP_PAGES, *table.BACKUP_BASELINE), measure_small_pages),
+    (tuple(table.BACKUP_PAGES), measure_small_pages),
     (tuple(table.BACKUP_MIXED), measure_mixed_files),
     (tuple(table.BACKUP_MEMORY), measure_memory),
     (tuple(table.DISTANT_RESTORE), measure_distant_restore),

@@ -51,7 +51,7 @@ async def _measure(run: Run, side: Side, name: str, crowd: Awaitable[CrowdResult
     with peak_family_memory(side.processes) as peak:
         failures, longest_wait_s = await crowd
     causes = ", ".join(f"{count} × {cause}" for cause, count in failures.most_common())
-    measured = Measured(0.0, 0, bad=failures.total(), problem=causes)
+    measured = Measured(bad=failures.total(), problem=causes)
     figures = {"failed": failures.total(), "wait": longest_wait_s, "memory": peak.total_bytes / MIB}
     for figure, value in figures.items():
         if run.wants(key := f"{side.name}-{name}-{figure}"):

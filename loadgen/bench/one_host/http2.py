@@ -36,7 +36,7 @@ _SUMMARY: Final = re.compile(
 
 
 def parse_h2load(output: str) -> Asked:
-    """Return the result in h2load's output, without latencies. Only the bytes of bodies are counted.
+    """Return the result in h2load's output. Only the bytes of bodies are counted.
 
     Raises DriverFailed unless the protocol was HTTP/2, and every request got a whole 2xx response.
     """
@@ -48,7 +48,7 @@ def parse_h2load(output: str) -> Asked:
     if good < total:
         raise DriverFailed(f"only {good:,} of h2load's {total:,} requests got a whole 2xx response")
     duration_us = round(float(found["duration"]) * _MICROSECONDS[found["unit"]])
-    return Asked(total, int(found["body_bytes"]), duration_us, status=0, failed=0, p50_us=0, p99_us=0)
+    return Asked(total, int(found["body_bytes"]), duration_us, status=0, failed=0)
 
 
 class _H2load:
@@ -81,8 +81,8 @@ class _H2load:
         if (received := self._request(self._paths, 1).bytes) != expected:
             raise DriverFailed(f"{url} sent {received:,} bytes over HTTP/2, but {expected:,} over HTTP/1.1")
 
-    def send(self, connections: int, count: int = 0) -> Asked:
-        paths = islice(self._drawn_paths, (count or _TURN_REQUESTS) // connections)
+    def send(self, connections: int) -> Asked:
+        paths = islice(self._drawn_paths, _TURN_REQUESTS // connections)
         return self._request(list(paths), connections)
 
     def _request(self, paths: Sequence[str], connections: int) -> Asked:

@@ -20,7 +20,6 @@ from loadgen.bench.run import Run
 from loadgen.bench.site_files import write_random_files
 from loadgen.bench.stages import Stages
 
-_ROWS: Final = (*table.IMPORT, *table.IMPORT_BASELINE)
 _BUCKET: Final = "moved"
 _IMPORT: Final = (*DWS, "import", f"s3://{_BUCKET}", "--yes")
 _SMALL_FOLDERS: Final = 20
@@ -84,23 +83,15 @@ def _mirror(run: Run, environment: Mapping[str, str]) -> dict[str, float]:
 
 def measure_import(run: Run, directory: Path) -> None:
     run.say("a move from MinIO")
-    releases: dict[str, Path | None] = {"import": None, "mirror": None}
-    if run.baseline:
-        releases["baseline"] = run.baseline
-    else:
-        run.lacks(tuple(table.IMPORT_BASELINE), "the source tree of another dws release (--baseline)")
     with MinIO(run, directory / "minio") as source:
         environment = s3_environment(source, directory) | {"MC_HOST_old": _mc_alias(source)}
         digests = _fill_source(run, directory / "files", environment)
-        for side in in_turn(run, list(releases), 0):
-            if not run.wants(*(key for key in _ROWS if key.startswith(side))):
+        for side in in_turn(run, ["import", "mirror"]):
+            if not run.wants(*(key for key in table.IMPORT if key.startswith(side))):
                 continue
-            host = DwsHost(run, directory / side, source=releases[side])
-            with host, host.client(_TIMEOUT_S) as client:
+            with DwsHost(run, directory / side) as host, host.client(_TIMEOUT_S) as client:
                 variables = environment | host.client_variables | {"MC_HOST_new": _mc_alias(host)}
                 figures = _mirror(run, variables) if side == "mirror" else _import(run, source, variables)
-                if side == "baseline":
-                    figures = {"baseline-import-time": figures["import-time"]}
                 if {record.name: record.digest for record in client.list(f"/{_BUCKET}/")} != digests:
                     raise DriverFailed(f"{side}: the objects in dws differ from those in MinIO")
             shutil.rmtree(directory / side)
@@ -108,4 +99,4 @@ def measure_import(run: Run, directory: Path) -> None:
                 run.note(key, figures[key])
 
 
-IMPORT_STAGES: Final[Stages] = ((_ROWS, measure_import),)
+IMPORT_STAGES: Final[Stages] = ((tuple(table.IMPORT), measure_import),)

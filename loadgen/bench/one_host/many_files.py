@@ -55,7 +55,7 @@ class _Trial:
             problems.append(str(error))
         if kills := kills_in(self._cgroup):
             problems.append(f"the kernel killed {kills} processes")
-        self._note("stored", self._stored, Measured(0.0, 0, bad=len(problems), problem="; ".join(problems)))
+        self._note("stored", self._stored, Measured(bad=len(problems), problem="; ".join(problems)))
 
     def _fill(self) -> None:
         count, tenth = self._count, self._count // 10

@@ -189,7 +189,7 @@ def measure_proxies(run: Run, directory: Path) -> None:
     root, form = directory / "root", directory / "form"
     root.mkdir()
     form.write_bytes(b"a=1&" * (_FORM_BYTES // 4))
-    write_random(root / "large", run.sizes.http_large_bytes if run.result.small else _LARGE_BYTES)
+    write_random(root / "large", 16 * MIB if run.result.small else _LARGE_BYTES)
     certificate = self_signed(directory / "server", LOOPBACK)
     jobs: dict[str, Callable[[_Visitor], object]] = {
         "gets": _Visitor.request, "posts": lambda visitor: visitor.request("-d", str(form)),

@@ -12,9 +12,9 @@ import pytest
 from dws.errors import NotFound, TimedOut
 from dws.protocol.limits import MIB
 from dws.stores.catalog.catalog_file import CatalogFile
+from dws.stores.catalog.catalog_store import LmdbCatalogStore
 from dws.stores.catalog.replay import replayed
 from dws.stores.store_directory import CATALOG_NAME
-from loadgen.bench.growth import forget_locations
 from tests.support.launcher.launch import NodeCluster
 from tests.support.launcher.wire import Wire
 from tests.support.waiting import until
@@ -124,6 +124,16 @@ def test_acknowledged_puts_survive_killing_all_nodes_at_once(cluster: Make) -> N
         assert all(stat is not None and len(stat.holders) >= 2 for stat in stats)
     for name in random.Random(3).sample(sorted(acknowledged), 5):
         running.check_stored(name, acknowledged[name])
+
+
+def forget_locations(directory: Path) -> None:
+    """Make a stopped balancer read the page list of every web server at its next start."""
+    with closing(LmdbCatalogStore(directory)) as catalog_store, catalog_store.file.rows() as rows:
+        catalog_store.awaits_checkpoints = True
+        catalog = replayed(rows)
+        for server in list(catalog.inventories):
+            catalog.forget(server)
+        catalog_store.write_checkpoint(catalog.checkpoint())
 
 
 def saved_copies(directory: Path) -> int:

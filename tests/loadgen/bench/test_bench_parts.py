@@ -1,6 +1,7 @@
-"""The bench's parts: who counts as somebody else, what --only means, what weed says, drivers over pipes."""
+"""The bench's parts: who counts as somebody else, what --only means, what weed says."""
 
 import os
+import re
 import subprocess
 import sys
 import time
@@ -8,11 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from loadgen.bench import stages, table
+from loadgen.bench import callers, stages, table
 from loadgen.bench.bench import ALL_STAGES
-from loadgen.bench.driving import DriverFailed, drive, serving, together
 from loadgen.bench.figures import Machine, Result
-from loadgen.bench.jobs import Appends, Chunks, Commits, Done, Echoes, Lookups
 from loadgen.bench.peers import Missing, parse_benchmark
 from loadgen.bench.quiet import Looks, _Seen, cpu_of, descendants, others
 from loadgen.bench.run import SMALL, Run
@@ -64,13 +63,17 @@ def test_own_cpu_time_is_not_counted_as_foreign_load() -> None:
 
 
 def test_only_option_selects_keys_and_groups_in_measurement_order() -> None:
-    assert table.chosen(("weed-lookup", "lookup-1"), growth=False) == ["lookup-1", "weed-lookup"]
-    assert set(table.chosen(("http",), growth=False)) == set(table.GROUPS["http"])
-    assert table.chosen((), growth=False) == list(table.ROUNDS)
-    assert table.chosen((), growth=True) == [*table.ROUNDS, *table.GROWTH]
-    assert table.chosen(("lookup-1",), growth=True) == ["lookup-1", *table.GROWTH]
+    assert table.chosen(("weed-read", "tasks-read")) == ["tasks-read", "weed-read"]
+    assert table.chosen(("reads",)) == ["tasks-read", "weed-read"]
+    assert table.chosen(()) == list(table.ROUNDS)
     with pytest.raises(KeyError, match="lookup-2"):
-        table.chosen(("lookup-1", "lookup-2"), growth=False)
+        table.chosen(("tasks-read", "lookup-2"))
+
+
+def test_every_selection_in_the_manual_exists() -> None:
+    manual = (Path(__file__).parents[3] / "docs/reference/performance.md").read_text("utf-8")
+    selections = re.findall(r"--only ([\w-]+)", manual)
+    assert selections and all(table.chosen((selection,)) for selection in selections)
 
 
 def test_every_goal_and_group_names_keys_that_are_measured() -> None:
@@ -78,9 +81,9 @@ def test_every_goal_and_group_names_keys_that_are_measured() -> None:
         assert goal.subject in table.ALL and (not goal.peer or goal.peer in table.ALL)
     assert {key for keys in table.GROUPS.values() for key in keys} <= set(table.ALL)
     staged = [key for keys, _ in ALL_STAGES for key in keys]
-    assert sorted(staged) == sorted(table.ALL.keys() - table.GROWTH.keys())
+    assert sorted(staged) == sorted(table.ALL)
     assert len(table.goals_of(list(table.ALL))) == len(table.GOALS)
-    assert not table.goals_of(["lookup-1"])
+    assert not table.goals_of(["tasks-read"])
 
 
 SAID = """
@@ -104,47 +107,6 @@ def test_weed_benchmark_output_is_parsed_only_if_complete() -> None:
     assert parse_benchmark(SAID[: SAID.index("Requests per")]) is None
 
 
-# -- drivers ---------------------------------------------------------------------------------
-
-
-def test_combined_result_sums_rates_and_reports_cpu_per_unit() -> None:
-    found = together(
-        [Done(100, 2.0, 150, cpu_s=0.3), Done(60, 1.0, 50, cpu_s=0.1, bad=2, problem="no")], {"n": 0.4}
-    )
-    assert found.rate == 110 and found.units == 160 and found.bad == 2 and found.problem == "no"
-    assert found.cpu == {
-        "n": pytest.approx(2000),
-        "client 1": pytest.approx(1500),
-        "client 2": pytest.approx(500),
-    }
-
-
-@pytest.mark.slow
-def test_echo_driver_measures_rate_and_latency() -> None:
-    with serving("echo") as endpoint:
-        many = drive([Echoes(endpoint, 8, 64, 0.2, 0.05)])
-        alone = drive([Echoes(endpoint, 1, 64, 0.2, 0.05)])
-    assert many.rate > 0 and not many.bad
-    assert 0 < alone.p50_s <= alone.p99_s
-
-
-@pytest.mark.slow
-def test_chunk_commit_and_append_drivers_report_their_unit_counts(tmp_path: Path) -> None:
-    with serving("chunks") as endpoint:
-        assert drive([Chunks(endpoint, 20 << 20)]).units == 20 << 20
-    assert drive([Commits(str(tmp_path), 10, 4096, 0.1, 0.02)]).units % 10 == 0
-    assert drive([Appends(str(tmp_path), 1, 1, total_bytes=3 << 20)]).units == 3 << 20
-    assert not (tmp_path / "appended").exists()
-
-
-@pytest.mark.slow
-def test_failed_driver_raises_an_error_with_the_cause(tmp_path: Path) -> None:
-    with pytest.raises(DriverFailed, match=r"commits: .*no-such"):
-        drive([Commits(str(tmp_path / "no-such" / "place"), 1, 1, 0.1, 0.0)])
-    with pytest.raises(DriverFailed, match=r"lookups: .*no-names"):
-        drive([Lookups("tcp://127.0.0.1:9", str(tmp_path / "no-names"), 1, 1, 0.1, 0.0, 1)])
-
-
 # -- a round ---------------------------------------------------------------------------------
 
 
@@ -155,16 +117,16 @@ def test_a_missing_peer_is_named_and_the_others_are_measured(
     def missing(*_: object, **__: object) -> None:
         raise Missing("weed (conda-forge package seaweedfs)")
 
-    monkeypatch.setattr(stages, "SeaweedFS", missing)
-    keys = ["append", "weed-write", "weed-read"]
+    monkeypatch.setattr(callers, "SeaweedFS", missing)
+    keys = ["tasks-read", "weed-write", "weed-read"]
     result = Result(Machine(2, "", "", 0.0), 0.2, 0, {}, [table.series_of(key) for key in keys])
     said: list[str] = []
     run = Run(result, keys, tmp_path, SMALL, said.append)
-    stages.measure_round(run, stages.STAGES)
-    stages.measure_round(run, stages.STAGES)
+    stages.measure_round(run, callers.CALLER_STAGES)
+    stages.measure_round(run, callers.CALLER_STAGES)
     assert result.missing == ["weed (conda-forge package seaweedfs)"]
-    append, write, read = result.series
-    assert len(append.rates) == 2 and not write.rates
+    ours, write, read = result.series
+    assert len(ours.rates) == 2 and not write.rates
     assert write.problem == read.problem == "missing: weed (conda-forge package seaweedfs)"
     assert "  missing: weed (conda-forge package seaweedfs)" in said
     assert not list(tmp_path.iterdir())
@@ -188,14 +150,14 @@ def test_bench_usage_error_exits_with_2(
 
 
 def test_bench_refuses_an_unwritable_output_path(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["bench", "--only", "append", "--json", "/no/such/place.json"]) == 2
+    assert main(["bench", "--only", "tasks-read", "--json", "/no/such/place.json"]) == 2
     assert "/no/such" in capsys.readouterr().err
 
 
 def test_bench_help_lists_keys_exit_codes_and_examples(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["bench", "--help"]) == 0
     said = capsys.readouterr().out
-    assert "lookup-10" in said and "unreliable results" in said and "Examples" in said
+    assert "tasks-read" in said and "unreliable results" in said and "Examples" in said
 
 
 def test_cpu_time_is_summed_over_processes_with_the_same_name() -> None:

@@ -38,8 +38,7 @@ def small(data: Path, *more: str) -> list[str]:
 
 def test_small_run_measures_all_selected_keys_and_is_marked_unreliable(tmp_path: Path) -> None:
     made = tmp_path / "bench.json"
-    keys = ["echo", "lookup-1", "lookup-10", "read-10", "put-100", "up", "down", "threads-read", "tasks-put"]
-    keys.append("s3-written")
+    keys = ["tasks-read", "tasks-put"]
     only = [word for key in sorted(keys) for word in ("--only", key)]
     # Long enough for each to get something done on a machine that is busy.
     files = ["--json", str(made), "--html", str(tmp_path / "bench.html")]
@@ -53,14 +52,14 @@ def test_small_run_measures_all_selected_keys_and_is_marked_unreliable(tmp_path:
     assert all(
         len(one["rates"]) == 1 and one["rates"][0] > 0 and not one["bad"] for one in by_key.values()
     ), by_key
-    assert {"balancer", "web servers", "client"} <= by_key["read-10"]["cpu"].keys()
+    assert {"balancer", "web servers", "client"} <= by_key["tasks-read"]["cpu"].keys()
     assert not result["believed"] and all(one["ratio"] is None for one in result["outcomes"])
     assert {path.name for path in tmp_path.iterdir()} == {"bench.json", "bench.html"}
 
 
 def test_interrupted_run_is_reported_and_leaves_no_processes_or_files(tmp_path: Path) -> None:
     # Nothing but the signal ends it: one measurement takes ten minutes.
-    with running(*small(tmp_path, "--only", "cluster", "--json", "-", "--seconds", "600")) as process:
+    with running(*small(tmp_path, "--only", "tasks-read", "--json", "-", "--seconds", "600")) as process:
         program = psutil.Process(process.pid)
         waiting.until(
             lambda: any("loadgen.bench.driver" in name for name in commands(program)), "a measurement"
@@ -79,7 +78,7 @@ def test_interrupted_run_is_reported_and_leaves_no_processes_or_files(tmp_path: 
 
 def test_a_missing_program_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
-    with running(*small(tmp_path, "--only", "http-nginx-large")) as process:
+    with running(*small(tmp_path, "--only", "large-files")) as process:
         out, _ = process.communicate(timeout=60)
     assert process.returncode == 4
-    assert "note: missing: wrk (Debian package wrk)" in out
+    assert "note: missing: s5cmd (conda-forge package s5cmd)" in out

@@ -10,20 +10,20 @@ from pathlib import Path
 
 import pytest
 
-from loadgen.bench import browsers, table
+from loadgen.bench import table
 from loadgen.bench.comparison import Sender
 from loadgen.bench.driving import DriverFailed
 from loadgen.bench.figures import Machine, Result
-from loadgen.bench.response_checks import check_files, check_statuses
+from loadgen.bench.one_host.http2 import HTTP2_STAGES
+from loadgen.bench.response_checks import check_files
 from loadgen.bench.run import SMALL, Run
 from loadgen.bench.site_files import FILE_MAX_BYTES, FILE_MIN_BYTES, precompress, read_site, write_files
 from loadgen.bench.stages import measure_round
-from loadgen.bench.traffic import VISITORS, Browsers, draw_by_zipf, draw_each_once, draw_evenly
+from loadgen.bench.traffic import VISITORS, Browsers, draw_by_zipf, draw_evenly
 from tests.loadgen.builders import serving
 
 URL = "http://127.0.0.1:8080/docs"
 PAGES = [f"/{number}.html" for number in range(100)]
-VALIDATORS = {path: f'If-None-Match: "{path}"\r\n' for path in PAGES}
 BODY = b"text " * 100
 
 
@@ -53,11 +53,6 @@ def test_random_page_selection_is_deterministic() -> None:
 def test_even_draws_favour_no_page() -> None:
     counts = Counter(draw_evenly(PAGES, 50_000))
     assert all(400 < counts[path] < 600 for path in PAGES)
-
-
-def test_first_reads_select_each_page_once_in_shuffled_order() -> None:
-    drawn = draw_each_once(PAGES)
-    assert drawn != PAGES and sorted(drawn) == sorted(PAGES)
 
 
 @pytest.mark.parametrize(
@@ -93,44 +88,22 @@ def test_cookies_and_referrers_vary_and_include_the_site_cookie() -> None:
     assert len(set(requests)) > 0.99 * len(requests)
 
 
-@pytest.mark.parametrize(("share", "least", "most"), [(0.0, 0, 0), (0.4, 1_900, 2_100), (1.0, 5_000, 5_000)])
-def test_a_share_of_requests_carries_the_etag_of_its_own_page(share: float, least: int, most: int) -> None:
-    paths = draw_by_zipf(PAGES, 5_000)
-    traffic = browsers_of(URL).traffic(paths, share, VALIDATORS)
-    etags = [(path, fields_of(traffic.request(n)).get("If-None-Match")) for n, path in enumerate(paths)]
-    assert all(etag in (None, f'"{path}"') for path, etag in etags)
-    assert least <= sum(etag is not None for _, etag in etags) <= most
-
-
 def test_read_site_returns_only_visible_files_within_the_size_limits(tmp_path: Path) -> None:
     kept = {"/a/index.html": b"x" * FILE_MIN_BYTES, "/large.png": b"x" * FILE_MAX_BYTES}
     left_out = {"/tiny.js": b"x", "/huge.js": b"x" * (FILE_MAX_BYTES + 1), "/.git/config": BODY}
     write_files(tmp_path, kept | left_out)
     (tmp_path / "link.html").symlink_to(tmp_path / "a/index.html")
     assert read_site(tmp_path) == kept
-    assert list(precompress(kept)) == ["/a/index.html"]
+    assert list(precompress(kept, gzip.compress)) == ["/a/index.html"]
 
 
 def test_without_a_site_the_rows_are_skipped_with_a_remedy(tmp_path: Path) -> None:
-    keys = ["browser-first", "nginx-first"]
+    keys = ["host-h2", "caddy-h2"]
     result = Result(Machine(2, "", "", 0.0), 1, 0, {}, [table.series_of(key) for key in keys])
-    measure_round(Run(result, keys, tmp_path, SMALL, print, tmp_path / "none"), browsers.BROWSER_STAGES)
+    measure_round(Run(result, keys, tmp_path, SMALL, print, tmp_path / "none"), HTTP2_STAGES)
     [message] = result.missing
     assert "python3.11-doc" in message and "--site" in message
     assert not any(series.rates for series in result.series)
-
-
-def test_browsers_group_covers_its_goals_and_runs_by_default() -> None:
-    keys = table.chosen(("browsers",), growth=False)
-    wanted = Counter(goal.wanted for goal in table.goals_of(keys))
-    assert (wanted[0.7], wanted[0.35], wanted[1.2]) == (7, 2, 1)
-    assert set(keys) <= set(table.chosen((), growth=False))
-
-
-def test_old_benchmark_key_is_an_alias_for_its_replacement() -> None:
-    assert table.chosen(("http-disk-first", "http-proxy"), growth=False) == ["browser-first", "first-read"]
-    assert set(table.ALIASES.values()) <= set(table.ALL)
-    assert not table.ALIASES.keys() & {*table.ALL, *table.GROUPS}
 
 
 class Site(ThreadingHTTPServer):
@@ -141,7 +114,7 @@ class Site(ThreadingHTTPServer):
         self.url = f"http://127.0.0.1:{self.server_port}"
         self.paths: list[str] = []
         self.status = 200
-        self.compresses = self.revalidates = True
+        self.compresses = True
 
     def handle_error(self, request: object, client_address: object) -> None:
         """Ignore the connections that wrk resets when it ends."""
@@ -155,9 +128,8 @@ class Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         site, etag = self.server, f'"{self.path}"'
         site.paths.append(self.path)
-        is_current = site.revalidates and self.headers["If-None-Match"] == etag
-        body = b"" if is_current else gzip.compress(BODY) if site.compresses else BODY
-        self.send_response_only(304 if is_current else site.status)
+        body = gzip.compress(BODY) if site.compresses else BODY
+        self.send_response_only(site.status)
         self.send_header("ETag", etag)
         self.send_header("Content-Length", str(len(body)))
         if site.compresses:
@@ -172,31 +144,21 @@ def site() -> Iterator[Site]:
         yield server
 
 
-def check_site(site: Site) -> dict[str, str]:
-    visitors = Browsers(site.url, PAGES)
-    validators = check_files(visitors, dict.fromkeys(PAGES, BODY), PAGES)
-    check_statuses(site.url, visitors.traffic(PAGES, 0.4, validators))
-    return validators
-
-
-def test_validators_are_the_etags_that_the_server_sent(site: Site) -> None:
-    assert check_site(site) == VALIDATORS
-
-
 @pytest.mark.parametrize(
     ("setting", "value", "message"),
     [
         ("status", 307, "status 307, expected 200"),
         ("compresses", False, "uncompressed body"),
-        ("revalidates", False, "status 200, expected 304"),
     ],
 )
 def test_a_server_that_answers_differently_fails_the_checks(
     site: Site, setting: str, value: object, message: str
 ) -> None:
+    files = dict.fromkeys(PAGES, BODY)
+    check_files(browsers_of(site.url), files, PAGES)
     setattr(site, setting, value)
     with pytest.raises(DriverFailed, match=message):
-        check_site(site)
+        check_files(browsers_of(site.url), files, PAGES)
 
 
 @pytest.mark.skipif(shutil.which("wrk") is None, reason="wrk is not installed here")

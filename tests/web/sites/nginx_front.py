@@ -5,6 +5,7 @@ from pathlib import Path
 
 from loadgen.bench.peers import Nginx
 from tests.support.launcher.supervised import ROOT
+from tests.support.ports import free_port
 from tests.web.sites.certificates import made
 
 
@@ -14,9 +15,13 @@ class Front(Nginx):
     def __init__(self, directory: Path, gateway: str) -> None:
         directory.mkdir()
         self.certificate = made(directory) / "one.pem"
-        both = directory / "both.pem"
-        both.write_bytes(self.certificate.read_bytes() + (directory / "one.key").read_bytes())
-        super().__init__(directory, directory, both)
         text = (ROOT / "docs/operations/reverse-proxy.md").read_text("utf-8")
         locations, _for_s3 = re.findall(r"^    location .*?(?=^\})", text, re.M | re.S)
-        self._passes_on += locations.replace("http://127.0.0.1:8080", gateway)
+        port = free_port()
+        self.https_url = f"https://127.0.0.1:{port}"
+        https = (
+            f"listen 127.0.0.1:{port} ssl; ssl_protocols TLSv1.2 TLSv1.3; "
+            f"ssl_certificate {self.certificate}; ssl_certificate_key {directory / 'one.key'};"
+        )
+        locations = locations.replace("http://127.0.0.1:8080", gateway)
+        super().__init__(directory, directory, server_config=f"{locations} {https}")

@@ -44,7 +44,7 @@ needs_slow_disk = pytest.mark.skipif(
 
 
 def measure(directory: Path, *only: str) -> Result:
-    keys = table.chosen(only, growth=False)
+    keys = table.chosen(only)
     result = Result(Machine(2, "", "", 0.0), 1, 0, {}, [table.series_of(key) for key in keys], small=True)
     write_files(directory / "site", {"/index.html": b"<p>Hello</p>" * 200, "/a b.png": bytes(range(256))})
     baseline = Path(__file__).parents[4]
@@ -158,15 +158,15 @@ def test_missing_programs_are_named_with_packages(tmp_path: Path, monkeypatch: p
     [
         ("http2", ["h2load", "caddy"]),
         ("large-files", ["s5cmd", "minio"]),
+        pytest.param("host-tail", ["wrk"], marks=pytest.mark.release),
+        pytest.param("nginx-tail", ["wrk", "nginx"], marks=pytest.mark.release),
+        pytest.param("reads", ["weed"], marks=pytest.mark.release),
         ("crowd-film", ["caddy", "minio"]),
         pytest.param("laptop", ["aws", "mc"], marks=pytest.mark.release),
         pytest.param("import", ["minio", "mc", "time"], marks=pytest.mark.release),
-        pytest.param("catalog-speed", [], marks=pytest.mark.release),
-        pytest.param("request-speed", ["wrk"], marks=pytest.mark.release),
-        pytest.param("startup", [], marks=pytest.mark.release),
         pytest.param("proxies", ["caddy", "nginx", "h2load", "curl", "wrk"], marks=pytest.mark.release),
         pytest.param("bulk", ["time"], marks=pytest.mark.release),
-        pytest.param("backup-speed", ["minio", "mc", "time"], marks=pytest.mark.release),
+        pytest.param("backup", ["minio", "restic", "time"], marks=pytest.mark.release),
         pytest.param("cold-1ms", ["s5cmd", "caddy", "minio"], marks=[pytest.mark.release, needs_slow_disk]),
         *(
             pytest.param(group, ["s5cmd", "caddy", "minio"], marks=pytest.mark.release)
