@@ -6,6 +6,7 @@ A later run changes a setting only if it is unset or still has the value that th
 import re
 import tomllib
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -75,19 +76,26 @@ def values_of(text: str) -> dict[str, object]:
 
 
 def with_value(text: str, key: str, value: object) -> str:
-    """Return a TOML document with the dotted `key` set, or removed for None. The comments stay."""
+    """Return a TOML document with the dotted `key` set, or removed for None. The comments stay.
+
+    Raises ConfigError if the layout does not allow that, as with a new table inside an inline table.
+    """
     *tables, name = key.split(".")
     document = tomlkit.parse(text)
-    table: Any = document
-    for each in tables:
-        # The result of `setdefault` is not part of the document if other tables interrupt this one.
-        table.setdefault(each, {})
-        table = table[each]
-    if value is None:
-        del table[name]
-    else:
-        table[name] = value
-    return document.as_string()
+    expected = {each: it for each, it in (values_of(text) | {key: value}).items() if it is not None}
+    with suppress(ValueError):
+        table: Any = document
+        for each in tables:
+            table = table.setdefault(each, tomlkit.table())
+        if value is None:
+            del table[name]
+        else:
+            table[name] = value
+        # A new table among dotted keys would capture the keys that follow it.
+        if values_of(changed := document.as_string()) == expected:
+            return changed
+    remedy = "remove it" if value is None else f"set it to {tomlkit.item(value).as_string()}"
+    raise ConfigError(f"cannot change {key} in the settings file; {remedy} in an editor")
 
 
 def variables_of(environment_text: str) -> dict[str, str]:

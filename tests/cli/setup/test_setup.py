@@ -58,6 +58,12 @@ def test_an_edit_keeps_the_other_values_and_the_comments(text: str, key: str) ->
     assert key not in values_of(with_value(edited, key, None))
 
 
+@pytest.mark.parametrize("text", ["a = { d = 1 }\n", "a.d = 1\ne = 1\n"])
+def test_config_edit_refuses_an_unsupported_toml_layout(text: str) -> None:
+    with pytest.raises(ConfigError, match=r"cannot change a\.b\.c in the settings file; set it to 2"):
+        with_value(text, "a.b.c", 2)
+
+
 def test_only_https_opens_public_ports() -> None:
     public, dashboard = {("::", 80), ("::", 443)}, {("127.0.0.1", 8090)}
     assert gateway_listeners(first_run(Options())) == {("127.0.0.1", 8080)} | dashboard
