@@ -61,8 +61,6 @@ from dws.protocol.urls import is_rules_file
 from dws.sdk.inputs.arguments import (
     LocalPath,
     check_batch,
-    check_copies,
-    check_exclude,
     check_expiry,
     check_pages,
     check_per_page,
@@ -401,7 +399,6 @@ class ClientCalls(ClientState):
         from dws.sdk.inputs.ignore_patterns import PatternUse
 
         directory = checked_directory(directory)
-        check_exclude(exclude)
         use = PatternUse(exclude)
         scan = partial(scan_tree, directory, to, follow_links=follow_links, exclude=exclude, use=use)
         files = await self._runner.offload(scan)
@@ -423,7 +420,6 @@ class ClientCalls(ClientState):
         on_progress: OnProgress = None,
     ) -> UploadResult:
         """Store files given as (page name, path, size) tuples, with the same behavior as `upload`."""
-        check_copies(copies)
         check_expiry(keep_s, {})
         planned = [(name, path if isinstance(path, Path) else Path(path), size) for name, path, size in files]
         size_bytes = sum(size for _, _, size in files)

@@ -128,7 +128,8 @@ def test_zip_without_the_passwords_of_its_project_is_refused(tmp_path):
         with zipfile.ZipFile(tmp_path / "site.zip", "w") as archive:
             for name in names:
                 archive.writestr(name, "")
-        with Site(None, "/shop").scanning(tmp_path / "site.zip", exclude=exclude) as plan:
+        site = Site.via_gateway("http://127.0.0.1:1", "/shop")
+        with site.scanning(tmp_path / "site.zip", exclude=exclude) as plan:
             return len(plan)
 
     (tmp_path / "netlify.toml").write_text('[[headers]]\nfor = "/*"\nvalues = {Basic-Auth = "ann:secret"}\n')

@@ -24,17 +24,12 @@ from dws.protocol.messages import ContentType, ObjectLock, Span, Time
 from dws.protocol.names import check_name
 from dws.protocol.namespace import DATA, Kinds, kinds_below
 from dws.protocol.places import parse_place
-from dws.sdk.inputs.conversion import converter_for
+from dws.sdk.inputs.conversion import converted
 from dws.sdk.inputs.sources import OpenFile, SizedStream
 
 LocalPath = str | PathLike[str]
 
 _PLAIN_SOURCES: Final = (bytes, bytearray, memoryview, Path, OpenFile)
-_TEXT: Final = converter_for(str)
-_TEXTS: Final = converter_for(Iterable[str])
-_COPIES: Final = converter_for(int | None)
-_CONTENT_TYPE: Final = converter_for(ContentType)
-_TIME: Final = converter_for(Time)
 
 
 def checked_key(key: str | ClientKey | None) -> Callable[[], ClientKey] | None:
@@ -49,18 +44,13 @@ def checked_place(place: str) -> str:
         raise ConfigError(f"place: {error}") from None
 
 
-def check_is_name(name: object) -> None:
-    _TEXT.convert("name", name)
-
-
 def check_page_name(name: str) -> None:
-    check_is_name(name)
-    check_name(name)
+    check_name(converted("name", name, str))
 
 
 def checked_names(names: Iterable[str]) -> list[str]:
     """Return the page names as a new list. A single string is rejected, although it is iterable."""
-    return cast("list[str]", _TEXTS.convert("names", names)).copy()
+    return cast("list[str]", converted("names", names, Iterable[str]))
 
 
 def check_pages(pages: Mapping[str, object], *, can_await: bool = False) -> None:
@@ -126,16 +116,12 @@ def checked_lock(what: str, lock: ObjectLock) -> ObjectLock:
     return ObjectLock(str(lock.mode), checked_time(what, lock.retain_until), bool(lock.legal_hold))
 
 
-def check_copies(copies: object) -> None:
-    _COPIES.convert("copies", copies)
-
-
 def checked_content_type(name: str, content_type: object) -> str:
-    return cast(str, _CONTENT_TYPE.convert(f"content_types[{name!r}]", content_type or ""))
+    return cast(str, converted(f"content_types[{name!r}]", content_type or "", ContentType))
 
 
 def checked_modified(name: str, modified: object) -> float:
-    return cast(float, _TIME.convert(f"modified[{name!r}]", modified))
+    return cast(float, converted(f"modified[{name!r}]", modified, Time))
 
 
 def check_expiry(keep_s: object, expires: Mapping[str, object]) -> None:
@@ -205,11 +191,6 @@ def _checked_path(argument: str, path: LocalPath) -> Path:
     if path == "":
         raise ConfigError(f"{argument}: the path is empty")
     return Path(path)
-
-
-def check_exclude(patterns: object) -> None:
-    """Validate the `exclude` patterns. Reject a bare string, whose characters would each be a pattern."""
-    _TEXTS.convert("exclude", patterns)
 
 
 def _kind(value: Any) -> str:

@@ -7,12 +7,12 @@ import sys
 from collections.abc import Awaitable, Callable, Mapping
 from functools import wraps
 from inspect import Parameter, iscoroutinefunction, isfunction, signature
-from typing import Annotated, Final, ParamSpec, TypeVar, cast, get_type_hints
+from typing import Annotated, Final, NamedTuple, ParamSpec, TypeVar, cast, get_type_hints
 
 from msgspec import Meta
 
 from dws.protocol import messages
-from dws.sdk.inputs.conversion import converter_for
+from dws.sdk.inputs.conversion import choices_of, converted
 
 _Arguments = ParamSpec("_Arguments")
 _Result = TypeVar("_Result")
@@ -22,10 +22,10 @@ _Class = TypeVar("_Class", bound=type)
 _OVERRIDES: Final[dict[str, object]] = {
     # These have limits, mostly those of the message that carries them.
     "by": Annotated[str, Meta()],  # any valid UTF-8
-    "conditions": Mapping[str, Annotated[int, Meta(ge=messages.ANY, le=2**64 - 1)]],
+    "conditions": Mapping[str, Annotated[int, Meta(ge=messages.ANY)]],
     "content_type": messages.ContentType,
     "copies": messages.Reserve.__annotations__["copies"],
-    "if_version": Annotated[int, Meta(ge=0, le=2**64 - 1)],
+    "if_version": Annotated[int, Meta(ge=0)],
     "server": messages.Name,
     "timeout_s": Annotated[float, Meta(ge=0)],
     "audit_log.since": Annotated[float, Meta(le=sys.maxsize)],
@@ -41,23 +41,14 @@ _OVERRIDES: Final[dict[str, object]] = {
     "resume.number": messages.ServerNo,
     "revise.timeout_s": messages.Seconds,
     "set_retention.mode": messages.Text,
+    "undo.max_changes": Annotated[int, Meta(ge=0)],
     # The method checks these further. Puts may share large tables, of which each reads a few entries.
     "download.target": object,
     "put.content_types": Mapping[object, object],
     "put.extras": Mapping[str, object],
     "put.modified": Mapping[object, object],
     "put.pages": Mapping[str, object],
-    # Released versions accept more than the annotation says.
-    "seed": float | str | bytes,
-    "undo.max_changes": Annotated[float, Meta(ge=0)],
 }
-#: Released versions accept None for these too. A `Site` without a client can still scan files.
-_ALLOWS_NONE: Final = frozenset({"__init__.client", "node_stats.number", "put.atomic", "set_legal_hold.on"})
-#: An empty value of any type selects the default of these parameters, of `on_` callbacks, and of parameters
-#: whose default is False, "" or (). That is unsafe elsewhere: `purge(version=None)` would purge all versions.
-_EMPTY_MEANS_DEFAULT: Final = frozenset(
-    {"changes", "confirm", "content_types", "context", "imported", "max_stale_s", "modified", "rename"}
-)
 
 
 def checked(function: Callable[_Arguments, _Result]) -> Callable[_Arguments, _Result]:
@@ -87,24 +78,15 @@ def checked_methods(owner: _Class) -> _Class:
     return owner
 
 
-class _ParameterCheck:
-    def __init__(self, parameter: Parameter, annotation: object) -> None:
-        self._name, self._default = name, default = parameter.name, parameter.default
-        self._converter = converter_for(annotation)
-        self._empty_means_default = (
-            default is False or default in ("", ()) or name.startswith("on_") or name in _EMPTY_MEANS_DEFAULT
-        )
-        self.exact_types = self._converter.exact_types
+class _ParameterCheck(NamedTuple):
+    name: str
+    annotation: object
+    default: object
+    exact_types: frozenset[object]
+    """The types whose values need neither a check nor a conversion."""
 
     def convert(self, value: object) -> object:
-        if value is self._default or (self._empty_means_default and _is_empty(value)):
-            return self._default
-        return self._converter.convert(self._name, value)
-
-
-def _is_empty(value: object) -> bool:
-    # Other types may have no truth value, as numpy's arrays.
-    return value is None or (type(value) in (bool, int, str, list, tuple) and not value)
+        return value if value is self.default else converted(self.name, value, self.annotation)
 
 
 class _CheckedCall:
@@ -120,10 +102,10 @@ class _CheckedCall:
         checks: dict[int | str, _ParameterCheck] = {}
         for position, (name, parameter) in enumerate(signature(function).parameters.items()):
             if name in annotations and parameter.kind is not Parameter.VAR_KEYWORD:
-                full_name = f"{function.__name__}.{name}"
-                annotation = annotations[name] | None if full_name in _ALLOWS_NONE else annotations[name]
-                override = _OVERRIDES.get(full_name) or _OVERRIDES.get(name)
-                checks[name] = _ParameterCheck(parameter, override or annotation)
+                annotation = _OVERRIDES.get(f"{function.__name__}.{name}") or _OVERRIDES.get(name)
+                annotation = annotation or annotations[name]
+                exact_types = frozenset(choices_of(annotation)) - {float}  # a float may be NaN
+                checks[name] = _ParameterCheck(name, annotation, parameter.default, exact_types)
                 if parameter.kind is not Parameter.KEYWORD_ONLY:
                     checks[position] = checks[name]
         return checks
@@ -132,11 +114,11 @@ class _CheckedCall:
         if self._checks is None:
             self._checks = self._read_signature()
         # An unknown argument is passed on, so that Python reports it as usual.
-        checks, converted = self._checks, list(arguments)
+        checks, positional = self._checks, list(arguments)
         for position, value in enumerate(arguments):
             if (check := checks.get(position)) and type(value) not in check.exact_types:
-                converted[position] = check.convert(value)
+                positional[position] = check.convert(value)
         for name, value in options.items():
             if (check := checks.get(name)) and type(value) not in check.exact_types:
                 options[name] = check.convert(value)
-        return self._function(*converted, **options)
+        return self._function(*positional, **options)

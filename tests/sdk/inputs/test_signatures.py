@@ -44,22 +44,27 @@ def test_public_call_names_each_wrong_argument(call: str) -> None:
 @pytest.mark.parametrize(
     ("call", "message"),
     [
-        (lambda it: it.purge("/a", dry_run="false"), "dry_run: expected a bool, not str"),
-        (lambda it: it.purge("/a", version=None), "version: expected an int, not None"),
-        (lambda it: it.add_proxy("/a/", [], verify_tls=None), "verify_tls: expected a bool, not None"),
-        (lambda it: it.remove(["/a"], conditions=0), "conditions: expected a mapping, not int"),
-        (lambda it: it.remove(["/a"], conditions={"/a": "1"}), "conditions['/a']: expected an int, not str"),
-        (lambda it: it.remove(["/a"], timeout_s=inf), "timeout_s: expected at most 86,400, got inf"),
-        (lambda it: it.get("/a", version=2.0**60), "version: expected an int, not float"),
-        (lambda it: it.put({"/a": b""}, copies=-1), "copies: expected at least 0, got -1"),
-        (lambda it: it.put({"/a": b""}, copies=True), "copies: expected an int, not bool"),
-        (lambda it: it.put({"/a": b""}, modified={"/a": "1"}), "modified['/a']: expected a number, not str"),
-        (lambda it: it.put({"/": b""}, content_types="a/b"), "content_types: expected a mapping, not str"),
-        (lambda it: it.open("/a", "wb", content_type=b"a/b"), "content_type: expected a str, not bytes"),
+        (lambda it: it.purge("/a", dry_run="false"), "dry_run: expected bool, not str"),
+        (lambda it: it.purge("/a", dry_run=None), "dry_run: expected bool, not None"),
+        (lambda it: it.purge("/a", version=None), "version: expected int, not None"),
+        (lambda it: it.add_proxy("/a/", [], verify_tls=None), "verify_tls: expected bool, not None"),
+        (lambda it: it.remove(["/a"], conditions=0), "conditions: expected Mapping, not int"),
+        (lambda it: it.remove(["/a"], conditions={"/a": "1"}), "conditions['/a']: expected int, not str"),
+        (lambda it: it.remove(["/a"], timeout_s=inf), "timeout_s: expected float <= 86400.0"),
+        (lambda it: it.remove("/a"), "names: expected Sequence, not str"),
+        (lambda it: it.get("/a", version=2.0**60), "version: expected int, not float"),
+        (lambda it: it.put({"/a": b""}, copies=-1), "copies: expected int >= 0"),
+        (lambda it: it.put({"/a": b""}, copies=True), "copies: expected int, not bool"),
+        (lambda it: it.put({"/a": b""}, modified={"/a": "1"}), "modified['/a']: expected float, not str"),
+        (lambda it: it.put({"/a": b""}, expires={"/a": nan}), "expires['/a']: expected float, not NaN"),
+        (lambda it: it.put({"/": b""}, content_types="a/b"), "content_types: expected Mapping, not str"),
+        (lambda it: it.open("/a", "wb", content_type=b"a/b"), "content_type: expected str, not bytes"),
+        (lambda it: it.open("/a", "wb", if_version=2**64), f"if_version: expected at most {2**64 - 1:,}"),
+        (lambda it: it.upload(None), "directory: expected str or PathLike, not None"),
         (lambda it: it.upload_files([("/a", "a")]), "files[0]: expected 3 items, got 2"),
-        (lambda it: it.drain(""), "server: expected 1 to 1,024 characters, got 0"),
+        (lambda it: it.drain(""), "server: expected str of length >= 1"),
         (lambda it: it.drain("\udc80"), "server: the text is not valid UTF-8"),
-        (lambda it: it.set_password("/a/", "ada", 12345678), "password: expected a str, not int"),
+        (lambda it: it.set_password("/a/", "ada", 12345678), "password: expected str, not int"),
     ],
 )
 def test_client_says_what_is_wrong_with_an_argument(call, message: str) -> None:
@@ -91,12 +96,11 @@ def test_bad_argument_is_caught_as_the_errors_of_earlier_versions(earlier: type)
         (Mapping[str, int], None, MappingProxyType({"/a": np.uint64(2**63 + 1)}), {"/a": 2**63 + 1}),
         (bool, False, 1, True),
         (bool, False, np.True_, True),
-        (bool, False, None, False),
         (bool | None, None, 0, False),
         (int, 0, 1e9, 10**9),
-        (float, 0.0, 5, 5),
+        (float, 0.0, 5, 5.0),
         (float, 0.0, np.float64(inf), inf),
-        (str, "", None, ""),
+        (str, "", View.AT, "at"),
         (str | Path, None, PurePath("a"), PurePath("a")),
         (bytes, b"", bytearray(b"a"), b"a"),
         (View, View.ALL, "at", View.AT),
@@ -108,11 +112,6 @@ def test_equivalent_value_is_converted(annotation, default, given, received) -> 
         return value
 
     assert repr(echo(given)) == repr(received)
-
-
-def test_none_that_a_release_accepted_passes_the_check() -> None:
-    with dws.connect(f"tcp://127.0.0.1:{free_port()}") as client, pytest.raises(dws.OverBound):
-        client.put({}, atomic=None)
 
 
 def test_class_method_is_checked() -> None:
