@@ -1,15 +1,18 @@
 """A TLS certificate chain with its private key: reading, validating and loading it into OpenSSL."""
 
+import re
 import ssl
+from base64 import b64decode
 from pathlib import Path
 from typing import Final, Self, cast
 
 from msgspec import Struct
 
-from dws.auth.pem import der_of, pem_blocks, read_pem
 from dws.errors import ConfigError
+from dws.protocol.limits import MIB
 from dws.stores.memory_file import secret_path
 
+_FILE_MAX_BYTES: Final = MIB
 #: OpenSSL's error reasons for a private key that does not match the certificate.
 _KEY_MISMATCH: Final = ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED")
 #: Key types that OpenSSL supports but Chromium does not, by their DER object identifiers.
@@ -50,18 +53,24 @@ class TlsPair:
     def __init__(
         self, chain: str, key: str, chain_source: str = "the chain", key_source: str = "the key"
     ) -> None:
-        self._certificates = list(dict.fromkeys(pem_blocks(chain, "CERTIFICATE", chain_source)))
+        self._certificates = list(dict.fromkeys(_pem_blocks(chain, "CERTIFICATE", chain_source)))
         self.chain = "".join(self._certificates)
-        self.key = pem_blocks(key, "PRIVATE KEY", key_source)[0]
+        if re.search("BEGIN ENCRYPTED|Proc-Type:", key):
+            raise ConfigError(f"the private key in {key_source} is encrypted; remove its passphrase")
+        self.key = _pem_blocks(key, "PRIVATE KEY", key_source)[0]
+        try:
+            der = b64decode(self.key.split("-----")[2])
+        except ValueError:
+            raise ConfigError(f"{key_source} has a damaged private key; copy the file again") from None
         for oid, kind in _UNSUPPORTED_KEYS.items():
-            if oid in der_of(self.key):
+            if oid in der:
                 raise ConfigError(f"unsupported key type {kind} in {key_source}; use P-256 or RSA")
         self._chain_source = chain_source
         self._key_source = key_source
 
     @classmethod
     def read(cls, chain: Path, key: Path) -> Self:
-        return cls(read_pem(chain), read_pem(key), str(chain), str(key))
+        return cls(_read(chain), _read(key), str(chain), str(key))
 
     def context(self) -> ssl.SSLContext:
         """Return a server context that presents this certificate."""
@@ -134,6 +143,33 @@ def server_context() -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.options |= ssl.OP_NO_RENEGOTIATION
     return context
+
+
+def _read(path: Path) -> str:
+    try:
+        with path.open("rb") as file:
+            data = file.read(_FILE_MAX_BYTES + 1)
+    except OSError as error:
+        raise ConfigError(f"cannot read {path}, which HTTPS needs: {error.strerror}") from None
+    if len(data) > _FILE_MAX_BYTES:
+        raise ConfigError(f"{path} is too large for a PEM file (limit: {_FILE_MAX_BYTES:,} bytes)")
+    # Without its NUL bytes, UTF-16 from Windows PowerShell reads as ASCII.
+    return data.replace(b"\0", b"").decode("ascii", "replace")
+
+
+def _pem_blocks(text: str, kind: str, source: str) -> list[str]:
+    """Return the blocks whose label ends with `kind`. OpenSSL checks their content when it loads them."""
+    name = rf"[A-Z0-9 ]{{0,30}}{kind}(?! REQUEST)"
+    blocks = re.findall(rf"-----BEGIN ({name})-----([A-Za-z0-9+/=\s]+)-----END \1-----", text)
+    if len(re.findall(rf"(?:BEGIN|END)\s{name}", text)) != 2 * len(blocks):
+        raise ConfigError(f"{source} has a damaged PEM {kind.lower()}; copy the original file again")
+    if not blocks:
+        raise ConfigError(
+            f"{source} contains no PEM {kind.lower()}, which HTTPS needs; check which file is which, "
+            "or convert a DER, PKCS #7 or PKCS #12 file with openssl"
+        )
+    lines = ((f"-----BEGIN {label}-----", *body.split(), f"-----END {label}-----") for label, body in blocks)
+    return ["\n".join(it) + "\n" for it in lines]
 
 
 def _client_context() -> ssl.SSLContext:

@@ -26,33 +26,35 @@ def without_line(number):
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be"])
-@pytest.mark.parametrize("line_end", ["", " ", "\r", "\\n", "\r\n\r\n  ", "\n> "])
-def test_changed_line_ends_and_encodings_are_repaired(line_end, encoding, tmp_path):
+@pytest.mark.parametrize("line_end", [" ", "\r", "\r\n\r\n  "])
+def test_changed_line_ends_and_encodings_are_accepted(line_end, encoding, tmp_path):
     (file := tmp_path / "pem").write_bytes((CHAIN + LEAF.key_pem).replace("\n", line_end).encode(encoding))
     pair = TlsPair.read(file, file)
     assert (pair.chain, pair.key) == (CHAIN, LEAF.key_pem)
 
 
-@pytest.mark.parametrize("change", [("-----", "\u2014\u2013"), (" ", "\xa0"), ("\n", "\u200b\n")])
-def test_pem_characters_changed_by_a_word_processor_are_repaired(change):
-    assert TlsPair(CHAIN.replace(*change), LEAF.key_pem).chain == CHAIN
-
-
-DAMAGE = {
-    "certificate 1 is incomplete: its BEGIN line": without_line(0),
-    "certificate 1 is incomplete: some of its lines": without_line(3),
-    "certificate 2 is incomplete: its END line": without_line(-1),
-    "lost or gained characters": CHAIN[:40] + CHAIN[41:],
-    "contains the character '<'": CHAIN.replace("\n", "<br>"),
+DAMAGED_CHAINS = {
+    "no BEGIN line": without_line(0),
+    "lost line": without_line(3),
+    "lost line of the issuer": without_line(-4),
+    "no END line": without_line(-1),
+    "key after a cut": without_line(-1) + "\n" + LEAF.key_pem,
+    "lost character": CHAIN[:40] + CHAIN[41:],
+    "HTML": CHAIN.replace("\n", "<br>"),
+    "long dashes": LEAF.pem + ISSUER.pem.replace("-----", "\u2014\u2013"),
     "signing request": CHAIN.replace("CERTIFICATE", "CERTIFICATE REQUEST"),
-    "openssl pkcs7": CHAIN.replace("CERTIFICATE", "PKCS7"),
 }
 
 
-@pytest.mark.parametrize("message", DAMAGE)
-def test_unrepairable_pem_is_refused_with_the_cause(message):
-    with pytest.raises(ConfigError, match=message):
-        TlsPair(DAMAGE[message], LEAF.key_pem)
+@pytest.mark.parametrize("damage", DAMAGED_CHAINS)
+def test_damaged_chain_is_refused(damage):
+    with pytest.raises(ConfigError, match="the chain"):
+        TlsPair(DAMAGED_CHAINS[damage], LEAF.key_pem).context()
+
+
+def test_key_with_a_lost_character_is_refused():
+    with pytest.raises(ConfigError, match="the key"):
+        TlsPair(CHAIN, LEAF.key_pem[:40] + LEAF.key_pem[41:]).context()
 
 
 @pytest.mark.parametrize("others", [[ISSUER], [ISSUER, UPPER, ROOT], [ROOT, UPPER, ISSUER], [LEAF, ISSUER]])

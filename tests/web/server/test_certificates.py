@@ -89,7 +89,7 @@ def test_certificate_without_read_permission_is_refused(
 
     # Root, who may run this, can read everything.
     monkeypatch.setattr(Path, "open", refuse)
-    with pytest.raises(ConfigError, match=r"cannot read .*one\.pem.*permission denied"):
+    with pytest.raises(ConfigError, match=r"cannot read .*one\.pem.*Permission denied"):
         Certificate(all_of_them / "one.pem", all_of_them / "one.key").check()
 
 
