@@ -7,7 +7,6 @@ page name cannot send control sequences to the terminal. JSON is pure ASCII, so 
 import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from datetime import UTC, datetime
 from itertools import chain
 from typing import Any, Final
@@ -25,44 +24,26 @@ from dws.primitives.units import bytes_text as bytes_text  # noqa: PLC0414
 _LINES_AT_ONCE: Final = 1000
 
 
-class _TransientLine:
-    """The last line of the terminal, on which a progress bar is drawn. Other output erases the bar first."""
+class _Screen:
+    """The terminal that output shares with a progress bar. The bar is drawn only while `lock` is held."""
 
     def __init__(self) -> None:
-        self._lock = threading.RLock()
-        self._is_drawn = False
-        self._width = 0
-
-    def draw(self, text: str) -> None:
-        with self._lock:
-            self._is_drawn = True
-            self._replace(printable(text))
-
-    def erase(self) -> None:
-        with self._lock, suppress(OSError):  # the terminal may have been closed
-            if self._is_drawn:
-                self._is_drawn = False
-                self._replace("")
-
-    def _replace(self, text: str) -> None:
-        # Windows' classic console would print an escape sequence as text.
-        line = f"\r{text:{self._width}}\r" if sys.platform == "win32" else f"\r{text}\x1b[K"
-        self._width = len(text)
-        print(line, end="", file=sys.stderr, flush=True)
+        self.lock = threading.RLock()
+        self.erase_bar: Callable[[], None] = lambda: None
 
     def echo(self, text: str, *, err: bool = False, nl: bool = True) -> None:
-        with self._lock:
-            if self._is_drawn and (err or sys.stdout.isatty()):
-                self.erase()
+        with self.lock:
+            if err or sys.stdout.isatty():
+                self.erase_bar()
             click.echo(printable_message(text) if err else printable_lines(text), err=err, nl=nl)
 
 
-transient_line: Final = _TransientLine()
+screen: Final = _Screen()
 
 
 def say(text: str) -> None:
     """Print a message for the user to stderr. Any further lines of it must be indented."""
-    transient_line.echo(text, err=True)
+    screen.echo(text, err=True)
 
 
 def warn(text: str) -> None:
@@ -89,7 +70,7 @@ def warn_of_no_history(folders: Sequence[str]) -> None:
 
 
 def data(text: str) -> None:
-    transient_line.echo(text)
+    screen.echo(text)
 
 
 def data_lines(lines: Iterable[str]) -> None:
@@ -105,10 +86,10 @@ def _write_all(texts: Iterable[str]) -> None:
             group.append(text)
             if len(group) == _LINES_AT_ONCE:
                 joined, group = "".join(group), []
-                transient_line.echo(joined, nl=False)
+                screen.echo(joined, nl=False)
     finally:
         if group:
-            transient_line.echo("".join(group), nl=False)
+            screen.echo("".join(group), nl=False)
 
 
 def emit_json(value: Any) -> None:

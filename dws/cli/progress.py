@@ -1,15 +1,13 @@
 """The progress bar of all long commands: one line on stderr, which is erased when the work ends.
 
 The bar appears only on a terminal, never with --json, and only after a second. Commands just update its
-counters. A thread draws them, so the line stays current while a command waits for the cluster.
+counters. A thread draws them with rich, so the line stays current while a command waits for the cluster.
 """
 
 import os
 import stat
 import sys
 import threading
-import time
-from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple, Self, TypeVar
@@ -21,16 +19,14 @@ from dws.cli.session import Session
 from patterns.zeromq.portable import is_foreground_job
 
 if TYPE_CHECKING:
+    import rich.progress
+
     from dws.sdk.client import Progress
 
 _DELAY_S: Final = 1.0
 _REDRAW_S: Final = 0.2
-#: Rates are averaged over this many redraws.
-_SAMPLES: Final = 50
 #: For the percentage and the remaining time, each page counts as this many bytes on top of its size.
 _PAGE_BYTES: Final = 16 * 1024
-_BAR_MIN: Final = 10
-_BAR_MAX: Final = 30
 
 _Item = TypeVar("_Item")
 
@@ -64,6 +60,7 @@ class ProgressBar:
         self._ended = threading.Event()
         self._thread = threading.Thread(target=self._keep_drawing, name="progress", daemon=True)
         self._reported = ""
+        self._phase = 0
         self.begin(label, total, total_bytes, unit=unit)
 
     def __enter__(self) -> Self:
@@ -79,13 +76,11 @@ class ProgressBar:
         self._ended.set()
         if self._is_shown:
             self._thread.join()
-            output.transient_line.erase()
 
     def begin(self, label: str, total: int = 0, total_bytes: int = 0, *, unit: str = "page") -> None:
         """Start the next phase of the command, and count from zero."""
-        self._samples: deque[tuple[float, Amount]] = deque([(time.monotonic(), Amount())], _SAMPLES)
         self._label, self._unit, self._note = label, unit, ""
-        self._began = time.monotonic()
+        self._phase += 1
         self._total = Amount(total, total_bytes)
         self._call_done = self._call_total = Amount()
         self.done = self.done_bytes = 0
@@ -125,7 +120,7 @@ class ProgressBar:
             self._note = text
         else:
             if done < self.done or not self.done:
-                self._samples = deque([(time.monotonic(), Amount(done))], _SAMPLES)
+                self._phase += 1  # the earlier rate no longer applies
             self.done, self._total, self._note = done, Amount(total), note
         if not self._is_shown and text != self._reported:
             output.say(text)
@@ -138,65 +133,74 @@ class ProgressBar:
         output.warn(output.printable(text))
 
     def _keep_drawing(self) -> None:
-        wait_s = _DELAY_S
-        # The terminal may be closed while the command continues.
-        with suppress(OSError):
-            while not self._ended.wait(wait_s):
-                wait_s = _REDRAW_S
-                # A wrapped line cannot be erased, so leave space for the cursor and an echoed "^C".
-                width = (os.get_terminal_size(sys.stderr.fileno()).columns or 80) - 3
-                if _is_in_foreground():
-                    output.transient_line.draw(self.line(width, time.monotonic()))
+        if self._ended.wait(_DELAY_S):
+            return
+        display, phase = _rich_display(), 0
 
-    def line(self, width: int, now: float) -> str:
-        """Return the bar in at most `width` columns, and take a sample for the rates."""
+        def erase() -> None:
+            with output.screen.lock, suppress(OSError):  # the terminal may have been closed
+                display.live.stop()
+
+        with suppress(OSError):  # the command continues without its terminal
+            while not self._ended.is_set():
+                if _is_in_foreground():
+                    with output.screen.lock:
+                        output.screen.erase_bar = erase
+                        is_new_phase, phase = phase != self._phase, self._phase
+                        self._draw(display, is_new_phase)
+                self._ended.wait(_REDRAW_S)
+        erase()
+
+    def _draw(self, display: "rich.progress.Progress", is_new_phase: bool) -> None:
         done = Amount(self.done + self._call_done.items, self.done_bytes + self._call_done.size_bytes)
         total = Amount(*(own or called for own, called in zip(self._total, self._call_total, strict=True)))
-        then, before = self._samples[0]
-        self._samples.append((now, done))
-        past_s = max(now - then, _REDRAW_S)
-        rate = Amount(*(max(0, new - old) / past_s for new, old in zip(done, before, strict=True)))
-        parts = [*_figures(done, total, rate, self._unit, now - self._began), (1, self._note)]
-        share = min(1.0, done.weight(total) / total.weight(total)) if any(total) else None
-        return _fitted(output.printable(self._label), share, parts, width)
+        if is_new_phase:
+            for old in display.task_ids:
+                display.remove_task(old)
+            display.add_task(output.printable(self._label), total=None, figures="")
+        (task,) = display.tasks
+        weight = done.weight(total if any(total) else done)
+        figures = [*_figures(done, total, (task.speed or 0) / (weight or 1), self._unit), self._note]
+        text = output.printable(", ".join(filter(None, figures)))
+        display.update(task.id, total=total.weight(total) or None, completed=weight, figures=text)
+        # A wrapped line cannot be erased, so leave space for an echoed "^C".
+        display.console.width = (os.get_terminal_size(sys.stderr.fileno()).columns or 80) - 3
+        display.start()
+        display.console.show_cursor()  # a suspended or killed command would leave it hidden
+        display.refresh()
 
 
-def _figures(
-    done: Amount, total: Amount, rate: Amount, unit: str, elapsed_s: float
-) -> Iterator[tuple[int, str]]:
-    """Yield the figures in their order, each with a rank. A narrow terminal omits the highest ranks."""
-    has_large_items = done.size_bytes > done.items * _PAGE_BYTES
+def _rich_display() -> "rich.progress.Progress":
+    # Imported late, because most commands end before the bar appears.
+    from rich import progress
+    from rich.console import Console
+    from rich.table import Column
+
+    remainder = Column(no_wrap=True, overflow="crop", ratio=1)
+    return progress.Progress(
+        progress.TextColumn("{task.description}", markup=False),
+        progress.BarColumn(bar_width=15),
+        progress.TaskProgressColumn(table_column=Column(no_wrap=True)),
+        progress.TimeRemainingColumn(table_column=Column(no_wrap=True)),
+        progress.TextColumn("{task.fields[figures]}", markup=False, table_column=remainder),
+        console=Console(stderr=True), transient=True, auto_refresh=False, expand=True,
+        redirect_stdout=False, redirect_stderr=False,
+    )  # fmt: skip
+
+
+def _figures(done: Amount, total: Amount, share_per_s: float, unit: str) -> Iterator[str]:
+    """Yield the counts and the rate. `share_per_s` is the rate as a part of `done`."""
     if total.items > 1 and done.items <= total.items:
-        yield 2 * has_large_items, f"{done.items:,}/{output.counted(int(total.items), unit)}"
+        yield f"{done.items:,}/{output.counted(int(total.items), unit)}"
     elif done.items >= 1:
-        yield 2 * has_large_items, output.counted(int(done.items), unit)
+        yield output.counted(int(done.items), unit)
     if done.size_bytes:
         of_total = f"/{output.bytes_text(total.size_bytes)}" * (done.size_bytes <= total.size_bytes)
-        yield 0 if has_large_items else 3, output.bytes_text(done.size_bytes) + of_total
-    if rate.size_bytes or (rate.items and total.items != 1):
-        yield 2, f"{output.bytes_text(rate.size_bytes)}/s" if has_large_items else f"{rate.items:,.0f}/s"
-    left = total.weight(total) - done.weight(total)
-    if left > 0 and rate.weight(total):
-        yield 1, f"{output.duration_text(max(1, round(left / rate.weight(total))))} left"
-    else:
-        yield 1, f"{output.duration_text(max(1, round(elapsed_s)))} so far"
-
-
-def _fitted(label: str, share: float | None, parts: list[tuple[int, str]], width: int) -> str:
-    """Join the label, the bar and as many of the ranked parts as fit."""
-    percent = "" if share is None else f" {int(share * 100):>3}%"
-    for rank_max in (3, 2, 1):
-        text = output.printable(", ".join(part for rank, part in parts if part and rank <= rank_max))
-        spare = width - len(f"{label}{percent}  {text}")
-        if spare >= (_BAR_MIN + 3 if share is not None and rank_max == 3 else 0):
-            break
-    bar = ""
-    if share is not None and spare >= _BAR_MIN + 3:
-        # The size changes in steps, so that the bar does not twitch with every digit.
-        size = min(_BAR_MAX, (spare - 3) // _BAR_MIN * _BAR_MIN)
-        bar = f" [{'#' * int(share * size):-<{size}}]"
-    # A character outside ASCII may take two columns.
-    return f"{label}{bar}{percent}  {text}".encode("ascii", "replace").decode()[:width]
+        yield output.bytes_text(done.size_bytes) + of_total
+    if share_per_s and done.size_bytes > done.items * _PAGE_BYTES:
+        yield f"{output.bytes_text(done.size_bytes * share_per_s)}/s"
+    elif share_per_s and total.items != 1:
+        yield f"{done.items * share_per_s:,.0f}/s"
 
 
 def _has_terminal() -> bool:

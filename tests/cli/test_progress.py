@@ -1,9 +1,10 @@
 """The progress bar: what it says, that it fits, and when it is drawn and erased."""
 
 import os
+import re
 import select
 import sys
-import time
+import termios
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -15,51 +16,7 @@ from dws.cli.progress import ProgressBar
 from dws.cli.session import Session
 from dws.sdk.client import Progress
 
-ERASE = b"\r\x1b[K"
-
-
-@pytest.fixture
-def clock(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(progress, "time", type("Clock", (), {"monotonic": staticmethod(lambda: 0.0)}))
-
-
-@pytest.mark.usefixtures("clock")
-@pytest.mark.parametrize(
-    ("total", "done", "line"),
-    [
-        ((4000, 0), (1000, 0), "job [#####---------------]  25%  1,000/4,000 pages, 100/s, 30 s left"),
-        ((0, 0), (1000, 0), "job  1,000 pages, 100/s, 10 s so far"),
-        ((0, 0), (0, 0), "job  10 s so far"),
-        ((1, 4 << 30), (0, 1 << 30),
-         "job [####----------------]  24%  1.0 GiB/4.0 GiB, 102.4 MiB/s, 30 s left"),
-        ((10, 0), (20, 0), "job [##############################] 100%  20 pages, 2/s, 10 s so far"),
-    ],
-)  # fmt: skip
-def test_progress_line_shows_count_rate_and_time(
-    total: tuple[int, int], done: tuple[int, int], line: str
-) -> None:
-    bar = ProgressBar("job", *total)
-    bar.advance(*done)
-    assert bar.line(75, 10.0) == line
-
-
-@pytest.mark.usefixtures("clock")
-def test_callback_progress_adds_to_finished_work_without_double_counting() -> None:
-    bar = ProgressBar("job", 100)
-    bar.advance(10)
-    bar(Progress(5, 20, 0, None, 0, 0, ""))
-    assert "15/100 pages" in bar.line(80, 1.0)
-    bar.advance(20)
-    assert "30/100 pages" in bar.line(80, 2.0)
-
-
-def test_the_line_fits_any_width_and_keeps_the_remaining_time_longest() -> None:
-    bar = ProgressBar("排水 \x1b[2J", 10_000_000, 2 << 30)
-    bar.advance(1_234_567, 1 << 28)
-    lines = {width: bar.line(width, time.monotonic() + 60) for width in range(120, 100, -1)}
-    lines |= {width: bar.line(width, time.monotonic() + 60) for width in range(60, 0, -3)}
-    assert all(len(line) <= width and line.isascii() and line.isprintable() for width, line in lines.items())
-    assert "MiB" in lines[120] and "MiB" not in lines[57] and lines[57].endswith(" left")
+ERASE = b"\x1b[2K"
 
 
 @contextmanager
@@ -78,6 +35,57 @@ def read_until(descriptor: int, text: bytes) -> bytes:
         assert select.select([descriptor], [], [], 60.0)[0], seen
         seen += os.read(descriptor, 4096)
     return seen
+
+
+@pytest.mark.parametrize(
+    ("total", "done", "parts"),
+    [
+        ((4000, 0), (1000, 0), [b" 25%", b"1,000/4,000 pages"]),
+        ((0, 0), (1000, 0), [b" 1,000 pages"]),
+        ((0, 4 << 30), (0, 1 << 30), [b" 25%", b"1.0 GiB/4.0 GiB"]),
+        ((10, 0), (20, 0), [b"100%", b" 20 pages"]),
+    ],
+)
+def test_bar_shows_the_share_and_the_count(monkeypatch, total, done, parts):
+    monkeypatch.setattr(progress, "_DELAY_S", 0.0)
+    with terminal(monkeypatch) as screen:
+        bar = ProgressBar("job", *total)
+        bar.advance(*done)
+        with bar:
+            assert parts[0] in read_until(screen, parts[-1])
+
+
+def test_bar_shows_a_rate_while_the_work_advances(monkeypatch):
+    monkeypatch.setattr(progress, "_DELAY_S", 0.0)
+    with terminal(monkeypatch) as screen, ProgressBar("job", 100) as bar:
+        seen = b""
+        for done in range(10, 50, 10):
+            bar.advance(10)
+            seen = read_until(screen, b"%d/100 pages" % done)
+        assert re.search(rb"40/100 pages, \d+/s", seen + read_until(screen, b"/s"))
+
+
+def test_callback_progress_adds_to_finished_work_without_double_counting(monkeypatch):
+    monkeypatch.setattr(progress, "_DELAY_S", 0.0)
+    with terminal(monkeypatch) as screen, ProgressBar("job", 100) as bar:
+        bar.advance(10)
+        bar(Progress(5, 20, 0, None, 0, 0, ""))
+        read_until(screen, b"15/100 pages")
+        bar.advance(20)
+        assert b"35/100" not in read_until(screen, b"30/100 pages")
+
+
+@pytest.mark.parametrize("columns", [20, 50, 80])
+def test_bar_is_one_line_that_fits_the_terminal_and_escapes_its_label(monkeypatch, columns):
+    monkeypatch.setattr(progress, "_DELAY_S", 0.0)
+    with terminal(monkeypatch) as screen:
+        termios.tcsetwinsize(screen, (24, columns))
+        bar = ProgressBar("[/b] \x1b[2J", 10_000_000, 2 << 30)
+        bar.advance(1_234_567, 1 << 28)
+        with bar:
+            seen = read_until(screen, ERASE).decode(errors="ignore")
+    assert "\x1b[2J" not in seen and "\n" not in seen
+    assert all(len(line) <= columns - 3 for line in re.sub(r"\x1b\[[?\d;]*\w", "", seen).split("\r"))
 
 
 def test_the_bar_is_erased_before_a_message_and_after_an_interrupt(monkeypatch: pytest.MonkeyPatch) -> None:
