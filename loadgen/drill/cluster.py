@@ -32,12 +32,13 @@ from dws.supervisor import etcd_members
 from dws.supervisor.etcd_members import EtcdMember
 from dws.supervisor.options import BALANCER_PORTS, balancer_name, config_flags
 from loadgen.drill.disks import SmallDisk
+from loadgen.drill.line import BACK, FORWARD
 from loadgen.drill.links import Links, NotPossible
-from loadgen.drill.proxy import BACK, FORWARD
 from patterns.zeromq import interrupts
 
 BALANCER: Final = "balancer"
 WEBSERVER: Final = "webserver"
+GATEWAY: Final = "gateway"
 ETCD: Final = "etcd"
 _NETWORKS: Final = {WEBSERVER: 77, BALANCER: 78}
 _POLL_S: Final = 0.01
@@ -71,7 +72,8 @@ class DrillCluster:
         self.members: tuple[EtcdMember, ...] = ()
         """Of etcd."""
         self.disks: dict[str, SmallDisk] = {}
-        self.links = Links()
+        self._resources = ExitStack()
+        self.links = self._resources.enter_context(closing(Links()))
         self._proxies = proxies
         self._log_level = log_level
         self._keys = keys
@@ -96,6 +98,7 @@ class DrillCluster:
         """Give a node, not started yet, a small disk of its own. Raises NotPossible."""
         try:
             self.disks[name] = SmallDisk(self.directory / name, size_bytes)
+            self._resources.callback(self.disks[name].close)
         except OSError as error:
             raise NotPossible(error.strerror or str(error)) from error
 
@@ -160,10 +163,7 @@ class DrillCluster:
 
         Nodes are killed: what an orderly end would write is about to be removed.
         """
-        with ExitStack() as stack:
-            for disk in self.disks.values():
-                stack.callback(disk.close)
-            stack.callback(self.links.close)
+        with self._resources as stack:
             until = time.monotonic() + _STOP_WITHIN_S
             for node in self.nodes.values():
                 stack.callback(node.wait, until)

@@ -25,6 +25,7 @@ from loadgen.drill.fault import Fault
 from loadgen.drill.gateway_faults import GatewayFails
 from loadgen.drill.host_faults import HostOff
 from loadgen.drill.leader_faults import LeaderGone, LeadersHostGone, LeaderSplit
+from loadgen.drill.line import BACK, FORWARD
 from loadgen.drill.line_faults import Line
 from loadgen.drill.links import NotPossible
 from loadgen.drill.pair_faults import PairCut
@@ -77,16 +78,17 @@ class Partition(Fault):
     settled = True
     #: What it is called, and which ways are cut.
     KINDS: ClassVar = (
-        ("cut off in both directions", True, True),
-        ("cut off outbound: its heartbeats and responses are dropped", False, True),
-        ("cut off inbound: all traffic to it is dropped", True, False),
+        ("cut off in both directions", (FORWARD, BACK)),
+        ("cut off outbound: its heartbeats and responses are dropped", (BACK,)),
+        ("cut off inbound: all traffic to it is dropped", (FORWARD,)),
     )
 
     def play(self, stage: Stage) -> None:
         name = stage.victim()
-        what, towards, away = self.KINDS[(stage.round.number - 1) % len(self.KINDS)]
+        what, ways = self.KINDS[(stage.round.number - 1) % len(self.KINDS)]
+        towards, away = FORWARD in ways, BACK in ways
         stage.strike(f"{name} is {what}")
-        stage.cluster.links.cut(name, towards=towards, away=away)
+        stage.cluster.links.cut(name, *ways)
         # What the proxies had taken in goes on for a moment; then, on the ways that are cut, nothing.
         # Two failed probes tell of a server that is deaf, and beats on.
         stage.await_routed_away(name, SILENT_ROUTED_S if away else 2 * stage.cluster.config.probe_s + 3)

@@ -105,7 +105,7 @@ class GatewayFails(Fault):
 
     def _cut(self, stage: Stage, name: str) -> None:
         stage.strike(f"{name} is cut off from the balancer")
-        self._cluster.links.cut(name, towards=True, away=True)
+        self._cluster.links.cut(name)
         _await_writes(stage)
         self._cluster.links.heal(name)
 

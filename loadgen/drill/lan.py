@@ -10,8 +10,8 @@ however they ended. It takes root.
 """
 
 import os
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Mapping
+from contextlib import AbstractContextManager, ExitStack
 from typing import Final
 
 from loadgen.drill import namespaces
@@ -41,26 +41,21 @@ class Lan:
 
     def __init__(self, sites: Mapping[int, str] | None = None, round_trip_s: float = 0.0) -> None:
         self._sites = sites or {}
-        self._wan: Wan | None = None
         self._hosts: dict[int, int] = {}
-        self._inside = namespaces.new()
-        self._outside = os.open(namespaces.OWN, os.O_RDONLY)
-        try:
-            namespaces.enter(self._inside)
+        with ExitStack() as self._resources:
+            self._inside = self._resources.enter_context(namespaces.isolated())
             ip("link", "add", _BRIDGE, "type", "bridge")
             ip("address", "add", f"{_NETWORK}.{_DRILL}/24", "dev", _BRIDGE)
             ip("link", "set", _BRIDGE, "up")
             if self._sites:
                 self._add_sites(round_trip_s)
-        except BaseException:
-            self.close()
-            raise
+            self._resources = self._resources.pop_all()
 
     def _add_sites(self, round_trip_s: float) -> None:
         others = sorted(set(self._sites.values()))
         for site in others:
             ip("link", "add", "name", site, "up", "type", "bridge")
-        self._wan = Wan(map(_uplink, (_BRIDGE, *others)), round_trip_s)
+        self._resources.callback(Wan(map(_uplink, (_BRIDGE, *others)), round_trip_s).close)
         for site in (_BRIDGE, *others):
             self.reconnect(site)
 
@@ -91,42 +86,25 @@ class Lan:
     def cut(self, one: int, other: int) -> None:
         """What these two send each other goes to a card that nobody has. They are not told."""
         for here, there in ((one, other), (other, one)):
-            with self.on(here):
-                ip("neigh", "replace", address(there), "lladdr", _NOBODY, "nud", "permanent", "dev", _CARD)
+            self._set_neighbour(here, there, _NOBODY, "permanent")
 
     def heal(self, one: int, other: int) -> None:
         for here, there in ((one, other), (other, one)):
-            with self.on(here):
-                ip(
-                    "neigh",
-                    "replace",
-                    address(there),
-                    "lladdr",
-                    _hardware(there),
-                    "nud",
-                    "reachable",
-                    "dev",
-                    _CARD,
-                )
+            self._set_neighbour(here, there, _hardware(there), "reachable")
 
-    @contextmanager
-    def on(self, number: int) -> Iterator[None]:
+    def _set_neighbour(self, here: int, there: int, hardware: str, state: str) -> None:
+        with self.on(here):
+            ip("neigh", "replace", address(there), "lladdr", hardware, "nud", state, "dev", _CARD)
+
+    def on(self, number: int) -> AbstractContextManager[None]:
         """What is started within runs on this host."""
-        with namespaces.within(self._hosts[number]):
-            yield
+        return namespaces.within(self._hosts[number])
 
     def close(self) -> None:
         """Leave the network. Again: nothing."""
-        if self._outside < 0:
-            return
-        if self._wan is not None:
-            self._wan.close()
-        namespaces.enter(self._outside)
-        for opened in (*self._hosts.values(), self._inside, self._outside):
-            with suppress(OSError):
-                os.close(opened)
-        self._hosts.clear()
-        self._inside = self._outside = -1
+        self._resources.close()
+        while self._hosts:
+            os.close(self._hosts.popitem()[1])
 
 
 def _hardware(number: int) -> str:

@@ -96,7 +96,7 @@ class LeaderSplit(_OfSeveral):
 
     def _from_etcd(self, stage: Stage, name: str) -> None:
         links, way = stage.cluster.links, to_etcd(name)
-        links.cut(way, towards=True, away=True)
+        links.cut(way)
         stage.struck()
         stage.await_other_leader(name)
         # The old one has answered on for a moment, as it may.
@@ -113,7 +113,7 @@ class LeaderSplit(_OfSeveral):
     def _from_others(self, stage: Stage, name: str) -> None:
         """etcd hears it still: it makes way by itself, since it hears no web server and others do."""
         links = stage.cluster.links
-        links.cut(name, towards=True, away=True)
+        links.cut(name)
         stage.struck()
         # What the proxies had taken in goes on for a moment.
         interrupts.sleep(_SETTLED_S)

@@ -29,11 +29,10 @@ _UNBOUNDED_BYTES_S: Final = 200_000_000
 
 
 class Way:
-    """One direction. cut: nothing is taken, and nothing arrives. delay_s: added to every byte. bytes_s: the
-    rate of all connections together; 0: unbounded. passed_bytes: taken so far."""
+    """One direction. delay_s: added to every byte. bytes_s: the rate of all connections together; 0:
+    unbounded. passed_bytes: taken so far."""
 
     def __init__(self, bytes_s: float = 0.0, delay_s: float = 0.0) -> None:
-        self.cut = False
         self.delay_s = delay_s
         self.bytes_s = bytes_s
         self.passed_bytes = 0
@@ -62,15 +61,3 @@ class Way:
         if not self.bytes_s:
             return int(_UNBOUNDED_BYTES + self.delay_s * _UNBOUNDED_BYTES_S)
         return int(_WINDOW_BYTES + self.bytes_s * (self.delay_s + QUEUE_S + _WINDOW_S))
-
-
-class Line:
-    """Both ways, for any number of connections. delay_s: each way, so half of the round trip."""
-
-    def __init__(self, bytes_s: float = 0.0, delay_s: float = 0.0) -> None:
-        self.ways = {FORWARD: Way(bytes_s, delay_s), BACK: Way(bytes_s, delay_s)}
-        self.delays_handshakes = True
-        """False emulates a slow server instead of a long link: connecting then takes no extra time."""
-
-    def passed_bytes(self) -> int:
-        return sum(way.passed_bytes for way in self.ways.values())

@@ -22,13 +22,12 @@ from urllib.parse import urlsplit
 from dws.protocol.limits import GET_MAX_BYTES
 from dws.protocol.messages import ALIVE, DEAD
 from loadgen.connecting import connect
-from loadgen.drill.cluster import WEBSERVER, DrillCluster
-from loadgen.drill.far import Far
+from loadgen.drill.cluster import GATEWAY, WEBSERVER, DrillCluster
 from loadgen.drill.fault import Fault
-from loadgen.drill.hosts_cluster import GATEWAY
 from loadgen.drill.line import BACK, FORWARD
 from loadgen.drill.line_cluster import COPIES_MOST, LineCluster
 from loadgen.drill.meter import Meter
+from loadgen.drill.relay import Relay
 from loadgen.drill.stage import WITHIN_S, Stage
 from loadgen.drill.transfers import Transfer, uneven
 from loadgen.drill.watch import NotObserved, server_of, state_of
@@ -69,17 +68,19 @@ class Line(Fault):
         if self.lines:
             bytes_s, round_trip_s = self.lines[(stage.round.number - 1) % len(self.lines)]
         stage.strike(line_text(bytes_s, round_trip_s))
-        with self._cluster.far(bytes_s, round_trip_s) as far:
-            _OneLine(stage, self._cluster, far, bytes_s, self.slower).play()
+        with self._cluster.far(bytes_s, round_trip_s) as line:
+            _OneLine(stage, self._cluster, line, bytes_s, self.slower).play()
 
 
 class _OneLine:
     """All that goes over one line, one after the other."""
 
-    def __init__(self, stage: Stage, cluster: LineCluster, far: Far, bytes_s: float, slower: float) -> None:
+    def __init__(
+        self, stage: Stage, cluster: LineCluster, line: Relay, bytes_s: float, slower: float
+    ) -> None:
         self._stage = stage
         self._cluster = cluster
-        self._far = far
+        self._line = line
         self._bytes_s = bytes_s
         self._slower = slower
         self._size = min(GET_MAX_BYTES, int(bytes_s * stage.rng.uniform(*_PAGE_S)))
@@ -111,9 +112,9 @@ class _OneLine:
         size = min(GET_MAX_BYTES, int(self._bytes_s * _PLAIN_S))
         with socket.create_server((_HOST, 0)) as listener:
             port = listener.getsockname()[1]
-            self._far.show_there([port])
+            self._cluster.show_there([port])
             meter = self._meter(BACK, size)
-            with self._far.on():
+            with self._cluster.there():
                 there = socket.create_connection((_HOST, port), meter.patience_s)
             here, _ = listener.accept()
             with there, here, ThreadPoolExecutor(1) as sender:
@@ -146,7 +147,7 @@ class _OneLine:
 
     def _get_from_one_that_hangs(self) -> None:
         """It is stopped when a third of the page is there."""
-        before = self._far.line.passed_bytes_by_port()
+        before = self._line.passed_bytes_by_port.copy()
         meter = self._meter(BACK)
         victim = ""
 
@@ -166,7 +167,7 @@ class _OneLine:
 
     def _busiest(self, before: dict[int, int]) -> str:
         """The web server from which most has come since."""
-        passed = self._far.line.passed_bytes_by_port()
+        passed = self._line.passed_bytes_by_port
         came = {
             name: sum(passed.get(port, 0) - before.get(port, 0) for port in self._cluster.ports(name))
             for name in self._cluster.webservers
@@ -186,7 +187,7 @@ class _OneLine:
         self, what: str, meter: Meter, command: list[str], watch: Callable[[int], None] = lambda passed: None
     ) -> str:
         """Have a program run there. Returns what it printed."""
-        with self._far.on():
+        with self._cluster.there():
             running = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
         try:
             while running.poll() is None and not meter.is_too_late():
@@ -200,7 +201,7 @@ class _OneLine:
         return "" if running.returncode else told
 
     def _meter(self, way: str, size: int = 0, begun_bytes: int = 0) -> Meter:
-        return Meter(self._far.line, way, size or self._size, self._bytes_s, begun_bytes, self._slower)
+        return Meter(self._line, way, size or self._size, self._bytes_s, begun_bytes, self._slower)
 
     def _note(self, transfer: Transfer) -> None:
         self._stage.round.transfers.append(transfer)
@@ -216,7 +217,7 @@ class _OneLine:
         link = HTTPConnection(url.hostname, url.port, timeout=meter.patience_s)
         error, size = "", 0
         try:
-            with self._far.on():
+            with self._cluster.there():
                 link.connect()
             meter.begin()
             link.request("GET", self._name)

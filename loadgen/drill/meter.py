@@ -9,7 +9,7 @@ The time begins with the first bytes on the line: how long a program takes to st
 import time
 from typing import Final
 
-from loadgen.drill.line_process import LineProcess
+from loadgen.drill.relay import Relay
 from loadgen.drill.transfers import LATER_MOST_S, SILENT_MOST_S, Transfer
 
 #: A transfer that takes so many times what the line needs is not waited for.
@@ -24,7 +24,7 @@ class Meter:
     slower: as in Transfer.problems."""
 
     def __init__(
-        self, line: LineProcess, way: str, size_bytes: int, bytes_s: float, begun_bytes: int = 0,
+        self, line: Relay, way: str, size_bytes: int, bytes_s: float, begun_bytes: int = 0,
         slower: float = 1.0,
     ) -> None:  # fmt: skip
         self._line = line
@@ -33,7 +33,7 @@ class Meter:
         self._needed_s = size_bytes / bytes_s
         self._begun_bytes = begun_bytes
         self.patience_s = slower * (_PATIENCE * self._needed_s + LATER_MOST_S + SILENT_MOST_S)
-        self._before = line.passed_bytes()[way]
+        self._before = line.passed_bytes(way)
         self._created = self._progress_at = time.monotonic()
         self._began = 0.0
         self._passed = self._progress = 0
@@ -42,7 +42,7 @@ class Meter:
 
     def look(self) -> int:
         """How many bytes have passed. To be called often."""
-        self._passed = self._line.passed_bytes()[self._way] - self._before
+        self._passed = self._line.passed_bytes(self._way) - self._before
         now = time.monotonic()
         if not self._began and self._passed > self._begun_bytes:
             self._began = now

@@ -1,6 +1,6 @@
 """Network namespaces of Linux: making one, and being in it for a while.
 
-What lives here: both, which take root. What must not: what connects them (lan.py, far.py).
+What lives here: both, which take root. What must not: what connects them (lan.py, line_cluster.py).
 
 None has a name or a file outside: the kernel removes it when its descriptor is closed and the last process in
 it has ended.
@@ -16,7 +16,7 @@ from typing import Final
 
 from loadgen.drill.links import NotPossible
 
-OWN: Final = "/proc/thread-self/ns/net"
+_OWN: Final = "/proc/thread-self/ns/net"
 _CLONE_NEWNET: Final = 0x40000000
 _libc: Final = ctypes.CDLL(None, use_errno=True)
 
@@ -33,7 +33,7 @@ def new() -> int:
             return
         try:
             ip("link", "set", "lo", "up")
-            found.append(os.open(OWN, os.O_RDONLY))
+            found.append(os.open(_OWN, os.O_RDONLY))
         except NotPossible as error:
             found.append(error)
 
@@ -45,7 +45,7 @@ def new() -> int:
     return found[0]
 
 
-def enter(namespace: int) -> None:
+def _enter(namespace: int) -> None:
     """From now on this thread is there, and so is what it starts."""
     if _libc.setns(namespace, _CLONE_NEWNET):
         raise OSError(ctypes.get_errno(), "cannot enter the network namespace")
@@ -54,15 +54,26 @@ def enter(namespace: int) -> None:
 @contextmanager
 def within(namespace: int) -> Iterator[None]:
     """This thread is there, until it leaves."""
-    outside = os.open(OWN, os.O_RDONLY)
+    outside = os.open(_OWN, os.O_RDONLY)
     try:
-        enter(namespace)
+        _enter(namespace)
         try:
             yield
         finally:
-            enter(outside)
+            _enter(outside)
     finally:
         os.close(outside)
+
+
+@contextmanager
+def isolated() -> Iterator[int]:
+    """Move this thread into a new namespace, and yield its descriptor. Raises NotPossible."""
+    namespace = new()
+    try:
+        with within(namespace):
+            yield namespace
+    finally:
+        os.close(namespace)
 
 
 def ip(*arguments: str) -> None:

@@ -1,30 +1,28 @@
-"""Joins TCP connections over emulated lines.
+"""A TCP relay that carries connections over an emulated line, which it can delay, slow down and cut.
 
-What lives here: the sockets, and the loop that moves their bytes. What must not: when bytes arrive (line.py),
-and which nodes a line lies between (cluster.py, far.py).
+Connections that have something to send take turns, a piece each. What the line does not take yet stays in the
+sender's own buffers, which are kept small on a slow line, so the sender feels the line as it would with TCP.
+Packet loss, TCP's slow start and its largest window are not emulated. A client gets its connection at once,
+but its first byte is as late as if the handshake had passed the line too.
 
-Connections that have something to send take turns, a piece each. What a line does not take yet stays in the
-sender's own buffers, which are kept small where the line is slow: so a sender feels the line, as with TCP.
-Lost packets, TCP's slow start and its largest window are not emulated.
-
-A client gets its connection at once, but its first byte is as late as if the handshake had passed the
-line, too.
+A cut is what a broken network is to TCP: connections stay open, and their bytes arrive when the cut is
+healed. A close does not pass a cut either.
 """
 
+import asyncio
 import errno
-import heapq
-import selectors
+import os
 import socket
+import threading
 import time
-from collections import deque
+from collections import Counter
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Final
 
-from loadgen.drill.line import FORWARD, OTHER, QUEUE_S, Line, Way
+from loadgen.drill.line import BACK, FORWARD, OTHER, QUEUE_S, Way
 
 _CONNECTIONS_MAX: Final = 1024
-_LONGEST_WAIT_S: Final = 0.5
 #: How much of the queue has to leave before more is taken: not every piece is worth waking up for.
 _REFILL_S: Final = QUEUE_S / 8
 #: Of a path over the Internet. That of loopback is 64 KiB, and a sender's buffers go by it.
@@ -33,306 +31,185 @@ _SEGMENT_BYTES: Final = 1400
 _BUFFER_S: Final = 0.1
 _BUFFER_LEAST_BYTES: Final = 4096
 _BUFFER_MOST_BYTES: Final = 200_000
-#: Taken, or passed on, before anything else is looked at.
-_PIECES_AT_ONCE: Final = 64
+#: The relay's thread has to be on time when all cores are busy. Only root may raise its priority.
+_NICE: Final = -10
 
 Address = tuple[str, int]
 Enter = Callable[[], AbstractContextManager[None]]
 
 
-class _End:
-    """One socket. takes, gives: the flows that write to it and read from it."""
+class _SharedWay(Way):
+    """A way with the state that makes its connections take turns, and wait while it is cut."""
 
-    def __init__(self, link: socket.socket) -> None:
-        self.link = link
-        self.events = 0
-        self.takes: _Flow
-        self.gives: _Flow
+    def __init__(self, bytes_s: float, delay_s: float) -> None:
+        super().__init__(bytes_s, delay_s)
+        self.turn = asyncio.Lock()
+        self.is_open = asyncio.Event()
+        self.is_open.set()
 
 
 class _Flow:
-    """Bytes of one connection, one way."""
+    """The bytes of one connection in one direction. None of them leaves before `begins_at`."""
 
-    def __init__(self, source: _End, sink: _End, door: "_Door", way: Way, begins_at: float) -> None:
-        self.source = source
-        self.sink = sink
-        self.door = door
-        self.way = way
-        self.begins_at = begins_at
-        self.held: deque[tuple[float, memoryview]] = deque()  # (when it arrives, bytes; none: the end)
-        self.held_bytes = 0
-        self.is_full = False  # not read from until its sink has taken something
-        self.is_due = False  # it is among those that are looked at when their time has come
-        self.is_over = False  # the sink was told that no more comes
-        self.is_broken = False
-        source.gives = sink.takes = self
+    def __init__(self, way: _SharedWay, begins_at: float, count: Callable[[int], None]) -> None:
+        self._way, self._begins_at, self._count = way, begins_at, count
+        #: Pieces with their arrival times, up to the way's window. An empty piece is the end of the stream.
+        self._held: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue()
+        self._held_bytes = 0
+        self._has_delivered = asyncio.Event()
 
-    def read(self, now: float) -> bool:
-        """Whether there may be more. Raises BlockingIOError if there is nothing."""
-        data = self.source.link.recv(self.way.piece_bytes)
-        # What waits for its own handshake must not hold up other connections.
-        arrives_at = max(self.way.carry(len(data), now), self.begins_at + self.way.delay_s)
-        self.held.append((arrives_at, memoryview(data)))
-        self.held_bytes += len(data)
-        self.door.passed_bytes += len(data)
-        self.is_full = self.held_bytes >= self.way.window_bytes
-        return bool(data) and not self.is_full
-
-    def write(self, now: float) -> bool:
-        """All that has arrived; whether the sink took it all."""
-        while self.held and self.held[0][0] <= now:
-            if not self.held[0][1]:
-                self.sink.link.shutdown(socket.SHUT_WR)
-                self.held.clear()
-                self.is_over = True
-                return True
-            pieces = []
-            for arrives_at, data in self.held:
-                if arrives_at > now or not data or len(pieces) == _PIECES_AT_ONCE:
-                    break
-                pieces.append(data)
+    async def take_from(self, source: socket.socket) -> None:
+        loop, way = asyncio.get_running_loop(), self._way
+        while True:
             try:
-                sent = self.sink.link.sendmsg(pieces)
-            except BlockingIOError:
-                return False
-            self.held_bytes -= sent
-            for data in pieces:
-                if sent < len(data):
-                    self.held[0] = (self.held[0][0], data[sent:])
-                    return False
-                sent -= len(data)
-                self.held.popleft()
-        return True
+                data = await loop.sock_recv(source, way.piece_bytes)
+            except OSError:
+                await way.is_open.wait()
+                raise
+            async with way.turn:
+                wait_s = way.room_at(now := time.monotonic()) - now
+                await asyncio.sleep(wait_s + _REFILL_S if wait_s else 0.0)
+                await way.is_open.wait()
+                # What waits for its own handshake must not hold up other connections.
+                arrives_at = max(way.carry(len(data), time.monotonic()), self._begins_at + way.delay_s)
+            self._count(len(data))
+            self._held.put_nowait((arrives_at, data))
+            self._held_bytes += len(data)
+            if not data:
+                return
+            while self._held_bytes >= way.window_bytes:
+                self._has_delivered.clear()
+                await self._has_delivered.wait()
+
+    async def deliver_to(self, sink: socket.socket) -> None:
+        loop = asyncio.get_running_loop()
+        while True:
+            arrives_at, data = await self._held.get()
+            if (early_s := arrives_at - time.monotonic()) > 0:
+                await asyncio.sleep(early_s)
+            await self._way.is_open.wait()
+            if not data:
+                sink.shutdown(socket.SHUT_WR)
+                return
+            await loop.sock_sendall(sink, data)
+            self._held_bytes -= len(data)
+            self._has_delivered.set()
 
 
-class _Door:
-    """Where connections come in, and what they are joined with."""
+class Relay(AbstractContextManager["Relay"]):
+    """One line for any number of listeners, with a thread of its own. `bytes_s` is the rate of each way.
 
-    def __init__(self, listener: socket.socket, target: Address, line: Line, near: str, enter: Enter) -> None:
-        self.listener = listener
-        self.target = target
-        self.line = line
-        self.near = near
-        self.enter = enter
-        self.passed_bytes = 0
+    Methods that take `ways` act on FORWARD and BACK if none is named. A rate of 0 means no limit.
+    """
 
-
-class Relay:
-    """`run` moves bytes until `stop`. The others are for other threads, at any time."""
-
-    def __init__(self) -> None:
-        # Both ends are `close`'s, not the loop's, which may have ended when the bell is rung.
-        self._bell, self._ear = socket.socketpair()
-        self._bell.setblocking(False)
-        self._ear.setblocking(False)
-        self._selector = selectors.DefaultSelector()
-        self._selector.register(self._ear, selectors.EVENT_READ)
-        self._new_doors: deque[_Door] = deque()
-        self._doors: list[_Door] = []
-        self._flows: list[_Flow] = []
-        self._turns: dict[Way, deque[_Flow]] = {}
-        self._due: list[tuple[float, int, _Flow]] = []
-        self._count = 0
-        self._resetting = False
-        self._stopping = False
-
-    # -- for other threads -------------------------------------------------------------------------
+    def __init__(self, bytes_s: float = 0.0, round_trip_s: float = 0.0) -> None:
+        self.delays_handshakes = True
+        """False emulates a slow server instead of a long link: connecting then takes no extra time."""
+        self.passed_bytes_by_port: Counter[int] = Counter()
+        """The bytes of both ways, by the port of the target."""
+        self._ways = {name: _SharedWay(bytes_s, round_trip_s / 2) for name in (FORWARD, BACK)}
+        self._listeners: list[socket.socket] = []
+        self._connections: set[asyncio.Task[None]] = set()
+        self._loop = asyncio.SelectorEventLoop()
+        self._thread = threading.Thread(target=self._run, name="relay")
+        self._thread.start()
 
     def listen(
-        self, address: Address, target: Address, line: Line, near: str = FORWARD, enter: Enter = nullcontext
+        self, address: Address, target: Address, near: str = FORWARD, enter: Enter = nullcontext
     ) -> Address:
-        """Join each connection to this address with one to `target`. Returns the address, with the port
-        that a port 0 became. near: the way that the clients' bytes take.
-        enter: where connections to the target are made, such as another network namespace. Raises OSError."""
+        """Join each connection to `address` with one to `target`. Return the bound address, or raise OSError.
+
+        `near` is the way that the clients' bytes take. Connections to the target are made within `enter`,
+        such as another network namespace.
+        """
         listener = socket.create_server(address, backlog=256)
-        _prepare(listener, line.ways[near])  # what it accepts is like it
-        self._new_doors.append(_Door(listener, target, line, near, enter))
-        self.ring()
-        host, port = listener.getsockname()[:2]
+        self._listeners.append(listener)
+        _prepare(listener, self._ways[near])  # accepted sockets inherit this
+        self._loop.call_soon_threadsafe(
+            self._loop.add_reader, listener, self._accept, listener, target, near, enter
+        )
+        host, port = listener.getsockname()
         return host, port
 
-    @property
-    def connections(self) -> int:
-        return len(self._flows) // 2
+    def passed_bytes(self, *ways: str) -> int:
+        return sum(way.passed_bytes for way in self._named(ways))
 
-    def passed_bytes(self) -> dict[int, int]:
-        """By the port of the target, both ways."""
-        return {door.target[1]: door.passed_bytes for door in self._doors}
+    def cut(self, *ways: str) -> None:
+        for way in self._named(ways):
+            self._loop.call_soon_threadsafe(way.is_open.clear)
+
+    def heal(self, *ways: str) -> None:
+        for way in self._named(ways):
+            self._loop.call_soon_threadsafe(way.is_open.set)
+
+    def delay(self, delay_s: float, *ways: str) -> None:
+        for way in self._named(ways):
+            way.delay_s = delay_s
+
+    def slow(self, bytes_s: float, *ways: str) -> None:
+        for way in self._named(ways):
+            way.bytes_s = bytes_s
 
     def reset(self) -> None:
-        """End all connections that there are."""
-        self._resetting = True
-        self.ring()
-
-    def ring(self) -> None:
-        """A line has changed: look again."""
-        try:
-            self._bell.send(b"!")
-        except BlockingIOError:
-            pass  # it has been rung often enough
-
-    def stop(self) -> None:
-        self._stopping = True
-        self.ring()
+        """End all current connections, as a router does that has lost its state."""
+        for connection in self._connections.copy():
+            self._loop.call_soon_threadsafe(connection.cancel)
 
     def close(self) -> None:
-        """After `run` has ended. Again: nothing."""
-        self._bell.close()
-        self._ear.close()
-        self._selector.close()
+        """End all connections and the thread. A second call does nothing."""
+        if self._thread.is_alive():
+            self._loop.call_soon_threadsafe(self._loop.stop)
+            self._thread.join()
 
-    # -- the loop ----------------------------------------------------------------------------------
+    def __exit__(self, *_: object) -> None:
+        self.close()
 
-    def run(self) -> None:
+    def _named(self, ways: tuple[str, ...]) -> list[_SharedWay]:
+        return [self._ways[name] for name in ways or self._ways]
+
+    def _run(self) -> None:
+        with suppress(PermissionError):
+            os.nice(_NICE)  # Linux applies this to the calling thread alone.
+        # At its end, the runner cancels the connections and closes the loop.
+        with asyncio.Runner(loop_factory=lambda: self._loop):
+            self._loop.run_forever()
+            for listener in self._listeners:
+                self._loop.remove_reader(listener)
+                listener.close()
+
+    def _accept(self, listener: socket.socket, target: Address, near: str, enter: Enter) -> None:
         try:
-            while not self._stopping:
-                self._round()
-        finally:
-            self._end(self._flows)
-            for door in (*self._doors, *self._new_doors):
-                door.listener.close()
-
-    def _round(self) -> None:
-        now = time.monotonic()
-        wake_at = min(now + _LONGEST_WAIT_S, self._take(now))
-        wake_at = min(wake_at, self._deliver(now))
-        for key, events in self._selector.select(max(0.0, wake_at - time.monotonic())):
-            if isinstance(key.data, _End):
-                self._note(key.data, events)
-            elif isinstance(key.data, _Door):
-                self._accept(key.data)
-            else:
-                self._ear.recv(4096)
-                self._look_again()
-
-    def _look_again(self) -> None:
-        if self._resetting:
-            self._resetting = False
-            self._end(self._flows)
-        while self._new_doors:
-            door = self._new_doors.popleft()
-            self._doors.append(door)
-            self._selector.register(door.listener, selectors.EVENT_READ, door)
-        for flow in self._flows:
-            self._await_due(flow)
-
-    def _note(self, end: _End, events: int) -> None:
-        """A socket can be read from, or takes more: nothing to wait for until that has been tried."""
-        self._wait_for(end, end.events & ~events)
-        if events & selectors.EVENT_READ:
-            self._queue(end.gives)
-        if events & selectors.EVENT_WRITE:
-            self._await_due(end.takes)
-
-    def _queue(self, flow: _Flow) -> None:
-        self._turns.setdefault(flow.way, deque()).append(flow)
-
-    def _take(self, now: float) -> float:
-        """Have the lines take what they can, from each connection in turn; when one takes more."""
-        wake_at = now + _LONGEST_WAIT_S
-        broken = []
-        for way, turns in self._turns.items():
-            left = _PIECES_AT_ONCE
-            while turns and not way.cut:
-                left -= 1
-                if not left:
-                    wake_at = now  # what has arrived is passed on in between
-                    break
-                if (room_at := way.room_at(now)) > now:
-                    wake_at = min(wake_at, room_at + _REFILL_S)
-                    break
-                flow = turns.popleft()
-                if flow.is_broken:
-                    continue
-                try:
-                    if flow.read(now):
-                        turns.append(flow)
-                except BlockingIOError:
-                    self._wait_for(flow.source, flow.source.events | selectors.EVENT_READ)
-                except OSError:
-                    broken.append(flow)
-                self._await_due(flow)
-        self._end(broken)
-        return wake_at
-
-    def _await_due(self, flow: _Flow) -> None:
-        if flow.held and not (flow.is_due or flow.way.cut or flow.is_broken):
-            if flow.sink.events & selectors.EVENT_WRITE:
-                return
-            flow.is_due = True
-            self._count += 1
-            heapq.heappush(self._due, (flow.held[0][0], self._count, flow))
-
-    def _deliver(self, now: float) -> float:
-        """Pass on what has arrived; when more does."""
-        broken = []
-        while self._due and self._due[0][0] <= now:
-            flow = heapq.heappop(self._due)[2]
-            flow.is_due = False
-            if flow.is_broken or flow.way.cut:
-                continue
-            try:
-                if not flow.write(now):
-                    self._wait_for(flow.sink, flow.sink.events | selectors.EVENT_WRITE)
-            except OSError:
-                broken.append(flow)
-                continue
-            if flow.is_full and flow.held_bytes < flow.way.window_bytes:
-                flow.is_full = False
-                self._queue(flow)
-            self._await_due(flow)
-            if flow.is_over and flow.sink.gives.is_over:
-                broken.append(flow)
-        self._end(broken)
-        return self._due[0][0] if self._due else now + _LONGEST_WAIT_S
-
-    def _wait_for(self, end: _End, events: int) -> None:
-        if events == end.events:
-            return
-        if not events:
-            self._selector.unregister(end.link)
-        elif end.events:
-            self._selector.modify(end.link, events, end)
-        else:
-            self._selector.register(end.link, events, end)
-        end.events = events
-
-    def _accept(self, door: _Door) -> None:
-        try:
-            near, _ = door.listener.accept()
+            client, _ = listener.accept()
         except OSError:
             return  # it was gone before it was taken
-        there, here = door.line.ways[door.near], door.line.ways[OTHER[door.near]]
-        with door.enter():
-            far = socket.socket()
-        _prepare(far, here)
-        near.setblocking(False)
-        if self.connections >= _CONNECTIONS_MAX or far.connect_ex(door.target) not in (0, errno.EINPROGRESS):
-            near.close()  # as if nobody listened here
-            far.close()
-            return
-        # By then the client would know that it is connected; the target, half a round trip later.
-        handshake_s = there.delay_s + here.delay_s if door.line.delays_handshakes else 0.0
-        connected_at = time.monotonic() + handshake_s
-        one, other = _End(near), _End(far)
-        flows = [
-            _Flow(one, other, door, there, connected_at),
-            _Flow(other, one, door, here, connected_at + there.delay_s),
-        ]
-        self._flows += flows
-        for flow in flows:
-            self._wait_for(flow.source, selectors.EVENT_READ)
+        with enter():
+            server = socket.socket()
+        client.setblocking(False)
+        connection = self._loop.create_task(self._join(client, server, target, near))
+        self._connections.add(connection)
+        connection.add_done_callback(self._connections.discard)
+        # A task that is cancelled before its first step runs none of its own clean-up.
+        connection.add_done_callback(lambda _: (client.close(), server.close()))
 
-    def _end(self, flows: list[_Flow]) -> None:
-        """Close the connections of these flows, both ways."""
-        if not flows:
-            return
-        for flow in flows:
-            for each in (flow, flow.sink.gives):
-                each.is_broken = True
-                self._wait_for(each.source, 0)
-                each.source.link.close()
-        self._flows = [flow for flow in self._flows if not flow.is_broken]
+    async def _join(self, client: socket.socket, server: socket.socket, target: Address, near: str) -> None:
+        def count(size_bytes: int) -> None:
+            self.passed_bytes_by_port[target[1]] += size_bytes
+
+        there, here = self._ways[near], self._ways[OTHER[near]]
+        _prepare(server, here)
+        is_full = len(self._connections) > _CONNECTIONS_MAX
+        if is_full or server.connect_ex(target) not in (0, errno.EINPROGRESS):
+            return  # as if nobody listened here
+        # By then the client would know that it is connected; the target, half a round trip later.
+        connected_at = time.monotonic() + (there.delay_s + here.delay_s if self.delays_handshakes else 0.0)
+        out, back = _Flow(there, connected_at, count), _Flow(here, connected_at + there.delay_s, count)
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                for flow, source, sink in ((out, client, server), (back, server, client)):
+                    tasks.create_task(flow.take_from(source))
+                    tasks.create_task(flow.deliver_to(sink))
+        except* OSError:
+            pass  # One side has broken the connection. The other side learns that from the close.
 
 
 def _prepare(link: socket.socket, way: Way) -> None:

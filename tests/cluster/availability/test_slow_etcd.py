@@ -4,7 +4,7 @@ processes, with proxies between each balancer and each member."""
 import shutil
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -14,7 +14,8 @@ import dws
 from dws.protocol.config import Config
 from dws.protocol.limits import BATCH_MAX_PAGES, NAME_MAX_BYTES
 from loadgen.drill.cluster import DrillCluster
-from loadgen.drill.proxy import BACK, FORWARD, TcpProxy
+from loadgen.drill.line import BACK
+from loadgen.drill.relay import Relay
 from tests.cluster.availability.test_several_balancers import needs_etcd
 from tests.support.launcher.cluster import accepts_uploads
 from tests.support.waiting import until
@@ -30,29 +31,22 @@ MEMBERS_BYTES = 1 << 30
 
 
 class ClusterFarFromEtcd(DrillCluster):
-    """proxies: balancer → its ways to the members of etcd."""
+    """relays: balancer → its line to the members of etcd."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory, 2, Config(), balancers=3)
-        self.proxies: dict[str, list[TcpProxy]] = {}
-        self._ends = ExitStack()
+        self.relays: dict[str, Relay] = {}
 
     def _peers_of(self, name: str, number: int) -> str:
         members = (*self.members[number - 1 :], *self.members[: number - 1])
-        self.proxies[name] = [
-            self._ends.enter_context(TcpProxy((member.host, member.port))) for member in members
-        ]
-        return f"etcd://{','.join(f'{proxy.host}:{proxy.port}' for proxy in self.proxies[name])}"
-
-    def close(self) -> None:
-        super().close()
-        self._ends.close()
+        relay = self.relays[name] = self._resources.enter_context(Relay())
+        addresses = [relay.listen(("127.0.0.1", 0), (member.host, member.port)) for member in members]
+        return f"etcd://{','.join(f'{host}:{port}' for host, port in addresses)}"
 
     def answers_late(self, delay_s: float, is_far: bool) -> None:
-        for proxies in self.proxies.values():
-            for proxy in proxies:
-                proxy.line.delays_handshakes = is_far
-                proxy.delay(delay_s, BACK)
+        for relay in self.relays.values():
+            relay.delays_handshakes = is_far
+            relay.delay(delay_s, BACK)
 
     def lives(self) -> int:
         """How often some balancer began to lead."""
@@ -107,8 +101,7 @@ def test_a_balancer_catches_up_with_large_entries_over_a_slow_line(tmp_path: Pat
             # One entry of the log each.
             names = [f"/{number}-{page}-".ljust(NAME_MAX_BYTES, "x") for page in range(BATCH_MAX_PAGES)]
             client.put(dict.fromkeys(names, b""))
-        for proxy in cluster.proxies[away]:
-            proxy.slow(LINE_BYTES_S, FORWARD, BACK)
+        cluster.relays[away].slow(LINE_BYTES_S)
         cluster.start(away)
         began = time.monotonic()
         until(lambda: behind(client).get(away) == 0, f"{away} to have it all")

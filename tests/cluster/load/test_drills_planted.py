@@ -22,7 +22,7 @@ from loadgen.connecting import connect
 from loadgen.drill import cluster as drill_cluster
 from loadgen.drill import faults, stage
 from loadgen.drill.disks import damage
-from loadgen.drill.proxy import TcpProxy
+from loadgen.drill.relay import Relay
 from tests.cluster.availability.test_several_balancers import needs_etcd
 from tests.cluster.load.short_drill import shorten
 from tests.sim.planted import Planted, broken
@@ -234,7 +234,7 @@ def send_no_stop(node: NodeProcess, number: int, send: Any = NodeProcess.signal)
         send(node, number)
 
 
-def cut_nothing(proxy: TcpProxy, *ways: str) -> None:
+def cut_nothing(relay: Relay, *ways: str) -> None:
     """As if it were done."""
 
 
@@ -248,7 +248,7 @@ def change_no_byte(data: Path, bodies: list[bytes]) -> list[int]:
     ("fault", "owner", "name", "idle", "told"),
     [
         ("hang", NodeProcess, "signal", send_no_stop, "after the signal"),
-        ("partition", TcpProxy, "cut", cut_nothing, "traffic to be routed away from"),
+        ("partition", Relay, "cut", cut_nothing, "traffic to be routed away from"),
         ("corrupt", faults, "damage", change_no_byte, "the corruption on"),
     ],
     ids=["hang", "partition", "corrupt"],

@@ -68,7 +68,7 @@ MOMENTS: Final = [
     ("patterns demo heartbeat", "demos/processes.py:Parent.start", 130),
 ]
 RELEASE_MOMENTS: Final = [
-    (DRILL + "partition", "drill/proxy.py:TcpProxy.__init__", 130),
+    (DRILL + "partition", "drill/relay.py:Relay.__init__", 130),
     (DRILL + "balancer", "drill/cluster.py:DrillCluster.kill", 130),
     (CLUSTER, "supervisor/supervisor.py:Supervisor._upload_site", 130),
     (CLUSTER, "supervisor/supervisor.py:Supervisor.wait", 0),

@@ -1,18 +1,16 @@
-"""An emulated line: when bytes arrive, by its own arithmetic; then real connections over one in a process of
-its own, which takes at least the time that the rate says, and shares it."""
+"""An emulated line: when bytes arrive, by its own arithmetic; then real connections over one,
+which takes at least the time that the rate says, and shares it."""
 
 import random
 import socket
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import closing
 
 import pytest
 
-from dws.errors import DwsError
-from loadgen.drill.line import BACK, FORWARD, QUEUE_S, Line, Way
-from loadgen.drill.line_process import LineProcess
+from loadgen.drill.line import BACK, FORWARD, QUEUE_S, Way
+from loadgen.drill.relay import Relay
 
 HOST = "127.77.255.2"
 WITHIN_S = 30.0
@@ -54,11 +52,6 @@ def test_link_uses_small_pieces_and_a_window_that_covers_its_delay(bytes_s: int)
     assert way.window_bytes / bytes_s >= 0.15 + QUEUE_S
 
 
-def test_each_link_direction_has_its_own_bandwidth() -> None:
-    line = Line(bytes_s=1000)
-    assert [way.carry(1000, now=0.0) for way in line.ways.values()] == [1.0, 1.0]
-
-
 # Real connections
 
 
@@ -68,7 +61,7 @@ def listener() -> Iterator[socket.socket]:
         yield listener
 
 
-def connected(line: LineProcess, listener: socket.socket) -> tuple[socket.socket, socket.socket]:
+def connected(line: Relay, listener: socket.socket) -> tuple[socket.socket, socket.socket]:
     near = socket.create_connection(line.listen((HOST, 0), listener.getsockname()), WITHIN_S)
     far, _ = listener.accept()
     far.settimeout(WITHIN_S)
@@ -84,7 +77,7 @@ def received(link: socket.socket, size: int) -> bytes:
 
 def test_link_delivers_and_counts_all_bytes_within_its_rate_limit(listener: socket.socket, seed: int) -> None:
     body = random.Random(seed).randbytes(200_000)
-    with LineProcess(bytes_s=400_000, round_trip_s=0.1) as line:
+    with Relay(bytes_s=400_000, round_trip_s=0.1) as line:
         near, far = connected(line, listener)
         with near, far:
             began = time.monotonic()
@@ -93,14 +86,14 @@ def test_link_delivers_and_counts_all_bytes_within_its_rate_limit(listener: sock
             assert received(far, len(body)) == body
             assert time.monotonic() - began >= len(body) / 400_000 + 0.05
             sender.join()
-            assert line.passed_bytes() == {FORWARD: len(body), BACK: 0}
-            assert line.passed_bytes_by_port() == {listener.getsockname()[1]: len(body)}
+            assert (line.passed_bytes(FORWARD), line.passed_bytes(BACK)) == (len(body), 0)
+            assert line.passed_bytes_by_port == {listener.getsockname()[1]: len(body)}
 
 
 @pytest.mark.slow
 def test_saturated_link_does_not_starve_a_second_connection(listener: socket.socket) -> None:
     """It gets through although the first one never stops."""
-    with LineProcess(bytes_s=300_000) as line:
+    with Relay(bytes_s=300_000) as line:
         near, far = connected(line, listener)
         other, there = connected(line, listener)
         done = threading.Event()
@@ -117,8 +110,8 @@ def test_saturated_link_does_not_starve_a_second_connection(listener: socket.soc
         for thread in threads:
             thread.start()
         try:
-            received_before = line.passed_bytes()[FORWARD]
-            while line.passed_bytes()[FORWARD] < received_before + 100_000:
+            received_before = line.passed_bytes(FORWARD)
+            while line.passed_bytes(FORWARD) < received_before + 100_000:
                 time.sleep(0.01)
             other.sendall(bytes(50_000))
             assert len(received(there, 50_000)) == 50_000
@@ -131,32 +124,6 @@ def test_saturated_link_does_not_starve_a_second_connection(listener: socket.soc
                 link.close()
 
 
-def test_a_line_can_be_cut_healed_and_reset(listener: socket.socket) -> None:
-    with LineProcess() as line:
-        near, far = connected(line, listener)
-        with near, far:
-            line.set(FORWARD, cut=True)
-            near.sendall(b"hello")
-            far.settimeout(0.15)
-            with pytest.raises(TimeoutError):
-                far.recv(5)
-            far.settimeout(WITHIN_S)
-            line.set(cut=False)
-            assert received(far, 5) == b"hello"
-            line.reset()
-            assert far.recv(1) == b""
-
-
 def test_listen_raises_if_the_address_is_in_use(listener: socket.socket) -> None:
-    with LineProcess() as line, pytest.raises(DwsError, match="in use"):
+    with Relay() as line, pytest.raises(OSError, match="in use"):
         line.listen(listener.getsockname(), listener.getsockname())
-
-
-def test_link_process_exits_when_its_stdin_is_closed() -> None:
-    with closing(LineProcess()) as line:
-        process = line._process
-        assert process.stdin is not None
-        process.stdin.close()
-        assert process.wait(WITHIN_S) == 0
-        with pytest.raises(DwsError, match="has exited"):
-            line.reset()

@@ -9,7 +9,7 @@ import pytest
 
 from loadgen.drill.cgroups import limited_cgroup
 from loadgen.drill.disks import SmallDisk
-from loadgen.drill.proxy import TcpProxy
+from loadgen.drill.relay import Relay
 
 
 @contextmanager
@@ -21,12 +21,13 @@ def slow_line(url: str, bytes_s: float, round_trip_s: float = 0.0) -> Iterator[s
 
 
 @contextmanager
-def adjustable_line(url: str, bytes_s: float) -> Iterator[tuple[str, TcpProxy]]:
-    """Yield a URL as `slow_line` does, and the proxy with which a test can change or cut the line."""
+def adjustable_line(url: str, bytes_s: float) -> Iterator[tuple[str, Relay]]:
+    """Yield a URL as `slow_line` does, and the relay with which a test can change or cut the line."""
     parts = urlsplit(url)
-    with TcpProxy((parts.hostname, parts.port)) as proxy:
-        proxy.slow(bytes_s)
-        yield parts._replace(netloc=f"{proxy.host}:{proxy.port}").geturl(), proxy
+    with Relay() as relay:
+        host, port = relay.listen(("127.0.0.1", 0), (parts.hostname, parts.port))
+        relay.slow(bytes_s)
+        yield parts._replace(netloc=f"{host}:{port}").geturl(), relay
 
 
 def small_disk(directory: Path, size_bytes: int) -> closing[SmallDisk]:

@@ -21,7 +21,8 @@ from selenium.webdriver import Chrome
 from dws.protocol.config import MODES, PROXY, REDIRECT
 from dws.supervisor.supervisor import BALANCER
 from loadgen.bench.peers import Missing
-from loadgen.drill.proxy import BACK, FORWARD, TcpProxy
+from loadgen.drill.line import BACK, FORWARD
+from loadgen.drill.relay import Relay
 from tests.support import chromium
 from tests.support.launcher.commands import finish
 from tests.support.launcher.launch import NodeCluster, launch
@@ -134,10 +135,11 @@ def test_deploy_uploads_only_the_changed_files(cluster: NodeCluster, tmp_path: P
     second = timed("ten changed", 2, "deploy", build.next(), "--to", "/large")
     assert (first["sent_files"], second["sent_files"]) == (MANY_FILES, 10)
     gateway = urlsplit(cluster.nodes[PROXY].endpoint)
-    with TcpProxy((gateway.hostname, gateway.port)) as meter:
-        job = ci_job(cluster, "/large", f"http://{meter.host}:{meter.port}")
+    with Relay() as meter:
+        host, port = meter.listen(("127.0.0.1", 0), (gateway.hostname, gateway.port))
+        job = ci_job(cluster, "/large", f"http://{host}:{port}")
         timed("ten changed, by token", 3, "deploy", build.next(), "--to", "/large", **job)
-    up, down = (meter.line.ways[way].passed_bytes for way in (FORWARD, BACK))
+    up, down = meter.passed_bytes(FORWARD), meter.passed_bytes(BACK)
     print(f"bytes: {first['bytes']:,} in the site, {build.changed_bytes:,} in the ten")
     print(f"bytes: {second['sent_bytes']:,} stored; by token {up:,} sent and {down:,} received")
     assert build.changed_bytes < up < first["bytes"] / 10
