@@ -12,7 +12,7 @@ from typing import Final
 from loadgen.credentials import masked
 from loadgen.failure_labels import message_of
 from loadgen.histogram import Histogram, merged
-from loadgen.http_drops import Dropped
+from loadgen.http_connections import Dropped
 from loadgen.measured import Failure, Tally, merge_failures
 from loadgen.plan import Kind
 from loadgen.scenarios import Done

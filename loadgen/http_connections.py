@@ -1,9 +1,10 @@
-"""A connection to an HTTP server that never blocks: one request at a time, its answer read to the end.
+"""The load generator's HTTP client: connections with one request at a time, whose answer is read to the end.
 
-What lives here: opening, TLS, sending, receiving, and what to do when the other side closes. What must not:
-when requests are sent, and what is counted of them (http_loop). The answers are parsed by httptools.
+`Connection` never blocks, and http_loop drives many of them. `Links` waits for each answer instead.
 
-The rules for resending a request are in http_drops.
+A request is dropped if its connection closes before the response is complete. The server may have acted on
+it, so only an idempotent request is sent again, and only once (RFC 9110, section 9.2.2). A connection that is
+found closed before a request is written has dropped nothing, and is simply replaced.
 """
 
 import os
@@ -11,31 +12,47 @@ import re
 import select
 import socket
 import ssl
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
+from urllib.parse import urlsplit
 
 from httptools import HttpParserError, HttpResponseParser
 
 from loadgen.expectations import Search
 from loadgen.failure_labels import message_of
-from loadgen.http_drops import CLOSED_ERRORS, Dropped, may_retry
+from loadgen.http_access import ANONYMOUS, Access
 from loadgen.http_messages import Message
-from loadgen.http_requests import HttpRequests
+from loadgen.http_requests import HttpRequests, requests_of
+from loadgen.measured import Drops
 
 _PART_BYTES: Final = 1 << 18
 _NOT_YET: Final = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
+#: What a read or a write raises if the server has closed the connection.
+_CLOSED_ERRORS: Final = (ConnectionResetError, BrokenPipeError, ssl.SSLEOFError, ssl.SSLZeroReturnError)
+_IDEMPOTENT_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS", "TRACE", "PUT", "DELETE"})
 _HAS_END: Final = re.compile(rb"^(?:content-length|transfer-encoding)\s*:", re.I | re.M)
 _INTERIM_RESPONSES: Final = re.compile(rb"(?:HTTP/\S+ 1\d\d.*?\r\n\r\n)*", re.S)
 _SAYS_CLOSE: Final = re.compile(rb"^connection\s*:.*\bclose\b", re.I | re.M)
 _SAYS_KEEP_ALIVE: Final = re.compile(rb"^connection\s*:.*\bkeep-alive\b", re.I | re.M)
-_READ: Final = select.EPOLLIN | select.EPOLLRDHUP
-_BOTH: Final = _READ | select.EPOLLOUT
+#: poll and epoll share these values. Only Linux reports that the other side has closed.
+_READ: Final = select.POLLIN | getattr(select, "POLLRDHUP", 0)
+_BOTH: Final = _READ | select.POLLOUT
 #: Before each of its first requests, a connection checks whether the server has closed it. The check costs a
 #: tenth of the highest request rate, so a long-lived connection relies on the loop's last poll instead.
 _CHECKED_REQUESTS: Final = 1000
+#: Servers that one `Links` keeps a connection to.
+_CONNECTIONS_MAX: Final = 1024
 
 
-class BadAnswer(Exception):
+class BadAnswer(ConnectionError):
     """It is no HTTP."""
+
+
+class Dropped(ConnectionError):
+    """The connection was closed before the response was complete."""
+
+    #: Programs that read JSON reports know a drop by this kind, which it shares with invalid responses.
+    kind: Final = "BadAnswer"
+    label: Final = "connection dropped"
 
 
 class Server:
@@ -46,25 +63,25 @@ class Server:
         self.tls = load.access.tls() if load.is_tls else None
         self.searched = load.expected.texts
         found = socket.getaddrinfo(load.host, load.port, type=socket.SOCK_STREAM)
-        self._addresses = [(family, address) for family, _, _, _, address in found]
+        self.addresses = [(family, address) for family, _, _, _, address in found]
 
     def choose(self, timeout_s: float) -> None:
         """Keep the first address that answers; OSError if none does."""
-        for index, (family, address) in enumerate(self._addresses):
+        for index, (family, address) in enumerate(self.addresses):
             with socket.socket(family, socket.SOCK_STREAM) as trial:
                 trial.settimeout(timeout_s)
                 try:
                     trial.connect(address)
                 except OSError:
-                    if index + 1 == len(self._addresses):
+                    if index + 1 == len(self.addresses):
                         raise
                     continue
-            self._addresses = [(family, address)]
+            self.addresses = [(family, address)]
             return
 
     def open(self) -> socket.socket:
         """A socket that is being connected."""
-        family, address = self._addresses[0]
+        family, address = self.addresses[0]
         made = socket.socket(family, socket.SOCK_STREAM)
         made.setblocking(False)
         made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -79,12 +96,12 @@ class Server:
 
 
 class Connection:
-    """`poller` says when to call `go_on`; `table` leads it from the descriptor to here.
+    """`poller`, a poll or an epoll, says when to call `go_on`; `table` leads it from the descriptor to here.
 
     It is also the protocol of its parser, which calls the methods that begin with `on_`.
     """
 
-    def __init__(self, server: Server, poller: select.epoll, table: dict[int, "Connection"]) -> None:
+    def __init__(self, server: Server, poller: Any, table: dict[int, "Connection"]) -> None:
         self.status = 0
         self.size_bytes = 0
         """Of the answer's body."""
@@ -150,7 +167,7 @@ class Connection:
             sent = self._socket.send(message.data)
         except _NOT_YET:
             sent = 0
-        except CLOSED_ERRORS:
+        except _CLOSED_ERRORS:
             self._send_on_new_connection()  # Nothing was written, so this is safe for every method.
             return
         if sent < len(message.data):
@@ -169,7 +186,7 @@ class Connection:
             data = link.recv(_PART_BYTES)
         except _NOT_YET:
             return False
-        except CLOSED_ERRORS:
+        except _CLOSED_ERRORS:
             data = b""
         if not data:
             return self._has_ended()
@@ -207,7 +224,8 @@ class Connection:
     def drop(self) -> None:
         """Close it; the next request opens it again."""
         if self._socket is not None:
-            self._table.pop(self._socket.fileno(), None)
+            if self._table.pop(self._socket.fileno(), None):
+                self._poller.unregister(self._socket)
             self._socket.close()
             self._socket = None
         self._left = b""
@@ -258,7 +276,7 @@ class Connection:
         except _NOT_YET:
             self._poller.modify(link.fileno(), _BOTH)
             return
-        except CLOSED_ERRORS:
+        except _CLOSED_ERRORS:
             if self._is_opening:
                 raise
             self._left = b""  # The next read finds an early response, such as 413, or else a drop.
@@ -281,7 +299,9 @@ class Connection:
         if self._has_head and not _HAS_END.search(self._split_response()[0]):
             self.drop()
             return True
-        if self._head or not may_retry(self.message.method, is_reused=not self._is_fresh):
+        # A server may close an idle connection while a request is on its way. A new connection has no such
+        # excuse. A retry always uses a new connection, so it is never retried itself.
+        if self._head or self._is_fresh or self.message.method not in _IDEMPOTENT_METHODS:
             raise Dropped(f"{self.message.name}: the connection was closed before the response was complete")
         self.was_retried = True
         self._send_on_new_connection()
@@ -291,3 +311,76 @@ class Connection:
         self.drop()
         self._left = self.message.data
         self.open()
+
+
+class Answer(NamedTuple):
+    """A whole response. The names of its headers are in lower case."""
+
+    status: int
+    headers: dict[str, str]
+    body: bytes
+
+
+class _WaitingConnection(Connection):
+    """A connection that waits for each answer, and keeps its headers and its body."""
+
+    def ask(self, message: Message, timeout_s: float) -> Answer:
+        self._headers: dict[str, str] = {}
+        self._parts: list[bytes] = []
+        self._checks_left = 1  # No loop watches this connection while it is idle.
+        self.send(message)
+        while self._poller.poll(timeout_s * 1000):
+            if self.go_on():
+                return Answer(self.status, self._headers, b"".join(self._parts))
+        raise TimeoutError(f"{message.name}: no response within {timeout_s:g} s")
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        self._headers[name.lower().decode()] = value.decode("latin-1")
+
+    def on_body(self, data: bytes) -> None:
+        self._parts.append(data)
+
+
+class Links:
+    """Connections that are kept, one for each server. The credentials of `access` go below `base` alone."""
+
+    def __init__(self, timeout_s: float, base: str = "", access: Access = ANONYMOUS) -> None:
+        self.drops = Drops()
+        self._timeout_s, self._base, self._access = timeout_s, base, access
+        self._links: dict[tuple[str, str], _WaitingConnection] = {}
+
+    def ask(self, method: str, url: str, body: bytes | None = None, accept: str = "") -> Answer:
+        """Send one request, and return its answer. Raise OSError if there is none."""
+        scheme, netloc, path, query, _ = urlsplit(url)
+        name = f"{method} {path or '/'}{query and '?'}{query}"
+        head = f"{name} HTTP/1.1\r\nHost: {netloc}\r\nAccept-Encoding: identity\r\n"
+        if self._access.authorization and url.startswith(f"{self._base}/"):
+            head += f"Authorization: {self._access.authorization}\r\n"
+        if accept:
+            head += f"Accept: {accept}\r\n"
+        if body is not None:
+            head += f"Content-Length: {len(body)}\r\n"
+        link = self._links.get((scheme, netloc)) or self._new(scheme, netloc)
+        try:
+            return link.ask(Message(f"{head}\r\n".encode() + (body or b""), name, method), self._timeout_s)
+        except BaseException as error:
+            self._links.pop((scheme, netloc)).drop()
+            self.drops.dropped += isinstance(error, Dropped)
+            raise
+        finally:
+            self.drops.dropped += link.was_retried
+            self.drops.retried += link.was_retried
+
+    def _new(self, scheme: str, netloc: str) -> _WaitingConnection:
+        if len(self._links) >= _CONNECTIONS_MAX:
+            self.close()
+        server = Server(requests_of(f"{scheme}://{netloc}", access=self._access))
+        if len(server.addresses) > 1:
+            server.choose(self._timeout_s)
+        link = self._links[scheme, netloc] = _WaitingConnection(server, select.poll(), {})
+        return link
+
+    def close(self) -> None:
+        for link in self._links.values():
+            link.drop()
+        self._links.clear()

@@ -20,8 +20,7 @@ from dws.errors import Unreachable
 from loadgen.counting import Counts, Measured
 from loadgen.expectations import Unexpected
 from loadgen.http_access import no_answer
-from loadgen.http_connections import Connection, Server
-from loadgen.http_drops import Dropped
+from loadgen.http_connections import Connection, Dropped, Server
 from loadgen.http_messages import Messages
 from loadgen.http_requests import HttpRequests
 from loadgen.http_scenario import HttpError

@@ -9,7 +9,6 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime, timedelta
-from http.client import HTTPException
 from pathlib import Path
 from typing import Final
 
@@ -126,7 +125,7 @@ def _behind(url: str, timeout_s: float, access: Access) -> list[str]:
 def _answering(url: str) -> Iterator[None]:
     try:
         yield
-    except (OSError, HTTPException) as error:
+    except OSError as error:
         raise RunError(no_answer(url, error), unreachable=True) from error
 
 

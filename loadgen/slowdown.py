@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, closing, contextmanager
 from functools import partial
-from http.client import HTTPException
 from math import ceil
 from random import Random
 from typing import Final
@@ -22,7 +21,8 @@ from msgspec import Struct
 
 from dws.errors import DwsError
 from dws.supervisor.supervisor import Supervisor
-from loadgen.http_scenario import HttpError, Links
+from loadgen.http_connections import Links
+from loadgen.http_scenario import HttpError
 from patterns.zeromq import interrupts
 
 ZEROMQ: Final = "ZeroMQ clients"
@@ -90,7 +90,7 @@ def run_slowdown(cluster: Supervisor, names: Sequence[str], schedule: Schedule) 
             while not stop.wait(_PAUSE_S) and (at_s := time.monotonic() - began) < schedule.end_s:
                 try:
                     server = read(rng.choice(names))
-                except (DwsError, HttpError, HTTPException, OSError) as error:
+                except (DwsError, HttpError, OSError) as error:
                     result.failures.append(str(error))
                     continue
                 with lock:
@@ -156,10 +156,10 @@ def _browser(gateway_url: str, servers_by_url: Mapping[str, str]) -> Iterator[_R
     with closing(Links(_TIMEOUT_S)) as links:
 
         def read(name: str) -> str:
-            status, redirect, _ = links.ask("GET", gateway_url + quote(name))
+            status, headers, _ = links.ask("GET", gateway_url + quote(name))
             if status != 302:
                 raise HttpError(status, name)
-            status, _, _ = links.ask("GET", url := redirect.headers["location"])
+            status, _, _ = links.ask("GET", url := headers["location"])
             if status != 200:
                 raise HttpError(status, name)
             return servers_by_url["{0.scheme}://{0.netloc}".format(urlsplit(url))]

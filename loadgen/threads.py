@@ -14,6 +14,7 @@ from typing import Any
 
 from loadgen.counting import Counts
 from loadgen.hangs import ScenarioHung
+from loadgen.http_loop import HttpLoad, HttpLoop
 from loadgen.http_scenario import HttpScenario
 from loadgen.measured import Drops, UrlResult
 from loadgen.pipeline import Pipeline
@@ -99,8 +100,6 @@ class LoadThread(threading.Thread):
     def _drive(self, scenario: Scenario) -> None:
         is_open, is_paced = self._shared.plan.is_open, self._shared.plan.is_paced
         if self._work.requests:
-            from loadgen.http_loop import HttpLoad, HttpLoop  # late: nothing else needs httptools
-
             assert isinstance(scenario, HttpLoad)
             loop = HttpLoop(self._work, self._shared, self.counts, scenario)
             (loop.open if is_open else loop.paced if is_paced else loop.closed)()

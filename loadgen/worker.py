@@ -28,6 +28,7 @@ import zmq
 from loadgen.counting import one_line, tally_of
 from loadgen.hangs import HangWatch, Verdict
 from loadgen.histogram import Histogram, merged
+from loadgen.http_loop import open_load
 from loadgen.http_scenario import open_http
 from loadgen.measured import ClientResult, Tally, merge_drops
 from loadgen.plan import Kind
@@ -201,9 +202,6 @@ def main() -> int:
 def _scenario_of(work: Work, context: "zmq.Context[zmq.Socket[bytes]]") -> Callable[[Work, int], Scenario]:
     turns = Turns(work) if work.rounds else None
     if work.requests:
-        # Late: nothing else needs httptools.
-        from loadgen.http_loop import open_load
-
         return open_load
     if work.http:
         return partial(open_http, turns)

@@ -14,8 +14,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
-from contextlib import suppress
-from http.client import HTTPConnection, HTTPException
+from contextlib import closing, suppress
 from math import inf
 from pathlib import Path
 from typing import Any, Final
@@ -26,7 +25,7 @@ import dws
 from dws.errors import DwsError, NotFound
 from dws.runtime.processes import node_environment
 from loadgen.drill.workload import RELOAD, VISIT, Workload
-from loadgen.http_scenario import Links
+from loadgen.http_connections import Links
 
 #: A gateway answers sooner than that, whatever has happened, if only by 503.
 _PATIENCE_S: Final = 20.0
@@ -93,7 +92,7 @@ class Visitor:
         began = time.monotonic()
         try:
             status, _, data = self._links.ask("GET", url + name)
-        except (OSError, HTTPException) as error:
+        except OSError as error:
             raise _failure(url, self._urls, began, repr(error)) from None
         if status == 404:
             raise NotFound(name)
@@ -154,7 +153,7 @@ class Browser:
             try:
                 self._session = f"/session/{self._ask('POST', '/session', capabilities=wanted)['sessionId']}"
                 return
-            except (OSError, HTTPException):
+            except OSError:
                 if time.monotonic() > until:
                     raise
                 time.sleep(_LOOK_EVERY_S)
@@ -173,13 +172,10 @@ class Browser:
             raise _failure(self._url, self._urls, began, f"the browser shows {title!r}")
 
     def _ask(self, method: str, path: str, **more: Any) -> Any:
-        link = HTTPConnection("127.0.0.1", _DRIVER_PORT, timeout=_DRIVER_UP_WITHIN_S)
-        try:
-            link.request(method, path, json.dumps(more) if method == "POST" else None)
-            answer = link.getresponse()
-            value = json.load(answer)["value"]
-        finally:
-            link.close()
+        body = json.dumps(more).encode() if method == "POST" else None
+        with closing(Links(_DRIVER_UP_WITHIN_S)) as links:
+            answer = links.ask(method, f"http://127.0.0.1:{_DRIVER_PORT}{path}", body)
+        value = json.loads(answer.body)["value"]
         if answer.status != 200:
             raise NotServed(value["message"].splitlines()[0])
         return value

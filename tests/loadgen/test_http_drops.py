@@ -5,13 +5,13 @@ import select
 import socket
 from contextlib import closing
 from functools import partial
-from http.client import IncompleteRead, RemoteDisconnected
 
 import pytest
 
+from loadgen.http_connections import Dropped, Links
 from loadgen.http_loop import open_load
 from loadgen.http_requests import requests_of
-from loadgen.http_scenario import HttpScenario, Links
+from loadgen.http_scenario import HttpScenario
 from loadgen.measured import ClientResult, Drops
 from loadgen.plan import Plan
 from loadgen.reports.comparing import compare
@@ -133,16 +133,14 @@ def test_page_scenario_reports_its_retries(url: str) -> None:
     assert (failures(result), result.drops) == ({}, Drops(2, 2))
 
 
-@pytest.mark.parametrize(
-    ("method", "response", "error"), [("POST", b"", RemoteDisconnected), ("GET", TRUNCATED, IncompleteRead)]
-)
+@pytest.mark.parametrize(("method", "response"), [("POST", b""), ("GET", TRUNCATED)])
 def test_page_client_resends_neither_a_post_nor_a_partly_answered_request(
-    url: str, method: str, response: bytes, error: type[Exception]
+    url: str, method: str, response: bytes
 ) -> None:
     respond_with(OK, response)
     with closing(Links(WITHIN_S)) as links:
         links.ask(method, url)
-        with pytest.raises(error):
+        with pytest.raises(Dropped):
             links.ask(method, url)
     assert (len(Raw.seen), links.drops) == (2, Drops(1, 0))
 
@@ -153,7 +151,7 @@ def test_page_client_replaces_a_connection_that_was_closed_while_idle(url: str) 
     with closing(Links(WITHIN_S)) as links:
         links.ask("POST", url)
         [connection] = links._links.values()
-        assert connection.sock.recv(1, socket.MSG_PEEK) == b""
+        assert select.select([connection._socket], [], [], WITHIN_S)[0]
         assert links.ask("POST", url)[0] == 200
     assert links.drops == Drops(0, 0)
 

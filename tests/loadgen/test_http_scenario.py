@@ -1,6 +1,7 @@
 """Pages over HTTP, against a server in a thread: redirects, digests, kept connections, what is no answer."""
 
 import json
+import socket
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import ClassVar
@@ -9,7 +10,8 @@ import pytest
 from blake3 import blake3
 
 from dws.errors import IntegrityError
-from loadgen.http_scenario import HttpError, HttpScenario, Links, check_url, servers_behind
+from loadgen.http_connections import Links
+from loadgen.http_scenario import HttpError, HttpScenario, check_url, servers_behind
 from loadgen.plan import Plan, PlanError
 from loadgen.runner import RunError, survey
 from loadgen.talk import Work
@@ -170,8 +172,19 @@ def test_check_url_keeps_the_path_and_strips_the_trailing_slash() -> None:
     assert check_url("http://host:80/site/") == "http://host:80/site"
 
 
+def test_silent_server_times_out() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent, pytest.raises(TimeoutError, match="GET /a"):
+        Links(0.05).ask("GET", f"http://127.0.0.1:{silent.getsockname()[1]}/a")
+
+
+def test_redirect_keeps_its_query(scenario: HttpScenario) -> None:
+    Site.answers["/a"] = (302, {"Location": "/b?ticket=1"}, b"")
+    Site.answers["/b?ticket=1"] = page(bytes(3_000_000))
+    assert scenario.perform(["/a"]).bytes == 3_000_000
+
+
 def test_connections_are_bounded(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("loadgen.http_scenario._CONNECTIONS_MAX", 1)
+    monkeypatch.setattr("loadgen.http_connections._CONNECTIONS_MAX", 1)
     Site.answers["/a"] = page(b"one")
     links = Links(2.0)
     for host in ("127.0.0.1", "localhost"):
