@@ -22,7 +22,7 @@ from loadgen.bench.peers import find, output_of
 from loadgen.bench.run import Run
 from loadgen.bench.site_files import html_pages, read_site, write_files
 from loadgen.bench.stages import Stages
-from loadgen.drill.line_process import LineProcess
+from loadgen.drill.relay import Relay
 from patterns.zeromq import interrupts
 
 _TARGET: Final = f"s3://{bucket.NAME}/dws"
@@ -66,7 +66,7 @@ class _Testbed:
         self._environment["DWS_BACKUP_KEY"] = self.output_of(*DWS, "backup-key").strip()
         bucket.Bucket(store.s3_url, ACCESS_KEY, store.secret_key).ask("PUT", "")
 
-    def reach_store_through(self, line: LineProcess) -> str:
+    def reach_store_through(self, line: Relay) -> str:
         """Make later commands use an emulated line to the store, and return the store's new URL."""
         host, _, port = urlsplit(self.store_url).netloc.partition(":")
         _, near_port = line.listen((host, 0), (host, int(port)))
@@ -191,7 +191,7 @@ def measure_distant_restore(run: Run, directory: Path) -> None:
     for number in range(run.sizes.restored_bytes // _RESTORED_FILE_BYTES):
         interrupts.check()
         write_files(files, {f"{number}.jpg": os.urandom(_RESTORED_FILE_BYTES)})
-    with _testbed(run, directory) as testbed, LineProcess(round_trip_s=_ROUND_TRIP_S) as line:
+    with _testbed(run, directory) as testbed, Relay(round_trip_s=_ROUND_TRIP_S) as line:
         run.result.versions["restic"] = testbed.output_of(program, "version").split()[1]
         restic = (program, "--repo", f"s3:{testbed.reach_store_through(line)}/{bucket.NAME}/restic")
         testbed.output_of(*restic, "init")

@@ -23,7 +23,7 @@ from loadgen.bench.run import Run
 from loadgen.bench.self_signed import self_signed
 from loadgen.bench.site_files import write_random_files
 from loadgen.bench.stages import Stages
-from loadgen.drill.line_process import LineProcess
+from loadgen.drill.relay import Relay
 
 _ROUND_TRIP_S: Final = 0.05
 _LARGE_BYTES: Final = 200 * MIB
@@ -36,12 +36,12 @@ _TIMEOUT_S: Final = 60.0
 _MC_WORKERS: Final = 64
 
 
-def _distant_address(line: LineProcess, url: str) -> str:
+def _distant_address(line: Relay, url: str) -> str:
     _, port = line.listen((LOOPBACK, 0), (LOOPBACK, urlsplit(url).port or 0))
     return f"{LOOPBACK}:{port}"
 
 
-def _environment(host: DwsHost, line: LineProcess, certificate: Path, home: Path) -> dict[str, str]:
+def _environment(host: DwsHost, line: Relay, certificate: Path, home: Path) -> dict[str, str]:
     """Return the variables with which all three programs reach the host, and only through `line`."""
     with host.client(_TIMEOUT_S) as client:
         token = client.create_access_key("laptop", admin=True).token
@@ -125,7 +125,7 @@ def measure_laptop(run: Run, directory: Path) -> None:
     certificate = self_signed(directory / "certificate", LOOPBACK)
     with (
         DwsHost(run, directory / "host", certificate) as host,
-        LineProcess(round_trip_s=_ROUND_TRIP_S) as line,
+        Relay(round_trip_s=_ROUND_TRIP_S) as line,
     ):
         environment = _environment(host, line, certificate[0], directory)
         _measure_listings(run, host, environment)

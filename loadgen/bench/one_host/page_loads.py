@@ -27,7 +27,7 @@ from loadgen.bench.self_signed import self_signed
 from loadgen.bench.site_files import write_files
 from loadgen.bench.stages import Stages
 from loadgen.bench.traffic import Browsers
-from loadgen.drill.proxy import TcpProxy
+from loadgen.drill.relay import Relay
 
 _IMAGES: Final = 80
 #: A square of random pixels with this side takes 20 KB.
@@ -104,9 +104,9 @@ def _serve(run: Run, stack: ExitStack, kind: str, root: Path, certificate: Certi
         server = stack.enter_context(Caddy(run, directory, root, certificate, directives=_CADDY_CACHING))
     for site in _IMAGE_NAMES:
         check_files(Browsers(f"{server.url}/{site}", [_PAGE]), _gallery(site))
-    relay = stack.enter_context(TcpProxy((LOOPBACK, server.port)))
-    relay.delay(_ROUND_TRIP_S / 2)
-    return f"https://{LOOPBACK}:{relay.port}"
+    relay = stack.enter_context(Relay(round_trip_s=_ROUND_TRIP_S))
+    _, port = relay.listen((LOOPBACK, 0), (LOOPBACK, server.port))
+    return f"https://{LOOPBACK}:{port}"
 
 
 def _set_age(site: Path, age_s: int) -> None:
