@@ -1,68 +1,68 @@
-"""DNS lookups for the hosts in endpoints. They run in threads, because the system resolver can block.
+"""The hosts in endpoints, as the resolver of `patterns` knows them.
 
 A socket waits silently for its host name to resolve, and uses only one of the addresses. This module reports
 failed lookups, and finds all the addresses of balancers that share a host name.
 """
 
 import logging
-import socket
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
+from itertools import filterfalse
 from math import inf
-from queue import Empty, SimpleQueue
 from typing import Final
 
 from dws.errors import ConfigError, Unreachable
 from dws.protocol.addresses import FILE, is_valid_ip
 from dws.runtime.endpoints import endpoints_of
 from patterns.address import Address, is_ip
-from patterns.zeromq.resolver import addresses_of, resolve
+from patterns.zeromq.resolver import resolve
 
 _log = logging.getLogger("dws.hosts")
 
-#: Resolver errors for a name that does not exist or has no address. Other errors may be temporary.
-UNKNOWN_HOST: Final = (socket.EAI_NONAME, socket.EAI_NODATA)
 #: The minimum interval between lookups of the balancers' names while no leader is known.
 _LOOKUP_INTERVAL_S: Final = 3.0
 #: The minimum interval between reads of a file of endpoints.
 _READ_INTERVAL_S: Final = 0.1
+#: While one name is silent, the answers for the others are checked this often.
+_POLL_S: Final = 0.05
+#: A name server that is silent for this long is logged as a failure.
+_LOG_AFTER_S: Final = 60.0
 
 
 def look_up(endpoints: str, within_s: float) -> str:
     """Resolve the hosts of comma-separated endpoints. Raise Unreachable if none of the hosts exists. Return
     "" as soon as one host resolves, or a description of the problem if the result is inconclusive."""
-    results: SimpleQueue[tuple[str, socket.gaierror | None]] = SimpleQueue()
     hosts = _hosts(endpoints)
     if any(map(is_valid_ip, hosts)):
         return ""
-    _start_lookups(hosts, lambda host, failure: results.put((host, failure)))
-    until = time.monotonic() + within_s
-    failures: dict[str, socket.gaierror] = {}
-    while len(failures) < len(hosts):
-        try:
-            host, failure = results.get(timeout=max(0.0, until - time.monotonic()))
-        except Empty:
-            missing = ", ".join(host for host in hosts if host not in failures)
-            return f"the DNS lookup of {missing} has not finished yet"
-        if failure is None:
+    names, until = {host: resolve(host) for host in hosts}, time.monotonic() + within_s
+    while True:
+        pending = [host for host, name in names.items() if not name.was_tried.is_set()]
+        if any(name.addresses for name in names.values()):
             return ""
-        failures[host] = failure
-    temporary = {host: failure for host, failure in failures.items() if failure.errno not in UNKNOWN_HOST}
-    if not temporary:
-        raise Unreachable(f"cannot resolve {' or '.join(hosts)}: unknown host")
-    host, failure = next(iter(temporary.items()))
-    return f"cannot resolve {host} at the moment: {_error_text(failure)}"
+        if not pending:
+            break
+        if time.monotonic() >= until:
+            return f"the DNS lookup of {', '.join(pending)} has not finished yet"
+        names[pending[0]].was_tried.wait(_POLL_S)
+    for host, name in names.items():
+        if not name.is_unknown:
+            return f"cannot resolve {host} at the moment: {name.failure}"
+    raise Unreachable(f"cannot resolve {' or '.join(hosts)}: unknown host")
 
 
 def log_unknown(endpoints: str) -> None:
     """Log an error for each host in `endpoints` that does not resolve. This does not wait for DNS."""
 
-    def log(host: str, failure: socket.gaierror | None) -> None:
-        if failure is not None:
-            _log.error("cannot resolve %s: %s; retrying", host, _error_text(failure))
+    def check(host: str) -> None:
+        name = resolve(host)
+        name.was_tried.wait(_LOG_AFTER_S)
+        if not name.addresses:
+            _log.error("cannot resolve %s: %s; retrying", host, name.failure)
 
-    _start_lookups(_hosts(endpoints), log)
+    for host in filterfalse(is_valid_ip, _hosts(endpoints)):
+        threading.Thread(target=check, args=[host], name="dws-look-up", daemon=True).start()
 
 
 class Addresses:
@@ -126,20 +126,3 @@ class Addresses:
 
 def _hosts(endpoints: str) -> list[str]:
     return list(dict.fromkeys(Address.parse(endpoint).host for endpoint in endpoints_of(endpoints)))
-
-
-def _error_text(failure: socket.gaierror) -> str:
-    return (failure.strerror or str(failure)).lower()
-
-
-def _start_lookups(hosts: list[str], on_result: Callable[[str, socket.gaierror | None], None]) -> None:
-    def check(host: str) -> None:
-        try:
-            addresses_of(host)
-        except socket.gaierror as error:
-            on_result(host, error)
-        else:
-            on_result(host, None)
-
-    for host in hosts:
-        threading.Thread(target=check, args=[host], name="dws-look-up", daemon=True).start()

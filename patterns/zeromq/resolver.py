@@ -17,6 +17,8 @@ from weakref import WeakSet
 
 from patterns.address import is_ip, is_ipv6, plain_host
 
+#: Resolver errors for a name that does not exist or has no address. Other errors may be temporary.
+UNKNOWN_HOST: Final = (socket.EAI_NONAME, socket.EAI_NODATA)
 #: How long the caller that starts a lookup waits for it. That is enough for /etc/hosts or a nearby server.
 _BRIEF_WAIT_S: Final = 0.05
 #: The default wait for the first answer, for callers that do not follow the name afterwards.
@@ -85,6 +87,7 @@ class Name:
     Attributes:
         addresses: The last answer, or [] before the first one. A failed lookup leaves it as it is.
         failure: Why `addresses` is empty.
+        is_unknown: True if the last lookup found that the name does not exist or has no address.
         is_pending: True while a lookup is in progress.
         was_tried: Set once the first lookup has ended.
         on_resolved: Callbacks for the first answer. They run in the resolver's thread.
@@ -93,7 +96,7 @@ class Name:
     def __init__(self, host: str) -> None:
         self.addresses: list[str] = []
         self.failure = "the name server has not answered"
-        self.is_pending = False
+        self.is_unknown = self.is_pending = False
         self.was_tried = threading.Event()
         self.on_resolved: set[Callable[[], None]] = set()
         self.followers: WeakSet[object] = WeakSet()
@@ -135,7 +138,9 @@ class Name:
             found = addresses_of(self._host)
         except OSError as error:
             self.failure = (error.strerror or str(error)).lower()
+            self.is_unknown = error.errno in UNKNOWN_HOST
             return False
+        self.is_unknown = False
         previous, self.addresses = self.addresses, found
         if not previous:
             for callback in self.on_resolved.copy():

@@ -31,8 +31,9 @@ def answer(monkeypatch: pytest.MonkeyPatch, error: Exception | None) -> None:
     def getaddrinfo(*_: Any) -> list[Any]:
         if error is not None:
             raise error
-        return []
+        return [(2, 1, 6, "", ("192.0.2.1", 0))]
 
+    reset_resolver(monkeypatch)
     monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
 
 
@@ -107,7 +108,7 @@ def test_address_lookup_does_not_block_while_dns_is_pending() -> None:
 def stuck(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """A resolver whose name server does not answer until the test is over."""
     is_over = threading.Event()
-    monkeypatch.setattr(socket, "getaddrinfo", lambda *_: [] if is_over.wait() else None)
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_: is_over.wait() and [(2, 1, 6, "", ("192.0.2.1", 0))])
     yield
     is_over.set()
 
