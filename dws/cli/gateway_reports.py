@@ -100,7 +100,6 @@ def _refusal(url: str, response: HTTPResponse) -> DwsError:
     if status >= 500:
         return GatewayUnreachable(failure)
     kind = NotAllowed if status in (401, 403) else DwsError
-    advice = "that the gateway is up to date" if status == 404 else "the Authorization header"
     if is_explained and status == 403:
         return kind(failure)
-    return kind(f"{failure}; check that any reverse proxy forwards this path and {advice}")
+    return kind(f"{failure}; check that any reverse proxy forwards this path and the Authorization header")

@@ -3,7 +3,6 @@
 Redirects are not followed, so the token reaches only that gateway. The token never appears in an error.
 """
 
-import logging
 from contextlib import closing
 from http.client import HTTPException, HTTPResponse
 from io import BytesIO
@@ -16,22 +15,11 @@ import msgspec
 
 from dws.auth.sending import token_to_send
 from dws.deploy.store import Step, StepResult
-from dws.errors import (
-    ConfigError,
-    DwsError,
-    ErrorReason,
-    GatewayUnreachable,
-    NotAllowed,
-    Refused,
-    Unreachable,
-    from_code,
-)
+from dws.errors import ConfigError, DwsError, GatewayUnreachable, NotAllowed, Unreachable, from_code
 from dws.protocol.addresses import ascii_url
 from dws.protocol.limits import MIB
 from dws.protocol.releases import DEPLOY
 from dws.sdk.tunnel.dialing import Connect, Dialer, no_answer
-
-_log = logging.getLogger("dws.deploy")
 
 #: The response headers that carry the code and the reason of a DwsError.
 ERROR_FIELD: Final = "dws-error"
@@ -68,8 +56,9 @@ class GatewayLink:
 
     def _request(self, method: str, query: str, body: BinaryIO, headers: dict[str, str]) -> StepResult:
         try:
-            with closing(self._dialer.http_over(self._connect())) as connection:
-                connection.sock.settimeout(max(self.timeout_s, _SILENCE_MAX_S))
+            stream = self._dialer.open(self._connect_if_alive, self.timeout_s)
+            with closing(self._dialer.http_over(stream)) as connection:
+                stream.settimeout(max(self.timeout_s, _SILENCE_MAX_S))
                 connection.request(method, self._path + query, body, headers)
                 with connection.getresponse() as response:
                     data = response.read(_RESPONSE_MAX_BYTES)
@@ -89,23 +78,6 @@ class GatewayLink:
         except (msgspec.DecodeError, UnicodeDecodeError):
             raise GatewayUnreachable(f"{self._url} sent a truncated response or is not a gateway") from None
 
-    def _connect(self) -> socket:
-        dialer = self._dialer
-        try:
-            return dialer.open(self._connect_if_alive, self.timeout_s)
-        except DwsError as error:
-            if not dialer.uses_proxy or self.outage_s:
-                raise
-            # Deploys ignored HTTPS_PROXY before 0.6.0, so a job may have a proxy that misses its gateway.
-            direct = Dialer(self._url, is_direct=True)
-            try:
-                stream = direct.open(self._connect_if_alive, self.timeout_s)
-            except DwsError:
-                raise error from None
-            _log.warning("connected without the proxy, because: %s", error)
-            self._dialer = direct
-            return stream
-
     def _connect_if_alive(self, connect: Connect, is_in_doubt: bool) -> socket:
         # A step may take minutes, so a quick request has to tell whether an address hangs.
         if is_in_doubt:
@@ -120,11 +92,7 @@ class GatewayLink:
         text = "".join(filter(str.isprintable, body[:500].decode(errors="replace")))
         status = response.status
         if code := response.getheader(ERROR_FIELD):
-            error = from_code(code, text, response.getheader(REASON_FIELD, ""))
-            if status == 400 and error.reason == ErrorReason.OLD_NODE:  # the gateway does not know the step
-                needs = "deploy messages, named previews and removing previews need dws 0.2.0 or later there"
-                return Refused(f"{self._url} is too old: {needs}", reason=error.reason)
-            return error
+            return from_code(code, text, response.getheader(REASON_FIELD, ""))
         if status in (401, 403):
             why = text if self._headers or status == 403 else "a token is required"
             grant = f"--deploy {self._site}/"

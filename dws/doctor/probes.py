@@ -1,6 +1,5 @@
 """Connects from this host to each web server and its HTTP endpoint."""
 
-import email.utils
 import http.client
 import ssl
 import time
@@ -70,23 +69,17 @@ def clock_skew_s(counters: Mapping[str, float], sent_at: float) -> float | None:
 
 
 def _probe_http(url: str, probe: ServerProbe) -> None:
-    """Probe an HTTP endpoint and record the result in `probe`. Any response counts as reachable.
-
-    The Date header supplies the clock of older servers that do not report it in their counters.
-    """
+    """Probe an HTTP endpoint and record the result in `probe`. Any response counts as reachable."""
     try:
         with closing(_connection(url)) as connection:
             connection.request("HEAD", LIVE)  # a page would count as a visit
             if isinstance(connection.sock, ssl.SSLSocket) and (cert := connection.sock.getpeercert()):
                 probe.certificate_s = ssl.cert_time_to_seconds(str(cert["notAfter"])) - time.time()
-            date = email.utils.parsedate_tz(connection.getresponse().getheader("Date"))
+            connection.getresponse().close()
     except ssl.SSLCertVerificationError as error:
         probe.certificate_error = error.verify_message
     except (OSError, http.client.HTTPException) as error:
         probe.http_error = str(error) or type(error).__name__
-    else:
-        if date and probe.clock_s is None:
-            probe.clock_s = email.utils.mktime_tz(date) - time.time()
 
 
 def _connection(url: str) -> http.client.HTTPConnection:

@@ -107,8 +107,8 @@ def test_address_lookup_does_not_block_while_dns_is_pending() -> None:
 @pytest.fixture
 def stuck(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """A resolver whose name server does not answer until the test is over."""
-    is_over = threading.Event()
-    monkeypatch.setattr(socket, "getaddrinfo", lambda *_: is_over.wait() and [(2, 1, 6, "", ("192.0.2.1", 0))])
+    is_over, found = threading.Event(), [(2, 1, 6, "", ("192.0.2.1", 0))]
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_: is_over.wait() and found)
     yield
     is_over.set()
 

@@ -16,9 +16,9 @@ from urllib.parse import urlsplit
 from dws.errors import GatewayUnreachable, NotAllowed, Unreachable
 from dws.protocol.limits import KIB
 from dws.runtime.background import in_background
-from dws.runtime.dns import UNKNOWN_HOST
 from dws.sdk.tunnel.forward_proxy import Proxy, open_stream, parse_proxy, proxy_url
 from dws.sdk.tunnel.trust import tls_context, tls_error
+from patterns.zeromq.resolver import UNKNOWN_HOST
 
 #: How long an address is tried alone before the next one joins it, as in Happy Eyeballs (RFC 8305).
 _HEAD_START_S: Final = 0.25
@@ -41,14 +41,13 @@ Connect: TypeAlias = Callable[[], socket.socket]
 class Dialer:
     """Opens connections to the gateway at `url`. Several threads may use it."""
 
-    def __init__(self, url: str, *, is_direct: bool = False) -> None:
+    def __init__(self, url: str) -> None:
         parts = urlsplit(url)
         self._url = url
         self._is_secure = parts.scheme == "https"
         self._host = parts.hostname or ""
         self._port = parts.port or (443 if self._is_secure else 80)
-        self._proxy_url = proxy_url(self._host, self._port, os.environ)
-        self.uses_proxy = bool(self._proxy_url) and self._is_secure and not is_direct
+        self._proxy_url = proxy_url(self._host, self._port, os.environ) if self._is_secure else ""
         self._preferred = ""
         self._failed_at: dict[str, float] = {}
 
@@ -64,7 +63,7 @@ class Dialer:
         several and has not proved itself. Raises GatewayUnreachable if another attempt may succeed, and any
         other DwsError if not.
         """
-        proxy = parse_proxy(self._proxy_url, self._host) if self.uses_proxy else None
+        proxy = parse_proxy(self._proxy_url, self._host) if self._proxy_url else None
         # The roots load while DNS and TCP wait for the network.
         context = in_background(tls_context, _THREAD_NAME) if self._is_secure else None
         try:
@@ -150,7 +149,7 @@ def _race(addresses: list[str], attempt: Callable[[str], _Opened], timeout_s: fl
 
 def _weight(error: BaseException) -> int:
     """Rank the errors of a name's addresses. Any answer says more than a failed connection does."""
-    # A gateway that is busy is worth another attempt, even if another address serves an older release.
+    # A gateway that is busy is worth another attempt, even if another address is no gateway at all.
     kinds = {NotAllowed: 3, GatewayUnreachable: 2, OSError: 0}
     return next((weight for kind, weight in kinds.items() if isinstance(error, kind)), 1)
 

@@ -253,10 +253,10 @@ def test_tunnel_and_deploy_use_the_proxy(secure, monkeypatch):
 
 
 @pytest.mark.parametrize(("old", "new"), [("ann", "bob"), ("http", "socks5"), ("127.0.0.1", "typo.test")])
-def test_failing_proxy_stops_the_tunnel_but_not_a_deploy(secure, monkeypatch, caplog, old, new):
+def test_failing_proxy_is_bypassed_by_neither_a_tunnel_nor_a_deploy(secure, monkeypatch, old, new):
     with ConnectProxy(secure.port, monkeypatch) as proxy:
         monkeypatch.setenv("https_proxy", proxy.url.replace(old, new))
         kind, text = failure_of(secure.url)
         assert kind is not GatewayUnreachable and "HTTPS_PROXY" in text
-        send_deploy_step(secure.url)
-    assert "without the proxy" in caplog.text
+        with pytest.raises(DwsError, match="HTTPS_PROXY"):
+            send_deploy_step(secure.url)
