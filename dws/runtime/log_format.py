@@ -1,8 +1,9 @@
-"""The format of the log of a node or an agent."""
+"""The format of the log of a node or an agent, and a limit on the rate of repeated messages."""
 
 import logging
 import time
-from typing import TextIO
+from math import inf
+from typing import Any, TextIO
 
 from dws.primitives.printable import printable_lines, printable_message
 
@@ -16,6 +17,22 @@ class _Formatter(logging.Formatter):
             return text
         line = self.formatMessage(record)
         return printable_message(line) + printable_lines(text[len(line) :])  # The rest is a traceback.
+
+
+class LimitedLog(logging.LoggerAdapter[logging.Logger]):
+    """A log for a failure that repeats. It takes one message per interval, and counts the others."""
+
+    def __init__(self, log: logging.Logger, interval_s: float) -> None:
+        super().__init__(log)
+        self._interval_s, self._next_at, self._skipped = interval_s, -inf, 0
+
+    def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:
+        if (now := time.monotonic()) < self._next_at:
+            self._skipped += 1
+            return
+        more = f" (after {self._skipped:,} failures that were not logged)" if self._skipped else ""
+        self._next_at, self._skipped = now + self._interval_s, 0
+        super().log(level, f"{msg}{more}", *args, **kwargs)
 
 
 def log_to(stream: TextIO, level: str, prefix: str = "") -> None:

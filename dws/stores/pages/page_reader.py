@@ -7,7 +7,6 @@ process sees a commit as soon as it is durable; other processes see it once the 
 
 import errno
 import logging
-import time
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -21,6 +20,7 @@ from blake3 import blake3
 from dws.errors import OverBound, Refused
 from dws.protocol.limits import CHUNK_BYTES, GET_MAX_BYTES, INLINE_MAX_BYTES, KIB
 from dws.protocol.messages import Change, Dropped, Record, decode_change, decode_record
+from dws.runtime.log_format import LimitedLog
 from dws.stores.checked_files import evict_from_cache
 from dws.stores.interface import GOOD, NOT_THERE, UNREADABLE, WRONG, Part
 from dws.stores.pages.disk_reads import DirectReadCheck, DiskProbe, DiskReads
@@ -144,7 +144,7 @@ class PageReader:
         self._segments = segments
         self._direct_check = DirectReadCheck()
         self._probe = DiskProbe(Path(environment.path()), self._direct_check)
-        self._resource_logged_at = -_RESOURCE_LOG_S
+        self._resource_log = LimitedLog(_log, _RESOURCE_LOG_S)
 
     def close(self) -> None:
         self._probe.close()
@@ -494,10 +494,7 @@ class PageReader:
         return data
 
     def _log_resource_error(self, error: OSError) -> None:
-        now = time.monotonic()
-        if now >= self._resource_logged_at + _RESOURCE_LOG_S:
-            self._resource_logged_at = now
-            _log.error("cannot read page files: out of file descriptors or memory: %s", error)
+        self._resource_log.error("cannot read page files: out of file descriptors or memory: %s", error)
 
 
 class SharedPageReader(PageReader):

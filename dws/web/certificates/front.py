@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final
 from dws.auth.keyring import Keyring
 from dws.errors import DwsError, Refused
 from dws.protocol.addresses import host_name
+from dws.runtime.log_format import LimitedLog
 from dws.sdk.async_client import AsyncClient
 from dws.sdk.transport.config_watch import ConfigWatch
 from dws.tenancy.validation import could_be_domain
@@ -139,17 +140,12 @@ class HttpsFront:
 
 
 async def _repeat(work: Callable[[], Awaitable[None]], purpose: str) -> None:
-    warn_at = 0.0
+    log = LimitedLog(_log, _WARN_EVERY_S)
     while True:
         try:
             await work()
-            warn_at = 0.0
         except Exception as error:
-            if time.monotonic() >= warn_at:
-                warn_at = time.monotonic() + _WARN_EVERY_S
-                _log.warning(
-                    "cannot %s: %s; retrying", purpose, error, exc_info=not isinstance(error, DwsError)
-                )
+            log.warning("cannot %s: %s; retrying", purpose, error, exc_info=not isinstance(error, DwsError))
         await asyncio.sleep(_INTERVAL_S)
 
 

@@ -5,7 +5,6 @@ no signatures, so it refuses writes from other web sites unless a CORS rule allo
 """
 
 import logging
-import math
 import random
 import time
 from collections.abc import Awaitable, Callable
@@ -13,6 +12,7 @@ from contextlib import closing, nullcontext
 from typing import Final
 
 from dws.errors import DwsError
+from dws.runtime.log_format import LimitedLog
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import CorsRule
 from dws.web.base.auth import csrf
@@ -59,7 +59,7 @@ class S3Gateway:
         self._addressing = addressing
         self._own_hosts = own_hosts
         self._unverified_forms = SharedBudget(_UNVERIFIED_FORMS_MAX, _BUSY)
-        self._warned_at = -math.inf
+        self._log = LimitedLog(_log, _WARN_EVERY_S)
 
     def ending(self) -> None:
         """Do nothing: every S3 response ends by itself."""
@@ -149,9 +149,10 @@ class S3Gateway:
         if error.status == 503:
             headers.append(RETRY_AFTER)
         is_server_error = error.status >= 500 and error.code != "NotImplemented"
-        if is_server_error and (now := time.monotonic()) - self._warned_at >= _WARN_EVERY_S:
-            self._warned_at = now
-            _log.warning("S3 request failed with %s: %a (request %s)", error.code, str(error), request_id)
+        if is_server_error:
+            self._log.warning(
+                "S3 request failed with %s: %a (request %s)", error.code, str(error), request_id
+            )
         document = DECLARATION.encode() + error.document(request_id, exchange.raw_path)
         if not (exchange.key or is_server_error):
             # A scanner could otherwise give each of its requests a group of its own in the log.

@@ -13,10 +13,10 @@ from collections.abc import Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from io import FileIO
 from pathlib import Path
-from time import monotonic
 from typing import Final
 
 from dws.protocol.limits import GIB
+from dws.runtime.log_format import LimitedLog
 from dws.runtime.temporary_space import temporary_directory, usable_bytes
 from dws.web.server.budget import Claim, SharedBudget
 from patterns.pieces import Chunk
@@ -35,15 +35,13 @@ class Scratch:
         self.budget = SharedBudget(SCRATCH_MAX_BYTES, "the server has no room for temporary files")
         self.thread = ThreadPoolExecutor(1, "dws-scratch")
         self.is_closed = False
-        self._warn_at = 0.0
+        self._failure_log = LimitedLog(_log, _WARN_EVERY_S)
 
     def warn(self, error: OSError) -> None:
-        if monotonic() >= self._warn_at:
-            self._warn_at = monotonic() + _WARN_EVERY_S
-            _log.warning(
-                "cannot write temporary files in %s, so fewer slow clients are served at a time: %s",
-                self.directory, error.strerror,
-            )  # fmt: skip
+        self._failure_log.warning(
+            "cannot write temporary files in %s, so fewer slow clients are served at a time: %s",
+            self.directory, error.strerror,
+        )  # fmt: skip
 
     def close(self) -> None:
         self.is_closed = True

@@ -15,6 +15,7 @@ from dws.errors import DwsError, TryAgain, Unreachable
 from dws.host.directory import HostDirectory
 from dws.protocol.messages import Locate, Located
 from dws.protocol.names import CONFIG_PREFIX, ROSTER_PAGE
+from dws.runtime.log_format import LimitedLog
 from dws.tenancy.config import ClusterConfig
 from dws.web.base.auth.permission import Permission, authorization
 from dws.web.base.content.release_affinity import is_previewing, visitor_of
@@ -64,7 +65,7 @@ class LastKnownFallback:
         self._recent: list[_Visit] = []
         self._overdue: list[_Visit] = []
         self._timer: asyncio.TimerHandle | None = None
-        self._warn_at = 0.0
+        self._failure_log = LimitedLog(_log, _WARN_EVERY_S)
 
     def close(self) -> None:
         if self._timer is not None:
@@ -135,9 +136,7 @@ class LastKnownFallback:
         try:
             await state.refresh()
         except (DwsError, OSError) as error:
-            if (now := self._link.loop.time()) >= self._warn_at:
-                self._warn_at = now + _WARN_EVERY_S
-                _log.warning("cannot serve sites from the last known state: %s", error)
+            self._failure_log.warning("cannot serve sites from the last known state: %s", error)
             return False
         if watch.generation != state.generation:
             watch.config, watch.generation = state.config, state.generation

@@ -3,16 +3,15 @@
 import asyncio
 import logging
 from collections.abc import Callable
-from math import inf
-from time import monotonic
 from typing import Final
 
-from msgspec import Struct
+from msgspec import Struct, field
 from msgspec.structs import replace
 
 from dws.errors import DwsError, IntegrityError, TryAgain
 from dws.protocol.limits import PROXIES_MAX
 from dws.protocol.messages import ProxyReport
+from dws.runtime.log_format import LimitedLog
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import Proxy, page_of
 from dws.web.base.content import builtin_pages
@@ -44,8 +43,7 @@ class _Entry(Struct):
     relay: Relay
     error_page: bytes = b""
     loading: "asyncio.Task[None] | None" = None
-    warned_at: float = -inf
-    unlogged: int = 0
+    log: LimitedLog = field(default_factory=lambda: LimitedLog(_log, _WARN_EVERY_S))
 
 
 class ProxyTable:
@@ -189,13 +187,8 @@ class ProxyTable:
 
 
 def _warn(entry: _Entry, exchange: Exchange, cause: str) -> None:
-    if (now := monotonic()) < entry.warned_at + _WARN_EVERY_S:
-        entry.unlogged += 1
-        return
-    more = f" (after {entry.unlogged:,} failures that were not logged)" if entry.unlogged else ""
-    entry.warned_at, entry.unlogged = now, 0
     name, path = entry.relay.proxy.name, ascii(exchange.path[:200])
-    _log.warning("%s: %s %s: %s%s", name, exchange.method, path, cause, more)
+    entry.log.warning("%s: %s %s: %s", name, exchange.method, path, cause)
 
 
 def _send_error_page(exchange: Exchange, status: int, own_page: bytes, reason: str) -> None:

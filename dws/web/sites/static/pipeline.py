@@ -33,6 +33,7 @@ from dws.protocol.error_table import FAILED_READ_STATUS
 from dws.protocol.public_names import is_local_name
 from dws.protocol.releases import DEPLOY
 from dws.protocol.urls import STATE, VERSIONS, is_content, is_reserved, is_rules_file, normalize_path
+from dws.runtime.log_format import LimitedLog
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.history import folder_of
 from dws.tenancy.preview_hosts import parse_preview_host
@@ -160,7 +161,7 @@ class Pipeline:
         self._redirector = redirector
         self._sites = sites or {}
         self._hostname = hostname
-        self._warned_at = -_WARN_EVERY_S
+        self._failure_log = LimitedLog(_log, _WARN_EVERY_S)
 
     def site_of(
         self, request: Exchange, config: ClusterConfig | None = None
@@ -550,10 +551,8 @@ class Pipeline:
             explain(request, 500, internal_reason(error))
             request.fail()
             return
-        if (now := monotonic()) - self._warned_at >= _WARN_EVERY_S:
-            self._warned_at = now
-            remedy = ". To serve that cluster, restart this node" if isinstance(error, WrongCluster) else ""
-            _log.warning("responded with 503: %s%s", error, remedy)
+        remedy = ". To serve that cluster, restart this node" if isinstance(error, WrongCluster) else ""
+        self._failure_log.warning("responded with 503: %s%s", error, remedy)
         reason = f"{str(error)[:1].upper()}{str(error)[1:]}."
         if isinstance(error, Unreachable):
             reason = "The cluster's balancer is not responding. It may be starting."
