@@ -4,12 +4,8 @@ A node never raises because of a peer's mistake, such as a malformed message or 
 Error reply, or drops the message and increments a counter.
 """
 
-import re
 from enum import StrEnum
 from typing import Final
-
-#: The advice in a quota error that only unfinished uploads cause. Clients before 0.7.0 match this text.
-RETRY_AFTER_UPLOADS = "Retry when those uploads have ended"
 
 
 class ErrorReason(StrEnum):
@@ -204,8 +200,7 @@ class ConfigError(DwsError):
     code = "config"
 
 
-# Earlier versions raised each of these bases for some wrong arguments, and programs may catch any of them.
-class BadArgument(BadRequest, ConfigError, TypeError, ValueError):
+class BadArgument(BadRequest, TypeError):
     """An argument of a Python call has a wrong type or value. The message names it. Nothing was changed."""
 
 
@@ -218,17 +213,6 @@ BY_CODE: Final[dict[str, type[DwsError]]] = {
     )
 }  # fmt: skip
 
-#: Nodes before 0.3.0 send no reason, so it is inferred from their text, here and nowhere else. Clients of
-#: those versions match the same texts, which therefore must not change.
-_OLD_TEXTS: Final = {
-    Full.code: (r"^quota exceeded", ErrorReason.QUOTA),
-    Refused.code: (r" or later on every node; first upgrade ", ErrorReason.OLD_NODE),
-    BadName.code: (r"^page name ./_dws/(acme|audit|config)/.*: /_dws/ is reserved$", ErrorReason.OLD_NODE),
-    BadRequest.code: (r"`\$\.type`$", ErrorReason.OLD_NODE),
-}
-#: Only nodes before 0.7.0 reject a page name with this text.
-_OLD_NAME_RULE: Final = r"page name .*: contains a control character"
-
 
 def space_remedy(kept_bytes: int) -> str:
     """Return the advice for full web servers if only the size of the cluster's history is known."""
@@ -239,17 +223,9 @@ def space_remedy(kept_bytes: int) -> str:
     )
 
 
-def from_code(code: str, text: str, reason: str = "", is_temporary: bool | None = None) -> DwsError:
+def from_code(code: str, text: str, reason: str = "", is_temporary: bool = False) -> DwsError:
     """Return the exception for a node's error reply. An unknown code becomes a DwsError that quotes it."""
-    if code == BadName.code and re.fullmatch(_OLD_NAME_RULE, text):
-        advice = "which needs dws 0.7.0 or later on every node; `dws status` shows which to upgrade"
-        return Refused(f"{text}, {advice}", reason=ErrorReason.OLD_NODE)
-    if not reason and code in _OLD_TEXTS:
-        pattern, meaning = _OLD_TEXTS[code]
-        reason = meaning if re.search(pattern, text) else ""
     kind = BY_CODE.get(code)
     error = kind(text, reason=reason) if kind else DwsError(f"{code}: {text}", reason=reason)
-    if is_temporary is None:  # Nodes before 0.7.0 say this only in the text.
-        is_temporary = reason == ErrorReason.QUOTA and RETRY_AFTER_UPLOADS in text
     error.is_temporary = is_temporary
     return error

@@ -44,7 +44,7 @@ from dws.protocol.names import (
 )
 from dws.protocol.namespace import Kind, kind_of
 from dws.runtime.spill import SpilledList
-from dws.sdk.audited import OLD_BALANCER, RecordWrite, write_records
+from dws.sdk.audited import RecordWrite, write_records
 from dws.tenancy import rewriting
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.bucket_history import HistoryChange, changed
@@ -67,11 +67,8 @@ from dws.tenancy.records import (
     protects_pages,
     setting_of,
 )
-from dws.tenancy.records.buckets import SELECTIVE_RULES
 from dws.tenancy.records.kind import REQUIRED, Effect
-from dws.tenancy.records.old_nodes import NodeVersions
 from dws.tenancy.records.registry import (
-    features_needed,
     record_kind,
     required_prefixes,
     unstored_page,
@@ -91,7 +88,6 @@ class ConfigRestore:
     def __init__(self, job: RestoreJob) -> None:
         self._job = job
         self._client = job.client
-        self._nodes = NodeVersions.of(job.status)
         self._entries: dict[str, BackupEntry] = {}
         self._logs = {prefix: SpilledList(list[BackupEntry]) for prefix in UNLISTED_PREFIXES}
         self._guards: list[BackupEntry] = []
@@ -333,9 +329,6 @@ class ConfigRestore:
                 " pages that its folder already has; set them with `dws bucket set`"
             )
             return replace(bucket, lifecycle=())
-        if saved.selective_rules and (refusal := self._nodes.refusal([SELECTIVE_RULES])):
-            self._job.warn_once(f"some rules of the bucket {name!r} are not restored: {refusal}")
-            return bucket.without_selective_rules()
         return bucket
 
     def _warn_of_expiry(self) -> None:
@@ -358,7 +351,7 @@ class ConfigRestore:
 
     def _with_room(self, bucket: Bucket) -> Bucket:
         """Raise the quota of a missing bucket if its pages would not fit."""
-        folders = self._limited_by(bucket.name) if bucket.quota_bytes and self._job.status.dws_version else []
+        folders = self._limited_by(bucket.name) if bucket.quota_bytes else []
         usage = zip(folders, self._client.internal.usage_of(folders), strict=True)
         if all(self._sizes[it] + used.charged_bytes <= bucket.quota_bytes for it, used in usage):
             return bucket
@@ -435,9 +428,6 @@ class ConfigRestore:
         if foreign := folders & self._foreign:
             self._warn_of_foreign(min(foreign))
             return Outcome.FOREIGN
-        if refusal := self._nodes.refusal(features_needed(None, record)):
-            self._job.warn_once(f"cannot restore the configuration: {refusal}")
-            return Outcome.REFUSED
         if is_too_old:
             self._job.warn_once(
                 "missing access keys, domains and certificates are not restored, because the cluster may have"
@@ -525,8 +515,6 @@ class ConfigRestore:
     def _try(self, put: Callable[[Sequence[str]], None], names: Sequence[str], needs_admin: bool) -> bool:
         """Call `put` unless this is a dry run. Return False, with a warning, if the pages are refused."""
         try:
-            if not self._job.status.dws_version:
-                raise Refused(OLD_BALANCER)
             if needs_admin and not self._job.is_admin:
                 raise Refused(_NEEDS_ADMIN)
             if not self._job.dry_run:

@@ -67,9 +67,8 @@ from dws.balancer.replication.rebalance import Rebalancer
 from dws.balancer.replication.repair import Repair, SecondLook
 from dws.balancer.replication.under_replicated import HotPages
 from dws.balancer.replication.version_claims import VersionClaims
-from dws.balancer.requests.batch import gated_name
 from dws.balancer.requests.batches import Batches
-from dws.balancer.requests.config_gate import admit_config, node_versions
+from dws.balancer.requests.config_gate import config_refusal
 from dws.balancer.requests.expiry import Expiry
 from dws.balancer.requests.history_limit import HistoryLimit
 from dws.balancer.requests.leases import Leases
@@ -130,7 +129,6 @@ from dws.protocol.messages import (
     Why,
 )
 from dws.stores.interface import CatalogEntry, CatalogHead, Decision, RememberedBatch
-from dws.tenancy.records.old_nodes import control_characters_in
 
 #: The maximum time between two ticks, and therefore the resolution of all timeouts.
 TICK_S: Final = 0.1
@@ -284,30 +282,17 @@ class Balancer:
         """Return the number of web servers whose heartbeats are arriving."""
         return sum(each.liveness == ALIVE and each.incarnation > 0 for each in self.members.by_id.values())
 
-    def _name_gate_error(self, request: Reserve | Revise, now: float) -> Error | None:
-        if not (name := gated_name(request, self.catalog.current)):
-            return None
-        nodes = node_versions(self.members.by_id.values(), self.standing()[0], self.front_ends(now))
-        refusal = nodes.refusal([control_characters_in(name)])
-        return Error.of(refusal) if refusal else None
-
     def _client_asked(self, event: ClientAsked, now: float) -> Effects:
         token, message = event.token, event.message
         if self.members.behind is not None and not isinstance(message, Status | NodeStats):
             return [Answer(token, self.members.behind)]
         if refusal := self.closure.refusal(message):
             return [Answer(token, refusal)]
-        if isinstance(message, Reserve | Revise) and (refusal := self._name_gate_error(message, now)):
-            return [Answer(token, refusal)]
         match message:
             case Reserve():
-                servers = self.members.by_id.values()
-                admitted = admit_config(
-                    message, self.catalog, servers, lambda: self.standing()[0], lambda: self.front_ends(now)
-                )
-                if isinstance(admitted, Error):
-                    return [Answer(token, admitted)]
-                return self.batches.reserve(token, admitted, event.is_from_admin, now)
+                if refusal := config_refusal(message, self.catalog):
+                    return [Answer(token, refusal)]
+                return self.batches.reserve(token, message, event.is_from_admin, now)
             case Await():
                 return self.batches.await_(token, message, now)
             case Abort():

@@ -122,7 +122,6 @@ class Relays:
             answer = None
         if type(answer) is RelayReply:
             return answer.reply
-        # This also happens if the leader runs an older release that does not accept forwarded requests.
         text = f"the leader at {passed.leader} did not respond to the forwarded request"
         return encode(Error(TryAgain.code, text, 0.1, leader=""))
 

@@ -29,7 +29,9 @@ from dws.balancer.requests.lookup import Lookup
 from dws.balancer.requests.losses import Losses
 from dws.balancer.requests.placement import Placement
 from dws.balancer.requests.space_use import SpaceReporter
+from dws.primitives.versions import old_peer_refusal
 from dws.protocol.config import Config
+from dws.protocol.limits import REFUSED_MAX
 from dws.protocol.messages import (
     AppGroupStatus,
     AppStatus,
@@ -42,6 +44,7 @@ from dws.protocol.messages import (
     Holder,
     NodeStatsAre,
     PageStat,
+    RefusedServer,
     RepairStatus,
     ServerStatus,
     Stat,
@@ -160,7 +163,7 @@ class StatusReporter:
             parts.counters["names looked up"],
             [self._server_status(server, uploads, now) for server in servers], self._counters(),
             parts.lookup.choices.recent(lambda number: parts.members.by_number[number].name, now),
-            self._repair(now), parts.rebalancer.status(now), parts.rejected.recent(now), *parts.standing(),
+            self._repair(now), parts.rebalancer.status(now), self._refused(now), *parts.standing(),
             parts.apps(now), parts.partitions.status(now), parts.separation.status(now), parts.hot.status(),
             __version__, parts.catalog.totals.kept_versions, parts.catalog.totals.kept_bytes,
             parts.catalog.totals.files, parts.catalog.totals.file_bytes,
@@ -177,6 +180,14 @@ class StatusReporter:
             lost=parts.losses.status(),
             space=self._space.report(parts.loads, parts.members.copies),
         )  # fmt: skip
+
+    def _refused(self, now: float) -> list[RefusedServer]:
+        """Return the rejected web servers, and the running front ends that are too old."""
+        refused = self._parts.rejected.recent(now)
+        for each in (it for it in self._parts.front_ends(now) if not it.is_down):
+            if error := old_peer_refusal(f"the {each.role} {each.url}", each.dws_version):
+                refused.append(RefusedServer(each.name, 0, error.code, str(error), each.last_beat_age_s))
+        return refused[:REFUSED_MAX]
 
     def _repair(self, now: float) -> RepairStatus:
         parts = self._parts

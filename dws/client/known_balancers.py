@@ -16,7 +16,7 @@ from msgspec import Struct
 
 from dws.client.balancers import LEARNED_MAX, SURVEY_EVERY_S, usable_endpoints
 from dws.errors import WrongCluster
-from dws.protocol.messages import BalancersAre, Error, Id, Pong
+from dws.protocol.messages import BalancersAre, Error, Id
 from patterns.request_reply import NO_REALM
 
 #: The timeout of a survey. It includes the time to connect to a distant host.
@@ -103,7 +103,8 @@ class KnownBalancers:
         contact = self._contacts.get(endpoint)
         if contact is None:
             return False
-        reply = contact.reply = self._as_list(endpoint, answer)
+        reply = answer if type(answer) is BalancersAre and answer.cluster != NO_REALM else None
+        contact.reply = reply
         if reply is not None:
             contact.advertised = reply.endpoint
             self._learn(reply)
@@ -119,17 +120,6 @@ class KnownBalancers:
         if reply is None and has_leader and not is_wanted:
             del self._contacts[endpoint]
         return reply is not None
-
-    def _as_list(self, endpoint: str, answer: object) -> BalancersAre | None:
-        """Return what a reply says about the balancers. Before level 6, a balancer names only the leader."""
-        match answer:
-            case BalancersAre() if answer.cluster != NO_REALM:
-                return answer
-            case Pong(incarnation=0):
-                return BalancersAre(self._cluster, endpoint, 0, True, [])
-            case Error(leader=str(leader)):
-                return BalancersAre(self._cluster, endpoint, 0, False, [leader])
-        return None
 
     def _learn(self, reply: BalancersAre) -> None:
         if self._cluster not in (NO_REALM, reply.cluster):

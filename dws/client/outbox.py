@@ -53,11 +53,10 @@ class _Sent(Struct):
 class Outbox:
     """The send queue of one upload attempt, which turns the pages in `items` into data messages.
 
-    `skip` has the indexes of pages not to send. `in_pieces` allows messages smaller than a chunk, which suit
-    a slow link but need the server's support.
+    `skip` has the indexes of pages not to send.
     """
 
-    def __init__(self, items: list[PutItem], skip: set[int], version: int, in_pieces: bool = True) -> None:
+    def __init__(self, items: list[PutItem], skip: set[int], version: int) -> None:
         self.version = version
         self.bytes_done = 0
         self.started = False
@@ -65,7 +64,6 @@ class Outbox:
         """True if the send window had free space but the source had no bytes ready."""
         self._items = items
         self._to_send = [index for index in range(len(items)) if index not in skip]
-        self._in_pieces = in_pieces
         spans = {i: items[i].source for i in self._to_send if isinstance(items[i].source, SpanSource)}
         self.spans = SpanOutbox(spans)
         self._unsent = deque(index for index in self._to_send if index not in spans)
@@ -121,7 +119,7 @@ class Outbox:
                 serial = self._resend.popleft()
             else:
                 try:
-                    sent = self._next_message(share.line.piece_bytes if self._in_pieces else CHUNK_BYTES)
+                    sent = self._next_message(share.line.piece_bytes)
                 except BlockingIOError:
                     self.is_starved = True
                     break

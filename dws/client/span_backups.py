@@ -12,7 +12,6 @@ from msgspec import Struct
 
 from dws.client.spans import SpanOutbox, SpanSource
 from dws.errors import TryAgain
-from dws.protocol.limits import SPANS_LEVEL
 from dws.protocol.messages import Assembled, Error, ServerRef
 
 #: A backup is left out after this long without progress.
@@ -35,7 +34,7 @@ class SpanBackups:
     def begin(self, servers: Iterable[ServerRef], sources: Mapping[int, SpanSource], now: float) -> None:
         """Start from the beginning on `servers`, except on those that were left out before. `sources` maps
         each page's index in the batch to its byte ranges."""
-        able = (it for it in servers if it.level >= SPANS_LEVEL and it.number not in self._left_out)
+        able = (it for it in servers if it.number not in self._left_out)
         self._backups = {server.number: _Backup(server, SpanOutbox(sources), now) for server in able}
 
     @property

@@ -25,7 +25,8 @@ from dws.errors import (
     Unreachable,
     space_remedy,
 )
-from dws.protocol.limits import BATCH_MAX_PAGES, DEADLINE_MAX_S, EXTRA_LEVEL, HISTORY_LEVEL, KIB, SPANS_LEVEL
+from dws.primitives.versions import old_peer_refusal
+from dws.protocol.limits import BATCH_MAX_PAGES, DEADLINE_MAX_S, KIB, LEVEL
 from dws.protocol.messages import (
     ANY,
     Assemble,
@@ -300,9 +301,8 @@ class PutBatch(BatchOperation):
                 # A server that was silent may be the only one, and may have come back.
                 self._avoid.clear()
             return self.refused(message, now)
-        if unsupported := self._unsupported_feature(message):
-            error = Refused(f"{unsupported}; upgrade it first", reason=ErrorReason.OLD_NODE)
-            return self.give_up(error, now) or self.abort()
+        if refusal := _old_node_refusal(message):
+            return self.give_up(refusal, now) or self.abort()
         if self._reserved is None and message.absent is not None:
             # Use only the first reply: by a later one, this batch itself may have created the pages.
             self._new = [self._items[index].name for index in message.absent]
@@ -314,8 +314,7 @@ class PutBatch(BatchOperation):
         self.directory.servers[message.primary.number] = message.primary
         self._tries = 0
         self._placement += 1
-        in_pieces = message.primary.level > 0
-        self._outbox = Outbox(self._items, set(message.skip), message.version, in_pieces)
+        self._outbox = Outbox(self._items, set(message.skip), message.version)
         self.release_links()
         self._share = Share(self.directory.upload_line(message.primary.number))
         self.directory.servers.update((backup.number, backup) for backup in message.backups)
@@ -325,22 +324,6 @@ class PutBatch(BatchOperation):
         elif message.backups:
             return self._commit_direct(self._outbox, message.primary, message.backups, now)
         return self._stage_more(now)
-
-    def _unsupported_feature(self, reserved: Reserved) -> str:
-        """Return an error text if the balancer or web server is too old for this upload, otherwise ""."""
-        items, primary = self._items, reserved.primary
-        if not reserved.knows_ends and (self._keep_s or any(item.expires for item in items)):
-            return "the balancer runs an older dws version without page expiry"
-        if reserved.level < EXTRA_LEVEL and any(item.packed_extra or item.has_late_extra for item in items):
-            return "the balancer runs an older dws version without extras (user metadata)"
-        if reserved.level < HISTORY_LEVEL and any(item.lock for item in items):
-            return "the balancer runs an older dws version without Object Lock"
-        if primary is not None and primary.level < EXTRA_LEVEL and any(item.has_late_extra for item in items):
-            return f"web server {primary.name} runs an older dws version without extras (user metadata)"
-        if self._span_sources and primary is not None and min(reserved.level, primary.level) < SPANS_LEVEL:
-            node = "the balancer" if reserved.level < SPANS_LEVEL else f"web server {primary.name}"
-            return f"{node} runs an older dws version without server-side copies (spans)"
-        return ""
 
     def _stage_more(self, now: float) -> list[Send]:
         outbox, primary, share = self._outbox, self._primary, self._share
@@ -674,3 +657,12 @@ class RevisePages(_CatalogWrite):
 
     def settled(self, outcome: Outcome) -> None:
         self.finish(outcome.version)
+
+
+def _old_node_refusal(reserved: Reserved) -> Refused | None:
+    """Return an error if the balancer or the primary could ignore a part of an upload."""
+    if reserved.level < LEVEL:
+        return old_peer_refusal("the balancer", "")
+    if reserved.primary is not None and reserved.primary.level < LEVEL:
+        return old_peer_refusal(f"the web server {reserved.primary.name}", "")
+    return None

@@ -14,7 +14,6 @@ from dws.access.site_rules import FILE_MAX_BYTES, NO_RULES, Rules
 from dws.deploy.hashed_assets import is_hashed_asset, overrides_lifetime
 from dws.errors import BadRequest, NotFound, OverBound, SourceChanged
 from dws.primitives.grouping import grouped
-from dws.primitives.printable import CONTROL
 from dws.protocol import releases
 from dws.protocol.limits import LOCATE_MAX_NAMES
 from dws.protocol.messages import ABSENT, PageStat, Span
@@ -25,7 +24,6 @@ from dws.sdk.calls import ClientCalls
 from dws.sdk.inputs.sources import SizedStream
 from dws.sdk.paging import pages_of
 from dws.sdk.transfers import Source
-from dws.tenancy.records.old_nodes import control_characters_in, require_features
 
 #: Manifest parts that are decoded in one go. In a gateway, visitors wait during that time.
 _PARTS_AT_ONCE: Final = 32
@@ -197,7 +195,7 @@ class ReleaseBlobs:
         if lacking := await self._missing_manifest_blobs(parts):
             return ReleaseCheck(lacking)
         files, size_bytes = (base.files, base.size_bytes) if base else (0, 0)
-        old, new, gated_path = set[File](), set[File](), ""
+        old, new = set[File](), set[File]()
         async for _, file in self._files(base_parts - parts):
             files, size_bytes = files - 1, size_bytes - file.size
             old.add(file)
@@ -206,10 +204,6 @@ class ReleaseBlobs:
             files, size_bytes = files + 1, size_bytes + file.size
             releases.check_count(files)
             new.add(file)
-            gated_path = path if CONTROL.search(path) else gated_path
-        if gated_path:
-            # The balancer cannot apply the version gate, because it sees only the digests.
-            require_features(await self._client.status(), control_characters_in(self._site + gated_path))
         new -= old
         present = await self._present({file.digest for file in new})
         return ReleaseCheck({file.digest for file in new - present}, files, size_bytes)

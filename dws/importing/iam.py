@@ -19,8 +19,6 @@ from dws.tenancy.audit import AuditEntry
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.passwords import hash_password
 from dws.tenancy.records import KEYS, UNKNOWN_SERVER, AccessKey, extra_of, page_of, setting_of
-from dws.tenancy.records.access_keys import ACCESS_KEY_KIND
-from dws.tenancy.records.old_nodes import NodeVersions
 
 #: The metadata entry by which an import recognizes its own keys. A client cannot decrypt a stored secret, and
 #: the id is not enough: two servers may each have a user `app`. Revoking the key removes the entry.
@@ -90,7 +88,6 @@ class KeyImport:
         )
         for key_id, reason in planner.deleted_accounts(self._export.accounts).items():
             self._omit(key_id, reason)
-        nodes = NodeVersions.of(self._client.status())
         public_key = self._client.internal.cluster_public_key() or b""
         for account in self._export.accounts:
             own, version = None, ABSENT
@@ -102,8 +99,6 @@ class KeyImport:
             for reason in reasons:
                 self._omit(account.id, reason)
             if key is not None:
-                if refusal := nodes.refusal(ACCESS_KEY_KIND.added_features(own, key)):
-                    raise refusal
                 if key.sealed_for != public_key.decode():
                     # After a restore into another cluster, the secret must be encrypted again.
                     key = replace(key, sealed_secret=b"")

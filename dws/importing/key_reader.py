@@ -45,7 +45,6 @@ from dws.sdk.client import Client, calls_of
 from dws.sdk.paging import versions_of
 from dws.tenancy.lifecycle import covers_name
 from dws.tenancy.records import Bucket
-from dws.tenancy.records.old_nodes import Feature, NodeVersions
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.metadata import Metadata, sent_metadata
 from dws.web.s3.wire.names import key_of, name_of, unchecked_name
@@ -57,8 +56,6 @@ _HIDDEN: Final = "it is kept: the source does not list all that was imported, bu
 _HIDDEN_BY_MINIO: Final = (
     "it is kept, but not updated: MinIO hides it, because an object has its folder's name"
 )
-
-FORMER_IDS: Final = Feature("keeping the source's version ids needs", (0, 7))
 
 
 class Pair(NamedTuple):
@@ -75,7 +72,6 @@ class KeyReader:
     Attributes:
         origins: The hashes of the source's identity, now and in earlier runs.
         rules: The lifecycle rules that earlier runs have enabled.
-        old_nodes: The nodes that are too old to keep the version ids of this bucket.
     """
 
     def __init__(self, client: Client, source: SourceBucket, on_omission: OnOmission) -> None:
@@ -90,13 +86,11 @@ class KeyReader:
         self.ledger = StoredLedger(self.client, self.bucket)
         self.origin = hash_of(self.source.identity())
         self.origins.add(self.origin)
-        nodes = NodeVersions.of(self.client.status())
-        self.old_nodes = nodes.lacking(FORMER_IDS) if self.bucket.versioning else []
 
     @property
     def keeps_ids(self) -> bool:
         """True if imported versions answer to the source's version ids."""
-        return bool(self.bucket.versioning) and not (self.old_nodes or self.source.hides_versions)
+        return bool(self.bucket.versioning) and not self.source.hides_versions
 
     def omit(self, name: str, reason: str, version: SourceVersion | None = None) -> None:
         has_id = version is not None and version.version_id not in ("", NULL_VERSION)

@@ -15,7 +15,7 @@ from dws.bulk.plan import Plan
 from dws.bulk.record import BulkChange
 from dws.importing.applied_rules import AppliedRule
 from dws.importing.key_plan import OTHER_SOURCE, Drop, KeyPlan, Wanted, Write
-from dws.importing.key_reader import FORMER_IDS, KeyReader
+from dws.importing.key_reader import KeyReader
 from dws.importing.key_writer import BATCH_BYTES, Admit, Changes, KeyWriter
 from dws.importing.object_guards import hide, objection, reveal
 from dws.importing.omissions import OnOmission
@@ -222,9 +222,6 @@ class _ImportPlan(Plan[_Batch]):
     async def stages(self, client: ClientCalls) -> AsyncIterator[Iterable[_Batch]]:
         keys, by = self._keys, self.change.by
         keys.refresh()
-        if keys.old_nodes:
-            refusal = FORMER_IDS.refusal(keys.old_nodes)
-            self.warn(f"s3://{keys.source.name}: {refusal}, and then run the import again")
         # Rule files go one at a time, because each is checked against the others.
         for name, wanted in self._rule_files.items():
             if self._is_rule_file(name):

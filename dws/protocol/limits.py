@@ -135,23 +135,12 @@ TIME_MAX: Final = 253_402_300_799
 #: The size limit for case-insensitive lookups in a release, which must load its whole file list.
 ANY_CASE_MAX_FILES: Final = 32_767
 
-#: This release's protocol feature level. The first releases had 0. Level 1 added partial chunks in a Stage.
+#: The feature level that nodes announce. Every supported release has the same.
 LEVEL: Final = 7
-#: The lowest feature level that stores a page's user metadata.
-EXTRA_LEVEL: Final = 2
-#: The lowest feature level that supports Assemble.
-SPANS_LEVEL: Final = 2
-#: The lowest feature level that stores buckets, access keys and domains, and the most of them in use.
-CONFIG_LEVEL: Final = 3
+#: The most buckets, access keys and domains in use.
 CONFIG_MAX_PAGES: Final = 30_000
 #: The most bucket names that a cluster can ever use. A removed bucket's record keeps its folder private.
 BUCKET_NAMES_MAX: Final = 100_000
-#: The lowest feature level that supports history, S3 versioning, Object Lock and lifecycle rules.
-HISTORY_LEVEL: Final = 4
-#: The lowest feature level that erases deleted versions from the disk on request.
-ERASE_LEVEL: Final = 5
-#: The lowest feature level at which a web server stores control records although it is full.
-CONTROL_LEVEL: Final = 5
 #: The most site passwords in one top-level folder, including the removed ones.
 FOLDER_PASSWORDS_MAX: Final = 1_000
 #: The most earlier periods that are remembered for a version that was restored again and again.

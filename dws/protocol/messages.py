@@ -286,7 +286,7 @@ class Error(_Message, tag="error"):
         return cls(error.code, str(error), retry_s, reason=error.reason, is_temporary=is_temporary)
 
     def exception(self) -> DwsError:
-        return from_code(self.code, self.text, self.reason, self.is_temporary)
+        return from_code(self.code, self.text, self.reason, bool(self.is_temporary))
 
 
 # -- client → balancer ----------------------------------------------------------

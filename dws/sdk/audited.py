@@ -8,23 +8,19 @@ import os
 import secrets
 import socket
 from collections.abc import Callable, Mapping, Sequence
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.errors import BadName, DwsError, ErrorReason, Full, Refused, TooFewServers
-from dws.protocol.extras import pack_extra
+from dws.errors import DwsError, Full, Refused, TooFewServers
 from dws.protocol.messages import ABSENT, ANY
 from dws.protocol.temporary_pages import AUDIT_KEEP_S
 from dws.sdk.calls import ClientCalls, IsWanted
 from dws.tenancy.audit import AuditEntry, with_records
 from dws.tenancy.records import Setting, extra_of, page_of
-from dws.tenancy.records.old_nodes import CONFIGURATION, require_features
-from dws.tenancy.records.registry import check_readable, features_needed, unstored_page
+from dws.tenancy.records.registry import check_readable
 from dws.tenancy.rewriting import rewritten
-
-OLD_BALANCER: Final = str(CONFIGURATION.refusal(["the balancer"]))
 
 
 def local_user() -> str:
@@ -47,22 +43,14 @@ async def put_audited(
     conditions: Mapping[str, int] | None = None, extras: Mapping[str, Mapping[str, str]] | None = None,
     content_types: Mapping[str, str] | None = None, is_wanted: IsWanted = None,
 ) -> None:  # fmt: skip
-    """Store pages and an audit entry in one atomic batch. `author_of` decides the entry's author.
-
-    Raises Refused, with nothing stored, if a node is too old to keep an audit log.
-    """
+    """Store pages and an audit entry in one atomic batch. `author_of` decides the entry's author."""
     entry = replace(entry, by=await author_of(client, entry.by))
     name = entry.page(secrets.token_hex(4))
-    try:
-        await client.put(
-            {**pages, name: b""}, conditions={**(conditions or {}), name: ABSENT}, modified={name: entry.at},
-            extras={**(extras or {}), name: with_records(entry.extra, pages)},
-            expires={name: entry.at + AUDIT_KEEP_S}, content_types=content_types, is_wanted=is_wanted,
-        )  # fmt: skip
-    except BadName as error:
-        if error.reason == ErrorReason.OLD_NODE:
-            raise Refused(OLD_BALANCER, reason=error.reason) from None
-        raise
+    await client.put(
+        {**pages, name: b""}, conditions={**(conditions or {}), name: ABSENT}, modified={name: entry.at},
+        extras={**(extras or {}), name: with_records(entry.extra, pages)},
+        expires={name: entry.at + AUDIT_KEEP_S}, content_types=content_types, is_wanted=is_wanted,
+    )  # fmt: skip
 
 
 def cause_of(error: DwsError) -> str:
@@ -112,15 +100,11 @@ async def write_status(client: ClientCalls, write: RecordWrite, timeout_s: float
 
 
 async def _extra_for(client: ClientCalls, write: RecordWrite) -> Mapping[str, str]:
-    """Return the metadata to store. Raises BadRequest for an invalid record, and Refused for an old node."""
+    """Return the metadata to store. Raises BadRequest for an invalid record, or Refused."""
     if write.record is None:
         return write.extra
     check_readable(write.page, write.record)
     stat = None if write.version == ABSENT else (await client.stat([write.page]))[0]
     # With another version, the put fails its condition.
     stored = stat.record if stat and write.version in (ANY, stat.record.version) else None
-    needed = features_needed(stored, unstored_page(write.page, pack_extra(write.extra)))
-    # Every balancer that stores records checks the first features by itself, which saves a request.
-    if any(it.release > CONFIGURATION.release for it in needed):
-        require_features(await client.status(), *needed)
     return rewritten(write.page, stored.extra if stored else {}, write.extra, write.record)

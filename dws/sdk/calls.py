@@ -28,6 +28,7 @@ from dws.client.results import OnProgress, Progress, PutResult, RemoveResult, Up
 from dws.client.upload import BatchResult, RemovePages
 from dws.errors import BadRequest, ConfigError, NotFound, OverBound
 from dws.primitives.grouping import grouped
+from dws.primitives.versions import old_peer_refusal
 from dws.protocol import messages
 from dws.protocol.limits import (
     BATCH_MAX_PAGES,
@@ -615,6 +616,8 @@ class ClientCalls(ClientState):
     async def status(self) -> messages.ClusterStatus:
         """Return the status of the cluster and its servers, as shown by `dws status`."""
         status: messages.ClusterStatus = await self.internal.call(Status())
+        if refusal := old_peer_refusal("the balancer", status.dws_version):
+            raise refusal
         return status
 
     async def drain(self, server: str, number: int = 0) -> messages.Maintained:

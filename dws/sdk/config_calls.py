@@ -14,12 +14,12 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from dws.access.visibility import published_at, visibility
-from dws.errors import BadName, BadRequest, ConfigError, Conflict, ErrorReason, NotConfigured, Refused
+from dws.errors import BadName, BadRequest, ConfigError, Conflict, NotConfigured, Refused
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import ANY, ClusterStatus, SpaceUse, Versions, View
 from dws.protocol.names import AUDIT_PREFIX, IMPORT_LEDGERS, KEY_USE_PREFIX, S3_BUCKETS, checked_site
 from dws.protocol.public_names import is_reserved_host
-from dws.sdk.audited import OLD_BALANCER, RecordWrite, author_of, write_records
+from dws.sdk.audited import RecordWrite, author_of, write_records
 from dws.sdk.bucket_reuse import back_in_use, closing_apps, reopen_apps
 from dws.sdk.calls import ClientCalls
 from dws.sdk.paging import pages_of, versions_of
@@ -40,8 +40,6 @@ from dws.tenancy.preview_hosts import check_preview_domain
 from dws.tenancy.proxy_domains import check_may_get_folder, check_no_upstream
 from dws.tenancy.records import ROOT, AccessKey, Bucket, Domain, LifecycleRule, LockSettings, Setting
 from dws.tenancy.records.access_keys import AUTHOR_PREFIX
-from dws.tenancy.records.domains import PREVIEW_DOMAINS
-from dws.tenancy.records.old_nodes import require_features
 from dws.tenancy.redirects import redirects_of
 from dws.tenancy.space import space_document, space_of
 from dws.tenancy.state_rules import check_key_ids, check_removable
@@ -454,7 +452,6 @@ class ConfigCalls(ClientCalls):
         host, now = validation.checked_host(host), time.time()
         if previews:
             check_preview_domain(host)
-            require_features(await self.status(), PREVIEW_DOMAINS)
             domain = Domain(host, created_at=now)
         elif to:
             check_no_upstream(host, to)
@@ -549,10 +546,7 @@ async def bucket_infos(
     client: ClientCalls, names: list[str], settings: dict[str, Bucket]
 ) -> list[BucketInfo]:
     """Return these top-level folders with their usage and domains, whether or not they exist."""
-    try:
-        usage = await client.internal.usage_of(names)
-    except BadRequest:
-        raise Refused(OLD_BALANCER, reason=ErrorReason.OLD_NODE) from None
+    usage = await client.internal.usage_of(names)
     config = ClusterConfig(await client.internal.records(records.DOMAINS), await client.private_prefixes())
     config.buckets, folders = settings, [ROOT if name == ROOT else f"/{name}/" for name in names]
     redirects: dict[str, list[Domain]] = {}

@@ -21,8 +21,7 @@ from dws.tenancy.proxies import HeaderRules
 from dws.tenancy.proxy_domains import check_keeps_protection, domain_for, early_passwords
 from dws.tenancy.proxy_health import ProxyInfo, proxy_info
 from dws.tenancy.records import DOMAINS, PROXIES, Domain, Proxy, ProxyUpstream, Setting, page_of
-from dws.tenancy.records.old_nodes import require_features
-from dws.tenancy.records.proxies import HIDDEN, PROXIES_FEATURE
+from dws.tenancy.records.proxies import HIDDEN
 from dws.tenancy.upstreams import Upstream
 
 #: How long a change waits for the gateways to try the upstreams.
@@ -91,7 +90,6 @@ class ProxyCalls(SiteCalls):
         host, path = proxies.checked_name(name)
         parsed = proxies.checked_upstreams(upstreams, host)
         proxies.check_error_page(error_page)
-        require_features(await self.status(), PROXIES_FEATURE)
         pinned, stored, now = await self._pinned(parsed, on, default_host), await self._stored(), time.time()
         proxy = Proxy(
             host, path, pinned, health_path, timeout_s, strip_prefix, compress, body_max_bytes,

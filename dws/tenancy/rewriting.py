@@ -1,7 +1,7 @@
 """The rule for changing a configuration record: a writer never erases what it does not know.
 
-Clients apply the rule themselves, and the balancer applies it for clients before 0.6.0. A new field needs no
-code here. "Older writers" in docs/design/tenancy.md gives the reasons for the details.
+Clients apply the rule, and the balancer refuses a change that lacks their mark. A new field needs no code
+here. "Older writers" in docs/design/tenancy.md gives the reasons for the details.
 """
 
 from collections.abc import Mapping
@@ -11,10 +11,7 @@ import msgspec
 from msgspec import Struct
 
 from dws.primitives.unknown_fields import Fields, merged, merged_fields, old_writer_refusal, seen_by
-from dws.protocol.names import BACKUP_PREFIX, CONFIG_PREFIX
-from dws.tenancy.old_writers import BUCKET_0_5, seen_by_old_writer
 from dws.tenancy.records import (
-    CERTIFICATES,
     DOCUMENT,
     SELECTIVE,
     Bucket,
@@ -22,7 +19,6 @@ from dws.tenancy.records import (
     bucket_named_by,
     extra_of,
     page_of,
-    writer_knows_selective_rules,
 )
 from dws.tenancy.records.backup_schedule import REQUEST_PAGE
 from dws.tenancy.records.opaque import BACKUP_DEFAULTS
@@ -33,10 +29,16 @@ _Resets = dict[str, set[str]]
 _Parsed = TypeVar("_Parsed")
 
 #: The metadata entry by which a writer shows that it has applied the rule. In a bucket, it also tells older
-#: writers which of the fields after 0.5.0 end with a change of the visibility, and which with the removal.
+#: writers which other fields end with a change of the visibility, and which with the removal.
 _RESETS: Final = "resets"
 _VISIBILITY: Final = "visibility"
 _REMOVAL: Final = "removal"
+#: The fields of a bucket that every supported release knows, so that the entry need not name them.
+_KNOWN_TO_ALL: Final = frozenset({
+    "name", "public", "quota_bytes", "created_at", "removed_at", "history_s", "history_since", "versioning",
+    "is_site", "public_prefixes", "policy", "tags", "object_lock", "lifecycle", "cors", "creator",
+    "lock_limits", "lineage", "listable_prefixes",
+})  # fmt: skip
 #: Other metadata entries are treated as fields of the document, with this prefix.
 _ENTRY: Final = "@"
 
@@ -59,40 +61,21 @@ def rebuilt(stored: Extra, bucket: Bucket) -> Extra:
     return rewrite.extra(merged_fields(rewrite.stored, rewrite.seen, rewrite.written, by_position=True))
 
 
-def admitted(page: str, stored: Extra, written: Extra) -> Extra:
-    """Return the metadata that the balancer commits for a client's write. Raises Refused.
-
-    Web servers store what the client sent, so a rebuild of the catalog loses the fields that are added here.
-    The write is therefore refused, unless that loss would be harmless or the write must never be blocked.
-    """
-    if _RESETS in written:
-        return written
-    rewrite = _Rewrite(page, stored, written, None)
-    fields = rewrite.result()
-    if not (kept := _differences(fields, rewrite.written)):
-        return written
-    # Without its `creator`, a bucket's other settings show whose it is.
-    at_risk = kept - rewrite.resets[_VISIBILITY] - {"creator"}
-    if at_risk and not (rewrite.only_withdraws() or page.startswith((BACKUP_PREFIX, CERTIFICATES))):
-        names = ", ".join(sorted(name.removeprefix(_ENTRY) for name in at_risk))
-        raise old_writer_refusal(f"settings of {page.removeprefix(CONFIG_PREFIX):.300} ({names:.200})")
-    return rewrite.extra(fields)
+def skips_rule(page: str, written: Extra) -> bool:
+    """Return True if this metadata has a record's document, but its writer has not applied the rule."""
+    return _RESETS not in written and record_kind(page).entry in written
 
 
 class _Rewrite:
-    """The stored, seen and written fields of one change. `record` is None for a writer before 0.6.0."""
+    """The stored, seen and written fields of one change."""
 
-    def __init__(self, page: str, stored: Extra, written: Extra, record: Struct | None) -> None:
+    def __init__(self, page: str, stored: Extra, written: Extra, record: Struct) -> None:
         self._page, self._extra = page, written
-        joins_rules = writer_knows_selective_rules(written)
-        self.stored, self.written = _fields(stored, joins_rules), _fields(written, joins_rules)
-        if record is None:
-            self.seen = seen_by_old_writer(page, self.stored, self.written, knows_selective_rules=joins_rules)
-        else:
-            try:
-                self.seen = seen_by(type(record), self.stored)
-            except msgspec.ValidationError:
-                self.seen = self.stored  # a damaged record must be replaceable
+        self.stored, self.written = _fields(stored), _fields(written)
+        try:
+            self.seen = seen_by(type(record), self.stored)
+        except msgspec.ValidationError:
+            self.seen = self.stored  # a damaged record must be replaceable
         # msgspec omits a default of 0.0 only if it is the very same object, so a zero may come and go.
         zeros = {name: 0.0 for name, value in (self.seen | self.written).items() if isinstance(value, float)}
         self._changed = _differences(zeros | self.seen, zeros | self.written)
@@ -138,18 +121,11 @@ class _Rewrite:
         lasting = {name: value for name, value in self.stored.items() if name not in ended}
         return merged_fields(lasting, self.seen, self.written)
 
-    def only_withdraws(self) -> bool:
-        """Return True if the change removes a bucket, or does nothing but end its public access."""
-        if self._bucket is None:
-            return False
-        is_closed = not (self._bucket.public or self._bucket.opened_prefixes)
-        return bool(self._bucket.removed_at) or (is_closed and self._changed <= self.resets[_VISIBILITY])
-
     def extra(self, fields: Fields) -> Extra:
         """Encode fields in the layout of the written metadata."""
         entries = {name[1:]: value for name, value in fields.items() if name.startswith(_ENTRY)}
         document = {name: value for name, value in fields.items() if not name.startswith(_ENTRY)}
-        newer = fields.keys() - BUCKET_0_5.keys()
+        newer = fields.keys() - _KNOWN_TO_ALL
         resets = {event: sorted(names & newer) for event, names in self.resets.items() if names & newer}
         documents = {_document_entry(self._extra): document, _RESETS: resets}
         if positions := _selective_rules(self._extra):
@@ -160,20 +136,18 @@ class _Rewrite:
         return {**self._extra, **entries, **encoded}
 
 
-def _fields(extra: Extra, joins_rules: bool = False) -> Fields:
+def _fields(extra: Extra) -> Fields:
     """Return a record's metadata as one object, which is empty if the record has no readable document.
 
-    With `joins_rules`, all lifecycle rules form one list, because a change can make a rule selective.
+    All lifecycle rules form one list, because a change can make a rule selective.
     """
     entry = _document_entry(extra)
     if not (fields := _parsed(extra.get(entry), Fields)) or any(it.startswith(_ENTRY) for it in fields):
         return {}
     fields |= {_ENTRY + name: text for name, text in extra.items() if name not in (entry, _RESETS, SELECTIVE)}
-    if (rules := _selective_rules(extra)) and joins_rules:
+    if rules := _selective_rules(extra):
         plain = fields.get("lifecycle")
         fields["lifecycle"] = [*(plain if isinstance(plain, list) else ()), *rules.values()]
-    elif rules:
-        fields[_ENTRY + SELECTIVE] = extra[SELECTIVE]
     return fields
 
 

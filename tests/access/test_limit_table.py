@@ -5,7 +5,7 @@ from urllib.parse import urljoin
 
 import pytest
 
-from dws.errors import BadRequest, Refused
+from dws.errors import BadRequest
 from dws.importing.iam import KeyImport
 from dws.importing.iam_export import read_export
 from dws.names import format_version
@@ -197,12 +197,3 @@ def test_command_warns_if_nothing_protects_against_overwrites(cluster, history_s
     grant = f"/{cluster.bucket(history_s=history_s)}/"
     output = cluster.command("access-key", "create", new_name(), "--objects", grant, "--no-delete").output
     assert ("by overwriting" in output) == (history_s == 0)
-
-
-def test_limited_key_is_refused_while_a_node_runs_0_6(cluster, monkeypatch):
-    monkeypatch.setattr(
-        "dws.tenancy.records.old_nodes.NodeVersions.lacking",
-        lambda _, feature: ["gateway-2"] * (feature.release > (0, 6)),
-    )
-    with pytest.raises(Refused, match=r"\(no list\) needs dws 0.7.0 .* first upgrade gateway-2"):
-        cluster.admin.create_access_key(new_name(), read=["/b/"], no_list=True)

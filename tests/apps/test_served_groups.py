@@ -113,9 +113,6 @@ def test_instances_that_disagree_or_cannot_start_add_no_group(cluster):
     with ExitStack() as stack:
         start(cluster, stack, "plain", "/blog", hash_by="")
         assert "plain serves /blog/ without --hash-by" in refusal(cluster, "a-1", "/blog")
-    with patch("dws.tenancy.records.old_nodes.is_at_least", return_value=False):
-        refused = run(cluster, "app-group add /blog a --hash-by cookie:user")
-    assert "first upgrade web-" in refused.output and ", the balancer, gateway" in refused.output
     assert run(cluster, "app-group add /blog a --hash-by cookie:user").exit_code == 0
     assert "dispatched by cookie:user" in refusal(cluster, "b-1", "/blog")
     assert "dispatched by cookie:user" in refusal(cluster, "plain", "/blog", hash_by="")

@@ -74,7 +74,6 @@ ME = b"\x01" * 16
 #: Slow clocks run faster than in production, so that tests have fewer beats to go through.
 HASTY = Config(down_dead_s=1.0, dead_s=2.0, repair_after_s=0.0, garbage_s=5.0, job_reissue_s=2.0)
 
-RELEASE_OF_LEVEL = {0: "", 4: "0.2.0", 5: "0.4.0", 6: "0.5.0", LEVEL: __version__}
 
 
 def batch_id(number: int) -> bytes:
@@ -140,7 +139,7 @@ class Figure(Struct):
             "start_nonce": nonce, "decision": decision, "number": self.number, "pages": len(self.held),
             "bytes_stored": self.bytes_stored, "bytes_free": self.bytes_free, "place": self.place,
         }  # fmt: skip
-        fields["dws_version"] = RELEASE_OF_LEVEL[changed.get("level", 0)]
+        fields |= {"level": LEVEL, "dws_version": __version__}
         return Hello(**(fields | changed))
 
     @property

@@ -5,7 +5,6 @@ from itertools import count
 from msgspec.structs import replace
 
 from dws.doctor.rules.cluster import Observations, examine
-from dws.protocol.limits import LEVEL
 from dws.protocol.messages import Error, Status
 from dws.tenancy.records import Bucket
 from tests.balancer.desk import Desk, page, record
@@ -23,7 +22,7 @@ class SizedDesk(Desk):
 
     def add(self, name, size_bytes):
         self.sizes[name] = size_bytes
-        self.hello(self.join(name, host=name[0]), level=LEVEL)
+        self.hello(self.join(name, host=name[0]))
         self.wait(0.1)
 
     def beat(self, figure, **changed):

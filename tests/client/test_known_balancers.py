@@ -4,7 +4,7 @@ import pytest
 
 from dws.client.balancers import LEARNED_MAX
 from dws.client.known_balancers import KnownBalancers, Learned
-from dws.protocol.messages import BalancersAre, Error, Pong
+from dws.protocol.messages import BalancersAre, Error
 from dws.webserver.balancer_slots import BalancerSlots
 from dws.webserver.events import BalancerAdded, BalancerRemoved
 from patterns.request_reply import NO_REALM
@@ -81,10 +81,6 @@ def test_configured_balancer_outranks_the_remembered_cluster() -> None:
     node = Node(A, remembered=(B,))
     assert node.settle(cluster_of(A, cluster=THEIRS) | cluster_of(B)) == [A]
     assert node.known.learned == Learned()
-
-
-def test_node_learns_the_leader_from_a_standby_of_an_older_version() -> None:
-    assert Node(B).settle({A: Pong("balancer", 0, 1), B: Error("try-again", "", leader=A)}) == [A, B]
 
 
 def test_learned_endpoints_are_limited() -> None:

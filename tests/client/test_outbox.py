@@ -73,19 +73,6 @@ def test_page_is_sent_in_small_pieces_over_a_slow_connection(size: int) -> None:
     assert drain(outbox, share=Share(Line())) == data
 
 
-def test_a_server_of_an_earlier_release_gets_whole_chunks() -> None:
-    items = [item("/small", bytes(100 * KIB)), item("/large", bytes(2 * CHUNK_BYTES + 5))]
-    outbox = Outbox(items, set(), VERSION, in_pieces=False)
-    share = Share(Line())
-    parts = []
-    while messages := outbox.next_messages(share):
-        parts += [part for _, each, _ in messages for part in each]
-        share.end()
-    told = [(part.page, part.offset, part.length) for part in parts]
-    large = [(1, 0, CHUNK_BYTES), (1, CHUNK_BYTES, CHUNK_BYTES), (1, 2 * CHUNK_BYTES, 5)]
-    assert told == [(0, 0, 100 * KIB), *large]
-
-
 def test_small_pages_share_messages_of_a_megabyte() -> None:
     items = [item(f"/{number}", bytes(100 * KIB)) for number in range(25)]
     outbox = Outbox(items, {3}, VERSION)

@@ -9,7 +9,7 @@ from dws.client.operation import Directory
 from dws.client.outbox import PutItem
 from dws.client.spans import SpanSource
 from dws.client.upload import PutBatch
-from dws.errors import BadRequest, Conflict, Full, IntegrityError, Refused, SourceChanged, Unavailable
+from dws.errors import BadRequest, Conflict, Full, IntegrityError, SourceChanged, Unavailable
 from dws.protocol.limits import ASSEMBLE_MAX_PARTS, BATCH_MAX_PAGES, KIB, MIB
 from dws.protocol.messages import ABSENT, Span
 from dws.sim.processes.server_node import ServerNode
@@ -168,13 +168,6 @@ def test_span_puts_beyond_the_concurrent_assembly_limit_all_succeed(cluster: Sto
     items = [cluster.spans(("/small", 0, 5), name=f"/{n}") for n in range(2 * ASSEMBLIES_MAX)]
     puts = [cluster.begin(each, primary=cluster.other) for each in items]
     assert {cluster.finish(put) for put in puts} == {None}
-
-
-def test_span_put_error_names_a_server_with_an_older_dws_version(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dws.webserver.registration.LEVEL", 1)
-    cluster = Stocked()
-    error = cluster.finish(cluster.begin(cluster.spans(WHOLE), primary=cluster.other))
-    assert isinstance(error, Refused) and f"{cluster.other.name} runs an older dws version" in str(error)
 
 
 def test_a_put_fails_if_the_disks_of_its_backups_fill_up(cluster: Stocked) -> None:

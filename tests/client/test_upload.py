@@ -9,7 +9,7 @@ from dws import errors
 from dws.client.operation import Directory
 from dws.client.outbox import PutItem
 from dws.client.upload import BatchResult, PutBatch, RemovePages
-from dws.protocol.limits import CHUNK_BYTES, MIB
+from dws.protocol.limits import CHUNK_BYTES, LEVEL, MIB
 from dws.protocol.messages import (
     ABSENT,
     ANY,
@@ -144,7 +144,7 @@ def test_cancelled_put_is_not_committed(backups: list[ServerRef]) -> None:
     hand = put()
     hand.operation.is_wanted = lambda: False
     hand.answer(Ping, Pong("balancer", 0, 3))
-    hand.answer(Reserve, Reserved(3, VERSION, PRIMARY, [], 30.0, 2, backups))
+    hand.answer(Reserve, Reserved(3, VERSION, PRIMARY, [], 30.0, 2, backups, level=LEVEL))
     hand.stage()
     assert hand.error is errors.NeverStored and Commit.__name__ not in hand.kinds()
 
@@ -439,7 +439,7 @@ def test_put_resends_staged_data_to_a_restarted_primary(code: str) -> None:
     hand = staged_put()
     hand.answer(Commit, Error(code, "restarted"))
     hand.wait(0.1)
-    hand.place(primary=ServerRef(1, "web-1", "tcp://web-1:1", 12))
+    hand.place(primary=ServerRef(1, "web-1", "tcp://web-1:1", 12, level=LEVEL))
     assert hand.next(Stage).message.incarnation == 12
     assert hand.next(Stage).data == b"bytes"
 
@@ -515,7 +515,7 @@ def direct(*items: PutItem) -> Hand:
     """A put whose Reserve was answered with a backup to be sent the bytes too."""
     hand = put(*items)
     hand.answer(Ping, Pong("balancer", 0, 3))
-    assert hand.answer(Reserve, Reserved(3, VERSION, PRIMARY, [], 30.0, 2, [BACKUP])).direct
+    assert hand.answer(Reserve, Reserved(3, VERSION, PRIMARY, [], 30.0, 2, [BACKUP], level=LEVEL)).direct
     return hand
 
 
@@ -657,10 +657,13 @@ def test_backoff_for_a_failing_server_doubles_up_to_a_limit() -> None:
     assert not directory.avoid(now + 64), "that was long ago"
 
 
-@pytest.mark.parametrize("primary", [PRIMARY, None])
-def test_put_with_expiry_fails_if_the_balancer_lacks_expiry_support(primary: ServerRef | None) -> None:
-    hand = Hand(lambda *arguments: PutBatch(*arguments, keep_s=60.0), [item("/a")], 2)
+@pytest.mark.parametrize(
+    ("balancer", "primary", "named"), [(LEVEL - 1, LEVEL, "the balancer"), (LEVEL, 0, "the web server web-1")]
+)
+def test_put_is_aborted_and_names_a_node_that_is_too_old(balancer: int, primary: int, named: str) -> None:
+    hand = put(item("/a"))
+    server = ServerRef(1, "web-1", "tcp://web-1:1", 11, level=primary)
     hand.answer(Ping, Pong("balancer", 0, 3))
-    assert hand.answer(Reserve, Reserved(3, VERSION, primary, [], 30.0)).keep_s == 60.0
-    assert hand.kinds() == ["Abort"]
-    assert isinstance(hand.operation.error, errors.Refused)
+    hand.answer(Reserve, Reserved(3, VERSION, server, [], 30.0, 2, level=balancer))
+    assert hand.error is errors.Refused and hand.kinds() == ["Abort"]
+    assert str(hand.operation.error).startswith(f"{named} runs an old release")

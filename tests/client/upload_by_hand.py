@@ -9,13 +9,14 @@ from dws.client.operation import Directory, Send
 from dws.client.outbox import PutItem
 from dws.client.outcome import BatchOperation
 from dws.client.upload import PutBatch
+from dws.protocol.limits import LEVEL
 from dws.protocol.messages import ANY, Await, Outcome, Ping, Pong, Reserve, Reserved, ServerRef, Stage, Staged
 from dws.protocol.names import make_version
 
 VERSION = make_version(3, 1)
-PRIMARY = ServerRef(1, "web-1", "tcp://web-1:1", 11)
-BACKUP = ServerRef(2, "web-2", "tcp://web-2:1", 22)
-OTHER = ServerRef(2, "web-2", "tcp://web-2:1", 22)
+PRIMARY = ServerRef(1, "web-1", "tcp://web-1:1", 11, level=LEVEL)
+BACKUP = ServerRef(2, "web-2", "tcp://web-2:1", 22, level=LEVEL)
+OTHER = ServerRef(2, "web-2", "tcp://web-2:1", 22, level=LEVEL)
 
 
 class Source:
@@ -98,7 +99,8 @@ class Hand:
         """From the start to a Reserve that is answered."""
         if Ping.__name__ in self.kinds():
             self.answer(Ping, Pong("balancer", 0, 3))
-        request: Reserve = self.answer(Reserve, Reserved(3, VERSION, primary, list(skip), 30.0, copies))
+        placed = Reserved(3, VERSION, primary, list(skip), 30.0, copies, level=LEVEL)
+        request: Reserve = self.answer(Reserve, placed)
         return request
 
     def stage(self) -> None:
@@ -120,7 +122,7 @@ LATE = ["try-again", "not-held", "stale", "full"]
 
 
 def reserved(primary: ServerRef | None = PRIMARY, skip: tuple[int, ...] = ()) -> Reserved:
-    return Reserved(3, VERSION, primary, list(skip), 30.0, 2)
+    return Reserved(3, VERSION, primary, list(skip), 30.0, 2, level=LEVEL)
 
 
 def put(*items: PutItem, deadline_s: float = 30.0, copies: int = 2) -> Hand:

@@ -9,7 +9,7 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from dws.errors import BadRequest, Refused
+from dws.errors import BadRequest
 from dws.importing.iam import KeyImport
 from dws.importing.iam_export import read_export
 from dws.importing.iam_plan import KeyPlanner
@@ -228,16 +228,6 @@ def test_older_gateway_finds_no_usable_grant_in_a_restricted_key(tmp_path):
     key = planned(tmp_path).key
     assert not json.loads(extra_of(key)[DOCUMENT])["objects"][0].startswith("/")
     assert key_in(KEYS + key.name, extra_of(key)) == key
-
-
-@pytest.mark.slow
-def test_restricted_key_is_refused_with_the_names_of_older_nodes(importer, shared_cluster, monkeypatch):
-    monkeypatch.setattr(
-        "dws.importing.iam.NodeVersions.lacking",
-        lambda _, feature: ["gateway-2"] * (feature.release >= (0, 6)),
-    )
-    with pytest.raises(Refused, match="first upgrade gateway-2"):
-        importer.run(shared_cluster.bucket())
 
 
 @pytest.mark.slow

@@ -148,13 +148,13 @@ def test_suspended_bucket_keeps_its_versions_and_its_null_version(sides):
 
 
 def test_second_run_adds_the_version_ids_that_an_older_release_left_out(sides, monkeypatch):
-    it, warnings = sides(), []
+    it = sides()
     it.put("a", b"1")
     it.set_versioning("Enabled")
     ids = ["null", *it.put("a", b"22", b"333")]
     with monkeypatch.context() as patch:
-        patch.setattr(key_reader.NodeVersions, "lacking", lambda _, it: ["web-1"] * (it.release >= (0, 7)))
-        assert it.run(warn=warnings.append) == {} and "upgrade web-1" in warnings[0]
+        patch.setattr(key_reader.KeyReader, "keeps_ids", False)
+        assert it.run() == {}
     it.admin.put({it.page("a"): b"own"})
     assert (it.run(), it.done.updated, it.downloaded_bytes) == ({"a": key_plan.WRITTEN}, 3, 0)
     assert [each.former_id for each in it.versions("a")] == [*ids, ""]

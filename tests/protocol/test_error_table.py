@@ -2,7 +2,6 @@
 
 from copy import copy
 
-import msgspec
 import pytest
 
 from dws import errors
@@ -39,18 +38,3 @@ def test_reason_survives_the_wire_and_a_copy() -> None:
     sent = Error.of(errors.Full("any text", reason=ErrorReason.QUOTA))
     error = copy(decode_reply(encode(sent)).exception())
     assert (type(error), str(error), error.reason) == (errors.Full, "any text", "quota")
-
-
-@pytest.mark.parametrize(
-    ("code", "text", "reason"),
-    [
-        ("full", "quota exceeded: the bucket 'shop' may hold 100 bytes", "quota"),
-        ("full", "no server has space", ""),
-        ("refused", "domains need dws 0.2.0 or later on every node; first upgrade web-1", "old-node"),
-        ("bad-name", "page name '/_dws/audit/1': /_dws/ is reserved", "old-node"),
-        ("bad-name", "page name '/_dws/mine': /_dws/ is reserved", ""),
-        ("bad-request", "Invalid value 'RemovePreview' - at `$.type`", "old-node"),
-    ],
-)
-def test_reason_of_an_older_node_is_inferred_from_its_text(code: str, text: str, reason: str) -> None:
-    assert decode_reply(msgspec.msgpack.encode(["error", code, text])).exception().reason == reason

@@ -12,7 +12,8 @@ from tests.balancer.desk import record
 
 
 def stored(setting: Setting, version: int = 1) -> Record:
-    return replace(record(page_of(setting), version, b""), packed_extra=pack_extra(extra_of(setting)))
+    extra = extra_of(setting) | {"resets": "{}"}
+    return replace(record(page_of(setting), version, b""), packed_extra=pack_extra(extra))
 
 
 def config_of(*settings: Setting, private: tuple[str, ...] = ()) -> ClusterConfig:

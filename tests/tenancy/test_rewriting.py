@@ -32,7 +32,7 @@ from dws.tenancy.records import (
     page_of,
 )
 from dws.tenancy.records import backup_schedule as backups
-from dws.tenancy.rewriting import admitted, rebuilt, restored, rewritten
+from dws.tenancy.rewriting import rebuilt, restored, rewritten
 from tests.support.launcher.launch import launch
 
 NAMED, TAGGED = LifecycleRule("named", expire_s=9), LifecycleRule(expire_s=5, tags=(("a", "b"),))
@@ -74,12 +74,7 @@ def parsed(extra):
 
 def by_today(stored, record):
     page, extra = encoded(record)
-    return admitted(page, stored, rewritten(page, stored, extra, record))
-
-
-def by_0_5(stored, record):
-    page, extra = encoded(record)
-    return admitted(page, stored, extra)
+    return rewritten(page, stored, extra, record)
 
 
 BUCKET_PARTS = ["object_lock", "lock_limits", "lifecycle.0", "cors.0", "lineage", "lineage.0"]
@@ -92,32 +87,26 @@ JSON = st.recursive(
 
 
 @pytest.mark.parametrize(
-    ("record", "change", "paths", "may_refuse"),
+    ("record", "change", "paths"),
     [
-        (BUCKET, {"quota_bytes": 5, "lock_limits": LockLimits()}, BUCKET_PATHS, True),
-        (BUCKET, {"public": False}, BUCKET_PATHS, False),
-        (KEY, {"expires_at": 5.0}, ["", "config"], True),
-        (DOMAIN, {"hsts_s": 5}, ["", "config"], True),
-        (AppGroups("/a/"), {"groups": ("g",)}, ["", "config"], True),
-        (CERTIFICATE, {"other_directory": ""}, ["", "config"], False),
-        (SCHEDULE, {"at": backups.DailyTime(3, 4)}, ["", "json", "json.at"], False),
-        (RUN, {"ended_at": 5.0}, ["", "json", "json.options"], False),
+        (BUCKET, {"quota_bytes": 5, "lock_limits": LockLimits()}, BUCKET_PATHS),
+        (BUCKET, {"public": False}, BUCKET_PATHS),
+        (KEY, {"expires_at": 5.0}, ["", "config"]),
+        (DOMAIN, {"hsts_s": 5}, ["", "config"]),
+        (AppGroups("/a/"), {"groups": ("g",)}, ["", "config"]),
+        (CERTIFICATE, {"other_directory": ""}, ["", "config"]),
+        (SCHEDULE, {"at": backups.DailyTime(3, 4)}, ["", "json", "json.at"]),
+        (RUN, {"ended_at": 5.0}, ["", "json", "json.options"]),
     ],
 )
 @given(value=JSON)
-def test_future_field_is_kept_or_the_write_is_refused(record, change, paths, may_refuse, value):
+def test_future_field_is_kept(record, change, paths, value):
     changed = replace(record, **change)
     for path in paths:
         stored, expected = (with_future(encoded(it)[1], path, value) for it in (record, changed))
         assert parsed(by_today(stored, changed)) == parsed(expected)
-        if may_refuse:
-            with pytest.raises(Refused, match="upgrade this client"):
-                by_0_5(stored, changed)
-        else:
-            assert parsed(by_0_5(stored, changed)) == parsed(expected)
 
 
-@pytest.mark.parametrize("write", [by_today, by_0_5])
 @pytest.mark.parametrize(
     ("record", "path", "successor"),
     [
@@ -133,8 +122,8 @@ def test_future_field_is_kept_or_the_write_is_refused(record, change, paths, may
         (BUCKET, "config.lifecycle.0", replace(BUCKET, lifecycle=(replace(NAMED, id="new"), TAGGED))),
     ],
 )
-def test_removed_or_replaced_object_takes_its_fields_with_it(write, record, path, successor):
-    assert parsed(write(with_future(encoded(record)[1], path), successor)) == parsed(encoded(successor)[1])
+def test_removed_or_replaced_object_takes_its_fields_with_it(record, path, successor):
+    assert parsed(by_today(with_future(encoded(record)[1], path), successor)) == parsed(encoded(successor)[1])
 
 
 def test_future_field_follows_a_rule_that_moves_and_becomes_selective():
@@ -170,57 +159,23 @@ def future_fields(extra):
     return parsed(extra)["config"].keys() - Bucket.__struct_fields__
 
 
-@pytest.mark.parametrize("write", [by_today, by_0_5])
-def test_closing_or_removing_a_bucket_ends_only_the_future_fields_that_it_should(write):
+def test_closing_or_removing_a_bucket_ends_only_the_future_fields_that_it_should():
     stored = by_today(future_bucket(True), Bucket("b", True, 5))
     assert future_fields(stored) == {"is_shared", "webhook", "password"}
-    assert future_fields(write(stored, Bucket("b", False, 5))) == {"webhook", "password"}
-    assert future_fields(write(stored, Bucket("b", removed_at=1.0))) == {"password"}
-    assert future_fields(write(future_bucket(False), Bucket("b", False))) == {"webhook", "password"}
+    assert future_fields(by_today(stored, Bucket("b", False, 5))) == {"webhook", "password"}
+    assert future_fields(by_today(stored, Bucket("b", removed_at=1.0))) == {"password"}
+    assert future_fields(by_today(future_bucket(False), Bucket("b", False))) == {"webhook", "password"}
     with pytest.raises(Refused, match="public access"):
-        write(future_bucket(False), Bucket("b", False, 5))
+        by_today(future_bucket(False), Bucket("b", False, 5))
 
 
 def test_restore_keeps_the_future_fields_that_do_not_publish():
     assert future_fields(restored(future_bucket(False), Bucket("b", False, 5))) == {"webhook", "password"}
 
 
-LISTED = {"public": True, "listable_prefixes": ("",)}
-LIMITED = {"creator": "admin", "lock_limits": LockLimits(retention_max_s=60)}
-REUSED = {"lineage": Lineage()}
-
-
-@pytest.mark.parametrize(
-    ("stored", "written", "kept"),
-    [
-        (LISTED, {"public": True, "quota_bytes": 5}, LISTED),
-        (LISTED, {"public": False, "quota_bytes": 5}, {}),
-        (LISTED | {"public": False, "policy": "{}"}, {"public": False}, {}),
-        (LISTED | LIMITED | REUSED, {"public": False}, LIMITED | REUSED),
-        (REUSED, {"public": False, "removed_at": 0.0}, REUSED),
-        (LISTED | REUSED | {"lifecycle": (TAGGED,)}, {"removed_at": 1.0}, REUSED),
-        ({"creator": "admin", "quota_bytes": 5}, {}, {"creator": "admin"}),
-        (LIMITED, LIMITED | {"lock_limits": LockLimits()}, {}),
-        (LIMITED | {"removed_at": 1.0}, REUSED | {"creator": "admin"}, {}),
-        (LIMITED, {"quota_bytes": 5}, None),
-        (LIMITED | REUSED, LIMITED | {"public": True}, None),
-        (REUSED | {"removed_at": 1.0}, {"public": False}, None),
-        ({"lifecycle": (TAGGED,)}, {"public": False}, None),
-    ],
-)
-def test_bucket_change_by_a_client_before_0_5(stored, written, kept):
-    before, extra = extra_of(Bucket("b", **stored)), {"config": extra_of(Bucket("b", **written))["config"]}
-    if kept is None:
-        with pytest.raises(Refused, match="would drop"):
-            admitted(page_of(BUCKET), before, extra)
-    else:
-        assert bucket_in("b", admitted(page_of(BUCKET), before, extra)) == Bucket("b", **written | kept)
-
-
-@pytest.mark.parametrize("write", [by_today, by_0_5])
 @pytest.mark.parametrize("document", ["{", "[]", '{"name":"b","lifecycle":5}', '{"name":"b","cors":[1]}'])
-def test_damaged_record_can_be_replaced(write, document):
-    assert bucket_in("b", write({"config": document, "selective": "?", "resets": "5"}, BUCKET)) == BUCKET
+def test_damaged_record_can_be_replaced(document):
+    assert bucket_in("b", by_today({"config": document, "selective": "?", "resets": "5"}, BUCKET)) == BUCKET
 
 
 @pytest.mark.parametrize("path", ["it", "it.hosts.-1", "it.hosts.-1.seat", "it.invitations.0"])

@@ -13,24 +13,20 @@ from dws.errors import (
     TryAgain,
     Unreachable,
 )
-from dws.protocol.messages import ANY, ClusterStatus
+from dws.protocol.messages import ANY
 from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.client import Client
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.records.backup_schedule import (
     REQUEST_PAGE,
     SCHEDULE_PAGE,
-    SCHEDULED_BACKUPS,
-    SCHEDULED_VERSIONS,
     STATE_PAGES,
-    TAKEOVERS,
     BackupSchedule,
     Run,
     RunOptions,
     ScheduleState,
     extra_of,
 )
-from dws.tenancy.records.old_nodes import require_features
 
 _POLL_S: Final = 0.25
 #: How long a caller waits while no backup is seen running.
@@ -50,14 +46,6 @@ def require_schedule(state: ScheduleState) -> BackupSchedule:
             "this cluster has no backup schedule; create one with `dws backup-schedule set s3://BUCKET/PREFIX`"
         )
     return state.schedule
-
-
-def check_balancers(
-    status: ClusterStatus, *, for_takeover: bool = False, with_versions: bool = False
-) -> None:
-    """Raise Refused if a balancer that leads, or may lead later, would ignore a schedule or an option."""
-    feature = TAKEOVERS if for_takeover else SCHEDULED_BACKUPS
-    require_features(status, SCHEDULED_VERSIONS if with_versions else feature)
 
 
 def store_schedule(client: Client, schedule: BackupSchedule, sealed_access: bytes) -> None:

@@ -41,6 +41,7 @@ from dws.balancer.ha.log import (
     FollowerStatus,
     Leader,
     LogIdentity,
+    decode_follower_status,
     decode_leader,
     decode_log_identity,
     end_at,
@@ -53,6 +54,7 @@ from dws.balancer.ha.log import (
 from dws.balancer.ha.log_reader import LOST_LOG_REMEDY, LogRead, LogReader
 from dws.balancer.ha.log_writer import Appended, LogWriter
 from dws.errors import TryAgain
+from dws.primitives.versions import old_peer_refusal
 from dws.protocol.effects import Effects, Log, Purpose
 from dws.protocol.limits import BALANCERS_MAX, EPOCH_BITS, MIB
 from dws.protocol.messages import BalancerStatus, Error, Maintained, encode
@@ -247,6 +249,8 @@ class LeaderElection:
         self._followers = Followers(me)
         self._statuses: Sequence[Item] = ()
         """The balancers' status records, as last read from etcd."""
+        self._too_old: set[str] = set()
+        """The status keys of the balancers whose refusal has been logged."""
         self._publish_at = now
         self._is_publishing = False
         self._published: FollowerStatus | None = None
@@ -368,9 +372,10 @@ class LeaderElection:
                 effects = self._writer.answered(tag.number, answer, now)
                 return self._deposed() if effects is None else effects
             case StatusUpdate():
+                effects = self._refuse_old_balancers(answer.found[0])
                 self._read_statuses(answer.found[0], now)
                 self._is_publishing, self._published = False, tag.status
-                return []
+                return effects
             case Housekeeping():
                 # A compaction is a write, even if there is nothing to discard.
                 if self.state != LEADING or not answer.done or answer.revision == self._compacted_revision:
@@ -770,11 +775,28 @@ class LeaderElection:
             self._is_quiet = tag.is_quiet and now >= self._quiet_at
         if self._is_quiet:
             self._renew_at = max(self._renew_at, tag.at + QUIET_EVERY_S)
+        effects = self._refuse_old_balancers(answer.found[0])
         self._read_statuses(answer.found[0], now)
         self._followers.read([item for item in answer.found[0] if item.key != self._status_key], now)
         if not self._followers.allow_quiet(now):
             self._disturbed(now)
-        return []
+        return effects
+
+    def _refuse_old_balancers(self, statuses: Sequence[Item]) -> Effects:
+        """Report the balancers that are too old, and stop if one of them leads."""
+        known = {item.key: item.revision for item in self._statuses}
+        effects: Effects = []
+        # Only a record that changes belongs to a running balancer.
+        for item in (it for it in statuses if it.revision > known.get(it.key, inf)):
+            other = decode_follower_status(item.value)
+            if not (refusal := old_peer_refusal(f"the balancer {other.name}", other.dws_version)):
+                continue
+            if self.state == FOLLOWING and self.leader is not None and self.leader.id == other.id:
+                return self._leave(str(refusal), error=True)
+            if item.key not in self._too_old:
+                self._too_old.add(item.key)
+                effects.append(Log("error", str(refusal)))
+        return effects
 
     def _read_statuses(self, statuses: Sequence[Item], now: float) -> None:
         self._statuses = statuses
@@ -804,12 +826,11 @@ class LeaderElection:
 
     def _own_status(self) -> FollowerStatus:
         me = self._me
-        # A leader before 0.7.0 ignores `is_preparing`, but reports a follower that is far behind.
-        number = 0 if self.is_preparing else self._position.number
         entries = self.comparison.latest if self.comparison is not None and self._follows_log else None
         return FollowerStatus(
-            me.id, me.name, me.endpoint, number, self.hears, __version__, self.is_preparing, entries
-        )
+            me.id, me.name, me.endpoint, self._position.number, self.hears, __version__, self.is_preparing,
+            entries,
+        )  # fmt: skip
 
     def _ask(
         self, transaction: Transaction, tag: Purpose, now: float, timeout_s: float = _LEASE_TIMEOUT_S

@@ -12,7 +12,6 @@ from msgspec import Struct
 
 from dws.balancer.ha.log import FollowerStatus, decode_follower_status
 from dws.errors import Refused, TryAgain
-from dws.primitives.versions import is_at_least
 from dws.protocol.messages import AWAY, FOLLOWING, BalancerStatus, Error, Maintained
 from dws.stores.shared_log import Item
 
@@ -23,7 +22,6 @@ FORGET_S: Final = 86_400.0
 _ASK_AGAIN_S: Final = 0.3
 #: A follower polls the leader twice a second. After this long without a poll, quiet mode ends.
 _POLLED_S: Final = 1.5
-_QUIET_SINCE: Final = (0, 7)
 
 
 class _Follower(Struct):
@@ -65,9 +63,8 @@ class Followers:
         return True
 
     def allow_quiet(self, now: float) -> bool:
-        """Return True if every running follower polls the leader, and every known one can challenge it."""
-        are_polling = all(now - each.polled_at < _POLLED_S for each in self._running(now))
-        return are_polling and all(is_at_least(each.dws_version, _QUIET_SINCE) for each in self.known())
+        """Return True if every running follower polls the leader."""
+        return all(now - each.polled_at < _POLLED_S for each in self._running(now))
 
     def known(self) -> list[FollowerStatus]:
         """Return the followers that have not been forgotten, including those that are offline."""

@@ -169,7 +169,5 @@ class Health:
 
 
 def is_from(server: Server, pong: Pong) -> bool:
-    """Return True if a ping reply is from the server's current process. Older releases send only a name."""
-    if not pong.incarnation:
-        return pong.name == server.name
+    """Return True if a ping reply is from the server's current process."""
     return pong.incarnation == server.incarnation

@@ -6,6 +6,7 @@ from typing import Final
 from dws.balancer.members.failure_domains import FailureDomains
 from dws.balancer.members.server import Server
 from dws.errors import BadRequest, BehindCatalog, DwsError, OverBound, Refused, Stale, TryAgain, WrongCluster
+from dws.primitives.versions import old_peer_refusal
 from dws.protocol.addresses import endpoint_error
 from dws.protocol.config import Config
 from dws.protocol.limits import REBUILD_EPOCH_STEP, SERVER_NUMBER_MAX, SERVERS_MAX
@@ -140,6 +141,8 @@ class Members:
                 f"{decision}, so it is an old copy; no data was deleted. Restore the newest catalog, or "
                 "start with --rebuild"
             )
+        if refusal := old_peer_refusal(f"the web server {hello.name}", hello.dws_version):
+            return refusal
         if not hello.cluster and hello.pages:
             text = f"{hello.name} has {hello.pages} pages but no cluster id"
             return Refused(f"{text}: start the balancer with --rebuild to add them to its catalog")

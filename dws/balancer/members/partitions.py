@@ -22,7 +22,7 @@ from dws.balancer.members.membership import Members
 from dws.balancer.members.server import Server
 from dws.protocol.effects import Effects, Log, Purpose
 from dws.protocol.limits import PAIRS_MAX, REACH_S
-from dws.protocol.messages import Error, Reach, Reached, SilentPair
+from dws.protocol.messages import Reach, Reached, SilentPair
 
 #: The interval between discovery probes, and the number of peers that each server probes. The limit keeps a
 #: thousand servers from all connecting to each other.
@@ -75,7 +75,6 @@ class Partitions:
         """The pairs of servers that cannot reach each other, lower number first."""
         self._discover_at = now + _DISCOVER_S
         self._discoveries = 0
-        self._unsupported: dict[int, int] = {}  # server too old to support Reach → its incarnation
 
     def is_blocked(self, one: int, other: int) -> bool:
         return bool(self.blocked) and _pair(one, other) in self.blocked
@@ -130,9 +129,6 @@ class Partitions:
 
     def answered(self, asked: Reaching, answer: object, now: float) -> Effects:
         """Handle the result of a connectivity test between two web servers."""
-        # An Error means that the server is too old to run the test. None means a timeout.
-        if isinstance(answer, Error):
-            self._unsupported[asked.server] = self._members.by_number[asked.server].incarnation
         if not isinstance(answer, Reached):
             return []
         state = self._states.get(_pair(asked.server, asked.other))
@@ -202,10 +198,6 @@ class Partitions:
                 del self._states[pair]
             elif now < state.ask_at or not (state.since or state.misses):
                 continue
-            elif self._cannot_probe(state.server):
-                # The server cannot probe, so its next copy job has to serve as the test.
-                state.misses = 0
-                effects += self._unblock(state, now) if now >= state.until else []
             elif all(each.preferred for each in self._both(state)):
                 state.ask_at = now + _TIMEOUT_S  # unless a reply arrives first
                 effects.append(self._ask(*self._both(state)))
@@ -224,12 +216,9 @@ class Partitions:
         self._discoveries += 1
         away = 1 + step % min(len(servers) - 1, _OTHERS_MAX)
         server, other = servers[first], servers[(first + away) % len(servers)]
-        if self._cannot_probe(server.number) or self.is_blocked(server.number, other.number):
+        if self.is_blocked(server.number, other.number):
             return []
         return [self._ask(server, other)]
-
-    def _cannot_probe(self, number: int) -> bool:
-        return self._unsupported.get(number) == self._members.by_number[number].incarnation
 
     def _ask(self, server: Server, other: Server) -> Ask:
         purpose = Reaching(server.number, other.number, other.incarnation)

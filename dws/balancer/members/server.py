@@ -11,6 +11,7 @@ from typing import Final
 
 from msgspec import Struct, field
 
+from dws.protocol.limits import LEVEL
 from dws.protocol.messages import ALIVE, CONTESTED, DEAD, DRAINING, JOINING, SUSPECT, Hello, ServerRef
 from dws.protocol.places import full_place
 from patterns.errors import LocalError
@@ -60,7 +61,6 @@ class Server(Struct, eq=False):
     pages_endpoint: str = ""
     jobs_endpoint: str = ""
     http_endpoint: str = ""
-    level: int = 0
     dws_version: str = ""
     place: str = ""
     """The server's location, such as `region/room/host`. Empty until it is loaded or the server registers."""
@@ -108,7 +108,6 @@ class Server(Struct, eq=False):
         self.pages_endpoint = hello.pages_endpoint
         self.jobs_endpoint = hello.jobs_endpoint
         self.http_endpoint = hello.http_endpoint
-        self.level = hello.level
         self.dws_version = hello.dws_version
         self.place = full_place(hello.place, hello.pages_endpoint)
         self.joined_at = now
@@ -196,6 +195,6 @@ class Server(Struct, eq=False):
     def ref(self) -> ServerRef:
         """Return the description of this server that is sent to clients and other servers."""
         return ServerRef(
-            self.number, self.name, self.pages_endpoint, self.incarnation, self.http_endpoint, self.level,
+            self.number, self.name, self.pages_endpoint, self.incarnation, self.http_endpoint, LEVEL,
             self.place,
         )  # fmt: skip

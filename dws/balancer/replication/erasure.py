@@ -22,7 +22,7 @@ from dws.balancer.replication.garbage import GarbageCollector
 from dws.errors import TryAgain
 from dws.protocol.effects import Answer, Effects, Purpose
 from dws.protocol.erasure import covers
-from dws.protocol.limits import BATCH_MAX_PAGES, ERASE_LEVEL
+from dws.protocol.limits import BATCH_MAX_PAGES
 from dws.protocol.messages import DEAD, Dropped, Erase, ErasedServer, Erasing, Error, Wipe, Wiped
 
 _ERASURES_MAX: Final = 8
@@ -200,6 +200,4 @@ def _obstacles(server: Server) -> list[str]:
     """Return why a server cannot take part in an erasure, if there is a reason."""
     if server.liveness == DEAD:
         return ["it is down; start it and erase again, or destroy its disk and run `dws node forget`"]
-    if server.incarnation and server.level < ERASE_LEVEL:
-        return ["it is too old to erase; upgrade it to dws 0.4.0 or later, and erase again"]
     return []

@@ -18,7 +18,6 @@ from dws.balancer.replication.copy_queues import CopyQueue, QueueItem
 from dws.balancer.replication.group_scan import GroupScan
 from dws.protocol.config import Config
 from dws.protocol.effects import Effects, Purpose
-from dws.protocol.limits import CONFIG_LEVEL
 from dws.protocol.messages import JOINING, NodeStats
 
 #: The usual interval between scans for under-replicated pages.
@@ -172,7 +171,7 @@ class ReplicaCounts:
     def _not_everywhere(self) -> Iterator[QueueItem]:
         """Yield an item for each group of configuration records or guards, and each server that lacks it."""
         servers = self._members.by_id.values()
-        takers = [it.number for it in servers if it.accepts_writes and it.level >= CONFIG_LEVEL]
+        takers = [it.number for it in servers if it.accepts_writes]
         for key in self._catalog.groups:
             if key.copies in EVERYWHERE:
                 yield from (QueueItem(key, to=number) for number in takers if number not in key.holders)

@@ -8,9 +8,7 @@ from typing import Final
 
 from msgspec import Struct, field
 
-from dws.balancer.metadata.current_pages import CurrentPages
 from dws.errors import BadName, BadRequest, OverBound
-from dws.primitives.printable import CONTROL
 from dws.protocol.extras import is_extra
 from dws.protocol.limits import BATCH_MAX_BYTES, BATCH_METADATA_MAX_BYTES, DIRECT_MAX_BYTES, PAGE_MAX_BYTES
 from dws.protocol.messages import (
@@ -154,18 +152,6 @@ def validate_names(names: list[str]) -> Error | None:
         if error:
             return Error(BadName.code, f"page name {name[:80]!r}: {error}")
     return None
-
-
-def gated_name(request: Reserve | Revise, current: CurrentPages) -> str:
-    """Return the first name with a control character that a request would write, or "".
-
-    Older nodes reject such names. Removing a stored page does not count, but removing an absent one does,
-    because that can add a delete marker.
-    """
-    if isinstance(request, Reserve):
-        return next((page.name for page in request.pages if CONTROL.search(page.name)), "")
-    removed = (step.name for step in request.steps if step.action is Action.REMOVE)
-    return next((name for name in removed if CONTROL.search(name) and name not in current), "")
 
 
 def validate_targets(pages: Sequence[RemovePage | Step]) -> Error | None:

@@ -190,7 +190,7 @@ class Batches:
         batch.is_awaited = True
         self._heard(batch, now)
         if batch.asked:
-            # An older client does not echo `asked`, but any new poll (Await) proves that it is still there.
+            # A client need not echo `asked`, but any new poll (Await) proves that it is still there.
             answered = batch.asked if request.asked < 0 else min(request.asked, batch.asked)
             if answered > batch.alive:
                 batch.alive = answered

@@ -1,34 +1,26 @@
-"""Refuses writes to the configuration that are accidental, or that the cluster cannot honour yet.
+"""Refuses writes to the configuration that are accidental, or that exceed its limits.
 
 A deliberate change adds an audit entry in the same batch. A program that copies pages does not, so it may
 only add the records that are missing. The roster of hosts, the records of backups and the state of alerts,
 which the cluster updates by itself, can be changed by conditional writes instead.
-
-No write erases fields that its client does not know; see `dws.tenancy.rewriting`.
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterator
 
-from msgspec.structs import replace
-
-from dws.balancer.members.server import Server
 from dws.balancer.metadata.catalog import Catalog
-from dws.errors import OverBound, Refused
-from dws.protocol.extras import is_extra, pack_extra, unpack_extra
+from dws.errors import ErrorReason, OverBound, Refused
+from dws.primitives.versions import old_peer_refusal
+from dws.protocol.extras import is_extra, unpack_extra
 from dws.protocol.limits import (
     BUCKET_NAMES_MAX,
-    CONFIG_LEVEL,
     CONFIG_MAX_PAGES,
     FOLDER_PASSWORDS_MAX,
 )
 from dws.protocol.messages import (
     ABSENT,
     ANY,
-    DEAD,
-    BalancerStatus,
     Error,
-    FrontEndStatus,
     PutPage,
     Reserve,
 )
@@ -41,62 +33,22 @@ from dws.tenancy.records import (
     bucket_named_by,
     password_in,
 )
-from dws.tenancy.records.old_nodes import CONFIGURATION, Feature, NodeVersions
-from dws.tenancy.records.registry import features_needed, record_kind, unstored_page
-from dws.tenancy.rewriting import admitted
+from dws.tenancy.records.registry import record_kind
+from dws.tenancy.rewriting import skips_rule
 
 
-def admit_config(
-    request: Reserve,
-    catalog: Catalog,
-    servers: Iterable[Server],
-    balancers: Callable[[], Iterable[BalancerStatus]],
-    front_ends: Callable[[], Iterable[FrontEndStatus]] = tuple,
-) -> Reserve | Error:
-    """Return the request to carry out, or an error if it would damage a record or a node is too old for it.
-
-    Existing records can always be changed, so that an old node never prevents a revocation.
-    """
+def config_refusal(request: Reserve, catalog: Catalog) -> Error | None:
+    """Return an error if a request would damage a record or an audit entry, or exceed a limit."""
     pages = [page for page in request.pages if kind_of(page.name) in SYSTEM]
     if not pages:
-        return request
+        return None
     records = [page for page in pages if kind_of(page.name) is Kind.CONFIG]
     if error := _damage_error(request, records, catalog):
         return error
-    try:
-        request = replace(request, pages=[_with_unknown_fields(page, catalog) for page in request.pages])
-    except (Refused, OverBound) as refusal:
+    is_old = any(_may_drop_fields(page, catalog) for page in records)
+    if is_old and (refusal := old_peer_refusal("this client or its gateway", "", ErrorReason.OLD_CLIENT)):
         return Error.of(refusal)
-    if error := _limit_error(records, catalog):
-        return error
-    running = _running(servers)
-    features = [feature for page in records for feature in _features_of(page, catalog)]
-    if not records or any(page.name not in catalog.current for page in records):
-        features.append(CONFIGURATION)
-    if too_old := node_versions(running, balancers(), front_ends()).refusal(features):
-        return Error.of(too_old)
-    return replace(request, avoid=[*request.avoid, *(it.number for it in running if it.level < CONFIG_LEVEL)])
-
-
-def node_versions(
-    servers: Iterable[Server], balancers: Iterable[BalancerStatus], front_ends: Iterable[FrontEndStatus]
-) -> NodeVersions:
-    """Return the versions of the nodes that the version gate checks."""
-    return NodeVersions(
-        [(it.name, it.dws_version) for it in _running(servers)],
-        [(it.name, it.dws_version) for it in balancers],
-        list(front_ends),
-    )
-
-
-def _running(servers: Iterable[Server]) -> list[Server]:
-    return [it for it in servers if it.incarnation and it.liveness != DEAD]
-
-
-def _features_of(page: PutPage, catalog: Catalog) -> list[Feature]:
-    stored = catalog.pages.get(page.name)
-    written = unstored_page(page.name, page.packed_extra if is_extra(page.packed_extra) else b"")
-    return features_needed(stored.record(page.name) if stored else None, written)
+    return _limit_error(records, catalog)
 
 
 def _limit_error(records: list[PutPage], catalog: Catalog) -> Error | None:
@@ -143,18 +95,13 @@ def _replaces_entry(page: PutPage, catalog: Catalog) -> bool:
     return bool(stored.holders) or page.expires != stored.expires or not _is_harmless_copy(page, catalog)
 
 
-def _with_unknown_fields(page: PutPage, catalog: Catalog) -> PutPage:
-    """Return a page with the stored fields that its writer does not know. Raises Refused or OverBound."""
-    stored = catalog.pages.get(page.name) if kind_of(page.name) is Kind.CONFIG else None
+def _may_drop_fields(page: PutPage, catalog: Catalog) -> bool:
+    """Return True if a page changes a record, and its writer does not keep the fields that it cannot read."""
+    stored = catalog.pages.get(page.name)
     # With another version, the write fails its condition, or it repeats a request that is committed already.
     if stored is None or page.condition not in (ANY, stored.version):
-        return page
-    written = _extra_in(page)
-    try:
-        extra = admitted(page.name, unpack_extra(stored.packed_extra), written)
-    except RecursionError:
-        raise Refused(f"the JSON in the metadata of {page.name:.300} is nested too deeply") from None
-    return page if extra == written else replace(page, packed_extra=pack_extra(extra))
+        return False
+    return page.packed_extra != stored.packed_extra and skips_rule(page.name, _extra_in(page))
 
 
 def _is_harmless_copy(page: PutPage, catalog: Catalog) -> bool:

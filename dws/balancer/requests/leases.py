@@ -167,7 +167,7 @@ class Leases:
         """Return True if nothing but pages has changed since a client's last notification."""
         if heard is None or (heard.start, heard.states) != (self._start, self._states):
             return False
-        # A bucket's settings affect all its pages, and a gateway of 0.1.0 would not know that.
+        # A bucket's settings affect all its pages.
         return heard.decision >= self._config_changed
 
     def _changed_since(self, heard: Mark) -> list[str] | None:

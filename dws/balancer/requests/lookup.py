@@ -20,12 +20,10 @@ from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.entries import Entry
 from dws.balancer.metadata.placement_groups import MemberKind
 from dws.protocol.config import Config
-from dws.protocol.limits import CHOICES_MAX, PRIVATE_MAX
+from dws.protocol.limits import CHOICES_MAX
 from dws.protocol.messages import DEAD, Error, Later, Locate, Located, Mark, RecentChoice
 from dws.protocol.names import normalize_prefix
 from dws.protocol.places import nearness
-from dws.tenancy.config import passwords_in_force
-from dws.tenancy.passwords import protected_prefixes
 from dws.tenancy.records import ROOT
 
 _RETRY_S: Final = 0.1
@@ -60,11 +58,6 @@ class Lookup:
         # Only least-load may be overridden to save messages. Other policies are followed exactly.
         self._gathers = config.policy == "least-load"
         self._private = [normalize_prefix(prefix) for prefix in config.private]
-        self._closed = self._private
-        """The prefixes that a gateway of 0.1.0, which knows no buckets, must keep private."""
-        self._protected = self._private
-        """The same for a gateway before 0.6.0, which knows buckets but no password settings."""
-        self._config_checksum = 0
         self._counters = counters
         self._rng = rng
         self._shown = shown
@@ -135,15 +128,12 @@ class Lookup:
             self._find_removed(request, found, later)
         self._counters["lookups"] += 1
         self._counters["names looked up"] += len(found)
-        if (config := self._catalog.tenants.checksum) != self._config_checksum:
-            self._close_private_buckets()
+        config = self._catalog.tenants.checksum
         reply = Located(
             self._epoch, self._members.table, None, found, later, shown=self._shown(), config=config
         )
         if request.table != reply.table:
-            reply.servers, reply.private = self._members.refs(), self._closed
-            reply.private_setting = self._protected if self._closed != self._protected else None
-            reply.private_only = self._private if self._protected != self._private else None
+            reply.servers, reply.private, reply.private_only = self._members.refs(), [ROOT], self._private
         if request.with_records:
             reply.records = [entry.record(name) for name, entry in entries if entry]
             for record in reply.records:
@@ -179,24 +169,6 @@ class Lookup:
         """Replace the prefixes that no gateway may serve without a credential."""
         self._private = [normalize_prefix(prefix) for prefix in prefixes]
         self._members.table += 1
-        self._close_private_buckets()
-
-    def _close_private_buckets(self) -> None:
-        """Update the private prefixes for older gateways. If there are too many, close everything."""
-        tenants = self._catalog.tenants
-        self._config_checksum = tenants.checksum
-        buckets = [
-            ROOT if name == ROOT else f"/{name}/"
-            for name, it in tenants.buckets.items()
-            if it.public is False
-        ]
-        passwords = passwords_in_force(tenants.config.passwords.values(), tenants.buckets)
-        protected = self._private + protected_prefixes(passwords)
-        lists = [it if len(it) <= PRIVATE_MAX else [ROOT] for it in (protected, protected + buckets)]
-        if lists != [self._protected, self._closed]:
-            self._protected, self._closed = lists
-            # Clients receive the prefixes together with the list of servers.
-            self._members.table += 1
 
     def states_changed(self) -> None:
         """Clear the cached lists of live servers and their distances, after a server may have changed."""

@@ -24,7 +24,7 @@ from dws.balancer.requests.space_use import full_advice, measured_space
 from dws.errors import Full, TooFewServers, TryAgain
 from dws.protocol.capacity import Capacity
 from dws.protocol.extras import without_former_id
-from dws.protocol.limits import CONTROL_LEVEL, INLINE_MAX_BYTES, REFUSAL_MEMORY_S
+from dws.protocol.limits import INLINE_MAX_BYTES, REFUSAL_MEMORY_S
 from dws.protocol.messages import ALIVE, DEAD, Error, PutPage, Record, ServerRef
 from dws.protocol.names import MULTIPART_UPLOADS
 from dws.protocol.places import nearness
@@ -360,7 +360,7 @@ class Placement:
         up = [it for it in servers if it.keeps_uploads]
         up = [it for it in up if it.accepts_writes] or [it for it in up if it.preferred] or up
         able = [it.number for it in up if self._loads.bytes_free(it.number) >= size_bytes]
-        full = [it.number for it in up if it.number not in able and it.level >= CONTROL_LEVEL]
+        full = [it.number for it in up if it.number not in able]
         if full and len(able) < batch.copies:
             # A batch that has targets is being placed again.
             if batch.targets or self._allowance.take(batch.pages.values(), now):
@@ -502,8 +502,7 @@ class Placement:
 
     def _may_take(self, server: Server, size_bytes: int, with_reserve: bool = False) -> bool:
         is_open = server.accepts_writes and self._dispatcher.has_room(server.number)
-        has_reserve = with_reserve and server.level >= CONTROL_LEVEL
-        return is_open and (has_reserve or self._loads.bytes_free(server.number) >= size_bytes)
+        return is_open and (with_reserve or self._loads.bytes_free(server.number) >= size_bytes)
 
     def by_upload_load(self, numbers: list[int]) -> Iterator[int]:
         """Lazily yield the given servers in order of preference for an upload."""

@@ -15,7 +15,7 @@ from dws.balancer.core.commit_queue import CommitQueue
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.tenants import charged_folder
 from dws.balancer.requests.batch import VISIBLE, Batch
-from dws.errors import RETRY_AFTER_UPLOADS, ErrorReason, Full
+from dws.errors import ErrorReason, Full
 from dws.protocol.messages import Error
 from dws.protocol.temporary_pages import upload_of
 from dws.tenancy.config import quota_of
@@ -138,7 +138,8 @@ class Quotas:
                 advice = quota_advice(self._tenants.space_of(folder))
                 if is_temporary := used_bytes + more_bytes <= quota_bytes:
                     advice = (
-                        f"{RETRY_AFTER_UPLOADS} (an interrupted one ends within a minute), or raise the quota"
+                        "Retry when those uploads have ended (an interrupted one ends within a minute),"
+                        " or raise the quota"
                         " with `dws bucket set`"
                     )
                 return Error(

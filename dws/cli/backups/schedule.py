@@ -92,10 +92,8 @@ def set_schedule(session: Session, /, target: str, take_over: bool, yes: bool, *
     given = {name: value for name, value in options.items() if value is not None}
     with session.client() as client:
         status = client.status()
-        control.check_balancers(status, for_takeover=take_over)
         before = control.read_state(client, status.cluster).schedule or _DEFAULT
         schedule = replace(before, target=str(location), set_at=time.time(), cluster=status.cluster, **given)
-        control.check_balancers(status, with_versions=schedule.with_versions)
         sealed_access = checked_access(client, schedule, access, keys)
         standing = standing_in_target(client, schedule, access, keys)
         if not take_over:
@@ -186,7 +184,6 @@ def _take_over(client: Client, keys: ClusterKeys | None, *, yes: bool) -> bool:
     check_libraries()
     from dws.backup.schedule.target import standing_in_target, stored_access
 
-    control.check_balancers(client.status(), for_takeover=True)
     schedule = control.require_schedule(control.read_state(client))
     standing = standing_in_target(client, schedule, stored_access(client, schedule, keys), keys)
     return offer_takeover(client, standing, take_over=True, yes=yes)

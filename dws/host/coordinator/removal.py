@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from dws.errors import Refused
 from dws.host.coordinator.steps import DrainServer, ForgetGateway, ForgetNode, Observation, Save, Steps, Wait
-from dws.host.coordinator.succession import SINGLE_BALANCER_CHANGES, needs_succession, old_hosts
+from dws.host.coordinator.succession import needs_succession
 from dws.host.roster import Host, HostState, Roster
 from dws.protocol.capacity import Capacity, data_bytes_of, is_emptied
 from dws.protocol.limits import REBUILD_EPOCH_STEP
@@ -24,8 +24,6 @@ def begin_removal(seen: Observation, host: Host, *, force: bool) -> Roster:
         roster = replace(roster, copies=min(roster.copies, len(storing)))
     if reason := _needed_for_votes(seen, roster, host) or _needed_for_pages(seen, roster, host, force):
         raise Refused(f"cannot remove {host.name}: {reason}")
-    if host.runs_balancer and needs_succession(roster) and (old := old_hosts(roster)):
-        raise SINGLE_BALANCER_CHANGES.refusal(old)
     return roster
 
 

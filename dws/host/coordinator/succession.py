@@ -5,24 +5,12 @@ catalog over by themselves, because the roster cannot be written in between. For
 cancel a succession.
 """
 
-from typing import Final
 
 from msgspec.structs import replace
 
 from dws.host.coordinator.steps import Observation, Save, Steps, Wait
 from dws.host.roster import Host, HostState, Roster, Succession
-from dws.primitives.versions import is_at_least
 from dws.protocol.capacity import is_emptied
-from dws.tenancy.records.old_nodes import Feature
-
-#: An older agent would start the successor's balancer at once, and an older coordinator would keep etcd.
-SINGLE_BALANCER_CHANGES: Final = Feature("moving the only balancer needs", (0, 7))
-
-
-def old_hosts(roster: Roster) -> list[str]:
-    """Return the names of the hosts that keep the cluster from moving its balancer or giving up etcd."""
-    involved = (it for it in roster.hosts if it.runs_balancer or not it.state.is_leaving)
-    return [it.name for it in involved if not is_at_least(it.version, SINGLE_BALANCER_CHANGES.release)]
 
 
 def needs_succession(roster: Roster) -> bool:
@@ -53,9 +41,7 @@ def _begin(seen: Observation, host: Host) -> Steps:
         return
     active = (it for it in roster.hosts if it.state is HostState.ACTIVE and it.id in seen.reports)
     successor = next((it for it in active if not seen.reports[it.id].copy_problem), None)
-    if old := old_hosts(roster):
-        yield Wait(f"an upgrade of {', '.join(old)}")
-    elif successor is None:
+    if successor is None:
         yield Wait(f"a host with a current copy of the catalog to replace the balancer on {host.name}")
     else:
         begun = roster.with_host(replace(successor, runs_balancer=True))

@@ -21,7 +21,7 @@ from dws.host.coordinator.steps import (
     Steps,
     Wait,
 )
-from dws.host.coordinator.succession import needs_succession, old_hosts, plan_succession
+from dws.host.coordinator.succession import needs_succession, plan_succession
 from dws.host.etcd.member import Member, peer_url
 from dws.host.etcd.versions import parse_version, version_problem
 from dws.host.roster import VOTERS, Host, HostState, Roster, Seat
@@ -49,7 +49,7 @@ def plan_votes(seen: Observation) -> Steps:
 def gives_up_etcd(roster: Roster) -> bool:
     """Return True if the cluster still uses its etcd, but has too few hosts to gain anything from it."""
     staying_count = sum(not host.state.is_leaving for host in roster.hosts)
-    return roster.uses_etcd and staying_count < VOTERS and not old_hosts(roster)
+    return roster.uses_etcd and staying_count < VOTERS
 
 
 def _leave_etcd(seen: Observation) -> Steps:

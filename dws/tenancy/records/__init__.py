@@ -42,7 +42,6 @@ from dws.tenancy.records.buckets import (
     bucket_page,
     check_bucket_size,
     stored_bucket,
-    writer_knows_selective_rules,
 )
 from dws.tenancy.records.certificates import CERTIFICATES, HostCertificate, SealedPair
 from dws.tenancy.records.domains import DOMAINS, Domain
@@ -68,5 +67,5 @@ __all__ = [
     "ProxyUpstream", "SealedPair", "Setting", "SitePassword", "alerts", "app_groups_page", "backup_results",
     "backup_schedule", "bucket_in", "bucket_named_by", "bucket_page", "check_bucket_size", "checksum_of",
     "extra_of", "key_in", "opaque", "page_of", "password_in", "protects_pages", "record_kind", "setting_of",
-    "stored_bucket", "token_of", "view_of", "writer_knows_selective_rules",
+    "stored_bucket", "token_of", "view_of",
 ]  # fmt: skip

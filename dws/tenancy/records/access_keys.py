@@ -1,6 +1,6 @@
 """The record of an access key, and the permissions of a credential."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from itertools import chain
 from typing import Final
 
@@ -10,7 +10,6 @@ from msgspec.structs import replace
 
 from dws.protocol.names import KEYS_PREFIX
 from dws.tenancy.records.kind import DOCUMENT, Effect, RecordKind, declare
-from dws.tenancy.records.old_nodes import Feature
 from dws.tenancy.records.restrictions import Restriction
 
 KEYS: Final = KEYS_PREFIX
@@ -150,16 +149,6 @@ def _with_mark(key: AccessKey, mark: str) -> AccessKey:
     return replace(key, **grants)
 
 
-def _added_features(stored: AccessKey | None, written: AccessKey) -> Iterator[Feature]:
-    if written.revoked_at:
-        return
-    valid = stored if stored and not stored.revoked_at else None
-    if written.withheld and not (valid and valid.withheld):
-        yield Feature(f"the restricted access key {written.name} needs", (0, 6))
-    if written.basic_restrictions and not (valid and valid.basic_restrictions):
-        yield Feature(f"the access key {written.name} ({written.basic_restrictions[0].text}) needs", (0, 7))
-
-
 ACCESS_KEY_KIND: Final[RecordKind[AccessKey]] = declare(
     RecordKind(
         prefix=KEYS,
@@ -168,7 +157,6 @@ ACCESS_KEY_KIND: Final[RecordKind[AccessKey]] = declare(
         to_documents=lambda it: {DOCUMENT: _with_mark(it, _RESTRICTED_MARK) if it.withheld else it},
         from_page=lambda page: key_in(page.name, page.extra),
         removal_field="revoked_at",
-        added_features=_added_features,
         effect=Effect.NONE,
         covers=lambda it: chain(*it.grants.values()),
         ends_with_bucket=True,

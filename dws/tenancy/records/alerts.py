@@ -9,7 +9,6 @@ from msgspec import Struct
 
 from dws.protocol.names import ALERT_STATE_PAGE, ALERTS_PREFIX
 from dws.tenancy.records.kind import Effect, RecordKind, Write, declare
-from dws.tenancy.records.old_nodes import Feature
 
 
 class Receiver(Struct, frozen=True):
@@ -43,7 +42,6 @@ RECEIVER_KIND: Final[RecordKind[Receiver]] = declare(
     RecordKind(
         prefix=ALERTS_PREFIX,
         record_type=Receiver,
-        since=Feature("alerts need", (0, 6)),
         effect=Effect.NONE,
         is_backed_up=False,
         view=lambda it: {"id": it.id, "url": it.shown, "heartbeat": it.is_heartbeat, "added_at": it.added_at},

@@ -1,7 +1,6 @@
 """The record of an app's groups."""
 
 import shlex
-from collections.abc import Iterator
 from typing import Final
 
 from msgspec import Struct
@@ -10,7 +9,6 @@ from dws.protocol.names import (
     CONFIG_PREFIX,
 )
 from dws.tenancy.records.kind import Effect, RecordKind, declare
-from dws.tenancy.records.old_nodes import Feature
 
 APPS: Final = f"{CONFIG_PREFIX}apps/"
 
@@ -47,18 +45,11 @@ def groups_in_use(app: AppGroups, folder: str) -> str:
     return f"cannot remove {folder}: the app at {app.prefix} has groups; {remedy}" if app.groups else ""
 
 
-def _added_features(stored: AppGroups | None, written: AppGroups) -> Iterator[Feature]:
-    # A record without groups only closes the prefix of a removed bucket, which no old node may prevent.
-    if written.groups and not (stored and stored.groups):
-        yield Feature("app groups need", (0, 6))
-
-
 APP_GROUPS_KIND: Final[RecordKind[AppGroups]] = declare(
     RecordKind(
         prefix=APPS,
         record_type=AppGroups,
         page=lambda it: app_groups_page(it.prefix),
-        added_features=_added_features,
         effect=Effect.NONE,
         covers=lambda it: [it.prefix],
         removal_refusal=lambda it, bucket: groups_in_use(it, f"/{bucket}/"),

@@ -12,7 +12,6 @@ from msgspec.structs import replace
 from dws.protocol.messages import ABSENT, Record
 from dws.protocol.names import BACKUP_PREFIX
 from dws.tenancy.records.kind import RecordKind, Write, declare
-from dws.tenancy.records.old_nodes import Feature
 from dws.tenancy.records.opaque import BACKUP_DEFAULTS
 
 SCHEDULE_PAGE: Final = f"{BACKUP_PREFIX}schedule"
@@ -20,10 +19,6 @@ REQUEST_PAGE: Final = f"{BACKUP_PREFIX}request"
 RUN_PAGE: Final = f"{BACKUP_PREFIX}run"
 #: The pages that `ScheduleState.of` takes, in its order.
 STATE_PAGES: Final = (SCHEDULE_PAGE, REQUEST_PAGE, RUN_PAGE)
-
-SCHEDULED_BACKUPS: Final = Feature("scheduled backups need", (0, 5), is_for_balancers=True)
-TAKEOVERS: Final = Feature("takeovers need", (0, 6), is_for_balancers=True)
-SCHEDULED_VERSIONS: Final = Feature("scheduled backups of older versions need", (0, 7), is_for_balancers=True)
 
 
 class DailyTime(Struct, frozen=True):
@@ -192,8 +187,6 @@ _SCHEDULE_KIND: Final[RecordKind[BackupSchedule]] = declare(
         BACKUP_DEFAULTS,
         prefix=SCHEDULE_PAGE,
         record_type=BackupSchedule,
-        since=SCHEDULED_BACKUPS,
-        added_features=lambda _, it: [SCHEDULED_VERSIONS] if it.with_versions else [],
         remote_write=Write.EMPTIED,
         loss_remedy="the credentials for backups are lost: run `dws backup-schedule set` again, or `off`",
         view=_schedule_view,

@@ -1,6 +1,6 @@
 """The record of a bucket, which holds the settings of a top-level folder."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import Annotated, Final
 
 import msgspec
@@ -13,7 +13,6 @@ from dws.protocol.limits import EXTRA_MAX_BYTES
 from dws.protocol.messages import COMPLIANCE, Record
 from dws.protocol.names import CONFIG_PREFIX
 from dws.tenancy.records.kind import DOCUMENT, Effect, RecordKind, Words, declare
-from dws.tenancy.records.old_nodes import Feature
 
 #: The name of the bucket whose settings apply to top-level files, and to every folder without its own.
 ROOT: Final = "/"
@@ -41,12 +40,6 @@ _MEAN_YEAR_S: Final = 31_557_600
 #: Older versions have no such page names, so they serve nothing for it. But they see that the bucket is
 #: partly open, and can close it.
 PATTERN_MARK: Final = "\t"
-
-#: An older standby would ignore history, and delete all kept versions if it ever became the leader.
-_HISTORY: Final = Feature("buckets with history, versioning or lifecycle rules need", (0, 2))
-SELECTIVE_RULES: Final = Feature(
-    "lifecycle rules with tags, sizes or a number of versions to keep need", (0, 5)
-)
 
 _Duration = Annotated[int, Meta(ge=0)]
 
@@ -346,11 +339,6 @@ def bucket_page(name: str) -> str:
     return _ROOT_PAGE if name == ROOT else BUCKETS + name
 
 
-def writer_knows_selective_rules(extra: Mapping[str, str]) -> bool:
-    """Return True if the user metadata of a bucket's page was written by dws 0.5.0 or later."""
-    return SELECTIVE in extra
-
-
 def check_bucket_size(bucket: Bucket, what: str) -> None:
     """Raise BadRequest if a bucket's settings are too large to store. `what` starts the message."""
     # Disabled rules take more space, and a rebuild must be able to store them.
@@ -404,14 +392,6 @@ def _documents(bucket: Bucket) -> dict[str, object]:
     return {DOCUMENT: stored, SELECTIVE: selective}
 
 
-def _added_features(stored: Bucket | None, written: Bucket) -> Iterator[Feature]:
-    before = stored or Bucket(written.name)
-    if written.selective_rules - before.selective_rules:
-        yield SELECTIVE_RULES
-    if written.uses_history and not before.uses_history:
-        yield _HISTORY
-
-
 def _view(bucket: Bucket) -> dict[str, object]:
     """Return a bucket's settings, except its visibility, quota and history, which may be inherited."""
     return {
@@ -461,8 +441,8 @@ BUCKET_KIND: Final[RecordKind[Bucket]] = declare(
         page=lambda it: bucket_page(it.name),
         to_documents=_documents,
         from_page=lambda page: stored_bucket(page.name.removeprefix(BUCKETS), page),
-        added_features=_added_features,
         effect=Effect.PROTECTS,
+        omits_required=True,
         ends_with_bucket=True,
         is_set_by_customers=True,
         describe=lambda it: f"settings for the bucket {it.name!r}",

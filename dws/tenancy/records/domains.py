@@ -6,10 +6,8 @@ from msgspec import Meta, Struct
 
 from dws.protocol.names import CONFIG_PREFIX
 from dws.tenancy.records.kind import Effect, RecordKind, Words, declare
-from dws.tenancy.records.old_nodes import Feature
 
 DOMAINS: Final = f"{CONFIG_PREFIX}domains/"
-PREVIEW_DOMAINS: Final = Feature("a preview domain needs", (0, 5))
 
 
 class Domain(Struct, frozen=True, omit_defaults=True):
@@ -79,8 +77,8 @@ DOMAIN_KIND: Final[RecordKind[Domain]] = declare(
         prefix=DOMAINS,
         record_type=Domain,
         page=lambda it: DOMAINS + it.host,
-        added_features=lambda _, it: [PREVIEW_DOMAINS] if it.is_for_previews and not it.removed_at else [],
         effect=Effect.PUBLISHES,
+        omits_required=True,
         covers=lambda it: [it.prefix] if it.prefix else [],
         removal_refusal=lambda it, bucket: domain_in_use(bucket, it.host),
         describe=lambda it: f"record of the domain {it.host!r}",

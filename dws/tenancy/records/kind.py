@@ -9,7 +9,6 @@ from msgspec import Struct
 
 from dws.protocol.messages import Record
 from dws.protocol.names import CONFIG_PREFIX
-from dws.tenancy.records.old_nodes import CONFIGURATION, Feature
 from dws.tenancy.records.views import default_view
 
 Extra = Mapping[str, str]
@@ -21,8 +20,6 @@ _R = TypeVar("_R", bound=Struct)
 DOCUMENT: Final = "config"
 #: The metadata entry of a record that no reader may ignore. It is a JSON list of the prefixes that it covers.
 REQUIRED: Final = "required"
-#: Readers honour REQUIRED from this release on. They know all older kinds, which need no such entry.
-_REQUIRED_SINCE: Final = (0, 7)
 
 
 class Effect(Enum):
@@ -69,14 +66,10 @@ class RecordKind(Struct, Generic[_R], frozen=True, kw_only=True, eq=False):
     removal_field: str = "removed_at"
     """The field with the Unix time of a record's removal. Without such a field, a record is always in use."""
 
-    # Versions.
-    since: Feature = CONFIGURATION
-    """What all nodes must support before a record is added."""
-    added_features: Callable[[_R | None, _R], Iterable[Feature]] = lambda stored, written: ()
-    """Returns the newer features that a change turns on."""
-
     # Buckets.
     effect: Effect
+    omits_required: bool = False
+    """True if every release can read the kind, so that its records need no REQUIRED entry."""
     covers: Callable[[_R], Iterable[str]] = lambda record: ()
     """Returns the folders that a record applies to, with trailing slashes. They determine its buckets."""
     ends_with_bucket: bool = False
@@ -122,7 +115,7 @@ class RecordKind(Struct, Generic[_R], frozen=True, kw_only=True, eq=False):
     def extra_of(self, record: _R) -> dict[str, str]:
         """Return the user metadata of the page that stores a record."""
         documents = dict(self.to_documents(record) if self.to_documents else {self.entry: record})
-        is_required = self.effect is not Effect.NONE and self.since.release >= _REQUIRED_SINCE
+        is_required = self.effect is not Effect.NONE and not self.omits_required
         if is_required and not self.removal_time(record):
             documents[REQUIRED] = list(self.covers(record))
         return {entry: msgspec.json.encode(document).decode() for entry, document in documents.items()}

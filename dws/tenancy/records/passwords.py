@@ -8,7 +8,6 @@ from msgspec import Struct
 
 from dws.protocol.names import CONFIG_PREFIX
 from dws.tenancy.records.kind import Effect, RecordKind, Words, declare
-from dws.tenancy.records.old_nodes import Feature
 from dws.tenancy.records.proxies import DOMAIN_SCOPES
 
 PASSWORDS: Final = f"{CONFIG_PREFIX}passwords/"
@@ -56,8 +55,8 @@ PASSWORD_KIND: Final[RecordKind[SitePassword]] = declare(
         record_type=SitePassword,
         page=_page,
         from_page=lambda page: password_in(page.name, page.extra),
-        since=Feature("`dws password` needs", (0, 6)),
         effect=Effect.PROTECTS,
+        omits_required=True,
         covers=lambda it: [it.prefix],
         ends_with_bucket=True,
         is_set_by_customers=True,

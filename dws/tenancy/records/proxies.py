@@ -7,11 +7,9 @@ from msgspec import Meta, Struct
 from dws.protocol.limits import PROXY_TIMEOUT_S, UPSTREAMS_MAX
 from dws.protocol.names import CONFIG_PREFIX, RESERVED_PREFIX
 from dws.tenancy.records.kind import Effect, RecordKind, Words, declare
-from dws.tenancy.records.old_nodes import Feature
 from dws.tenancy.records.views import default_view
 
 PROXIES: Final = f"{CONFIG_PREFIX}proxies/"
-PROXIES_FEATURE: Final = Feature("`dws proxy` needs", (0, 7))
 #: The names below this prefix stand for URLs that have no folder. No page can have such a name.
 DOMAIN_SCOPES: Final = f"{RESERVED_PREFIX}domains/"
 #: Stands for the value of a request header, which may be a secret.
@@ -106,7 +104,6 @@ PROXY_KIND: Final[RecordKind[Proxy]] = declare(
         prefix=PROXIES,
         record_type=Proxy,
         page=lambda it: f"{PROXIES}{it.name}/proxy",
-        since=PROXIES_FEATURE,
         effect=Effect.PUBLISHES,
         is_disposable=True,
         describe=lambda it: f"record of the proxy {it.name!r}",

@@ -10,7 +10,6 @@ from dws.errors import BadRequest, Refused
 from dws.protocol.messages import Record
 from dws.protocol.names import CONFIG_PREFIX, page_key, record_hash
 from dws.tenancy.records.kind import KINDS, KINDS_BY_TYPE, REQUIRED, AnyKind, Effect, Extra, RecordKind
-from dws.tenancy.records.old_nodes import Feature
 
 #: A decoded record of any declared kind.
 Setting: TypeAlias = Struct
@@ -77,19 +76,6 @@ def covered_prefixes(setting: Setting | None) -> list[str]:
     if setting is None or removal_time(setting):
         return []
     return list(_kind_of(setting).covers(setting))
-
-
-def features_needed(stored: Record | None, written: Record) -> list[Feature]:
-    """Return what all nodes must support before a page is written.
-
-    A change that turns nothing on needs nothing, so that an old node never prevents a revocation.
-    """
-    kind = record_kind(written.name)
-    before, after = kind.read(stored), kind.read(written)
-    if after is None:
-        return []
-    is_added = (before is None or kind.removal_time(before)) and not kind.removal_time(after)
-    return [*([kind.since] if is_added else []), *kind.added_features(before, after)]
 
 
 def required_prefixes(extra: Extra) -> tuple[str, ...]:

@@ -8,12 +8,10 @@ import pytest
 from msgspec.structs import replace
 
 from dws.auth.keys import ClusterKeys
-from dws.backup.schedule.control import check_balancers
 from dws.backup.schedule.credentials import seal_access, unseal_access
 from dws.backup.stores.s3_access import S3Access
 from dws.cli.moments import parse_daily_time
-from dws.errors import ConfigError, Refused
-from dws.protocol.messages import BalancerStatus
+from dws.errors import ConfigError
 from dws.tenancy.records.backup_schedule import (
     SCHEDULE_PAGE,
     BackupSchedule,
@@ -81,22 +79,7 @@ def test_schedule_written_without_the_key_file_is_refused(changes, sealed_with):
         unseal_access(replace(SCHEDULE, **changes), seal_access(SCHEDULE, ACCESS, sealed_with), KEYS)
 
 
-@pytest.mark.parametrize(("peers", "named"), [({}, "the balancer"), ({"a": "0.5.0", "b": "0.4.0"}, "b")])
-def test_schedule_is_refused_while_a_balancer_is_too_old(peers, named):
-    balancers = [BalancerStatus(name, "", "following", dws_version=it) for name, it in peers.items()]
-    with pytest.raises(Refused, match=f"first upgrade {named}$"):
-        check_balancers(
-            SimpleNamespace(
-                servers=[], front_ends=[], balancers=balancers, dws_version=peers.get("a", "0.4.0")
-            )
-        )
-
-
-def test_older_release_cannot_run_a_schedule_with_versions():
-    with pytest.raises(Refused, match=r"older versions need dws 0\.7\.0"):
-        check_balancers(
-            SimpleNamespace(servers=[], front_ends=[], balancers=[], dws_version="0.6.0"), with_versions=True
-        )
+def test_credentials_of_a_schedule_with_versions_are_marked():
     schedule = replace(SCHEDULE, with_versions=True)
     content = seal_access(schedule, ACCESS, None)
     assert unseal_access(schedule, content, None) == ACCESS

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 
 from dws.balancer.core.effects import ApplyEntries, Compact, EndRun, Lead, Transact
 from dws.balancer.ha.election import (
@@ -57,6 +58,7 @@ class Peer:
         self.pace = pace
         self.is_up = True
         self.disk_hangs = False
+        self.errors: list[str] = []
         self.begin()
 
     def begin(self) -> None:
@@ -98,6 +100,8 @@ class Peer:
                     self.led = True
                 case EndRun():
                     self.left = effect
+                case Log("error", text):
+                    self.errors.append(text)
                 case Compact() | Log():
                     pass
 
@@ -575,3 +579,34 @@ def test_balancer_that_is_killed_while_it_creates_the_log_resumes(has_run_alone_
     founder.begin()
     lab.run(2 * LEASE_S)
     assert founder.left.is_diverged if has_run_alone_since else founder.leads
+
+
+def report_old_version(peer: Peer) -> None:
+    status = peer.machine._own_status
+    peer.machine._own_status = lambda: replace(status(), dws_version="0.6.0")
+
+
+def test_balancer_does_not_follow_a_leader_that_is_too_old() -> None:
+    lab = Lab("a", "b")
+    report_old_version(lab["a"])
+    lab.led_by("a").run(3.0)
+    assert lab["b"].left.error and lab["b"].left.text.startswith("the balancer a runs dws 0.6.0")
+
+
+def test_leader_reports_a_follower_that_is_too_old_once() -> None:
+    lab = Lab("a", "b")
+    report_old_version(lab["b"])
+    lab.led_by("a").run(5.0)
+    assert lab["a"].leads and [it.split(",")[0] for it in lab["a"].errors] == [
+        "the balancer b runs dws 0.6.0"
+    ]
+
+
+def test_balancer_takes_over_from_an_old_leader_that_has_stopped() -> None:
+    lab = Lab("a", "b")
+    report_old_version(lab["a"])
+    lab["b"].is_up = False
+    lab.run(3.0)
+    lab["a"].is_up, lab["b"].is_up = False, True
+    lab.run(5.0)
+    assert lab["b"].leads and not lab["b"].errors

@@ -6,7 +6,6 @@ from typing import Any
 from msgspec.structs import replace
 
 from dws.balancer.metadata.tables import Rows
-from dws.protocol.limits import LEVEL
 from dws.protocol.messages import (
     ABSENT,
     Error,
@@ -32,7 +31,7 @@ class BucketDesk:
     def __init__(self, servers: int = 2, **settings: Any) -> None:
         self.desk = Desk(*(f"web-{number}" for number in range(1, servers + 1)))
         for figure in self.desk.figures.values():
-            self.desk.hello(figure, level=LEVEL)
+            self.desk.hello(figure)
         self.desk.wait(0.1)
         self.numbers = count(1)
         assert isinstance(self.configure(**settings), Reserved)
@@ -130,7 +129,7 @@ class BucketDesk:
         desk.balancer.catalog.is_slow = lambda: is_slow
         desk.figures = old.figures
         for figure in desk.figures.values():
-            desk.hello(figure, level=LEVEL)
+            desk.hello(figure)
         desk.answer_asks()
         desk.wait(0.1)
 

@@ -9,7 +9,6 @@ from dws.protocol.limits import PERIODS_MAX
 from dws.protocol.messages import (
     NULL_VERSION,
     Action,
-    BalancerStatus,
     List,
     Locate,
     ObjectLock,
@@ -271,11 +270,3 @@ def test_purge_hold_release_and_bypass_require_the_admin_role(
     step: Step, bypass: bool, needs_admin: bool
 ) -> None:
     assert bool(admin_only_change(Revise(batch_id(1), 1, [step], 1.0, 0, bypass))) == needs_admin
-
-
-def test_history_is_refused_while_a_node_is_too_old() -> None:
-    bucket = BucketDesk()
-    bucket.desk.join("old-server")
-    bucket.desk.balancer.standing = lambda: ([BalancerStatus("old-standby", "tcp://b:1", "away")], "")
-    assert "first upgrade old-server, old-standby" in bucket.configure(history_s=60).text
-    assert bucket.configure(public=False).primary is not None

@@ -1,23 +1,16 @@
 """The balancer applies lifecycle rules that filter by tag or size, or keep the newest versions."""
 
 import pytest
-from msgspec.structs import replace
 
-from dws.errors import ErrorReason
-from dws.protocol.extras import pack_extra
 from dws.protocol.messages import (
-    ABSENT,
-    FOLLOWING,
     Action,
-    BalancerStatus,
     ObjectLock,
-    Reserved,
     Revise,
     Step,
     View,
 )
-from dws.tenancy.records import ENABLED, LifecycleRule, LockSettings, bucket_page
-from tests.balancer.desk import batch_id, page
+from dws.tenancy.records import ENABLED, LifecycleRule, LockSettings
+from tests.balancer.desk import batch_id
 from tests.balancer.history.bucket_desk import HOUR_S, BucketDesk
 
 A = "/b/a"
@@ -70,22 +63,3 @@ def test_noncurrent_version_is_selected_by_its_own_tags() -> None:
     current = put_tagged(bucket, A)
     bucket.skip(200)
     assert bucket.versions() == [current, newer, tagged, oldest]
-
-
-def test_old_nodes_prevent_only_new_selective_rules() -> None:
-    bucket = BucketDesk(lifecycle=TAGGED)
-    bucket.desk.hello(bucket.desk.figures["web-2"], level=5)
-    standby = BalancerStatus("standby", "", FOLLOWING, dws_version="0.4.0")
-    bucket.desk.balancer.standing = lambda: ([standby], None)
-    refusal = bucket.configure(lifecycle=(LifecycleRule(keep_noncurrent=1),))
-    assert "first upgrade web-2, standby" in refusal.text
-    assert isinstance(bucket.configure(lifecycle=TAGGED, public=False), Reserved)
-
-
-def test_older_client_cannot_drop_selective_rules() -> None:
-    bucket = BucketDesk(lifecycle=TAGGED)
-    record = replace(page(bucket_page("b"), b""), packed_extra=pack_extra({"config": '{"name":"b"}'}))
-    entry = replace(page("/_dws/audit/old", b""), condition=ABSENT)
-    assert bucket.desk.reserve(98, record, entry).reason == ErrorReason.OLD_CLIENT
-    bucket.configure()
-    assert isinstance(bucket.desk.reserve(99, record, entry), Reserved)

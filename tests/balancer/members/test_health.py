@@ -208,16 +208,6 @@ def test_probe_timeout_before_a_restart_adds_no_latency_penalty(desk: Desk) -> N
     assert desk.balancer.loads.far_s[figure.no] > 0.0
 
 
-def test_pong_without_an_incarnation_is_matched_by_server_name(desk: Desk) -> None:
-    """Its pong has no incarnation."""
-    desk.overrides[Ping] = lambda figure, _: Pong(figure.name, 0, 1)
-    desk.wait(2 * HASTY.probe_s)
-    assert desk.status_of("web-1").state == ALIVE
-    desk.overrides[Ping] = lambda *_: Pong("balancer", 0, 1)
-    desk.wait(2 * HASTY.probe_s)
-    assert desk.status_of("web-1").state == "suspect"
-
-
 # -- what cannot be ----------------------------------------------------------------------------------
 
 

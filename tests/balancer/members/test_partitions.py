@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from dws.balancer.members import partitions
-from dws.protocol.messages import Copy, CopyFailed, Error, Reach, Reached, Rebalance, Status
+from dws.protocol.messages import Copy, CopyFailed, Reach, Reached, Rebalance, Status
 from tests.balancer.desk import Desk, Figure, Job, batch_id, page, record
 
 ONE_TWO = frozenset({"web-1", "web-2"})
@@ -104,25 +104,6 @@ def test_hung_server_is_not_treated_as_a_partition(desk: Desk) -> None:
     desk.wait(1.0)
     fail(desk, job, version)
     desk.wait(10.0)
-    assert not resting(desk)
-
-
-def test_old_servers_get_one_reach_request_and_are_unblocked_by_timeout(desk: Desk) -> None:
-    """Of an earlier release; it is tried by use, after longer rests each time."""
-    asked = []
-
-    def answer(figure: Figure, question: Any) -> Any:
-        asked.append(figure.name)
-        return Error("bad-request", "no request that a web server takes")
-
-    desk.overrides[Reach] = answer
-    desk.wait(20.0)
-    assert sorted(asked) == ["web-1", "web-2", "web-3", "web-4"]
-    version, job = ordered(desk)
-    fail(desk, job, version)
-    desk.wait(partitions._BLOCK_S - 0.2)
-    assert resting(desk)
-    desk.wait(0.5)
     assert not resting(desk)
 
 

@@ -10,7 +10,6 @@ from dws.balancer.metadata.consistency import check_catalog
 from dws.balancer.recovery import rebuild_state
 from dws.balancer.recovery.closure import CLOSED, stamp_of
 from dws.protocol.extras import pack_extra
-from dws.protocol.limits import LEVEL
 from dws.protocol.messages import COMPLIANCE, Locate, Record, Status
 from dws.sim.environment.disks import CatalogDisk
 from dws.tenancy.records import (
@@ -50,7 +49,7 @@ def rebuilt(*records: Record, remembers: Record | None = None) -> Desk:
 
 
 def arrive(desk: Desk, name: str, *records: Record) -> None:
-    desk.hello(desk.join(name, list(records), told=(CLUSTER, 7, 1, 3)), level=LEVEL)
+    desk.hello(desk.join(name, list(records), told=(CLUSTER, 7, 1, 3)))
     settle(desk)
 
 
@@ -67,7 +66,7 @@ def restarted(desk: Desk) -> Balancer:
 
 def test_cluster_is_closed_until_the_missing_bucket_record_arrives() -> None:
     desk = rebuilt(OLD, NEW, remembers=VAULT)
-    assert desk.get(Locate([NEW.name])).private == ["/"]
+    assert desk.get(Locate([NEW.name])).private_only == ["/"]
     assert desk.get(Status()).closed == desk.reserve(1, page(NEW.name)).text == CLOSED
     assert desk.answers[desk.remove(2, NEW.name)].text == CLOSED
     assert desk.hello(desk.figures["early"]).buckets_stamp == stamp_of([VAULT.version])
@@ -75,7 +74,7 @@ def test_cluster_is_closed_until_the_missing_bucket_record_arrives() -> None:
     assert restarted(desk).closure.is_closed
 
     arrive(desk, "late", VAULT)
-    assert desk.get(Locate([NEW.name])).private == ["/vault/"]
+    assert desk.get(Locate([NEW.name])).private_only == []
     assert (OLD.name, OLD.version) in desk.figures["early"].held
     for balancer in (desk.balancer, restarted(desk)):
         history = balancer.catalog.history

@@ -5,7 +5,6 @@ from typing import Any
 import pytest
 
 from dws.balancer.replication import erasure
-from dws.protocol.limits import ERASE_LEVEL
 from dws.protocol.messages import Copy, Dropped, Erase, Error, Wipe, Wiped
 from dws.protocol.names import make_version
 from tests.balancer.desk import Desk, Figure, record
@@ -17,14 +16,10 @@ class ErasingDesk(Desk):
     """Web servers that erase in two steps. The first step finds `quarantined`."""
 
     def __init__(self) -> None:
-        self.level = ERASE_LEVEL
         self.quarantined: list[Dropped] = []
         self.wipes: list[Wipe] = []
         self.error: Error | None = None
         super().__init__(*BOTH)
-
-    def hello(self, figure: Figure, **changed: Any) -> Any:
-        return super().hello(figure, level=self.level, **changed)
 
     def answer_of(self, figure: Figure, question: Any) -> Any:
         if not isinstance(question, Wipe):
@@ -86,15 +81,12 @@ def test_erasure_keeps_an_absent_version_if_no_other_balancer_agrees(desk: Erasi
     assert "no other balancer confirms" in desk.erase()["web-1"] and desk.figures["web-1"].held
 
 
-def test_erasure_reports_dead_and_outdated_servers(desk: ErasingDesk) -> None:
-    desk.level -= 1
-    desk.join("web-3")
+def test_erasure_reports_dead_servers(desk: ErasingDesk) -> None:
     desk.die(desk.figures["web-2"])
     preview = desk.get(Erase(bytes(16), "/a", dry_run=True))
     desk.wait(0.2)
-    assert [bool(it.remains) for it in preview.servers] == [False, True, True] and not desk.wipes
-    down, old = desk.erase().values()
-    assert "is down" in down and "too old" in old
+    assert [bool(it.remains) for it in preview.servers] == [False, True] and not desk.wipes
+    assert "is down" in desk.erase()["web-2"]
 
 
 def test_erasure_keeps_and_reports_a_version_from_a_future_epoch(desk: ErasingDesk) -> None:

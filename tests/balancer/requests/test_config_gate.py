@@ -5,12 +5,11 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from dws.errors import Conflict, ErrorReason, OverBound, Refused
-from dws.protocol.extras import pack_extra
-from dws.protocol.messages import ABSENT, ANY, Remove, RemovePage, Reserved
+from dws.errors import Refused
+from dws.protocol.messages import ANY, Remove, RemovePage, Reserved
 from dws.protocol.roles import admin_only_change
-from dws.tenancy.records import Bucket, LockLimits, bucket_page
-from tests.balancer.desk import batch_id, page, record
+from dws.tenancy.records import Bucket, bucket_page
+from tests.balancer.desk import batch_id, page
 from tests.balancer.requests.test_quotas import Shop
 from tests.tenancy.test_config import stored
 
@@ -62,36 +61,3 @@ def test_audit_entry_cannot_be_replaced() -> None:
     shop = Shop()
     assert shop.put(ENTRY, 1)
     assert shop.reserve(ENTRY, 2)[1].code == Refused.code
-
-
-def old_write(shop: Shop, document: str, condition: int = ANY) -> Any:
-    """Store the bucket's record as a client of 0.2.0 does, and return the balancer's answer."""
-    extra, number = pack_extra({"config": document}), next(shop.numbers)
-    put = replace(page(RECORD, b""), packed_extra=extra, condition=condition)
-    answer = shop.desk.reserve(number, put, replace(page(ENTRY, b""), condition=ABSENT), copies=1)
-    if isinstance(answer, Reserved):
-        shop.desk.store_on(shop.server, replace(record(RECORD, answer.version, b""), packed_extra=extra))
-        shop.desk.store_on(shop.server, record(ENTRY, answer.version, b""))
-        shop.desk.fsync()
-    return answer
-
-
-def test_quota_change_by_an_older_client_keeps_the_public_listing() -> None:
-    shop, listed = Shop(), Bucket("shop", public=True, listable_prefixes=("",))
-    shop.configure(listed)
-    old_write(shop, '{"name":"shop","public":true,"quota_bytes":5}')
-    assert shop.desk.balancer.catalog.tenants.buckets["shop"] == replace(listed, quota_bytes=5)
-
-
-def test_write_is_refused_if_the_kept_fields_do_not_fit() -> None:
-    shop = Shop()
-    shop.configure(Bucket("shop", listable_prefixes=("x" * 3000,)))
-    assert old_write(shop, f'{{"name":"shop","tags":[["a","{"x" * 3000}"]]}}').code == OverBound.code
-
-
-def test_older_client_cannot_drop_lock_limits() -> None:
-    shop = Shop()
-    shop.configure(Bucket("shop", lock_limits=LockLimits(retention_max_s=60)))
-    assert old_write(shop, '{"name":"shop"}', ABSENT).code == Conflict.code
-    assert old_write(shop, '{"name":"shop","quota_bytes":5}').reason == ErrorReason.OLD_CLIENT
-    assert isinstance(shop.configure(Bucket("shop", lock_limits=LockLimits())), Reserved)

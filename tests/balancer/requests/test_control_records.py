@@ -7,8 +7,8 @@ import pytest
 from msgspec.structs import replace
 
 from dws.errors import Full, OverBound, TooFewServers, TryAgain
-from dws.protocol.limits import KIB, LEVEL, MIB
-from dws.protocol.messages import Drain, Error, FrontEndStatus, Locate, PutPage, Record, Status
+from dws.protocol.limits import KIB, MIB
+from dws.protocol.messages import Drain, Error, PutPage, Record, Status
 from dws.tenancy.records import AccessKey, Bucket, Domain, HostCertificate, Setting, SitePassword, page_of
 from dws.tenancy.removals import may_predate_forgotten
 from tests.balancer.desk import HASTY, Desk, page, record
@@ -27,7 +27,7 @@ class Cluster(Desk):
             self.add()
 
     def add(self) -> None:
-        self.hello(self.join(f"web-{len(self.figures) + 1}"), level=LEVEL)
+        self.hello(self.join(f"web-{len(self.figures) + 1}"))
         self.wait(0.1)
 
     def fill(self) -> None:
@@ -76,7 +76,7 @@ def test_revocation_is_retried_until_the_only_server_has_sent_a_heartbeat() -> N
     cluster = Cluster(servers=1)
     server = cluster.figures["web-1"]
     server.restart()
-    cluster.hello(server, level=LEVEL)
+    cluster.hello(server)
     cluster.answer_asks()
     assert cluster.change(REVOKED) == TryAgain.code
     cluster.beat(server)
@@ -186,24 +186,6 @@ def test_backup_without_the_oldest_removal_may_hold_forgotten_keys(monkeypatch: 
     monkeypatch.setattr("dws.tenancy.removals.REMOVALS_KEPT", 2)
     assert may_predate_forgotten([stored(KEY)], current)
     assert not may_predate_forgotten([stored(KEY), current[0]], current)
-
-
-@pytest.mark.parametrize("old_node", ["web server", "gateway"])
-def test_old_node_prevents_new_passwords_but_no_removal(cluster, old_node):
-    assert not cluster.change(SitePassword("/shop/", "ann"))
-    if old_node == "gateway":
-        gateway = FrontEndStatus("old", "gateway", "", "", [], "0.5.0", "alive", 0.0, "", [])
-        cluster.balancer.front_ends = lambda now: [gateway]
-    else:
-        cluster.hello(cluster.join("old"), level=6)
-    assert cluster.change(SitePassword("/shop/", "bob")) == "refused"
-    assert not cluster.change(SitePassword("/shop/", "ann", removed_at=1.0))
-
-
-def test_prefix_with_a_password_is_private_only_for_old_gateways(cluster):
-    assert not cluster.change(SitePassword("/shop/", "ann")) and not cluster.change(Bucket("b", public=False))
-    reply = cluster.get(Locate(["/a"]))
-    assert (reply.private, reply.private_setting, reply.private_only) == (["/shop/", "/b/"], ["/shop/"], [])
 
 
 def test_each_bucket_has_its_own_limit_of_passwords(cluster, monkeypatch):

@@ -5,7 +5,7 @@ from random import Random
 
 import pytest
 
-from dws.protocol.limits import GIB, KIB, LEVEL, MIB
+from dws.protocol.limits import GIB, KIB, MIB
 from dws.protocol.messages import Error, Reserve, Reserved
 from dws.protocol.names import MULTIPART_PARTS
 from tests.balancer.desk import Desk, batch_id, page
@@ -55,7 +55,7 @@ def test_completed_upload_needs_space_only_where_its_parts_cannot_be_linked(
 ) -> None:
     desk, part, holders = Desk(*SERVERS), f"{MULTIPART_PARTS}shop/id/00001", SERVERS[1:3]
     for figure in desk.figures.values():
-        desk.hello(figure, level=LEVEL)
+        desk.hello(figure)
     version = desk.put(1, part, bytes(part_bytes), on=holders)
     for name in holders[:lost]:
         desk.die(desk.figures[name])

@@ -11,13 +11,11 @@ from dws.balancer.metadata.consistency import check_catalog
 from dws.balancer.metadata.tenants import charged_folder
 from dws.client.lease import Lease
 from dws.client.lookup import Lookup
-from dws.errors import Full, Refused
+from dws.errors import Full
 from dws.protocol.config import Config
-from dws.protocol.limits import LEVEL, PRIVATE_MAX
 from dws.protocol.messages import (
     ABSENT,
     Abort,
-    BalancerStatus,
     Error,
     FolderUsage,
     List,
@@ -29,7 +27,7 @@ from dws.protocol.messages import (
     Usage,
 )
 from dws.protocol.names import CONFIG_PREFIX
-from dws.tenancy.records import Bucket, Domain
+from dws.tenancy.records import Bucket
 from tests.balancer.desk import HASTY, Desk, batch_id, page, record
 from tests.support.seeds import seeds
 from tests.tenancy.test_config import stored
@@ -43,7 +41,7 @@ class Shop:
     def __init__(self, config: Config = HASTY) -> None:
         self.desk = Desk(config=config)
         self.server = self.desk.join("web-1")
-        self.desk.hello(self.server, level=LEVEL)
+        self.desk.hello(self.server)
         self.numbers = count(1)
         self.configure(Bucket("shop", quota_bytes=100))
 
@@ -193,28 +191,6 @@ def test_racing_writers_never_exceed_the_quota(shop: Shop, seed: int) -> None:
     check_catalog(shop.desk.balancer.catalog)
 
 
-def test_new_bucket_is_refused_with_a_list_of_outdated_nodes(shop: Shop) -> None:
-    shop.desk.join("old-web")
-    shop.desk.balancer.standing = lambda: ([BalancerStatus("old-balancer", "", "following")], "")
-    refusal = shop.configure(Bucket("new", public=False))
-    assert refusal.code == Refused.code and refusal.text.endswith("upgrade old-web, old-balancer")
-
-
-def test_preview_domain_is_refused_while_old_nodes_run(shop: Shop) -> None:
-    shop.desk.join("old-web")
-    shop.desk.balancer.standing = lambda: (
-        [BalancerStatus("standby", "", "following", dws_version="0.4.0")],
-        "",
-    )
-    refusal = shop.configure(Domain("*.preview.test"))
-    assert refusal.text.endswith("needs dws 0.5.0 or later on every node; first upgrade old-web, standby")
-
-
-def test_an_old_server_does_not_prevent_a_change_of_an_existing_record(shop: Shop) -> None:
-    shop.desk.join("old-web")
-    assert shop.configure(Bucket("shop", public=False)).primary.name == "web-1"
-
-
 def test_files_are_counted_apart_from_internal_records_also_after_a_restart(shop: Shop) -> None:
     internal = [PART, "/shop/dir/ ", "/_dws/apps/a", "/shop/_dws-releases/state", "/shop/_dws-releases/x"]
     assert all(shop.put(name, 2) for name in (*internal, "/a", "/a", "/b ", "/shop/_dws.txt", "/shop/gone"))
@@ -242,17 +218,6 @@ def test_logs_are_listed_only_under_their_own_prefix(shop: Shop, limit: int) -> 
 
     assert listed("/") == ["/A", "/_dws/apps/a", "/_dws/config/buckets/shop", "/z"]
     assert listed("/_dws/audit/")[1:] + listed("/_dws/key-use/") == logs
-
-
-def test_private_prefixes_for_old_gateways_fall_back_to_root_above_the_limit(shop: Shop) -> None:
-    before = shop.desk.get(Locate([]))
-    shop.configure(Bucket("shop", public=False))
-    after = shop.desk.get(Locate([], before.table))
-    assert (before.private, after.private, after.private_setting) == ([], ["/shop/"], [])
-    assert after.config != before.config
-    for number in range(PRIVATE_MAX):
-        shop.configure(Bucket(f"b{number}", public=False))
-    assert shop.desk.get(Locate([], after.table)).private == ["/"]
 
 
 def test_only_configuration_changes_wait_for_a_lease_on_the_configuration(shop: Shop) -> None:

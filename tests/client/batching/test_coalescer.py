@@ -29,7 +29,7 @@ from dws.errors import (
     Unavailable,
     Unreachable,
 )
-from dws.protocol.limits import KIB, MIB
+from dws.protocol.limits import KIB, LEVEL, MIB
 from dws.protocol.messages import (
     ABSENT,
     Abort,
@@ -75,7 +75,7 @@ class Store(Library):
             case Reserve(batch, _, pages):
                 names = self.batches[batch] = [page.name for page in pages]
                 skip = [index for index, name in enumerate(names) if name == "/same"]
-                placed = Reserved(3, VERSION, PRIMARY, skip, 30.0, 2, [BACKUP], knows_ends=True)
+                placed = Reserved(3, VERSION, PRIMARY, skip, 30.0, 2, [BACKUP], level=LEVEL)
                 return Error(Full.code, "no room") if "/full" in names else placed, b""
             case Commit():
                 return Committed(1), b""

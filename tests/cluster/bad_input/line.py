@@ -17,6 +17,7 @@ import psutil
 import zmq
 from blake3 import blake3
 
+from dws import __version__
 from dws.protocol import messages
 from dws.protocol.limits import CHUNK_BYTES, KIB
 from dws.protocol.messages import Hello, PutPage, Record, Reserve, encode
@@ -143,7 +144,7 @@ def hello(**fields: Any) -> Hello:
         "server": random.randbytes(16), "name": f"stranger-{random.getrandbits(32):x}",
         "incarnation": 1 << 32, "pages_endpoint": NOWHERE, "jobs_endpoint": NOWHERE,
         "http_endpoint": "", "cluster": b"", "start_epoch": 0, "start_nonce": 0, "decision": 0, "number": 0,
-        "pages": 0, "bytes_stored": 0, "bytes_free": 0,
+        "pages": 0, "bytes_stored": 0, "bytes_free": 0, "dws_version": __version__,
     }  # fmt: skip
     return Hello(**said | fields)
 

@@ -4,6 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
+from dws import __version__
 from dws.errors import NotFound, Refused
 from dws.protocol.messages import Hello
 from tests.cluster.actions import rebuild_catalog
@@ -25,7 +26,7 @@ def hello_of(running: NodeCluster, name: str) -> Hello:
     endpoint = running.nodes[name].endpoint
     return Hello(
         identity.server, name, identity.incarnation, endpoint, endpoint, "", identity.cluster,
-        identity.start_epoch, identity.start_nonce, identity.decision, 1, 1, 0, 0,
+        identity.start_epoch, identity.start_nonce, identity.decision, 1, 1, 0, 0, dws_version=__version__,
     )  # fmt: skip
 
 

@@ -328,17 +328,6 @@ def test_succession_waits_for_a_successor_that_is_down_and_only_a_recovery_ends_
     assert (after.succession, after.balancers) == (None, ["tcp://h1:5600"])
 
 
-def test_old_host_keeps_etcd_in_use_and_the_only_balancer_in_place():
-    pair = Cluster().grow(1, version="0.6.0")
-    with pytest.raises(Refused, match=r"needs dws 0\.7\.0 .* first upgrade h2$"):
-        pair.remove("h1")
-    cluster = pair.grow(1)
-    cluster.remove("h3")
-    assert (cluster.settle(), cluster.voters) == ([], {"h1", "h2"})
-    cluster.restart(replace(cluster.roster.named("h2"), version="0.7.0"))
-    assert (cluster.settle(), cluster.voters) == ([], set())
-
-
 @pytest.mark.parametrize(("copies", "lag", "drains"), [(2, 0, False), (1, 1, False), (1, 0, True)])
 def test_drain_waits_until_the_balancer_keeps_fewer_copies(copies, lag, drains):
     seen = Cluster().grow(1).observe()

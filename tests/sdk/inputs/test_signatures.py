@@ -81,9 +81,8 @@ def test_empty_page_name_is_not_sent(method: str) -> None:
         getattr(client, method)("")
 
 
-@pytest.mark.parametrize("earlier", [TypeError, ValueError, dws.BadRequest, dws.ConfigError])
-def test_bad_argument_is_caught_as_the_errors_of_earlier_versions(earlier: type) -> None:
-    assert issubclass(dws.BadArgument, earlier)
+def test_bad_argument_is_a_type_error() -> None:
+    assert issubclass(dws.BadArgument, TypeError)
 
 
 @pytest.mark.parametrize(

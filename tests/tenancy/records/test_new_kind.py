@@ -14,24 +14,19 @@ from dws.access.principal import Action, FrontEnd, Principal
 from dws.bulk.removal.plan import Contents, Obstacles, Target, plan_removal
 from dws.errors import BadRequest, Refused
 from dws.protocol.extras import pack_extra
-from dws.protocol.messages import ANY, BalancerStatus, FrontEndStatus
+from dws.protocol.messages import ANY
 from dws.protocol.names import CONFIG_PREFIX
 from dws.sdk.audited import RecordWrite, write_records
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import (
     AccessKey,
-    AppGroups,
     Bucket,
-    Domain,
-    LifecycleRule,
     SitePassword,
     extra_of,
     page_of,
 )
 from dws.tenancy.records.kind import KINDS, KINDS_BY_TYPE, REQUIRED, Effect, RecordKind, declare
-from dws.tenancy.records.old_nodes import Feature
-from dws.tenancy.records.restrictions import Restriction, Right
 from dws.web.sites.last_known.rules import why_unusable
 from tests.balancer.desk import record as plain_page
 from tests.balancer.requests.test_control_records import Cluster
@@ -51,7 +46,6 @@ EMBARGO_KIND = RecordKind(
     prefix=EMBARGOES,
     record_type=Embargo,
     page=lambda it: f"{EMBARGOES}{it.prefix[1:]}embargo",
-    since=Feature("embargoes need", (0, 7)),
     effect=Effect.PROTECTS,
     covers=lambda it: [it.prefix],
 )
@@ -69,42 +63,6 @@ def declared():
     declare(EMBARGO_KIND)
     yield
     forget_kind()
-
-
-def add_old_node(cluster, role, version):
-    if role == "web server":
-        cluster.hello(cluster.join("old"), level=5, dws_version=version)
-    elif role == "balancer":
-        cluster.balancer.standing = lambda: ([BalancerStatus("old", "", "away", dws_version=version)], "")
-    else:
-        cluster.balancer.front_ends = lambda now: [
-            FrontEndStatus("old", role, "", "", [], version, "alive", 0.0)
-        ]
-
-
-@pytest.mark.parametrize("role", ["web server", "balancer", "gateway", "console"])
-@pytest.mark.parametrize(
-    ("record", "too_old", "new_enough"),
-    [
-        (EMBARGO, "0.6.0", "0.7.0"),
-        (SitePassword("/shop/", "ann"), "0.5.0", "0.6.0"),
-        (AppGroups("/shop/", "header:a", ("one",)), "0.5.0", "0.6.0"),
-        (AccessKey("key", "id", withheld=(Restriction((Right.HISTORY,), ()),)), "0.5.0", "0.6.0"),
-        (Domain("*.preview.test"), "0.4.0", "0.5.0"),
-        (Bucket("shop", lifecycle=(LifecycleRule(keep_noncurrent=1),)), "0.4.0", "0.5.0"),
-    ],
-)
-def test_every_kind_of_old_node_prevents_a_newer_record(role, record, too_old, new_enough):
-    for version, outcome in ((too_old, "refused"), (new_enough, "")):
-        add_old_node(cluster := Cluster(), role, version)
-        assert cluster.change(record) == outcome
-
-
-def test_old_node_does_not_prevent_the_removal_of_a_record():
-    cluster = Cluster()
-    assert not cluster.change(EMBARGO)
-    add_old_node(cluster, "gateway", "0.6.0")
-    assert (cluster.change(LIFTED), cluster.change(EMBARGO)) == ("", "refused")
 
 
 def test_record_reaches_every_web_server_and_is_awaited_by_a_rebuild():
@@ -191,7 +149,7 @@ def visit(cluster):
 
 
 @pytest.mark.slow
-def test_record_is_validated_gated_audited_replicated_backed_up_and_restored(tmp_path):
+def test_record_is_validated_audited_replicated_backed_up_and_restored(tmp_path):
     """Only this process has the declaration, so the hosts also show what an older node does."""
     backup, page = tmp_path / "backup", page_of(EMBARGO)
     with launch(tmp_path / "first", disks=2, copies=2) as cluster:
@@ -212,13 +170,6 @@ def test_record_is_validated_gated_audited_replicated_backed_up_and_restored(tmp
         cluster.command("backup", backup)
 
     with launch(tmp_path / "second") as cluster:
-        forget_kind()
-        declare(replace(EMBARGO_KIND, since=Feature("embargoes need", (99, 0))))
-        with pytest.raises(Refused, match=r"embargoes need dws 99\.0\.0 .* first upgrade"):
-            store(cluster, EMBARGO)
-        assert "without the setting" in cluster.command("restore", backup, "/shop", check=False).stderr
-        assert not list(cluster.admin.list("/shop/"))
-
         forget_kind()
         cluster.command("restore", backup, "/shop")
         record, file = (it.record for it in cluster.admin.stat([page, "/shop/news/a.txt"]))

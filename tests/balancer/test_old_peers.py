@@ -1,0 +1,55 @@
+"""The balancer refuses the peers that it recognizes as too old, and names them."""
+
+import pytest
+from msgspec.structs import replace
+
+from dws.errors import Conflict, ErrorReason
+from dws.protocol.extras import pack_extra
+from dws.protocol.messages import ABSENT, ANY, FrontEndStatus, Locate, Reserved, Status, Welcome
+from dws.tenancy.records import Bucket, LockLimits, bucket_page, extra_of
+from tests.balancer.desk import Desk, page
+from tests.balancer.requests.test_quotas import Shop
+
+REMEDY = "which this release cannot work with; upgrade it to 0.7.0 first"
+
+
+@pytest.mark.parametrize(("version", "release"), [("0.6.0", "dws 0.6.0"), ("", "an old release of dws")])
+def test_old_web_server_is_refused_until_it_is_upgraded(version, release):
+    desk = Desk("web-1")
+    server, text = desk.figures["web-1"], f"the web server web-1 runs {release}, {REMEDY}"
+    refusal = desk.report(server.hello(dws_version=version))
+    assert (refusal.text, refusal.reason) == (text, ErrorReason.OLD_NODE)
+    assert [it.text for it in desk.get(Status()).refused] == [text] and f"error: {text}" in desk.log
+    assert isinstance(desk.report(server.hello(dws_version="0.7.0")), Welcome)
+    assert not desk.get(Status()).refused
+
+
+def test_status_names_the_old_gateways_that_are_running():
+    desk, gateways = Desk("web-1"), [("a", "0.6.0", "alive"), ("b", "0.6.0", "dead"), ("c", "0.7.0", "alive")]
+    desk.balancer.front_ends = lambda now: [
+        FrontEndStatus(name, "gateway", name, f"http://{name}", [], version, state, 0.0)
+        for name, version, state in gateways
+    ]
+    assert [it.text for it in desk.get(Status()).refused] == [
+        f"the gateway http://a runs dws 0.6.0, {REMEDY}"
+    ]
+
+
+def test_gateway_that_knows_no_passwords_is_told_that_everything_is_private():
+    located = Desk("web-1").get(Locate(["/a"]))
+    assert (located.private, located.private_setting, located.private_only) == (["/"], None, [])
+
+
+def test_client_that_could_drop_unknown_fields_cannot_change_a_record():
+    shop = Shop()
+    shop.configure(Bucket("shop", lock_limits=LockLimits(retention_max_s=60)))
+
+    def write(extra, condition=ANY):
+        put = replace(page(bucket_page("shop"), b""), packed_extra=pack_extra(extra), condition=condition)
+        entry = replace(page("/_dws/audit/entry", b""), condition=ABSENT)
+        return shop.desk.reserve(next(shop.numbers), put, entry, copies=1)
+
+    extra = extra_of(Bucket("shop", quota_bytes=5))
+    assert write(extra).reason == ErrorReason.OLD_CLIENT and write(extra).text.endswith(REMEDY)
+    assert write(extra, ABSENT).code == Conflict.code
+    assert isinstance(write(extra | {"resets": "{}"}), Reserved)
