@@ -170,9 +170,9 @@ def time_text(seconds: float) -> str:
 
 def duration_text(seconds: float) -> str:
     """Format a duration for display, such as `420 µs` for 0.00042 and `1 d 2 h` for 93784."""
-    if seconds < 0.001:
+    if seconds < 0.000_999_5:  # the limits allow for rounding to three digits
         return f"{seconds * 1_000_000:.0f} µs"
-    if seconds < 1:
+    if seconds < 0.9995:
         return f"{seconds * 1000:.3g} ms"
     if seconds < 120:
         return f"{seconds:.3g} s"

@@ -2,6 +2,6 @@
 
 
 def counted(count: int, thing: str) -> str:
-    """Format a count with a noun: `1 page`, `2 pages`, `2 copies`. A final "y" always becomes "ies"."""
-    many = f"{thing[:-1]}ies" if thing.endswith("y") else f"{thing}s"
+    """Format a count with a noun: `1 page`, `2 pages`, `2 copies`, `2 keys`."""
+    many = f"{thing[:-1]}ies" if thing.endswith("y") and thing[-2] not in "aeiou" else f"{thing}s"
     return f"{count:,} {thing if count == 1 else many}"

@@ -8,6 +8,7 @@ from itertools import pairwise
 from math import inf
 from typing import Final
 
+from dws.primitives.plurals import counted
 from dws.primitives.years import YEARS_MAX, longest_years_s
 
 _DAY_S: Final = 86_400
@@ -146,9 +147,11 @@ def parse_size(text: str) -> int:
     unit_bytes = _UNITS_BYTES[match[2]]
     if unit_bytes == 1 and re.fullmatch(r"\d{1,3}\.\d{3}", match[1]):
         raise ValueError(f"the point in {text!r} is ambiguous; leave it out, or add a unit such as MiB")
-    if (size_bytes := parse_number(match[1], unit_bytes)) == inf:
+    if parse_number(match[1], unit_bytes) == inf:
         raise ValueError(f"{text[:40]!r} is too large for a size")
-    return int(size_bytes)
+    # Integers are exact, while the float 8.2 is slightly less than 8.2.
+    whole, _, fraction = match[1].replace(",", "").partition(".")
+    return int(whole + fraction) * unit_bytes // int("1" + "0" * len(fraction))
 
 
 def parse_rate(text: str) -> int:
@@ -166,7 +169,7 @@ def size_warning(text: str) -> str:
 def bytes_text(count: float) -> str:
     """Format a byte count with a binary unit, such as `1.5 KiB` for 1536."""
     for unit in ("B", "KiB", "MiB", "GiB"):
-        if count < 1024:
+        if round(count, 0 if unit == "B" else 1) < 1024:
             return f"{count:.0f} B" if unit == "B" else f"{count:.1f} {unit}"
         count /= 1024
     return f"{count:,.1f} TiB"
@@ -176,5 +179,4 @@ def period_text(seconds: float) -> str:
     """Format a setting in whole seconds exactly, such as `7 days` or `90 minutes`."""
     units = ((86_400, "day"), (3_600, "hour"), (60, "minute"))
     unit_s, unit = next((each for each in units if not seconds % each[0]), (1, "second"))
-    count = int(seconds // unit_s)
-    return f"{count:,} {unit}{'s' * (count != 1)}"
+    return counted(int(seconds // unit_s), unit)

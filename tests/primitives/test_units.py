@@ -2,7 +2,9 @@
 
 import pytest
 
-from dws.primitives.units import parse_duration, parse_size
+from dws.cli.output import duration_text
+from dws.primitives.plurals import counted
+from dws.primitives.units import bytes_text, parse_duration, parse_size
 from loadgen.sizes import count_of
 
 
@@ -47,3 +49,17 @@ def test_clear_commas_and_minutes_are_accepted() -> None:
 def test_an_infinite_size_is_refused() -> None:
     with pytest.raises(ValueError, match="too large"):
         parse_size("9" * 400)
+
+
+def test_size_with_a_fraction_is_exact():
+    sizes = {"8.2GB": 8_200_000_000, "4.1MB": 4_100_000, ".5K": 512, "2.GB": 2 * 10**9, "1.0001K": 1024}
+    assert {text: parse_size(text) for text in sizes} == sizes
+
+
+def test_value_that_rounds_up_to_the_next_unit_is_shown_in_that_unit():
+    assert [duration_text(it) for it in (0.0009996, 0.9994, 0.9996)] == ["1 ms", "999 ms", "1 s"]
+    assert [bytes_text(it) for it in (1023, 2**20 - 1)] == ["1023 B", "1.0 MiB"]
+
+
+def test_final_y_becomes_ies_only_after_a_consonant():
+    assert [counted(2, it) for it in ("access key", "day", "copy")] == ["2 access keys", "2 days", "2 copies"]
