@@ -2,7 +2,9 @@
 
 import io
 import logging
+from types import SimpleNamespace
 
+from dws.runtime import log_format
 from dws.runtime.log_format import log_to
 
 
@@ -15,3 +17,15 @@ def test_page_name_cannot_add_a_log_entry_or_control_the_terminal(monkeypatch):
     assert [line.rpartition("Z ERROR ")[2] for line in log.getvalue().splitlines()] == [
         r"dws.store: lost /a\r\nERROR \x1b[2J\x9b:", "  details", r"ValueError: /a\x1b", "shop: two", "lines",
     ]  # fmt: skip
+
+
+def test_limited_log_takes_one_message_per_interval_and_counts_the_others(monkeypatch, caplog):
+    log = log_format.LimitedLog(logging.getLogger("dws.test"), 10.0)
+    for now in (0, 1, 9, 10, 20):
+        monkeypatch.setattr(log_format, "time", SimpleNamespace(monotonic=lambda now=now: now))
+        log.warning("failed at %d", now)
+    assert caplog.messages == [
+        "failed at 0",
+        "failed at 10 (after 2 failures that were not logged)",
+        "failed at 20",
+    ]
