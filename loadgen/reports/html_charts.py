@@ -1,24 +1,22 @@
-"""Charts as inline SVG: lines over time, a spectrum of percentiles, bars.
+"""Charts as inline SVG: line charts, which leather draws, and bars.
 
-What lives here: scales, ticks and marks. What must not: reports, pages of HTML, colours: a mark has a class,
-`s1` to `s6`, `fail`, and the page's style sheet says what that looks like, by day, by night and on paper.
-Text is escaped here, once.
+Nothing here has a colour. Each mark has a class, such as `s1` to `s6` or `fail`, and the page's style sheet
+says what that looks like by day, by night and on paper. All text is escaped here.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from html import escape
-from math import ceil, floor, isfinite, log10
+from itertools import groupby
+from math import floor, log10
 from typing import Final
+from xml.etree import ElementTree
 
 from msgspec import Struct
 
 #: A chart is drawn for either width, and the style sheet shows the one that fits: letters keep their size.
 WIDTHS: Final = {"wide": 720, "narrow": 350}
-_HEIGHT: Final = 230
-_LEFT: Final = 58
-_RIGHT: Final = 12
-_TOP: Final = 10
-_BOTTOM: Final = 36
+_HEIGHT: Final = 270
 _BANDS_MAX: Final = 300
 COLOURS: Final = 6
 
@@ -44,7 +42,7 @@ class Bar(Struct):
 
 class Band(Struct):
     """From one x to another, told when pointed at: `hit`, not seen until then, or `out`, an outage.
-    `death`: a line at `begin`, with its name."""
+    `death`: a line at `begin`, with its name in the legend."""
 
     begin: float
     end: float
@@ -53,170 +51,81 @@ class Band(Struct):
     name: str = ""
 
 
-class Axis(Struct):
-    """What one axis shows, from `low` to `high`; ticks: (value, what stands there)."""
+class _Shape(Struct):
+    """Connected points, with their CSS classes and their tooltip."""
 
-    low: float
-    high: float
-    ticks: list[tuple[float, str]]
-    log: bool = False
-
-    def position(self, value: float) -> float:
-        """0 at the low end, 1 at the high one; what is outside is put at the end."""
-        low, high = self.low, self.high
-        if self.log:
-            low, high, value = log10(low), log10(high), log10(max(value, low))
-        return min(1.0, max(0.0, (value - low) / (high - low))) if high > low else 0.0
+    points: list[tuple[float, float]]
+    style: str
+    tooltip: str = ""
 
 
-# -- axes -------------------------------------------------------------------------------------
+def plain(value: float) -> str:
+    return f"{value:,.6g}"
 
 
-def linear(values: Iterable[float], form: Format, ticks: int = 4, low: float = 0.0) -> Axis:
-    """From `low` to a round number at or above all values."""
-    most = max((value for value in values if isfinite(value)), default=low)
-    span = most - low if most - low > 1e-9 else 1.0
-    raw = span / ticks
-    unit = 10 ** floor(log10(raw))
-    step = next(unit * factor for factor in (1, 2, 2.5, 5, 10) if unit * factor >= raw * 0.999)
-    count = max(1, ceil(span / step - 1e-9))
-    marks = [low + step * number for number in range(count + 1)]
-    return Axis(low, marks[-1], [(mark, form(mark)) for mark in marks])
+def line_chart(
+    title: str,
+    lines: Sequence[Line],
+    bands: Sequence[Band] = (),
+    *,
+    x_labels: Mapping[float, str] | None = None,
+    y_format: Format = plain,
+    logarithmic: bool = False,
+) -> str:
+    """Return a chart with its legend. Without `x_labels`, x is a time in seconds."""
+    # Imported here, so that only a process that writes HTML pays for it.
+    import leather
 
-
-def logarithmic(values: Iterable[float], form: Format) -> Axis:
-    """From 1, 2 or 5 times a power of ten to another, around all values above 0; at least a decade."""
-    positive = [value for value in values if value > 0 and isfinite(value)] or [1.0]
-    least, most = min(positive), max(positive)
-    powers = range(floor(log10(least)) - 1, ceil(log10(most)) + 2)
-    ticks = [10.0**power * step for power in powers for step in (1, 2, 5)]
-    low = max(tick for tick in ticks if tick <= least * 1.001)
-    high = min(tick for tick in ticks if tick >= max(most * 0.999, low * 9.99))
-    shown = [tick for tick in ticks if low * 0.999 <= tick <= high * 1.001]
-    if high / low > 1001:
-        shown = [tick for tick in shown if abs(log10(tick) - round(log10(tick))) < 1e-6]
-    return Axis(low, high, [(tick, form(tick)) for tick in shown], log=True)
-
-
-def nines(most: float) -> Axis:
-    """Percentiles, each decade closer to 100 %: x is 1/(1 − p)."""
-    marks = [
-        (1.0, "0"),
-        (2.0, "50"),
-        (10.0, "90"),
-        (100.0, "99"),
-        (1e3, "99.9"),
-        (1e4, "99.99"),
-        (1e5, "99.999"),
-    ]
-    high = max(10.0, most)
-    return Axis(1.0, high, [(tick, f"p{text}") for tick, text in marks if tick <= high], log=True)
-
-
-# -- charts -----------------------------------------------------------------------------------
-
-
-def line_chart(title: str, lines: Sequence[Line], x: Axis, y: Axis, bands: Sequence[Band] = ()) -> str:
-    """Lines over a common axis, and bands of it."""
-    return "".join(
+    chart, values = leather.Chart(), [y for line in lines for _, y in line.points if y] or [1.0]
+    if logarithmic:
+        # leather has only linear scales, so it gets the logarithms, and labels for them.
+        low, high = floor(log10(min(values))), floor(log10(max(values))) + 1
+        steps = (1, 2, 5) if high - low <= 3 else (1,)
+        ticks = [power + log10(step) for power in range(low, high) for step in steps]
+        chart.add_y_axis([*ticks, high], lambda y, *_: y_format(10.0**y))
+    else:
+        low, high = 0, leather.Linear(0, max(values)).ticks()[-1]
+        chart.add_y_axis(tick_formatter=lambda y, *_: y_format(float(y)))
+    chart.add_y_scale(low, high)
+    chart.add_x_axis(list(x_labels or ()), lambda x, *_: x_labels[x] if x_labels else f"{float(x):g} s")
+    # The invisible origin makes the x axis include 0, and lets leather draw a chart without points.
+    shapes = [_Shape([(0.0, low)], "origin")]
+    for line in lines:
+        shapes += _shapes_of(line, low, logarithmic)
+    for band in bands[:_BANDS_MAX]:
+        corners = [(band.begin, low), (band.begin, high), (band.end, high), (band.end, low)]
+        shapes.append(_Shape(corners[:2] if band.begin == band.end else corners, band.style, band.said))
+    # leather starts a new path after each gap, so every shape becomes one path.
+    chart.add_line([point for shape in shapes for point in (*shape.points, (0.0, None))])
+    charts = "".join(
         f'<svg class="{name}" viewBox="0 0 {width} {_HEIGHT}" role="img" aria-label="{text(title)}">'
-        f"{_lines(width, lines, x, y, bands)}</svg>"
+        f"{_styled(chart.to_svg_group(width, _HEIGHT), shapes)}</svg>"
         for name, width in WIDTHS.items()
     )
+    return charts + _legend([*lines, *(band for band in bands if band.name)])
 
 
-def _lines(width: int, lines: Sequence[Line], x: Axis, y: Axis, bands: Sequence[Band]) -> str:
-    plot = _Plot(width, x, y)
-    parts = [plot.grid()]
-    parts += [plot.area(line) for line in lines if line.filled]
-    parts += [plot.line(line) for line in lines]
-    parts += [plot.band(band) for band in bands[:_BANDS_MAX]]
-    return "".join(parts)
+def _shapes_of(line: Line, low: float, logarithmic: bool) -> Iterator[_Shape]:
+    """Yield the shapes for each stretch of a line that has no gap. `low` is the bottom of the chart."""
+    points = [(x, log10(y) if y else None) for x, y in line.points] if logarithmic else line.points
+    for _, group in groupby(points, lambda point: point[1] is None):
+        run = [(x, y) for x, y in group if y is not None]
+        if len(run) == 1:
+            yield _Shape(run * 2, f"dot {line.style}")
+        elif run:
+            if line.filled:
+                yield _Shape([(run[0][0], low), *run, (run[-1][0], low)], f"area {line.style}")
+            yield _Shape(run, f"line {line.style}")
 
 
-class _Plot:
-    """The rectangle between the axes."""
-
-    def __init__(self, width: int, x: Axis, y: Axis) -> None:
-        self._x, self._y = x, y
-        self._left, self._right = _LEFT, width - _RIGHT
-        self._top, self._bottom = _TOP, _HEIGHT - _BOTTOM
-
-    def _at(self, x: float, y: float) -> str:
-        return f"{self._across(x):.1f},{self._down(y):.1f}"
-
-    def _across(self, x: float) -> float:
-        return self._left + self._x.position(x) * (self._right - self._left)
-
-    def _down(self, y: float) -> float:
-        return self._bottom - self._y.position(y) * (self._bottom - self._top)
-
-    def grid(self) -> str:
-        parts = []
-        for value, said in self._y.ticks:
-            at = self._down(value)
-            parts.append(
-                f'<line class="grid" x1="{self._left}" x2="{self._right}" y1="{at:.1f}" y2="{at:.1f}"/>'
-            )
-            parts.append(f'<text class="tick" x="{self._left - 6}" y="{at + 4:.1f}">{text(said)}</text>')
-        taken = float("-inf")
-        for value, said in self._x.ticks:
-            at = self._across(value)
-            half = 3.6 * len(said)
-            if at - half < taken:
-                continue
-            taken = at + half + 6
-            anchor = "end" if at + half > self._right + _RIGHT else "middle"
-            low = self._bottom
-            parts.append(f'<line class="mark" x1="{at:.1f}" x2="{at:.1f}" y1="{low}" y2="{low + 4}"/>')
-            parts.append(
-                f'<text class="tick {anchor}" x="{at:.1f}" y="{self._bottom + 18}">{text(said)}</text>'
-            )
-        return "".join(parts)
-
-    def line(self, line: Line) -> str:
-        paths, alone = [], []
-        for run in _runs(line.points):
-            if len(run) == 1:
-                alone.append(f'<circle class="{line.style}" cx="{self._across(run[0][0]):.1f}" '
-                             f'cy="{self._down(run[0][1]):.1f}" r="2"/>')  # fmt: skip
-            else:
-                paths.append("M" + "L".join(self._at(*point) for point in run))
-        drawn = f'<path class="line {line.style}" d="{"".join(paths)}"/>' if paths else ""
-        return drawn + "".join(alone)
-
-    def area(self, line: Line) -> str:
-        floor_at = f"{self._bottom:.1f}"
-        shapes = [
-            f"M{self._across(run[0][0]):.1f},{floor_at}L"
-            + "L".join(self._at(*point) for point in run)
-            + f"L{self._across(run[-1][0]):.1f},{floor_at}Z"
-            for run in _runs(line.points)
-            if len(run) > 1
-        ]
-        return f'<path class="area {line.style}" d="{"".join(shapes)}"/>' if shapes else ""
-
-    def band(self, band: Band) -> str:
-        left, right, top, low = self._across(band.begin), self._across(band.end), self._top, self._bottom
-        said = f"<title>{text(band.said)}</title>"
-        if band.style == "death":
-            at = f'x1="{left:.1f}" x2="{left:.1f}" y1="{top}" y2="{low}"'
-            side, away = ("end", -5) if left > (self._left + self._right) / 2 else ("start", 5)
-            where = f'class="tick {side}" x="{left + away:.1f}" y="{top + 10}"'
-            return f'<line class="death" {at}>{said}</line><text {where}>{text(band.name)}</text>'
-        at = f'x="{left:.1f}" y="{top}" width="{max(0.5, right - left):.1f}" height="{low - top}"'
-        return f'<rect class="{band.style}" {at}>{said}</rect>'
-
-
-def _runs(points: Iterable[Point]) -> list[list[tuple[float, float]]]:
-    """The stretches without gaps."""
-    runs: list[list[tuple[float, float]]] = [[]]
-    for x, y in points:
-        if y is None:
-            runs.append([])
-        else:
-            runs[-1].append((x, y))
-    return [run for run in runs if run]
+def _styled(chart: ElementTree.Element, shapes: Sequence[_Shape]) -> str:
+    """Return a chart as SVG, in which each path has the classes and the tooltip of its shape."""
+    for shape, path in zip(shapes, chart.iter("path"), strict=True):
+        # leather writes 28 digits for each coordinate.
+        path.attrib = {"class": shape.style, "d": re.sub(r"(\.\d)\d+\b", r"\1", path.attrib["d"])}
+        if shape.tooltip:
+            ElementTree.SubElement(path, "title").text = _visible(shape.tooltip)
+    return ElementTree.tostring(chart, encoding="unicode")
 
 
 def bars(title: str, rows: Sequence[Bar], most: float | None = None) -> str:
@@ -233,7 +142,7 @@ def bars(title: str, rows: Sequence[Bar], most: float | None = None) -> str:
     return f'<div class="bars" role="group" aria-label="{text(title)}">{cells}</div>'
 
 
-def legend(lines: Sequence[Line]) -> str:
+def _legend(lines: Sequence[Line | Band]) -> str:
     keys = "".join(
         '<li><svg viewBox="0 0 30 10" aria-hidden="true">'
         f'<path class="line {line.style}" d="M0,5L30,5"/></svg>{text(line.name)}</li>'
@@ -248,4 +157,8 @@ def style(number: int) -> str:
 
 def text(said: str) -> str:
     """Escaped, for content and for attributes in quotes; control characters become visible."""
-    return escape("".join(char if char.isprintable() else "�" for char in said), quote=True)
+    return escape(_visible(said), quote=True)
+
+
+def _visible(said: str) -> str:
+    return "".join(char if char.isprintable() else "�" for char in said)

@@ -7,19 +7,9 @@ drawn (html_charts), files.
 from loadgen.reports import html_page
 from loadgen.reports.analysis import response_times
 from loadgen.reports.comparing import Comparison, cells, conclusion
-from loadgen.reports.html_charts import (
-    Axis,
-    Line,
-    Point,
-    legend,
-    line_chart,
-    linear,
-    logarithmic,
-    nines,
-    style,
-)
+from loadgen.reports.html_charts import Line, Point, line_chart, style
 from loadgen.reports.html_page import facts, figure, html_table, section
-from loadgen.reports.html_report import length_s, percentile_points, plain, slices_of
+from loadgen.reports.html_report import length_s, slices_of, spectrum
 from loadgen.reports.report import Report, summarise
 from loadgen.reports.text import headline
 
@@ -37,7 +27,7 @@ def to_html(comparison: Comparison, first: Report, second: Report) -> str:
         html_page.verdict_list(marks),
         section("Results", html_table(cells(comparison), left=(0, 4))),
         _over_time("Requests per second over time", names, reports),
-        _spectrum(names, reports),
+        spectrum([(name, response_times(it.clients)) for name, it in zip(names, reports, strict=True)]),
         section("Load settings", facts(loads)),
     ]
     return html_page.page(title, "".join(parts))
@@ -50,31 +40,10 @@ def _over_time(title: str, names: tuple[str, str], reports: tuple[Report, Report
     ]
     if not all(line.points for line in lines):
         return ""
-    end_s = max(line.points[-1][0] for line in lines)
-    times = linear([end_s], "{:g} s".format, ticks=8)
-    x = Axis(0.0, end_s, [tick for tick in times.ticks if tick[0] <= end_s])
-    chart = line_chart(title, lines, x, linear(_values(lines), plain))
-    return figure("Throughput over time", "Requests per second.", chart + legend(lines))
+    return figure("Throughput over time", "Requests per second.", line_chart(title, lines))
 
 
 def _rates(report: Report) -> list[Point]:
     end_s = summarise(report).together.elapsed_s
     spans = [(one, length_s(one, end_s)) for one in slices_of(report)]
     return [(one.at_s + took_s / 2, one.requests / took_s) for one, took_s in spans if took_s > 0]
-
-
-def _spectrum(names: tuple[str, str], reports: tuple[Report, Report]) -> str:
-    times = [response_times(report.clients) for report in reports]
-    if not all(one.count for one in times):
-        return ""
-    lines = [
-        Line(name, percentile_points(one), style(number))
-        for number, (name, one) in enumerate(zip(names, times, strict=True))
-    ]
-    x = nines(float(max(one.count for one in times)))
-    chart = line_chart("Response time by percentile", lines, x, logarithmic(_values(lines), plain))
-    return figure("Percentile spectrum", "Milliseconds, on a logarithmic scale.", chart + legend(lines))
-
-
-def _values(lines: list[Line]) -> list[float]:
-    return [value for line in lines for _, value in line.points if value is not None]

@@ -48,10 +48,9 @@ svg { display: block; width: 100%; height: auto; } svg.narrow { display: none; }
 .pair svg.wide { display: none; } .pair svg.narrow { display: block; }
 @media (max-width: 40rem) { main { padding: 1rem .8rem 2rem; } section, figure { padding: .8rem .7rem; }
   svg.wide { display: none; } svg.narrow { display: block; } }
-svg text { font-size: 12px; fill: var(--muted); font-variant-numeric: tabular-nums; }
-.tick { text-anchor: end; } .tick.middle { text-anchor: middle; } .tick.end { text-anchor: end; } .tick.start { text-anchor: start; }
+svg text { font: inherit; font-size: 12px; fill: var(--muted); font-variant-numeric: tabular-nums; }
 .out { fill: var(--bad); opacity: .12; } .death { stroke: var(--bad); stroke-width: 1.5; stroke-dasharray: 3 3; }
-.grid { stroke: var(--line); stroke-width: 1; } .mark { stroke: var(--muted); }
+.tick line { stroke: var(--line); } svg > g > rect { fill: none; } .dot { stroke-width: 4; stroke-linecap: round; }
 .line { fill: none; stroke-width: 1.8; stroke-linejoin: round; } .area { opacity: .16; }
 .hit { fill: transparent; } .hit:hover { fill: var(--ink); opacity: .09; } .track { fill: var(--track); }
 .s1 { fill: var(--s1); stroke: var(--s1); background: var(--s1); } .s2 { fill: var(--s2); stroke: var(--s2); background: var(--s2); }

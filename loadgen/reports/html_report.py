@@ -6,7 +6,7 @@ timeline), how charts are drawn (html_charts), how the page looks (html_page), f
 
 from collections.abc import Callable, Sequence
 from itertools import pairwise
-from math import ceil, floor, log10
+from math import log10
 from statistics import median
 from typing import Final
 
@@ -14,21 +14,7 @@ from loadgen.histogram import Histogram
 from loadgen.measured import NodeSample, NodeUse
 from loadgen.reports import html_page
 from loadgen.reports.analysis import Summary, response_times
-from loadgen.reports.html_charts import (
-    Axis,
-    Band,
-    Bar,
-    Line,
-    Point,
-    bars,
-    legend,
-    line_chart,
-    linear,
-    logarithmic,
-    nines,
-    style,
-    text,
-)
+from loadgen.reports.html_charts import Band, Bar, Line, Point, bars, line_chart, style, text
 from loadgen.reports.html_page import figure, html_table, pair, repeat, section, tiles
 from loadgen.reports.report import Report, summarise
 from loadgen.reports.text import (
@@ -52,6 +38,8 @@ _STEPS: Final = 100
 #: Samples so many times as far apart as usual: nobody looked, or nobody was there.
 _FAR: Final = 3
 _OVER_TIME: Final = (50.0, 90.0, 99.0, 100.0)
+#: The labels of the percentile spectrum, by the logarithm of 1/(1 − p).
+_NINES: Final = {log10(2): "p50", 1: "p90", 2: "p99", 3: "p99.9", 4: "p99.99", 5: "p99.999"}
 
 
 def to_html(report: Report, figures: str = "") -> str:
@@ -59,6 +47,7 @@ def to_html(report: Report, figures: str = "") -> str:
     summary = report.summary or summarise(report)
     end_s = summary.together.elapsed_s
     slices, marks = slices_of(report), troubles(summary)
+    kinds = sorted({kind for client in report.clients for kind in client.tallies})
     parts = [
         html_page.head(
             f"dws-loadgen · {report.started}", title(summary), headline(report).split("\n")[0] + "."
@@ -67,8 +56,8 @@ def to_html(report: Report, figures: str = "") -> str:
         tiles(_tiles(report, summary)),
         figures,
         _throughput(slices, end_s, marks),
-        _times_over_time(slices, end_s, marks),
-        _spectrum(report),
+        _times_over_time(slices, marks),
+        spectrum([(kind, response_times(report.clients, kind)) for kind in kinds]),
         _shares(summary),
         _urls_table(summary),
         _failures(summary),
@@ -148,11 +137,11 @@ def troubles(summary: Summary) -> list[Band]:
     """Outages and deaths, as marks on what runs over time."""
     outages = summary.availability.outages if summary.availability else []
     found = [Band(one.at_s, one.at_s + one.for_s, f"{one.for_s:.1f} s of downtime", "out") for one in outages]
-    return found + [
-        Band(node.died_at_s, node.died_at_s, died_text(node), "death", f"{shortened(node.name, 16)} died")
-        for node in summary.nodes
-        if node.died_at_s is not None
-    ]
+    for node in summary.nodes:
+        if (at_s := node.died_at_s) is not None:
+            name = f"{shortened(node.name, 16)} died at {at_s:.1f} s"
+            found.append(Band(at_s, at_s, died_text(node), "death", name))
+    return found
 
 
 def _throughput(slices: Sequence[Slice], end_s: float, marks: Sequence[Band]) -> str:
@@ -167,12 +156,11 @@ def _throughput(slices: Sequence[Slice], end_s: float, marks: Sequence[Band]) ->
         failed = [_rate(one, span_s, one.failed) for one, span_s in spans]
         lines.append(Line("failures per second", failed, "fail"))
     told = [Band(one.at_s, one.at_s + span_s, _slice_said(one, span_s)) for one, span_s in spans]
-    y = linear([value or 0.0 for line in lines for _, value in line.points], "{:,.6g}".format)
-    chart = line_chart("Requests per second over time", lines, _time_axis(slices, end_s), y, [*told, *marks])
+    chart = line_chart("Requests per second over time", lines, [*told, *marks])
     caption = (
         f"Requests per second, in intervals of {slices[0].width_s:g} s. Time is in seconds from the start."
     )
-    return figure("Throughput over time", caption, chart + (legend(lines) if len(lines) > 1 else ""))
+    return figure("Throughput over time", caption, chart)
 
 
 def _rate(one: Slice, span_s: float, count: int) -> tuple[float, float | None]:
@@ -187,7 +175,7 @@ def _slice_said(one: Slice, span_s: float) -> str:
     return f"{said}{one.bytes / span_s / 1e6:,.1f} MB/s, {one.failed:,} failed"
 
 
-def _times_over_time(slices: Sequence[Slice], end_s: float, marks: Sequence[Band]) -> str:
+def _times_over_time(slices: Sequence[Slice], marks: Sequence[Band]) -> str:
     if not any(one.requests for one in slices):
         return ""
     names = {50.0: "median", 90.0: "p90", 99.0: "p99", 100.0: "max"}
@@ -200,10 +188,9 @@ def _times_over_time(slices: Sequence[Slice], end_s: float, marks: Sequence[Band
         for number, percent in enumerate(_OVER_TIME)
     ]
     told = [Band(one.at_s, one.at_s + one.width_s, _times_said(one)) for one in slices if one.requests]
-    y = logarithmic([value for line in lines for _, value in line.points if value], plain)
-    chart = line_chart("Response time over time", lines, _time_axis(slices, end_s), y, [*told, *marks])
+    chart = line_chart("Response time over time", lines, [*told, *marks], logarithmic=True)
     caption = "Milliseconds, on a logarithmic scale, for the requests that finished in each interval."
-    return figure("Response time over time", caption, chart + legend(lines))
+    return figure("Response time over time", caption, chart)
 
 
 def _times_said(one: Slice) -> str:
@@ -213,33 +200,27 @@ def _times_said(one: Slice) -> str:
     return f"{one.at_s:.1f} s: {times}".replace("p100", "max")
 
 
-def _time_axis(slices: Sequence[Slice], end_s: float) -> Axis:
-    whole = linear([end_s or slices[-1].at_s + slices[-1].width_s], "{:g} s".format, ticks=8)
-    return Axis(0.0, end_s or whole.high, [tick for tick in whole.ticks if tick[0] <= (end_s or whole.high)])
-
-
-def _spectrum(report: Report) -> str:
-    kinds = sorted({kind for client in report.clients for kind in client.tallies})
-    found = [(kind, response_times(report.clients, kind)) for kind in kinds]
+def spectrum(named_times: Sequence[tuple[str, Histogram]]) -> str:
+    """Return a figure of the response times by percentile, with a line for each histogram."""
     lines = [
-        Line(kind, percentile_points(times), style(number))
-        for number, (kind, times) in enumerate(found)
+        Line(name, _percentile_points(times), style(number))
+        for number, (name, times) in enumerate(named_times)
         if times.count
     ]
     if not lines:
         return ""
-    most = max(times.count for _, times in found)
-    y = logarithmic([value for line in lines for _, value in line.points if value], plain)
-    chart = line_chart("Response time by percentile", lines, nines(float(most)), y)
+    last = max(line.points[-1][0] for line in lines)
+    labels = {x: label for x, label in _NINES.items() if x <= last}
+    chart = line_chart("Response time by percentile", lines, x_labels=labels, logarithmic=True)
     caption = "Milliseconds, on a logarithmic scale. The slowest, rarest requests are on the right."
-    return figure("Percentile spectrum", caption, chart + (legend(lines) if len(lines) > 1 else ""))
+    return figure("Percentile spectrum", caption, chart)
 
 
-def percentile_points(times: Histogram) -> list[Point]:
-    """From the fastest on, at 1/(1 − p) in even steps of its logarithm, as far as there are requests."""
+def _percentile_points(times: Histogram) -> list[Point]:
+    """From the fastest on, in even steps of the logarithm of 1/(1 − p), as far as there are requests."""
     last = log10(max(10, times.count))
-    steps = [10 ** (last * step / _STEPS) for step in range(_STEPS + 1)]
-    return [(x, times.percentile(100 * (1 - 1 / x)) * 1000) for x in steps]
+    steps = [last * step / _STEPS for step in range(_STEPS + 1)]
+    return [(x, times.percentile(100 * (1 - 10**-x)) * 1000) for x in steps]
 
 
 def _shares(summary: Summary) -> str:
@@ -295,14 +276,7 @@ def _node_chart(
     lines = [Line(node.name, points, style(at)) for at, (node, points) in enumerate(shown) if points]
     if not lines:
         return ""
-    xs = [x for line in lines for x, _ in line.points]
-    low, high = min(xs), max(xs)
-    step = linear([high - low], str, ticks=6).ticks[1][0]
-    ticks = [
-        (step * number, f"{step * number:g} s") for number in range(ceil(low / step), floor(high / step) + 1)
-    ]
-    y = linear([value or 0.0 for line in lines for _, value in line.points], "{:,.6g}".format)
-    return figure(name, caption, line_chart(name, lines, Axis(low, high, ticks), y) + legend(lines))
+    return figure(name, caption, line_chart(name, lines))
 
 
 def _cpu_points(node: NodeUse) -> list[Point]:
@@ -408,7 +382,3 @@ def _repeat(report: Report) -> str:
 
 def _in_ms(time_s: float | None) -> float | None:
     return None if time_s is None else time_s * 1000
-
-
-def plain(value: float) -> str:
-    return f"{value:,.6g}"

@@ -10,12 +10,13 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
+from dws.primitives.plurals import counted
 from loadgen.plan import Plan
 from loadgen.reports import html_page
-from loadgen.reports.html_charts import Axis, Bar, Line, bars, legend, line_chart, linear
+from loadgen.reports.html_charts import Bar, Line, bars, line_chart
 from loadgen.reports.html_page import figure, html_table, repeat, section
 from loadgen.reports.report import Report, summarise
-from loadgen.reports.text import Mark, counted, table, verdict_text
+from loadgen.reports.text import Mark, table, verdict_text
 
 SCALING_SCHEMA: Final = 1
 
@@ -110,24 +111,19 @@ def verdict(scaling: Scaling) -> list[Mark]:
     if processes > cores:
         marks.append(
             ("warn", f"Up to {processes} processes (the web servers, the balancer and "
-             f"{scaling.plan.clients} for the generator) shared {_cores(cores)}. Once all cores are busy, "
-             "more servers cannot add throughput. This run shows their overhead, not how the cluster "
+             f"{scaling.plan.clients} for the generator) shared {counted(cores, 'core')}. Once all cores are "
+             "busy, more servers cannot add throughput. This run shows their overhead, not how the cluster "
              "scales on dedicated machines.")
         )  # fmt: skip
     else:
-        marks.append(
-            ("ok", f"There were {_cores(cores)}, at least one for each of the {processes} processes.")
-        )
+        found = counted(cores, "core")
+        marks.append(("ok", f"There were {found}, at least one for each of the {processes} processes."))
     limited = [step.webservers for step in steps if step.limited_by in ("generator", "threads")]
     if limited:
         marks.append(
             ("warn", f"With {_list(limited)} web servers, the bottleneck was the generator, not the cluster.")
         )
     return marks
-
-
-def _cores(cores: int) -> str:
-    return f"{cores} core{'s' if cores != 1 else ''}"
 
 
 def _list(numbers: Sequence[int]) -> str:
@@ -176,7 +172,7 @@ def to_html(scaling: Scaling) -> str:
         last, first = steps[-1], steps[0]
         title = f"{first.webservers} → {last.webservers} web servers: {last.speed_up:.2f} times as fast"
     speeds = [
-        Bar(f"{one.webservers} server{'s' if one.webservers != 1 else ''}", one.pages_per_s,
+        Bar(counted(one.webservers, "server"), one.pages_per_s,
             f"{one.pages_per_s:,.0f} · ×{one.speed_up:.2f}")
         for one in steps
     ]  # fmt: skip
@@ -206,13 +202,6 @@ def _chart(steps: Sequence[Step]) -> str:
         Line("measured", [(float(one.webservers), one.speed_up) for one in steps], "s1"),
         Line("linear", [(float(one.webservers), one.webservers / first) for one in steps], "s3"),
     ]
-    y = linear([value or 0.0 for line in lines for _, value in line.points], "{:g}".format)
-    x = Axis(
-        float(first), float(steps[-1].webservers), [(float(s.webservers), f"{s.webservers}") for s in steps]
-    )
-    chart = line_chart("Speed-up by web servers", lines, x, y)
-    return figure(
-        "Speed-up",
-        "Relative to the first cluster, by number of web servers. Linear is the ideal.",
-        chart + legend(lines),
-    )
+    labels = {float(one.webservers): f"{one.webservers}" for one in steps}
+    caption = "Relative to the first cluster, by number of web servers. Linear is the ideal."
+    return figure("Speed-up", caption, line_chart("Speed-up by web servers", lines, x_labels=labels))

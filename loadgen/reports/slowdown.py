@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from loadgen.reports.html_charts import Axis, Band, Line, Point, legend, line_chart, linear, style
+from loadgen.reports.html_charts import Band, Line, Point, line_chart, style
 from loadgen.reports.html_page import figure
 from loadgen.reports.report import Check
 from loadgen.reports.text import table
@@ -63,8 +63,6 @@ def slowdown_charts(result: Slowdown) -> str:
     """Return an HTML figure for each kind of reader, with each server's share of the reads over time."""
     schedule = result.schedule
     times = [number * INTERVAL_S for number in range(round(schedule.end_s / INTERVAL_S))]
-    ticks = linear([schedule.end_s], "{:g} s".format, ticks=8).ticks
-    x = Axis(0.0, schedule.end_s, [tick for tick in ticks if tick[0] <= schedule.end_s])
     slow = Band(schedule.slowed_s, schedule.recovered_s, f"{result.slowed} is slowed", "out")
     caption = (
         f"Each server's share of the reads, in intervals of {INTERVAL_S:g} s. In the shaded period,"
@@ -80,7 +78,6 @@ def slowdown_charts(result: Slowdown) -> str:
             Line(server, points(kind, server), style(number), filled=server == result.slowed)
             for number, server in enumerate(result.servers)
         ]
-        y = linear([share or 0.0 for line in lines for _, share in line.points], "{:.0%}".format)
         title = f"A server slows down: {kind}"
-        figures.append(figure(title, caption, line_chart(title, lines, x, y, [slow]) + legend(lines)))
+        figures.append(figure(title, caption, line_chart(title, lines, [slow], y_format="{:.0%}".format)))
     return "".join(figures)

@@ -1,8 +1,11 @@
 """The HTML files: whole, self-contained, escaped, sane on reports of every kind; and the charts in them."""
 
 import re
+import subprocess
+import sys
 from html.parser import HTMLParser
 from typing import Any
+from xml.etree import ElementTree
 
 import pytest
 from hypothesis import given
@@ -21,7 +24,7 @@ from loadgen.measured import (
 from loadgen.plan import Plan
 from loadgen.reports import html_report
 from loadgen.reports.comparing import compare
-from loadgen.reports.html_charts import Axis, Bar, Line, bars, line_chart, linear, logarithmic, nines, text
+from loadgen.reports.html_charts import Bar, Line, bars, line_chart, text
 from loadgen.reports.html_compare import to_html as compared_html
 from loadgen.reports.html_report import to_html
 from loadgen.reports.report import Check, Report, from_json, summarise, to_json
@@ -106,6 +109,21 @@ def checked(source: str) -> Page:
     return page
 
 
+def wide_chart(source: str) -> ElementTree.Element:
+    return ElementTree.fromstring(source[source.index("<svg") : source.index("</svg>")] + "</svg>")
+
+
+def curves(source: str) -> list[list[tuple[float, float]]]:
+    """Return the positions of the points of each line in the first chart."""
+    paths = wide_chart(source).iterfind(".//path[@class='line s1']")
+    pairs = [re.findall(r"[ML] (\S+) (\S+)", path.get("d")) for path in paths]
+    return [[(float(x), float(y)) for x, y in line] for line in pairs]
+
+
+def labels(source: str, axis: str) -> list[str]:
+    return [label.text for label in wide_chart(source).iterfind(f".//g[@class='axis {axis}']/g/text")]
+
+
 def test_html_report_has_all_sections_and_shows_the_verdict_first() -> None:
     page = checked(to_html(report()))
     for said in (
@@ -125,9 +143,10 @@ def test_html_report_has_all_sections_and_shows_the_verdict_first() -> None:
 def test_time_charts_mark_outages_and_node_deaths() -> None:
     source = to_html(report())
     over_time = source[source.index("Throughput over time") : source.index("Percentile spectrum")]
-    for name in ("web-1 died", "1.5 s of downtime"):
-        assert over_time.count(name) >= 4, "in both charts, in both widths"
+    for said in ("<title>web-1 (webserver) died 4.0 s after the start", "<title>1.5 s of downtime"):
+        assert over_time.count(said) == 4, "in both charts, in both widths"
     assert over_time.count('class="death"') == over_time.count('class="out"') == 4
+    assert over_time.count("web-1 died at 4.0 s</li>") == 2
 
 
 def test_missing_node_samples_leave_a_gap_in_the_chart() -> None:
@@ -135,10 +154,7 @@ def test_missing_node_samples_leave_a_gap_in_the_chart() -> None:
         one = node("web-1")
         one.loaded = [sample for sample in one.loaded if not (gone and 2 < sample.at_s < 6)]
         made = to_html(Report("", "", Plan(), 0, [], False, [], nodes=[one]))
-        memory = made[made.index("Memory of each node") :].split("</svg>")[0]
-        path = re.search(r'<path class="line[^>]* d="([^"]*)"', memory)
-        assert path
-        return path[1].count("M")
+        return len(curves(made[made.index("Memory of each node") :]))
 
     assert (lines(gone=False), lines(gone=True)) == (1, 2)
 
@@ -199,46 +215,35 @@ def test_html_comparison_shows_the_verdict_and_caveats() -> None:
 # -- charts ------------------------------------------------------------------------------------
 
 
-FINITE = st.floats(0, 1e15, allow_nan=False)
+FINITE = st.just(0.0) | st.floats(1e-6, 1e9)
 
 
-@given(st.lists(FINITE, max_size=5), st.integers(1, 10))
-def test_a_linear_axis_holds_all_values(values: list[float], ticks: int) -> None:
-    axis = linear(values, str, ticks)
-    assert axis.high > axis.low
-    assert all(0 <= axis.position(value) <= 1 for value in values)
-    assert max(values, default=0.0) <= axis.high * (1 + 1e-9)
-    assert 2 <= len(axis.ticks) <= ticks + 2
+@given(st.lists(st.tuples(FINITE, st.none() | FINITE), max_size=30), st.booleans())
+def test_a_line_never_leaves_the_chart(points: list[tuple[float, float | None]], logarithmic: bool) -> None:
+    drawn = line_chart("t", [Line("l", points, filled=True)], logarithmic=logarithmic)
+    assert all(0 <= x <= 720 and 0 <= y <= 270 for curve in curves(drawn) for x, y in curve)
 
 
-@given(st.lists(st.floats(1e-9, 1e9), max_size=5))
-def test_a_logarithmic_axis_holds_all_values(values: list[float]) -> None:
-    axis = logarithmic(values, str)
-    assert all(axis.low * 0.999 <= value <= axis.high * 1.001 for value in values)
-    assert all(axis.low * 0.999 <= place <= axis.high * 1.001 for place, _ in axis.ticks)
-    assert 0 == axis.position(axis.low) < axis.position(axis.high) == 1
+def test_logarithmic_axis_gives_each_decade_the_same_height() -> None:
+    drawn = line_chart("t", [Line("l", [(0, 0.3), (1, 3), (2, 30)])], logarithmic=True)
+    [[(_, first), (_, second), (_, third)]] = curves(drawn)
+    assert first - second == pytest.approx(second - third, abs=0.2) and first > second
+    assert sorted(map(float, labels(drawn, "left"))) == [0.1, 0.2, 0.5, 1, 2, 5, 10, 20, 50, 100]
 
 
-def test_percentile_axis_has_a_logarithmic_scale() -> None:
-    axis = nines(1000.0)
-    assert [said for _, said in axis.ticks] == ["p0", "p50", "p90", "p99", "p99.9"]
-    assert axis.position(10) == pytest.approx(1 / 3)
-
-
-@given(st.lists(st.tuples(FINITE, st.none() | FINITE), max_size=30))
-def test_a_line_never_leaves_the_chart(points: list[tuple[float, float | None]]) -> None:
-    axis = Axis(0.0, 10.0, [(0.0, "0"), (10.0, "10")])
-    drawn = line_chart("t", [Line("l", points, filled=True)], axis, axis)
-    for x, y in re.findall(r"[ML](-?[\d.]+),(-?[\d.]+)", drawn):
-        assert 0 <= float(x) <= 720 and 0 <= float(y) <= 230
-    assert "e+" not in drawn
+def test_percentile_axis_ends_at_the_rarest_request() -> None:
+    drawn = html_report.spectrum([("reads", times_ms(*range(1, 1001)))])
+    assert labels(drawn, "bottom") == ["p50", "p90", "p99", "p99.9"]
 
 
 def test_chart_breaks_lines_at_gaps_and_draws_isolated_points_as_dots() -> None:
-    axis = linear([10.0], str)
-    drawn = line_chart("t", [Line("l", [(0, 1), (1, 2), (2, None), (3, 1), (4, None)])], axis, axis)
-    narrow = drawn.split("</svg>")[0]
-    assert narrow.count("<path") == 1 and narrow.count("<circle") == 1
+    drawn = line_chart("t", [Line("l", [(0, 1), (1, 2), (2, None), (3, 1), (4, None)])])
+    assert len(curves(drawn)) == len(wide_chart(drawn).findall(".//path[@class='dot s1']")) == 1
+
+
+def test_chart_library_is_imported_only_to_draw() -> None:
+    code = "import sys, loadgen.worker, loadgen.reports.html_report; sys.exit('leather' in sys.modules)"
+    assert subprocess.run([sys.executable, "-c", code], check=False).returncode == 0
 
 
 def test_bar_labels_are_escaped_and_widths_are_clamped() -> None:
