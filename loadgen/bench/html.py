@@ -5,29 +5,26 @@ What lives here: the page. What must not: figures (figures), marks and styles (h
 
 from typing import Final
 
-from loadgen.bench.figures import MET, MISSED, TOLD, UNKNOWN, Outcome, Result, notes, spread, typical
-from loadgen.bench.text import CPU_UNIT, cpu_rows, figure_text, outcome_line
+from loadgen.bench.figures import Result
+from loadgen.bench.text import CPU_UNIT, cpu_rows, kind_of, result_rows, verdict
 from loadgen.reports import html_page
 from loadgen.reports.html_charts import Bar, bars
 from loadgen.reports.html_page import figure, html_table, repeat, section, verdict_list
 
-_KINDS: Final = {MET: "ok", MISSED: "bad", UNKNOWN: "warn", TOLD: "note"}
 #: A bar is full at this many times what is wanted.
 _FULL: Final = 2.0
 
 
 def to_html(result: Result) -> str:
     title = result.title or "dws compared with other servers"
-    marks = [(_kind(one), outcome_line(one, result.believed)) for one in result.outcomes]
-    marks += [("warn", text) for text in notes(result)]
     machine = result.machine
     sub = f"{machine.cores} cores, {machine.processor}; {result.rounds} rounds of {result.seconds:g} s each."
-    cpu = cpu_rows(result)
+    figures, cpu = html_table(result_rows(result), left=(0, 4), wrap=(4,)), cpu_rows(result)
     parts = [
         html_page.head(f"dws-loadgen bench · {result.started}", title, sub),
-        verdict_list(marks),
+        verdict_list(verdict(result)),
         _chart(result),
-        section("Results", html_table(_rows(result)), "Spread is (largest − smallest) / median."),
+        section("Results", figures, "Spread is (largest − smallest) / median."),
         section(f"CPU seconds {CPU_UNIT}", html_table(cpu), "Medians, by process.") if len(cpu) > 1 else "",
         repeat(
             [
@@ -42,15 +39,11 @@ def to_html(result: Result) -> str:
     return html_page.page(title, "".join(parts))
 
 
-def _kind(one: Outcome) -> str:
-    return "warn" if one.mark == MISSED and one.aim else _KINDS[one.mark]
-
-
 def _chart(result: Result) -> str:
     """Each ratio as a share of what is wanted: half a bar is just enough, for `at most` no more than half."""
     rows = [
         Bar(one.title, one.ratio / one.wanted, f"{one.ratio:.2f} · {one.mark} {one.wanted:g}",
-            "fail" if _kind(one) == "bad" else "s2" if one.at_most else "s1")
+            "fail" if kind_of(one) == "bad" else "s2" if one.at_most else "s1")
         for one in result.outcomes
         if one.ratio is not None and one.wanted
     ]  # fmt: skip
@@ -61,15 +54,3 @@ def _chart(result: Result) -> str:
         "the midpoint or, where lower is better, stay below it."
     )
     return figure("Ratios", caption, bars("Ratios relative to their targets", rows, _FULL))
-
-
-def _rows(result: Result) -> list[tuple[str, ...]]:
-    rows: list[tuple[str, ...]] = [("", "median", "spread", "rounds")]
-    for one in result.series:
-        rate = typical(one)
-        if rate is None:
-            rows.append((one.title, one.problem or "not measured", "", ""))
-        else:
-            said = figure_text(rate, one.unit)
-            rows.append((one.title, said, f"{spread(one.rates):.0%}", f"{len(one.rates)}"))
-    return rows

@@ -6,10 +6,11 @@ What lives here: words and columns. What must not: figures (figures), HTML (html
 from statistics import median
 from typing import Final
 
-from loadgen.bench.figures import Outcome, Result, Series, notes, spread, typical
-from loadgen.reports.text import table
+from loadgen.bench.figures import MET, MISSED, TOLD, UNKNOWN, Outcome, Result, notes, spread, typical
+from loadgen.reports.text import Mark, table, verdict_text
 
-CPU_UNIT: Final = "per million pages, names or requests, or per GB"
+CPU_UNIT: Final = "per million requests"
+_KINDS: Final = {MET: "ok", MISSED: "bad", UNKNOWN: "warn", TOLD: "note"}
 
 
 def to_text(result: Result) -> str:
@@ -19,21 +20,31 @@ def to_text(result: Result) -> str:
         f"{machine.load_before:.2f} before, {machine.load_after:.2f} after"
         + (f"; data on {machine.storage}" if machine.storage else ""),
         f"{result.rounds} rounds of {result.seconds:g} s each, one server at a time; values are medians, "
-        "and ± is (largest − smallest) / median",
+        "and spread is (largest − smallest) / median",
         "; ".join(f"{name} {version}" for name, version in result.versions.items()),
         "",
+        table(result_rows(result), left=(0, 4)),
+        "",
     ]
-    lines += [_row(one) for one in result.series] + [""]
     cpu = cpu_rows(result)
     if len(cpu) > 1:
         lines += [f"CPU seconds {CPU_UNIT}, by process:", table(cpu), ""]
-    lines += [outcome_line(one, result.believed) for one in result.outcomes]
+    return "\n".join([*lines, verdict_text(verdict(result))])
+
+
+def verdict(result: Result) -> list[Mark]:
+    """Return the outcome of each goal, and then the reasons to doubt the figures."""
+    marks = [(kind_of(one), _outcome_line(one, result.believed)) for one in result.outcomes]
     if not result.believed:
-        lines += ["", "UNRELIABLE RESULTS, so there is no verdict:"]
-    return "\n".join([*lines, *(f"note: {text}" for text in notes(result))])
+        marks.append(("warn", "UNRELIABLE RESULTS, so there is no verdict."))
+    return marks + [("warn", text) for text in notes(result)]
 
 
-def outcome_line(one: Outcome, believed: bool = True) -> str:
+def kind_of(one: Outcome) -> str:
+    return "warn" if one.mark == MISSED and one.aim else _KINDS[one.mark]
+
+
+def _outcome_line(one: Outcome, believed: bool) -> str:
     said = "not measured" if one.ratio is None else f"{one.ratio:.2f}"
     if one.ratio is None and not believed:
         said = "withheld"
@@ -45,23 +56,26 @@ def outcome_line(one: Outcome, believed: bool = True) -> str:
         verb = "optional target" if one.aim else "target"
         wanted = f" ({verb}: {one.wanted:g} or {'less' if one.at_most else 'more'})"
     flag = "  [unreliable]" if one.ratio is not None and not believed else ""
-    return f"{one.mark} {one.title}: {said}{wanted}{flag}"
+    return f"{one.title}: {said}{wanted}{flag}"
 
 
 def figure_text(value: float, unit: str) -> str:
     """With as many digits as the size of the figure deserves."""
-    if unit == "µs":
-        return f"{value:,.0f} µs"
     if unit == "bytes/s":
         return f"{value / 1e6:,.0f} MB/s"
     return f"{value:,.0f} {unit}" if value >= 100 else f"{value:,.3g} {unit}"
 
 
-def _row(series: Series) -> str:
-    rate = typical(series)
-    if rate is None:
-        return f"  {series.title:<52} {series.problem or 'not measured'}"
-    return f"  {series.title:<52} {figure_text(rate, series.unit):>20} ±{spread(series.rates):.0%}"
+def result_rows(result: Result) -> list[tuple[str, ...]]:
+    """Return a heading, and a row for each series."""
+    rows: list[tuple[str, ...]] = [("", "median", "spread", "rounds", "")]
+    for one in result.series:
+        if (rate := typical(one)) is None:
+            rows.append((one.title, "", "", "", one.problem or "not measured"))
+        else:
+            figures = figure_text(rate, one.unit), f"{spread(one.rates):.0%}", f"{len(one.rates)}"
+            rows.append((one.title, *figures, ""))
+    return rows
 
 
 def cpu_rows(result: Result) -> list[tuple[str, ...]]:
@@ -70,8 +84,7 @@ def cpu_rows(result: Result) -> list[tuple[str, ...]]:
     names = list(dict.fromkeys(name for one in known for name in one.cpu))
     rows: list[tuple[str, ...]] = [("", *names, "total")]
     for one in known:
-        scale = 1e3 if one.unit == "bytes/s" else 1.0
-        used = {name: scale * median(values) for name, values in one.cpu.items() if values}
+        used = {name: median(values) for name, values in one.cpu.items() if values}
         cells = [_seconds(used[name]) if name in used else "" for name in names]
         rows.append((one.title, *cells, _seconds(sum(used.values()))))
     return rows

@@ -9,9 +9,10 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
+from dws.primitives.plurals import counted
 from dws.protocol.limits import MIB
 from loadgen.drill.transfers import Transfer, transfers_text
-from loadgen.reports.text import counted, table
+from loadgen.reports.text import table
 
 SCHEMA: Final = 1
 _NOT: Final = -1.0

@@ -3,11 +3,13 @@
 What lives here: sentences and tables. What must not: figures that are not in the summary, files, output.
 """
 
-from collections.abc import Iterable, Sequence
-from textwrap import wrap
+from collections.abc import Collection, Sequence
+from textwrap import indent, wrap
 from typing import Final
 
-from dws.cli.output import printable
+from dws.cli import output
+from dws.primitives.plurals import counted
+from dws.primitives.printable import printable
 from loadgen.measured import BookEntry, Drops, Failure
 from loadgen.reports.analysis import Availability, Hidden, NodeFigures, Rates, Summary, Use, hidden
 from loadgen.reports.doubt import waiters_of
@@ -227,10 +229,10 @@ def verdict_text(marks: Sequence[Mark]) -> str:
     return "\n".join(["Verdict:", *(f"  {SIGNS[kind]} {_wrapped(text)}" for kind, text in marks)])
 
 
-def _wrapped(text: str, indent: str = "    ", width: int = 94) -> str:
+def _wrapped(text: str, prefix: str = "    ", width: int = 94) -> str:
     """In lines of at most `width`, all but the first indented."""
     wrapped = [wrap(line, width, break_long_words=False, break_on_hyphens=False) for line in text.split("\n")]
-    return f"\n{indent}".join(line for lines in wrapped for line in lines)
+    return f"\n{prefix}".join(line for lines in wrapped for line in lines)
 
 
 # -- tables -----------------------------------------------------------------------------------
@@ -389,18 +391,10 @@ def book_table(book: Sequence[BookEntry]) -> str:
     return f"Server statistics for the current period:\n{table(rows, left=(0, 4))}"
 
 
-def table(rows: Sequence[Sequence[str]], left: Iterable[int] = (0,)) -> str:
+def table(rows: Sequence[Sequence[str]], left: Collection[int] = (0,)) -> str:
     """Rows of cells in columns, to the right but for those in `left`; the first row is the heading."""
-    lefts = set(left)
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    return "\n".join(
-        "  "
-        + "  ".join(
-            cell.ljust(width) if column in lefts else cell.rjust(width)
-            for column, (cell, width) in enumerate(zip(row, widths, strict=True))
-        ).rstrip()
-        for row in rows
-    )
+    headings = [cell if column in left else f">{cell}" for column, cell in enumerate(rows[0])]
+    return indent(output.table(headings, rows[1:]), "  ")
 
 
 def ms(time_s: float) -> str:
@@ -410,7 +404,3 @@ def ms(time_s: float) -> str:
 def shortened(name: str, most: int = 28) -> str:
     """The end of a name says more than its beginning."""
     return name if len(name) <= most else f"…{name[1 - most :]}"
-
-
-def counted(number: int, noun: str) -> str:
-    return f"{number:,} {noun}" if number == 1 else f"{number:,} {noun}s"

@@ -114,8 +114,8 @@ def test_text_report_lists_missing_peers_interruption_and_foreign_load() -> None
     told.interrupted = True
     told.missing.append("theirs")
     told.machine.busiest = ["cc1plus (17)"]
-    text = to_text(told)
-    assert "100 requests/s" in text and "±20%" in text
+    text = " ".join(to_text(told).split())
+    assert "the ours server 100 requests/s 20% 2" in text
     assert "missing: theirs" in text
     assert "interrupted after 5 complete rounds" in text
     assert "over 15% of the CPU before 2 of 3 rounds, peaking at 60%: cc1plus (17)" in text
@@ -163,6 +163,7 @@ def test_html_escapes_and_has_a_bar_for_each_ratio() -> None:
     made = to_html(told)
     assert "&lt;1&gt;" in made and "<1>" not in made
     assert "0.90 · ✓ 0.8" in made
+    assert "<b>✓</b>ours against theirs" in made, "the verdict has its sign once"
 
 
 def test_cpu_table_shows_the_median_of_each_process() -> None:

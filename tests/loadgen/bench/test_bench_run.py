@@ -81,4 +81,4 @@ def test_a_missing_program_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     with running(*small(tmp_path, "--only", "large-files")) as process:
         out, _ = process.communicate(timeout=60)
     assert process.returncode == 4
-    assert "note: missing: s5cmd (conda-forge package s5cmd)" in out
+    assert "! missing: s5cmd (conda-forge package s5cmd)" in out
