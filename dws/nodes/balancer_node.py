@@ -79,8 +79,8 @@ from patterns.zeromq.sockets import is_readable, make_context, make_socket
 if TYPE_CHECKING:
     from dws.nodes.backup_launcher import BackupLauncher
     from dws.nodes.recording import RecordSettings
-    from dws.nodes.watcher_launcher import WatcherLauncher
     from dws.recording.recorder import Recorder
+    from dws.runtime.processes import RestartableChild
 
 _log = logging.getLogger("dws.balancer")
 
@@ -230,7 +230,7 @@ class BalancerNode:
         self._links: dict[int, _Link] = {}
         self._keeper = FrontEndKeeper(settings.data, self.front, self._calls, time.monotonic())
         self._backups: BackupLauncher | None = None
-        self._watcher: WatcherLauncher | None = None
+        self._watcher: RestartableChild | None = None
         self._sharing: CatalogSharing | None = None
         self._scrubber: CatalogScrubber | None = None
         self._log = make_log(self._context, self.handle, used, self.endpoint)
@@ -348,7 +348,7 @@ class BalancerNode:
             if self._backups is not None:
                 self._backups.close()
             if self._watcher is not None:
-                self._watcher.close()
+                self._watcher.wait(0.0)
             if self._working is not None:
                 self._working.close()
             for number in list(self._links):
@@ -458,7 +458,7 @@ class BalancerNode:
             for link in self._links.values():
                 link.dialer.follow()
             self._poll_backups(now)
-            self._poll_watcher(now)
+            self._poll_watcher()
             self.on_tick(now)
         if self._working is not None:
             self._working.on_round(now)
@@ -480,19 +480,19 @@ class BalancerNode:
         if self._backups is not None:
             self._backups.poll(self.machine.catalog, self.cluster, now)
 
-    def _poll_watcher(self, now: float) -> None:
+    def _poll_watcher(self) -> None:
         """Have alerts sent while leading a cluster with receivers, unless a host's agent does that."""
         if (own := self._settings).directives or not isinstance(self.machine, Balancer):
             return
         if any(page and page.packed_extra for page in map(self.machine.catalog.current.get, RECEIVER_PAGES)):
             if self._watcher is None:
-                from dws.nodes.watcher_launcher import WatcherLauncher, WatcherSettings
+                from dws.nodes.watcher_launcher import WatcherSettings, watcher_process
 
                 settings = WatcherSettings(self.cluster, own.name, self._local_endpoint, own.keys)
-                self._watcher = WatcherLauncher(settings)
-            self._watcher.poll(now)
+                self._watcher = watcher_process(settings)
+            self._watcher.tend(_log.warning)
         elif self._watcher is not None:
-            self._watcher.close()
+            self._watcher.wait(0.0)
 
     @property
     def _local_endpoint(self) -> str:

@@ -8,6 +8,7 @@ tabs and bookmarks keep working after a restart.
 import logging
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -15,12 +16,10 @@ from msgspec import Struct
 
 from dws.runtime.child_command import child_command
 from dws.runtime.endpoints import announced_endpoint
-from dws.runtime.processes import AUTO_CACHE_BYTES, AccessLogSettings, Backoff, ChildProcess, restart_text
+from dws.runtime.processes import AUTO_CACHE_BYTES, AccessLogSettings, Backoff, ChildProcess, RestartableChild
 
 _log = logging.getLogger("dws.http.endpoint")
 
-_BACKOFF_FIRST_S: Final = 0.5
-_BACKOFF_MOST_S: Final = 30.0
 _STOP_S: Final = 3.0
 #: The endpoint's subdirectory in the web server's data directory.
 HTTP_DIRECTORY: Final = "http"
@@ -65,61 +64,39 @@ class EndpointProcess:
         self, settings: EndpointProcessSettings, on_change: Callable[[str], None], on_end: Callable[[], None]
     ) -> None:
         self._settings = settings
+        self._directory = settings.data / HTTP_DIRECTORY
         self._on_change = on_change
         self._on_end = on_end
         self._url = ""
-        self._backoff = Backoff(_BACKOFF_FIRST_S, _BACKOFF_MOST_S)
-        self._process: ChildProcess | None = None
-        self._start_at: float | None = None
+        spawn = partial(ChildProcess, child_command("http", settings))
+        self._child = RestartableChild("the HTTP endpoint", spawn, Backoff(0.5, 30.0))
         self._read_expiry_at = 0.0
         self.certificate: dict[str, int] = {}
         """The TLS certificate's expiry time, for the web server's statistics; empty without HTTPS."""
 
     def start(self) -> None:
-        try:
-            self._process = ChildProcess(child_command("http", self._settings))
-        except OSError as error:
-            _log.error("the HTTP endpoint cannot be started: %s", error)
-            self._start_at = time.monotonic() + self._backoff.after(0.0)
-        else:
-            self._start_at = None
+        self._child.start_if_due(_log.error)
 
     def watch(self, now: float) -> None:
         """Check the process, and restart it if it has exited. Call this a few times per second."""
-        process = self._process
-        if process is None:
-            if self._start_at is not None and now >= self._start_at:
-                self.start()
-            return
-        code = process.poll()
-        if code is None:
-            directory = self._settings.data / HTTP_DIRECTORY
-            if not self._url and (url := announced_endpoint(directory, process.pid)):
-                self._url = url
-                self._on_change(url)
-            if self._url and self._settings.http.tls_cert and now >= self._read_expiry_at:
-                self._read_expiry_at = now + _READ_EXPIRY_EVERY_S
-                self._read_expiry()
-            return
-        self._process = None
-        process.finish()
-        self._url = ""
-        pause_s = self._backoff.after(now - process.started_at)
-        self._start_at = now + pause_s
-        _log.error("the HTTP endpoint exited with status %d; %s", code, restart_text(pause_s))
-        self._on_end()
-        self._on_change("")
+        if self._child.tend(_log.error):
+            self._url = ""
+            self._on_end()
+            self._on_change("")
+        elif not self._url and (url := announced_endpoint(self._directory, self._child.pid)):
+            self._url = url
+            self._on_change(url)
+        if self._url and self._settings.http.tls_cert and now >= self._read_expiry_at:
+            self._read_expiry_at = now + _READ_EXPIRY_EVERY_S
+            self._read_expiry()
 
     def stop(self) -> None:
         """Terminate the process, and kill it if it does not exit in time."""
-        process, self._process, self._start_at = self._process, None, None
-        if process is not None:
-            process.terminate()
-            process.finish(time.monotonic() + _STOP_S)
+        self._child.terminate()
+        self._child.wait(time.monotonic() + _STOP_S)
 
     def _read_expiry(self) -> None:
         try:
-            path = self._settings.data / HTTP_DIRECTORY / CERTIFICATE_END_FILE
-            self.certificate["end s"] = int(path.read_text("ascii"))
+            self.certificate["end s"] = int((self._directory / CERTIFICATE_END_FILE).read_text("ascii"))
         except (OSError, ValueError):
             self.certificate.clear()

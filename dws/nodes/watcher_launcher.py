@@ -1,15 +1,13 @@
-"""Keeps the process that sends alerts running beside a leading balancer. On a host, the agent sends them."""
+"""The process that sends alerts beside a leading balancer. On a host, the agent sends them."""
 
-import logging
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 from msgspec import Struct
 
 from dws.runtime.child_command import child_command
-from dws.runtime.processes import ChildProcess
-
-_log = logging.getLogger("dws.alerts")
+from dws.runtime.processes import Backoff, ChildProcess, RestartableChild
 
 _RESTART_S: Final = 10.0
 
@@ -23,24 +21,6 @@ class WatcherSettings(Struct, frozen=True):
     keys: Path | None
 
 
-class WatcherLauncher:
-    def __init__(self, settings: WatcherSettings) -> None:
-        self._command = child_command("alert-watcher", settings)
-        self._process: ChildProcess | None = None
-        self._start_at = 0.0
-
-    def poll(self, now: float) -> None:
-        if self._process is not None and (code := self._process.poll()) is not None:
-            _log.warning("the process that sends alerts exited with code %d, and will be restarted", code)
-            self.close()
-        if self._process is None and now >= self._start_at:
-            self._start_at = now + _RESTART_S
-            try:
-                self._process = ChildProcess(self._command)
-            except OSError as error:
-                _log.error("cannot start the process that sends alerts: %s", error)
-
-    def close(self) -> None:
-        if self._process is not None:
-            self._process.finish()
-            self._process = None
+def watcher_process(settings: WatcherSettings) -> RestartableChild:
+    spawn = partial(ChildProcess, child_command("alert-watcher", settings))
+    return RestartableChild("the process that sends alerts", spawn, Backoff(_RESTART_S, _RESTART_S))

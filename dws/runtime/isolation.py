@@ -7,13 +7,13 @@ import inspect
 import logging
 import os
 import signal
-import subprocess
 import sys
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from pkgutil import resolve_name
+from subprocess import PIPE
 from typing import IO, Final, ParamSpec, TypeVar, cast, get_type_hints
 
 import msgspec
@@ -66,21 +66,11 @@ class IsolatedProcess:
 
     def __init__(self) -> None:
         # Imported here, because loading ZeroMQ would slow down the start of every child.
-        from dws.runtime.processes import node_environment
+        from dws.runtime.processes import ChildProcess
 
-        theirs, self._lifeline = os.pipe()
         level = logging.getLevelName(logging.getLogger().getEffectiveLevel())
-        program = f"from {__name__} import serve_calls; serve_calls({theirs}, {level!r})"
-        try:
-            self._child = subprocess.Popen(
-                [sys.executable, "-P", "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE,
-                pass_fds=[theirs], start_new_session=True, env=node_environment(),
-            )  # fmt: skip
-        except BaseException:
-            os.close(self._lifeline)
-            raise
-        finally:
-            os.close(theirs)
+        program = f"import sys; from {__name__} import serve_calls; serve_calls(int(sys.argv[-1]), {level!r})"
+        self._child = ChildProcess([sys.executable, "-P", "-c", program], stdin=PIPE, stdout=PIPE)
 
     def call(
         self, function: Callable[_Arguments, _Result], *arguments: _Arguments.args,
@@ -108,10 +98,9 @@ class IsolatedProcess:
         self._child.kill()
 
     def close(self) -> None:
-        os.close(self._lifeline)
         # Closing the pipe flushes any unsent request, which fails if the child is dead.
         with suppress(BrokenPipeError), self._child:
-            self.kill()
+            self._child.finish()
 
 
 def report_progress() -> None:

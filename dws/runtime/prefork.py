@@ -4,9 +4,10 @@ import logging
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Final
 
-from dws.runtime.processes import Backoff, ChildProcess, restart_text
+from dws.runtime.processes import Backoff, ChildProcess, Process, RestartableChild
 from patterns.zeromq import interrupts
 
 _POLL_INTERVAL_S: Final = 0.1
@@ -18,60 +19,46 @@ DRAIN_S: Final = 3600.0
 _USAGE_EXIT_CODE: Final = 2
 
 
-class WorkerSlot:
+class WorkerSlot(RestartableChild):
     """A slot that keeps one worker process running. Each worker inherits the `inherited` file descriptors."""
 
     def __init__(
         self, command: Sequence[str], name: str, log: logging.Logger, inherited: Sequence[int] = ()
     ) -> None:
-        self._command = command
-        self._name = name
+        spawn = partial(ChildProcess, command, inherited, {"PYTHONUNBUFFERED": "1"})
+        super().__init__(name, spawn, Backoff(0.5, 30.0))
         self._log = log
-        self._inherited = inherited
-        self._backoff = Backoff(0.5, 30.0)
-        self._start_at = 0.0
         self._starts = 0
-        self._process: ChildProcess | None = None
-        self._old: list[ChildProcess] = []
+        self._old: list[Process] = []
         """Replaced workers that are finishing their requests."""
 
     def start(self) -> None:
-        self._process = ChildProcess(self._command, self._inherited, {"PYTHONUNBUFFERED": "1"})
+        super().start()
         self._starts += 1
 
-    def look(self, now: float) -> int | None:
-        """Restart the worker if it has exited. If its first start failed with a usage error, return that exit
+    def look(self) -> int:
+        """Restart the worker if it has exited, and return 0. If its first run had a usage error, return that
         code instead. Later usage errors are retried: the worker may have read a half-written file."""
-        for old in list(self._old):
-            if old.poll() is not None:
-                self._old.remove(old)
-                old.finish()
-        if self._process is None:
-            if now >= self._start_at:
-                self.start()
-            return None
-        code = self._process.poll()
-        if code is None:
-            return None
-        process, self._process = self._process, None
-        process.finish()
-        if code == _USAGE_EXIT_CODE and self._starts == 1:
+        for old in [each for each in self._old if each.poll() is not None]:
+            self._old.remove(old)
+            old.finish()
+        if (code := self.exit_code()) is None:
+            self.start_if_due(self._log.error)
+        elif code == _USAGE_EXIT_CODE and self._starts == 1:
+            self.wait(0.0)
             return code
-        pause_s = self._backoff.after(now - process.started_at)
-        self._start_at = now + pause_s
-        self._log.error("%s exited with status %d; %s", self._name, code, restart_text(pause_s))
-        return None
+        else:
+            self.notice_exit(self._log.error)
+        return 0
 
     def replace(self) -> None:
         """Start a new worker, and let the current one exit once it has finished its requests."""
-        if self._process is not None:
-            self._process.terminate()
-            self._old.append(self._process)
-            self._process = None
-        self.start()
+        self.terminate()
+        self._old, self._process, self._start_at = self.processes, None, 0.0
+        self.start_if_due(self._log.error)
 
     @property
-    def processes(self) -> list[ChildProcess]:
+    def processes(self) -> list[Process]:
         return [process for process in (self._process, *self._old) if process is not None]
 
 
@@ -84,9 +71,7 @@ def supervise_slots(slots: Sequence[WorkerSlot], drain_s: float = 0.0) -> Iterat
     """
 
     def look() -> int:
-        if interrupts.wait(_POLL_INTERVAL_S):
-            return 0
-        return max(slot.look(time.monotonic()) or 0 for slot in slots)
+        return 0 if interrupts.wait(_POLL_INTERVAL_S) else max(slot.look() for slot in slots)
 
     with interrupts.noted(drain_s + _STOP_TIMEOUT_S + 5.0):
         try:

@@ -1,7 +1,7 @@
-"""Running a node as a child process, with restart backoff and log rotation.
+"""Child processes, their restarts with backoff, and the log files of nodes.
 
-Each node runs in its own Unix session, so Ctrl-C reaches only the supervisor. The node watches a pipe (the
-lifeline) and exits when the supervisor dies.
+Each child runs in its own Unix session, so Ctrl-C reaches only its parent. The child watches a pipe (the
+lifeline), and is killed when its parent dies.
 """
 
 import os
@@ -11,14 +11,15 @@ import subprocess
 import sys
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from math import inf
 from pathlib import Path
 from typing import IO, Final, Protocol
 
 from msgspec import Struct
 
 import dws
-from dws.errors import ConfigError
+from dws.errors import ConfigError, DwsError
 from dws.runtime.endpoints import announced_endpoint, withdraw
 from dws.runtime.variables import is_setting
 
@@ -31,8 +32,6 @@ _TAIL_BYTES: Final = 16 << 10
 
 #: A process that ran for this long is not in a crash loop, so it is restarted without delay.
 STEADY_S: Final = 10.0
-#: The restart delay of a process that could not even be created.
-_AFTER_FAILED_START_S: Final = 1.0
 
 
 class Backoff:
@@ -85,13 +84,22 @@ def tls_flags(cert: Path | None, key: Path | None) -> list[str]:
     return [*(["--tls-cert", str(cert)] if cert else []), *(["--tls-key", str(key)] if key else [])]
 
 
-def restart_text(delay_s: float) -> str:
-    """Return the log phrase that says when a process will be restarted."""
+def signal_name(number: int) -> str:
+    return next((each.name for each in signal.Signals if each == number), f"signal {number}")
+
+
+def exit_text(code: int) -> str:
+    return f"was killed by {signal_name(-code)}" if code < 0 else f"exited with status {code}"
+
+
+def _restart_text(delay_s: float) -> str:
+    if delay_s == inf:
+        return "not restarting it"
     return f"restarting it in {delay_s:g} s" if delay_s else "restarting it"
 
 
 class Process(Protocol):
-    """A running node. `lifeline` is the supervisor's end of the pipe whose closing kills it."""
+    """A running child. `lifeline` is the parent's end of the pipe whose closing kills it."""
 
     pid: int
     lifeline: int
@@ -108,16 +116,17 @@ class Process(Protocol):
 
 
 class ChildProcess(subprocess.Popen[bytes]):
-    """One run of a `dws serve` command, in its own session and with a lifeline. Call `finish` once."""
+    """One run of a command that accepts `--lifeline FD`, in its own session. Call `finish` once."""
 
     def __init__(
         self, command: Sequence[str], inherited: Sequence[int] = (), variables: Mapping[str, str] = {},
-        stdout: IO[bytes] | None = None, stderr: IO[bytes] | None = None,
+        stdout: IO[bytes] | int | None = None, stderr: IO[bytes] | int | None = None,
+        stdin: IO[bytes] | int = subprocess.DEVNULL,
     ) -> None:  # fmt: skip
         read, self.lifeline = os.pipe()
         try:
             super().__init__(
-                [*command, "--lifeline", str(read)], stdin=subprocess.DEVNULL, stdout=stdout, stderr=stderr,
+                [*command, "--lifeline", str(read)], stdin=stdin, stdout=stdout, stderr=stderr,
                 pass_fds=[read, *inherited], start_new_session=True, env={**node_environment(), **variables},
             )  # fmt: skip
         except BaseException:
@@ -125,7 +134,6 @@ class ChildProcess(subprocess.Popen[bytes]):
             raise
         finally:
             os.close(read)
-        self.started_at = time.monotonic()
 
     def terminate(self) -> None:
         """Send SIGTERM, and then SIGCONT so that a suspended process can handle it."""
@@ -145,41 +153,19 @@ class ChildProcess(subprocess.Popen[bytes]):
             os.close(self.lifeline)
 
 
-class RestartableProcess(ABC):
-    """The child process of one named node, across restarts. This class is not thread-safe."""
+class RestartableChild:
+    """A child process across its restarts. Its owner calls `tend` regularly, from one thread.
 
-    def __init__(self, name: str, role: str, arguments: Sequence[str], data: Path, backoff: Backoff) -> None:
-        """Prepare to run `dws serve` with `arguments`. `data` is the node's data directory."""
+    `spawn` starts one run. Without a `backoff`, the child is never restarted.
+    """
+
+    def __init__(self, name: str, spawn: Callable[[], ChildProcess], backoff: Backoff | None) -> None:
         self.name = name
-        self.role = role
-        self.arguments = list(arguments)
-        self.data = data
-        self.endpoint = ""
-        self.restart_at: float | None = None
-        self.has_predecessor = False
-        """True while the process that this one replaces still runs, and node.json belongs to that process."""
+        self._new_process = spawn
         self._backoff = backoff
         self._process: Process | None = None
         self._started_at = 0.0
-
-    @abstractmethod
-    def _spawn(self, command: Sequence[str]) -> ChildProcess:
-        """Start `command`, and direct its output."""
-
-    def unseen_output(self) -> str:
-        """Return the output that may explain a failure, unless the operator has already seen it."""
-        return ""
-
-    def start(self) -> None:
-        """Start the process, without waiting for it to bind its port and publish its endpoint."""
-        self.restart_at = time.monotonic() + _AFTER_FAILED_START_S
-        # Remove any stale node.json. The new process could get the same pid, for example in a container.
-        if not self.has_predecessor:
-            withdraw(self.data)
-        self._process = self._spawn([sys.executable, "-P", "-m", "dws", "serve", *self.arguments])
-        self._started_at = time.monotonic()
-        self.restart_at = None
-        self.endpoint = ""
+        self._start_at = 0.0
 
     @property
     def pid(self) -> int | None:
@@ -192,17 +178,44 @@ class RestartableProcess(ABC):
     def is_running(self) -> bool:
         return self._process is not None and self._process.poll() is None
 
-    def announced(self) -> bool:
-        """Return True once the current process has published its endpoint in node.json."""
-        self.endpoint = self.endpoint or announced_endpoint(self.data, self.pid)
-        return bool(self.endpoint)
+    def start(self) -> None:
+        """Start the process, without waiting for it to be ready. Raises OSError."""
+        self._started_at = time.monotonic()
+        self._process = self._new_process()
+
+    def tend(self, say: Callable[[str], None]) -> bool:
+        """Notice an exit and return True, or else start the process if it is due. `say` gets the failures."""
+        if not (has_exited := self.notice_exit(say)):
+            self.start_if_due(say)
+        return has_exited
+
+    def notice_exit(self, say: Callable[[str], None]) -> bool:
+        """If the process has exited, report that, schedule its restart, and return True."""
+        if (code := self.exit_code()) is None:
+            return False
+        text = f"{self.name} (pid {self.pid}) {exit_text(code)}"
+        say(f"{text}; {_restart_text(self.ended())}")
+        return True
+
+    def start_if_due(self, say: Callable[[str], None]) -> bool:
+        """If there is no process and its backoff has passed, start it. Return True if it has started."""
+        if self._process is not None or time.monotonic() < self._start_at:
+            return False
+        try:
+            self.start()
+        except (OSError, DwsError) as error:
+            say(f"{self.name} cannot be started: {error}; {_restart_text(self._back_off(0.0))}")
+        return self._process is not None
 
     def ended(self) -> float:
         """Record that the process has exited, and return the delay before its restart."""
         self.wait(0.0)
-        delay = self._backoff.after(time.monotonic() - self._started_at)
-        self.restart_at = time.monotonic() + delay
-        return delay
+        return self._back_off(time.monotonic() - self._started_at)
+
+    def _back_off(self, up_s: float) -> float:
+        delay_s = self._backoff.after(up_s) if self._backoff else inf
+        self._start_at = time.monotonic() + delay_s
+        return delay_s
 
     def signal(self, number: int) -> None:
         if self._process is not None:
@@ -220,15 +233,54 @@ class RestartableProcess(ABC):
     def wait(self, until: float) -> bool:
         """Wait for the process to exit, and return True. At `until`, kill it and return False. Killing a node
         is safe, because all acknowledged data is already fsynced."""
-        process, self._process, self.endpoint = self._process, None, ""
+        process, self._process = self._process, None
         return process is None or process.finish(until)
+
+
+class RestartableProcess(RestartableChild, ABC):
+    """A node, which runs `dws serve` with `arguments` and publishes its endpoint in the directory `data`."""
+
+    def __init__(
+        self, name: str, role: str, arguments: Sequence[str], data: Path, backoff: Backoff | None
+    ) -> None:
+        super().__init__(name, self._serve, backoff)
+        self.role = role
+        self.arguments = list(arguments)
+        self.data = data
+        self.endpoint = ""
+        self.has_predecessor = False
+        """True while the process that this one replaces still runs, and node.json belongs to that process."""
+
+    @abstractmethod
+    def _spawn(self, command: Sequence[str]) -> ChildProcess:
+        """Start `command`, and direct its output."""
+
+    def unseen_output(self) -> str:
+        """Return the output that may explain a failure, unless the operator has already seen it."""
+        return ""
+
+    def _serve(self) -> ChildProcess:
+        # Remove any stale node.json. The new process could get the same pid, for example in a container.
+        if not self.has_predecessor:
+            withdraw(self.data)
+        self.endpoint = ""
+        return self._spawn([sys.executable, "-P", "-m", "dws", "serve", *self.arguments])
+
+    def announced(self) -> bool:
+        """Return True once the current process has published its endpoint in node.json."""
+        self.endpoint = self.endpoint or announced_endpoint(self.data, self.pid)
+        return bool(self.endpoint)
+
+    def wait(self, until: float) -> bool:
+        self.endpoint = ""
+        return super().wait(until)
 
 
 class NodeProcess(RestartableProcess):
     """A node whose output is appended to a log file, so that the file can be truncated."""
 
     def __init__(
-        self, name: str, role: str, arguments: Sequence[str], data: Path, log: Path, backoff: Backoff
+        self, name: str, role: str, arguments: Sequence[str], data: Path, log: Path, backoff: Backoff | None
     ) -> None:
         super().__init__(name, role, arguments, data, backoff)
         self.log = log

@@ -6,14 +6,16 @@ members stop last, one at a time, so that each etcd leader can hand over to a ru
 """
 
 import fcntl
-import signal
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import IO, Final, Generic, TypeVar
 
+from msgspec import Struct
+
 from dws.errors import Refused
-from dws.runtime.processes import RestartableProcess, restart_text
+from dws.runtime.processes import RestartableProcess
+from dws.runtime.processes import signal_name as signal_name  # noqa: PLC0414
 from patterns.zeromq import interrupts
 
 BALANCER: Final = "balancer"
@@ -32,6 +34,15 @@ _STOP_WITHIN_S: Final = 10.0
 _Node = TypeVar("_Node", bound=RestartableProcess)
 
 
+class NodeCommand(Struct, frozen=True):
+    """A node that should run, with its data directory and its arguments for `dws serve`."""
+
+    role: str
+    name: str
+    data: Path
+    arguments: tuple[str, ...]
+
+
 def lock_directory(data: Path, remedy: str = "stop it, or choose another directory") -> IO[str]:
     """Create `data`, and exclude other supervisors from it until the returned file is closed."""
     data.mkdir(parents=True, exist_ok=True)
@@ -44,25 +55,13 @@ def lock_directory(data: Path, remedy: str = "stop it, or choose another directo
     return file
 
 
-def signal_name(number: int) -> str:
-    return next((each.name for each in signal.Signals if each == number), f"signal {number}")
-
-
-def exit_text(code: int | None) -> str:
-    if code is not None and code < 0:
-        return f"was killed by {signal_name(-code)}"
-    return f"exited with status {code}"
-
-
 class NodeGroup(Generic[_Node]):
     """Running nodes. `say` gets status lines, in which `address` names a node's endpoint. Not thread-safe."""
 
     def __init__(
-        self, say: Callable[[str], None], *, restarts: bool = True,
-        address: Callable[[_Node], str] = lambda node: node.endpoint,
-    ) -> None:  # fmt: skip
+        self, say: Callable[[str], None], address: Callable[[_Node], str] = lambda node: node.endpoint
+    ) -> None:
         self._say = say
-        self._restarts = restarts
         self._address = address
         self._nodes: list[_Node] = []
         self._down: set[_Node] = set()
@@ -81,29 +80,17 @@ class NodeGroup(Generic[_Node]):
     def tend(self, node: _Node, exit_code: int | None) -> bool:
         """Handle the exit or the restart of one node. Return True if its state has changed."""
         if exit_code is not None:
-            self._note_exit(node, exit_code)
-        elif self._is_due(node):
-            node.start()
+            was_up = bool(node.endpoint)
+            node.notice_exit(self._say)
+            self._down.add(node)
+            if (not was_up or exit_code > 0) and (output := node.unseen_output()):
+                self._say(output)
         elif node in self._down and node.announced():
             self._down.discard(node)
             self._say(f"{node.name} is back, pid {node.pid}, {self._address(node)}")
         else:
-            return False
+            return not interrupts.is_ending() and node.start_if_due(self._say)
         return True
-
-    def _is_due(self, node: _Node) -> bool:
-        if not self._restarts or node.restart_at is None or interrupts.is_ending():
-            return False
-        return time.monotonic() >= node.restart_at
-
-    def _note_exit(self, node: _Node, code: int) -> None:
-        pid, was_up = node.pid, bool(node.endpoint)
-        delay = node.ended()
-        self._down.add(node)
-        again = restart_text(delay) if self._restarts else "not restarting it"
-        self._say(f"{node.name} (pid {pid}) {exit_text(code)}; {again}")
-        if (not was_up or code > 0) and (output := node.unseen_output()):
-            self._say(output)
 
     def forget(self, nodes: Sequence[_Node]) -> None:
         """Stop watching and restarting these nodes."""

@@ -11,9 +11,8 @@ from msgspec import Struct
 
 from dws.errors import ConfigError, DwsError
 from dws.protocol.addresses import host_error, is_wildcard
-from dws.protocol.config import REDIRECT, Config
-from dws.runtime.processes import AccessLogSettings
-from dws.settings.declarations import CLUSTER, as_text, declared_for, flags_for, uses_cluster_certificates
+from dws.protocol.config import Config
+from dws.settings.declarations import as_text, uses_cluster_certificates
 from patterns.address import bracketed, is_ipv6
 from patterns.zeromq.resolver import bind_address
 
@@ -45,13 +44,12 @@ class ClusterOptions(Struct, frozen=True, kw_only=True):
         record: A directory in which the balancer and the web servers record their events.
         keys: The cluster's key file, created if it is missing. With None, the one in `data` is used, if any.
         node_settings: Values of declared settings by field name, passed to each node that has the setting.
-            They override the shorthand fields, such as `http_mode`, `listings` and `log_level`.
     """
 
     data: Path
     webservers: int = 4
     balancers: int = 1
-    places: tuple[str, ...] = ()
+    places: tuple[str, ...] = ("",)
     host: str = "127.0.0.1"
     advertise: str = ""
     port: int = 5600
@@ -59,27 +57,12 @@ class ClusterOptions(Struct, frozen=True, kw_only=True):
     http_port: int | None = None
     s3_port: int | None = None
     console_port: int | None = None
-    http_mode: str = REDIRECT
-    listings: bool = False
-    public_urls: tuple[str, ...] = ()
-    sites: dict[str, str] = {}
-    max_stale_s: float = 0.0
-    tls_cert: Path | None = None
-    tls_key: Path | None = None
-    access_log: AccessLogSettings = AccessLogSettings()
     config: Config = Config()
     site: Path | None = None
     rebuild: bool = False
     record: Path | None = None
     keys: Path | None = None
     restart: bool = True
-    restart_first_s: float = 3.0
-    restart_most_s: float = 60.0
-    s3_hosts: tuple[str, ...] = ()
-    s3_domains: tuple[str, ...] = ()
-    s3_region: str = ""
-    start_timeout_s: float = 120.0
-    log_level: str = "info"
     node_settings: dict[str, object] = {}
 
     @property
@@ -97,8 +80,7 @@ class ClusterOptions(Struct, frozen=True, kw_only=True):
     @property
     def has_only_cluster_certificates(self) -> bool:
         """True if the gateways serve HTTPS with the cluster's certificates and no certificate file."""
-        settings = self.node_settings
-        return uses_cluster_certificates(settings) and not settings.get("tls_cert", self.tls_cert)
+        return uses_cluster_certificates(self.node_settings) and not self.node_settings.get("tls_cert")
 
     @property
     def has_http_endpoints(self) -> bool:
@@ -127,8 +109,8 @@ def check(options: ClusterOptions) -> None:
     if not 0 <= options.port <= last_port:
         raise ConfigError(f"invalid port {options.port}: use 1 to {last_port}, or 0 to pick free ports")
     _check_webserver_ports(options)
-    if options.http_port is not None:
-        _check_http(options.http_port)
+    if not 0 <= (options.http_port or 0) <= 65_535:
+        raise ConfigError(f"invalid HTTP port {options.http_port}: use 1 to 65535, or 0 to pick a free one")
     for host in (options.host, options.advertise):
         if reason := host_error(host):
             raise ConfigError(reason)
@@ -148,11 +130,6 @@ def check(options: ClusterOptions) -> None:
         raise ConfigError(f"--site: {options.site} is not a directory")
     if options.record is not None and options.record.exists() and not options.record.is_dir():
         raise ConfigError(f"--record: {options.record} is not a directory")
-    # Raise the nodes' error before any of them starts.
-    given = options.node_settings
-    has_site, has_host = bool(given.get("access_log_site")), bool(given.get("access_log_host"))
-    path, log_format = given.get("access_log", options.access_log.path), given.get("access_log_format")
-    AccessLogSettings(str(path), (), has_site, has_host, str(log_format or options.access_log.format))
 
 
 def check_announced(host: str) -> None:
@@ -186,11 +163,6 @@ def _check_webserver_ports(options: ClusterOptions) -> None:
     for port in ports:
         if port in others:
             raise ConfigError(f"{need}, but {others[port]} also uses port {port}")
-
-
-def _check_http(port: int) -> None:
-    if not 0 <= port <= 65_535:
-        raise ConfigError(f"invalid HTTP port {port}: use 1 to 65535, or 0 to pick a free one")
 
 
 def check_ports(options: ClusterOptions) -> None:
@@ -257,22 +229,6 @@ def number_of(name: str) -> int:
     """Return the number in a web server's name, such as 3 for `web-3`, or 0 for any other name."""
     match = re.fullmatch(r"web-([1-9]\d*)", name)
     return int(match[1]) if match else 0
-
-
-def node_flags(options: ClusterOptions, role: str, number: int = 1) -> list[str]:
-    """Return the command-line flags that pass the cluster's options to one node, such as web server `number`
-    for the web server `role`."""
-    values = {setting.field: getattr(options, setting.field, None) for setting in declared_for(CLUSTER)}
-    log, places = options.access_log, options.places
-    values |= {"mode": options.http_mode, "access_log": log.path, "trust_proxy": log.proxies}
-    values |= {"access_log_site": log.has_site, "access_log_host": log.has_host}
-    values |= {"access_log_format": log.format} | dict(options.node_settings)
-    started_before = {"s3": [options.http_port], "console": [options.http_port, options.s3_port]}
-    if any(port is not None for port in started_before.get(role, ())):
-        # Only the first gateway listens on the redirect port. It answers the others' ACME challenges too.
-        values["redirect_port"] = None
-    values["place"] = places[(number - 1) % len(places)] if places else None
-    return flags_for(role, values) + config_flags(options.config)
 
 
 def config_flags(config: Config) -> list[str]:

@@ -1,34 +1,26 @@
-"""A supervisor that runs a whole cluster on one host, with each node in its own process.
-
-    with Supervisor(ClusterOptions(data=Path("dws-data"), port=0)) as cluster:
-        with cluster.client() as client: ...
-        cluster.kill("web-2")
+"""The supervisor of `dws cluster run`, which runs a whole cluster on one host, with a process for each node.
 
 The data directory holds one folder per node (balancer/, gateway/, web-1/, etcd-1/ and so on), logs/, a lock
-file that excludes a second supervisor, and cluster.json while the cluster runs.
+file that excludes a second supervisor, and cluster.json while the cluster runs. `wanted.py` lists the nodes.
 
 A node that dies is restarted at once, then after 3 s, doubling up to 60 s. During startup only killed nodes
 are restarted, and a node that exits by itself aborts the startup.
 """
 
 import json
-import signal
 import threading
 import time
 from collections.abc import Callable, Sequence
-from operator import itemgetter
 from pathlib import Path
 from typing import IO, Any, Final, Self
 
 import msgspec
 from msgspec import Struct
 
-from dws.access.exposure import storing_stages
 from dws.auth.keys import ClusterKeys, admin_key
 from dws.errors import ConfigError, DwsError, Refused, TimedOut, TryAgain, Unreachable
-from dws.protocol.addresses import is_loopback
 from dws.protocol.messages import ALIVE, DRAINING, ServerStatus
-from dws.runtime.processes import STANDARD_OUTPUT, Backoff, NodeProcess
+from dws.runtime.processes import STANDARD_OUTPUT, Backoff, NodeProcess, exit_text
 from dws.sdk.client import Client, connect
 from dws.sdk.inputs.file_scan import PlannedFile, scan_tree
 from dws.stores.atomic_files import retire, write_atomic
@@ -43,39 +35,36 @@ from dws.supervisor.node_group import (
     GATEWAY,
     S3,
     WEBSERVER,
+    NodeCommand,
     NodeGroup,
-    exit_text,
     lock_directory,
 )
 from dws.supervisor.options import (
-    BALANCERS_APART,
     KEYS_FILE,
-    WEBSERVER_PORTS,
     ClusterOptions,
     address,
     balancer_name,
     check,
     check_ports,
     check_private,
-    node_flags,
     number_of,
     webservers_in,
 )
+from dws.supervisor.wanted import Situation, wanted_nodes
 from patterns.address import Address
 from patterns.zeromq import interrupts
 
 #: The healthy states: a web server that is in sync and serving, or a balancer that is leader or standby.
 _UP: Final = (ALIVE, DRAINING, "leading", "following")
 
-_LOOPBACK: Final = "127.0.0.1"
 _POLL_S: Final = 0.05
+_START_TIMEOUT_S: Final = 120.0
 #: The timeout of one request that checks whether a balancer has become the leader.
 _LEADER_CHECK_S: Final = 2.0
 #: The slowest expected rate at which a balancer without a saved replica map finds the pages of its catalog.
 _CATALOG_BYTES_S: Final = 2_000_000
 _STILL_WAITING_S: Final = 5.0
 _SITES_FILE: Final = "sites.json"
-_REBUILD: Final = "--rebuild"
 
 
 class NodeInfo(Struct, frozen=True):
@@ -94,25 +83,34 @@ class Supervisor:
         self.options = options
         self.review_site: Callable[[Sequence[PlannedFile]], object] = lambda files: None
         """A hook that is called with the files of the initial site before they are uploaded."""
-        self.endpoint = ""
-        """The balancers' endpoints, separated by commas."""
-        self.url = ""
-        """The HTTP gateway's base URL, or "" if there is no gateway."""
-        self.s3_url = ""
-        """The S3 gateway's base URL, or "" if there is no S3 gateway."""
-        self.console_url = ""
-        """The console's URL, or "" if there is no console."""
-        self.keys: Path | None = None
-        """The path of the cluster key file, or None if the cluster runs without authentication."""
+        self._situation = Situation(options=options, is_rebuilding=options.rebuild)
         self._say = say or (lambda line: None)
         self._lock_file: IO[str] | None = None
-        self._nodes = NodeGroup(self._say, restarts=options.restart, address=self._address)
+        self._nodes = NodeGroup(self._say, self._address)
         self._repairing: set[str] = set()
         """The balancers that exited during startup with a damaged catalog. One restart may repair it."""
         # Protects the node processes: the watcher thread starts and reaps them while callers kill and stop.
         self._nodes_lock = threading.RLock()
         self._watcher: threading.Thread | None = None
         self._stop_watching = threading.Event()
+
+    @property
+    def endpoint(self) -> str:
+        """The balancers' endpoints, separated by commas."""
+        return self._situation.balancers
+
+    @property
+    def url(self) -> str:
+        return self.url_of(GATEWAY)
+
+    @property
+    def keys(self) -> Path | None:
+        """The path of the cluster key file, or None if the cluster runs without authentication."""
+        return self._situation.keys
+
+    def url_of(self, role: str) -> str:
+        """Return the base URL of the gateway, the S3 gateway or the console, or "" if there is none."""
+        return self._situation.endpoints.get(role, "")
 
     def start(self) -> Self:
         """Start all nodes, and return when every web server is in sync. On any exception, all nodes are
@@ -129,12 +127,10 @@ class Supervisor:
             self._load_keys()
             if self.options.record is not None:
                 self.options.record.mkdir(parents=True, exist_ok=True)
-            self._start_balancers()
-            self._start_fronts()
-            self._start_webservers()
+            self._start_nodes()
             self.wait_until_alive(self._start_timeout_s, starting=True)
-            for node in self._balancers:
-                node.arguments = [each for each in node.arguments if each != _REBUILD]
+            self._situation.is_rebuilding = False
+            self._renew_arguments()
             # Write the file again, because a node may have been killed and restarted in the meantime.
             self._renew_cluster_file()
             self._watcher = threading.Thread(target=self._watch, name="supervisor")
@@ -151,7 +147,7 @@ class Supervisor:
         """The time limit for each step of a start, which grows with the catalog."""
         catalog = self.options.data / balancer_name(1) / CATALOG_NAME
         size_bytes = catalog.stat().st_size if catalog.exists() else 0
-        return self.options.start_timeout_s + size_bytes // _CATALOG_BYTES_S
+        return _START_TIMEOUT_S + size_bytes // _CATALOG_BYTES_S
 
     def _lock(self) -> None:
         self._lock_file = lock_directory(self.options.data)
@@ -159,11 +155,10 @@ class Supervisor:
 
     def _load_keys(self) -> None:
         own = self.options.data / KEYS_FILE
-        self.keys = self.options.keys or (own if own.exists() else None)
-        if self.keys is not None:
-            self.keys = self.keys.absolute()
+        if keys := self.options.keys or (own if own.exists() else None):
+            self._situation.keys = keys.absolute()
             # Validate the keys here, so that an error is reported once and not by every node.
-            ClusterKeys.load_or_make(self.keys)
+            ClusterKeys.load_or_make(self._situation.keys)
         check_private(self.options.config, self.keys)
 
     def client(self, **options: Any) -> Client:
@@ -182,36 +177,43 @@ class Supervisor:
                 f" {most} web servers, or choose another directory"
             )
 
-    @property
-    def _balancers(self) -> list[NodeProcess]:
-        return [node for node in self._nodes if node.role == BALANCER]
-
-    def _start_balancers(self) -> None:
-        options = self.options
+    def _start_nodes(self) -> None:
+        """Start the nodes one role after another, because the later ones need the earlier ones' addresses."""
         check_ports(self.options)
-        alone = options.balancers == 1
-        has_catalog = not alone and balancer_catalogs.last_ran_alone(options.data)
-        peers = self._leave_etcd() if alone else self._start_etcd(reset=has_catalog)
-        for number in range(options.balancers):
-            port = options.port and options.port + BALANCERS_APART * number
-            arguments = [BALANCER, "--bind", address(options.host), "--port", str(port)]
-            arguments += [_REBUILD] if options.rebuild else []
-            arguments += ["--peers", peers] if peers else []
-            name = balancer_name(number + 1)
-            if not alone:
-                arguments += ["--name", name, "--advertise", options.advertise or options.host]
-            node = self._start_node(name, BALANCER, arguments)
-            if has_catalog and number == 0:
-                self._await_lead(node)
-        for node in self._balancers:
-            self._pin_port(node)
-        self.endpoint = ",".join(map(self._address, self._balancers))
+        self._situation.bind = address(self.options.host)
+        has_catalog = self._choose_peers()
+        for role in (ETCD, BALANCER, GATEWAY, S3, CONSOLE, WEBSERVER):
+            for wanted in (each for each in wanted_nodes(self._situation) if each.role == role):
+                node = self._start_node(wanted)
+                if has_catalog and wanted.name == balancer_name(1):
+                    self._await_lead(node)
+            for node in self._nodes:
+                self._await_up(node)
+        self._renew_cluster_file()
+
+    def _choose_peers(self) -> bool:
+        """Prepare the catalogs and etcd for the number of balancers, which may have changed. Return True if
+        several balancers must start from the first one's catalog."""
+        data, situation = self.options.data, self._situation
+        if self.options.balancers == 1:
+            if etcd_members.exist_in(data):
+                situation.peers = NO_PEERS
+                if taken := balancer_catalogs.adopt_newest(data):
+                    self._say(
+                        f"{BALANCER} continues with the catalog of {taken}, which is newer than its own"
+                    )
+            return False
+        if has_catalog := balancer_catalogs.last_ran_alone(data):
+            balancer_catalogs.retire_other_catalogs(data)
+            etcd_members.forget(data)
+        situation.members = etcd_members.members_in(data, self.options.balancers)
+        situation.peers = etcd_members.peers_of(situation.members)
+        return has_catalog
 
     def _await_lead(self, node: NodeProcess) -> None:
         """Wait until this balancer is the leader. The first leader's page catalog initializes etcd, so a
         balancer with an empty catalog must not win the first election."""
-        self._await_announced(node)
-        self.endpoint = self._address(node)
+        self._await_up(node)
         deadline = time.monotonic() + self._start_timeout_s
         while True:
             self._check_starting()
@@ -223,87 +225,27 @@ class Supervisor:
                 if time.monotonic() > deadline:
                     raise
 
-    def _start_etcd(self, *, reset: bool) -> str:
-        """Start etcd and return the balancers' --peers value. With `reset`, delete etcd's data first."""
-        data = self.options.data
-        if reset:
-            balancer_catalogs.retire_other_catalogs(data)
-            etcd_members.forget(data)
-        members = etcd_members.members_in(data, self.options.balancers)
-        for member in members:
-            self._start_node(member.name, ETCD, etcd_members.flags_of(member, members))
-        return etcd_members.peers_of(members)
-
-    def _leave_etcd(self) -> str:
-        """Return a single balancer's --peers value: "" normally, or "none" if the cluster once had several
-        balancers. In that case, first give it the newest of their catalogs."""
-        if not etcd_members.exist_in(self.options.data):
-            return ""
-        if taken := balancer_catalogs.adopt_newest(self.options.data):
-            self._say(f"{BALANCER} continues with the page catalog of {taken}, which is newer than its own")
-        return NO_PEERS
-
-    def _start_fronts(self) -> None:
-        options = self.options
-        if options.http_port is not None:
-            self.url = self._start_front(GATEWAY, options.http_port)
-        if options.s3_port is not None:
-            self.s3_url = self._start_front(S3, options.s3_port)
-        if options.console_port is not None:
-            flags = (
-                [] if options.node_settings.get("public_urls") or not self.url else ["--public-url", self.url]
-            )
-            # Without keys the console has no login.
-            if self.keys is None and not is_loopback(options.host):
-                flags += ["--bind", _LOOPBACK, "--advertise", _LOOPBACK]
-            self.console_url = self._start_front(CONSOLE, options.console_port, flags)
-
-    def _start_front(self, role: str, port: int, flags: Sequence[str] = ()) -> str:
-        """Start a gateway or the console, and return its URL. `flags` override the usual ones."""
-        node = self._start_member(role, role, ["--port", str(port), *flags])
-        self._pin_port(node)
-        return node.endpoint
-
-    def _start_member(self, name: str, role: str, flags: Sequence[str]) -> NodeProcess:
-        """Start a node that connects to the balancers."""
-        options = self.options
-        arguments = [role, "--name", name, "--balancer", self.endpoint, "--bind", address(options.host)]
-        arguments += ["--advertise", options.advertise or options.host, *flags]
-        return self._start_node(name, role, arguments)
-
-    def _pin_port(self, node: NodeProcess) -> None:
-        """Wait until the node is up, and make it keep its port, so that its address survives a restart."""
-        self._await_announced(node)
-        node.arguments[node.arguments.index("--port") + 1] = str(Address.parse(node.endpoint).port)
-
-    def _start_webservers(self) -> None:
-        fixed_ports = iter(self.options.webserver_ports)
-        for number in range(1, self.options.webservers + 1):
-            pages_port, jobs_port, http_port = (str(next(fixed_ports, 0)) for _ in range(WEBSERVER_PORTS))
-            flags = ["--port", pages_port, "--jobs-port", jobs_port]
-            flags += ["--http-port", http_port] if self.options.has_http_endpoints else []
-            self._start_member(f"web-{number}", WEBSERVER, flags)
-        for node in self._nodes:
-            self._await_announced(node)
-        self._renew_cluster_file()
-
-    def _start_node(self, name: str, role: str, arguments: Sequence[str]) -> NodeProcess:
-        options = self.options
-        data = options.data / name
-        log = options.data / "logs" / f"{name}.log"
-        common = ["--data", str(data)]
-        if role != ETCD:
-            common += node_flags(options, role, number_of(name) or 1)
-            common += ["--keys", str(self.keys)] if self.keys is not None else []
-        if options.record is not None and role in (BALANCER, WEBSERVER):
-            common += ["--record", str(options.record)]
-        backoff = Backoff(options.restart_first_s, options.restart_most_s)
-        node = NodeProcess(name, role, [*arguments, *common], data, log, backoff)
-        log_path = options.node_settings.get("access_log", options.access_log.path)
-        node.shares_stdout = role in (GATEWAY, S3, CONSOLE, WEBSERVER) and log_path == STANDARD_OUTPUT
+    def _start_node(self, wanted: NodeCommand) -> NodeProcess:
+        backoff = Backoff() if self.options.restart else None
+        log = self.options.data / "logs" / f"{wanted.name}.log"
+        node = NodeProcess(wanted.name, wanted.role, wanted.arguments, wanted.data, log, backoff)
+        logs_visits = self.options.node_settings.get("access_log") == STANDARD_OUTPUT
+        node.shares_stdout = logs_visits and node.role not in (ETCD, BALANCER)
         node.rotate_log()
         self._nodes.start(node)
         return node
+
+    def _await_up(self, node: NodeProcess) -> None:
+        """Wait until the node is up. A balancer or a front end then keeps its address across restarts."""
+        self._await_announced(node)
+        if node.role not in (ETCD, WEBSERVER) and node.name not in self._situation.endpoints:
+            self._situation.endpoints[node.name] = self._address(node)
+            self._renew_arguments()
+
+    def _renew_arguments(self) -> None:
+        wanted = {each.name: each for each in wanted_nodes(self._situation)}
+        for node in self._nodes:
+            node.arguments = list(wanted[node.name].arguments)
 
     def _await_announced(self, node: NodeProcess) -> None:
         """Wait until the node is up. A balancer may take longer while it logs the progress of a migration."""
@@ -421,23 +363,6 @@ class Supervisor:
                 return node
         raise ConfigError(f"unknown node {name}; the nodes are {', '.join(n.name for n in self.nodes)}")
 
-    def log(self, name: str) -> Path:
-        self.node(name)
-        return self.options.data / "logs" / f"{name}.log"
-
-    def kill(self, name: str, number: int = signal.SIGKILL) -> int:
-        """Send a signal to a node and return its pid. After SIGKILL, also wait for the process to exit."""
-        self.node(name)
-        with self._nodes_lock:
-            node = next(node for node in self._nodes if node.name == name)
-            pid = node.pid
-            if pid is None or not node.is_running():
-                raise DwsError(f"{name} is not running")
-            node.signal(number)
-            if number == signal.SIGKILL:
-                node.reap()
-            return pid
-
     def _address(self, node: NodeProcess) -> str:
         """Return a node's advertised endpoint. A balancer itself may only know its bind address."""
         if node.role != BALANCER or not node.endpoint:
@@ -495,8 +420,8 @@ class Supervisor:
             "schema": 1,
             "balancers": self.endpoint.split(","),
             "gateways": [self.url] if self.url else [],
-            "s3": self.s3_url or None,
-            "console": self.console_url or None,
+            "s3": self.url_of(S3) or None,
+            "console": self.url_of(CONSOLE) or None,
             "keys": str(self.keys) if self.keys else None,
             "nodes": [msgspec.structs.asdict(node) for node in self.nodes],
         }
@@ -506,16 +431,6 @@ class Supervisor:
 def _failure(node: NodeProcess, what: str) -> str:
     lines = "\n  ".join(node.tail() or ["(nothing)"])
     return f"{node.name} {what}. The last lines of {node.log}:\n  {lines}"
-
-
-def site_parts(files: Sequence[PlannedFile], count: int) -> list[list[PlannedFile]]:
-    """Split a site into parts to upload in order: any password files, then up to `count` other parts.
-
-    Only programs written against dws 0.5.0 call this. `Client.upload_files` spreads a site by itself.
-    """
-    *protecting, others = map(list, storing_stages(lambda: files, itemgetter(0)))
-    parts = [*protecting, *(others[first::count] for first in range(count))]
-    return [part for part in parts if part] or [[]]
 
 
 def _sites_in(file: Path) -> list[str] | None:

@@ -12,6 +12,7 @@ from typing import Any
 from click.testing import Result
 
 from dws import Client
+from dws.supervisor.supervisor import Supervisor
 from tests.support.launcher.launch import Cluster, NodeCluster, SupervisedCluster
 from tests.support.ports import free_ports
 from tests.support.waiting import WITHIN_S, until
@@ -77,3 +78,11 @@ def kill_node(cluster: SupervisedCluster, name: str, number: int = signal.SIGKIL
 
 def kill_leader(cluster: SupervisedCluster) -> None:
     kill_node(cluster, next(it.name for it in cluster.status().balancers if it.state == "leading"))
+
+
+def kill_supervised(cluster: Supervisor, name: str) -> int:
+    """Kill a supervisor's node, wait until the supervisor has noticed that, and return the node's pid."""
+    pid = until(lambda: cluster.node(name).pid, f"{name} runs")
+    os.kill(pid, signal.SIGKILL)
+    until(lambda: cluster.node(name).pid != pid, f"{name} has exited")
+    return pid

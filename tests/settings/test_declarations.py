@@ -15,7 +15,8 @@ from dws.nodes.endpoint_process import HttpSettings
 from dws.nodes.webserver import WebServerSettings
 from dws.settings.declarations import CLUSTER, declared_for
 from dws.settings.resolution import SETTINGS, Settings
-from dws.supervisor.options import ClusterOptions, node_flags
+from dws.supervisor.options import ClusterOptions
+from dws.supervisor.wanted import Situation, wanted_nodes
 from dws.web.certificates.settings import HttpsSettings
 from dws.web.console.settings import ConsoleSettings
 from dws.web.gateway.settings import CombinedSettings
@@ -58,7 +59,11 @@ def test_a_node_gets_the_values_that_the_cluster_was_given(role: str) -> None:
     assert SHARED.keys() == {setting.field for setting in declared_for(CLUSTER)}
     session = Session()
     session.settings = Settings({}, {})
-    flags = node_flags(ClusterOptions(data=Path(), node_settings=SHARED), role)
+    # Only the first front end gets the redirect port.
+    port = {"s3": "s3_port", "console": "console_port"}.get(role, "http_port")
+    options = ClusterOptions(data=Path(), node_settings=SHARED, **{port: 0})
+    situation = Situation(options=options, endpoints={"balancer": "tcp://127.0.0.1:1"})
+    _, *flags = next(it.arguments for it in wanted_nodes(situation) if it.role == role)
     serve.commands[role].make_context(role, flags, root_context(program), obj=session)
     values = resolve(session, role)
     # In such a cluster, S3 and the console are processes of their own.

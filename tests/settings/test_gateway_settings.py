@@ -12,7 +12,8 @@ from dws.errors import ConfigError
 from dws.settings.declarations import declared_for
 from dws.settings.parsers import parse_bool, parse_mode, parse_public_urls, parse_sites
 from dws.settings.resolution import Settings
-from dws.supervisor.options import ClusterOptions, node_flags
+from dws.supervisor.options import ClusterOptions
+from dws.supervisor.wanted import Situation, wanted_nodes
 from dws.web.sites.gateway import GatewaySettings
 
 
@@ -128,12 +129,17 @@ def test_flag_overrides_environment_which_overrides_file(tmp_path: Path) -> None
     assert told.max_stale_s == 0.0
 
 
+def gateway_flags(**settings: object) -> tuple[str, ...]:
+    options = ClusterOptions(data=Path(), http_port=0, node_settings=settings)
+    return next(it.arguments for it in wanted_nodes(Situation(options=options)) if it.role == "gateway")
+
+
 def test_max_stale_accepts_a_duration_with_or_without_a_unit(tmp_path: Path) -> None:
     assert front(tmp_path, FILE, {}, max_stale_s="1s").max_stale_s == 1.0
     assert front(tmp_path, FILE, {"DWS_MAX_STALE_S": "2m"}).max_stale_s == 120.0
     file = '[serve.gateway]\nmode = "proxy"\nmax_stale_s = 0.5'
     assert front(tmp_path, file, {}).max_stale_s == 0.5
-    flags = node_flags(ClusterOptions(data=tmp_path, http_mode="proxy", max_stale_s=1.5), "gateway")
+    flags = gateway_flags(mode="proxy", max_stale_s=1.5)
     assert front(tmp_path, FILE, {}, max_stale_s=flags[flags.index("--max-stale") + 1]).max_stale_s == 1.5
 
 
@@ -158,10 +164,7 @@ def test_invalid_settings_file_raises_an_error_with_the_key_or_cause(
     assert said in str(raised.value)
 
 
-def test_cluster_passes_gateway_settings_as_flags(tmp_path: Path) -> None:
-    options = ClusterOptions(
-        data=tmp_path, http_mode="proxy", listings=True, public_urls=("https://a.test",), sites=SITES
-    )
-    flags = node_flags(options, "gateway")
-    assert flags[:4] == ["--mode", "proxy", "--listings", "--public-url"]
-    assert flags[5:] == ["--site", "www.a.test=/a,b.test=/b"]
+def test_cluster_passes_gateway_settings_as_flags() -> None:
+    flags = gateway_flags(mode="proxy", listings=True, public_urls=("https://a.test",), sites=SITES)
+    expected = "--mode proxy --listings --public-url https://a.test --site www.a.test=/a,b.test=/b"
+    assert " ".join(flags).endswith(expected)

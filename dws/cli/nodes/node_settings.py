@@ -86,10 +86,16 @@ def check_http_files(values: Values) -> None:
 
         if certificate := certificate_of(values["tls_cert"], values["tls_key"]):
             certificate.check()
-    if values["access_log"]:
+    if _access_log(values).path:
         from dws.web.server.log_file import check_writable
 
         check_writable(values["access_log"])
+
+
+def _access_log(values: Mapping[str, Any]) -> AccessLogSettings:
+    """Return the settings of the access log. Raise ConfigError if they contradict each other."""
+    path, proxies, has_site = values["access_log"], values["trust_proxy"], values["access_log_site"]
+    return AccessLogSettings(path, proxies, has_site, values["access_log_host"], values["access_log_format"])
 
 
 def build(kind: type[_Struct], values: Mapping[str, Any], **overrides: object) -> _Struct:
@@ -97,7 +103,5 @@ def build(kind: type[_Struct], values: Mapping[str, Any], **overrides: object) -
     are ignored, and a field whose value is None or missing keeps its default."""
     fields = {**values, **overrides}
     if "access_log" in values:
-        path, proxies, has_site = values["access_log"], values["trust_proxy"], values["access_log_site"]
-        has_host, log_format = values["access_log_host"], values["access_log_format"]
-        fields["access_log"] = AccessLogSettings(path, proxies, has_site, has_host, log_format)
+        fields["access_log"] = _access_log(values)
     return kind(**{name: fields[name] for name in kind.__struct_fields__ if fields.get(name) is not None})

@@ -22,6 +22,7 @@ from dws.settings.declarations import CLUSTER, DECLARED, declared_for
 from dws.settings.parsers import parse_port
 from dws.settings.resolution import Settings
 from dws.stores.store_directory import LOCK_NAME
+from dws.supervisor.node_group import CONSOLE
 from dws.supervisor.options import KEYS_FILE, ClusterOptions
 from dws.supervisor.supervisor import Supervisor
 from patterns.zeromq import interrupts
@@ -241,9 +242,9 @@ def _show(supervisor: Supervisor) -> None:
     if supervisor.url:
         _show_urls(supervisor)
     keys = f" --keys {shlex.quote(str(supervisor.keys))}" if supervisor.keys else ""
-    if supervisor.console_url:
+    if console_url := supervisor.url_of(CONSOLE):
         login = f"  for a login, run `dws -b {supervisor.endpoint}{keys} access-key create me --admin`"
-        print(f"console    {supervisor.console_url}/{login if keys else ''}")
+        print(f"console    {console_url}/{login if keys else ''}")
     print(f"up: try `dws -b {supervisor.endpoint}{keys} status`; Ctrl-C stops it", flush=True)
 
 

@@ -2,18 +2,17 @@
 
 import os
 import signal
-import subprocess
 import sys
 import time
 from collections.abc import Mapping
-from contextlib import ExitStack
+from subprocess import DEVNULL, PIPE
 from typing import Final
 
 import msgspec
 
 from dws.doctor.alerts.messages import Message, Outcome
 from dws.doctor.alerts.services import service_scheme
-from dws.runtime.processes import node_environment
+from dws.runtime.processes import ChildProcess
 from dws.stores.memory_file import memory_file
 
 #: The URL and the message for each receiver id.
@@ -33,22 +32,14 @@ class _Sender:
         self._pending = set(parcels)
         self._within_s, self._deadline = within_s, time.monotonic() + within_s
         # Unlike a pipe, a file in memory takes any amount without blocking.
-        with ExitStack() as kept, ExitStack() as passed, memory_file("parcels") as stdin:
+        with memory_file("parcels") as stdin:
             stdin.write(msgspec.json.encode(parcels))
             stdin.seek(0)
-            lifeline, held = os.pipe()
-            passed.callback(os.close, lifeline)
-            kept.callback(os.close, held)
+            command = [sys.executable, "-P", "-m", "dws.doctor.alerts.sender", str(within_s)]
             # The warnings and tracebacks of libraries can contain URLs, so they must not reach the log.
-            process = subprocess.Popen(
-                [sys.executable, "-P", "-m", "dws.doctor.alerts.sender", str(lifeline), str(within_s)],
-                stdin=stdin, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, bufsize=0,
-                pass_fds=[lifeline], env=node_environment(),
-            )  # fmt: skip
-            self._process = kept.enter_context(process)
-            self._resources = kept.pop_all()
-        assert process.stdout
-        self._output = process.stdout
+            self._process = ChildProcess(command, stdin=stdin, stdout=PIPE, stderr=DEVNULL)
+        assert self._process.stdout
+        self._output = self._process.stdout
         os.set_blocking(self._output.fileno(), False)
 
     def poll(self) -> dict[str, Outcome]:
@@ -68,8 +59,8 @@ class _Sender:
 
     def close(self) -> None:
         self.has_ended = True
-        self._process.kill()
-        self._resources.close()
+        self._process.finish()
+        self._output.close()
 
 
 class Courier:

@@ -1,7 +1,7 @@
 """The short-lived process that `courier.py` starts to deliver messages, each on its own thread.
 
-Its arguments are the lifeline's file descriptor and its time limit in seconds. It reads the parcels as JSON
-from standard input, and writes one line of JSON for each outcome.
+Its arguments are its time limit in seconds and `--lifeline FD`. It reads the parcels as JSON from standard
+input, and writes one line of JSON for each outcome.
 """
 
 import os
@@ -39,8 +39,8 @@ def _deliver(receiver: str, url: str, message: Message) -> None:
 
 
 def main() -> None:
-    tie(int(sys.argv[1]))
-    signal.setitimer(signal.ITIMER_REAL, float(sys.argv[2]))
+    tie(int(sys.argv[-1]))
+    signal.setitimer(signal.ITIMER_REAL, float(sys.argv[1]))
     _, hard_limit = resource.getrlimit(resource.RLIMIT_DATA)
     resource.setrlimit(resource.RLIMIT_DATA, (_MEMORY_MAX_BYTES, hard_limit))
     threading.stack_size(_STACK_BYTES)

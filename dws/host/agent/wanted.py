@@ -21,14 +21,14 @@ from dws.host.shared_settings import ACME_CA, config_pairs, gateway_values, is_r
 from dws.protocol.addresses import is_wildcard
 from dws.settings.declarations import flags_for, uses_cluster_certificates
 from dws.stores.catalog.archive import REBUILD_COST
-from dws.supervisor.node_group import BALANCER, CONSOLE, ETCD, GATEWAY, S3, WEBSERVER
+from dws.supervisor.node_group import BALANCER, CONSOLE, ETCD, GATEWAY, S3, WEBSERVER, NodeCommand
 
 _DASHBOARD_PORT: Final = 8080
 _SET: Final = "--set="
 
 
-class WantedNode(Struct, frozen=True):
-    """A node and its arguments for `dws serve`.
+class WantedNode(NodeCommand, frozen=True):
+    """A node of a host.
 
     Attributes:
         problem: Why the node must not run now, if there is a reason.
@@ -37,10 +37,6 @@ class WantedNode(Struct, frozen=True):
         bind: A front end's address. A successor at the same address inherits its listeners.
     """
 
-    role: str
-    name: str
-    data: Path
-    arguments: tuple[str, ...]
     problem: str = ""
     file_text: str = ""
     is_waiting: bool = False

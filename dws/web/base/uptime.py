@@ -10,7 +10,6 @@ import logging
 import os
 import socket
 import struct
-import subprocess
 import time
 from math import inf
 from pathlib import Path
@@ -20,7 +19,7 @@ from msgspec import Struct
 
 from dws import __version__
 from dws.runtime.child_command import child_command
-from dws.runtime.processes import node_environment
+from dws.runtime.processes import ChildProcess
 
 _log = logging.getLogger("dws.http.uptime")
 
@@ -50,7 +49,7 @@ class UptimeCheck:
     def __init__(self, keys: Path | None) -> None:
         self._settings = UptimeSettings(keys)
         self._answer: asyncio.Task[bool] | None = None
-        self._child: tuple[subprocess.Popen[bytes], socket.socket] | None = None
+        self._child: ChildProcess | None = None
         self._answered_at = self._started_at = self._warned_at = -inf
 
     async def is_healthy(self, balancers: list[str], cluster: bytes) -> bool:
@@ -105,19 +104,10 @@ class UptimeCheck:
             listener.bind(address)
             listener.listen()
             self._started_at = time.monotonic()
-            lifeline, theirs = socket.socketpair()
-            with theirs:
-                command = child_command("uptime-worker", self._settings, "--lifeline", str(theirs.fileno()))
-                # In a process group of its own, so that Ctrl-C reaches only the front end.
-                process = subprocess.Popen(
-                    command, stdin=listener.fileno(), env=node_environment(), pass_fds=[theirs.fileno()],
-                    process_group=0,
-                )  # fmt: skip
-            self._child = process, lifeline
+            command = child_command("uptime-worker", self._settings)
+            self._child = ChildProcess(command, stdin=listener.fileno())
 
     def _stop_child(self) -> None:
         if self._child is not None:
-            (process, lifeline), self._child = self._child, None
-            lifeline.close()
-            process.kill()
-            process.wait()
+            self._child.finish()
+            self._child = None

@@ -7,7 +7,6 @@ Each session is a socket pair that carries one JSON message per line. The gatewa
 
 import asyncio
 import socket
-import subprocess
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
 from typing import Final
@@ -18,7 +17,7 @@ from msgspec import Struct
 from dws.errors import Unavailable
 from dws.protocol.limits import MIB
 from dws.runtime.child_command import child_command
-from dws.runtime.processes import node_environment
+from dws.runtime.processes import ChildProcess
 from dws.web.certificates.issuance import OrderFailed, Progress, Step
 from dws.web.certificates.renewal import RenewalHint
 from dws.web.certificates.settings import HttpsSettings
@@ -87,7 +86,7 @@ class AuthorityProcess:
 
     def __init__(self, settings: HttpsSettings) -> None:
         self._settings = settings
-        self._child: tuple[subprocess.Popen[bytes], socket.socket] | None = None
+        self._child: tuple[ChildProcess, socket.socket] | None = None
         self._sessions = 0
         self._idle_timer: asyncio.TimerHandle | None = None
 
@@ -115,8 +114,7 @@ class AuthorityProcess:
         if self._child is not None:
             (process, control), self._child = self._child, None
             control.close()
-            process.kill()
-            process.wait()
+            process.finish()
 
     def _control_socket(self) -> socket.socket:
         if self._child is None or self._child[0].poll() is not None:
@@ -124,8 +122,6 @@ class AuthorityProcess:
             control, stdin = socket.socketpair()
             control.setblocking(False)
             with stdin:
-                command, env = child_command("acme-client", self._settings), node_environment()
-                # In a process group of its own, so that Ctrl-C reaches only the gateway.
-                process = subprocess.Popen(command, stdin=stdin.fileno(), env=env, process_group=0)
+                process = ChildProcess(child_command("acme-client", self._settings), stdin=stdin.fileno())
             self._child = process, control
         return self._child[1]

@@ -21,6 +21,7 @@ from dws.supervisor import etcd_members
 from dws.supervisor.options import BALANCERS_APART, ClusterOptions
 from dws.supervisor.supervisor import Supervisor
 from tests.balancer.catalogs import hide
+from tests.cluster.actions import kill_supervised
 from tests.support.launcher.wire import Wire
 from tests.support.ports import free_ports
 from tests.support.waiting import until
@@ -54,10 +55,10 @@ def test_cluster_keeps_its_pages_when_the_balancer_count_changes(
         assert [each.dws_version for each in nodes] == [__version__] * 6
         for page in (b"2", b"3"):
             leads = next(each.name for each in client.status().balancers if each.state == "leading")
-            cluster.kill(leads)
+            kill_supervised(cluster, leads)
             client.put({f"/{page.decode()}": page})
             cluster.wait_until_alive(60.0)
-        cluster.kill("etcd-1")
+        kill_supervised(cluster, "etcd-1")
         client.put({"/4": b"4"})
 
     with Supervisor(options(tmp_path, 1)) as cluster, cluster.client(timeout_s=60.0) as client:
@@ -65,7 +66,7 @@ def test_cluster_keeps_its_pages_when_the_balancer_count_changes(
         client.put({"/5": b"5"})
 
     with Supervisor(options(tmp_path, 3)) as cluster, cluster.client(timeout_s=60.0) as client:
-        cluster.kill("balancer")
+        kill_supervised(cluster, "balancer")
         until(lambda: client.status().balancers[0].name != "balancer", "another one to lead")
         assert client.get("/5") == b"5"
 

@@ -57,7 +57,7 @@ CLUSTER: Final = "run_cluster.py --data data --port 0 --http-port 0 --webservers
 MOMENTS: Final = [
     (DRILL + "busy", "subprocess.py:Popen._execute_child", 130),
     (DRILL + "busy", "drill/workload.py:Workload.start", 130),
-    (CLUSTER, "supervisor/supervisor.py:Supervisor._start_webservers", 130),
+    (CLUSTER, "supervisor/supervisor.py:Supervisor.wait_until_alive", 130),
     ("dws cluster run --data data --port 0 --no-http", "supervisor/supervisor.py:Supervisor.wait", 0),
     ("loadgen scale --webservers 2 --duration 3000", "loadgen/clients.py:Conversation.until_finished", 130),
     ("loadgen demo", "loadgen/demo.py:Story._store", 130),

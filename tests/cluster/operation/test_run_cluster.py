@@ -34,7 +34,7 @@ from dws.settings.resolution import Settings
 from dws.supervisor import supervisor
 from dws.supervisor.options import ClusterOptions, check, config_flags, fault_of_port, webservers_in
 from dws.supervisor.supervisor import Supervisor
-from tests.cluster.actions import write_tree
+from tests.cluster.actions import kill_supervised, write_tree
 from tests.support.launcher.commands import run_dws
 from tests.support.launcher.launch import launch
 from tests.support.ports import free_ports
@@ -320,7 +320,7 @@ def test_invalid_flags_exit_with_2_and_start_nothing(
 
 
 def options(tmp_path: Path, **changes: Any) -> ClusterOptions:
-    wanted = {"data": tmp_path / "data", "webservers": 2, "port": 0, "restart_first_s": 0.1}
+    wanted = {"data": tmp_path / "data", "webservers": 2, "port": 0}
     return ClusterOptions(**(wanted | changes))
 
 
@@ -355,12 +355,12 @@ def test_a_killed_node_is_started_again(tmp_path: Path) -> None:
         assert cluster.nodes == before
         assert (cluster.options.data / "cluster.json").exists()
         with pytest.raises(ConfigError, match=r"web-9.*balancer, web-1, web-2"):
-            cluster.kill("web-9")
-        assert cluster.log("web-1").is_file()
+            cluster.node("web-9")
+        assert (tmp_path / "data/logs/web-1.log").is_file()
 
         for name in ("web-1", "balancer", "web-2"):
             client.put({f"/before-{name}": b"x"})
-            pid = cluster.kill(name)
+            pid = kill_supervised(cluster, name)
             cluster.wait_until_alive(WITHIN_S)
             assert client.get(f"/before-{name}") == b"x"
             client.put({f"/after-{name}": b"x"})
@@ -382,7 +382,7 @@ def test_a_lost_catalog_is_refused_until_it_is_rebuilt(
     wait = Supervisor.wait_until_alive
 
     def wait_until_refused(refused: Supervisor, timeout_s: float, *, starting: bool = False) -> None:
-        eventually(lambda: "--rebuild" in refused.log("web-1").read_text("utf-8"))
+        eventually(lambda: "--rebuild" in (tmp_path / "data/logs/web-1.log").read_text("utf-8"))
 
         def names_servers() -> TimedOut | None:
             with pytest.raises(TimedOut) as told:
@@ -398,7 +398,7 @@ def test_a_lost_catalog_is_refused_until_it_is_rebuilt(
             Supervisor(options(tmp_path)).start()
     quick = Config(rebuild_quiet_s=0.5)
     with Supervisor(options(tmp_path, rebuild=True, config=quick)) as cluster:
-        cluster.kill("balancer")
+        kill_supervised(cluster, "balancer")
         cluster.wait_until_alive(WITHIN_S)
         with dws.connect(cluster.endpoint) as client:
             assert client.get("/page") == b"still here"
@@ -409,10 +409,10 @@ def test_a_lost_catalog_is_refused_until_it_is_rebuilt(
 def test_supervisor_without_restarts_leaves_a_node_dead_and_stops_cleanly(tmp_path: Path) -> None:
     lines = Lines()
     with Supervisor(options(tmp_path, restart=False), say=lines) as cluster:
-        cluster.kill("web-1")
+        kill_supervised(cluster, "web-1")
         assert "not restarting it" in lines.wait_for("web-1")
         eventually(lambda: cluster.node("web-1").pid == 0)
-        cluster.kill("web-2", signal.SIGSTOP)
+        os.kill(cluster.node("web-2").pid, signal.SIGSTOP)
         assert cluster.stop(), "a node that was stopped is woken to hear that it should end"
     assert not (tmp_path / "data/cluster.json").exists()
 
@@ -479,7 +479,7 @@ def test_a_full_disk_does_not_keep_nodes_from_being_started_again(
     with Supervisor(options(tmp_path, webservers=1, config=Config(copies=1)), say=lines) as cluster:
         monkeypatch.setattr(supervisor, "write_atomic", fail)
         for _ in range(2):
-            pid = cluster.kill("web-1")
+            pid = kill_supervised(cluster, "web-1")
             eventually(lambda pid=pid: cluster.node("web-1").pid not in (0, pid))
         monkeypatch.undo()
         assert any("cannot update cluster.json" in line and "No space left" in line for line in lines.lines)

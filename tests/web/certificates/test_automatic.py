@@ -248,7 +248,7 @@ def test_chromium_opens_two_domains_of_a_local_cluster(authority, tmp_path: Path
     subprocess.run([*certutil, "-A", "-n", "test", "-t", "C,,", "-i", authority.root], check=True)
 
     with Supervisor(options) as cluster, cluster.client() as client, pytest.MonkeyPatch.context() as patch:
-        gateway, s3 = (("127.0.0.1", Address.parse(it).port) for it in (cluster.url, cluster.s3_url))
+        gateway, s3 = (("127.0.0.1", Address.parse(it).port) for it in (cluster.url, cluster.url_of("s3")))
         assert not any(server.http_endpoint for server in client.status().servers)
         client.put(PAGES)
         for host, prefix in ((SHOP, "/shop"), (BLOG, "/blog")):

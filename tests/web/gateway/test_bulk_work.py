@@ -53,7 +53,7 @@ def test_bulk_worker_starts_on_demand_restarts_and_finishes_its_transfers(site, 
     assert visit(s3_address, S3).status == 403
     [killed] = gateway.children()
     killed.kill()
-    site.cluster.wait_logged("gateway-2", "the bulk worker exited with status -9")
+    site.cluster.wait_logged("gateway-2", f"the bulk worker (pid {killed.pid}) was killed by SIGKILL")
 
     site.client.put({"/shop/film.mp4": (film := bytes(16 * MIB))})
     token = site.client.create_access_key("uploader", admin=True).token

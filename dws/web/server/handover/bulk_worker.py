@@ -6,13 +6,14 @@ the parent serves any connection that the child cannot take.
 
 import asyncio
 import logging
+import signal
 import socket
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Final
 
-from dws.runtime.processes import Backoff, ChildProcess
+from dws.runtime.processes import Backoff, ChildProcess, RestartableChild
 from dws.web.server.handover.channel import Channel, Peer
 from dws.web.server.handover.opening import Opening
 from dws.web.server.handover.peek import peek_opening
@@ -45,10 +46,8 @@ class BulkWorker:
         self._addresses = addresses
         self._rules = rules
         self._spawn = spawn
-        self._process: ChildProcess | None = None
+        self._child = RestartableChild("the bulk worker", self._start, Backoff())
         self._channels: dict[str, Channel] = {}
-        self._backoff = Backoff()
-        self._start_at = 0.0
         self._silent_ticks = 0
         self._examined: set[socket.socket] = set()
         self._returned: list[tuple[str, socket.socket, Peer]] = []
@@ -68,11 +67,11 @@ class BulkWorker:
     def tick(self) -> list[tuple[str, socket.socket, Peer]]:
         """Check the child, and return the connections that it left unaccepted. Call this once a second."""
         self._reap()
-        if self._process is not None:
+        if self._child.pid is not None:
             self._silent_ticks = 0 if self._channels[""].has_sign_of_life() else self._silent_ticks + 1
             if self._silent_ticks == SILENT_TICKS_MAX:
                 _log.error("the bulk worker has not responded for %d s; killing it", SILENT_TICKS_MAX)
-                self._process.kill()
+                self._child.signal(signal.SIGKILL)
         returned, self._returned = self._returned, []
         return returned
 
@@ -82,17 +81,17 @@ class BulkWorker:
         for client in self._examined:
             with suppress(OSError):  # a reset has ended the wait for its input already
                 client.shutdown(socket.SHUT_RD)
-        if self._process is not None:
-            self._process.terminate()
+        self._child.terminate()
 
     async def wait(self, until: float) -> None:
         """Wait for the child to exit, at most until this monotonic time."""
-        while self._process is not None and self._process.poll() is None and time.monotonic() < until:
+        while self._child.is_running() and time.monotonic() < until:
             await asyncio.sleep(_EXIT_POLL_S)
 
     def close(self) -> None:
         """Kill the child if it still runs, and close the connections that nobody has accepted."""
-        self._release()
+        self._child.wait(0.0)
+        self._reap()
         for _, client, _ in self._returned:
             client.close()
 
@@ -100,9 +99,8 @@ class BulkWorker:
         if self._is_ending:
             return False
         self._reap()
-        if self._process is None and time.monotonic() >= self._start_at:
-            self._start()
-        if self._process is None:
+        self._child.start_if_due(_log.error)
+        if self._child.pid is None:
             return False
         try:
             self._channels[label].send(client, peer)
@@ -111,31 +109,16 @@ class BulkWorker:
             return False
         return True
 
-    def _start(self) -> None:
+    def _start(self) -> ChildProcess:
         self._silent_ticks = 0
-        try:
-            for label, address in self._addresses.items():
-                self._channels[label] = Channel(address)
-            self._process = self._spawn({label: it.listener.fileno() for label, it in self._channels.items()})
-        except OSError as error:
-            self._fail(f"cannot be started: {error}", 0.0)
+        for label, address in self._addresses.items():
+            self._channels[label] = Channel(address)
+        return self._spawn({label: it.listener.fileno() for label, it in self._channels.items()})
 
     def _reap(self) -> None:
-        if self._process is not None and (code := self._process.poll()) is not None:
-            self._fail(f"exited with status {code}", time.monotonic() - self._process.started_at)
-
-    def _fail(self, reason: str, up_s: float) -> None:
-        self._release()
-        pause_s = self._backoff.after(up_s)
-        self._start_at = time.monotonic() + pause_s
-        remedy = f"its parent does its work for {pause_s:g} s" if pause_s else "restarting it when needed"
-        _log.error("the bulk worker %s; %s", reason, remedy)
-
-    def _release(self) -> None:
-        if self._process is not None:
-            self._process.finish()
-            self._process = None
-        while self._channels:
+        """Take back the connections of a child that has exited or could not be started."""
+        self._child.notice_exit(_log.error)
+        while self._channels and self._child.pid is None:
             label, channel = self._channels.popitem()
             self._returned += [(label, client, peer) for client, peer in channel.take_back()]
             channel.close()

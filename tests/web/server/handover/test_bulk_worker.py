@@ -2,8 +2,8 @@
 
 import asyncio
 import os
+import signal
 import socket
-import time
 from contextlib import closing
 from unittest.mock import Mock
 
@@ -18,7 +18,7 @@ REQUEST = b"GET / HTTP/1.0\r\n\r\n"
 
 @pytest.fixture
 def spawn():
-    return Mock(return_value=Mock(started_at=time.monotonic(), poll=lambda: None))
+    return Mock(return_value=Mock(poll=lambda: None))
 
 
 @pytest.fixture
@@ -47,7 +47,7 @@ def test_queued_connection_returns_to_the_parent_if_the_child_dies(bulk, spawn):
 
 
 def test_parent_serves_and_backs_off_if_the_child_cannot_start(bulk, spawn, monkeypatch):
-    monkeypatch.setattr("dws.web.server.handover.bulk_worker.time", Mock(monotonic=lambda: 1.0))
+    monkeypatch.setattr("dws.runtime.processes.time", Mock(monotonic=lambda: 1.0))
     spawn.side_effect = OSError("out of memory")
     assert not any(offer(bulk) for _ in range(5))
     assert spawn.call_count == 2
@@ -81,7 +81,7 @@ def test_child_is_killed_only_after_a_long_silence(bulk, spawn):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("dws.web.server.handover.channel._ALIVE_EVERY_S", 0)
         asyncio.run(run_child())
-    spawn.return_value.kill.assert_not_called()
+    spawn.return_value.send_signal.assert_not_called()
     for _ in range(SILENT_TICKS_MAX):
         bulk.tick()
-    spawn.return_value.kill.assert_called_once()
+    spawn.return_value.send_signal.assert_called_once_with(signal.SIGKILL)
