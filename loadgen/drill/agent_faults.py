@@ -7,11 +7,10 @@ from typing import ClassVar, Final, NamedTuple
 
 from dws.host.roster import VOTERS
 from dws.protocol.messages import DEAD, JOINING
+from dws.supervisor.node_group import GATEWAY
 from loadgen.drill.agent_process import ROLES
 from loadgen.drill.agents_cluster import AgentsCluster
-from loadgen.drill.cluster import DrillCluster
 from loadgen.drill.fault import Fault
-from loadgen.drill.hosts_cluster import GATEWAY
 from loadgen.drill.leader_faults import READ_AGAIN_S, WRITE_AGAIN_S
 from loadgen.drill.stage import WITHIN_S, Stage
 from loadgen.drill.visitors import Visitor
@@ -34,28 +33,20 @@ class _Strike(NamedTuple):
 
 class _HostFault(Fault):
     cluster = AgentsCluster
+    _cluster: AgentsCluster
     balancers_least = balancers_most = VOTERS
     #: The rounds cycle through these.
     strikes: ClassVar[tuple[_Strike, ...]]
 
     def __init__(self, seconds: float) -> None:
         super().__init__(seconds)
-        self._visitors: list[Visitor] = []
         # The visitors' threads read this, so it is replaced and never changed.
         self._open_since: dict[str, float] = {}
 
-    def prepare(self, cluster: DrillCluster) -> None:
-        assert isinstance(cluster, AgentsCluster)
-        self._cluster = cluster
-
     def preload(self, workload: Workload, endpoint: str) -> None:
-        self._open_since = {agent.url: time.monotonic() for agent in self._cluster.agents.values()}
-        self._visitors = [Visitor(workload, lambda: self._open_since) for _ in range(_VISITORS)]
-        workload.jobs += [visitor.visit for visitor in self._visitors]
-
-    def close(self) -> None:
-        for visitor in self._visitors:
-            visitor.close()
+        self._open_since = dict.fromkeys(self._cluster.urls.values(), time.monotonic())
+        for _ in range(_VISITORS):
+            self.resources.enter_context(Visitor(workload, lambda: self._open_since))
 
     def play(self, stage: Stage) -> None:
         strike = self.strikes[(stage.round.number - 1) % len(self.strikes)]
@@ -75,7 +66,7 @@ class _HostFault(Fault):
 
     @contextmanager
     def _without_visitors(self, name: str) -> Iterator[None]:
-        url = self._cluster.agents[name].url
+        url = self._cluster.urls[name]
         self._open_since = {other: since for other, since in self._open_since.items() if other != url}
         interrupts.sleep(_DRAIN_S)
         yield

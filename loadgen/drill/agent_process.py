@@ -1,52 +1,69 @@
-"""One `dws host run` process of a drill, which is called the host's agent, and the nodes that it runs."""
+"""Starts the real processes of drills, benchmarks and tests: nodes, and hosts with their agents."""
 
+import signal
 import sys
-from collections.abc import Sequence
+import time
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 import psutil
 
+from dws.errors import DwsError, TimedOut
 from dws.host.directory import HostDirectory
 from dws.host.etcd import seats
 from dws.runtime.endpoints import announced_endpoint
 from dws.runtime.processes import Backoff, ChildProcess, NodeProcess
 from dws.supervisor.node_group import BALANCER, ETCD, GATEWAY, WEBSERVER
+from loadgen.drill.cgroups import joining
+from patterns.zeromq import interrupts
 
 ROLES: Final = (WEBSERVER, GATEWAY, ETCD, BALANCER)
+_EXIT_TIMEOUT_S: Final = 120.0
+_POLL_S: Final = 0.01
 
-# These differ from the defaults, so that a drill can run on a machine that is already a host.
-PORT: Final = 7600
-_HTTP_PORT: Final = 7680
-
-#: `dws host run` has no --lifeline, so this program removes that option and ties the host to the drill.
-_TIED: Final = (
+#: A prefix for commands that have no --lifeline. It removes that option, and ties the command to its parent.
+TIED: Final = (
+    sys.executable, "-P", "-c",
     "import os, sys; from patterns.zeromq.lifeline import tie;"
-    " tie(int(sys.argv[-1])); os.execv(sys.argv[1], sys.argv[1:-2])"
-)
+    " tie(int(sys.argv[-1])); os.execvp(sys.argv[1], sys.argv[1:-2])",
+)  # fmt: skip
 
 
 class AgentProcess(NodeProcess):
-    """A host across its restarts. Its balancer and its web server have the host's name."""
+    """One `dws host run` across its restarts. `variables` and `cgroups` apply to every start."""
 
-    def __init__(self, name: str, address: str, parent: Path, flags: Sequence[str]) -> None:
-        self.directory = HostDirectory(parent / name)
-        self.url = f"http://{address}:{_HTTP_PORT}"
-        arguments = ["--name", name, "--data", str(self.directory.path), "--bind", address]
-        arguments += ["--port", str(PORT), "--http-port", str(_HTTP_PORT), *flags]
-        log = parent / "logs" / f"{name}.log"
-        super().__init__(name, "host", arguments, self.directory.path, log, Backoff())
+    def __init__(
+        self, data: Path, log: Path, arguments: Sequence[str] = (), variables: Mapping[str, str] = {},
+        cgroups: Sequence[Path] = (),
+    ) -> None:  # fmt: skip
+        super().__init__(data.name, "host", arguments, data, log, Backoff())
+        self.directory = HostDirectory(data)
+        self.variables, self.cgroups = variables, cgroups
 
     def _spawn(self, command: Sequence[str]) -> ChildProcess:
-        python = sys.executable, "-P"
-        return super()._spawn([*python, "-c", _TIED, *python, "-m", "dws", "host", "run", *self.arguments])
+        run = [sys.executable, "-P", "-m", "dws", "host", "run", "--data", str(self.data), *self.arguments]
+        self.log.parent.mkdir(parents=True, exist_ok=True)
+        with self.log.open("ab") as log:
+            self._log_from = log.tell()
+            command = [*joining(self.cgroups), *TIED, *run]
+            return ChildProcess(command, variables=self.variables, stdout=log, stderr=log)
+
+    def output(self) -> str:
+        """Return what the host has logged since its last start."""
+        return self.log.read_bytes()[self._log_from :].decode(errors="replace")
 
     def announced(self) -> bool:
         """Return True once the current process has logged that the host is up."""
-        with self.log.open("rb") as log:
-            log.seek(self._log_from)
-            return any(line.startswith(b"up: ") for line in log)
+        return "\nup: " in f"\n{self.output()}"
+
+    def kill(self) -> None:
+        """Send SIGKILL to the agent, and wait until the kernel has killed its nodes too."""
+        nodes = self.descendants()
+        self.signal(signal.SIGKILL)
+        self.reap()
+        await_exit(nodes)
 
     def descendants(self) -> list[psutil.Process]:
         return psutil.Process(self.pid).children(recursive=True) if self.is_running() else []
@@ -68,6 +85,26 @@ class AgentProcess(NodeProcess):
         for process in self.descendants():
             with suppress(psutil.NoSuchProcess):
                 process.send_signal(number)
+
+
+def await_started(nodes: Sequence[NodeProcess], timeout_s: float) -> None:
+    """Return when these nodes or hosts listen. Raise DwsError with the log of one that does not start."""
+    deadline = time.monotonic() + timeout_s
+    for node in nodes:
+        while not node.announced():
+            if not node.is_running() or time.monotonic() > deadline:
+                lines = node.unseen_output()
+                raise DwsError(f"{node.name} did not start; the last lines of {node.log}:\n{lines}")
+            interrupts.sleep(_POLL_S)
+
+
+def await_exit(processes: Sequence[psutil.Process]) -> None:
+    deadline = time.monotonic() + _EXIT_TIMEOUT_S
+    while pids := [process.pid for process in processes if not has_exited(process)]:
+        if time.monotonic() > deadline:
+            raise TimedOut(f"the processes {pids} still run {_EXIT_TIMEOUT_S:g} s after the kill")
+        # This wait is part of the clean-up after Ctrl-C, so it must not be interruptible.
+        time.sleep(_POLL_S)
 
 
 def has_exited(process: psutil.Process) -> bool:

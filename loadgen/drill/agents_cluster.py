@@ -9,7 +9,6 @@ import signal
 import socket
 import time
 from collections.abc import Callable
-from contextlib import ExitStack
 from typing import Any, Final
 
 import psutil
@@ -22,7 +21,7 @@ from dws.host.roster import VOTERS
 from dws.host.roster_store import RosterStore
 from dws.supervisor.options import config_flags
 from loadgen.connecting import connect, take_key
-from loadgen.drill.agent_process import PORT, ROLES, AgentProcess, has_exited
+from loadgen.drill.agent_process import ROLES, AgentProcess, await_exit, has_exited
 from loadgen.drill.cluster import DrillCluster
 from loadgen.drill.links import NotPossible
 from loadgen.drill.watch import NotObserved
@@ -31,8 +30,9 @@ from patterns.zeromq import interrupts
 _NETWORKS: Final = [f"127.79.{number}" for number in range(256)]
 _TIMEOUT_S: Final = 180.0
 _POLL_S: Final = 0.25
-_EXIT_TIMEOUT_S: Final = 60.0
-_EXIT_POLL_S: Final = 0.01
+# These differ from the defaults, so that a drill can run on a machine that is already a host.
+_PORT: Final = 7600
+_HTTP_PORT: Final = 7680
 
 
 class AgentsCluster(DrillCluster):
@@ -42,16 +42,20 @@ class AgentsCluster(DrillCluster):
         super().__init__(*arguments, **options)
         self.webservers = self.balancers = [f"host-{number + 1}" for number in range(VOTERS)]
         self.agents: dict[str, AgentProcess] = {}
+        self.urls: dict[str, str] = {}
+        """The URL of each host's gateway."""
         self._watched: dict[str, dict[str, psutil.Process]] = {}
-        self._resources = ExitStack()
 
     def _start_all(self) -> None:
         network = self._reserve_network()
         addresses = {name: f"{network}.{number}" for number, name in enumerate(self.balancers, 1)}
-        self.endpoint = ",".join(f"tcp://{address}:{PORT}" for address in addresses.values())
+        self.endpoint = ",".join(f"tcp://{address}:{_PORT}" for address in addresses.values())
         flags = ["--log-level", self._log_level, *config_flags(self.config)]
+        flags += ["--port", str(_PORT), "--http-port", str(_HTTP_PORT)]
         for name, address in addresses.items():
-            self.nodes[name] = self.agents[name] = AgentProcess(name, address, self.directory, flags)
+            log, own = self.directory / "logs" / f"{name}.log", ["--name", name, "--bind", address]
+            self.nodes[name] = self.agents[name] = AgentProcess(self.directory / name, log, own + flags)
+            self.urls[name] = f"http://{address}:{_HTTP_PORT}"
         first, *others = self.agents.values()
         self.start(first.name)
         take_key(None, first.directory.keys)
@@ -67,12 +71,12 @@ class AgentsCluster(DrillCluster):
         """Return a loopback network, and bind a port in it so that other drills choose another one."""
         for network in _NETWORKS:
             try:
-                self._resources.enter_context(socket.create_server((f"{network}.254", PORT)))
+                self._resources.enter_context(socket.create_server((f"{network}.254", _PORT)))
                 return network
             except OSError as error:
                 if error.errno != errno.EADDRINUSE:
                     raise
-        raise NotPossible(f"the hosts need port {PORT}; stop the program that listens on it")
+        raise NotPossible(f"the hosts need port {_PORT}; stop the program that listens on it")
 
     def await_high_availability(self) -> None:
         """Wait until all nodes run, and the hosts report that the cluster would survive the loss of one."""
@@ -102,15 +106,16 @@ class AgentsCluster(DrillCluster):
 
     def kill(self, *names: str) -> None:
         """Kill the agents. Their nodes must die with them."""
-        nodes = [node for name in names for node in self._watched.pop(name).values()]
+        for name in names:
+            del self._watched[name]
+            self.agents[name].kill()
         super().kill(*names)
-        _await_exit(nodes)
 
     def kill_node(self, name: str, role: str) -> None:
         """Kill one node of a host, and leave its restart to the agent."""
         node = self._watched[name].pop(role)
         node.kill()
-        _await_exit([node])
+        await_exit([node])
         self._started_s[name] = time.monotonic()
 
     def pause(self, name: str) -> None:
@@ -131,16 +136,6 @@ class AgentsCluster(DrillCluster):
         )
 
     def close(self) -> None:
-        with self._resources:
-            nodes = [node for agent in self.agents.values() for node in agent.descendants()]
-            super().close()
-            _await_exit(nodes)
-
-
-def _await_exit(nodes: list[psutil.Process]) -> None:
-    deadline = time.monotonic() + _EXIT_TIMEOUT_S
-    while pids := [node.pid for node in nodes if not has_exited(node)]:
-        if time.monotonic() > deadline:
-            raise NotObserved(f"the processes {pids} still run {_EXIT_TIMEOUT_S:g} s after the kill")
-        # This wait is part of the clean-up after Ctrl-C, so it must not be interruptible.
-        time.sleep(_EXIT_POLL_S)
+        nodes = [node for agent in self.agents.values() for node in agent.descendants()]
+        super().close()
+        await_exit(nodes)

@@ -19,7 +19,6 @@ from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
 from http.client import HTTPConnection
 from pathlib import Path
-from types import TracebackType
 from typing import Any, Final, Self
 
 import psutil
@@ -30,16 +29,14 @@ from dws.runtime.endpoints import endpoints_of
 from dws.runtime.processes import Backoff, NodeProcess
 from dws.supervisor import etcd_members
 from dws.supervisor.etcd_members import EtcdMember
+from dws.supervisor.node_group import BALANCER, ETCD, WEBSERVER
 from dws.supervisor.options import BALANCER_PORTS, balancer_name, config_flags
+from loadgen.drill.agent_process import await_started
 from loadgen.drill.disks import SmallDisk
 from loadgen.drill.line import BACK, FORWARD
 from loadgen.drill.links import Links, NotPossible
 from patterns.zeromq import interrupts
 
-BALANCER: Final = "balancer"
-WEBSERVER: Final = "webserver"
-GATEWAY: Final = "gateway"
-ETCD: Final = "etcd"
 _NETWORKS: Final = {WEBSERVER: 77, BALANCER: 78}
 _POLL_S: Final = 0.01
 _UP_WITHIN_S: Final = 60.0
@@ -89,9 +86,7 @@ class DrillCluster:
             raise
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def small_disk(self, name: str, size_bytes: int) -> None:
@@ -177,15 +172,9 @@ class DrillCluster:
         for name in names:
             self._launch(name)
             self._started_s[name] = time.monotonic()
-        give_up = time.monotonic() + _UP_WITHIN_S
+        await_started([self.nodes[name] for name in names], _UP_WITHIN_S)
         for name in names:
-            node = self.nodes[name]
-            while not node.announced():
-                if node.exit_code() is not None or time.monotonic() > give_up:
-                    lines = "\n  ".join(node.tail())
-                    raise DwsError(f"{name} did not start; the last lines of {node.log}:\n  {lines}")
-                interrupts.sleep(_POLL_S)
-            if node.role == self._proxies:
+            if self.nodes[name].role == self._proxies:
                 self._put_proxies_before(name)
 
     def _launch(self, name: str) -> None:

@@ -91,7 +91,7 @@ def run(options: DrillOptions, command: list[str], say: Callable[[str], None]) -
             keys=keys,
         )
         stack.callback(cluster.close)
-        stack.callback(fault.close)
+        stack.enter_context(fault.resources)
         try:
             fault.prepare(cluster)
             say(f"{options.fault}: {fault.title}; seed {options.seed}")

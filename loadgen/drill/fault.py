@@ -3,6 +3,7 @@
 What lives here: the interface. What must not: any fault.
 """
 
+from contextlib import ExitStack
 from typing import ClassVar
 
 from dws.supervisor.options import BALANCERS_MOST
@@ -35,6 +36,8 @@ class Fault:
         self.seconds = seconds
         self.lines: tuple[tuple[float, float], ...] = ()
         self.slower = 1.0
+        self.resources = ExitStack()
+        """Closed after the drill, whatever became of it."""
 
     def shape(self, shape: Shape) -> Shape:
         """The load that this fault wants."""
@@ -42,12 +45,10 @@ class Fault:
 
     def prepare(self, cluster: DrillCluster) -> None:
         """Before the cluster starts."""
+        self._cluster = cluster
 
     def preload(self, workload: Workload, endpoint: str) -> None:
         """Before the load."""
-
-    def close(self) -> None:
-        """After all, whatever became of it."""
 
     def play(self, stage: Stage) -> None:
         """One round, which ends with the cluster whole again."""

@@ -16,10 +16,11 @@ from typing import ClassVar, Final
 
 from dws.protocol.limits import GIB, LOCATE_MAX_NAMES, MIB
 from dws.protocol.messages import ALIVE, DEAD, ClusterStatus
+from dws.supervisor.node_group import BALANCER, WEBSERVER
 from loadgen.connecting import connect
 from loadgen.drill.agent_faults import HOST_FAULTS
 from loadgen.drill.bodies import body
-from loadgen.drill.cluster import BALANCER, WEBSERVER, DrillCluster
+from loadgen.drill.cluster import DrillCluster
 from loadgen.drill.disks import StalledDisk, damage
 from loadgen.drill.fault import Fault
 from loadgen.drill.gateway_faults import GatewayFails

@@ -12,9 +12,9 @@ from typing import Final
 import msgspec
 
 from dws.protocol.limits import LEASE_MAX_S
+from dws.supervisor.node_group import GATEWAY
 from loadgen.drill.cluster import DrillCluster
 from loadgen.drill.fault import Fault
-from loadgen.drill.hosts_cluster import GATEWAY
 from loadgen.drill.report import Goal
 from loadgen.drill.stage import WITHIN_S, Stage
 from loadgen.drill.visitors import SentAway, Visitor
@@ -46,6 +46,7 @@ class GatewaysCluster(DrillCluster):
 class GatewayFails(Fault):
     title = "a caching gateway is paused, cut off from the balancer, or killed"
     cluster = GatewaysCluster
+    _cluster: GatewaysCluster
     rounds = 3
 
     def __init__(self, seconds: float) -> None:
@@ -57,18 +58,10 @@ class GatewayFails(Fault):
         """Few pages change, so that most are read again before they do."""
         return msgspec.structs.replace(shape, families=2, rest_s=_REST_S)
 
-    def prepare(self, cluster: DrillCluster) -> None:
-        assert isinstance(cluster, GatewaysCluster)
-        self._cluster = cluster
-
     def preload(self, workload: Workload, endpoint: str) -> None:
         for name in self._cluster.gateways:
-            self._visitors[name] = Visitor(workload, self._sound_urls, self._cluster.nodes[name].endpoint)
-            workload.jobs.append(self._visitors[name].visit)
-
-    def close(self) -> None:
-        for visitor in self._visitors.values():
-            visitor.close()
+            visitor = Visitor(workload, self._sound_urls, self._cluster.nodes[name].endpoint)
+            self._visitors[name] = self.resources.enter_context(visitor)
 
     def play(self, stage: Stage) -> None:
         """Each gateway has a fault of its own, since one that has failed gets no lease for a while."""

@@ -4,13 +4,11 @@ What lives here: the fault, with clients that read by the gateways of the others
 switched off (hosts_cluster.py).
 """
 
-from contextlib import ExitStack
 from typing import Final
 
 import msgspec
 
 from loadgen.connecting import connect
-from loadgen.drill.cluster import DrillCluster
 from loadgen.drill.fault import Fault
 from loadgen.drill.hosts_cluster import HostsCluster
 from loadgen.drill.leader_faults import READ_AGAIN_S, WRITE_AGAIN_S
@@ -25,19 +23,12 @@ _REST_S: Final = 0.1
 class HostOff(Fault):
     title = "one of three hosts, each with etcd, balancer, web server and gateway, is switched off"
     cluster = HostsCluster
+    _cluster: HostsCluster
     balancers_least = 3
-
-    def __init__(self, seconds: float) -> None:
-        super().__init__(seconds)
-        self._ends = ExitStack()
 
     def shape(self, shape: Shape) -> Shape:
         """Slow enough for a history of some hours."""
         return msgspec.structs.replace(shape, rest_s=_REST_S)
-
-    def prepare(self, cluster: DrillCluster) -> None:
-        assert isinstance(cluster, HostsCluster)
-        self._cluster = cluster
 
     def preload(self, workload: Workload, endpoint: str) -> None:
         """Clients that read by HTTP come with the load."""
@@ -46,16 +37,14 @@ class HostOff(Fault):
         def urls() -> dict[str, float]:
             return cluster.urls
 
-        workload.jobs += [Visitor(workload, urls).visit for _ in range(_VISITORS)]
+        for _ in range(_VISITORS):
+            self.resources.enter_context(Visitor(workload, urls))
         if Browser.is_there():
             with connect(endpoint) as client:
                 client.put({BROWSER_PAGE: BROWSER_BODY})
             browser = Browser(workload, urls, cluster.directory / "browser")
-            self._ends.callback(browser.close)
+            self.resources.callback(browser.close)
             workload.jobs.append(browser.reload)
-
-    def close(self) -> None:
-        self._ends.close()
 
     def play(self, stage: Stage) -> None:
         """Each in turn; every second time round it stays off until its pages have their copies elsewhere."""

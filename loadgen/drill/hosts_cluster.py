@@ -6,17 +6,15 @@ What lives here: what runs on which host, and switching one off and on. What mus
 
 import socket
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Any, Final
 
 from dws.supervisor import etcd_members
 from dws.supervisor.etcd_members import EtcdMember
-from loadgen.drill.cluster import BALANCER, ETCD, WEBSERVER, DrillCluster
+from dws.supervisor.node_group import BALANCER, ETCD, GATEWAY, WEBSERVER
+from loadgen.drill.cluster import DrillCluster
 from loadgen.drill.lan import Lan, address
 from patterns.zeromq import interrupts
 
-GATEWAY: Final = "gateway"
 _ETCD_PORT: Final = 2379
 _BALANCER_PORT: Final = 5600
 _HTTP_PORT: Final = 8080
@@ -27,7 +25,7 @@ _REACHED_WITHIN_S: Final = 4.0
 
 
 class HostsCluster(DrillCluster):
-    """As many hosts as balancers, numbered from 1."""
+    """As many hosts as balancers, numbered from 1. Their network is `lan`, once the cluster has started."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
@@ -38,7 +36,6 @@ class HostsCluster(DrillCluster):
         self.webservers = [f"web-{number}" for number in self.hosts]
         self.urls: dict[str, float] = {}
         """Of the gateways to which visitors are sent, and since when. Other threads read it."""
-        self._lan: Lan | None = None
 
     def _make_lan(self) -> Lan:
         return Lan()
@@ -48,9 +45,10 @@ class HostsCluster(DrillCluster):
         return []
 
     def _start_all(self) -> None:
-        self._lan = self._make_lan()
+        self.lan = self._make_lan()
+        self._resources.callback(self.lan.close)
         for number in self.hosts:
-            self._lan.plug_in(number)
+            self.lan.plug_in(number)
         addresses = {name: address(self.host_of(name)) for name in self._nodes_on(*self.hosts)}
         self.endpoint = ",".join(f"tcp://{addresses[name]}:{_BALANCER_PORT}" for name in self.balancers)
         self.members = tuple(
@@ -85,49 +83,26 @@ class HostsCluster(DrillCluster):
         return [name for number in numbers for name in self.hosts[number]]
 
     def _launch(self, name: str) -> None:
-        with self.on(self.host_of(name)):
+        with self.lan.on(self.host_of(name)):
             super()._launch(name)
-
-    def close(self) -> None:
-        super().close()
-        if self._lan is not None:
-            self._lan.close()
 
     def switch_off(self, *numbers: int) -> None:
         """All that runs there ends at once, and nobody is told. Visitors are sent elsewhere just before."""
-        assert self._lan is not None
         self.urls = {url: since for url, since in self.urls.items() if url not in map(url_of, numbers)}
         interrupts.sleep(_LEAVE_S)
         for number in numbers:
-            self._lan.unplug(number)
+            self.lan.unplug(number)
         self.kill(*self._nodes_on(*numbers))
 
     def switch_on(self, *numbers: int) -> None:
         """All of it is started again. Visitors come when it is told to be `open`."""
-        assert self._lan is not None
         for number in numbers:
-            self._lan.plug_in(number)
+            self.lan.plug_in(number)
         self.start(*self._nodes_on(*numbers))
-
-    @contextmanager
-    def on(self, number: int) -> Iterator[None]:
-        """What is started within runs on this host."""
-        assert self._lan is not None
-        with self._lan.on(number):
-            yield
-
-    def cut(self, one: int, other: int) -> None:
-        """These two cannot talk any more."""
-        assert self._lan is not None
-        self._lan.cut(one, other)
-
-    def heal(self, one: int, other: int) -> None:
-        assert self._lan is not None
-        self._lan.heal(one, other)
 
     def reaches(self, one: int, other: int) -> bool:
         """Whether a connection from one host to the other is made."""
-        with self.on(one):
+        with self.lan.on(one):
             try:
                 socket.create_connection((address(other), _BALANCER_PORT), _REACHED_WITHIN_S).close()
             except TimeoutError:

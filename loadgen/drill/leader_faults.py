@@ -8,7 +8,8 @@ new to it ask for pages that others write.
 
 from typing import Final
 
-from loadgen.drill.cluster import BALANCER, to_etcd
+from dws.supervisor.node_group import BALANCER
+from loadgen.drill.cluster import to_etcd
 from loadgen.drill.fault import Fault
 from loadgen.drill.stage import Stage
 from loadgen.drill.watch import NotObserved

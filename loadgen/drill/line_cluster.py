@@ -14,8 +14,9 @@ from typing import Any, Final
 
 import psutil
 
+from dws.supervisor.node_group import GATEWAY, WEBSERVER
 from loadgen.drill import namespaces
-from loadgen.drill.cluster import GATEWAY, WEBSERVER, DrillCluster
+from loadgen.drill.cluster import DrillCluster
 from loadgen.drill.line import BACK, QUEUE_S
 from loadgen.drill.relay import Relay
 

@@ -21,8 +21,8 @@ from urllib.parse import urlsplit
 
 from dws.protocol.limits import GET_MAX_BYTES
 from dws.protocol.messages import ALIVE, DEAD
+from dws.supervisor.node_group import GATEWAY, WEBSERVER
 from loadgen.connecting import connect
-from loadgen.drill.cluster import GATEWAY, WEBSERVER, DrillCluster
 from loadgen.drill.fault import Fault
 from loadgen.drill.line import BACK, FORWARD
 from loadgen.drill.line_cluster import COPIES_MOST, LineCluster
@@ -54,12 +54,9 @@ _GIVEN_UP: Final = "did not finish in time and was aborted"
 class Line(Fault):
     title = "slow, high-latency network links: put, get, get via a gateway or a hung server, repair"
     cluster = LineCluster
+    _cluster: LineCluster
     has_load = False
     rounds = len(RATES)
-
-    def prepare(self, cluster: DrillCluster) -> None:
-        assert isinstance(cluster, LineCluster)
-        self._cluster = cluster
 
     def play(self, stage: Stage) -> None:
         turn, index = divmod(stage.round.number - 1, len(RATES))

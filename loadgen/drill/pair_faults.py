@@ -19,7 +19,6 @@ from dws.errors import DwsError
 from dws.sim.consistency.operations import HistoryOp
 from loadgen.connecting import connect
 from loadgen.drill.bodies import body
-from loadgen.drill.cluster import DrillCluster
 from loadgen.drill.fault import Fault
 from loadgen.drill.hosts_cluster import HostsCluster
 from loadgen.drill.report import time_text
@@ -46,6 +45,7 @@ Put = tuple[float, float]
 class PairCut(Fault):
     title = "partial partition: two of four hosts cannot reach each other, but all other pairs can"
     cluster = HostsCluster
+    _cluster: HostsCluster
     balancers_least = 4
     settled = True
 
@@ -53,17 +53,13 @@ class PairCut(Fault):
         """So many processes on one machine leave little for a load."""
         return msgspec.structs.replace(shape, rest_s=_REST_S)
 
-    def prepare(self, cluster: DrillCluster) -> None:
-        assert isinstance(cluster, HostsCluster)
-        self._cluster = cluster
-
     def play(self, stage: Stage) -> None:
         cluster = self._cluster
         leader = stage.leader()
         others = [number for number in cluster.hosts if leader not in cluster.hosts[number]]
         one, other, third = stage.rng.sample(others, 3)
         stage.strike(f"hosts {one} and {other} cannot reach each other")
-        cluster.cut(one, other)
+        cluster.lan.cut(one, other)
         try:
             if cluster.reaches(one, other) or not cluster.reaches(one, third):
                 raise NotObserved(f"could not set up a partition between only hosts {one} and {other}")
@@ -80,7 +76,7 @@ class PairCut(Fault):
             stage.await_repaired()
             stage.bring_back(victim)
         finally:
-            cluster.heal(one, other)
+            cluster.lan.heal(one, other)
 
     def _put(self, stage: Stage) -> list[Put]:
         """Beside the load, which puts pages too."""
@@ -116,7 +112,7 @@ class PairCut(Fault):
         asked: dict[int, subprocess.Popen[bytes]] = {}
         try:
             for number in self._cluster.hosts:
-                with self._cluster.on(number):
+                with self._cluster.lan.on(number):
                     asked[number] = subprocess.Popen(
                         command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
                     )

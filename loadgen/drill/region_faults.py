@@ -16,7 +16,6 @@ import msgspec
 from dws.errors import NotFound
 from dws.protocol.messages import DEAD, JOINING, ClusterStatus
 from loadgen.drill import census
-from loadgen.drill.cluster import DrillCluster
 from loadgen.drill.fault import Fault
 from loadgen.drill.leader_faults import READ_AGAIN_S, WRITE_AGAIN_S
 from loadgen.drill.regions_cluster import CLIENTS, HOSTS, NORTH, ROUND_TRIP_S, SOUTH, RegionsCluster
@@ -41,6 +40,7 @@ _UPLOADS: Final = 40
 class RegionLost(Fault):
     title = "one of two regions, which are 40 ms apart, is cut off or switched off"
     cluster = RegionsCluster
+    _cluster: RegionsCluster
     balancers_least = balancers_most = 3
     rounds = 4
     #: Time to count the copies before repair begins.
@@ -50,14 +50,11 @@ class RegionLost(Fault):
         """Each region has a client that writes, and so many processes leave little for a load."""
         return msgspec.structs.replace(shape, threads=max(shape.threads, len(CLIENTS)), rest_s=_REST_S)
 
-    def prepare(self, cluster: DrillCluster) -> None:
-        assert isinstance(cluster, RegionsCluster)
-        self._cluster = cluster
-
     def preload(self, workload: Workload, endpoint: str) -> None:
         cluster = self._cluster
-        workload.places = {region: partial(cluster.on, host) for region, host in CLIENTS.items()}
-        workload.jobs += [Visitor(workload, lambda: cluster.urls_for(workload.place)).visit for _ in CLIENTS]
+        workload.places = {region: partial(cluster.lan.on, host) for region, host in CLIENTS.items()}
+        for _ in CLIENTS:
+            self.resources.enter_context(Visitor(workload, lambda: cluster.urls_for(workload.place)))
 
     def play(self, stage: Stage) -> None:
         region, is_cut = _TURNS[(stage.round.number - 1) % len(_TURNS)]
@@ -82,11 +79,11 @@ class RegionLost(Fault):
     def _cut_off(self, stage: Stage, region: str) -> float:
         """Until it is in sync again. Returns when its line came back."""
         with stage.workload.excusing(region):
-            self._cluster.cut_off(region)
+            self._cluster.lan.cut_off(region)
             try:
                 self._do_without(stage, region)
             finally:
-                self._cluster.reconnect(region)
+                self._cluster.lan.reconnect(region)
             back_at = stage.workload.now()
             stage.round.notes.append(f"the link was down for {time_text(stage.since_strike(back_at))}")
             stage.await_alive(back_at)

@@ -1,6 +1,6 @@
 """A drill's cluster in two regions, of which either may go, and a third place for a member of etcd.
 
-What lives here: what runs where, and how a region is cut off. What must not: the network (lan.py).
+What lives here: what runs where. What must not: the network (lan.py).
 
 Each region has two web servers, so that it can take uploads alone: in the north on two hosts, in the south on
 one. Its clients have a host of their own, which is never switched off. The drill looks on from the third
@@ -9,8 +9,8 @@ place.
 
 from typing import Any, Final
 
-from loadgen.drill.cluster import ETCD
-from loadgen.drill.hosts_cluster import GATEWAY, HostsCluster, url_of
+from dws.supervisor.node_group import ETCD, GATEWAY
+from loadgen.drill.hosts_cluster import HostsCluster, url_of
 from loadgen.drill.lan import Lan
 
 NORTH: Final = "north"
@@ -50,12 +50,3 @@ class RegionsCluster(HostsCluster):
         """Where its visitors are sent: to its own gateway, unless that is switched off."""
         urls = self.urls
         return {url: urls[url] for url in map(url_of, HOSTS[region]) if url in urls} or urls
-
-    def cut_off(self, region: str) -> None:
-        """From both other places. All goes on running there, and nobody is told."""
-        assert self._lan is not None
-        self._lan.cut_off(region)
-
-    def reconnect(self, region: str) -> None:
-        assert self._lan is not None
-        self._lan.reconnect(region)

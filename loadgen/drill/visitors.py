@@ -10,11 +10,9 @@ import os
 import random
 import re
 import shutil
-import subprocess
-import sys
 import time
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import AbstractContextManager, closing
 from math import inf
 from pathlib import Path
 from typing import Any, Final
@@ -23,7 +21,8 @@ import psutil
 
 import dws
 from dws.errors import DwsError, NotFound
-from dws.runtime.processes import node_environment
+from dws.runtime.processes import ChildProcess
+from loadgen.drill.agent_process import TIED
 from loadgen.drill.workload import RELOAD, VISIT, Workload
 from loadgen.http_connections import Links
 
@@ -39,10 +38,6 @@ _CHROMIUM: Final = "chromium"
 _DRIVER: Final = "chromedriver"
 #: Many processes, some in sessions of their own: with the first one all end, and it ends with us.
 _OWN_PROCESSES: Final = ("unshare", "--pid", "--fork", "--kill-child", "--mount-proc")
-_TIED: Final = (
-    "import os, sys; from patterns.zeromq.lifeline import tie;"
-    " tie(int(sys.argv[1])); os.execvp(sys.argv[2], sys.argv[2:])"
-)
 _DRIVER_PORT: Final = 9515
 _DRIVER_UP_WITHIN_S: Final = 60.0
 _ENDS_WITHIN_S: Final = 5.0
@@ -70,9 +65,9 @@ class SentAway(DwsError):
     code = "sent-away"
 
 
-class Visitor:
-    """One thread's. urls: of the gateways to which visitors are sent now. stays_at: the one that it asks
-    whether or not it is among them."""
+class Visitor(AbstractContextManager["Visitor"]):
+    """Adds a thread to the load. urls: of the gateways to which visitors are sent now. stays_at: the one that
+    it asks whether or not it is among them."""
 
     def __init__(self, load: Workload, urls: Urls, stays_at: str = "") -> None:
         self.stays_at = stays_at
@@ -81,8 +76,9 @@ class Visitor:
         self._load = load
         self._urls = urls
         self._links = Links(_PATIENCE_S)
+        load.jobs.append(self._visit)
 
-    def visit(self, _: dws.Client, rng: random.Random, thread: int) -> None:
+    def _visit(self, _: dws.Client, rng: random.Random, thread: int) -> None:
         """A job of the load."""
         load, url = self._load, self.stays_at or rng.choice([*self._urls()])
         name = rng.choice(rng.choice(load.families))
@@ -101,7 +97,7 @@ class Visitor:
         self.pages += 1
         return data
 
-    def close(self) -> None:
+    def __exit__(self, *_: object) -> None:
         self._links.close()
 
 
@@ -116,15 +112,9 @@ class Browser:
         self._urls = urls
         self._url = ""
         self._session = ""
-        read, self._lifeline = os.pipe()
-        try:
-            self._driver = subprocess.Popen(
-                [sys.executable, "-c", _TIED, str(read), *_OWN_PROCESSES, _DRIVER, f"--port={_DRIVER_PORT}"],
-                stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
-                pass_fds=[read], start_new_session=True, env=node_environment(),
-            )  # fmt: skip
-        finally:
-            os.close(read)
+        command = [*TIED, *_OWN_PROCESSES, _DRIVER, f"--port={_DRIVER_PORT}"]
+        with open(os.devnull, "wb") as nowhere:
+            self._driver = ChildProcess(command, stdout=nowhere, stderr=nowhere)
         self._options = {
             "binary": shutil.which(_CHROMIUM),
             "args": [*_FLAGS, f"--user-data-dir={profile}"],
@@ -184,10 +174,7 @@ class Browser:
         # The first of them ends when all others have: nobody writes into the profile any more.
         for first in psutil.Process(self._driver.pid).children():
             first.kill()
-        with suppress(subprocess.TimeoutExpired):
-            self._driver.wait(_ENDS_WITHIN_S)
-        os.close(self._lifeline)
-        self._driver.wait()
+        self._driver.finish(time.monotonic() + _ENDS_WITHIN_S)
 
 
 def _reason(page: bytes) -> str:

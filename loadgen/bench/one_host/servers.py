@@ -6,22 +6,20 @@ import re
 import secrets
 import socket
 import sys
+import time
 from contextlib import ExitStack, closing, suppress
 from http.client import HTTPConnection
 from pathlib import Path
 from typing import Final, Protocol
 
-import psutil
-
 import dws
 from dws.auth.keys import admin_key
-from dws.host.directory import HostDirectory
+from dws.errors import DwsError
 from dws.runtime.processes import node_environment, tls_flags
 from loadgen.bench.comparison import Processes
 from loadgen.bench.peers import Child, Missing, answers, find, free_port, output_of
 from loadgen.bench.run import Run
-from loadgen.drill.agent_process import has_exited
-from loadgen.drill.cgroups import joining
+from loadgen.drill.agent_process import AgentProcess, await_started
 
 #: The paths of a certificate and of its key.
 Certificate = tuple[Path, Path]
@@ -30,7 +28,9 @@ LOOPBACK: Final = "127.0.0.1"
 ACCESS_KEY: Final = "benchmark"
 DWS: Final = (sys.executable, "-P", "-m", "dws")
 _HOST_PORTS: Final = 12
-_RECOVERY_S: Final = 300.0
+#: A host that was killed with many files needs this long to recover.
+_START_S: Final = 330.0
+_STOP_S: Final = 10.0
 _METRICS_TIMEOUT_S: Final = 60.0
 #: Below the ports that Linux assigns to outgoing connections.
 _FIRST_PORTS: Final = range(20_000, 32_000, _HOST_PORTS)
@@ -81,45 +81,45 @@ class DwsHost(Child):
         source: Path | None = None, cgroup: Path | None = None,
     ) -> None:  # fmt: skip
         super().__init__()
-        self._launcher = joining([cgroup]) if cgroup else []
         run.result.versions["dws"] = dws.__version__
         self._environment = node_environment() | ({"PYTHONPATH": str(source.resolve())} if source else {})
-        self._data = HostDirectory(directory)
-        self._tls_flags = tls_flags(*certificate) if certificate else ()
-        self._first_port = _free_port_range(_HOST_PORTS + 2)
-        self.port = self._first_port + _HOST_PORTS
+        first_port = _free_port_range(_HOST_PORTS + 2)
+        self.port = first_port + _HOST_PORTS
         scheme = "https" if certificate else "http"
         self.url = f"{scheme}://{LOOPBACK}:{self.port}"
         self.s3_url = f"{scheme}://{LOOPBACK}:{self.port + 1}"
         self.secret_key = secrets.token_hex(20)
+        flags = ["--port", str(first_port), "--http-bind", LOOPBACK, "--http-port", str(self.port)]
+        flags += ["--s3-port", str(self.port + 1), *(tls_flags(*certificate) if certificate else ())]
+        variables = self._environment | {"DWS_ROOT_USER": ACCESS_KEY, "DWS_ROOT_PASSWORD": self.secret_key}
+        log = directory.with_suffix(".log")
+        self._agent = AgentProcess(directory, log, flags, variables, [cgroup] if cgroup else [])
+        self._data = self._agent.directory
 
-    def _start(self, extra_s: float = 0.0) -> None:
-        log = self._data.path.with_suffix(".log")
-        log.unlink(missing_ok=True)
-        command = [*DWS, "host", "run", "--data", str(self._data.path), "--port", str(self._first_port)]
-        command += ["--http-bind", LOOPBACK, "--http-port", str(self.port), "--s3-port", str(self.port + 1)]
-        root_key = {"DWS_ROOT_USER": ACCESS_KEY, "DWS_ROOT_PASSWORD": self.secret_key}
-        self._run(
-            [*self._launcher, *command, *self._tls_flags], log, log.parent, self._environment | root_key
-        )
-        self._await(lambda: b"\nup: " in log.read_bytes(), log, extra_s)
+    def _start(self) -> None:
+        self._agent.start()
+        try:
+            await_started([self._agent], _START_S)
+        except DwsError as error:
+            raise Missing(str(error)) from error
+
+    def close(self) -> None:
+        self._agent.terminate()
+        self._agent.wait(time.monotonic() + _STOP_S)
 
     def kill(self) -> None:
-        """Send SIGKILL to the agent, and wait until the kernel has killed its nodes too."""
-        agent = self._processes.pop()
-        nodes = psutil.Process(agent.pid).children(recursive=True)
-        agent.kill()
-        agent.wait()
-        self._await(lambda: all(map(has_exited, nodes)), self._data.path.with_suffix(".log"))
+        self._agent.kill()
 
     def start_again(self) -> None:
         """Start the host after `kill`, and wait until it is up."""
-        self._start(_RECOVERY_S)
+        self.close()
+        self._start()
 
     @property
     def processes(self) -> Processes:
         """The agent. Its nodes are its children, so their CPU time is counted with its own."""
-        return [("dws host", self._processes[0].pid)]
+        assert self._agent.pid is not None
+        return [("dws host", self._agent.pid)]
 
     @property
     def client_variables(self) -> dict[str, str]:

@@ -17,7 +17,7 @@ import pytest
 import dws
 from dws.protocol.config import Config
 from loadgen.drill.hosts_cluster import HostsCluster
-from loadgen.drill.lan import Lan, address
+from loadgen.drill.lan import address
 from tests.support.launcher.commands import run_dws
 from tests.support.waiting import until
 
@@ -38,8 +38,7 @@ class Hosts:
     """A cluster whose hosts are `lan`'s. What is asked is asked from one of them."""
 
     def __init__(self, cluster: HostsCluster) -> None:
-        assert cluster._lan is not None
-        self.lan: Lan = cluster._lan
+        self.lan = cluster.lan
         self.balancers = cluster.endpoint
 
     @contextmanager

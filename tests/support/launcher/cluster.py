@@ -20,6 +20,7 @@ from dws.protocol.messages import ClusterStatus, PageStat, ServerStatus
 from dws.protocol.roles import ADMIN
 from dws.runtime.processes import Backoff, NodeProcess
 from dws.supervisor.supervisor import BALANCER, WEBSERVER
+from loadgen.drill.agent_process import await_started
 from tests.support.launcher.commands import run_dws, spawn_dws
 from tests.support.launcher.transports import HOST_COMMANDS
 from tests.support.launcher.wire import Wire
@@ -159,10 +160,7 @@ class Cluster(ABC):
         """Start nodes, and return when they listen."""
         for name in names:
             self.nodes[name].start()
-        for name in names:
-            node = self.nodes[name]
-            until(lambda node=node: node.announced() or not node.is_running(), f"{name} is up")
-            assert node.is_running(), f"{name} did not start:\n{self.log(name)}"
+        await_started([self.nodes[name] for name in names], 2 * WITHIN_S)
 
     def start_refused(self, name: str) -> str:
         """Start a node that must exit with an error, and return its log."""

@@ -3,7 +3,6 @@
 import json
 import socket
 import subprocess
-import sys
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -16,8 +15,7 @@ import dws
 from dws.auth.keys import admin_key
 from dws.host import roster
 from dws.host.directory import HostDirectory
-from loadgen.drill.agent_process import has_exited
-from loadgen.drill.cgroups import joining
+from loadgen.drill.agent_process import AgentProcess
 from loadgen.drill.disks import SmallDisk
 from tests.support.launcher.cluster import Cluster, accepts_uploads, config_flags
 from tests.support.launcher.commands import run_dws, spawn_dws
@@ -43,31 +41,32 @@ class Host:
         self.s3 = self.console = ""
         self.flags: list[object] = []
         # By default, the number of processes would depend on the machine.
-        self.variables: dict[str, str | None] = {"DWS_HTTP_WORKERS": "1"}
+        self.variables: dict[str, str] = {"DWS_HTTP_WORKERS": "1"}
         self.disk: SmallDisk | None = None
         self.cgroups: list[Path] = []
-        self.process: subprocess.Popen | None = None
-        self._log = data.with_suffix(".log")
-        self._log_from = 0
+        self._agent = AgentProcess(data, data.with_suffix(".log"), cgroups=self.cgroups)
+
+    @property
+    def process(self) -> subprocess.Popen | None:
+        """The agent's process since the last start."""
+        return self._agent._process
 
     @property
     def log(self) -> str:
         """The output since the last start."""
-        return self._log.read_bytes()[self._log_from :].decode(errors="replace")
+        return self._agent.output()
 
     @property
     def entry(self) -> roster.Host:
         return self.directory.roster().host(self.directory.identity().host_id)
 
     def start(self, *flags: object, wait: bool = True, bind: bool = True) -> Self:
-        own = ["--data", self.directory.path, "--http-port", HTTP_PORT]
-        own += ["--bind" if bind else "--http-bind", self.address]
-        with self._log.open("ab") as log:
-            self._log_from = log.tell()
-            self.process = spawn_dws(
-                "host", "run", *own, *self.flags, *flags, env=self.variables,
-                launcher=[*joining(self.cgroups), sys.executable], stdout=log, stderr=log,
-            )  # fmt: skip
+        assert not self._agent.is_running(), "the host is already running"
+        self.close()
+        own = ["--http-port", HTTP_PORT, "--bind" if bind else "--http-bind", self.address]
+        self._agent.arguments = list(map(str, [*own, *self.flags, *flags]))
+        self._agent.variables = self.variables
+        self._agent.start()
         if wait:
             self.wait_for_log("\nup: ")
         return self
@@ -83,7 +82,7 @@ class Host:
         return self
 
     def wait_for_log(self, text: str) -> None:
-        until(lambda: text in self.log or self.process.poll() is not None, f"{text!r} in {self._log}")
+        until(lambda: text in self.log or self.process.poll() is not None, f"{text!r} in {self._agent.log}")
         assert text in self.log, self.log
 
     def wait_for_roster(self, condition: Callable[[roster.Roster], object], what: str) -> None:
@@ -127,11 +126,12 @@ class Host:
 
     def kill(self) -> None:
         """Switch the host off. The kernel kills its nodes together with the agent."""
-        if self.process and self.process.poll() is None:
-            nodes = psutil.Process(self.process.pid).children(recursive=True)
-            self.process.kill()
-            self.process.wait()
-            until(lambda: all(map(has_exited, nodes)), "the nodes die with their agent")
+        self._agent.kill()
+
+    def close(self) -> None:
+        """Kill the host, and release its lifeline."""
+        self.kill()
+        self._agent.wait(0.0)
 
 
 class HostCluster(Cluster):
@@ -188,7 +188,7 @@ class HostCluster(Cluster):
             host.disk = self._resources.enter_context(small_disk(host.directory.path, self._disk_bytes))
         if self._memory_bytes:
             host.cgroups.append(self._resources.enter_context(memory_limit(host.address, self._memory_bytes)))
-        self._resources.callback(host.kill)
+        self._resources.callback(host.close)
         self.hosts.append(host)
         return host
 
