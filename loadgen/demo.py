@@ -26,8 +26,9 @@ from msgspec import Struct
 
 import dws
 from dws.errors import DwsError
+from dws.primitives.grouping import grouped
 from dws.protocol.config import Config
-from dws.protocol.limits import CHUNK_BYTES, LOCATE_MAX_NAMES, MIB
+from dws.protocol.limits import CHUNK_BYTES, MIB
 from dws.protocol.messages import ClusterStatus, PageStat
 from dws.protocol.names import name_error
 from dws.supervisor.options import KEYS_FILE, ClusterOptions
@@ -191,7 +192,7 @@ class Story:
             "Count the copies",
             "For each page, check which live servers store it and that its digest matches the source file.",
         )
-        stats = _stats(client, list(sources))
+        stats = dict(zip(sources, client.stat(sources), strict=True))
         copies = Counter(_live_copies(one) for one in stats.values())
         holders = Counter(holder.name for one in stats.values() if one for holder in one.holders)
         wrong = [name for name, one in stats.items() if one and one.record.digest != _digest(sources[name])]
@@ -416,7 +417,7 @@ def _batches(pages: dict[str, Path], seed: int) -> Iterator[list[str]]:
     names = in_order_of_popularity([*pages], seed)
     large = [name for name in names if pages[name].stat().st_size > CHUNK_BYTES]
     small = [name for name in names if name not in large]
-    yield from (small[first : first + _BATCH_PAGES] for first in range(0, len(small), _BATCH_PAGES))
+    yield from grouped(small, _BATCH_PAGES)
     yield from ([name] for name in large)
 
 
@@ -428,14 +429,6 @@ def _is_readable_file(path: Path) -> bool:
             return True
     except OSError:
         return False
-
-
-def _stats(client: dws.Client, names: Sequence[str]) -> dict[str, PageStat | None]:
-    found: dict[str, PageStat | None] = {}
-    for first in range(0, len(names), LOCATE_MAX_NAMES):
-        part = names[first : first + LOCATE_MAX_NAMES]
-        found.update(zip(part, client.stat(part), strict=True))
-    return found
 
 
 def _pace(size: int, took_s: float) -> str:

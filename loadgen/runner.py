@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 import dws
 from dws.errors import ConfigError, DwsError
-from dws.protocol.limits import BATCH_MAX_BYTES, GET_MAX_BYTES, LOCATE_MAX_NAMES
+from dws.protocol.limits import BATCH_MAX_BYTES, GET_MAX_BYTES
 from dws.protocol.names import name_error
 from loadgen.clients import UNREACHABLE, Conversation, OnProgress, Process, RunError
 from loadgen.connecting import connect
@@ -141,10 +141,7 @@ def _checked(wanted: Sequence[str]) -> list[str]:
 
 def _known(client: "dws.Client", names: Sequence[str]) -> list[str]:
     wanted = _checked(names)
-    missing: list[str] = []
-    for first in range(0, len(wanted), LOCATE_MAX_NAMES):
-        part = wanted[first : first + LOCATE_MAX_NAMES]
-        missing += [name for name, stat in zip(part, client.stat(part), strict=True) if stat is None]
+    missing = [name for name, stat in zip(wanted, client.stat(wanted), strict=True) if stat is None]
     if missing:
         raise PlanError(
             f"{len(missing):,} of {len(wanted):,} names are not in the cluster; the first is {missing[0]}"

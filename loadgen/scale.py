@@ -4,14 +4,14 @@ What lives here: starting each cluster, storing the same pages, running the same
 cluster is run (dws.supervisor.supervisor), what is concluded (scaling).
 """
 
-import os
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from typing import Final
 
 import dws
+from dws.primitives.grouping import grouped
 from dws.protocol.config import Config
-from dws.protocol.limits import BATCH_MAX_BYTES, BATCH_MAX_PAGES
+from dws.protocol.limits import BATCH_MAX_BYTES
 from dws.supervisor.options import ClusterOptions
 from dws.supervisor.supervisor import Supervisor
 from loadgen import runner
@@ -19,6 +19,7 @@ from loadgen.connecting import connect, own_cluster
 from loadgen.plan import Plan, PlanError, file_of, filling, in_order_of_popularity, made_up
 from loadgen.reports.report import Report
 from loadgen.reports.scaling import Scaling, compared, step_of
+from loadgen.resources import machine
 from patterns.zeromq import interrupts
 
 WEBSERVERS_MAX: Final = 64
@@ -44,7 +45,7 @@ def scale(webservers: Sequence[int], plan: Plan, pages: int, page_bytes: int, sa
     """Run the plan on a cluster of each size. Ctrl-C ends it with those that were measured."""
     check_pages(plan, pages, page_bytes)
     made_by, started = f"dws-loadgen {dws.__version__}", datetime.now(UTC).isoformat(timespec="seconds")
-    found = Scaling(started, made_by, plan, pages, page_bytes, cores(), [])
+    found = Scaling(started, made_by, plan, pages, page_bytes, machine().cores, [])
     try:
         with interrupts.noted():
             for count in webservers:
@@ -81,11 +82,6 @@ def check_pages(plan: Plan, pages: int, page_bytes: int) -> None:
         )
 
 
-def cores() -> int:
-    """Those that this process may use."""
-    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-
-
 def _one(webservers: int, copies: int, plan: Plan, pages: int, page_bytes: int) -> Report:
     with own_cluster(None), interrupts.scratch("dws-scale-") as directory:
         options = ClusterOptions(
@@ -101,10 +97,8 @@ def _store(endpoint: str, plan: Plan, pages: int, page_bytes: int) -> list[str]:
     """Made-up pages, the same for each cluster; the most popular first."""
     base = filling(Plan(seed=plan.seed, size_bytes=page_bytes))
     names = [f"/page/{number}" for number in range(pages)]
-    step = min(_BATCH_PAGES, BATCH_MAX_PAGES)
     with connect(endpoint) as client:
-        for first in range(0, pages, step):
+        for batch in grouped(range(pages), _BATCH_PAGES):
             interrupts.check()
-            batch = range(first, min(first + step, pages))
             client.put({names[number]: made_up(number, page_bytes, base) for number in batch})
     return in_order_of_popularity(names, plan.seed)

@@ -8,7 +8,6 @@ A client is content with one good copy. Here each server that the balancer names
 
 import random
 import time
-from collections.abc import Iterator
 from typing import Any, Final
 
 from blake3 import blake3
@@ -16,6 +15,7 @@ from blake3 import blake3
 from dws.client.download import LocatePages, Page
 from dws.client.operation import Directory, Operation, Send
 from dws.errors import DwsError
+from dws.primitives.grouping import grouped
 from dws.protocol.limits import CHUNK_BYTES, LOCATE_MAX_NAMES, MIB
 from dws.protocol.messages import Fetch, Fetched, Read, ReadData
 from dws.sdk.transport.thread_runner import Runner
@@ -144,7 +144,7 @@ def _look(endpoint: str, workload: Workload, found: ReadBack, copies: int) -> No
 
 
 def _compare(reader: Reader, names: list[str], workload: Workload, found: ReadBack, copies: int) -> None:
-    for some in _parts(names, LOCATE_MAX_NAMES):
+    for some in grouped(names, LOCATE_MAX_NAMES):
         pages = _located(reader, some, found)
         found.pages += len(pages)
         for page in pages:
@@ -201,8 +201,3 @@ def _judge(workload: Workload, report: DrillReport) -> None:
     report.undecided = len(verdict.undecided)
     report.problems += [str(violation) for violation in verdict.violations[:PROBLEMS_KEPT]]
     report.problems += workload.wrong[:PROBLEMS_KEPT]
-
-
-def _parts(names: list[str], size: int) -> Iterator[list[str]]:
-    for first in range(0, len(names), size):
-        yield names[first : first + size]

@@ -64,7 +64,7 @@ def test_address_prefers_a_ready_host_and_stays_on_a_live_one(lan: Lan, tmp_path
     with ExitStack() as stack:
         for number, host in enumerate(hosts, 1):
             lan.plug_in(number)
-            stack.callback(host.kill)
+            stack.callback(host.close)
             with lan.on(number):
                 joining = ["--join", first.invite()] if host is second else []
                 host.start("--http-bind", "0.0.0.0", "--http-port", 80, *joining)
