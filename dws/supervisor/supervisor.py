@@ -89,7 +89,7 @@ class Supervisor:
         self._nodes = NodeGroup(self._say, self._address)
         self._repairing: set[str] = set()
         """The balancers that exited during startup with a damaged catalog. One restart may repair it."""
-        # Protects the node processes: the watcher thread starts and reaps them while callers kill and stop.
+        # Protects the node processes: the watcher thread starts and reaps them while callers list and stop.
         self._nodes_lock = threading.RLock()
         self._watcher: threading.Thread | None = None
         self._stop_watching = threading.Event()

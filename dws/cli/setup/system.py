@@ -59,19 +59,16 @@ def read(path: Path) -> str:
     return decoded(path.read_bytes()) if path.exists() else ""
 
 
-def write(path: Path, text: str) -> None:
-    """Write a file atomically. An existing file keeps its owner and mode; a new one is readable by all."""
-    write_atomic(path, text, mode=path.stat().st_mode & 0o777 if path.exists() else 0o644, keep_owner=True)
+def update(path: Path, text: str) -> None:
+    """Write a file atomically and tell the user, unless the file has this text.
 
-
-def update(path: Path, text: str) -> bool:
-    """Write a file and tell the user, unless the file has this text. Return True if it was written."""
+    An existing file keeps its owner and mode, and a new one is readable by all.
+    """
     if text == read(path):
-        return False
+        return
     path.parent.mkdir(exist_ok=True)
-    write(path, text)
+    write_atomic(path, text, mode=path.stat().st_mode & 0o777 if path.exists() else 0o644, keep_owner=True)
     output.say(f"wrote {path}")
-    return True
 
 
 def link(path: Path, target: Path) -> None:
