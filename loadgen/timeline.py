@@ -37,6 +37,15 @@ class Slice(Struct):
     buckets: dict[int, int] = {}
     most_s: float = 0.0
 
+    def add(self, other: "Slice | Interval", buckets: Iterable[tuple[int, int]], most_s: float) -> None:
+        self.requests += other.requests
+        self.failed += other.failed
+        self.pages += other.pages
+        self.bytes += other.bytes
+        self.most_s = max(self.most_s, most_s)
+        for index, count in buckets:
+            self.buckets[index] = self.buckets.get(index, 0) + count
+
     def percentile(self, percent: float) -> float | None:
         """In seconds; None where no request succeeded."""
         count = sum(self.buckets.values())
@@ -69,19 +78,9 @@ def timeline(clients: Iterable[ClientResult]) -> list[Slice]:
         )
     slices = [Slice(position * width_s, width_s) for position in range(max(positions) + 1)]
     for position, one in zip(positions, intervals, strict=True):
-        _add(slices[position], one)
+        histogram.from_plain(one.latency)  # says if its buckets are others than this module's
+        slices[position].add(one, one.latency.buckets, one.latency.most_s)
     return slices
-
-
-def _add(to: Slice, one: Interval) -> None:
-    to.requests += one.requests
-    to.failed += one.failed
-    to.pages += one.pages
-    to.bytes += one.bytes
-    histogram.from_plain(one.latency)  # says if its buckets are others than this module's
-    for index, count in one.latency.buckets:
-        to.buckets[index] = to.buckets.get(index, 0) + count
-    to.most_s = max(to.most_s, one.latency.most_s)
 
 
 def coarser(slices: Sequence[Slice], most: int) -> list[Slice]:
@@ -95,13 +94,7 @@ def coarser(slices: Sequence[Slice], most: int) -> list[Slice]:
 def _sum(parts: Sequence[Slice], group: int) -> Slice:
     whole = Slice(parts[0].at_s, parts[0].width_s * group)
     for one in parts:
-        whole.requests += one.requests
-        whole.failed += one.failed
-        whole.pages += one.pages
-        whole.bytes += one.bytes
-        whole.most_s = max(whole.most_s, one.most_s)
-        for index, count in one.buckets.items():
-            whole.buckets[index] = whole.buckets.get(index, 0) + count
+        whole.add(one, one.buckets.items(), one.most_s)
     return whole
 
 

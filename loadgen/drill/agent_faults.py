@@ -11,11 +11,10 @@ from dws.supervisor.node_group import GATEWAY
 from loadgen.drill.agent_process import ROLES
 from loadgen.drill.agents_cluster import AgentsCluster
 from loadgen.drill.fault import Fault
-from loadgen.drill.leader_faults import READ_AGAIN_S, WRITE_AGAIN_S
 from loadgen.drill.stage import WITHIN_S, Stage
 from loadgen.drill.visitors import Visitor
 from loadgen.drill.watch import state_of
-from loadgen.drill.workload import READ, VISIT, WRITE, Workload
+from loadgen.drill.workload import VISIT, Workload
 from patterns.zeromq import interrupts
 
 _VISITORS: Final = 2
@@ -80,7 +79,7 @@ class _HostFault(Fault):
         stage.struck()
         if strike.hits_leader:
             stage.await_other_leader(name)
-        _await_service(stage)
+        stage.await_service(VISIT)
         # A new leader lists a web server that it has never heard from as joining.
         stage.watch.until(
             lambda status: state_of(status, name) in (JOINING, DEAD), f"{name} to be marked as down", WITHIN_S
@@ -96,18 +95,12 @@ class _HostFault(Fault):
         self._cluster.kill_node(name, role)
         stage.struck()
         began_s = stage.workload.now()
-        _await_service(stage)
+        stage.await_service(VISIT)
         self._await_recovery(stage, began_s)
 
     def _await_recovery(self, stage: Stage, began_s: float) -> None:
         self._cluster.await_high_availability()
         stage.await_alive(began_s)
-
-
-def _await_service(stage: Stage) -> None:
-    stage.await_served(READ, READ_AGAIN_S)
-    stage.await_served(WRITE, WRITE_AGAIN_S)
-    stage.await_served(VISIT, READ_AGAIN_S)
 
 
 class FollowerKilled(_HostFault):

@@ -36,6 +36,12 @@ _ROUNDS_MOST: Final = 10_000
 #: Of a line, in bytes a second.
 _RATES: Final = (16_000, 1_000_000_000)
 _WEBSERVERS: Final = 4
+#: The clusters that decide on their web servers themselves, and how many they run.
+_OWN_WEBSERVERS: Final = {
+    HostsCluster: "one per host; set the number of hosts with --balancers",
+    LineCluster: "one for each possible copy of a page",
+    RegionsCluster: "two in each region",
+}
 #: With a longer think time, one client could not make the requests that a round waits for in time.
 _THINK_MOST_S: Final = 0.25
 _NOT_FOR_HOSTS: Final = ("webservers", "balancers", "lines", "slower", "seconds")
@@ -329,20 +335,8 @@ def _lines(fault: str, texts: tuple[str, ...]) -> tuple[tuple[float, float], ...
 
 
 def _webservers(fault: str, wanted: int | None) -> int:
-    if wanted and FAULTS[fault].cluster is HostsCluster:
-        raise click.UsageError(
-            f"--webservers cannot be used with the {fault} fault, which runs one per host; set the number "
-            "of hosts with --balancers"
-        )
-    if wanted and FAULTS[fault].cluster is LineCluster:
-        raise click.UsageError(
-            f"--webservers cannot be used with the {fault} fault, which runs one for each possible copy "
-            "of a page"
-        )
-    if wanted and FAULTS[fault].cluster is RegionsCluster:
-        raise click.UsageError(
-            f"--webservers cannot be used with the {fault} fault, which runs two in each region"
-        )
+    if wanted and (runs := _OWN_WEBSERVERS.get(FAULTS[fault].cluster)):
+        raise click.UsageError(f"--webservers cannot be used with the {fault} fault, which runs {runs}")
     return wanted or _WEBSERVERS
 
 

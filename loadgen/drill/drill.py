@@ -68,7 +68,7 @@ def run(options: DrillOptions, command: list[str], say: Callable[[str], None]) -
     fault.lines = options.lines
     fault.slower = options.slower
     shape = fault.shape(options.shape)
-    shape = msgspec.structs.replace(shape, rest_s=max(shape.rest_s, options.shape.rest_s))
+    shape = msgspec.structs.replace(shape, rest_s=max(fault.rest_s, options.shape.rest_s))
     if options.balancers > 1:
         shape = msgspec.structs.replace(shape, newcomers=_NEWCOMERS)
     report = DrillReport(

@@ -27,6 +27,8 @@ class Fault:
     has_load: ClassVar = True
     #: How many there are unless that is said.
     rounds: ClassVar = 1
+    #: The least time that each client waits between two requests.
+    rest_s: ClassVar = 0.0
     config: ClassVar[dict[str, object]] = {}
     #: With how many balancers it can be; the first is the default.
     balancers_least: ClassVar = 1

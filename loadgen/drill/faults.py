@@ -121,7 +121,7 @@ class Wipe(Fault):
         stage.strike(f"{name} is killed and its disk wiped")
         stage.cluster.kill(name)
         stage.await_routed_away(name)
-        shutil.rmtree(stage.data(name))
+        shutil.rmtree(stage.cluster.data(name))
         # Its name is free again once the one that it was is dead.
         stage.await_dead(name)
         stage.bring_back(name)
@@ -261,7 +261,7 @@ class Corrupt(Fault):
         shape, initial = stage.workload.shape, stage.workload.initial
         sizes = [shape.page_bytes if initial[name] else _ROT_BYTES for name in pages]
         bodies = [body(name, initial[name], size) for name, size in zip(pages, sizes, strict=True)]
-        for name, hits in zip(pages, damage(stage.data(server), bodies), strict=True):
+        for name, hits in zip(pages, damage(stage.cluster.data(server), bodies), strict=True):
             if not hits:
                 raise NotObserved(f"{name} was not found on the disk of {server}")
 
@@ -327,8 +327,7 @@ class FullDisk(Fault):
         stage.cluster.start(name)
         self._await_full(stage, name)
         stage.cluster.kill(name)
-        node = stage.cluster.nodes[name]
-        node.arguments = node.arguments[: -len(flags)]
+        del stage.cluster.nodes[name].arguments[-len(flags) :]
         stage.bring_back(name)
         self._await_room(stage, name)
 
@@ -365,7 +364,7 @@ class BalancerKilled(Fault):
         if other:
             stage.cluster.kill(other)
             stage.await_routed_away(other)
-        with StalledDisk(stage.data(BALANCER)):
+        with StalledDisk(stage.cluster.data(BALANCER)):
             stage.await_stalled_requests()
             stage.await_time(_STALL_S)
             stage.cluster.kill(BALANCER)
@@ -418,7 +417,7 @@ class BalancerDisk(BalancerKilled):
     def play(self, stage: Stage) -> None:
         stage.strike("the balancer is killed and its disk lost")
         stage.cluster.kill(BALANCER)
-        shutil.rmtree(stage.data(BALANCER))
+        shutil.rmtree(stage.cluster.data(BALANCER))
         began = stage.workload.now()
         stage.cluster.set_argument(BALANCER, "--rebuild")
         stage.cluster.start(BALANCER)
@@ -441,7 +440,7 @@ class RandomKill(Fault):
         stage.strike(f"{name} is killed" + (", with its disk stalled" if stalled else ""))
         with ExitStack() as stack:
             if stalled:
-                stack.enter_context(StalledDisk(stage.data(name)))
+                stack.enter_context(StalledDisk(stage.cluster.data(name)))
                 stage.await_stalled_requests()
             stage.cluster.kill(name)
         stage.bring_back(name)
@@ -456,7 +455,7 @@ class Power(Fault):
         stage.strike("all processes are killed")
         with ExitStack() as stack:
             for name in stage.cluster.stores:
-                stack.enter_context(StalledDisk(stage.data(name)))
+                stack.enter_context(StalledDisk(stage.cluster.data(name)))
             stage.await_stalled_requests()
             stage.await_time(_STALL_S)
             stage.cluster.kill(*names)

@@ -27,7 +27,6 @@ _LATER_WRITE_S: Final = 0.5
 _AWAY_S: Final = 2.5 * LEASE_MAX_S
 #: Enough for a gateway to take a lease, and to remember every page.
 _VISITS: Final = 100
-_REST_S: Final = 0.005
 
 
 class GatewaysCluster(DrillCluster):
@@ -48,6 +47,7 @@ class GatewayFails(Fault):
     cluster = GatewaysCluster
     _cluster: GatewaysCluster
     rounds = 3
+    rest_s = 0.005
 
     def __init__(self, seconds: float) -> None:
         super().__init__(seconds)
@@ -56,7 +56,7 @@ class GatewayFails(Fault):
 
     def shape(self, shape: Shape) -> Shape:
         """Few pages change, so that most are read again before they do."""
-        return msgspec.structs.replace(shape, families=2, rest_s=_REST_S)
+        return msgspec.structs.replace(shape, families=2)
 
     def preload(self, workload: Workload, endpoint: str) -> None:
         for name in self._cluster.gateways:

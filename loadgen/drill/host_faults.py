@@ -6,18 +6,14 @@ switched off (hosts_cluster.py).
 
 from typing import Final
 
-import msgspec
-
 from loadgen.connecting import connect
 from loadgen.drill.fault import Fault
 from loadgen.drill.hosts_cluster import HostsCluster
-from loadgen.drill.leader_faults import READ_AGAIN_S, WRITE_AGAIN_S
 from loadgen.drill.stage import Stage
 from loadgen.drill.visitors import BROWSER_BODY, BROWSER_PAGE, Browser, Visitor
-from loadgen.drill.workload import READ, VISIT, WRITE, Shape, Workload
+from loadgen.drill.workload import VISIT, Workload
 
 _VISITORS: Final = 2
-_REST_S: Final = 0.1
 
 
 class HostOff(Fault):
@@ -25,10 +21,8 @@ class HostOff(Fault):
     cluster = HostsCluster
     _cluster: HostsCluster
     balancers_least = 3
-
-    def shape(self, shape: Shape) -> Shape:
-        """Slow enough for a history of some hours."""
-        return msgspec.structs.replace(shape, rest_s=_REST_S)
+    #: Slow enough for a history of some hours.
+    rest_s = 0.1
 
     def preload(self, workload: Workload, endpoint: str) -> None:
         """Clients that read by HTTP come with the load."""
@@ -55,9 +49,7 @@ class HostOff(Fault):
         stage.strike(f"host {number} is switched off" + (" (it runs the leader)" if leads else ""))
         cluster.switch_off(number)
         stage.struck()
-        stage.await_served(READ, READ_AGAIN_S)
-        stage.await_served(WRITE, WRITE_AGAIN_S)
-        stage.await_served(VISIT, READ_AGAIN_S)
+        stage.await_service(VISIT)
         stage.await_requests("without that host")
         if turn % 2:
             stage.await_repaired(goal=False)

@@ -6,7 +6,7 @@ What lives here: what runs on which host, and switching one off and on. What mus
 
 import socket
 import time
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 from dws.supervisor import etcd_members
 from dws.supervisor.etcd_members import EtcdMember
@@ -27,6 +27,10 @@ _REACHED_WITHIN_S: Final = 4.0
 class HostsCluster(DrillCluster):
     """As many hosts as balancers, numbered from 1. Their network is `lan`, once the cluster has started."""
 
+    #: The place of each host that is not where the drill is, and the distance between two places.
+    sites: ClassVar[dict[int, str]] = {}
+    round_trip_s: ClassVar = 0.0
+
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         self.hosts = {
@@ -37,15 +41,8 @@ class HostsCluster(DrillCluster):
         self.urls: dict[str, float] = {}
         """Of the gateways to which visitors are sent, and since when. Other threads read it."""
 
-    def _make_lan(self) -> Lan:
-        return Lan()
-
-    def _place_flags(self, number: int) -> list[str]:
-        """For the web servers and the gateway of a host."""
-        return []
-
     def _start_all(self) -> None:
-        self.lan = self._make_lan()
+        self.lan = Lan(self.sites, self.round_trip_s)
         self._resources.callback(self.lan.close)
         for number in self.hosts:
             self.lan.plug_in(number)
@@ -71,7 +68,7 @@ class HostsCluster(DrillCluster):
         if name in self.balancers:
             peers = etcd_members.peers_of(self.members)
             return [BALANCER, *own, "--port", str(_BALANCER_PORT), "--peers", peers]
-        own += ["--balancer", self.endpoint, *self._place_flags(number)]
+        own += ["--balancer", self.endpoint, *(["--place", self.sites[number]] if self.sites else [])]
         if name in self.webservers:
             return [WEBSERVER, *own, "--port", "0"]
         return [GATEWAY, *own, "--port", str(_HTTP_PORT), "--mode", "proxy"]

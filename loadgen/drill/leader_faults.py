@@ -13,27 +13,14 @@ from loadgen.drill.cluster import to_etcd
 from loadgen.drill.fault import Fault
 from loadgen.drill.stage import Stage
 from loadgen.drill.watch import NotObserved
-from loadgen.drill.workload import READ, WRITE
 from patterns.zeromq import interrupts
 
-#: So soon after the leader is gone reads and writes should go on.
-READ_AGAIN_S: Final = 3.0
-WRITE_AGAIN_S: Final = 5.0
 #: How long a leader that keeps etcd is cut off from all others, which wait for it.
 _SETTLED_S: Final = 0.5
 
 
 class _OfSeveral(Fault):
     balancers_least = 3
-
-    def await_next(self, stage: Stage, gone: str) -> None:
-        """Another balancer leads, and clients are served."""
-        stage.await_other_leader(gone)
-        self.await_service(stage)
-
-    def await_service(self, stage: Stage) -> None:
-        stage.await_served(READ, READ_AGAIN_S)
-        stage.await_served(WRITE, WRITE_AGAIN_S)
 
 
 class LeaderGone(_OfSeveral):
@@ -49,7 +36,8 @@ class LeaderGone(_OfSeveral):
             stage.strike(f"the leader {name} is paused (SIGSTOP)")
             cluster.pause(name)
         stage.struck()
-        self.await_next(stage, name)
+        stage.await_other_leader(name)
+        stage.await_service()
         began = stage.workload.now()
         if stage.round.number % 2:
             cluster.start(name)
@@ -75,7 +63,8 @@ class LeadersHostGone(_OfSeveral):
         stage.strike(f"{', '.join(names)} are killed")
         cluster.kill(*names)
         stage.struck()
-        self.await_next(stage, name)
+        stage.await_other_leader(name)
+        stage.await_service()
         stage.await_requests("without that host")
         stage.bring_back(*names)
         stage.await_repaired(goal=False)
@@ -102,7 +91,7 @@ class LeaderSplit(_OfSeveral):
         stage.await_other_leader(name)
         # The old one has answered on for a moment, as it may.
         stage.workload.count_served_anew()
-        self.await_service(stage)
+        stage.await_service()
         before = links.passed_bytes(way)
         stage.await_requests("during the partition")
         if links.passed_bytes(way) != before:
@@ -120,7 +109,7 @@ class LeaderSplit(_OfSeveral):
         interrupts.sleep(_SETTLED_S)
         before = links.passed_bytes(name)
         stage.await_other_leader(name)
-        self.await_service(stage)
+        stage.await_service()
         if links.passed_bytes(name) != before:
             raise NotObserved(f"the partition failed: {name} still sent or received network traffic")
         began = stage.workload.now()

@@ -13,8 +13,6 @@ import sys
 from contextlib import suppress
 from typing import Any, Final
 
-import msgspec
-
 from dws.errors import DwsError
 from dws.sim.consistency.operations import HistoryOp
 from loadgen.connecting import connect
@@ -24,7 +22,7 @@ from loadgen.drill.hosts_cluster import HostsCluster
 from loadgen.drill.report import time_text
 from loadgen.drill.stage import WITHIN_S, Stage
 from loadgen.drill.watch import NotObserved
-from loadgen.drill.workload import WRITE, Shape
+from loadgen.drill.workload import WRITE
 from patterns.zeromq import interrupts
 
 #: For so long pages are put one after the other, of both kinds: those that go to both servers at once, and
@@ -36,7 +34,6 @@ _PUT_WITHIN_S: Final = 30.0
 _FOUND_S: Final = 1.0
 _PUT_MOST_S: Final = 3.0
 _DOCTOR_WITHIN_S: Final = 60.0
-_REST_S: Final = 0.05
 
 #: (began, ended)
 Put = tuple[float, float]
@@ -48,10 +45,8 @@ class PairCut(Fault):
     _cluster: HostsCluster
     balancers_least = 4
     settled = True
-
-    def shape(self, shape: Shape) -> Shape:
-        """So many processes on one machine leave little for a load."""
-        return msgspec.structs.replace(shape, rest_s=_REST_S)
+    #: So many processes on one machine leave little for a load.
+    rest_s = 0.05
 
     def play(self, stage: Stage) -> None:
         cluster = self._cluster

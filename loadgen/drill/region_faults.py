@@ -17,13 +17,12 @@ from dws.errors import NotFound
 from dws.protocol.messages import DEAD, JOINING, ClusterStatus
 from loadgen.drill import census
 from loadgen.drill.fault import Fault
-from loadgen.drill.leader_faults import READ_AGAIN_S, WRITE_AGAIN_S
 from loadgen.drill.regions_cluster import CLIENTS, HOSTS, NORTH, ROUND_TRIP_S, SOUTH, RegionsCluster
 from loadgen.drill.report import time_text
 from loadgen.drill.stage import WITHIN_S, Stage, is_repaired
 from loadgen.drill.visitors import Visitor
 from loadgen.drill.watch import NotObserved, state_of
-from loadgen.drill.workload import READ, VISIT, WRITE, Shape, Tally, Workload
+from loadgen.drill.workload import VISIT, WRITE, Shape, Tally, Workload
 
 #: (region, whether it is cut off rather than switched off). A region that goes twice running leads the first
 #: time only, so these have each way with the leader and without.
@@ -33,7 +32,6 @@ _TURNS: Final = (
 )
 #: For so long before the fault it is counted where pages are read.
 _CALM_S: Final = 5.0
-_REST_S: Final = 0.05
 _UPLOADS: Final = 40
 
 
@@ -43,12 +41,14 @@ class RegionLost(Fault):
     _cluster: RegionsCluster
     balancers_least = balancers_most = 3
     rounds = 4
+    #: So many processes leave little for a load.
+    rest_s = 0.05
     #: Time to count the copies before repair begins.
     config: ClassVar = {"repair_after_s": 4.0}
 
     def shape(self, shape: Shape) -> Shape:
-        """Each region has a client that writes, and so many processes leave little for a load."""
-        return msgspec.structs.replace(shape, threads=max(shape.threads, len(CLIENTS)), rest_s=_REST_S)
+        """Each region has a client that writes."""
+        return msgspec.structs.replace(shape, threads=max(shape.threads, len(CLIENTS)))
 
     def preload(self, workload: Workload, endpoint: str) -> None:
         cluster = self._cluster
@@ -101,9 +101,7 @@ class RegionLost(Fault):
 
     def _do_without(self, stage: Stage, region: str) -> None:
         stage.struck()
-        stage.await_served(READ, READ_AGAIN_S)
-        stage.await_served(VISIT, READ_AGAIN_S)
-        stage.await_served(WRITE, WRITE_AGAIN_S)
+        stage.await_service(VISIT)
         gone = [name for name in self._cluster.webservers if self._cluster.region_of(name) == region]
 
         def are_missed(told: ClusterStatus) -> bool:

@@ -11,7 +11,6 @@ from typing import Any, Final
 
 from dws.supervisor.node_group import ETCD, GATEWAY
 from loadgen.drill.hosts_cluster import HostsCluster, url_of
-from loadgen.drill.lan import Lan
 
 NORTH: Final = "north"
 SOUTH: Final = "south"
@@ -24,6 +23,9 @@ _REGION_OF: Final = {host: region for region in HOSTS for host in (*HOSTS[region
 
 
 class RegionsCluster(HostsCluster):
+    sites = _REGION_OF
+    round_trip_s = ROUND_TRIP_S
+
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         first, second, third = self.balancers
@@ -35,12 +37,6 @@ class RegionsCluster(HostsCluster):
             **{host: [] for host in CLIENTS.values()},
         }
         self.webservers = ["web-1", "web-2", "web-3", "web-4"]
-
-    def _make_lan(self) -> Lan:
-        return Lan(_REGION_OF, ROUND_TRIP_S)
-
-    def _place_flags(self, number: int) -> list[str]:
-        return ["--place", _REGION_OF[number]]
 
     def region_of(self, name: str) -> str:
         """Of a balancer, web server or gateway."""

@@ -6,7 +6,6 @@ what becomes of the rounds (drill.py).
 
 import random
 from collections.abc import Callable
-from pathlib import Path
 from typing import Final
 
 from dws.protocol.limits import MIB
@@ -31,6 +30,8 @@ _STALLED_MAX_S: Final = 5.0
 ROUTED_S: Final = 0.25
 SILENT_ROUTED_S: Final = 1.5
 BEGUN_S: Final = 5.0
+#: So soon after the leader is gone requests of each kind should go on.
+_AGAIN_S: Final = {READ: 3.0, WRITE: 5.0, VISIT: 3.0}
 
 
 class Stage:
@@ -121,9 +122,6 @@ class Stage:
         assert self.watch.last is not None
         return self.watch.last
 
-    def data(self, name: str) -> Path:
-        return self.cluster.data(name)
-
     # -- what must follow -------------------------------------------------------------------------
 
     def since_strike(self, at_s: float) -> float:
@@ -174,6 +172,11 @@ class Stage:
         )
         is_s = self.since_strike(load.tally.served_s[kind])
         self.round.goals.append(Goal(f"first {kind} after", is_s, at_most_s))
+
+    def await_service(self, *more_kinds: str) -> None:
+        """Reads and writes go on after a failover."""
+        for kind in (READ, WRITE, *more_kinds):
+            self.await_served(kind, _AGAIN_S[kind])
 
     def await_other_leader(self, gone: str) -> None:
         at = self.watch.until(
