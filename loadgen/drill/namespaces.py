@@ -9,7 +9,6 @@ it has ended.
 import ctypes
 import os
 import subprocess
-import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
@@ -23,26 +22,14 @@ _libc: Final = ctypes.CDLL(None, use_errno=True)
 
 def new() -> int:
     """The descriptor of a new one, with loopback up; this thread stays where it is. Raises NotPossible."""
-    found: list[int | NotPossible] = []
-
-    def make() -> None:
+    with open(_OWN, "rb") as outside:
         if _libc.unshare(_CLONE_NEWNET):
-            found.append(
-                NotPossible(f"creating network namespaces requires root: {os.strerror(ctypes.get_errno())}")
-            )
-            return
+            raise NotPossible(f"creating network namespaces requires root: {os.strerror(ctypes.get_errno())}")
         try:
             ip("link", "set", "lo", "up")
-            found.append(os.open(_OWN, os.O_RDONLY))
-        except NotPossible as error:
-            found.append(error)
-
-    thread = threading.Thread(target=make, name="namespace")
-    thread.start()
-    thread.join()
-    if isinstance(found[0], NotPossible):
-        raise found[0]
-    return found[0]
+            return os.open(_OWN, os.O_RDONLY)
+        finally:
+            _enter(outside.fileno())
 
 
 def _enter(namespace: int) -> None:
@@ -54,15 +41,12 @@ def _enter(namespace: int) -> None:
 @contextmanager
 def within(namespace: int) -> Iterator[None]:
     """This thread is there, until it leaves."""
-    outside = os.open(_OWN, os.O_RDONLY)
-    try:
+    with open(_OWN, "rb") as outside:
         _enter(namespace)
         try:
             yield
         finally:
-            _enter(outside)
-    finally:
-        os.close(outside)
+            _enter(outside.fileno())
 
 
 @contextmanager
