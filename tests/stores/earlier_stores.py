@@ -16,6 +16,11 @@ A change of format adds a file, with the same pages, and keeps the others.
 | catalog-5 | 0.7.0 | only the `balancer` of page-3-catalog-4, after its web servers have reported |
 | page-5 | 0.7.0 | only the `web-1` of page-3-catalog-3, after its migration |
 | host-2 | 0.7.0 | only the JSON files of `host`, a single host named vm, without its keys and stores |
+| host-0.7.0 | 0.7.0 | a stopped `host` named one, with PAGES in /files, and every kind of record |
+| backups-0.7.0 | 0.7.0 | `format-1` to `format-4`, of that host; the third lacks LOST_GUARD |
+| page-5-half-migrated | 0.7.0 | `from-2` and `from-3`: a `web-1` of these formats, stopped amid its rewrite |
+
+The secrets in these files are public. The cluster keys of host-0.7.0 are made of the byte 0x42.
 """
 
 import tarfile
@@ -23,23 +28,27 @@ from pathlib import Path
 
 from dws.protocol.messages import COMPLIANCE, GOVERNANCE, ObjectLock
 
-_EARLIER = Path(__file__).parent / "earlier"
+EARLIER = Path(__file__).parent / "earlier"
 #: Of clusters with a single balancer.
-ARCHIVES = [_EARLIER / "page-2-catalog-1.tar.xz", _EARLIER / "page-3-catalog-3.tar.xz"]
-OF_SEVERAL = _EARLIER / "page-3-catalog-2.tar.xz"
-BACKUP = _EARLIER / "backup-1.tar.xz"
-WITH_HISTORY = _EARLIER / "page-3-catalog-4.tar.xz"
-ORDERED_CATALOG = _EARLIER / "catalog-5.tar.xz"
-BACKUP_WITH_LOCKS = _EARLIER / "backup-2.tar.xz"
-ENCRYPTED_BACKUP = _EARLIER / "backup-4.tar.xz"
+ARCHIVES = [EARLIER / "page-2-catalog-1.tar.xz", EARLIER / "page-3-catalog-3.tar.xz"]
+OF_SEVERAL = EARLIER / "page-3-catalog-2.tar.xz"
+BACKUP = EARLIER / "backup-1.tar.xz"
+WITH_HISTORY = EARLIER / "page-3-catalog-4.tar.xz"
+ORDERED_CATALOG = EARLIER / "catalog-5.tar.xz"
+BACKUP_WITH_LOCKS = EARLIER / "backup-2.tar.xz"
+ENCRYPTED_BACKUP = EARLIER / "backup-4.tar.xz"
 #: Its recovery key, whose 32 bytes are all 0x42.
 PUBLIC_TEST_KEY = "AGE-SECRET-KEY-1GFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPQ4EGAEX"
 ADDED = {"/in-two-blocks.txt": b"0123456789" * 420_000}
-SELF_DESCRIBING = _EARLIER / "page-5.tar.xz"
-HOST_DIRECTORY = _EARLIER / "host-2.tar.xz"
-WITH_FRAGMENTS = _EARLIER / "page-4.tar.xz"
+SELF_DESCRIBING = EARLIER / "page-5.tar.xz"
+HOST_DIRECTORY = EARLIER / "host-2.tar.xz"
+WITH_FRAGMENTS = EARLIER / "page-4.tar.xz"
 #: The name, version and content of a page made of three parts.
 FRAGMENTED = "/joined", 2, b"a" * 1_100_000 + b"b" * 10 + b"c" * 300_000
+WHOLE_HOST = EARLIER / "host-0.7.0.tar.xz"
+BACKUPS_OF_HOST = EARLIER / "backups-0.7.0.tar.xz"
+LOST_GUARD = "/files/guarded/_headers"
+HALF_MIGRATED = EARLIER / "page-5-half-migrated.tar.xz"
 
 PAGES = {
     "/index.html": b"<h1>An earlier release</h1>\n",
@@ -71,9 +80,9 @@ DRAINED = "web-3"
 LEFT_ON_DRAINED = {"page-2-catalog-1.tar.xz": 0, "page-3-catalog-3.tar.xz": 22, "page-3-catalog-2.tar.xz": 23}
 
 
-def unpack(archive: Path, directory: Path) -> None:
-    """Makes `balancer`, `web-1`, … in the directory."""
+def unpack(archive: Path, directory: Path, only: str = "") -> None:
+    """Make `balancer`, `web-1`, … in the directory, or `only` one of them."""
     with tarfile.open(archive) as stores:
         # Python before 3.11.4, such as Debian 12's, has no extraction filters.
         stores.extraction_filter = getattr(tarfile, "data_filter", None)
-        stores.extractall(directory)
+        stores.extractall(directory, [it for it in stores if only in ("", it.name.partition("/")[0])])

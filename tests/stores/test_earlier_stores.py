@@ -17,7 +17,7 @@ from dws.errors import Refused
 from dws.host.directory import HostDirectory, load_saved_settings
 from dws.host.disks import listed_paths, listed_ports
 from dws.protocol.messages import Record
-from dws.protocol.names import RESERVED_PREFIX, epoch_of
+from dws.protocol.names import BACKUP_PREFIX, CONFIG_PREFIX, RESERVED_PREFIX, epoch_of
 from dws.stores.catalog import catalog_file
 from dws.stores.catalog.catalog_store import LmdbCatalogStore
 from dws.stores.catalog.replay import replayed
@@ -26,28 +26,34 @@ from dws.stores.interface import GOOD, Part, StoredRevision
 from dws.stores.pages import page_tables
 from dws.stores.pages.consistency_check import look, walk
 from dws.stores.pages.page_store import LmdbPageStore
+from dws.tenancy.records import record_kind
+from dws.tenancy.records.kind import KINDS
 from tests.stores.earlier_stores import (
     ADDED,
     ARCHIVES,
     BACKUP,
     BACKUP_WITH_LOCKS,
+    BACKUPS_OF_HOST,
     CURRENT,
     DRAINED,
     ENCRYPTED_BACKUP,
     FRAGMENTED,
+    HALF_MIGRATED,
     HISTORY,
     HOST_DIRECTORY,
     LEFT_ON_DRAINED,
+    LOST_GUARD,
     OF_SEVERAL,
     ORDERED_CATALOG,
     PAGES,
     PUBLIC_TEST_KEY,
     WEBSERVERS,
+    WHOLE_HOST,
     WITH_FRAGMENTS,
     WITH_HISTORY,
     unpack,
 )
-from tests.stores.pages.samples import QUOTA, change
+from tests.stores.pages.samples import QUOTA, change, whole_manifest
 
 
 @pytest.mark.parametrize("archive", [*ARCHIVES, OF_SEVERAL], ids=lambda archive: archive.stem)
@@ -167,6 +173,45 @@ def test_fragmented_page_of_an_earlier_release_is_readable(tmp_path: Path) -> No
     name, version, data = FRAGMENTED
     with closing(LmdbPageStore(tmp_path / "web-1", quota_bytes=QUOTA)) as store:
         assert store.get(name, version) == data and store.check([Part(name, version, 0, 2)]) == [GOOD]
+
+
+@pytest.mark.parametrize("name", ["from-2", "from-3"])
+def test_half_migrated_page_store_is_readable_and_finishes_its_migration(name: str, tmp_path: Path) -> None:
+    unpack(HALF_MIGRATED, tmp_path)
+    assert look(tmp_path / name, 60.0).fault == ""
+    with closing(LmdbPageStore(tmp_path / name, quota_bytes=QUOTA, clock=count().__next__)) as store:
+        for is_migrated in (False, True):
+            with store._environment.begin() as txn:
+                inline_pages = txn.stat(store._tables.inline)["entries"]
+            has_old_frames = any(b"dwsF" in it.read_bytes() for it in (store.path / "segments").iterdir())
+            assert (not inline_pages and not has_old_frames) == is_migrated
+            newest = dict(sorted((it.name, it.version) for it in whole_manifest(store, 99)))
+            assert {page: store.get(page, newest[page]) for page in PAGES} == PAGES
+            while store.rest() is not None:
+                pass
+        assert not store.damaged
+
+
+def test_host_has_a_readable_record_of_every_kind(tmp_path: Path) -> None:
+    unpack(WHOLE_HOST, tmp_path)
+    with closing(LmdbCatalogStore(tmp_path / "host" / "balancer")) as store:
+        records = [it for it in store.load() if isinstance(it, Record) and it.name.startswith(CONFIG_PREFIX)]
+    assert {record_kind(it.name).prefix for it in records} == KINDS.keys() - {BACKUP_PREFIX}
+    typed = [it for it in records if record_kind(it.name).record_type]
+    assert [it.name for it in typed if record_kind(it.name).read(it) is None] == []
+
+
+@pytest.mark.parametrize("format_number", [1, 2, 3, 4])
+def test_every_page_is_in_a_backup_of_each_format(format_number: int, tmp_path: Path) -> None:
+    unpack(BACKUPS_OF_HOST, tmp_path)
+    key = RecoveryKey.parse(PUBLIC_TEST_KEY) if format_number == 4 else None
+    with open_reader(tmp_path / f"format-{format_number}", key) as reader:
+        reader.select(backup := reader.chosen(""))
+        digests = {it.name: it.digest for it in reader.entries(backup)}
+        assert {name: reader.read(digests[f"/files{name}"]) for name in PAGES} == PAGES
+        assert (LOST_GUARD in digests) == (format_number == 3)
+        locked = [reader.read(it.digest) for it in reader.versions(backup) if it.lock]
+        assert locked == [b"signed"] * (format_number > 1)
 
 
 # Later formats

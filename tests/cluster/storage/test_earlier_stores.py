@@ -2,11 +2,16 @@
 
 from pathlib import Path
 
+import boto3
 import pytest
+import requests
+from botocore.exceptions import ClientError
 
+import dws
 from dws.errors import NotFound
-from tests.stores.earlier_stores import ARCHIVES, DRAINED, PAGES, REMOVED, WEBSERVERS, unpack
+from tests.stores.earlier_stores import ARCHIVES, DRAINED, PAGES, REMOVED, WEBSERVERS, WHOLE_HOST, unpack
 from tests.support.launcher.launch import NodeCluster, launch
+from tests.support.waiting import WITHIN_S
 
 pytestmark = pytest.mark.slow
 
@@ -29,3 +34,38 @@ def test_a_cluster_starts_on_stores_of_an_earlier_release(tmp_path: Path, archiv
             client.resume(DRAINED)
         running.wait_alive(DRAINED)
         running.check_stored("/replaced", b"the third version")
+
+
+def test_a_host_of_the_last_release_keeps_its_files_guards_and_keys(tmp_path: Path, hosts) -> None:
+    unpack(WHOLE_HOST, tmp_path)
+    host = hosts.new()
+    (tmp_path / "host").rename(host.directory.path)
+    host.start_with_all_ports()
+
+    def visit(domain: str, path: str, user: str = "") -> int:
+        options = {"headers": {"host": domain}, "auth": (user, "public-test") if user else None}
+        return requests.get(host.url + path, allow_redirects=False, timeout=WITHIN_S, **options).status_code
+
+    def s3(key: str):
+        secret = {"aws_access_key_id": key, "aws_secret_access_key": "public-test-secret"}
+        return boto3.client("s3", endpoint_url=host.s3, region_name="us-east-1", **secret)
+
+    for path, user in (("/members/", "ann"), ("/staff/", "eve")):
+        assert (visit("shop.test", path), visit("shop.test", path, user)) == (401, 200)
+    assert (visit("shop.test", "/"), visit("shop.test", "/old"), visit("git.test", "/")) == (200, 301, 401)
+    assert visit("shop.test", "/büro/") in (401, 403)
+    assert (visit("localhost", "/files/batch/05"), visit("localhost", "/files/batch/06")) == (200, 401)
+
+    assert s3("PUBLICTESTKEY").get_object(Bucket="vault", Key="deed")["Body"].read() == b"amended"
+    s3("PUBLICFORMKEY").put_object(Bucket="files", Key="added", Body=b"")
+    for key in ("PUBLICFORMKEY", "PUBLICREVOKEDKEY"):
+        with pytest.raises(ClientError, match=r"AccessDenied|InvalidAccessKeyId"):
+            s3(key).delete_object(Bucket="files", Key="added")
+
+    with host.client(timeout_s=WITHIN_S) as client:
+        assert {name: client.get(f"/files{name}") for name in PAGES} == PAGES
+        kept = client.version_listing("/kept/").versions
+        assert sorted(client.get(it.name, version=it.version) for it in kept) == [b"first", b"second"]
+        assert [it.kind for it in client.bulk_changes()] == ["rm"]
+        dws.Site(client, "/shop").rollback()
+    assert requests.get(host.url, headers={"host": "shop.test"}, timeout=WITHIN_S).text == "release 1"
