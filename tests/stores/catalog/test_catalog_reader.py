@@ -11,7 +11,7 @@ from dws.stores.catalog.catalog_reader import CatalogReader
 from dws.stores.catalog.catalog_store import LmdbCatalogStore
 from dws.stores.catalog.installation_lock import installation_lock
 from tests.stores.catalog.decisions import decision, loaded, record
-from tests.stores.catalog.hashed_catalogs import DECISION, write_hashed
+from tests.stores.catalog.hashed_catalogs import hashed_catalog
 
 SETTINGS = ["/_dws/config/buckets/a", "/_dws/config/domains/a.test", "/_dws/apps/shop"]
 NAMES = [*SETTINGS, "/a", "/a/_headers", "/b/_dws/config/x", "/_dws/audit/1"]
@@ -37,13 +37,12 @@ def test_reader_sees_every_committed_change_whether_or_not_it_was_checkpointed(t
             }
 
 
-def test_catalog_that_an_older_release_changed_is_refused_until_it_is_indexed(tmp_path):
-    stale_index = {("meta", b"settings-decision"): (DECISION - 1).to_bytes(8)}
-    write_hashed(tmp_path, [record(SETTINGS[1]), record("/a")], stale_index)
+def test_catalog_of_an_earlier_format_with_a_stale_index_is_refused_until_it_is_indexed(tmp_path):
+    directory = hashed_catalog(tmp_path, "stale-index")
     with pytest.raises(Unavailable, match="another dws version"):
-        CatalogReader(tmp_path)
-    LmdbCatalogStore(tmp_path).close()
-    assert CatalogReader(tmp_path).settings == [record(SETTINGS[1])]
+        CatalogReader(directory)
+    LmdbCatalogStore(directory).close()
+    assert CatalogReader(directory).settings == [record(SETTINGS[1])]
 
 
 def test_missing_catalog_and_one_that_is_being_replaced_are_unavailable(tmp_path):

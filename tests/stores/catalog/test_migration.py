@@ -4,21 +4,17 @@ import logging
 import re
 import shutil
 from contextlib import closing
-from random import Random
 
-import msgpack
 import pytest
 from msgspec.structs import replace
 
 from dws.balancer.metadata import tables, totals
 from dws.balancer.metadata.consistency import check_catalog
 from dws.balancer.metadata.tables import DamagedCatalog
-from dws.compatibility.hashed_catalog.catalog_tables import open_catalog
 from dws.errors import Full
 from dws.protocol.extras import pack_extra
 from dws.protocol.limits import GIB, MIB
 from dws.protocol.messages import Horizon, LivePeriod, Revision, encode
-from dws.protocol.names import page_key
 from dws.stores.catalog import building, freshness, migration
 from dws.stores.catalog.catalog_file import FileView
 from dws.stores.catalog.catalog_reader import CatalogReader
@@ -30,32 +26,19 @@ from dws.stores.catalog.shared_catalog_store import SharedLmdbCatalogStore
 from dws.stores.interface import (
     CatalogHead,
     KnownServer,
-    PageChange,
     Position,
     RebuildState,
     RememberedBatch,
     SavedTime,
     StoredRevision,
 )
-from tests.stores.catalog.decisions import NOW, batch_id, decision, loaded, record
-from tests.stores.catalog.hashed_catalogs import CLUSTER, DECISION, EPOCH, NONCE, write_hashed, write_journal
+from tests.stores.catalog.decisions import NOW, batch_id, loaded, record
+from tests.stores.catalog.hashed_catalogs import CLUSTER, DECISION, EPOCH, NONCE, hashed_catalog
 from tests.support.launcher.resources import small_disk
 
 SETTING, TAGS = "/_dws/apps/shop", pack_extra({"tag": "new"})
 RESTORED = Revision(1, 12, 30.0, earlier=(LivePeriod(10.0, 20.0),))
 REPLACED = Revision(2, 2, 20.0, 30.0)
-ENTRIES = [
-    record(SETTING),
-    record("/gone"),
-    record("/a", 2),
-    StoredRevision("/a", Revision(2, 2, 20.0)),
-    StoredRevision("/a", Revision(1, 1, 10.0, 20.0), record("/a")),
-]
-JOURNALED = [
-    replace(decision(11), history=[PageChange("/a", 2, [], [], retagged=(1, TAGS))]),
-    replace(decision(12), history=[PageChange("/a", 1, [REPLACED, RESTORED], [], kept=2, restored_at=30.0)]),
-    decision(13, [record("/new", 13)], ["/gone"]),
-]
 RETAGGED = replace(record("/a"), packed_extra=TAGS)
 MIGRATED = [
     record(SETTING),
@@ -76,12 +59,12 @@ KINDS = {
 
 @pytest.fixture
 def killed(tmp_path):
-    """Return the directory of a balancer of an earlier release that was killed."""
-    (directory := tmp_path / "balancer").mkdir()
-    write_hashed(directory, ENTRIES)
-    write_journal(directory, JOURNALED)
-    (directory / "replica-map").touch()
-    return directory
+    """Return the directory of a killed balancer, which also has a file `replica-map`.
+
+    Its catalog has SETTING, /gone, and two versions of /a. The decisions 11 to 13 are only in its journal:
+    they tag and restore the first version of /a, store /new, and remove /gone.
+    """
+    return hashed_catalog(tmp_path, "killed")
 
 
 def checked_entries(directory):
@@ -139,48 +122,39 @@ def test_reader_applies_the_journal_before_and_after_the_migration(killed):
 def test_header_of_a_standby_or_of_a_hosts_copy_is_kept(tmp_path, clock):
     position, horizon, time = Position(b"l" * 16, 7, b"digest"), Horizon(9, [4]), SavedTime(1.0, 2.0, 3.0)
     state, outcome = RebuildState(1.0, 2), RememberedBatch(4, NOW + 1)
-    values = {b"place": position, b"horizon": horizon, b"time": time, b"rebuild": state}
-    rows = {("meta", key): encode(value) for key, value in values.items()}
-    rows |= {("meta", b"last-number"): (8).to_bytes(8), ("batches", batch_id(4)): encode(outcome)}
-    write_hashed(tmp_path, [], rows)
-    with closing(CopyStore(tmp_path, wall_clock=clock)) as store:
+    directory = hashed_catalog(tmp_path, "standby")
+    with closing(CopyStore(directory, wall_clock=clock)) as store:
         assert store.head == CatalogHead(CLUSTER, EPOCH, NONCE, DECISION, [], False, 8, state, time)
         assert (store.position, store.outcome(batch_id(4))) == (position, outcome)
-        assert store.knows_start(EPOCH, NONCE) and not freshness.confirmed_at(tmp_path)
+        assert store.knows_start(EPOCH, NONCE) and not freshness.confirmed_at(directory)
         store.promote()
-    origin = CatalogReader(tmp_path).head.rebuild_state.copy
+    origin = CatalogReader(directory).head.rebuild_state.copy
     assert (origin.horizon, origin.decided) == (horizon, {4})
 
 
 def test_catalog_of_a_standby_that_never_joined_opens_empty(tmp_path):
-    open_catalog(tmp_path / "catalog.mdb", GIB)[0].close()
-    with closing(SharedLmdbCatalogStore(tmp_path)) as store:
+    with closing(SharedLmdbCatalogStore(hashed_catalog(tmp_path, "never-joined"))) as store:
         assert (store.head.cluster, loaded(store)) == (b"", {})
 
 
 def test_old_catalog_without_the_newer_fields_is_readable(tmp_path):
-    page = msgpack.packb(msgpack.unpackb(encode(record("/a")))[:-1])
-    server = msgpack.packb({"number": 4, "server": b"s" * 16, "name": "web-4"})
-    write_hashed(tmp_path, [], {("pages", page_key("/a")): page, ("servers", (4).to_bytes(8)): server})
-    with closing(LmdbCatalogStore(tmp_path)) as store:
+    with closing(LmdbCatalogStore(hashed_catalog(tmp_path, "fewer-fields"))) as store:
         assert loaded(store) == {"/a": record("/a")}
         assert (store.head.servers, store.head.last_number) == ([KnownServer(4, b"s" * 16, "web-4")], 4)
 
 
-@pytest.mark.parametrize("raw", [b"\xc1", encode(record("/c"))], ids=["malformed", "renamed"])
-def test_damaged_record_is_not_migrated(tmp_path, raw):
-    write_hashed(tmp_path, [], {("pages", page_key("/a")): raw})
+@pytest.mark.parametrize("damage", ["malformed", "renamed"])
+def test_damaged_record_is_not_migrated(tmp_path, damage):
     with pytest.raises(DamagedCatalog, match="damaged"):
-        LmdbCatalogStore(tmp_path)
+        LmdbCatalogStore(hashed_catalog(tmp_path, damage))
 
 
 def test_indexes_are_complete_when_the_entries_exceed_all_caches(tmp_path, monkeypatch):
     monkeypatch.setattr(tables, "OVERLAY_BYTES", 20_000)
     monkeypatch.setattr(totals, "_CACHED_MAX", 4)
-    rng = Random(1)
-    entries = [rng.choice([*KINDS.values()])(f"/{it % 9}/{it}", rng.randint(1, 20)) for it in range(300)]
-    write_hashed(tmp_path, entries)
-    assert sorted(map(encode, checked_entries(tmp_path))) == sorted(map(encode, entries))
+    entries = [[*KINDS.values()][it % 4](f"/{it % 9}/{it}", it * 7 % 20 + 1) for it in range(300)]
+    migrated = checked_entries(hashed_catalog(tmp_path, "mixed"))
+    assert sorted(map(encode, migrated)) == sorted(map(encode, entries))
 
 
 def test_long_migration_logs_the_progress_of_each_step(killed, monkeypatch, caplog):
@@ -191,15 +165,12 @@ def test_long_migration_logs_the_progress_of_each_step(killed, monkeypatch, capl
     assert "from format 4 to format 5" in caplog.messages[0] and "is migrated" in caplog.messages[-1]
 
 
-@pytest.mark.parametrize(
-    ("kind", "name_bytes"), [("page", 255), ("expiring", 490), ("kept", 1_024), ("marker", 1_024)]
-)
-def test_migration_fits_in_the_space_that_it_asks_for(tmp_path, kind, name_bytes):
-    rng = Random(1)
-    entries = [KINDS[kind](f"/a/{rng.randbytes(512).hex()}"[:name_bytes], it) for it in range(1, 3_000)]
+@pytest.mark.parametrize("kind", KINDS)
+def test_migration_fits_in_the_space_that_it_asks_for(tmp_path, kind):
+    """Each catalog has 2,999 entries of one kind, with names of the length that needs the most space."""
     with small_disk(tmp_path, 128 * MIB) as disk:
-        write_hashed(disk.directory, entries)
-        (reserved := disk.directory / "reserved").write_bytes(bytes((refused_mib(disk.directory) + 1) * MIB))
+        directory = hashed_catalog(disk.directory, kind, f"hashed-catalog-{kind}")
+        (reserved := disk.directory / "reserved").write_bytes(bytes((refused_mib(directory) + 1) * MIB))
         disk.fill()
         reserved.unlink()
-        migration.migrate(disk.directory, GIB)
+        migration.migrate(directory, GIB)

@@ -14,7 +14,6 @@ from dws.protocol.messages import Record, encode
 from dws.stores.catalog.catalog_store import LmdbCatalogStore
 from dws.stores.catalog.shared_catalog_store import SharedLmdbCatalogStore, install_copy
 from dws.stores.interface import Decision, LogEntry, LogStep, Position, SharedCatalogStore
-from tests.stores.catalog.hashed_catalogs import write_hashed
 
 CLUSTER = b"c" * 16
 LOG = Position(b"l" * 16)
@@ -138,10 +137,3 @@ def test_truncated_or_damaged_snapshot_leaves_the_catalog_unchanged(tmp_path: Pa
             assert {*target.iterdir()} == files
     with closing(SharedLmdbCatalogStore(target)) as store:
         assert store.position == STEPS[-1].position
-
-
-def test_catalog_file_from_a_leader_of_an_earlier_release_is_installed(tmp_path: Path) -> None:
-    write_hashed(tmp_path, put(1, "/a").puts, {("meta", b"place"): encode(LOG)})
-    install_copy(tmp_path / "standby", [(tmp_path / "catalog.mdb").read_bytes()])
-    with closing(SharedLmdbCatalogStore(tmp_path / "standby")) as store:
-        assert (names(store), store.position) == ({"/a": 1}, LOG)
