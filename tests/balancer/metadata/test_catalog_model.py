@@ -1,5 +1,7 @@
-"""The catalog beside the one in memory, which shares none of its indexes, across checkpoints and crashes."""
+"""The catalog beside a model without indexes, across checkpoints and crashes."""
 
+from functools import reduce
+from operator import xor
 from random import Random
 
 import pytest
@@ -8,10 +10,14 @@ from msgspec.structs import replace
 from dws.balancer.metadata import tenants
 from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.metadata.consistency import check_catalog
+from dws.balancer.metadata.entries import kept_key
 from dws.balancer.metadata.tables import MemoryRows, Tables
 from dws.balancer.metadata.version_listing import revisions_of
-from dws.compatibility.memory_catalog.catalog import Catalog as MemoryCatalog
 from dws.protocol.messages import Record
+from dws.protocol.names import CONFIG_PREFIX
+from dws.protocol.namespace import kind_of
+from dws.tenancy.records import checksum_of
+from tests.balancer.metadata.catalog_model import CatalogModel
 from tests.balancer.metadata.random_decisions import BEGAN_AT, NAMES, RandomDecisions
 from tests.support.seeds import seeds
 
@@ -22,39 +28,37 @@ FOLDERS = ("/", "b", "b-2", "plain")
 class Pair:
     def __init__(self, rng: Random) -> None:
         self.rng, self.source, self.rows = rng, RandomDecisions(rng), MemoryRows()
-        self.catalog, self.model = Catalog((), Tables(self.rows)), MemoryCatalog()
+        self.catalog, self.model = Catalog((), Tables(self.rows)), CatalogModel(SERVERS)
         self.decisions, self.records, self.unwritten = [], [], None
         for server in SERVERS:
             self.catalog.add_server(server)
-            self.model.add_server(server)
 
     def decide(self) -> None:
         self.decisions.append(decision := self.source.next(self.catalog))
         self.records += decision.puts
         for server in self.rng.sample(SERVERS, 2):
             self.hold(server, decision.puts)
-        assert self.catalog.apply(decision, SERVERS, 0.0) == self.model.apply(decision, SERVERS, 0.0)
+        assert self.catalog.apply(decision, SERVERS, 0.0) == self.model.apply(decision)
 
     def hold(self, server: int, records: list[Record]) -> None:
         added = self.catalog.inventories[server].hold_all(records, 0.0)
-        assert added == self.model.hold_all(server, records, 0.0)
+        assert added == self.model.hold(server, records)
 
     def report(self) -> None:
         server, records = self.rng.choice(SERVERS), self.rng.choices(self.records[-30:], k=3)
         if (draw := self.rng.random()) < 0.1:
-            new = [it for it in records if not self.model.holds(server, it.name, it.version)]
+            new = [it for it in records if (it.name, it.version) not in self.model.disks[server]]
             self.hold(server, [replace(it, digest=bytes(32)) for it in new])
         elif draw < 0.5:
             self.hold(server, records)
         elif draw < 0.95:
             copies = [(it.name, it.version) for it in records]
             released = self.catalog.inventories[server].release_all(copies)
-            assert released == self.model.release_all(server, copies)
+            assert released == self.model.release(server, copies)
         else:
             self.catalog.forget(server)
             self.catalog.add_server(server)
-            while not self.model.forget(server, 1_000):
-                pass
+            self.model.disks[server].clear()
 
     def advance_checkpoint(self) -> None:
         if self.unwritten is not None:
@@ -77,38 +81,56 @@ class Pair:
         self.catalog = Catalog((), Tables(self.rows))
 
     def compare(self) -> None:
+        at = BEGAN_AT + self.source.now - self.rng.randrange(9)
+        self._compare_replicas()
+        self._compare_pages(at, after=self.rng.choice(["", *NAMES]))
+        self._compare_history(at)
+
+    def _compare_replicas(self) -> None:
+        catalog, model = self.catalog, self.model
+        records = {it.name: it for it in model.pages}
+        records |= {kept_key(it.name, it.version): it for it in model.kept}
+        assert set(catalog.pages) == set(records)
+        for key, record in records.items():
+            entry = catalog.pages[key]
+            assert (entry.record(record.name), entry.holders) == (record, model.holders(record))
+        assert {key: (it.pages, it.size_bytes) for key, it in catalog.groups.items()} == model.groups()
+        for server, it in catalog.inventories.items():
+            assert (list(it.sums), it.count, set(it.strays)) == model.inventory(server)
+
+    def _compare_pages(self, at: float, after: str) -> None:
         catalog, model, totals = self.catalog, self.model, self.catalog.totals
-        at, after = BEGAN_AT + self.source.now - self.rng.randrange(9), self.rng.choice(["", *NAMES])
-        assert view_of(catalog, at, after) == view_of(model, at, after)
-        assert (totals.pages, totals.size_bytes) == (model.page_count, model.bytes_visible)
-        assert (totals.kept_versions, totals.kept_bytes) == (model.kept_versions, model.kept_bytes)
-        assert (totals.files, totals.file_bytes) == (model.tenants.files, model.tenants.file_bytes)
+        pages = model.pages
+        assert (totals.pages, totals.size_bytes) == count_and_size(pages)
+        assert (totals.kept_versions, totals.kept_bytes) == count_and_size(model.kept)
+        files = [it for it in pages if kind_of(it.name).is_counted]
+        assert (totals.files, totals.file_bytes) == count_and_size(files)
+        shares = (checksum_of(it.name, it.version) for it in pages if it.name.startswith(CONFIG_PREFIX))
+        assert (catalog.tenants.buckets, catalog.tenants.checksum) == (model.buckets, reduce(xor, shares, 0))
+        assert set(catalog.expiries.due(at, 1_000)) == {it.name for it in pages if 0 < it.expires <= at}
+        for prefix in ("", "/b", "/b/a/"):
+            assert catalog.names_from(prefix, after, 3) == model.names_from(prefix, after, 3)
+
+    def _compare_history(self, at: float) -> None:
+        catalog, model = self.catalog, self.model
         for name in NAMES:
-            assert catalog.revision_of(name) == model.history.current.get(name)
-            past = [it for it in revisions_of(catalog, name) if not it.is_current]
-            assert past[::-1] == list(model.history.past.get(name, {}).values())
+            assert catalog.revision_of(name) == model.revisions.get((name, model.current.get(name)))
+            assert [it for it in revisions_of(catalog, name) if not it.is_current][::-1] == model.past(name)
         for folder in FOLDERS:
-            assert catalog.tenants.folders[folder].listed == model.history.listed[folder]
-            if folder not in totals.recounts:
-                assert catalog.tenants.folders[folder].usage == model.tenants.usage_of(folder)
-            if model.history.dropped[folder]:
-                dropped = [set(it.history.dropped_before(folder, at, 1_000)) for it in (catalog, model)]
-                assert dropped[0] == dropped[1]
+            counted, past = catalog.tenants.folders[folder], model.past_in(folder)
+            assert counted.listed == sum(it.is_listed for it in past.values())
+            if folder not in catalog.totals.recounts:
+                assert counted.usage == model.usage_of(folder)
+            dropped = {key for key, it in past.items() if 0 < it.dropped_at <= at}
+            assert set(catalog.history.dropped_before(folder, at, 1_000)) == dropped
 
 
-def view_of(catalog: Catalog | MemoryCatalog, at: float, after: str) -> dict[str, object]:
-    return {
-        "entries": {key: (entry.record(key), entry.holders) for key, entry in catalog.pages.items()},
-        "groups": {key: (group.pages, group.size_bytes) for key, group in catalog.groups.items()},
-        "disks": {number: (it.sums, it.count, set(it.strays)) for number, it in catalog.inventories.items()},
-        "settings": (catalog.tenants.buckets, catalog.tenants.checksum),
-        "expired": set(catalog.expiries.due(at, 1_000)),
-        "listings": [catalog.names_from(prefix, after, 3) for prefix in ("", "/b", "/b/a/")],
-    }
+def count_and_size(records: list[Record]) -> tuple[int, int]:
+    return len(records), sum(it.size for it in records)
 
 
 @pytest.mark.parametrize("seed", seeds(3, release=40))
-def test_the_catalog_equals_the_one_in_memory(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_catalog_equals_its_model(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tenants, "_RECOUNT_ROWS", 3)
     pair = Pair(rng := Random(seed))
     for _ in range(200):
