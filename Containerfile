@@ -34,7 +34,6 @@ RUN python3 -m venv --without-pip /opt/dws \
     && cd /opt/dws/lib/python3*/site-packages \
     && strip --strip-unneeded _awscrt*.so _brotli*.so blake3/*.so cryptography/hazmat/bindings/*.so \
         httptools/parser/*.so lmdb/*.so nacl/*.so psutil/*.so uvloop/*.so zstandard/*.so \
-        aiohttp/*.so aiohttp/_websocket/*.so frozenlist/*.so multidict/*.so propcache/*.so yarl/*.so \
         _cffi_backend*.so markupsafe/*.so msgspec/*.so websockets/*.so \
     # rich depends on a syntax highlighter and a Markdown parser, which dws never loads.
     && rm -r [Pp]ygments* markdown_it* /opt/dws/bin/pygmentize /opt/dws/bin/markdown-it \
@@ -53,9 +52,9 @@ RUN python3 -m venv --without-pip /opt/dws \
     && find . -regex '.*\.\(c\|cpp\|h\|pxd\|pxi\|pyx\|pyi\)' -delete \
     # No node loads these packages, so they can do without precompiled bytecode.
     && find loadgen dws/sim dws/importing dws/backup/salvage dws/cli/setup dws/cli/simulation \
-        dws/cli/upgrade dws/compatibility dws/filesystem patterns/bench patterns/demos patterns/easy \
+        dws/cli/upgrade dws/filesystem patterns/bench patterns/demos patterns/easy \
         patterns/mutex patterns/sim rich cffi pycparser \
-        aiohttp apprise yarl websockets/legacy websockets/sync websockets/trio \
+        apprise websockets/legacy websockets/sync websockets/trio \
         -name __pycache__ -prune -exec rm -r {} + \
     && /opt/dws/bin/python /src/deploy/container/update_records.py \
     && chmod -R a+rX /opt/dws \

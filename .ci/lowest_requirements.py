@@ -6,7 +6,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 #: The extras that users install. The others hold tools for tests and checks.
-RUNTIME_EXTRAS = ("http", "etcd", "reload", "fsspec")
+RUNTIME_EXTRAS = ("http", "reload", "fsspec")
 
 
 def pinned(requirement: str) -> str:

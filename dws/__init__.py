@@ -8,18 +8,12 @@
 Exports are loaded lazily, so that importing a state machine does not load ZeroMQ.
 """
 
-import sys
 from importlib import import_module
-from importlib.machinery import ModuleSpec, PathFinder
-from types import CodeType, ModuleType
-
-from dws.moved import MOVED, MOVED_NAMES, MOVED_PACKAGES, OLD_NAMES
 
 # Importing typing would dominate the import time. Type checkers recognize this constant by its name.
 TYPE_CHECKING = False
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
     from typing import Any
 
     from dws.bulk.record import BulkChange as BulkChange
@@ -122,75 +116,6 @@ def __getattr__(name: str) -> "Any":
         return globals().setdefault(name, getattr(import_module(homes[name]), name))
     if name == "__all__":
         return sorted(homes)
-    if name == "errors" or _new_modules(f"dws.{name}"):
-        return import_module(f"dws.{name}")
+    if name == "errors":
+        return import_module("dws.errors")
     raise AttributeError(f"module 'dws' has no attribute {name!r}")
-
-
-def _new_modules(name: str) -> list[str]:
-    """Return the modules that replace an old module path, or an empty list for any other path."""
-    package = ".".join(name.split(".")[:2])
-    if name in MOVED or package not in MOVED_PACKAGES:
-        return MOVED.get(name, "").split()
-    new_name = MOVED_PACKAGES[package] + name.removeprefix(package)
-    return [new_name] if import_module("importlib.util").find_spec(new_name) else []
-
-
-def _module_with_old_names(spec: ModuleSpec) -> ModuleType:
-    """Return an empty module that imports each name that has left it when the name is used."""
-
-    def old_name(name: str) -> object:
-        if (place := MOVED_NAMES.get(spec.name, {}).get(name)) is None:
-            if spec.loader_state and not name.startswith("__"):
-                return getattr(import_module(spec.loader_state[0]), name)
-            raise AttributeError(f"module {spec.name!r} has no attribute {name!r}")
-        home, _, new_name = place.partition(":")
-        return getattr(import_module(home), new_name or name)
-
-    module = ModuleType(spec.name)
-    vars(module)["__getattr__"] = old_name
-    return module
-
-
-class _MovedNames:
-    """An import hook for the modules that still exist, but have lost a name. They are loaded as usual."""
-
-    def find_spec(self, name: str, path: "Sequence[str] | None", target: object = None) -> ModuleSpec | None:
-        if name not in MOVED_NAMES or (spec := PathFinder.find_spec(name, path)) is None:
-            return None
-        vars(spec.loader)["create_module"] = _module_with_old_names
-        return spec
-
-
-class _MovedModules:
-    """An import hook that keeps the old paths of renamed modules working. Python tries it last."""
-
-    def find_spec(self, name: str, path: object, target: object = None) -> ModuleSpec | None:
-        # This class does not inherit from Loader, because importlib.abc is slow to import.
-        loader: Any = self
-        if not (homes := _new_modules(name)):
-            return None
-        is_package = any(other.startswith(f"{name}.") for other in MOVED) or (
-            name not in MOVED and hasattr(import_module(homes[0]), "__path__")
-        )
-        return ModuleSpec(name, loader, loader_state=homes, is_package=is_package)
-
-    def create_module(self, spec: ModuleSpec) -> ModuleType:
-        return _module_with_old_names(spec)
-
-    def exec_module(self, module: ModuleType) -> None:
-        assert module.__spec__
-        for home in module.__spec__.loader_state:
-            for name, value in vars(import_module(home)).items():
-                if not name.startswith("_"):
-                    vars(module).setdefault(name, value)
-                    vars(module).setdefault(OLD_NAMES.get(name, name), value)
-
-    def get_code(self, name: str) -> CodeType:
-        """Return code that runs the renamed module, so that `python -m` still works with its old name."""
-        source = f"import runpy; runpy.run_module({_new_modules(name)[0]!r}, run_name='__main__')"
-        return compile(source, name, "exec")
-
-
-sys.meta_path.insert(sys.meta_path.index(PathFinder) if PathFinder in sys.meta_path else 0, _MovedNames())
-sys.meta_path.append(_MovedModules())

@@ -5,6 +5,3 @@
 
 Start with plan.py, what is asked for, and worker.py, which does it; reports/ says what came of it.
 """
-
-# This installs the import hook for the old module paths in dws/moved.py.
-import dws  # noqa: F401

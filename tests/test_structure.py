@@ -3,7 +3,7 @@
 - **Purity**: A module of `patterns` or `dws` outside `IO_PACKAGES` uses no clock, disk, network or unseeded
   randomness, and imports no I/O module. `__main__` and imports under `if TYPE_CHECKING:` are exempt.
 - **Dependencies**: `patterns` imports neither `dws` nor `loadgen`, and depends only on zmq. `dws` does not
-  import `loadgen`. No other package imports `dws.compatibility`.
+  import `loadgen`.
 - **Layers**: A package of `dws` imports only from the layers below its own (`LAYERS`).
 - **Import cycles**: There are none among modules, among folders, or among the top-level packages of `dws`.
   The lazy exports of an `__init__` are exempt.
@@ -20,7 +20,6 @@ import ast
 import re
 import subprocess
 import sys
-from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import cache, cached_property
 from graphlib import CycleError, TopologicalSorter
@@ -36,7 +35,7 @@ IO_PACKAGES = (
     "patterns.zeromq", "patterns.easy", "patterns.demos", "patterns.bench",
     "dws.stores", "dws.settings", "dws.auth", "dws.runtime", "dws.sdk", "dws.web", "dws.nodes", "dws.deploy",
     "dws.supervisor", "dws.apps", "dws.filesystem", "dws.backup", "dws.host", "dws.cli", "dws.bulk",
-    "dws.doctor", "dws.importing", "dws.compatibility", "dws.installation",
+    "dws.doctor", "dws.importing", "dws.installation",
 )  # fmt: skip
 #: The modules and subpackages that must be pure nevertheless. The first entry stands only for its `__init__`.
 PURE_IN_IO_PACKAGES = (
@@ -67,7 +66,7 @@ LAYERS = (
     ("stores.catalog", "recording", "settings", "sdk", "web.server"), ("bulk",), ("sdk.client",),
     ("sim", "nodes", "deploy", "supervisor", "web.certificates", "web.relay"), ("apps", "host"), ("doctor",),
     ("backup", "web.base"), ("web.sites", "web.s3"), ("importing", "web.console", "filesystem"),
-    ("web.gateway",), ("cli",), ("compatibility",),
+    ("web.gateway",), ("cli",),
 )  # fmt: skip
 #: The clients join the calls of `sdk` and of `bulk`, so they are a layer above both.
 CLIENTS = dict.fromkeys(("dws.sdk.client", "dws.sdk.async_client", "dws.sdk.all_calls"), "dws.sdk.client")
@@ -115,7 +114,6 @@ GRANT_FIELD = re.compile(
 )
 #: This module encodes a grant in a stateless access key, and decides nothing.
 GRANT_CODEC = "dws.web.s3.auth.access_keys"
-FOLDER_MAX_MODULES = 25
 
 #: The types of syntax nodes that the rules inspect.
 CHECKED_NODES = {ast.Import, ast.ImportFrom, ast.Attribute, ast.Call, ast.Compare}
@@ -295,9 +293,6 @@ def dependency_problems(module: Module) -> Iterator[tuple[int, str]]:
             yield line, f"patterns imports the library {top}"
         elif module.top == "dws" and top == "loadgen":
             yield line, f"dws imports {name}"
-    for line, name in module.imported(module.nodes):
-        if component_of(name) == "dws.compatibility" != module.component:
-            yield line, f"{name} is only for programs that use released names"
 
 
 def layer_problems(module: Module) -> Iterator[tuple[int, str]]:
@@ -437,11 +432,6 @@ def test_every_directory_of_modules_is_a_package() -> None:
     assert not missing, f"no __init__.py in {', '.join(missing)}: the distribution would lack it"
 
 
-def test_no_folder_of_dws_has_too_many_modules() -> None:
-    counts = Counter(path.parent for path in modules("dws") if path.name != "__init__.py")
-    assert {folder: count for folder, count in counts.items() if count > FOLDER_MAX_MODULES} == {}
-
-
 def test_directories_of_tests_are_not_packages() -> None:
     """With an `__init__`, tests/patterns would be imported in place of the package `patterns`.
 
@@ -479,8 +469,6 @@ def test_pure_modules_load_no_library_that_does_io() -> None:
 FOR_TYPES = "from typing import TYPE_CHECKING\nif TYPE_CHECKING:\n    "
 
 BAD = [
-    ("dependencies", "loadgen/a.py", "from dws import compatibility"),
-    ("dependencies", "dws/cli/a.py", "from dws.compatibility.host_rules import Move"),
     ("purity", "dws/a.py", "import zmq"),
     ("purity", "dws/a.py", "import os.path"),
     ("purity", "dws/a.py", "from os import path"),

@@ -8,7 +8,7 @@ import pytest
 from dws.errors import BadRequest
 from dws.importing.iam import KeyImport
 from dws.importing.iam_export import read_export
-from dws.names import format_version
+from dws.protocol.names import format_version
 from dws.tenancy.records import LifecycleRule, token_of
 from tests.access.tables import assert_table
 from tests.importing.answers import s3_client

@@ -8,14 +8,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dws.access.basic_auth import digests_of
+from dws.access.comparison import Comparison
 from dws.access.exposure import Guards, removal_order
 from dws.access.netlify_toml import NetlifyToml
 from dws.access.site_rules import FILE_MAX_BYTES, RULES_MAX, Redirect, Rewrite, Rules
 from dws.cli.files.netlify_check import protected_names
 from dws.deploy.project import local_site, uploaded_site
-from dws.deploy.rule_files import RuleChanges, check_passwords_kept, lost_rule_warnings, rule_changes
+from dws.deploy.review import Review
+from dws.deploy.rule_files import RuleChanges, check_passwords_kept, lost_section_warnings, rule_changes
 from dws.errors import BadRequest, Refused
 from dws.sdk.inputs.file_scan import scan_tree
+from dws.tenancy.config import ClusterConfig
 
 HEADER = '[[headers]]\nfor = "/admin/*"\n[headers.values]\n'
 PASSWORD = HEADER + 'Basic-Auth = "ann:secret"\n'
@@ -225,10 +228,14 @@ def test_rule_files_of_other_hosts_cause_a_warning(tmp_path: Path) -> None:
 
 
 def test_deploy_warns_of_a_removed_password_but_not_of_a_changed_one():
-    old = {"/_headers": b"/admin/*\n  Basic-Auth: ann:one\n"}
-    [warning] = lost_rule_warnings(3, old, {"/_headers": b""})
+    def warnings(new: bytes) -> list[str]:
+        old = b"/admin/*\n  Basic-Auth: ann:one\n"
+        comparison = Comparison(ClusterConfig([]), "", {}, {"/_headers": old}, {"/_headers": new})
+        return Review(3, lost=sorted(comparison.lost)).warnings
+
+    [warning] = warnings(b"")
     assert "release 3 has for /admin" in warning
-    assert not lost_rule_warnings(3, old, {"/_headers": b"/admin/*\n  Basic-Auth: ann:two\n"})
+    assert not warnings(b"/admin/*\n  Basic-Auth: ann:two\n")
 
 
 def test_password_from_netlify_toml_can_be_moved_or_removed_but_not_forgotten():
@@ -250,9 +257,9 @@ def test_password_at_the_root_cannot_be_forgotten(path: str):
 
 def test_deploy_without_netlify_toml_warns_of_its_lost_redirects():
     old = changes(MOVED).written
-    [warning] = lost_rule_warnings(3, old, {"/_headers": b""})
+    [warning] = lost_section_warnings(3, old, {"/_headers": b""})
     assert "had rules from netlify.toml" in warning
-    assert not lost_rule_warnings(3, old, changes("").written)
+    assert not lost_section_warnings(3, old, changes("").written)
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from dws.names import format_version
+from dws.protocol.names import format_version
 from tests.access.tables import assert_table
 from tests.support.launcher.launch import launch
 from tests.web.console.api_client import fetch

@@ -7,7 +7,7 @@ import pytest
 
 from dws.importing.iam import KeyImport
 from dws.importing.iam_export import read_export
-from dws.names import format_version
+from dws.protocol.names import format_version
 from dws.tenancy.records import token_of
 from tests.access.tables import assert_table
 from tests.importing.iam_files import OBJECTS, SECRET, allow, write_export

@@ -105,12 +105,12 @@ def read(
             headers = {"Authorization": f"Bearer {reader.token}"} if reader else {}
             return fetch(cluster.gateway + quote(name), headers=headers)
         case Route.S3:
-            target = quote(name) + (f"?versionId={dws.names.format_version(version)}" if version else "")
+            target = quote(name) + (f"?versionId={dws.format_version(version)}" if version else "")
             if reader is None:
                 return fetch(cluster.s3 + target)
             return s3_client(cluster, reader)(f"GET {target}")
         case Route.CONSOLE:
             api = Api(cluster.console, reader.token if reader else "")
-            selection = {"version": dws.names.format_version(version)} if version else {}
+            selection = {"version": dws.format_version(version)} if version else {}
             link = api.send("POST", "links", name=name, valid_s=3600, **selection)
             return fetch(api.url + link.json["url"]) if link.status == HTTPStatus.OK else link

@@ -1,4 +1,4 @@
-"""The releases of dws, and their source code from the git history."""
+"""The last release of dws, and its source code from the git history."""
 
 import subprocess
 from pathlib import Path
@@ -7,11 +7,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 
-#: These releases promised that every module, function and class stays importable, also the internal ones.
-BEFORE_0_7 = ("e0377f4", "0cbe1e1", "29f7ca9", "4336022d", "773fb8e6", "db2afade")
-#: The commits of all releases, oldest first.
-RELEASES = (*BEFORE_0_7,)
-PREVIOUS, PREVIOUS_VERSION = RELEASES[-1], "0.6.0"
+PREVIOUS, PREVIOUS_VERSION = "370cff3a", "0.7.0"
 
 
 def extract(commit: str, directory: Path) -> None:

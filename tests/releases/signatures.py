@@ -1,8 +1,7 @@
 """Read the signatures of a release, and find the calls that today's code no longer accepts.
 
-Run as a program in a release's source directory, this module prints two lines of JSON: the signatures of that
-release's public API, and those of all its definitions. It imports the code instead of parsing it, so it sees
-generated constructors and follows moved names.
+Run as a program in a release's source directory, this module prints the signatures of that release's
+documented names as JSON. It imports the code instead of parsing it, so that it sees generated constructors.
 """
 
 import inspect
@@ -19,6 +18,7 @@ from pkgutil import resolve_name
 from msgspec import NODEFAULT
 
 PACKAGES = ("dws", "loadgen", "patterns")
+MESSAGES = "dws.protocol.messages"
 POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 NAMED = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
 VARIADIC = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
@@ -89,16 +89,39 @@ def modules_of(root: Path, package: str) -> list[str]:
     return sorted(".".join(it.with_suffix("").parts).removesuffix(".__init__") for it in files)
 
 
+def returned_structures() -> list[str]:
+    """Return the wire protocol's structures that client methods return, also inside other structures."""
+    structures = {it.partition(":")[2]: owner_of(it) for it in definitions(MESSAGES)}
+    methods = inspect.getmembers(owner_of("dws:AsyncClient"), inspect.isfunction)
+    waiting = [it.__annotations__.get("return") for name, it in methods if not name.startswith("_")]
+    found = set()
+    while waiting:
+        for name in structures.keys() & set(re.findall(r"\w+", str(waiting.pop()))) - found:
+            found.add(name)
+            waiting += structures[name].__annotations__.values()
+    return [f"{MESSAGES}:{it}" for it in sorted(found)]
+
+
 def listed_names(root: Path) -> list[str]:
-    """Return the names that the table in public-api.md promises. The first releases lack that page."""
-    page = root / "docs/reference/public-api.md"
-    rows = re.findall(r"^\|.*", page.read_text("utf-8"), re.MULTILINE) if page.exists() else []
+    """Return the names that the table in public-api.md promises."""
+    rows = re.findall(r"^\|.*", (root / "docs/reference/public-api.md").read_text("utf-8"), re.MULTILINE)
     patterns = (it for it in modules_of(root, "patterns") if not re.match(r"patterns\.(demos|bench)", it))
-    names = []
+    names = returned_structures()
     for path in ["dws.errors", *patterns, *re.findall(r"`((?:dws|loadgen)\.[\w.]+)`", "".join(rows))]:
-        is_module = inspect.ismodule(resolve_name(path))
-        names += definitions(path) if is_module else [":".join(path.rsplit(".", 1))]
+        if not inspect.ismodule(resolve_name(path)):
+            names.append(":".join(path.rsplit(".", 1)))
+        elif path != MESSAGES:
+            names += definitions(path)
     return names
+
+
+def shown_names(root: Path) -> list[str]:
+    """Return the names that the examples in the user docs import."""
+    folders = (f"docs/{it}/*.md" for it in ("start", "guides", "operations", "reference"))
+    files = [it for pattern in (*folders, "README.md", "patterns/README.md") for it in root.glob(pattern)]
+    statement = rf"^\s*from ((?:{'|'.join(PACKAGES)})[\w.]*) import (\w+(?:, \w+)*)"
+    imports = (it for file in files for it in re.findall(statement, file.read_text("utf-8"), re.MULTILINE))
+    return [f"{module}:{name}" for module, names in imports for name in names.split(", ")]
 
 
 def differences(old: Parameters, new: Parameters) -> list[str]:
@@ -126,6 +149,5 @@ def differences(old: Parameters, new: Parameters) -> list[str]:
 
 if __name__ == "__main__":
     sys.path.insert(0, "")
-    modules = [it for package in PACKAGES for it in modules_of(Path(), package)]
-    for names in (listed_names(Path()), [it for module in modules for it in definitions(module)]):
-        print(json.dumps({it: signature_of(it) for name in names for it in with_members(name)}))
+    names = [*listed_names(Path()), *shown_names(Path())]
+    print(json.dumps({it: signature_of(it) for name in names for it in with_members(name)}))

@@ -1,19 +1,16 @@
-"""Today's code accepts the calls that the releases accepted."""
+"""Today's code accepts the calls that the last release documented."""
 
 import json
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 from msgspec import defstruct
 
 import dws
 from tests.releases import signatures
-from tests.releases.history import BEFORE_0_7, PREVIOUS, RELEASES, ROOT, extract
-from tests.releases.signatures import Parameters, differences, owner_of, parameters_of, signature_of
-
-EXCEPTIONS = Path(__file__).with_name("changed_signatures.txt")
+from tests.releases.history import PREVIOUS, extract
+from tests.releases.signatures import Parameters, differences, parameters_of, signature_of
 
 
 def broken(released: dict[str, Parameters]) -> dict[str, list[str]]:
@@ -27,45 +24,12 @@ def broken(released: dict[str, Parameters]) -> dict[str, list[str]]:
     return {name: reasons for name, reasons in found.items() if reasons}
 
 
-def is_among(name: str, objects: list[object]) -> bool:
-    try:
-        return owner_of(name) in objects
-    except AttributeError:
-        return False
-
-
-def broken_since(commit: str, directory: Path) -> dict[str, list[str]]:
-    """Return the changes since a release that need an entry in the list of exceptions.
-
-    Every change to the public API counts. So does every change to an internal name of 0.6.0, and a newly
-    required argument of an older internal name. The internal names of later releases are not promised.
-    """
-    extract(commit, directory)
-    output = subprocess.check_output([sys.executable, "-BP", signatures.__file__], cwd=directory)
-    listed, defined = map(json.loads, output.splitlines())
-    assert any(it.endswith(":Client.put") for it in defined)
-    found = broken(listed)
-    if commit in BEFORE_0_7:
-        public = [owner_of(it) for it in signatures.listed_names(ROOT)]
-        for name, reasons in broken(defined).items():
-            only_requires_more = all(it.startswith("requires") for it in reasons)
-            if commit == BEFORE_0_7[-1] or only_requires_more or is_among(name, public):
-                found[name] = reasons
-    return found
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "commit", [PREVIOUS, *(pytest.param(it, marks=pytest.mark.release) for it in RELEASES[:-1])]
-)
-def test_released_signatures_are_kept(commit, tmp_path):
-    rows = (it.split() for it in EXCEPTIONS.read_text("utf-8").splitlines() if it and it[0] != "#")
-    excepted = {name for name, *commits in rows if commit in commits}
-    found = broken_since(commit, tmp_path)
-    unexpected = [f"{it}: {', '.join(found[it])}" for it in found if it.partition(":")[2] not in excepted]
-    assert not unexpected, "\n".join(["keep the released call, or adapt it in dws/moved.py:", *unexpected])
-    stale = excepted - {it.partition(":")[2] for it in found}
-    assert not stale, f"remove {commit} from these names in {EXCEPTIONS.name}"
+def test_documented_names_of_the_last_release_keep_their_signatures(tmp_path):
+    extract(PREVIOUS, tmp_path)
+    released = json.loads(subprocess.check_output([sys.executable, "-BP", signatures.__file__], cwd=tmp_path))
+    assert {"dws:Client.put", "dws.protocol.messages:ClusterStatus", "patterns.easy:Service"} <= set(released)
+    assert broken(released) == {}
 
 
 @pytest.mark.parametrize(
@@ -88,13 +52,13 @@ def test_comparison_reports_exactly_the_changes_that_break_a_call(old, new, reas
     assert differences(parameters_of(old), parameters_of(new)) == reasons
 
 
-def test_comparison_finds_changed_members_under_a_moved_path(monkeypatch):
-    names = ["dws:Client.put", "dws:Client.get", *signatures.with_members("dws.messages:Record")]
+def test_comparison_finds_changed_members(monkeypatch):
+    names = ["dws:Client.put", "dws:Client.get", *signatures.with_members("dws:Record")]
     released = {it: signature_of(it) for it in [*names, "dws:Client.close"]}
     monkeypatch.setattr(dws.Client, "close", lambda self, how: None)
     monkeypatch.setattr(dws.Client, "get", property())
-    assert broken(released | {"dws.messages:Record.color": None}) == {
+    assert broken(released | {"dws:Record.color": None}) == {
         "dws:Client.close": ["requires how"],
         "dws:Client.get": ["changed between attribute and method"],
-        "dws.messages:Record.color": ["is gone"],
+        "dws:Record.color": ["is gone"],
     }

@@ -133,20 +133,19 @@ def install_previous_release(server: Host, visitor: Host, directory: Path) -> No
     poll(lambda: serves_app(visitor), "the app answers")
 
 
-def update_by_hand(server: Host) -> None:
-    commands, _ = MAINTENANCE.commands("Update from 0.6.0 or earlier")
-    server.run(f"cd wheels\n{commands}")
-    assert version_of(server) == dws.__version__
+def upgrade_to_this_release(server: Host, visitor: Host) -> None:
+    with visits(visitor):
+        print(server.run(f"cd wheels\n{UPGRADE}"))
+        assert version_of(server) == dws.__version__
     server.run("systemctl is-active dws-repair.timer")
 
 
-def upgrade_under_load(server: Host, visitor: Host, wheels: Path) -> None:
+def upgrade_and_return(server: Host, visitor: Host, wheels: Path) -> None:
     later = variant(wheels, "0.99.0")
     broken = variant(wheels, "0.99.1", ("dws/nodes/webserver.py", "def serve(settings): return 1\n"))
-    with visits(visitor):
-        print(server.run(UPGRADE.replace(WHEEL, later)))
-        assert version_of(server) == "0.99.0"
-    assert serves_app(visitor)
+    print(server.run(UPGRADE.replace(WHEEL, later)))
+    assert version_of(server) == "0.99.0"
+    poll(lambda: serves_app(visitor), "the app answers")
     print(failed := server.attempt(f"dws upgrade {broken}").stdout)
     assert "webserver one: it has exited" in failed and "has returned to dws 0.99.0" in failed
     assert version_of(server) == "0.99.0" and serves_app(visitor)
@@ -156,7 +155,6 @@ def refuse_bad_upgrades(server: Host, wheels: Path) -> None:
     before = server.run("systemctl show -p MainPID dws")
     refusals = {
         "wheels/flask-*.whl": "this is the package flask",
-        "wheels/dws_cluster-0.6.0-*.whl": "needs dws 0.7.0 or later",
         variant(wheels, "0.99.2", ("dws/nodes/balancer.py", "import absent\n")): "No module named 'absent'",
         variant(wheels, "0.99.3", ("dws/host/disks.py", "FORMAT += 1\n")): "cannot return to dws 0.99.0",
         variant(wheels, "0.99.4", ("dws/host/disks.py", "FORMAT -= 1\n")): "cannot read the disks",
@@ -246,8 +244,8 @@ def test_host_of_the_previous_release_upgrades_under_load_and_survives_a_change_
     server.run("echo 'find-links = /root/wheels' >> /etc/pip.conf.working")
     with authority([server, visitor], directory):
         install_previous_release(server, visitor, directory)
-    update_by_hand(server)
-    upgrade_under_load(server, visitor, wheels)
+    upgrade_to_this_release(server, visitor)
+    upgrade_and_return(server, visitor, wheels)
     if is_release_run:
         refuse_bad_upgrades(server, wheels)
         stop_during_an_upgrade(server)

@@ -91,8 +91,8 @@ class SharedLmdbCatalogStore(LmdbCatalogStore):
 def install_copy(path: Path, chunks: Iterable[bytes]) -> None:
     """Install another balancer's catalog in the directory `path`, replacing any existing catalog.
 
-    `chunks` are a snapshot, or a catalog file as earlier releases send it. Raises Refused if the directory is
-    in use, Full, IntegrityError, OSError, or any error from `chunks`. The old catalog then stays.
+    `chunks` are a snapshot or a catalog file. Raises Refused if the directory is in use, Full,
+    IntegrityError, OSError, or any error from `chunks`. The old catalog then stays.
     """
     make_directory(path)
     with closing(DirectoryLock(path)), ExitStack() as cleanup:

@@ -4,11 +4,18 @@ from itertools import product
 
 import pytest
 
-from dws.access.exposure import Guards, Transition
-from dws.bulk.undo.plan import UndoChange, fences_for, stages_of
-from dws.protocol.messages import Action
+from dws.access.exposure import Guards, Stage, Transition
+from dws.bulk.edits import steps_of
+from dws.bulk.undo.plan import UndoChange, fences_for, schedule_of
+from dws.protocol.messages import Action, Step
 
 RELEASES = "/s/_dws-releases/"
+
+
+def stages_of(*arguments) -> list[list[list[Step]]]:
+    """Return the batches of each stage of an undo's schedule that has any."""
+    schedule = schedule_of(*arguments)
+    return list(filter(None, ([steps_of(it) for it in schedule.batches(stage)] for stage in Stage)))
 
 
 def test_no_intermediate_state_lacks_a_password_or_a_file_of_a_release() -> None:

@@ -1,6 +1,7 @@
 """Long answers on real sockets, plain and encrypted: to clients that are slow, stall, or leave."""
 
 import asyncio
+import os
 import random
 import socket
 import ssl
@@ -11,18 +12,31 @@ from pathlib import Path
 import pytest
 import uvloop
 
-from dws.compatibility.file_range import FileRange
 from dws.protocol.limits import KIB, MIB
 from dws.web.server.certificates import Certificate
 from dws.web.server.connection import Connection
 from dws.web.server.exchange import Exchange
 from dws.web.server.service import HttpService
+from dws.web.server.writer import ContentRange
 from tests.web.sites.certificates import made
 
 PAGE = random.Random(1).randbytes(3 * MIB)
 PART_BYTES = 100 * KIB
 each_scheme = pytest.mark.parametrize("scheme", ["http", "https"])
 each_source = pytest.mark.parametrize("path", ["/bytes", "/file", "/stream"])
+
+
+class FileContent:
+    def __init__(self, path: Path) -> None:
+        self._path = path
+
+    def send(self, socket: int, start: int, end: int) -> int:
+        with self._path.open("rb") as file:
+            return os.sendfile(socket, file.fileno(), start, end - start)
+
+    def read(self, start: int, end: int) -> bytes:
+        with self._path.open("rb") as file:
+            return os.pread(file.fileno(), end - start, start)
 
 
 class App:
@@ -43,7 +57,7 @@ class App:
             else:
                 end = 1 + len(PAGE) if scope.path == "/file" else 2 * len(PAGE)
                 stream = proto.response_stream(200, [("content-length", str(end - 1))])
-                await stream.send_range(FileRange([(self.file, 1, 1000), (self.file, 1000, end)], end - 1))
+                await stream.send_range(ContentRange(FileContent(self.file), 1, end))
         finally:
             self.ended.set()
 

@@ -1,1 +1,0 @@
-"""A catalog that keeps its indexes in memory. Property tests compare the balancer's catalog with it."""

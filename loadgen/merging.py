@@ -1,3 +1,0 @@
-"""The path under which programs import the merging of reports; it is in loadgen/reports."""
-
-from loadgen.reports.merging import *  # noqa: F403
