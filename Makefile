@@ -6,7 +6,7 @@ BENCH  ?=
 TESTS  ?=
 FUZZ_S ?= 600
 # A directory for the files of the fast tests. pytest empties it first.
-FAST_TMP :=
+FAST_TMP ?=
 ORDER  ?= 1
 VENV   := .venv
 BIN    := $(VENV)/bin
@@ -28,7 +28,9 @@ pytest  = env PYTHONDONTWRITEBYTECODE= PYTHONHASHSEED=1 $(1)/bin/python -m pytes
 PYTEST  = $(call pytest,$(VENV))
 # Use more test processes than cores, because the tests mostly wait. With work stealing, each process starts with a
 # contiguous share of the tests, so tests that share a fixture stay together.
-SPREAD  = --dist worksteal -n 4
+SPREAD  = --dist worksteal -n $(PROCESSES)
+PROCESSES = 4
+test-slow: PROCESSES = 6
 # The code that also runs on macOS and Windows.
 CLIENT  = patterns/easy $(filter-out %/lifeline.py,$(wildcard patterns/zeromq/*.py)) \
           $(addprefix dws/,auth backup bulk client deploy filesystem importing sdk settings runtime/dns.py runtime/endpoints.py) \
@@ -41,7 +43,7 @@ CLIENT  = patterns/easy $(filter-out %/lifeline.py,$(wildcard patterns/zeromq/*.
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
 .DELETE_ON_ERROR:
-.PHONY: help venv install-test install-slow demo drill run wheel wheels bench test test-slow test-all test-release test-lowest \
+.PHONY: help venv install-slow demo drill run wheel wheels bench test test-slow test-all test-release test-lowest \
         test-newest newest-version constraints fuzz slow-machine check docs clean
 
 help: ## list the targets
@@ -50,8 +52,6 @@ help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  %-12s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
 
 venv: $(STAMPS)/venv ## only create .venv
-
-install-test: $(STAMPS)/collected ## only install what the fast tests need
 
 install-slow: $(STAMPS)/test-slow ## only install what the slow tests need
 
@@ -90,7 +90,7 @@ test: $(STAMPS)/collected ## run the fast tests in four processes, shuffled; ORD
 	@$(PYTEST) $(SPREAD) -m 'not slow' -p randomly --randomly-seed $(ORDER) --randomly-dont-reset-seed \
 	    $(if $(FAST_TMP),--basetemp='$(FAST_TMP)')
 
-test-slow: $(STAMPS)/collected $(STAMPS)/test-slow ## run the slow tests in four processes; needs chromium, chromium-driver, curl and wget
+test-slow: $(STAMPS)/collected $(STAMPS)/test-slow ## run the slow tests in six processes; needs chromium, chromium-driver, curl and wget
 	@$(PYTEST) $(SPREAD) -m slow
 
 test-all: test test-slow ## run test, then test-slow

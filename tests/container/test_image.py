@@ -15,7 +15,7 @@ from tests.support.launcher.resources import small_disk
 from tests.support.minio_server import S3Server
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(2400)]
+pytestmark = [pytest.mark.slow, pytest.mark.release, pytest.mark.timeout(2400)]
 
 ADDED_MAX_BYTES = 150_000_000
 #: Every published port differs from the one in the container.

@@ -52,6 +52,14 @@ def variant(wheels: Path, version: str, *edits: tuple[str, str]) -> str:
     return f"wheels/{name}"
 
 
+def prefix_of_new_python() -> Path:
+    asked = f"{NEW_PYTHON} -c 'import sys; print(sys.base_prefix)'"
+    prefix = subprocess.run(["sh", "-c", asked], capture_output=True, text=True, check=False).stdout.strip()
+    if not prefix or Path(PYTHON).resolve().name == NEW_PYTHON:
+        pytest.skip(f"needs {NEW_PYTHON} in PATH, and an older {PYTHON}")
+    return Path(prefix)
+
+
 @pytest.fixture
 def directory(tmp_path: Path) -> Iterator[Path]:
     with small_disk(tmp_path, 16 << 30):
@@ -61,13 +69,12 @@ def directory(tmp_path: Path) -> Iterator[Path]:
 
 
 @pytest.fixture
-def hosts(directory: Path) -> Iterator[tuple[Host, Host]]:
-    """Yield an empty server, which also has a newer Python in /mnt/python, and a visitor's computer."""
-    asked = f"{NEW_PYTHON} -c 'import sys; print(sys.base_prefix)'"
-    prefix = subprocess.run(["sh", "-c", asked], capture_output=True, text=True, check=False).stdout.strip()
-    if not prefix or Path(PYTHON).resolve().name == NEW_PYTHON:
-        pytest.skip(f"needs {NEW_PYTHON} in PATH, and an older {PYTHON}")
-    shared = {"/opt": directory / "opt", "/root/wheels": directory / "wheels", "/mnt/python": Path(prefix)}
+def hosts(directory: Path, is_release_run: bool) -> Iterator[tuple[Host, Host]]:
+    """Yield an empty server and a visitor's computer. In a release run, /mnt/python has a newer Python."""
+    shared, pythons = {"/opt": directory / "opt", "/root/wheels": directory / "wheels"}, [PYTHON]
+    if is_release_run:
+        shared["/mnt/python"] = prefix_of_new_python()
+        pythons.append(NEW_PYTHON)
     with ExitStack() as stack:
         try:
             net = stack.enter_context(network())
@@ -77,7 +84,7 @@ def hosts(directory: Path) -> Iterator[tuple[Host, Host]]:
             pytest.skip(str(missing))
         extract(PREVIOUS, directory / "previous")
         with only_build():
-            build_wheels(directory, [PYTHON, NEW_PYTHON], directory / "previous")
+            build_wheels(directory, pythons, directory / "previous")
         yield server, visitor
         print(server.attempt("journalctl --unit 'dws*' --lines 150 --output short-precise").stdout)
 
@@ -202,6 +209,7 @@ def refuse_while_a_host_is_down(server: Host) -> None:
 
 def change_python(server: Host, visitor: Host) -> None:
     old = Path(PYTHON).resolve().name
+    server.run("mv /etc/pip.conf /etc/pip.conf.working; head -n 2 /etc/pip.conf.working > /etc/pip.conf")
     # As in a distribution, the standard library is in /usr/lib. `python3 -m venv` looks for it there.
     server.run(f"""
         for it in /usr/bin /usr/lib; do
@@ -240,8 +248,7 @@ def test_host_of_the_previous_release_upgrades_under_load_and_survives_a_change_
 ) -> None:
     server, visitor = hosts
     wheels = directory / "wheels"
-    server.run("printf '[global]\\nno-index = yes\\n' | tee /etc/pip.conf > /etc/pip.conf.working")
-    server.run("echo 'find-links = /root/wheels' >> /etc/pip.conf.working")
+    server.run("printf '[global]\\nno-index = yes\\nfind-links = /root/wheels\\n' > /etc/pip.conf")
     with authority([server, visitor], directory):
         install_previous_release(server, visitor, directory)
     upgrade_to_this_release(server, visitor)
@@ -250,8 +257,8 @@ def test_host_of_the_previous_release_upgrades_under_load_and_survives_a_change_
         refuse_bad_upgrades(server, wheels)
         stop_during_an_upgrade(server)
     kill_upgrades(server, wheels, ("daemon-reload", "restart") if is_release_run else ("restart",))
-    change_python(server, visitor)
     if is_release_run:
+        change_python(server, visitor)
         change_python_while_serving(server, visitor)
 
     # The commands of the previous manual still work, and the service's user can change no code.

@@ -42,6 +42,7 @@ def listed(root, target):
     return response.code or response.texts("Key") + response.texts("CommonPrefixes/{*}Prefix")
 
 
+@pytest.mark.release
 def test_usual_script_works_with_mc(root, tmp_path):
     mc, user, password = program("mc"), root.credentials.access_key, root.credentials.secret_key
     environment = {

@@ -43,6 +43,7 @@ CALM = [
     (daily_work.pgbackrest, "https"),
     (daily_work.presigned_links, "http"),
 ]
+IN_EVERY_RUN = (daily_work.restic, daily_work.rclone, daily_work.aws_1)
 KILLED = [(daily_work.rclone, "https")]
 #: These clients sign with a key from `dws token --s3`, and the others with a named access key.
 STATELESS = (daily_work.aws_1, daily_work.s3cmd)
@@ -70,7 +71,11 @@ def new_user(cluster: Cluster, home: Path, url: str, certificate: Path, work: Wo
     return User(home, url, certificate, bucket, made.key.id, made.secret)
 
 
-@pytest.mark.parametrize(("work", "scheme"), CALM)
+def marked(cases: list[tuple[Work, str]]) -> list:
+    return [pytest.param(*it, marks=() if it[0] in IN_EVERY_RUN else pytest.mark.release) for it in cases]
+
+
+@pytest.mark.parametrize(("work", "scheme"), marked(CALM))
 def test_real_client_completes_its_typical_workload(
     cluster: Cluster, urls, tls_pair, tmp_path: Path, work: Work, scheme: str
 ) -> None:
@@ -78,7 +83,7 @@ def test_real_client_completes_its_typical_workload(
 
 
 @pytest.mark.skipif(not shutil.which("etcd"), reason="there is no etcd (Debian: etcd-server)")
-@pytest.mark.parametrize(("work", "scheme"), KILLED)
+@pytest.mark.parametrize(("work", "scheme"), marked(KILLED))
 def test_real_client_survives_the_loss_of_a_web_server_and_the_leader(
     tls_pair, tmp_path: Path, work: Work, scheme: str
 ) -> None:

@@ -87,6 +87,7 @@ def test_browser_uploads_cross_origin_with_presigned_urls_and_forms(
         assert keys == ["form/ä b.txt", "open", "open/ä b.txt", "put"]
 
 
+@pytest.mark.release
 def test_a_django_project_shows_its_media_and_static_files(cluster: Cluster, browser, tmp_path: Path) -> None:
     cluster.admin.create_bucket("photos")
     cluster.admin.create_bucket("static", public=True)

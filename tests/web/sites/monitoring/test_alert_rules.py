@@ -109,6 +109,7 @@ def for_promtool(cases) -> dict[str, Any]:
     return {"interval": "1m", "input_series": series, "promql_expr_test": checks}
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("promtool"), reason="needs promtool (Debian: prometheus)")
 def test_each_persistent_problem_fires_only_its_own_alert(tmp_path: Path) -> None:
     file = tmp_path / "cases.yml"
