@@ -39,11 +39,15 @@ NEEDS_PASSWORD: Final = Refusal(401, "this page requires a user name and passwor
 
 
 class AuthRule(NamedTuple):
-    """A Basic-Auth rule: hashes of the accepted credentials, or a configuration error that denies access."""
+    """A Basic-Auth rule: hashes of the accepted credentials, or a configuration error that denies access.
+
+    A rule that `overrides` wins over all others of its file, because the depth of its path is unknown.
+    """
 
     digests: frozenset[bytes] = frozenset()
     error: str = ""
     file: str = HEADERS
+    overrides: bool = False
 
     def refusal(self, authorization: Sequence[str]) -> Refusal | None:
         """Check the values of a request's Authorization headers. Return None if access is allowed."""
@@ -65,7 +69,8 @@ class Passwords:
         #: If True, a rule also applies if it matches the path in lower case.
         self.ignores_case = False
         self._rules = RuleIndex(
-            (pattern, (len(pattern.folder), index, rule)) for index, (pattern, rule) in enumerate(rules)
+            (pattern, (NAME_MAX_BYTES if rule and rule.overrides else len(pattern.folder), index, rule))
+            for index, (pattern, rule) in enumerate(rules)
         )
 
     @classmethod
@@ -163,7 +168,11 @@ def _states_from(folder: str) -> tuple[str, ...]:
 def _spellings(path: str) -> set[str]:
     page = uncompressed(path)
     folder, _, last = page.rpartition("/")
-    return {path, page, page.removesuffix(".html"), f"{folder}/" if last in INDEXES else page}
+    paths = {path, page, page.removesuffix(".html"), f"{folder}/" if last in INDEXES else page}
+    if path.isascii():
+        return paths
+    # A Mac may store a folder's name in another Unicode form than the editor gives the rule.
+    return paths | {unicodedata.normalize(form, it) for form in ("NFC", "NFD") for it in paths}
 
 
 def credentials_of(authorization: Sequence[str]) -> str:

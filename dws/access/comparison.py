@@ -8,7 +8,8 @@ from dws.access.netlify_toml import password_headers
 from dws.access.password_lines import sample_paths, with_passwords_of
 from dws.access.password_settings import setting_for
 from dws.access.replaced_pages import is_public
-from dws.access.site_rules import FILE_MAX_BYTES, decode_text
+from dws.access.site_rules import FILE_MAX_BYTES
+from dws.primitives.pasted import decode_text
 from dws.protocol.names import folders_above
 from dws.protocol.urls import HEADERS, is_rules_file
 from dws.tenancy.config import ClusterConfig

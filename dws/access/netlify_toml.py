@@ -15,7 +15,8 @@ from typing import Final
 from urllib.parse import quote, unquote
 
 from dws.access.basic_auth import NO_PASSWORDS, Passwords
-from dws.access.site_rules import FILE_MAX_BYTES, RULES_MAX, Rules, decode_text
+from dws.access.site_rules import FILE_MAX_BYTES, RULES_MAX, Rules
+from dws.primitives.pasted import decode_text
 from dws.protocol.limits import NAME_MAX_BYTES
 from dws.protocol.urls import NETLIFY_TOML
 

@@ -11,7 +11,7 @@ from urllib.parse import unquote
 
 from dws.access.exposure import Guards, guarded_prefix
 from dws.access.rule_sections import joined_sections, split_sections
-from dws.access.site_rules import decode_text
+from dws.primitives.pasted import decode_text
 from dws.protocol.names import folders_above
 from dws.protocol.urls import is_rules_file
 

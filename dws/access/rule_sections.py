@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from dws.access.site_rules import decode_text
+from dws.primitives.pasted import decode_text
 
 SECTION_BEGIN: Final = "# Start of the rules from netlify.toml. A deploy with that file replaces them.\n"
 SECTION_END: Final = "# End of the rules from netlify.toml.\n"

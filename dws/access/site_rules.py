@@ -15,7 +15,7 @@ Anyone who can upload a page can write these files. So no rule can make a server
 a path below `/_dws/`, or inject a header line. Rules are not applied again to a rewritten path, and a rule
 that would redirect to itself is skipped. An invalid line is skipped and reported, and the other lines still
 apply. An invalid password rule blocks its pages, or all pages if its path is unclear. No error or header
-quotes it.
+quotes it. A line with an invalid byte is skipped too. If it protects pages, it blocks all that it may mean.
 """
 
 import re
@@ -27,6 +27,7 @@ from urllib.parse import parse_qsl, quote, unquote, urlsplit
 
 from dws.access.basic_auth import NO_PASSWORDS, AuthRule, Passwords, digests_of
 from dws.access.path_patterns import PLACEHOLDER, Pattern, RuleIndex, matches_chunks
+from dws.primitives.pasted import UNREADABLE, decode_text, not_text
 from dws.protocol.limits import KIB, MIB
 from dws.protocol.names import RESERVED_PREFIX
 from dws.protocol.namespace import is_reserved_name
@@ -68,7 +69,11 @@ _PASSWORD: Final = re.compile(
 _FURTHER_USER: Final = re.compile(r"[^\s:/-]+:\S")
 #: A path followed by a comment, second path, query or quotation marks would not match what was intended.
 _AMBIGUOUS_PATH: Final = re.compile(r"""\s[#/]|//|[?"\\\ufeff]|[:,;{']$""")
-_WIDE_TEXT: Final = re.compile(r"\x00.\x00")
+#: An invalid byte may be a no-break space, or form one character with the byte after it.
+_UNCERTAIN: Final = re.compile(r"(?:\s?[^\x01-\x7f][^/*]?)+")
+_BLANKS: Final = " \t\ufffd\0"
+#: The status of a rule that may turn visitors away.
+_DENIAL: Final = re.compile(r"(?<![\w/])(?:[45][0-9]{2}!?|30[0-9]!)(?![\w./])")
 _STRAY_PERCENT: Final = re.compile("%(?![0-9A-Fa-f]{2})")
 _PATH_PARAMETERS: Final = re.compile(";[^/]*")
 _ENCODED_PLACEHOLDER: Final = re.compile(r":([\w%-]+)")
@@ -225,7 +230,8 @@ class Rules:
     @classmethod
     def parse(cls, redirects: bytes = b"", headers: bytes = b"") -> "Rules":
         """Parse the contents of `_redirects` and `_headers`. Errors are collected, never raised."""
-        errors = _Errors()
+        errors = _Errors(_unreadable_lines("_headers", headers))
+        errors += _unreadable_lines("_redirects", redirects)
         redirections = _parse_redirects(redirects, errors)
         file = _HeadersFile(headers, errors)
         return cls(redirections, file.blocks, errors, file.passwords, errors.is_truncated)
@@ -401,10 +407,27 @@ def _parse_redirects(data: bytes, errors: _Errors) -> list[_RedirectRule]:
     rules: list[_RedirectRule] = []
     for where, line in _lines("_redirects", data, errors, lines_left=RULES_MAX):
         try:
-            rules.append(_parse_redirect(line))
+            if not UNREADABLE.search(rule := line.partition(" #")[0]):
+                rules.append(_parse_redirect(line))
+            elif (status := _DENIAL.search(rule)) and ":splat" not in rule:
+                errors.append(f"{where}: the rule may protect pages, so all that it may mean are blocked")
+                rules.append(_denial(rule.strip(_BLANKS), is_forced="!" in status[0]))
         except ValueError as error:
             errors.append(f"{where}: {error}")
     return rules
+
+
+def _denial(line: str, *, is_forced: bool) -> _RedirectRule:
+    """Return a rule that answers 403 wherever a line with invalid bytes may apply."""
+    source, *rest = line.split()
+    # Without a readable target after it, the first word may hold more than the source.
+    is_whole = rest and _TARGET.match(rest[0])
+    source = _widened(source) if is_whole else UNREADABLE.split(source)[0] + "*"
+    action = "/403.html 403" + "!" * is_forced
+    try:
+        return _parse_redirect(f"{source} {action}")
+    except ValueError:
+        return _parse_redirect(f"/* {action}")
 
 
 def _parse_redirect(line: str) -> _RedirectRule:
@@ -478,6 +501,7 @@ class _HeadersFile:
         self._block: _Block | None = None
         self._auth_rules: dict[Pattern, AuthRule | None] = {}
         self._path: Pattern | None = None  # the path for the next password; None if it is ambiguous
+        self._is_path_uncertain = False  # True if the path's line has an invalid byte
         self._blocked = ""  # the reason why all pages are blocked, if they are
         self._is_below_password = False
         unread = _Errors()
@@ -488,14 +512,15 @@ class _HeadersFile:
             try:
                 self._parse_line(where, line)
             except ValueError as error:
-                errors.append(f"{where}: {error}")
+                if not UNREADABLE.search(line):  # such a line is already reported
+                    errors.append(f"{where}: {error}")
         text = decode_text(data)
         if unread and (len(data) > FILE_MAX_BYTES or any(map(_PASSWORD.search, text.splitlines()))):
             reason = "a Basic-Auth rule may be in the unread part, so all pages are blocked"
             self._blocked = unread[0] = f"{unread[0]}; {reason}"
-        elif _WIDE_TEXT.search(text):
+        elif "\0" in text and any(map(_PASSWORD.search, text.replace("\0", "").splitlines())):
             # This happens when PowerShell appends UTF-16 to a file, for example.
-            self._blocked = "_headers: the file mixes text encodings, so all pages are blocked"
+            self._blocked = "_headers: the file has passwords and NUL bytes, so all pages are blocked"
             unread.append(self._blocked)
         errors[:0] = unread
         errors.is_truncated |= unread.is_truncated
@@ -515,8 +540,11 @@ class _HeadersFile:
         elif _is_path(line):
             # Start the block before parsing, so that the headers of an invalid path are dropped with it.
             self._block, self._path = _Block({}, set()), None
-            pattern = _pattern(text)
-            self.blocks.append((pattern, self._block))
+            self._is_path_uncertain = bool(UNREADABLE.search(text))
+            if self._is_path_uncertain:
+                pattern = _pattern(text := _widened(text.lstrip(_BLANKS)))
+            else:
+                self.blocks.append((pattern := _pattern(text), self._block))
             self._path = None if _AMBIGUOUS_PATH.search(text) else pattern
         elif self._block is None:
             raise ValueError("a header must come after the path that it applies to")
@@ -532,7 +560,12 @@ class _HeadersFile:
             self._blocked = f"{where}: Basic-Auth does not follow a valid path, so all pages are blocked"
             self._errors.append(self._blocked)
         elif name == "!basic-auth" and not value:
-            self._auth_rules.setdefault(self._path, None)
+            if not self._is_path_uncertain:
+                self._auth_rules.setdefault(self._path, None)
+        elif self._is_path_uncertain or UNREADABLE.search(text):
+            error = f"{where}: this rule or its path is not UTF-8 text, so the pages of that path are blocked"
+            self._auth_rules[self._path] = AuthRule(error=error, overrides=self._is_path_uncertain)
+            self._errors.append(error)
         else:
             rule = self._auth_rules.get(self._path) or AuthRule()
             try:
@@ -594,7 +627,7 @@ def _lines(name: str, data: bytes, errors: _Errors, lines_left: int) -> Iterator
         return
     text = decode_text(data)
     for number, line in enumerate(text.split("\n"), 1):
-        if not line.strip() or line.lstrip().startswith("#"):
+        if line.strip().strip(_BLANKS)[:1] in ("", "#"):
             continue
         where = f"{name}, line {number}"
         if lines_left == 0:
@@ -607,20 +640,16 @@ def _lines(name: str, data: bytes, errors: _Errors, lines_left: int) -> Iterator
             yield where, line
 
 
-def decode_text(data: bytes) -> str:
-    """Decode a text file as UTF-8, UTF-16 or Windows-1252, and normalize its line ends. Never raises."""
-    return _decode(data).replace("\r\n", "\n").replace("\r", "\n")
+def _unreadable_lines(name: str, data: bytes) -> Iterator[str]:
+    text = decode_text(data) if len(data) <= FILE_MAX_BYTES else ""
+    for number, line in enumerate(text.split("\n") if UNREADABLE.search(text) else (), 1):
+        if UNREADABLE.search(line):
+            yield not_text(name, number)
 
 
-def _decode(data: bytes) -> str:
-    if data.startswith((b"\xff\xfe", b"\xfe\xff")):
-        return data.decode("utf-16", errors="replace")
-    if b"\0" in data[:2]:  # UTF-16 without a byte order mark, starting with an ASCII character
-        return data.decode("utf-16-be" if data[0] == 0 else "utf-16-le", errors="replace")
-    try:
-        return data.decode("utf-8-sig")
-    except UnicodeDecodeError:
-        return data.decode("cp1252", errors="replace")
+def _widened(path: str) -> str:
+    """Return a pattern for every path that one with invalid bytes may mean, in whatever code page."""
+    return _UNCERTAIN.sub("*", path)
 
 
 def _forbidden(path: str) -> str:

@@ -257,7 +257,7 @@ def _edited_keys(path: Path, content: bytes, copy: bytes) -> bytes | None:
 
     An incomplete new key file raises ConfigError. Falling back to the copy could bring back stolen keys.
     """
-    text = content.decode("utf-8-sig", "replace")
+    text = pasted.decode_text(content)
     try:
         keys = ClusterKeys.parse(text, str(path))
     except ConfigError as error:
@@ -300,13 +300,11 @@ def _secret_text(path: Path, source: SourceFile | None = None) -> str:
                 f"{path} is accessible to other users; mount it with mode 0440 if it is a container's secret,"
                 f" or else run: chmod 600 {path}"
             )
-        return (source.read() or b"").decode() if source else pasted.decoded(path.read_bytes())
+        return (source.read() or b"").decode() if source else pasted.checked_text(path.read_bytes(), path)
     except OSError as error:
         raise ConfigError(f"cannot read the keys in {path}: {error.strerror}") from None
-    except Refused as error:
+    except (Refused, ValueError) as error:
         raise ConfigError(str(error)) from None
-    except UnicodeDecodeError:
-        raise ConfigError(f"{path} is not a key file: it is not UTF-8 text") from None
 
 
 def admin_key(path: Path) -> ClientKey:

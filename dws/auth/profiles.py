@@ -10,7 +10,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.errors import ConfigError
-from dws.primitives.pasted import decoded
+from dws.primitives.pasted import decode_text
 
 _FILE_NAME: Final = "logins.json"
 
@@ -85,7 +85,7 @@ def load_profiles() -> Profiles:
         return Profiles()
     path = profiles_file()
     try:
-        return msgspec.json.decode(decoded(path.read_bytes()), type=Profiles)
+        return msgspec.json.decode(decode_text(path.read_bytes(), "strict"), type=Profiles)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise ConfigError(f"{path} is damaged ({error}); remove it, and run `dws login` again") from None
 

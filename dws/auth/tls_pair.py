@@ -9,6 +9,7 @@ from typing import Final, Self, cast
 from msgspec import Struct
 
 from dws.errors import ConfigError
+from dws.primitives.pasted import decode_text
 from dws.protocol.limits import MIB
 from dws.stores.memory_file import secret_path
 
@@ -153,8 +154,7 @@ def _read(path: Path) -> str:
         raise ConfigError(f"cannot read {path}, which HTTPS needs: {error.strerror}") from None
     if len(data) > _FILE_MAX_BYTES:
         raise ConfigError(f"{path} is too large for a PEM file (limit: {_FILE_MAX_BYTES:,} bytes)")
-    # Without its NUL bytes, UTF-16 from Windows PowerShell reads as ASCII.
-    return data.replace(b"\0", b"").decode("ascii", "replace")
+    return decode_text(data)
 
 
 def _pem_blocks(text: str, kind: str, source: str) -> list[str]:

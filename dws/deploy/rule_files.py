@@ -12,8 +12,9 @@ from typing import Final, NamedTuple
 from dws.access.exposure import is_headers_file
 from dws.access.netlify_toml import NetlifyToml
 from dws.access.rule_sections import SECTION_BEGIN, SECTION_END, joined_sections, split_sections
-from dws.access.site_rules import ERRORS_MAX, FILE_MAX_BYTES, LINES_MAX, RULES_MAX, Rules, decode_text
+from dws.access.site_rules import ERRORS_MAX, FILE_MAX_BYTES, LINES_MAX, RULES_MAX, Rules
 from dws.errors import BadRequest, Refused
+from dws.primitives.pasted import checked_text, decode_text
 from dws.protocol.urls import NETLIFY_TOML, is_netlify_toml, uncompressed
 
 RULE_PATHS: Final = ("/_redirects", "/_headers")
@@ -71,6 +72,15 @@ def rule_changes(paths: Collection[str], read: Callable[[str], bytes]) -> RuleCh
         if lines or section_of(data) or path == "/_headers":
             changes.written[path] = _with_section(path, data, "".join(f"{line}\n" for line in lines))
     return changes
+
+
+def check_text(path: str, data: bytes, origin: str) -> None:
+    """Raise BadRequest if a new rule file is not text. `origin` names the file in the error."""
+    if path.endswith((*RULE_PATHS, f"/{NETLIFY_TOML}")) and len(data) <= FILE_MAX_BYTES:
+        try:
+            checked_text(data, origin)
+        except ValueError as error:
+            raise BadRequest(f"nothing was stored: {error}") from None
 
 
 def is_withheld(data: bytes) -> bool:

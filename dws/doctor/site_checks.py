@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 from dws.access.netlify_toml import NetlifyToml
 from dws.access.site_rules import FILE_MAX_BYTES, Rules
 from dws.deploy.project import read_rules
+from dws.deploy.rule_files import check_text
 from dws.doctor.rules.findings import Finding, notice
 from dws.doctor.rules.sites import Sites, rule_file_findings
 from dws.errors import DwsError, NotFound
@@ -15,7 +16,7 @@ from dws.protocol.names import CONFIG_PREFIX
 from dws.protocol.namespace import FILES
 from dws.protocol.urls import NETLIFY_TOML, is_netlify_toml
 from dws.sdk.inputs.file_scan import PlannedFile
-from dws.tenancy.config import ClusterConfig
+from dws.tenancy.config import ClusterConfig, is_in_site
 from dws.tenancy.records import Domain
 
 if TYPE_CHECKING:
@@ -49,10 +50,15 @@ def cluster_sites(client: "Client", setting: Mapping[str, str]) -> Sites:
 
 
 def check_files(plan: Iterable[PlannedFile], sites: Sites, *, is_deploy: bool = False) -> Iterator[Finding]:
-    """Yield the problems in the rule files of an upload plan. A deploy checks `netlify.toml` by itself."""
+    """Yield the problems in the rule files of an upload plan. A deploy checks `netlify.toml` by itself.
+
+    Raises BadRequest if a file is not text.
+    """
     for file in plan:
         if is_rules_file(file.name) and not (is_deploy and is_netlify_toml(file.name)):
             data = file.path.read_bytes() if file.size <= FILE_MAX_BYTES else None
+            if data and is_in_site(sites.buckets, file.name):
+                check_text(file.name, data, file.origin)
             yield from rule_file_findings(file.name, file.origin, data, sites, is_deploy)
 
 

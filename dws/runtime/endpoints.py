@@ -12,6 +12,7 @@ from typing import Final
 import zmq
 
 from dws.errors import ConfigError, Refused
+from dws.primitives.pasted import decode_text
 from dws.protocol.addresses import EXAMPLE, FILE, endpoint_error, endpoints_error, is_wildcard, split_list
 from dws.stores.atomic_files import retire, spare_of, write_atomic
 from dws.stores.store_directory import make_directory
@@ -48,7 +49,7 @@ def _endpoints_in(path: Path) -> list[str]:
         status = path.stat()
         if not S_ISREG(status.st_mode) or status.st_size > _FILE_MAX_BYTES:
             raise ConfigError(f"{problem}: expected a regular file of at most {_FILE_MAX_BYTES:,} bytes")
-        text = path.read_text("utf-8-sig", "replace")
+        text = decode_text(path.read_bytes())
     except OSError as error:
         raise ConfigError(f"{problem}: {error.strerror}") from None
     return list(_endpoints_in_text(text, problem))

@@ -16,7 +16,7 @@ import msgspec
 
 from dws.auth.profiles import user_folder
 from dws.errors import ConfigError
-from dws.primitives.pasted import decoded
+from dws.primitives.pasted import checked_text
 from dws.primitives.units import (
     duration_warning,
     is_plain_number,
@@ -106,9 +106,11 @@ class Settings:
         import tomllib
 
         try:
-            return cls(environ, tomllib.loads(decoded(path.read_bytes())), str(path))
-        except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
+            return cls(environ, tomllib.loads(checked_text(path.read_bytes(), path)), str(path))
+        except tomllib.TOMLDecodeError as error:
             raise ConfigError(f"{path} is not valid TOML: {error}") from None
+        except ValueError as error:
+            raise ConfigError(str(error)) from None
         except OSError as error:
             raise ConfigError(f"cannot read {path}: {error.strerror}") from None
 

@@ -75,7 +75,7 @@ def test_redirects_file_wins_and_headers_file_loses_as_on_netlify() -> None:
     assert merged.headers("/admin/") == [("a", "one, two"), ("b", "own"), ("c", "x, y")]
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "cp1252"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("value", ['"ann:ä,b bob:c"', '["ann:ä,b", "bob:c"]', '"""\nann:ä,b\nbob:c\n"""'])
 def test_passwords_are_read_from_windows_files(encoding: str, value: str) -> None:
     data = f"{HEADER}basic-auth = {value}\n".replace("\n", "\r\n").encode(encoding)

@@ -309,9 +309,7 @@ def test_headers_under_a_missing_or_invalid_path_are_ignored():
 
 
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
-@pytest.mark.parametrize(
-    "encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "cp1252"]
-)  # fmt: skip
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_rule_files_are_parsed_in_common_encodings_and_line_endings(encoding, end):
     site = Rules.parse(
         end.join(["/alt  /straße  301 ", "", "/größe/*\t/neu"]).encode(encoding),

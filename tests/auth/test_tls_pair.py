@@ -25,7 +25,7 @@ def without_line(number):
     return "\n".join(lines)
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be"])
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("line_end", [" ", "\r", "\r\n\r\n  "])
 def test_changed_line_ends_and_encodings_are_accepted(line_end, encoding, tmp_path):
     (file := tmp_path / "pem").write_bytes((CHAIN + LEAF.key_pem).replace("\n", line_end).encode(encoding))

@@ -20,7 +20,6 @@ def saved(text: str) -> list[bytes]:
         windows.encode("utf-8-sig"),
         windows.encode("utf-16"),
         b"\xfe\xff" + windows.encode("utf-16-be"),
-        text.encode("utf-32"),
         text.replace("\n", " \t\n\n   \n").encode(),
     ]
 
@@ -42,8 +41,8 @@ def test_trace_file_is_parsed_equally_in_all_supported_encodings(tmp_path: Path)
 @pytest.mark.parametrize(
     ("data", "said"),
     [
-        (NAMES.encode("latin-1"), r"byte e4 is not valid UTF-8.*save it as UTF-8"),
-        (NAMES.encode("utf-16-le"), r"UTF-16 without a byte order mark"),
+        (NAMES.encode("latin-1"), "names, line 2: this is not UTF-8 text; save"),
+        (NAMES.encode("utf-16-le"), "names, line 1: this is not UTF-8 text; save"),
     ],
     ids=["code page", "no mark"],
 )

@@ -158,6 +158,7 @@ export class Dealer {
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("node"), reason="there is no Node.js")
 def test_the_client_in_javascript_sends_the_frame_of_the_document(tmp_path: Path) -> None:
     package = tmp_path / "node_modules" / "zeromq"

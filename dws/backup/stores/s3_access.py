@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 from msgspec import Struct
 
 from dws.errors import ConfigError
-from dws.primitives.pasted import unquoted
+from dws.primitives.pasted import decode_text, unquoted
 
 if TYPE_CHECKING:
     from botocore.session import Session
@@ -157,7 +157,7 @@ def _read_certificates(path: str) -> str:
     import ssl  # every host loads this module for its options, and few need TLS
 
     try:
-        pem = "\n".join(_CERTIFICATE.findall(Path(path).expanduser().read_text("latin-1"))) + "\n"
+        pem = "\n".join(_CERTIFICATE.findall(decode_text(Path(path).expanduser().read_bytes()))) + "\n"
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=pem)
     except (OSError, TypeError) as error:
         raise ConfigError(f"cannot read PEM certificates from {path} (AWS_CA_BUNDLE): {error}") from error

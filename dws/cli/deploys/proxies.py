@@ -1,6 +1,5 @@
 """The `dws proxy` commands, which put HTTP servers behind a domain."""
 
-import codecs
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypedDict, Unpack
@@ -12,6 +11,7 @@ from dws.cli import output, times
 from dws.cli.local_path import LocalPath
 from dws.cli.option_groups import grouped
 from dws.cli.session import Session, client_command, connection_options, json_option, pass_session, stacked
+from dws.primitives.pasted import checked_text
 from dws.primitives.units import is_off
 from dws.protocol.limits import ERROR_PAGE_MAX_BYTES, PROXY_TIMEOUT_S
 from dws.protocol.messages import UNKNOWN, UP
@@ -297,13 +297,17 @@ def _rules(lines: Iterable[str], removed: Iterable[str]) -> dict[str, str | None
 
 
 def _html(file: Path | None) -> bytes | None:
-    """Return a file in UTF-8 or UTF-16 as UTF-8. A file above the limit is cut, but stays above it."""
+    """Return a file in UTF-8 or UTF-16 as UTF-8."""
     if file is None:
         return None
     with file.open("rb") as stream:
         data = stream.read(4 * ERROR_PAGE_MAX_BYTES)
-    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        data = data.decode("utf-16", "replace").encode()
-    if not (data := data.removeprefix(codecs.BOM_UTF8)):
+    if len(data) == 4 * ERROR_PAGE_MAX_BYTES:
+        return data  # the rest is not needed to refuse it as too large
+    try:
+        data = checked_text(data, file).encode()
+    except ValueError as error:
+        raise click.UsageError(str(error)) from None
+    if not data:
         raise click.UsageError(f"the error page {file} is empty")
     return data

@@ -22,6 +22,7 @@ from dws.host.shared_settings import (
     settings_of,
     with_settings,
 )
+from dws.primitives.pasted import decode_text
 from dws.protocol.public_names import LOCALHOST
 from dws.settings.declarations import as_text
 from dws.settings.resolution import CONFIG_FIELDS, SETTINGS, Settings
@@ -77,7 +78,7 @@ def _parsed(key: str, text: str) -> str:
     warn_of_unit(key, text)
     if isinstance(value, Path):
         check_roots(value)
-        return value.read_text("utf-8", "replace")
+        return decode_text(value.read_bytes())
     return as_text(value)
 
 

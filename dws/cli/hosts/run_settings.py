@@ -18,6 +18,7 @@ from dws.host.agent.options import HostOptions
 from dws.host.directory import HostDirectory
 from dws.host.joining.host_list import host_list
 from dws.host.shared_settings import ACME_CA, GATEWAY_KEYS, LOCAL_CONFIG, PEERS
+from dws.primitives.pasted import decode_text
 from dws.protocol.addresses import split_list
 from dws.protocol.config import PROXY
 from dws.runtime import cgroups
@@ -180,7 +181,7 @@ def _shared(session: Session, config: dict[str, str]) -> dict[str, str]:
     values = {key: given(session, key, GATEWAY) for key in GATEWAY_KEYS}
     values[PEERS] = given(session, PEERS, BALANCER)
     if values[ACME_CA]:
-        values[ACME_CA] = values[ACME_CA].read_text("utf-8", "replace")
+        values[ACME_CA] = decode_text(values[ACME_CA].read_bytes())
     for name in given(session, "serve.unset") or ():
         key = f"serve.{name.replace('-', '_')}"
         if key not in GATEWAY_KEYS:

@@ -28,6 +28,7 @@ from dws.host.moving.rules import moved
 from dws.host.roster import DEFAULT_PORT, Host, Roster
 from dws.host.shared_settings import gateway_values
 from dws.installation.units import HOST, SHIPPED
+from dws.primitives.pasted import decode_text
 from dws.protocol.messages import ALIVE
 from dws.settings.declarations import uses_cluster_certificates
 from dws.settings.resolution import SYSTEM_FILE
@@ -105,7 +106,7 @@ def _acme_ca_text(options: Options) -> str:
     installed = system.read(ACME_CA_FILE)
     if options.acme_ca is None:
         return installed
-    text = options.acme_ca.read_text("utf-8-sig", "replace")
+    text = decode_text(options.acme_ca.read_bytes())
     if "PRIVATE KEY" in text:
         raise ConfigError(f"--acme-ca: {options.acme_ca} contains a private key; pass only the certificate")
     if installed not in ("", text):

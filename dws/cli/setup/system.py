@@ -11,7 +11,7 @@ from dws.cli import output
 from dws.errors import ConfigError, DwsError
 from dws.installation.commands import run
 from dws.installation.units import PREFIX, SHIPPED, UNITS, install_units, locked, unit_property
-from dws.primitives.pasted import decoded
+from dws.primitives.pasted import checked_text
 from dws.stores.atomic_files import write_atomic
 
 USER: Final = "dws"
@@ -56,7 +56,10 @@ def install() -> None:
 
 def read(path: Path) -> str:
     """Return a file's text, or "" if the file does not exist."""
-    return decoded(path.read_bytes()) if path.exists() else ""
+    try:
+        return checked_text(path.read_bytes(), path) if path.exists() else ""
+    except ValueError as error:
+        raise ConfigError(str(error)) from None
 
 
 def update(path: Path, text: str) -> None:

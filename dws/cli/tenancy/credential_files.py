@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import IO, Final
 
 from dws.errors import ConfigError
-from dws.primitives.pasted import decoded
+from dws.primitives.pasted import checked_text
 from dws.protocol.limits import KIB
 
 _FILE_MAX_BYTES: Final = 64 * KIB
@@ -29,7 +29,10 @@ def credential_text(file: IO[bytes], description: str) -> str:
     data = file.read(_FILE_MAX_BYTES + 1)
     if len(data) > _FILE_MAX_BYTES:
         raise ConfigError(f"{description} is too large for credentials (limit: {_FILE_MAX_BYTES:,} bytes)")
-    return "\n".join(decoded(data, "replace").splitlines())
+    try:
+        return "\n".join(checked_text(data, description).splitlines())
+    except ValueError as error:
+        raise ConfigError(str(error)) from None
 
 
 def is_placeholder(secret: str) -> bool:

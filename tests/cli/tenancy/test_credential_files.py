@@ -34,7 +34,7 @@ def test_credentials_are_found_in_any_encoding_and_line_ending(text: str) -> Non
     ("data", "reason"),
     [
         (b"", "needs the lines"),
-        (b"\xff\x00\x01", "needs the lines"),
+        (b"\xff\x00\x01", "line 1: this is not UTF-8 text"),
         (f"AWS_SECRET_ACCESS_KEY={SECRET}".encode(), "needs the lines"),
         ((FILES[2] + FILES[2].replace("ID1", "ID2")).encode(), "several access keys"),
         (FILES[0].replace(SECRET, "${S3_SECRET}").encode(), "placeholder"),

@@ -64,6 +64,7 @@ def missing(target: dict[str, str], scraped: Scraped) -> Iterator[str]:
             yield from (f"{name} {label}={it}" for it in values.split("|") if (label, it) not in pairs)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("promtool"), reason="needs promtool (Debian: prometheus)")
 def test_grafana_queries_are_valid_promql(tmp_path: Path) -> None:
     queries = [target["expr"].replace("$__rate_interval", "1m") for target in TARGETS]

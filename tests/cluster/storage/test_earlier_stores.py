@@ -53,7 +53,7 @@ def test_a_host_of_the_last_release_keeps_its_files_guards_and_keys(tmp_path: Pa
     for path, user in (("/members/", "ann"), ("/staff/", "eve")):
         assert (visit("shop.test", path), visit("shop.test", path, user)) == (401, 200)
     assert (visit("shop.test", "/"), visit("shop.test", "/old"), visit("git.test", "/")) == (200, 301, 401)
-    assert visit("shop.test", "/büro/") in (401, 403)
+    assert visit("shop.test", "/büro/") == 403
     assert (visit("localhost", "/files/batch/05"), visit("localhost", "/files/batch/06")) == (200, 401)
 
     assert s3("PUBLICTESTKEY").get_object(Bucket="vault", Key="deed")["Body"].read() == b"amended"

@@ -108,7 +108,7 @@ def test_waiting_call_follows_a_changed_file(leader: AnyBalancer, tmp_path: Path
         (None, "No such file"),
         ("# only a comment\r\n".encode("utf-8-sig"), "is empty"),
         (b"\n\xff", "line 2 is invalid"),
-        ("tcp://a:5600".encode("utf-16"), "not UTF-8"),
+        ("tcp://a:5600".encode("utf-16-le"), "not UTF-8"),
         (bytes(5000), "at most"),
     ],
     ids=["missing", "empty", "invalid", "utf-16", "large"],
