@@ -49,7 +49,10 @@ STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 COLLECT_EVERY_OBJECTS = 20_000
 FAILURE_MAX_CHARACTERS = 2_000
 #: Single tests in these folders take minutes.
-LONGEST_FOLDERS = ("tests/container/", "tests/systemd/", "tests/host/", "tests/pairs/")
+LONGEST_FOLDERS = (
+    "tests/systemd/", "tests/host/", "tests/pairs/", "tests/container/", "tests/cluster/load/",
+    "tests/web/certificates/",
+)  # fmt: skip
 
 SEED = int(os.environ.get("DWS_TEST_SEED") or 1)
 

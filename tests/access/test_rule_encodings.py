@@ -68,7 +68,8 @@ def test_password_covers_both_unicode_forms_of_a_name(rule, name):
 
 
 @pytest.mark.parametrize(
-    "line", ["/büro/* /404.html 404!", "/büro/* /login 302!", "/büro/*\xa0/404.html\xa0404!", "/:a/xü /x 403!"]
+    "line",
+    ["/büro/* /404.html 404!", "/büro/* /login 302!", "/büro/*\xa0/404.html\xa0404!", "/:a/xü /x 403!"],
 )
 def test_unreadable_redirect_that_turns_visitors_away_fails_closed(line):
     rules = Rules.parse(f"{line}\n/old /new # café\n".encode("cp1252"))

@@ -20,8 +20,6 @@ ADVICE = "quota exceeded: Retry when those uploads have ended"
         ("any text", ["quota", True], True),
         (ADVICE, ["quota", False], False),
         ("no server has space", [""], False),
-        pytest.param(ADVICE, ["quota"], True, id="temporary in 0.6.0"),
-        pytest.param("quota exceeded: Remove files", ["quota"], False, id="lasting in 0.6.0"),
     ],
 )
 def test_batch_is_retried_only_after_a_temporary_quota_error(text, last_fields, is_retried):

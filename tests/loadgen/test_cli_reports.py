@@ -130,7 +130,7 @@ def test_scale_reports_each_size_and_the_cores(
         return report
 
     monkeypatch.setattr(scale, "_one", one)
-    monkeypatch.setattr(scale, "cores", lambda: 2)
+    monkeypatch.setattr("os.sched_getaffinity", lambda _: {0, 1})
     files = ["--json", str(tmp_path / "s.json"), "--html", str(tmp_path / "s.html")]
     assert main(["scale", "--webservers", "1,2,4", *files]) == 0
     assert sizes == [(1, 1), (2, 2), (4, 2)]

@@ -21,6 +21,9 @@ from dws.errors import BadArgument
 
 _SCALARS: Final = (bool, int, float, str, bytes)
 _COLLECTIONS: Final = (Iterable, Sequence, Set, list, tuple)
+_USUAL_NAMES: Final = {
+    NoneType: "None", PathLike: "path", Mapping: "dict", Iterable: "list", Sequence: "list",
+}  # fmt: skip
 #: The largest integer that a message can carry. msgspec cannot check a limit above 2**63 - 1.
 _INT_MAX: Final = 2**64 - 1
 
@@ -50,7 +53,7 @@ def converted(name: str, value: Any, annotation: object) -> Any:
                 return _mapping(name, value, *parts)
         elif _is_instance(value, kind):
             return value
-        expected.append("None" if kind is NoneType else kind.__name__)
+        expected.append(_USUAL_NAMES.get(kind, kind.__name__))
     is_printed_version = name.endswith("version") and isinstance(value, str)
     advice = "; convert text with dws.parse_version" if is_printed_version else ""
     found = "None" if value is None else type(value).__name__
