@@ -17,7 +17,6 @@ from math import inf
 from random import Random
 from typing import Any, Final
 
-from dws import __version__
 from dws.balancer.core.catalog_checks import CatalogChecks
 from dws.balancer.core.clock import Clock
 from dws.balancer.core.commit_queue import CommitQueue
@@ -245,7 +244,6 @@ class Balancer:
         self.late = LateServers(
             self.catalog, self.members, self.decisions, self.closure, self.maintenance.account_for,
             partial(self.lookup.set_private, config.private),
-            lambda: all(each.dws_version == __version__ for each in self.standing()[0]),
         )  # fmt: skip
         self.listings = Listings(self.catalog)
         self.report = StatusReporter(self, head, config, now)

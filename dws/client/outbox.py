@@ -38,8 +38,6 @@ class PutItem(Struct):
     modified: float = 0.0
     expires: int = 0
     packed_extra: bytes = b""
-    has_late_extra: bool = False
-    """True if the user metadata is known only once the page's stream has been read to its end."""
     lock: ObjectLock | None = None
     on_digest: Callable[[bytes], None] | None = None
     """Called with a digest that was unknown, once the page has been read."""

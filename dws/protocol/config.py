@@ -6,7 +6,6 @@ reference. Limits that both ends of a connection must agree on are in limits.py.
 
 from typing import Final
 
-import msgspec
 from msgspec import Struct
 
 from dws.errors import ConfigError
@@ -329,26 +328,3 @@ class Config(Struct, frozen=True, kw_only=True):
     def scrub_interval_s(self) -> float:
         """`scrub_every_s`, or one day if that is not set."""
         return 86_400.0 if self.scrub_every_s is None else self.scrub_every_s
-
-
-def defaults() -> Config:
-    """Return the default configuration, which suits one host or one rack."""
-    return Config()
-
-
-def impatient(base: Config | None = None) -> Config:
-    """Return a configuration with much shorter timeouts and periods, for tests and demonstrations."""
-    base = base or defaults()
-    return msgspec.structs.replace(
-        base,
-        down_dead_s=base.suspect_s * 2,
-        dead_s=base.suspect_s * 4,
-        repair_after_s=base.repair_after_s / 10,
-        garbage_s=base.garbage_s / 20,
-        period_s=base.period_s / 10,
-        probe_s=base.probe_s / 10,
-        stage_idle_s=base.stage_idle_s / 10,
-        job_reissue_s=base.job_reissue_s / 10,
-        rebuild_quiet_s=base.rebuild_quiet_s / 10,
-        rebuild_absent_s=base.rebuild_absent_s / 10,
-    )

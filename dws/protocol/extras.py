@@ -86,7 +86,7 @@ def former_id_in(packed: bytes, name: str) -> str:
 
 
 def _name_check(name: str) -> str:
-    # Clients before 0.7.0 copy a former id to other pages, where it must not count.
+    # A client may copy the metadata to another page, where the former id must not count.
     return f"{crc32(name.encode()):08x}:"
 
 

@@ -250,7 +250,7 @@ class Dropped(_Message):
 
 class ServerRef(_Message):
     """How to reach a web server. `endpoint` is its ZeroMQ socket, and `http` its `http://HOST:PORT` URL or
-    "". `incarnation` changes at each restart, and `level` says which protocol features it supports."""
+    "". `incarnation` changes at each restart, and `level` is its feature level."""
 
     number: ServerNo
     name: Name
@@ -374,17 +374,17 @@ class Located(_Message, tag="located"):
         Meta(max_length=LOCATE_MAX_NAMES),
     ]
     later: Annotated[list["Later"], Meta(max_length=LOCATE_MAX_NAMES)] = []
-    # For gateways of 0.1.0: `private_setting` and the private buckets. Sent together with `servers`.
+    # Sent together with `servers`. Clients take the last of the three `private` fields that is not None.
+    # This one is `/`, so that a gateway that knows no passwords serves nothing without a token.
     private: Annotated[list[Text], Meta(max_length=PRIVATE_MAX)] = []
     shown: Mark | None = None  # the balancer's position at this lookup; set only while cache leases exist
     # The metadata of each page that exists, in order. Empty unless the request set `with_records`.
     records: Annotated[list[Record], Meta(max_length=LOCATE_MAX_NAMES)] = []
     config: U64 = 0  # the checksum of the buckets, access keys and domains; 0 if there are none
-    # For gateways before 0.6.0: `private_only` and the prefixes with passwords, if that is not `private`.
     private_setting: Annotated[list[Text], Meta(max_length=PRIVATE_MAX)] | None = None
     # Sent together with `records`: when a page's version became current again, if it did.
     restored: Annotated[dict[Name, Time], Meta(max_length=LOCATE_MAX_NAMES)] = {}
-    # The balancer's `private` setting. Sent together with `servers`, if there are prefixes with passwords.
+    # The balancer's `private` setting. Sent together with `servers`.
     private_only: Annotated[list[Text], Meta(max_length=PRIVATE_MAX)] | None = None
 
 
@@ -440,11 +440,11 @@ class Reserved(_Message, tag="reserved"):
     Attributes:
         skip: Indexes of pages that need no upload, because the current version has the same digest.
         backups: Other replica servers that the client must upload to. Empty if they copy from `primary`.
-        knows_ends: True if the balancer supports page expiry. Older ones ignore a requested expiry.
+        knows_ends: Always True. Clients of 0.7.0 check it before they store a page that expires.
         absent: Indexes of pages that do not currently exist, or None if this is not reported.
-        level: Which protocol features the balancer supports (see limits.LEVEL).
+        level: The balancer's feature level (see limits.LEVEL).
         room_bytes: The size at which a page of unknown size exceeds its bucket's quota, or -1 for no limit.
-        kept_bytes: The size of the cluster's history, for the `full` errors of clients before 0.7.0.
+        kept_bytes: The size of the cluster's history, for a `full` error without `full_advice`.
         full_advice: What to tell the user if a web server has no space. Empty for a small upload.
         quota_advice: What to tell the user if the upload exceeds `room_bytes`.
     """
@@ -584,7 +584,7 @@ class List(_Message, tag="list"):
 
 
 class Listing(_Message, tag="listing"):
-    """The reply to a request to list pages. `delimiter` is the one applied: older balancers ignore it."""
+    """The reply to a request to list pages. `delimiter` is the one applied."""
 
     records: Annotated[list[Record], Meta(max_length=LIST_MAX_ENTRIES)]
     more: bool
@@ -617,7 +617,7 @@ class Versions(_Message, tag="versions"):
         after_version: If not 0, continue with the versions of the page `after` that follow this one.
         exact: True if `prefix` is the name of the only page to list.
         version: With `exact`, return only this version. 0 returns all.
-        version_id: With `exact`, return only the version with this S3 id. Ignored before 0.7.0.
+        version_id: With `exact`, return only the version with this S3 id.
     """
 
     prefix: Annotated[str, Meta(max_length=NAME_MAX_BYTES)]
@@ -666,7 +666,7 @@ class VersionList(_Message, tag="version-list"):
     after: Annotated[str, Meta(max_length=NAME_MAX_BYTES)]
     after_version: VersionOrNull
     now: Time
-    # The pages that existed at the requested time, in a version that is no longer kept. None before 0.4.0.
+    # The pages that existed at the requested time, in a version that is no longer kept.
     forgotten: Annotated[list[Name], Meta(max_length=LIST_MAX_ENTRIES)] | None = None
 
 
@@ -741,7 +741,7 @@ class FolderUsage(_Message):
     # The part of the kept versions that a removed bucket of the same name left. It counts towards no quota.
     inherited_bytes: Count = 0
     inherited_versions: Count = 0
-    release_bytes: Count | None = None  # the part of `size_bytes` in sites' releases; None before 0.7.0
+    release_bytes: Count | None = None  # the part of `size_bytes` in sites' releases
 
     @property
     def charged_bytes(self) -> int:
@@ -752,7 +752,6 @@ class SpaceUse(_Message):
     """The parts of the space that a top-level folder or the whole cluster takes, without counting copies.
 
     Attributes:
-        release_bytes: None if `file_bytes` includes the releases, because the balancer is older than 0.7.0.
         upload_bytes: The size of the parts of unfinished multipart uploads.
         folder: The top-level folder in which to free the largest part, or "" if none is known.
         keeps_versions: True if files that are removed there stay in the history.
@@ -807,7 +806,7 @@ class ServerStatus(_Message):
     unanswered: Count = 0  # consecutive health probes without a reply
     disk_full: bool = False
     place: WholePlace = ""
-    dws_version: Text = ""  # empty if unknown, or before 0.2.0
+    dws_version: Text = ""  # empty if unknown
     http_lag_s: Seconds = 0.0  # how long a request waits for the server's HTTP process
     inodes: Count = 0  # of the server's file system; 0 if unknown or unlimited
     inodes_free: Count = 0
@@ -817,7 +816,7 @@ class ServerStatus(_Message):
 
 
 class RefusedServer(_Message):
-    """A web server whose registration was rejected, with the error and the number of pages that it stores."""
+    """A rejected web server or front end, with the error and the number of pages that it stores."""
 
     name: Text
     pages: Count
@@ -909,7 +908,7 @@ class BalancerStatus(_Message):
     state: Text
     behind: Count = 0  # log entries that this balancer has not applied yet
     heard_age_s: float = 0.0
-    dws_version: Text = ""  # empty if unknown, or before 0.2.0
+    dws_version: Text = ""  # empty if unknown
     is_preparing: bool = False  # it is running, and counts as away until its catalog is ready
 
 
@@ -947,7 +946,7 @@ class AppStatus(_Message):
     cpu_share: float
     last_beat_age_s: float
     text: Text = ""
-    dws_version: Text = ""  # empty if unknown, or before 0.2.0
+    dws_version: Text = ""  # empty if unknown
     group: Text = ""
 
 
@@ -1053,11 +1052,11 @@ class ClusterStatus(_Message, tag="cluster"):
     pairs: Annotated[list[SilentPair], Meta(max_length=PAIRS_MAX)] = []
     separation: SeparationStatus = msgspec.field(default_factory=SeparationStatus)
     hot: Annotated[list[HotPage], Meta(max_length=HOT_MAX)] = []
-    dws_version: Text = ""  # of the balancer that replies; empty before 0.2.0
+    dws_version: Text = ""  # of the balancer that replies
     # The replaced and removed versions that buckets keep. Unlike `pages`, `page_copies` counts them too.
     kept_versions: Count = 0
     kept_bytes: Count = 0
-    # The users' files among `pages` and `bytes_visible`. The rest are internal records. None before 0.3.0.
+    # The users' files among `pages` and `bytes_visible`. The rest are internal records.
     files: Count | None = None
     file_bytes: Count | None = None
     closed: Text = ""  # why a rebuilt catalog keeps all pages private and read-only, with the remedy
@@ -1065,14 +1064,14 @@ class ClusterStatus(_Message, tag="cluster"):
     front_ends: Annotated[list[FrontEndStatus], Meta(max_length=FRONT_ENDS_MAX)] = []
     refused_bytes: Count = 0  # the size of a recently refused upload for which there is still no space
     etcd: list[EtcdMemberStatus] = []  # empty without etcd
-    backup_jobs_sent: Count | None = None  # Copy jobs since the balancer started; None before 0.6.0
+    backup_jobs_sent: Count | None = None  # Copy jobs since the balancer started
     app_groups: Annotated[list[AppGroupStatus], Meta(max_length=APPS_MAX)] = []
     # The top-level folders whose uploads are being refused because their history fills the disks.
     refused_folders: Annotated[list[Name], Meta(max_length=REFUSED_MAX)] = []
     default_history: Text = ""  # the balancer's setting of this name
-    run_id: Text = ""  # differs between two copies of a catalog in the same epoch; empty before 0.6.0
-    lost: LossStatus | None = None  # None until every web server has reported its pages, and before 0.6.0
-    space: SpaceUse | None = None  # None before 0.7.0
+    run_id: Text = ""  # differs between two copies of a catalog in the same epoch
+    lost: LossStatus | None = None  # None until every web server has reported its pages
+    space: SpaceUse | None = None
 
     @property
     def unavailable_pages(self) -> int:
@@ -1202,9 +1201,9 @@ class Erasing(_Message, tag="erasing"):
 
 
 class Ping(_Message, tag="ping"):
-    wants_balancers: bool = False  # if set, a balancer of level 6 or later replies with BalancersAre
+    wants_balancers: bool = False  # if set, a balancer replies with BalancersAre
     wants_local_socket: bool = False  # a web server may then offer LocalSocketIs to a node or an admin
-    wants_hosts_behind: bool = False  # if set, a leading balancer of 0.6.0 or later replies with HostsBehind
+    wants_hosts_behind: bool = False  # if set, a leading balancer replies with HostsBehind
 
 
 class HostsBehind(_Message, tag="hosts-behind"):
@@ -1271,7 +1270,6 @@ class Hello(_Message, tag="hello"):
     pages: Count
     bytes_stored: Count
     bytes_free: Count
-    # The protocol feature level. At 0, the server accepts uploads only in whole 1 MiB chunks.
     level: Count = 0
     place: Place = ""
     dws_version: Text = ""
@@ -1847,7 +1845,7 @@ class AppsAre(_Message, tag="apps-are"):
     current.
 
     `settled` is False if the balancer has just started and may not know all processes yet. `reserved` lists
-    URL prefixes where no stored page is served, even while the app is down (None from older balancers).
+    URL prefixes where no stored page is served, even while the app is down.
     """
 
     table: U64
@@ -2009,14 +2007,14 @@ class Beat(_Message, tag="beat", kw_only=True):
     refuses: Text = ""  # the failing disk operation and its error, if the disk fails instead of hanging
     disk_full: bool = False  # the server accepts no new pages, regardless of its quota
     http_lag_s: Seconds = 0.0  # how long a request waits for the server's HTTP process
-    # The versions of the uploads that received data in the last few seconds. None before 0.4.0.
+    # The versions of the uploads that received data in the last few seconds.
     uploads: Annotated[list[Version], Meta(max_length=UPLOADS_MAX)] | None = None
-    wall: Time = 0.0  # the Unix time of the server's clock; 0 before 0.4.0
+    wall: Time = 0.0  # the Unix time of the server's clock
     inodes: Count = 0  # of the server's file system; 0 if unknown or unlimited
     inodes_free: Count = 0
     growth_bytes_s: Annotated[float, Meta(ge=0)] = 0.0  # the lasting rate at which free space shrinks
     refused_bytes: Count = 0  # the size of an upload that the store recently refused for lack of space
-    damaged_age_s: Annotated[float, Meta(ge=0)] = 0.0  # time since `damaged` last rose; 0 before 0.6.0
+    damaged_age_s: Annotated[float, Meta(ge=0)] = 0.0  # time since `damaged` last rose
 
 
 # -- front end → balancer, heartbeats -----------------------------------------------------

@@ -34,8 +34,7 @@ S3_BUCKETS: Final = f"{HIDDEN_PREFIX}buckets/"
 #: Unfinished S3 multipart uploads, and their parts.
 MULTIPART_UPLOADS: Final = f"{HIDDEN_PREFIX}uploads/"
 MULTIPART_PARTS: Final = f"{HIDDEN_PREFIX}parts/"
-#: The app prefixes that removed buckets had, and the unfinished bulk changes. Older nodes would reject a new
-#: folder directly below /_dws/.
+#: The app prefixes that removed buckets had, and the unfinished bulk changes.
 FORMER_APPS: Final = f"{HIDDEN_PREFIX}former-apps/"
 BULK_CHANGES: Final = f"{HIDDEN_PREFIX}bulk-changes/"
 #: Has a folder for each imported bucket.
@@ -124,10 +123,6 @@ def _control_error(name: str) -> str | None:
 def setting_error(name: str) -> str | None:
     """Return why a bucket, a rule or another setting may not name this page or folder, or None."""
     return "contains a control character" if CONTROL.search(name) else site_name_error(name)
-
-
-#: The name of `name_error` in release 0.1.
-name_fault = name_error
 
 
 def is_in_releases(name: str) -> bool:

@@ -70,7 +70,7 @@ def is_blob(name: str) -> bool:
 
 def claim_name(site: str) -> str:
     """Return the page that owns the files of a site's unfinished deploy."""
-    # The name ends like a deploy lock's, so that older nodes also keep it out of history and backups.
+    # The name ends like a deploy lock's, which keeps it out of history and backups.
     return f"{site}{RELEASES_FOLDER}claim{LOCKS[0]}"
 
 

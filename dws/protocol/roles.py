@@ -136,7 +136,7 @@ def admin_only_page(message: object) -> str | None:
         # A rebuild of the catalog would adopt a page that was only written to a web server.
         names = [page.name for page in message.pages if not page.name.startswith(AUDIT_PREFIX)]
     elif type(message) is Remove:
-        # Old programs find the configuration in a listing of `/`. The balancer skips it in their removals.
+        # A program may remove all that it lists below `/`. The balancer then skips the configuration.
         names = [it.name for it in message.pages if message.with_config or kind_of(it.name) is Kind.LOG]
     else:
         return None

@@ -29,7 +29,7 @@ DOCTOR: Final = "/_dws/doctorz"
 #: A gateway runs `dws doctor` and `dws host ls` here, for an admin access key. The paths are below the
 #: tunnel's, so that a reverse proxy needs only one rule.
 DOCTOR_REPORT: Final = "/_dws/tunnel/doctor"
-#: The query of DOCTOR_REPORT that cuts the slow checks short. An older gateway ignores it.
+#: The query of DOCTOR_REPORT that cuts the slow checks short.
 QUICK_QUERY: Final = "quick"
 HOSTS_REPORT: Final = "/_dws/tunnel/hosts"
 #: Returns the digest of the alert URL in the header SEALED_URL_FIELD, which is sealed and in base64.

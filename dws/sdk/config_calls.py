@@ -23,7 +23,6 @@ from dws.sdk.audited import RecordWrite, author_of, write_records
 from dws.sdk.bucket_reuse import back_in_use, closing_apps, reopen_apps
 from dws.sdk.calls import ClientCalls
 from dws.sdk.paging import pages_of, versions_of
-from dws.sdk.version_calls import VersionCalls
 from dws.tenancy import audit, bucket_history, records, validation
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.bucket_history import HistoryChange
@@ -42,7 +41,6 @@ from dws.tenancy.records import ROOT, AccessKey, Bucket, Domain, LifecycleRule, 
 from dws.tenancy.records.access_keys import AUTHOR_PREFIX
 from dws.tenancy.redirects import redirects_of
 from dws.tenancy.space import space_document, space_of
-from dws.tenancy.state_rules import check_key_ids, check_removable
 
 _QUOTA_MAX_BYTES: Final = (1 << 63) - 1
 _HSTS_MAX_S: Final = 10 * 365 * 86_400
@@ -252,8 +250,6 @@ class ConfigCalls(ClientCalls):
         """
         info = await self.bucket(name)
         name, now = info.name, time.time()
-        if name != ROOT:
-            await self._check_removable(info)
         before, version = await self.internal.bucket_settings(name)
         if name == ROOT:
             root = replace(before.get(ROOT) or Bucket(ROOT), public=None, quota_bytes=0)
@@ -284,14 +280,6 @@ class ConfigCalls(ClientCalls):
         await self._change(bucket, version, by, "bucket reopen", name)
         await reopen_apps(self, name, version, by)
         return bucket
-
-    async def _check_removable(self, info: BucketInfo) -> None:
-        name, versions = info.name, self.internal.sibling(VersionCalls)
-        has_versions = bool(info.history.versioning) and await versions.has_versions(f"/{name}/", View.LISTED)
-        check_removable(
-            name, info.pages, info.size_bytes - info.kept_bytes, has_s3_versions=has_versions,
-            has_pages=await self.internal.has_pages(name), hosts=(it.host for it in info.domains),
-        )  # fmt: skip
 
     async def buckets(self) -> list[BucketInfo]:
         """Return every bucket and every other top-level folder by name, and `/` if it has settings.
@@ -367,10 +355,6 @@ class ConfigCalls(ClientCalls):
             name, key_id, sealed, sealed_for, read, write, deploy, admin, now, expires_at, objects=objects
         )
         key = validation.with_limits(key, no_delete=no_delete, no_list=no_list, allow_delete=allow_delete)
-        if imported:
-            check_key_ids(
-                [key], {it.name: it for it in await self.internal.settings(records.KEYS, AccessKey)}
-            )
         key = await with_maker(self, key, by)
         await self._change(key, version, by, "access-key create", name, key.grants_text)
         return Credentials(key, secret)

@@ -370,7 +370,7 @@ def set_extra(item: PutItem, extra: Extra) -> None:
             item.source.on_end = None  # break the reference cycle, which would keep the stream alive
             item.packed_extra = pack_extra(extra())
 
-        item.has_late_extra, item.source.on_end = True, on_end
+        item.source.on_end = on_end
 
 
 def _fetch_of(runner: Dispatcher, name: str, stream: Any) -> Fetch:

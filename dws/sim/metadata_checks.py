@@ -1,4 +1,4 @@
-"""Checks that the balancer's in-memory catalog and replica map match the durable state of the disks.
+"""Checks that the balancer's catalog and inventories match the durable state of the disks.
 
 While the balancer runs on an outdated catalog backup, the only check is that no server registers with it.
 Checks that need every past catalog state are skipped if the simulation does not keep those states.
@@ -92,7 +92,7 @@ class MetadataChecks:
         return world.options.history and any(version == kept for _, kept in world.kept_states[world.known])
 
     def check_committed_pages(self) -> None:
-        """Check that the balancer's in-memory catalog includes every commit that it knows to be durable."""
+        """Check that the balancer's catalog includes every commit that it knows to be durable."""
         if self._world.remembers and self._world.known != self._visible_at:
             changed, machine = self._catch_up(), self.balancer
             if machine is not None:
@@ -119,13 +119,13 @@ class MetadataChecks:
         return set(changed)
 
     def _check_entry(self, machine: Balancer, name: str) -> None:
-        """Check that the balancer's in-memory entry for a page matches the durable catalog."""
+        """Check that the balancer's entry for a page matches the durable catalog."""
         entry, version = machine.catalog.pages.get(name), self._visible.get(name)
         text = f"{name} is not in the durable catalog, but the balancer still has an entry for it"
         require(entry is None or version is not None, "revived", text)
         text = f"{name} is at version {version}, but the balancer has version {entry and entry.version}"
         require(entry is None or entry.version == version, "located", text)
-        text = f"{name} is in the durable catalog, but the balancer has no entry for it in memory"
+        text = f"{name} is in the durable catalog, but the balancer has no entry for it"
         require(entry is not None or version is None, "located", text)
 
     def check_outdated_catalog(self) -> None:
@@ -139,7 +139,7 @@ class MetadataChecks:
             require(not registered, "wrong-catalog", text)
 
     def check_catalog(self) -> None:
-        """Check every entry of the balancer's in-memory catalog, including its replicas."""
+        """Check every entry of the balancer's catalog, including its replicas."""
         machine = self.balancer
         if machine is None or not self._world.remembers:
             return

@@ -77,7 +77,6 @@ def changed(bucket: Bucket, change: HistoryChange, before: Mapping[str, Bucket],
         bucket = replace(bucket, history_s=_checked_history(change.history_s))
     if change.object_lock is not None:
         if bucket.object_lock is None and bucket.belongs_to_admin:
-            # With limits in the record, the balancer stops older clients from dropping its creator.
             bucket = replace(bucket, creator=BY_ADMIN, lock_limits=bucket.lock_limits or LockLimits())
         bucket = replace(bucket, object_lock=_checked_lock(change.object_lock), versioning=ENABLED)
     if change.versioning is not None:

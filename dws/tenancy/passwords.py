@@ -44,7 +44,7 @@ def password_infos(config: ClusterConfig) -> list[PasswordInfo]:
 
 
 def protected_prefixes(passwords: Iterable[PasswordInfo | SitePassword]) -> list[str]:
-    """Return the prefixes that programs before 0.6.0, which know no passwords, must treat as private."""
+    """Return the prefixes with passwords, which a backup stores among its private prefixes."""
     return sorted({it.prefix for it in passwords if not it.previews and is_folder_prefix(it.prefix)})
 
 

@@ -54,13 +54,8 @@ def largest_part(use: SpaceUse) -> SpacePart | None:
 
 def breakdown_text(use: SpaceUse) -> str:
     sizes = sizes_of(use)
-    labels: dict[SpacePart, str] = {it: it for it in (SpacePart.FILES, SpacePart.HISTORY)}
-    if use.release_bytes is None:
-        labels[SpacePart.FILES] = "files and releases"
-    else:
-        labels[SpacePart.RELEASES] = SpacePart.RELEASES
-    labels[SpacePart.UPLOADS] = SpacePart.UPLOADS
-    return ", ".join(f"{label} {bytes_text(sizes[part])}" for part, label in labels.items())
+    parts = (SpacePart.FILES, SpacePart.HISTORY, SpacePart.RELEASES, SpacePart.UPLOADS)
+    return ", ".join(f"{part} {bytes_text(sizes[part])}" for part in parts)
 
 
 def remedy_of(use: SpaceUse, *, is_for_disks: bool = False) -> str:
@@ -142,9 +137,9 @@ def full_disks_advice(own: SpaceUse, cluster: SpaceUse) -> str:
 
 
 def space_document(use: SpaceUse, *, is_for_disks: bool = False) -> dict[str, object]:
-    """Return the parts as JSON, with the texts that describe them. An unknown size is None."""
+    """Return the parts as JSON, with the texts that describe them."""
     return {
-        "file_bytes": None if use.release_bytes is None else use.file_bytes, "kept_bytes": use.kept_bytes,
+        "file_bytes": use.file_bytes, "kept_bytes": use.kept_bytes,
         "release_bytes": use.release_bytes, "upload_bytes": use.upload_bytes, "text": breakdown_text(use),
         "remedy": remedy_of(use, is_for_disks=is_for_disks) or None,
     }  # fmt: skip

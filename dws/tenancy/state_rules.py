@@ -1,7 +1,6 @@
 """The rules that relate a write to other stored state, and that a version condition therefore cannot express.
 
-The balancer applies them when it commits a write. Clients and gateways call the same functions first, because
-a balancer before 0.6.0 does not.
+The balancer applies them when it commits a write. Gateways also check a lock before they accept an upload.
 """
 
 import shlex
@@ -11,7 +10,6 @@ from dws.errors import Refused
 from dws.primitives.units import period_text
 from dws.protocol.messages import COMPLIANCE, ObjectLock
 from dws.tenancy.records import AccessKey, Bucket
-from dws.tenancy.records.domains import domain_in_use
 
 
 def lock_refusal(bucket: Bucket, lock: ObjectLock, now: float, *, may_use_compliance: bool = False) -> str:
@@ -51,9 +49,8 @@ def check_removable(
     *,
     has_pages: bool,
     has_s3_versions: bool,
-    hosts: Iterable[str] = (),
 ) -> None:
-    """Raise Refused unless a bucket is empty and no domain serves it.
+    """Raise Refused unless a bucket is empty.
 
     Args:
         size_bytes: The size of its pages and unfinished uploads, without its history.
@@ -68,5 +65,3 @@ def check_removable(
     if has_s3_versions:
         advice = f"delete them with an S3 client, or with `dws history /{name}/ --purge`"
         raise Refused(f"the bucket {name!r} is not empty: it has S3 versions or delete markers; {advice}")
-    if host := min(hosts, default=""):
-        raise Refused(domain_in_use(name, host))

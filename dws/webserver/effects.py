@@ -21,8 +21,7 @@ class Report(Effect, omit_defaults=True):
     message: object
     tag: Purpose
     timeout_s: float
-    # An index into the server's list of balancers. The default is omitted from the encoding, so that
-    # recordings from before HA mode still replay with the same digests.
+    # An index into the server's list of balancers.
     balancer: int = 0
 
 

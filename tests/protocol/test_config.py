@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from dws.errors import ConfigError
-from dws.protocol.config import Config, defaults, impatient
+from dws.protocol.config import Config
 from dws.protocol.limits import BATCH_MAX_BYTES, CHUNK_BYTES, FETCH_MAX_BYTES
 
 IMPOSSIBLE: list[tuple[dict[str, Any], str]] = [
@@ -55,26 +55,18 @@ def test_invalid_setting_is_refused_with_the_violated_constraint(
 
 
 def test_default_settings_match_the_design_values() -> None:
-    config = defaults()
+    config = Config()
     assert (config.copies, config.policy) == (2, "least-load")
     assert (config.beat_s, config.suspect_s, config.down_dead_s, config.dead_s) == (0.25, 0.75, 3.0, 15.0)
     assert (config.period_s, config.garbage_s, config.stage_idle_s) == (30.0, 60.0, 30.0)
     assert (config.free_reserve, config.batch_memory_s, config.behind_s) == (0.05, 600.0, 1.0)
 
 
-def test_impatient_config_is_valid_and_only_shortens_durations() -> None:
-    slow, fast = defaults(), impatient()
-    for field in Config.__struct_fields__:
-        before, after = getattr(slow, field), getattr(fast, field)
-        assert after == before or (field.endswith("_s") and after < before), field
-    assert impatient(Config(copies=3)).copies == 3
-
-
 def test_config_is_immutable_and_validated_on_replace() -> None:
     with pytest.raises(AttributeError):
-        defaults().copies = 0  # type: ignore[misc]
+        Config().copies = 0  # type: ignore[misc]
     with pytest.raises(ConfigError):
-        msgspec.structs.replace(defaults(), copies=0)
+        msgspec.structs.replace(Config(), copies=0)
 
 
 def test_settings_have_docstrings_except_weights_and_rounds() -> None:

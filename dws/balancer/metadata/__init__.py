@@ -1,1 +1,1 @@
-"""The in-memory catalog: the visible version of each page, and the servers that hold it."""
+"""The catalog's tables and indexes: the visible version of each page, and the servers that hold it."""

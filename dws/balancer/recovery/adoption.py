@@ -26,17 +26,15 @@ class Adoption:
 
     Args:
         earlier: The buckets as they were before the rebuild.
-        can_keep: False if another balancer is too old to apply `Decision.adopted`.
 
     Attributes:
         is_complete: False if a version was left out that may still be wanted.
     """
 
-    def __init__(self, catalog: Catalog, state: RebuildState, earlier: Settings, *, can_keep: bool) -> None:
+    def __init__(self, catalog: Catalog, state: RebuildState, earlier: Settings) -> None:
         self._catalog = catalog
         self._state = state
         self._earlier = earlier
-        self._can_keep = can_keep
         self.decision = Decision(0, bytes(16), 0, [], [], 0.0)
         self.is_complete = True
 
@@ -55,7 +53,7 @@ class Adoption:
         for record in found:
             if (revision := self._new_revision(record.version, policy, is_current=False)) is None:
                 continue
-            if self._can_keep and self._state.tombstones is not None:
+            if self._state.tombstones is not None:
                 change.revisions.append(revision)
                 self.decision.adopted.append(record)
             else:

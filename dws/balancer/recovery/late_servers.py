@@ -60,12 +60,11 @@ class LateServers:
     Args:
         account_for: Saves that the catalog lacks none of a server's versions.
         reopened: Called when a closed cluster opens.
-        can_keep: Returns False if another balancer is too old to apply `Decision.adopted`.
     """
 
     def __init__(
         self, catalog: Catalog, members: Members, decisions: CommitQueue, closure: Closure,
-        account_for: Callable[[Server], Effects], reopened: Callable[[], None], can_keep: Callable[[], bool],
+        account_for: Callable[[Server], Effects], reopened: Callable[[], None],
     ) -> None:  # fmt: skip
         self._catalog = catalog
         self._members = members
@@ -73,7 +72,6 @@ class LateServers:
         self._closure = closure
         self._account_for = account_for
         self._reopened = reopened
-        self._can_keep = can_keep
         self._merged: dict[int, int] = {}
         """Server number → the incarnation that was last merged."""
         self._steps: _Steps | None = None
@@ -251,7 +249,7 @@ class LateServers:
                 yield self._account_for(server)
 
     def _adoption(self) -> Adoption:
-        return Adoption(self._catalog, self._state, self._earlier, can_keep=self._can_keep())
+        return Adoption(self._catalog, self._state, self._earlier)
 
     def _is_free(self, name: str) -> bool:
         """Return False, and have the merge repeated, if a write to the page is pending."""

@@ -120,22 +120,19 @@ class Placement:
         )
 
     def receiving(self, batches: Iterable[Batch]) -> list[Batch]:
-        """Return the batches whose primary server is receiving data for them, or is too old to say."""
+        """Return the batches whose primary server is receiving data for them."""
         versions: set[int] = set()
-        old = set()
         for number, server in self._members.by_number.items():
             if server.keeps_uploads and (beat := self._loads.servers[number].beat) is not None:
                 versions.update(beat.uploads or ())
-                if beat.uploads is None:
-                    old.add(number)
-        return [it for it in batches if it.version in versions or not old.isdisjoint(it.targets[:1])]
+        return [it for it in batches if it.version in versions]
 
     def found(self, batch: Batch, number: int, record: Record) -> bool:
         """Record that web server `number` stores a page of the batch. Return False, and do not count the
         replica, if `record` differs from the other replicas or from the digest that the client announced."""
         requested = batch.pages[record.name]
         if record.packed_extra != requested.packed_extra and (requested.packed_extra or len(batch.pages) > 1):
-            # Use the metadata from Reserve: its size was validated, and older servers do not store any.
+            # Use the metadata from Reserve: its size was validated.
             record = replace(record, packed_extra=requested.packed_extra)
         first = batch.records.setdefault(record.name, record)
         if not _is_copy(first, record) or (requested.digest and requested.digest != record.digest):

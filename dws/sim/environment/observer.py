@@ -166,7 +166,3 @@ class SimObserver:
 
     def check_end(self) -> None:
         """Run the final checks, after the cluster has converged."""
-
-
-#: The name of `SimObserver` in release 0.1.
-Observer = SimObserver

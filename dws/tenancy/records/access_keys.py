@@ -15,8 +15,8 @@ from dws.tenancy.records.restrictions import Restriction
 KEYS: Final = KEYS_PREFIX
 #: The start of an access key's bearer token. It also lets secret scanners recognize one.
 TOKEN_PREFIX: Final = "dwskey:"
-#: The stored prefixes of a restricted key start with this. A gateway before 0.6.0 would ignore the
-#: restriction, and now finds that the grants match no page.
+#: The stored prefixes of a restricted key start with this. A reader that does not know restrictions
+#: finds that the grants match no page.
 _RESTRICTED_MARK: Final = "\t"
 #: The origin of a key that `dws access-key create` took from an IAM export, which does not name its server.
 UNKNOWN_SERVER: Final = "unknown"

@@ -18,8 +18,7 @@ from dws.tenancy.records.kind import DOCUMENT, Effect, RecordKind, Words, declar
 ROOT: Final = "/"
 BUCKETS: Final = f"{CONFIG_PREFIX}buckets/"
 _ROOT_PAGE: Final = f"{CONFIG_PREFIX}root"
-#: A bucket's selective lifecycle rules by position. Versions before 0.5.0 ignore unknown fields, and would
-#: apply such a rule to all pages if it were in the main document. Later versions always write this entry.
+#: A bucket's selective lifecycle rules by position. The main document has only the other rules.
 SELECTIVE: Final = "selective"
 #: The stored `history_s` of a bucket that never deletes old versions.
 FOREVER: Final = -1
@@ -37,8 +36,6 @@ _BUCKET_MAX_BYTES: Final = EXTRA_MAX_BYTES - 256
 #: Version 0.2.0 stores a default retention in S3's `Years` only as a multiple of these 365.25 days.
 _MEAN_YEAR_S: Final = 31_557_600
 #: A public pattern is stored as a public prefix that starts with this character, which a policy cannot name.
-#: Older versions have no such page names, so they serve nothing for it. But they see that the bucket is
-#: partly open, and can close it.
 PATTERN_MARK: Final = "\t"
 
 _Duration = Annotated[int, Meta(ge=0)]
@@ -144,8 +141,7 @@ class LifecycleRule(Struct, frozen=True, omit_defaults=True):
         return bool(self.expire_s or self.expire_at or self.expires_noncurrent or self.expire_markers)
 
 
-#: The harmless rule that older versions see in place of the selective ones. If they saw none, they would
-#: confirm a request to remove all rules without attempting a write, which the balancer could refuse.
+#: The harmless rule that stands for the selective ones in the stored main document.
 _PLACEHOLDER_RULE: Final = LifecycleRule("more rules need dws 0.5.0", is_enabled=False, abort_s=7 * 86_400)
 
 
@@ -273,10 +269,6 @@ class Bucket(Struct, frozen=True, omit_defaults=True):
     def uses_history(self) -> bool:
         """True if its own settings make the balancer record when each version becomes current."""
         return bool(self.history_s or self.versioning) or any(rule.is_enabled for rule in self.lifecycle)
-
-    @property
-    def selective_rules(self) -> set[LifecycleRule]:
-        return {rule for rule in self.lifecycle if rule.is_selective}
 
     def without_selective_rules(self) -> "Bucket":
         return replace(self, lifecycle=tuple(rule for rule in self.lifecycle if not rule.is_selective))

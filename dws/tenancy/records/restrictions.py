@@ -37,7 +37,7 @@ class Right(StrEnum):
 
 
 #: The rights that define a key as its grants do, each with its verb. `dws access-key unrestrict` does not
-#: give them. Releases before 0.7.0 cannot decode them, and so do not accept a key that lacks one.
+#: give them.
 BASIC_RIGHTS: Final = {Right.READ: "read", Right.LIST: "list", Right.DELETE: "delete"}
 
 

@@ -890,8 +890,9 @@ def test_overtaken_put_blocks_new_writes_only_briefly(desk: Desk) -> None:
     assert desk.version("/a") == other.version
 
 
-def test_unconfirmed_batch_is_aborted_after_a_minute(desk: Desk) -> None:
+def test_unconfirmed_batch_is_aborted_after_a_minute() -> None:
     """Its deadline may be hours away, and its copies take room."""
+    desk = Desk("web-1", "web-2", "web-3", config=replace(HASTY, stage_idle_s=600.0))
     race = Race(desk, deadline_s=3_600.0)
     race.others_put()
     race.arrive()
@@ -903,7 +904,8 @@ def test_unconfirmed_batch_is_aborted_after_a_minute(desk: Desk) -> None:
     assert outcome.state == "never" and "did not confirm this batch" in outcome.text
 
 
-def test_repeated_reserve_cancels_the_confirmation_timeout(desk: Desk) -> None:
+def test_repeated_reserve_cancels_the_confirmation_timeout() -> None:
+    desk = Desk("web-1", "web-2", "web-3", config=replace(HASTY, stage_idle_s=600.0))
     race = Race(desk, deadline_s=3_600.0)
     race.others_put()
     race.arrive()

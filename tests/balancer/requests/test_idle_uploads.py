@@ -11,7 +11,7 @@ from tests.balancer.requests.test_quotas import Shop
 IMPATIENT = replace(HASTY, stage_idle_s=2.0)
 
 
-def wait(desk: Desk, seconds: int, uploads: list[int] | None) -> None:
+def wait(desk: Desk, seconds: int, uploads: list[int]) -> None:
     """Let time pass while the web servers report that they receive `uploads`."""
     for _ in range(2 * seconds):
         desk.now += 0.5
@@ -24,9 +24,8 @@ def wait(desk: Desk, seconds: int, uploads: list[int] | None) -> None:
 def test_quota_claim_ends_when_the_upload_stops_and_cannot_exceed_the_quota_later() -> None:
     shop = Shop(IMPATIENT)
     number, reserved = shop.reserve("/shop/film", 70)
-    for uploads in ([reserved.version], None):  # an older server does not say what it receives
-        wait(shop.desk, 3, uploads)
-        assert not shop.put("/shop/other", 70)
+    wait(shop.desk, 3, [reserved.version])
+    assert not shop.put("/shop/other", 70)
     wait(shop.desk, 3, [])
     assert shop.desk.get(Status()).open_batches == 0 and shop.put("/shop/other", 70)
     shop.upload("/shop/film", 70, reserved, number)

@@ -3,9 +3,9 @@
 import pytest
 
 from dws.doctor.rules.cluster import Observations, examine
-from dws.protocol.messages import FolderUsage, SpaceUse, Status
+from dws.protocol.messages import SpaceUse, Status
 from dws.tenancy.records import Bucket
-from dws.tenancy.space import breakdown_text, remedy_of, space_document, space_of
+from dws.tenancy.space import breakdown_text, remedy_of
 from tests.balancer.desk import page, record
 from tests.balancer.requests.test_control_records import Cluster
 
@@ -86,9 +86,3 @@ def test_reports_find_the_largest_of_many_folders(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr("dws.balancer.requests.space_use._FOLDERS_PER_REPORT", 2)
     cluster = filled("/a/1", "/b/1", "/c/1", "/d/1", "/e/1", "/e/2")
     assert [cluster.get(Status()).space.folder for _ in range(5)] == ["a", "a", "e", "e", "e"]
-
-
-def test_older_balancer_does_not_make_releases_look_like_files() -> None:
-    document = space_document(space_of("shop", FolderUsage(5, 1, 7), keeps_versions=False))
-    assert document["text"] == "files and releases 5 B, history 0 B, unfinished uploads 7 B"
-    assert (document["file_bytes"], document["release_bytes"], document["upload_bytes"]) == (None, None, 7)

@@ -28,7 +28,7 @@ from click.testing import Result
 import dws
 import run_cluster
 from dws.errors import ConfigError, DwsError, Refused, TimedOut
-from dws.protocol.config import Config, impatient
+from dws.protocol.config import Config
 from dws.runtime.processes import LOG_MAX_BYTES, Backoff, NodeProcess
 from dws.settings.resolution import Settings
 from dws.supervisor import supervisor
@@ -550,7 +550,7 @@ def test_restart_backoff_doubles_and_resets_after_a_stable_run() -> None:
 
 
 @pytest.mark.parametrize(
-    "config", [Config(), impatient(), Config(probe_fractions=(0.5,), policy="random", quota_bytes=1 << 33)]
+    "config", [Config(), Config(probe_s=0.25, probe_fractions=(0.5,), policy="random", quota_bytes=1 << 33)]
 )
 def test_nodes_get_exactly_the_supervisors_config(config: Config) -> None:
     pairs = tuple(flag for flag in config_flags(config) if flag != "--set")
