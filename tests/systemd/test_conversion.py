@@ -53,19 +53,18 @@ def install_separate_nodes(first: Host, second: Host) -> None:
     for_balancer, for_others = INSTALLING.settings("Settings")
     configure(first, for_balancer.replace("192.0.2.10", first.address))
     configure(second, for_others.replace("192.0.2.11", second.address).replace("192.0.2.10", first.address))
+    configure(first, '[serve.webserver]\nhttp_port = -1\n[serve.gateway]\nmode = "proxy"')
     start_balancer, start_web_server, _ = INSTALLING.commands("Start")
     first.run(start_balancer + start_web_server)
     second.run(start_web_server.replace("web-1", "web-2"))
     wait_for_web_servers(first, 2)
     first.run("echo text | dws put - --to /page")
-    until(lambda: all(f"{it.address}:8081" in listeners(it) for it in (first, second)), "they serve HTTP")
+    until(lambda: f"{second.address}:8081" in listeners(second), "the second host serves HTTP")
 
 
 def add_web_server_and_s3(host: Host) -> None:
     [drop_in] = INSTALLING.files("Use several disks and cores", "ini")
-    host.run(
-        "sed 's/= 5610/= 5620/; s/= 5611/= 5621/; s/= 8081/= -1/' /etc/dws/dws.toml > /etc/dws/web-3.toml"
-    )
+    host.run("sed 's/= 5610/= 5620/; s/= 5611/= 5621/' /etc/dws/dws.toml > /etc/dws/web-3.toml")
     file = "/etc/systemd/system/dws-webserver@web-3.service.d/override.conf"
     host.run(f"install -D -m 644 /dev/stdin {file} <<'END'\n{drop_in}END")
     host.run("systemctl enable --now dws-webserver@web-3 dws-s3")
