@@ -48,7 +48,9 @@ class Asgi:
         self._app = app
         self._name = name
         self._server = server
-        self._loop = _new_loop()
+        import uvloop  # WSGI workers import this module too, but do not need the library
+
+        self._loop = uvloop.new_event_loop()
         self._loop.set_default_executor(ThreadPoolExecutor(threads, thread_name_prefix=f"app-{name}"))
         self._pending: deque[AppExchange] = deque()
         self._is_scheduled = False
@@ -162,14 +164,6 @@ class Asgi:
         if self._lifespan.is_supported:
             scope["state"] = self._lifespan.state.copy()
         return scope
-
-
-def _new_loop() -> asyncio.AbstractEventLoop:
-    try:
-        import uvloop
-    except ImportError:
-        return asyncio.new_event_loop()
-    return uvloop.new_event_loop()
 
 
 async def _cancel_all(tasks: "set[asyncio.Task[Any]]") -> None:

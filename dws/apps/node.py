@@ -393,7 +393,7 @@ class AppNode:
 
     def _begin(self, proxy: _Proxy, request: AppRequest) -> None:
         if self._settings.upstream is not None and not request.is_screened:
-            text = "the gateway or web server at this address needs dws 0.5.0 or later to serve a proxy\n"
+            text = "a proxy takes only requests that a gateway has checked against the site's passwords\n"
             proxy.ready.append(AppHead(request.call, 503, _TEXT_HEADERS, text.encode()))
             return
         if self._ends_at is not None or self._is_full() or self.trouble() or self._is_foreign(request):

@@ -119,7 +119,7 @@ def back_up(
         saver = Saver(client, listing, archive, reporter)
         head, end = saver.run(status)
     end.history = with_versions
-    is_snapshot_lost = not (end.one_moment or listing.is_too_old)
+    is_snapshot_lost = not end.one_moment
     # The mark is stored first, so no crash can leave a backup that its own cluster does not recognize.
     end.position, end.takeover = add_mark(client, reporter), standing.takeover
     name = archive.finish(head, end)

@@ -14,8 +14,7 @@ from dws.backup.base.manifest import CONTENT_KINDS
 from dws.backup.base.reporter import Reporter
 from dws.backup.claim import Claim
 from dws.backup.locked_versions import lock_time, locked_buckets, versions_to_save
-from dws.errors import BadRequest, Full, Stale, TimedOut
-from dws.primitives.versions import is_at_least
+from dws.errors import Full, Stale, TimedOut
 from dws.protocol.messages import ClusterStatus, ReadSnapshot, Record, SnapshotEntry, SnapshotPart
 from dws.protocol.names import TENANCY_PREFIXES
 from dws.protocol.namespace import kind_of
@@ -38,16 +37,12 @@ class LiveListing:
     Attributes:
         locked: The buckets with Object Lock.
         versioned: The buckets with S3 versioning.
-        is_too_old: True if the cluster's release has no snapshots.
     """
 
-    def __init__(
-        self, client: Client, before: ClusterStatus, *, with_versions: bool, is_too_old: bool
-    ) -> None:
+    def __init__(self, client: Client, before: ClusterStatus, *, with_versions: bool) -> None:
         self._client = client
         self._before = before
         self._with_versions = with_versions
-        self.is_too_old = is_too_old
         self.locked = locked_buckets(client)
         self.versioned = _versioned(ClusterConfig(client.list(BUCKETS)))
 
@@ -80,8 +75,6 @@ class Snapshot:
 
     It is downloaded completely before any content, so that a later failover does not affect it.
     """
-
-    is_too_old = False
 
     def __init__(self, client: Client, claim: Claim, reporter: Reporter, request: ReadSnapshot) -> None:
         self._claim = claim
@@ -134,22 +127,18 @@ def open_listing(
     If the balancer takes a snapshot, `meanwhile` is called during its scan. If that call outlasts the idle
     snapshot, the balancer takes another one.
     """
-    is_too_old, snapshot = not is_at_least(status.dws_version, (0, 7)), None
     with ExitStack() as stack:
         try:
-            if not is_too_old:
-                # The claim comes first, so that it covers every version that is removed after the snapshot.
-                claim = stack.enter_context(closing(Claim(client)))
-                _ask(client, request := ReadSnapshot(os.urandom(16), 0, with_versions))
-                meanwhile()
-                snapshot = _take_snapshot(client, claim, reporter, request)
-        except BadRequest:
-            is_too_old = True  # an older gateway or standby passes the requests on
+            # The claim comes first, so that it covers every version that is removed after the snapshot.
+            claim = stack.enter_context(closing(Claim(client)))
+            _ask(client, request := ReadSnapshot(os.urandom(16), 0, with_versions))
+            meanwhile()
+            listing: Listing = _take_snapshot(client, claim, reporter, request)
         except Full as error:
             reporter.warn(f"{error}; the backup continues without a snapshot")
-        if snapshot is None:
             stack.close()
-        yield snapshot or LiveListing(client, status, with_versions=with_versions, is_too_old=is_too_old)
+            listing = LiveListing(client, status, with_versions=with_versions)
+        yield listing
 
 
 def _take_snapshot(client: Client, claim: Claim, reporter: Reporter, request: ReadSnapshot) -> Snapshot:

@@ -317,9 +317,6 @@ class Restore(Plan[_Batch]):
         """Return the metadata to upload. With S3 versioning, it makes the version answer to its old id."""
         if not self.config.has_versioning(entry.name):
             return entry.extra
-        if not self._job.can_restore_versions:
-            self._job.warn_once("restored versions get new ids, because the balancer is older than dws 0.7.0")
-            return entry.extra
         if FORMER_ID not in (extra := with_former_id(entry.extra, entry.name, entry.version_id)):
             self.warn(f"version {entry.version_id} of {entry.name} gets a new id, as its metadata is full")
         return extra

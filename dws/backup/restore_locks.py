@@ -145,12 +145,9 @@ class LockRestore:
         if any(saved_lock(entry) != NO_LOCK for entry in page.entries):
             reason = f"it has no Object Lock here; {remedy} --object-lock`"
             return Outcome.UNLOCKABLE, f"the locked {text} {reason}"
-        if not self._job.can_restore_versions:
-            reason = "the balancer is older than dws 0.7.0; upgrade it"
-        elif not self._config.has_versioning(page.name):
-            reason = f"it has no S3 versioning here; {remedy} --versioning enabled`"
-        else:
+        if self._config.has_versioning(page.name):
             return None
+        reason = f"it has no S3 versioning here; {remedy} --versioning enabled`"
         return Outcome.UNVERSIONED, f"the older {text} {reason}, and then restore with --overwrite"
 
     def _compare(self, pages: Sequence[SavedPage]) -> list[Comparison]:

@@ -12,7 +12,6 @@ from dws.auth.keys import ClientKey
 from dws.backup.base.interface import BackupReader
 from dws.backup.base.manifest import BackupEntry
 from dws.backup.base.reporter import Reporter
-from dws.primitives.versions import is_at_least
 from dws.protocol.limits import REBUILD_EPOCH_STEP
 from dws.protocol.messages import ABSENT, DEAD, ClusterStatus
 from dws.protocol.names import is_below
@@ -43,7 +42,7 @@ class Outcome(StrEnum):
     WEAKER = "weaker"
     #: The version is locked in the backup, and its bucket in the cluster has no Object Lock or limits it.
     UNLOCKABLE = "unlockable"
-    #: The version is an older one, and its bucket in the cluster has no S3 versioning, or the cluster is old.
+    #: The version is an older one, and its bucket in the cluster has no S3 versioning.
     UNVERSIONED = "unversioned"
     #: The page had been removed at the time of the backup, and a rebuild brought its locked version back.
     REMOVE = "remove"
@@ -95,11 +94,6 @@ class RestoreJob:
     @cached_property
     def status(self) -> ClusterStatus:
         return self.client.status()
-
-    @cached_property
-    def can_restore_versions(self) -> bool:
-        """True if the cluster accepts former version ids, and older versions without Object Lock."""
-        return is_at_least(self.status.dws_version, (0, 7))
 
     @cached_property
     def copies_max(self) -> int:

@@ -7,7 +7,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from dws.backup.create import BackupResult
-from dws.errors import Conflict, ErrorReason, Refused
+from dws.errors import Conflict
 from dws.protocol.messages import ABSENT
 from dws.sdk.audited import RecordWrite, write_status
 from dws.sdk.client import Client
@@ -17,7 +17,6 @@ from dws.tenancy.records.backup_results import (
     BucketReport,
     LatestResults,
     RunResult,
-    records_backups,
     results_in,
 )
 
@@ -36,15 +35,12 @@ def record_run(
         host: The host that ran the backup. The default is this host.
 
     Raises:
-        DwsError: The run was not recorded. This includes NotAllowed for a key without the admin role, and
-            Refused with the reason OLD_NODE for an older cluster.
+        DwsError: The run was not recorded. This includes NotAllowed for a key without the admin role.
     """
     run = _with_outcome(RunResult(started_at, time.time(), target, host or socket.gethostname()), outcome)
     name = SCHEDULED_RESULTS_PAGE if is_scheduled else MANUAL_RESULTS_PAGE
     bucket = None if isinstance(outcome, str) else outcome.bucket
     status = client.status()
-    if not records_backups(status.dws_version):
-        raise Refused("the balancer is older than dws 0.5.0", reason=ErrorReason.OLD_NODE)
     for _ in range(_ATTEMPTS):
         [page] = client.stat([name])
         results = results_in(page.record if page else None, status.cluster).after(run, bucket)

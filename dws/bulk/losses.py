@@ -14,7 +14,7 @@ from dws.access.losses import is_bookkeeping, reason_to_stay
 from dws.bulk.edits import AnyEdit, Copy, Revise
 from dws.bulk.plan import EditPlan
 from dws.bulk.record import BulkChange
-from dws.errors import ErrorReason, Refused
+from dws.errors import Refused
 from dws.primitives.grouping import grouped
 from dws.primitives.plurals import counted
 from dws.protocol.limits import LIST_MAX_ENTRIES
@@ -49,13 +49,13 @@ async def each_lost(client: ClientCalls, target: str, take: Callable[[PageVersio
     """Pass each lost version of a page or folder to `take`, in name order, with the balancer's time."""
     folder, status = folder_in(target), await client.status()
     if status.lost is None:
-        if absent := ", ".join(it.name for it in status.servers if it.state in (DEAD, JOINING)):
-            raise Refused(
-                f"cannot tell what is lost without these web servers: {absent}; bring them back, or give them"
-                " up with `dws host remove` or `dws node forget`"
-            )
-        text = "finding lost files needs dws 0.6.0 or later; first upgrade the balancer"
-        raise Refused(text, reason=ErrorReason.OLD_NODE)
+        absent = ", ".join(it.name for it in status.servers if it.state in (DEAD, JOINING))
+        raise Refused(
+            f"cannot tell what is lost without these web servers: {absent}; bring them back, or give them"
+            " up with `dws host remove` or `dws node forget`"
+            if absent
+            else "cannot tell what is lost until every web server has reported its pages; try again soon"
+        )
     for name in dict.fromkeys((target, folder)) if status.page_copies[0] else ():
         async for reply in versions_of(
             client, Versions(name, View.LOST, LIST_MAX_ENTRIES, exact=name != folder)

@@ -24,7 +24,6 @@ class LocatedPage(Page, gc=False):
     """A page as a lookup found it.
 
     Attributes:
-        record: The page's metadata, or None if the balancer is too old to send it with a lookup.
         later: The reason why `holders` is empty, if it is.
         located_at: The monotonic time at which the balancer reported `holders`.
         reads: The number of times that a replica was chosen since then.
@@ -32,7 +31,7 @@ class LocatedPage(Page, gc=False):
         restored_at: The Unix time at which this version became current again, or 0.
     """
 
-    record: Record | None = None
+    record: Record
     later: Later | None = None
     located_at: float = 0.0
     reads: int = 0
@@ -74,7 +73,7 @@ def pages_of(names: Sequence[str], located: Located, now: float) -> list[Located
     """Return the pages in the reply to a lookup of `names`, in order. A missing page is None."""
     records = iter(located.records)
     pages = [
-        LocatedPage(name, *found, next(records, None), None, now) if found else None
+        LocatedPage(name, *found, next(records), None, now) if found else None
         for name, found in zip(names, located.pages, strict=True)
     ]
     for later in located.later:

@@ -42,7 +42,6 @@ from dws.deploy.store import (
 from dws.errors import (
     Conflict,
     DwsError,
-    ErrorReason,
     Full,
     NeverStored,
     OutcomeUnknown,
@@ -75,9 +74,6 @@ _CHECKED_HEADERS_MAX: Final = 16
 
 #: Receives sentences about what an activation would take from a site, and returns True to go ahead.
 Confirm = Callable[[list[str]], bool]
-_OLD_GATEWAY: Final = (
-    "the gateway runs an older dws, which may drop the site's passwords unnoticed; upgrade it"
-)
 
 
 class Link(Protocol):
@@ -133,18 +129,7 @@ def rehearse(link: Link, contents: "Contents", step: PublishRelease) -> StepResu
     if not isinstance(link, ClientLink) and (size_bytes := sum(map(len, blobs.values()))) > STORE_MAX_BYTES:
         size = f"{size_bytes:,} bytes (limit: {STORE_MAX_BYTES:,})"
         raise OverBound(f"the site's file list is too large for a dry run at a gateway: {size}; {remedy}")
-    try:
-        return take(link, DryRun(step, blobs))
-    except Refused as error:
-        if error.reason != ErrorReason.OLD_NODE:
-            raise
-        text = f"a dry run needs dws 0.7.0 or later on the gateway; upgrade it, {remedy}"
-        raise Refused(text, reason=error.reason) from None
-
-
-def warn_of_old_gateway(link: Link, tell: Callable[[str], None]) -> None:
-    if not isinstance(link, ClientLink) and not take(link, Look()).reviews:
-        tell(_OLD_GATEWAY)
+    return take(link, DryRun(step, blobs))
 
 
 class Contents:

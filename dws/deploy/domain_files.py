@@ -165,7 +165,7 @@ async def served_names(
     deadline = time.monotonic() + _COUNT_MAX_S
     sites = {folder[:-1] for folder in folders_above(prefix)}
     request = List(prefix, "", LIST_MAX_ENTRIES)
-    pager = Pager(client.internal.ask_listing, request, FILES, lambda folder: sites.add(site_of(folder)))
+    pager = Pager(client.internal.call, request, FILES, lambda folder: sites.add(site_of(folder)))
     while pager.more and len(names) < _NAMES_MAX and time.monotonic() < deadline:
         names.update(record.name for record in await pager.next_records())
     is_complete = not pager.more

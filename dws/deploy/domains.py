@@ -65,9 +65,9 @@ def check_no_private_pages(client: Client, site: str) -> None:
 
 
 def _check_may_configure(client: Client) -> None:
-    """Raise the error that adding a domain would get for lack of permission, or from an outdated node."""
+    """Raise the error that adding a domain would get for lack of permission."""
     try:
-        # The balancer checks both before the condition.
+        # The balancer checks the permission before the condition.
         with suppress(Conflict):
             entry = AuditEntry(time.time(), "", "probe", "")
             complete(put_audited(calls_of(client), {_PROBE: b""}, entry, conditions={_PROBE: 1}))

@@ -1,6 +1,6 @@
 """Plans a rollback that keeps the site's live passwords.
 
-The passwords go into the `_headers` files of a copy of the old release, so gateways of every version enforce
+The passwords go into the `_headers` files of a copy of the old release, so every gateway enforces
 them. A rollback to ordinary pages writes them into the stored `_headers` pages instead.
 """
 

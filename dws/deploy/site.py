@@ -29,7 +29,6 @@ from dws.deploy.deploy import (
     not_fatal,
     rehearse,
     take,
-    warn_of_old_gateway,
 )
 from dws.deploy.domains import check_no_private_pages, is_site_public, prepare_domains
 from dws.deploy.edits import edited_contents, rearranged
@@ -406,8 +405,6 @@ class Site:
         self, contents: Contents, step: PublishRelease, on_progress: Callable[[Progress], None],
         confirm: Confirm | None, *, gets_domain: bool = False,
     ) -> DeployResult:  # fmt: skip
-        if confirm:
-            warn_of_old_gateway(self._link(), self._notify)
         run = Deploy(self._link(contents.manifest_blobs), contents, self._notify, on_progress, confirm)
         before, _ = run.run(step)
         result = self._result(step, before, run.published, gets_domain=gets_domain)
@@ -449,8 +446,6 @@ class Site:
     def _activate(self, before: SiteState, step: Show, confirm: Confirm | None = None) -> Activation:
         _validate(step)
         release = before.kept_release(step.number)
-        if confirm or (step.is_rollback and step.keeps_passwords):
-            warn_of_old_gateway(self._link(), self._notify)
         result = activate(self._link(), step, confirm)
         for warning in result.warnings:
             self._notify(warning)

@@ -12,6 +12,7 @@ import re
 import secrets
 import time
 from collections.abc import Callable, Container, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -36,7 +37,6 @@ from dws.errors import (
     DwsError,
     Full,
     IntegrityError,
-    NotAllowed,
     NotFound,
     Refused,
     TooFewServers,
@@ -84,10 +84,7 @@ class _Step(Struct, frozen=True, tag=True):
 
 
 class _Activating(_Step, frozen=True, kw_only=True):
-    """A step that can activate a release. With `asks`, it changes nothing if that needs the user's consent.
-
-    Older gateways ignore `asks`, which `StepResult.reviews` lets a client find out.
-    """
+    """A step that can activate a release. With `asks`, it changes nothing if that needs consent."""
 
     asks: bool = False
 
@@ -135,8 +132,7 @@ class PublishRelease(_Activating, frozen=True, tag="Publish"):
 
 
 class PublishLabeled(PublishRelease, frozen=True, tag="PublishLabeled"):
-    """A `PublishRelease` with a message or a preview name. It is a step of its own because a gateway of dws
-    0.1.0 refuses an unknown step, but would ignore unknown fields."""
+    """A `PublishRelease` with a message or a preview name."""
 
     message: str = ""
     preview_name: str = ""
@@ -228,8 +224,8 @@ class StepResult(Struct, frozen=True):
     `lost_front_page` is True if a new release has no index page, although visitors got one until then.
     `warnings` are other messages for the user about a new or activated release.
     `questions` has the reasons why a step that `asks` has changed nothing. `lingering` has the first removed
-    files that stay available for the grace period. `reviews` is True in the reply to `Look`, unless the
-    gateway is too old to ask and to keep passwords, and in the reply to `Show` if `lingering` is known.
+    files that stay available for the grace period. `reviews` is True in the reply to `Look`, which clients
+    of 0.7.0 check, and in the reply to `Show` if `lingering` is known.
     `open_folder` is the warning for a new site that is public only by default. `summary` names the first
     files that differ from the replaced release.
     """
@@ -466,7 +462,7 @@ class ReleaseStore:
         return [warning] if changed else []
 
     async def _check_translated(self, manifest: bytes) -> list[str]:
-        """Warn of a `netlify.toml` that an older client left in a release, or refuse it if it protects."""
+        """Warn of a `netlify.toml` that the client left in a release, or refuse it if it protects."""
         if not (data := await self._blobs.rule_file(manifest, f"/{NETLIFY_TOML}")):
             return []
         reason = f"this client does not apply {NETLIFY_TOML}"
@@ -641,31 +637,9 @@ class ReleaseStore:
         entry = AuditEntry(time.time(), self._author(by), action, f"{self._site}/", detail(state))
         # The only blobs that are stored with a state are the manifest and rules of a copied release.
         types = {it: METADATA_TYPE for it in pages if it.startswith(blob_name(self._site, b""))}
-        if state == before or not await self._put_audited(pages, types, conditions, entry):
-            await self._client.put(
-                pages, conditions=conditions, content_types=types, is_wanted=self._is_wanted
-            )
+        put = self._client.put if state == before else partial(put_audited, self._client, entry=entry)
+        await put(pages, conditions=conditions, content_types=types, is_wanted=self._is_wanted)
         return state
-
-    async def _put_audited(
-        self, pages: dict[str, bytes], types: dict[str, str], conditions: dict[str, int], entry: AuditEntry
-    ) -> bool:
-        """Store pages with an audit entry. Return False, with nothing stored, if a node is too old for it."""
-        try:
-            await put_audited(
-                self._client,
-                pages,
-                entry,
-                conditions=conditions,
-                content_types=types,
-                is_wanted=self._is_wanted,
-            )
-        except NotAllowed:
-            raise
-        except Refused as error:
-            _log.info("no audit entry for the %s of %a: %s", entry.action, entry.target, error)
-            return False
-        return True
 
     async def _tunnel_key_name(self) -> str:
         identity = await self._client.internal.identity()

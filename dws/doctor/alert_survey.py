@@ -5,13 +5,10 @@ import time
 from dws.doctor.alerts.control import list_receivers
 from dws.doctor.rules.alerts import receiver_findings
 from dws.doctor.rules.findings import Finding
-from dws.primitives.versions import is_at_least
 from dws.protocol.messages import ClusterStatus
 from dws.sdk.client import Client
 
 
 def survey_alerts(client: Client, status: ClusterStatus) -> list[Finding]:
-    if not is_at_least(status.dws_version, (0, 6)):
-        return []
     receivers = client.internal.run(list_receivers, status.cluster)
     return list(receiver_findings(receivers, time.time()))

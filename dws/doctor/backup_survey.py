@@ -9,7 +9,6 @@ from dws.doctor.rules.backup_health import (
     BackupHealth,
     backup_findings,
     backup_health,
-    can_report_backups,
 )
 from dws.doctor.rules.findings import Finding, notice
 from dws.errors import DwsError
@@ -20,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class BackupSurvey(NamedTuple):
-    """The health of the backups, or the error that hides it. An older cluster reports neither."""
+    """The health of the backups, or the error that hides it. Without etcd, there is neither."""
 
     health: BackupHealth | None = None
     error: str = ""
@@ -40,7 +39,7 @@ class BackupSurvey(NamedTuple):
 
 
 def survey_backups(client: "Client", status: ClusterStatus) -> BackupSurvey:
-    if not can_report_backups(status):
+    if status.log:
         return BackupSurvey()
     try:
         return BackupSurvey(backup_health(status, client.stat(HEALTH_PAGES), time.time()))

@@ -22,8 +22,8 @@ class BulkSurvey(NamedTuple):
 
 
 def survey_bulk_changes(client: "Client", status: ClusterStatus) -> BulkSurvey:
-    if status.log or not status.dws_version:
-        return BulkSurvey([])  # A balancer that has lost etcd cannot list the records, and 0.1.0 has none.
+    if status.log:
+        return BulkSurvey([])  # A balancer that has lost etcd cannot list the records.
     try:
         changes = client.bulk_changes()
     except DwsError as error:

@@ -11,7 +11,7 @@ from dws.protocol.messages import ClusterStatus, Error
 
 
 class DoctorReport(Struct):
-    """`hosts` is empty if the hosts were not checked, and None without hosts or from an older gateway."""
+    """`hosts` is empty if the hosts were not checked, and None without hosts."""
 
     diagnosis: Diagnosis
     server_count: int

@@ -29,11 +29,11 @@ def check_tenancy(client: Client, status: ClusterStatus, key: ClientKey | None) 
         markers = [record.name for record in client.list(S3_BUCKETS)]
         config = client.internal.config()
         s3_buckets = (name.removeprefix(S3_BUCKETS) for name in markers)
-        yield from rules.public_bucket_findings(config, s3_buckets, is_old=not status.dws_version)
+        yield from rules.public_bucket_findings(config, s3_buckets)
         yield from rules.withheld_findings(config)
         if key is None:
             yield from rules.keyless_findings(config)
-        elif status.dws_version:
+        else:
             yield from rules.public_folder_findings(config, client.internal.undecided_folders(config))
         yield from rules.ignored_acl_findings(config, client.list(IGNORED_ACLS), time.time())
         yield from rules.expiring_key_findings(config.keys.values(), time.time())

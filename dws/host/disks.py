@@ -96,14 +96,8 @@ class _DiskList(Struct):
     format_since: str = ""
 
 
-#: Agents before 0.7.0 check no format, and could publish what newer records protect. However, they refuse a
-#: disk inside the gateway's directory before they start any node, and print its path. This entry is such a
-#: disk. The other commands of those versions do not read the list, and keep working.
-_OLD_AGENT_GUARD: Final = _Entry(
-    _Label("old-agent-guard", ""), port=0, jobs_port=0, has_store=True,
-    path=f"gateway/ [This host's data needs dws {FORMAT_SINCE} or later. Install that version again, and"
-    " ignore the rest of this message.]",
-)  # fmt: skip
+#: The label of a false disk that 0.7.0 adds to the list, so that earlier agents refuse to start.
+_OLD_AGENT_GUARD: Final = _Label("old-agent-guard", "")
 
 
 def _load_list(directory: HostDirectory) -> _DiskList | None:
@@ -113,7 +107,7 @@ def _load_list(directory: HostDirectory) -> _DiskList | None:
     if listed.format > FORMAT:
         since = listed.format_since.encode()
         raise wrong_format(directory.path, "host directory", str(listed.format), str(FORMAT), since)
-    return replace(listed, disks=[it for it in listed.disks if it.label != _OLD_AGENT_GUARD.label])
+    return replace(listed, disks=[it for it in listed.disks if it.label != _OLD_AGENT_GUARD])
 
 
 def adopt_disks(directory: HostDirectory, disks: Sequence[Disk]) -> None:
@@ -298,8 +292,8 @@ class Disks:
         return existing.stat().st_dev != self._directory.path.stat().st_dev
 
     def _save(self) -> None:
-        listed = _DiskList([*self._entries, _OLD_AGENT_GUARD], self._base_port, FORMAT, FORMAT_SINCE)
-        saved = load_document(self._file, _DiskList)
+        listed = _DiskList(self._entries, self._base_port, FORMAT, FORMAT_SINCE)
+        saved = _load_list(self._directory)
         # A full disk must not keep a host from starting if only the format is new. `check` tries again.
         with if_space() if saved == _DiskList(self._entries, self._base_port) else nullcontext():
             if listed != saved:

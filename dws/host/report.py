@@ -67,8 +67,7 @@ class HostReport(Struct, frozen=True, kw_only=True):
         keys_fingerprint: Equal on hosts whose key files have the same content.
         is_up: True if the host has finished its start and its join, and its nodes are running.
         copy_problem: Why the host's copy of the catalog is behind, if it is.
-        rollout: None from an agent before 0.6.0, which applies every change at once.
-        memory: None if it is unknown, as with an agent before 0.7.0.
+        memory: None if it is unknown.
     """
 
     host_id: str

@@ -12,13 +12,12 @@ from typing import Final
 from dws.balancer.balancer import Balancer
 from dws.balancer.catalog_feed import POLL_S, Backlog, CatalogFeed, Point
 from dws.balancer.request_router import RequestRouter
-from dws.errors import BadRequest
 from dws.nodes.catalog.backup_snapshots import BackupSnapshots
-from dws.nodes.catalog_snapshots import OLD_LEADER_RETRY_S, CatalogSnapshots
+from dws.nodes.catalog_snapshots import CatalogSnapshots
 from dws.nodes.directives import Directives
 from dws.protocol import messages
 from dws.protocol.effects import Answer
-from dws.protocol.messages import Error, Follow, Followed, encode
+from dws.protocol.messages import Follow, Followed, encode
 from dws.runtime.endpoints import SERVERS_OFFSET, with_offset
 from dws.stores.catalog import freshness
 from dws.stores.catalog.catalog_store import LmdbCatalogStore
@@ -114,8 +113,7 @@ class CatalogSharing:
             if reply.decision > self._store.head.decision:
                 self.read_log()
         else:
-            is_old = isinstance(reply, Error) and reply.code == BadRequest.code
-            self._check_at = now + (OLD_LEADER_RETRY_S if is_old else _RETRY_S)
+            self._check_at = now + _RETRY_S
 
     def close(self) -> None:
         self._snapshots.close()

@@ -37,8 +37,6 @@ _CREATION_TIMEOUT_S: Final = 4 * 3_600.0
 _REPLY_TIMEOUT_S: Final = 5.0
 #: A new download shares the existing snapshot only if another download has used it this recently.
 _SHARED_S: Final = 6.0
-#: The interval between polls of a leader whose release does not know them.
-OLD_LEADER_RETRY_S: Final = 5.0
 
 
 class CatalogSnapshots:

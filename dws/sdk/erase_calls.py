@@ -6,7 +6,7 @@ import time
 from msgspec import Struct
 
 from dws.client.results import OnProgress, Progress
-from dws.errors import BadRequest, ErrorReason, NotFound, Refused
+from dws.errors import NotFound
 from dws.protocol.messages import Erase, Erasing, PageVersion
 from dws.sdk.audited import log_if_possible
 from dws.sdk.calls import ClientCalls
@@ -48,7 +48,7 @@ class EraseCalls(ClientCalls):
         interruption, or if the result has `remains`. Current and locked versions stay. So do copies under
         other names, backups, names and metadata, and the free blocks of the file systems.
 
-        This needs the admin role. Raises Refused, with nothing purged, if the balancer is too old.
+        This needs the admin role.
         """
         report = await run_erase(
             self, target, version=version, dry_run=dry_run, bypass_governance=bypass_governance, by=by,
@@ -60,20 +60,12 @@ class EraseCalls(ClientCalls):
     async def _run_erasure(self, request: Erase, purged: int, on_progress: OnProgress) -> Erasing:
         # The balancer delays each reply, and gives up on a server that makes no progress.
         while True:
-            state = await self._poll_erasure(request)
+            state: Erasing = await self.internal.call(request)
             working = [server.name for server in state.servers if server.is_working]
             if not working:
                 return state
             if on_progress is not None:
                 on_progress(Progress(purged, purged, 0, None, 0, 0, f"erasing on {', '.join(working)}"))
-
-    async def _poll_erasure(self, request: Erase) -> Erasing:
-        try:
-            state: Erasing = await self.internal.call(request)
-        except BadRequest:
-            text = "erasing needs dws 0.4.0 or later; first upgrade the balancer and the web servers"
-            raise Refused(text, reason=ErrorReason.OLD_NODE) from None
-        return state
 
 
 async def run_erase(
@@ -82,8 +74,8 @@ async def run_erase(
 ) -> EraseReport:  # fmt: skip
     """Erase like `EraseCalls.erase`, without holding the versions in memory."""
     history, erasure = client.internal.sibling(HistoryCalls), secrets.token_bytes(16)
-    # This checks the role and the balancer's release before anything is purged.
-    state = await client._poll_erasure(Erase(erasure, ROOT, dry_run=True))
+    # This checks the role before anything is purged.
+    state: Erasing = await client.internal.call(Erase(erasure, ROOT, dry_run=True))
     try:
         purge = await run_purge(
             history, target, version=version, dry_run=dry_run, bypass_governance=bypass_governance, by=by,

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 from dws.client.download import ReadPages
 from dws.client.operation import SimpleRequest
 from dws.client.tunnel import Identity
-from dws.errors import ErrorReason, Refused
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import LIST_MAX_ENTRIES, LOCATE_MAX_NAMES
 from dws.protocol.messages import ABSENT, FolderUsage, List, Listing, PageStat, Record, Usage
@@ -87,15 +86,7 @@ class Internals:
     def pager(self, request: List, kinds: Kinds = ALL_KINDS) -> Pager:
         """Check a listing's arguments, and return an iterator over its replies."""
         check_listing(request.limit, prefix=request.prefix, after=request.after, delimiter=request.delimiter)
-        return Pager(self.ask_listing, request, kinds)
-
-    async def ask_listing(self, request: List) -> Listing:
-        """Return one reply of a listing. Raises Refused if the balancer ignores the delimiter."""
-        listing: Listing = await self.call(request)
-        if listing.delimiter != request.delimiter:
-            text = "the balancer runs an older dws version without folder listings; upgrade it first"
-            raise Refused(text, reason=ErrorReason.OLD_NODE)
-        return listing
+        return Pager(self.call, request, kinds)
 
     async def record(self, name: str) -> Record | None:
         """Return a page's metadata, or None if the page does not exist."""

@@ -165,11 +165,10 @@ class SiteCalls(ClientCalls):
                 warnings.append(f"{missing}: {error}")
                 continue
             if stats.traffic is None:
-                warnings.append(f"{server.name} keeps no traffic history: it runs an older dws version")
-            # An older server's totals since its start cannot leave out a removed bucket.
-            share = stats.traffic or Traffic([] if query.since else stats.sites or [], [])
-            traffic.totals += share.totals
-            traffic.rows += share.rows
+                warnings.append(missing)
+                continue
+            traffic.totals += stats.traffic.totals
+            traffic.rows += stats.traffic.rows
         return traffic
 
     async def _bounded_listing(self, prefix: str, delimiter: str) -> Listing:

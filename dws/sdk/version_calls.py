@@ -18,7 +18,6 @@ from dws.protocol.messages import (
     Versions,
     View,
 )
-from dws.protocol.version_ids import own_version
 from dws.sdk.calls import ClientCalls, IsWanted, IsWantedGuard
 from dws.sdk.inputs.arguments import check_page_name, check_version, checked_lock, checked_time
 from dws.sdk.paging import versions_of
@@ -103,8 +102,7 @@ async def find_by_id(
 ) -> PageVersion | None:
     """Return the version of a page that has this S3 id as its own or its former id, or None."""
     check_page_name(name)
-    # A balancer before 0.7.0 reads only the number.
-    request = Versions(name, view, 1, exact=True, version=own_version(version_id), version_id=version_id)
+    request = Versions(name, view, 1, exact=True, version_id=version_id)
     return next(iter((await versions_of(client, request).next()).versions), None)
 
 

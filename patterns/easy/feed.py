@@ -30,14 +30,14 @@ COMPARE: Final = b"c"
 number, and a digest of each hash partition of the topics, so that only differing partitions need reloading.
 
 The optional payload is the subscriber's last update number and its runs. A publisher with a file then appends
-COMMON and its own runs to the reply. Publishers before 0.7.0 ignore the payload.
+COMMON and its own runs to the reply.
 """
 LOAD: Final = b"l"
 """A subscriber's request for the latest values in one hash partition of the topics. Payload: u8 partition,
 last topic received. Reply: a "last batch" flag, and the values of the next topics in sort order."""
 FILTERED: Final = b"p"
 """A wrapper that limits one of the other requests to some topics. Payload: the list of topic prefixes, and
-the wrapped request. Publishers before 0.6.0 do not support it."""
+the wrapped request."""
 
 #: The placeholder for an update of another topic. It keeps the numbers consecutive, and no topic is empty.
 OMITTED: Final = pack(["", None])

@@ -23,16 +23,8 @@ class Kind(StrEnum):
     PRESENCE = "PresenceServer"
 
 
-#: The identification request that opens each connection. Older servers also reply to it, without side
-#: effects: an older publisher reads it as a request for an empty range of topics.
+#: The identification request that opens each connection.
 QUESTION: Final = "?\0\U0010ffff".encode()
-#: The replies of older servers, distinguished by their length or by their single byte.
-_EARLIER: Final[dict[bytes | int, tuple[Kind, ...]]] = {
-    7: (Kind.SERVICE, Kind.FILES),
-    b"y": (Kind.QUEUE,),
-    b"\1": (Kind.PUBLISHER, Kind.PRESENCE),
-    b"": (Kind.LOCKS,),
-}
 #: Consecutive handshakes aborted by a live peer that count as a rejection. A single one may be a restart.
 HANG_UPS_MAX: Final = 3
 _QUOTED_BYTES: Final = 40
@@ -45,13 +37,12 @@ def introduction(kind: Kind) -> bytes:
 
 def judge_answer(answer: bytes, wanted: Kind) -> str | None:
     """Return None if a server announced the expected type, else a description of it for an error message."""
-    named = tuple(kind for kind in Kind if answer == introduction(kind))
-    kinds = named or _EARLIER.get(answer) or _EARLIER.get(len(answer), ())
+    found = next((kind for kind in Kind if answer == introduction(kind)), None)
     # A FileServer is a Service, and can be given further methods.
-    if wanted in kinds or (wanted is Kind.SERVICE and Kind.FILES in kinds):
+    if found is wanted or (wanted, found) == (Kind.SERVICE, Kind.FILES):
         return None
-    if kinds:
-        return " or ".join(f"a {kind}" for kind in kinds)
+    if found:
+        return f"a {found}"
     if b"bad-request" in answer:
         return "a node of a dws cluster"
     return f"a ZeroMQ server that replies {answer[:_QUOTED_BYTES]!r}"

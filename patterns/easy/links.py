@@ -21,7 +21,7 @@ import zmq
 from patterns.easy.channel import FRAME_MAX_BYTES, OFFER, Channel, Message
 from patterns.easy.inheritance import PARENT_ONLY
 from patterns.easy.kinds import QUESTION, Kind, WrongServer, judge_answer, judge_greeting
-from patterns.easy.listener import HWM, Absences, Listener
+from patterns.easy.listener import HWM
 from patterns.easy.loops import Loop, Socket, earliest
 from patterns.easy.probe import Probe
 from patterns.errors import RemoteError
@@ -29,11 +29,6 @@ from patterns.request_reply import REQUEST, Requester
 from patterns.zeromq.calls import Calls
 from patterns.zeromq.handshake import mechanism
 from patterns.zeromq.sockets import HANDSHAKE_MS, RECONNECT_MAX_MS, RECONNECT_MS, Monitor
-
-__all__ = ["Absences", "Links", "Promise", "Reply", "bound", "earliest"]
-
-#: An earlier name of Listener.
-bound: Final = Listener
 
 _log: Final = logging.getLogger("patterns.easy")
 
@@ -81,7 +76,7 @@ class _Link:
     identify the type of server."""
     stands: bool = False
     channel: Channel | None = None
-    """None while the connection is down, and if the server is of an older release."""
+    """None while the connection is down, and if the server offers no channel."""
     is_reached: bool = False
     """True if a connection to this endpoint was accepted, even if the handshake did not complete."""
     found: str | None = None

@@ -62,7 +62,7 @@ class Listener(Service):
         replier: Replier[bytes] = Replier(owed_max=owed_max, owed_max_peer=owed_max)
         super().__init__(socket, replier, self._on_message, _ignore)
         self.clients: dict[bytes, Channel | None] = {}
-        """The connected clients by routing id. A client of an older release has no channel."""
+        """The connected clients by routing id. A client that asked for no channel has None."""
         self._kind = kind
         self._on_request = answer
         self._unfinished = unfinished

@@ -1,6 +1,6 @@
 """The files in which a subscriber records its progress.
 
-The position file holds a feed id and an update number. Older releases accept nothing else in it, so the
+The position file holds a feed id and an update number. The
 publisher's runs (see `patterns/easy/feed.py`) are in a second file, after a copy of the position.
 """
 

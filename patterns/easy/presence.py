@@ -204,7 +204,7 @@ class _PresenceIO(Subscribing):
         return earliest(super().wake_at(), self._beat_at, self._missing_until)
 
     def _beat(self) -> None:
-        if self._must_send_frame or not self._links.has_channel(self._endpoint):
+        if self._must_send_frame:
             self._must_send_frame = False
             self._frames_sent += 1
             self._links.ask(self._endpoint, _HERE + self._id + self._frame, lambda _body: None, inf)

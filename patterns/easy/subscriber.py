@@ -38,8 +38,7 @@ OnSkip = Callable[[int | None], object]
 
 
 class Step(NamedTuple):
-    """An update that a subscriber received, and the log position from which to resume once it is processed.
-    """
+    """An update that a subscriber received, and the log position to resume from once it is processed."""
 
     update: Update | None
     position: Position | None
@@ -186,7 +185,7 @@ class Subscribing:
             self._signal_snapshot()
             self._request_more()
 
-        if self._prefixes != ALL_TOPICS and self._links.has_channel(self._endpoint):
+        if self._prefixes != ALL_TOPICS:
             body = FILTERED + pack([self._prefixes, body])
         self._links.ask(self._endpoint, body, reply, inf)
 
@@ -309,7 +308,7 @@ class Subscribing:
         return steps
 
     def _wants(self, topic: str) -> bool:
-        # An omitted update has an empty topic, and a publisher of an older release omits nothing.
+        # An omitted update has an empty topic.
         return topic.startswith(self._prefixes)
 
 

@@ -77,7 +77,7 @@ def test_pages_stay_hidden_until_the_prefix_is_released(cluster: Cluster, tmp_pa
     until(lambda: ask(order).body == b"2 kg of apples", "the prefix holds ordinary pages again")
 
 
-async def status_for_older_gateway(cluster: Cluster, app: ServedApp) -> int:
+async def status_without_screening(cluster: Cluster, app: ServedApp) -> int:
     """Send a request without `is_screened`, as a gateway does that applies no passwords to a proxy."""
     loop, talk = asyncio.get_running_loop(), AppTalk([request()])
     reply = loop.create_future()
@@ -98,7 +98,7 @@ def test_password_in_a_file_covers_a_proxy_but_no_python_app(cluster: Cluster, t
         app_at(cluster, tmp_path / "app.log", "/staging/app"),
         ServedApp(cluster, tmp_path / "proxy.log", upstream, "/staging/api", *flags) as proxy,
     ):
-        assert asyncio.run(status_for_older_gateway(cluster, proxy)) == 503
+        assert asyncio.run(status_without_screening(cluster, proxy)) == 503
         fronts = [(f"{it}/staging", {}) for it in (cluster.gateway, *cluster.http_endpoints().values())]
         for url, host in [*fronts, (cluster.gateway, {"Host": "staging.test"})]:
             visit = partial(status_at, url, **host)

@@ -13,12 +13,12 @@ from dws.backup.ancestry.rules import MARK_BYTES, Lineage, Origin
 from dws.backup.base.interface import Backups
 from dws.backup.base.manifest import Position
 from dws.backup.base.reporter import Reporter
-from dws.errors import Conflict, DwsError, ErrorReason, NotAllowed, Refused
+from dws.errors import Conflict, DwsError, NotAllowed
 from dws.protocol.messages import ABSENT, ClusterStatus
 from dws.sdk.audited import RecordWrite, write_records, write_status
 from dws.sdk.client import Client
 from dws.tenancy.audit import AuditEntry
-from dws.tenancy.records.backup_results import LINEAGE_PAGE, records_backups
+from dws.tenancy.records.backup_results import LINEAGE_PAGE
 from dws.tenancy.records.backup_schedule import SCHEDULE_PAGE, schedule_of
 from dws.tenancy.records.opaque import BACKUP_DEFAULTS
 
@@ -54,18 +54,13 @@ def take_over(client: Client, target: str, origin: Origin) -> None:
     _change(client, lambda it: it.with_takeover(origin), entry)
 
 
-def is_read_only(error: DwsError) -> bool:
-    """Return True if a write was refused because the key lacks the admin role, or a node is too old."""
-    return isinstance(error, NotAllowed) or error.reason == ErrorReason.OLD_NODE
-
-
 def _change_if_possible(
     client: Client, edit: Callable[[Lineage], Lineage], reporter: Reporter, event: str
 ) -> None:
     try:
         _change(client, edit)
     except DwsError as error:
-        if not is_read_only(error):
+        if not isinstance(error, NotAllowed):  # a key without the admin role is normal
             reporter.warn(f"the cluster could not add {event} to the ancestry of its backups: {error}")
 
 
@@ -79,15 +74,13 @@ def _read(client: Client) -> tuple[Lineage, int, ClusterStatus]:
         found = msgspec.json.decode(page.record.extra.get(BACKUP_DEFAULTS.entry, ""), type=Lineage)
     except msgspec.DecodeError:
         found = empty  # the cluster then counts as behind, and a takeover replaces the page
-    # The `dws restore` of versions before 0.5.0 copies this page from one cluster to another.
+    # A restore before 0.5.0 may have left another cluster's page here.
     return found if found.cluster == empty.cluster else empty, page.record.version, status
 
 
 def _change(client: Client, edit: Callable[[Lineage], Lineage], entry: AuditEntry | None = None) -> None:
     for _ in range(_ATTEMPTS):
-        before, version, status = _read(client)
-        if not (entry or records_backups(status.dws_version)):
-            raise Refused("the balancer is older than dws 0.5.0", reason=ErrorReason.OLD_NODE)
+        before, version, _ = _read(client)
         lineage = edit(before)
         write = RecordWrite(LINEAGE_PAGE, lineage, BACKUP_DEFAULTS.extra_of(lineage), version)
         with suppress(Conflict):

@@ -91,7 +91,6 @@ class UndoSurvey:
         self._policy = cache(partial(history_of, buckets))
         self._covers = covers
         self._max_changes = max_changes
-        self._is_balancer_old = False
         self._ended_at: Mapping[str, float] = {}
         self._expiring: Mapping[str, LifecycleRule] = {}
         self.transition: Transition | None = None
@@ -133,7 +132,7 @@ class UndoSurvey:
         self.transition = await guards.transition(it.name for it in changes)
         if self.transition and (files := self.transition.changed_passwords()):
             warnings.append(f"the passwords in {names_text(files)} end, or go back to those of that time")
-        warnings += await self._add_deleted_versions(changes, skipped)
+        await self._add_deleted_versions(changes, skipped)
         if left and not changes:
             raise Refused(warnings[0])
         warnings += await guards.republication_warnings()
@@ -149,7 +148,7 @@ class UndoSurvey:
         expiring = SpilledList(list[tuple[str, LifecycleRule]])
         ended_at = SpilledList(list[tuple[str, float]])
         async for reply in self._replies(View.CHANGED):
-            now, self._is_balancer_old = reply.now, reply.forgotten is None
+            now = reply.now
             for page in (it for it in reply.versions if self._covers(folder_of(it.name))):
                 if page.revision.is_current and page.revision.since > now + SKEW_S:
                     left.append((page.name, _MISDATED))
@@ -194,19 +193,16 @@ class UndoSurvey:
         policy = self._policy(folder_of(name))
         return self._at < now - policy.keep_s - policy.noncurrent_s(name)
 
-    async def _add_deleted_versions(self, changes: SpilledList[UndoChange], skipped: list[str]) -> list[str]:
-        """Add the noncurrent S3 versions that were deleted by their ids to `changes`, or return a warning."""
+    async def _add_deleted_versions(self, changes: SpilledList[UndoChange], skipped: list[str]) -> None:
+        """Add the noncurrent S3 versions that were deleted by their ids to `changes`."""
         folders = self._buckets.keys() - skipped if self._target == ROOT else {folder_of(self._folder)}
         if not (versioned := {it for it in folders if self._policy(it).versioning}):
-            return []
-        if self._is_balancer_old:
-            return ["to bring back S3 versions that were deleted by id, upgrade the balancer to dws 0.4.0"]
+            return
         async for reply in self._replies(View.DELETED):
             found = (it for it in reply.versions if folder_of(it.name) in versioned)
             lasting = (it for it in found if self._lasts(it, reply.now))
             changes.extend(replace(change_for(it), is_relisted=True) for it in lasting)
             self._check_count(len(changes))
-        return []
 
     def _lasts(self, page: PageVersion, now: float) -> bool:
         """Return True if a version is an S3 object of this bucket that no lifecycle rule would delete now."""

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 
 import click
 
-from dws.backup.ancestry.record import is_read_only
 from dws.backup.ancestry.standing import standing_of
 from dws.backup.base.interface import BackupRunning, BackupWriter
 from dws.backup.base.manifest import BackupFooter
@@ -25,7 +24,7 @@ from dws.cli.option_groups import CLIENT_GROUPS, grouped
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.doctor.rules.backup_bucket import bucket_warnings
-from dws.errors import DwsError, Unreachable
+from dws.errors import DwsError, NotAllowed, Unreachable
 from dws.sdk.client import Client
 from dws.tenancy.records.backup_results import NOT_ONE_MOMENT
 
@@ -163,8 +162,8 @@ def _record(client: Client, target: Target, started_at: float, outcome: BackupRe
     try:
         record_run(client, _shown(target), started_at, outcome, is_scheduled=False)
     except DwsError as error:
-        # A read key and an older cluster are normal, and cron would mail a warning about them every night.
-        if not is_read_only(error):
+        # A read key is normal, and cron would mail a warning about it every night.
+        if not isinstance(error, NotAllowed):
             output.warn(f"the result was not recorded, so `dws status` does not show this backup: {error}")
 
 

@@ -7,7 +7,7 @@ from dws.backup.ancestry.rules import Verdict
 from dws.backup.ancestry.standing import SPARED_DAYS, Standing
 from dws.cli import output, prompts
 from dws.cli.session import stacked
-from dws.errors import DwsError
+from dws.errors import NotAllowed
 from dws.sdk.client import Client
 
 takeover_options = stacked(
@@ -40,8 +40,8 @@ def offer_takeover(client: Client, standing: Standing, *, take_over: bool, yes: 
         return False
     try:
         record.take_over(client, standing.target, standing.newest)
-    except DwsError as error:
+    except NotAllowed:
         # A restored cluster may write in any case, so that a cron job with a read key survives a recovery.
-        if not (is_restored and record.is_read_only(error)):
+        if not is_restored:
             raise
     return True

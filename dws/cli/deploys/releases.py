@@ -173,7 +173,7 @@ def _optional_client(session: Session) -> Client | None:
     try:
         _await_tunnel(client)
     except DwsError:
-        return None  # an older gateway, or a proxy without WebSockets, still takes deploys
+        return None  # a proxy without WebSockets still takes deploys
     return client
 
 

@@ -197,7 +197,7 @@ def _contents_text(status: ClusterStatus) -> list[str]:
 
 
 def _files_text(status: ClusterStatus) -> Iterator[str]:
-    """Yield a line that divides the pages into files and internal records, unless the balancer is too old."""
+    """Yield a line that divides the pages into files and internal records."""
     if status.files is not None and status.file_bytes is not None:
         files = f"{output.counted(status.files, 'uploaded file')}, {output.bytes_text(status.file_bytes)}"
         records = output.counted(status.pages - status.files, "internal record")
@@ -213,7 +213,7 @@ def _versions_text(status: ClusterStatus) -> Iterator[str]:
     nodes += [each for each in status.front_ends if not each.is_down]
     names: dict[str, dict[str, None]] = {}
     for node in nodes:
-        names.setdefault(node.dws_version or "unknown or 0.1.0", {})[node.name] = None
+        names.setdefault(node.dws_version or "unknown", {})[node.name] = None
     for version, some in names.items():
         yield output.printable(f"{version}: {', '.join(some)}")
 

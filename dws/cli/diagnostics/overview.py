@@ -128,7 +128,7 @@ def _contents_lines(status: ClusterStatus, sites: Sites | str) -> Iterator[str]:
 
 
 def space_lines(status: ClusterStatus) -> Iterator[str]:
-    """Yield the lines that say what takes the space, unless nothing does or the balancer is too old."""
+    """Yield the lines that say what takes the space, unless nothing does."""
     if status.space and (remedy := remedy_of(status.space, is_for_disks=True)):
         yield f"used by   {breakdown_text(status.space)}"
         yield f"to free   {remedy}"

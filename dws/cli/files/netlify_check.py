@@ -1,7 +1,7 @@
 """Keeps `dws put` from publishing files that a `netlify.toml` protects.
 
 Only a deploy applies all of that file. Its passwords also apply if it is stored, but the file may lie outside
-the uploaded folder, and gateways before 0.6.0 ignore it.
+the uploaded folder.
 """
 
 from collections.abc import Iterable, Sequence

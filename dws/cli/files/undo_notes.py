@@ -71,8 +71,8 @@ def prepare_note(
 ) -> UndoNote:  # fmt: skip
     """Return the note for removing `names`, which the user selected as `targets`. Call it before the removal.
 
-    `names` is iterated several times. The note is empty if the history is unknown, as with a balancer of
-    dws 0.1.0. It also covers `earlier`, the interrupted run that this one continues.
+    `names` is iterated several times. The note is empty if the history is unknown. It also covers `earlier`,
+    the interrupted run that this one continues.
     """
     if earlier and not any(names):
         names = earlier.folders

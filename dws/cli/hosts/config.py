@@ -21,7 +21,7 @@ from dws.cli.hosts.config_values import (
 from dws.cli.hosts.connection import host_command, host_directory, open_roster
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session
-from dws.errors import Conflict, Refused
+from dws.errors import Conflict
 from dws.host.agent.rollout_runner import request_changes
 from dws.host.directory import HostDirectory
 from dws.host.etcd.seats import own_entry
@@ -131,7 +131,6 @@ def _change(session: Session, changes: dict[str, str], no_wait: bool) -> int:
     with _connected(session) as (store, seen):
         before = seen.roster
         checked(before, changes)
-        _refuse_old_hosts(seen)
         if seen.error and (directory := _repairable(session, seen)):
             checked(before, directory.requested_changes() | changes)
             request_changes(directory, changes)
@@ -146,12 +145,6 @@ def _change(session: Session, changes: dict[str, str], no_wait: bool) -> int:
         else:
             state, seen = _wait(store, seen.roster, changes)
     return _report(session, before, changes, state, seen)
-
-
-def _refuse_old_hosts(seen: Snapshot) -> None:
-    old = [it.name for it in seen.roster.hosts if it.id in seen.reports and not seen.reports[it.id].rollout]
-    if old:
-        raise Refused(f"first upgrade {', '.join(old)}: before dws 0.6.0, hosts restart all at once")
 
 
 def _repairable(session: Session, seen: Snapshot) -> HostDirectory | None:

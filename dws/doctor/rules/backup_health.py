@@ -21,7 +21,6 @@ from dws.tenancy.records.backup_results import (
     BucketReport,
     LatestResults,
     RunResult,
-    records_backups,
     results_in,
 )
 from dws.tenancy.records.backup_schedule import STATE_PAGES, BackupSchedule, Run, ScheduleState
@@ -69,11 +68,6 @@ class BackupHealth(Struct, frozen=True):
     age_s: float | None
     due_at: float | None = None
     bucket: BucketReport | None = None
-
-
-def can_report_backups(status: ClusterStatus) -> bool:
-    """Return False if the balancer is too old to know of backups, or cannot read pages for lack of etcd."""
-    return records_backups(status.dws_version) and not status.log
 
 
 def backup_health(status: ClusterStatus, pages: Sequence[PageStat | None], now: float) -> BackupHealth:

@@ -135,7 +135,7 @@ def _freeing_remedy(status: ClusterStatus) -> str:
 
 
 def _stores_text(status: ClusterStatus) -> str:
-    """Return the end of a finding's text. A balancer before 0.7.0 does not report the parts."""
+    """Return the end of a finding's text."""
     return f"; the cluster has {breakdown_text(status.space)}" if status.space else ""
 
 

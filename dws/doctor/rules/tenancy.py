@@ -68,22 +68,14 @@ def ignored_acl_findings(config: ClusterConfig, notes: Iterable[Record], now: fl
             yield notice("acl-ignored", bucket, text, remedy)
 
 
-def public_bucket_findings(
-    config: ClusterConfig, s3_buckets: Iterable[str], is_old: bool
-) -> Iterator[Finding]:
-    """Yield a finding for the S3 buckets that are public by default.
-
-    Args:
-        is_old: True if the balancer runs dws 0.1.0.
-    """
+def public_bucket_findings(config: ClusterConfig, s3_buckets: Iterable[str]) -> Iterator[Finding]:
+    """Yield a finding for the S3 buckets that are public by default."""
     if names := [name for name in s3_buckets if is_open_by_default(config, f"/{name}/")]:
         text = (
             f"anyone can read these S3 buckets over HTTP, although nobody made them public: {_listed(names)}"
         )
         remedy = "for each, run `dws bucket set NAME --private` or `dws bucket set NAME --public`"
-        yield notice(
-            "bucket-public", "cluster", text, f"update all nodes; then, {remedy}" if is_old else remedy
-        )
+        yield notice("bucket-public", "cluster", text, remedy)
 
 
 def withheld_findings(config: ClusterConfig) -> Iterator[Finding]:

@@ -13,7 +13,7 @@ from typing import Final
 
 import lmdb
 
-from dws.errors import BadRequest, DwsError, Refused, Stale
+from dws.errors import DwsError, Refused, Stale
 from dws.host.agent.copy_process import CopyProcess
 from dws.host.agent.output import FailureLog
 from dws.host.agent.takeover import awaits_catalog, record_takeover
@@ -21,7 +21,7 @@ from dws.host.copy_recovery import cancel_promotion, give_copy_to_balancer
 from dws.host.directory import HostDirectory
 from dws.host.roster import Host, Roster
 from dws.host.shared_settings import scrub_config
-from dws.nodes.catalog_snapshots import OLD_LEADER_RETRY_S, NodeRequests, fetch_catalog
+from dws.nodes.catalog_snapshots import NodeRequests, fetch_catalog
 from dws.primitives.stored_times import credible
 from dws.protocol.messages import Error, Follow, Followed
 from dws.runtime.endpoints import SERVERS_OFFSET, with_offset
@@ -136,10 +136,6 @@ class CatalogCopy:
         if isinstance(reply, Error) and reply.code == Stale.code:
             return self._replace(endpoint)
         self._turn += 1
-        if isinstance(reply, Error) and reply.code == BadRequest.code:
-            # The balancer has not been upgraded yet, which is no fault of this host.
-            self._worked_at = time.monotonic()
-            return OLD_LEADER_RETRY_S if len(balancers) == 1 else _IDLE_S
         return _RETRY_S
 
     def _poll(self, endpoint: str, host: Host) -> object:

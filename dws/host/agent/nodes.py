@@ -23,7 +23,6 @@ from dws.host.rollout.rules import NodeState
 from dws.host.roster import Host, HostState, Roster
 from dws.host.shared_settings import ACME_CA
 from dws.nodes.directives import Directives
-from dws.primitives.versions import is_at_least
 from dws.runtime.listener_store import VARIABLE, new_store
 from dws.runtime.prefork import DRAIN_S
 from dws.runtime.processes import Backoff, ChildProcess
@@ -34,7 +33,6 @@ from dws.supervisor.node_group import BALANCER, ETCD, WEBSERVER, NodeGroup, sign
 
 _log = logging.getLogger("dws.host")
 
-_COPIES_SINCE: Final = (0, 6)
 _REBUILD: Final = "--rebuild"
 _RESTART_FIRST_S: Final = 1.0
 _RESTART_MOST_S: Final = 15.0
@@ -52,8 +50,7 @@ def last_known_hosts(roster: Roster) -> tuple[str, ...]:
 
     `last_known_s` makes no difference, because a host that is cut off may still have an earlier value.
     """
-    serving = (host for host in roster.hosts if host.state is not HostState.STOPPING)
-    return tuple(host.name for host in serving if is_at_least(host.version, _COPIES_SINCE))
+    return tuple(host.name for host in roster.hosts if host.state is not HostState.STOPPING)
 
 
 def write_node_files(directory: HostDirectory, options: HostOptions, roster: Roster, host: Host) -> list[str]:

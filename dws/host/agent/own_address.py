@@ -6,7 +6,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from dws.auth.keys import ClusterKeys
-from dws.errors import ConfigError, Refused
+from dws.errors import ConfigError
 from dws.host.agent.options import LOOPBACK, HostOptions
 from dws.host.directory import HostDirectory
 from dws.host.joining.network import address_towards
@@ -57,15 +57,8 @@ def _settle_among_others(
 ) -> tuple[Roster, Host]:
     """Return the roster with the addresses that the other hosts know, and this host's entry."""
     is_moving = (address, port) != (host.address, host.port)
-    names = {it.agent: it.name for it in saved.hosts if is_moving or it != host}
-    known, outdated = exchange(
-        Locations(saved.id), names, keys, TIMEOUT_S if is_moving else _ROUTINE_TIMEOUT_S
-    )
-    if is_moving and outdated:
-        raise Refused(
-            f"this host cannot move from {host.balancer}, because an older dws is running on"
-            f" {', '.join(sorted(names[agent] for agent in outdated))}; upgrade dws there first"
-        )
+    agents = {it.agent for it in saved.hosts if is_moving or it != host}
+    known = exchange(Locations(saved.id), agents, keys, TIMEOUT_S if is_moving else _ROUTINE_TIMEOUT_S)
     if not (address or known):
         raise lost_address_error(saved, host)
     locations = [location for reply in known.values() for location in reply.hosts]
@@ -75,7 +68,7 @@ def _settle_among_others(
     elsewhere = [it for it in earlier if (it.address, it.port) != (address, port)]
     for each in elsewhere:
         # Only a reply from that address can show a running original, and the saved one was just asked.
-        if (each.agent in known or each.agent not in names) and is_running_at(each, saved.id, keys):
+        if (each.agent in known or each.agent not in agents) and is_running_at(each, saved.id, keys):
             raise clone_error(each)
     if is_moving and not known:
         _log.warning("no other host answers%s", renumber_advice(saved))

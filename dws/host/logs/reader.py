@@ -6,7 +6,6 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from dws.auth.keys import ClusterKeys
-from dws.errors import BadRequest
 from dws.host.directory import HostDirectory
 from dws.host.link.client import as_node, ask
 from dws.host.link.messages import Failure, GetLog, LogIs, Reply
@@ -61,6 +60,4 @@ def _own_collector(front_end: FrontEndStatus) -> _Source:
 
 
 def _problem(reply: Reply | None) -> str:
-    if not isinstance(reply, Failure):
-        return f"it did not answer within {_TIMEOUT_S:g} s"
-    return "it runs an older version of dws; upgrade it" if reply.code == BadRequest.code else reply.text
+    return reply.text if isinstance(reply, Failure) else f"it did not answer within {_TIMEOUT_S:g} s"

@@ -77,7 +77,7 @@ class AddressBook:
             agents = [
                 it.agent for it in roster.hosts if it != own and (it.runs_balancer or own.runs_balancer)
             ]
-            known, _ = exchange(locations_in(roster, own.id), agents, self._keyring.keys)
+            known = exchange(locations_in(roster, own.id), agents, self._keyring.keys)
             self._received.extend(known.values())
             self._tell_at = time.monotonic() + _TELL_EVERY_S
         messages = [self._received.popleft() for _ in range(len(self._received))]

@@ -4,9 +4,8 @@ from collections.abc import Iterable
 from typing import Final
 
 from dws.auth.keys import ClusterKeys
-from dws.errors import BadRequest
 from dws.host.link.client import as_node, ask
-from dws.host.link.messages import Failure, Locations
+from dws.host.link.messages import Locations
 from dws.host.moving.rules import host_at
 from dws.host.roster import Host
 from patterns.address import Address
@@ -16,11 +15,10 @@ TIMEOUT_S: Final = 2.0
 
 def exchange(
     told: Locations, agents: Iterable[Address], keys: ClusterKeys, timeout_s: float = TIMEOUT_S
-) -> tuple[dict[Address, Locations], list[Address]]:
-    """Send `told` to the agents. Return what they know, and the agents that are too old to understand it."""
+) -> dict[Address, Locations]:
+    """Send `told` to the agents, and return what they know."""
     replies = ask(dict.fromkeys(agents, told), as_node(keys), timeout_s).items()
-    known = {at: it for at, it in replies if isinstance(it, Locations) and it.roster_id == told.roster_id}
-    return known, [at for at, it in replies if isinstance(it, Failure) and it.code == BadRequest.code]
+    return {at: it for at, it in replies if isinstance(it, Locations) and it.roster_id == told.roster_id}
 
 
 def is_running_at(host: Host, roster_id: str, keys: ClusterKeys) -> bool:
@@ -28,7 +26,7 @@ def is_running_at(host: Host, roster_id: str, keys: ClusterKeys) -> bool:
 
     An answer alone proves nothing, because the old and the new address may lead to the same agent.
     """
-    known, _ = exchange(Locations(roster_id), [host.agent], keys)
+    known = exchange(Locations(roster_id), [host.agent], keys)
     return any(
         reply.sender_id == location.host_id == host.id and host_at(host, location).agent == host.agent
         for reply in known.values()

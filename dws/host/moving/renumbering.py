@@ -7,7 +7,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from dws.auth.keys import ClusterKeys
-from dws.errors import ConfigError, Refused, TimedOut, Unreachable
+from dws.errors import ConfigError, TimedOut, Unreachable
 from dws.host.joining.admission import address_error
 from dws.host.link.messages import Locations
 from dws.host.moving.exchange import exchange
@@ -33,7 +33,7 @@ def renumber(saved: Roster, addresses: Sequence[str], keys: ClusterKeys, timeout
                 " host still runs at its old address, and see the log of `dws host run`"
             )
         time.sleep(_POLL_S)
-        known |= exchange(told, known, keys)[0]
+        known |= exchange(told, known, keys)
     return [host for host in roster.hosts if any(it.sender_id == host.id for it in known.values())]
 
 
@@ -45,9 +45,7 @@ def _find(
     agents = {host.agent for host in saved.hosts}.union(*candidates.values())
     deadline = time.monotonic() + timeout_s
     while True:
-        known, outdated = exchange(Locations(saved.id), agents, keys)
-        if outdated:
-            raise Refused(f"an older dws is running at {outdated[0].host}; upgrade dws there first")
+        known = exchange(Locations(saved.id), agents, keys)
         silent = [text for text, tried in candidates.items() if tried.isdisjoint(known)]
         if not silent:
             return known

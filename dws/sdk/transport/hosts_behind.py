@@ -41,7 +41,7 @@ async def _hosts_behind(runner: Dispatcher) -> list[str]:
     for _ in range(_ROUNDS_MAX):
         reply = await runner.result(SimpleRequest(runner.directory, deadline, Ping(wants_hosts_behind=True)))
         if not isinstance(reply, HostsBehind):
-            return []  # with an older balancer, no host serves from its own catalog
+            return []  # only a leading balancer knows the hosts
         rounds.append(set(reply.hosts))
         if not reply.may_catch_up:
             break

@@ -19,7 +19,7 @@ from dws.client.locations import LookupStart
 from dws.client.lookup import LocatedPage, Lookup, pages_of
 from dws.errors import DwsError, Unreachable
 from dws.protocol.limits import LOCATE_MAX_NAMES
-from dws.protocol.messages import ClusterStatus, Locate, Located, Record, Stat, Stated, Status
+from dws.protocol.messages import ClusterStatus, Locate, Located, Status
 from dws.sdk.transport.leader_rpc import LeaderCalls
 
 #: How long a page's list of replicas is used. Copies move, and hot pages gain copies, without any notice.
@@ -99,16 +99,6 @@ class LookupBatcher:
         page.reads += 1
         return Page(page.name, page.version, page.size, page.digest, page.list_digest, holders)
 
-    async def record(self, page: LocatedPage) -> Record:
-        """Return a page's metadata. That takes a request only with a balancer of version 0.1."""
-        if page.record is None:
-            stated = await self.ask(Stat([page.name]))
-            stat = stated.pages[0] if isinstance(stated, Stated) and stated.pages else None
-            if stat is None or stat.record.version != page.version:
-                raise replaced(page.name)
-            page.record = stat.record
-        return page.record
-
     async def ask(self, message: object) -> object:
         return await self._calls.ask(self._balancer, message, self._calls.patience_s)
 
@@ -169,6 +159,8 @@ class LookupBatcher:
         if isinstance(reply, DwsError):
             raise reply
         if not isinstance(reply, Located) or len(reply.pages) != len(names):
+            raise Unreachable(_UNEXPECTED)
+        if len(reply.records) != len(names) - reply.pages.count(None):
             raise Unreachable(_UNEXPECTED)
         self.directory.learn(reply)
         if self.directory.locations is not None and began is not None:

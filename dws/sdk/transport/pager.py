@@ -10,7 +10,6 @@ from typing import Final, Generic, Self, TypeVar
 
 from msgspec.structs import replace
 
-from dws.errors import BadRequest, ErrorReason, Refused
 from dws.protocol.messages import List, Listing, Record, VersionList, Versions
 from dws.protocol.namespace import ALL_KINDS, Kinds, kind_of, unwanted_folder
 from dws.sdk.transport.thread_runner import complete
@@ -104,12 +103,7 @@ class Pager(_Paging[List, Listing]):
 
 class VersionPager(_Paging[Versions, VersionList]):
     async def _fetch(self) -> VersionList:
-        try:
-            reply = await self._ask(self.request)
-        except BadRequest as error:
-            # The arguments were checked, so the balancer does not know the request.
-            text = f"history needs dws 0.2.0 or later on every node; first upgrade the balancer ({error})"
-            raise Refused(text, reason=ErrorReason.OLD_NODE) from None
+        reply = await self._ask(self.request)
         self.request = replace(self.request, after=reply.after, after_version=reply.after_version)
         return replace(reply, versions=[it for it in reply.versions if self._keeps(it.name, it.record)])
 

@@ -36,14 +36,11 @@ def refusal(url: str, token: str, status: int, fields: Mapping[str, str], body: 
         return DwsError(f"{url} did not receive the request as a WebSocket; {remedy}")
     if status == 404 and "in the console" in said:
         return DwsError(f"{url} is the console; {_OWN_NAME}")
-    if status == 404 and f"<code>{PATH}</code> on this cluster" in body:
-        return DwsError(f"{url} is older than dws 0.6.0, or is no gateway; upgrade it, or work on a host")
     if status == 400:
         return DwsError(f"{failure}; check the URL's scheme and port, and that it names a dws gateway")
     # A site chooses its own response to an unknown path, so these causes cannot be told apart.
     return DwsError(
-        f"{failure} and opened no tunnel. If this is a site's domain, {_OWN_NAME}. "
-        f"Otherwise the gateway needs dws 0.6.0 or later, and {_FORWARD}"
+        f"{failure} and opened no tunnel. If this is a site's domain, {_OWN_NAME}. Otherwise {_FORWARD}"
     )
 
 

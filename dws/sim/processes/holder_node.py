@@ -49,7 +49,8 @@ class Visit(SimpleRequest):
     gateway's cache while the gateway holds a valid lease, and otherwise asks the balancer."""
 
     def __init__(self, holder: LeaseHolderNode, deadline: float, names: list[str]) -> None:
-        super().__init__(holder.directory, deadline, Locate(names, holder.directory.table))
+        request = Locate(names, holder.directory.table, with_records=True)
+        super().__init__(holder.directory, deadline, request)
         self._holder = holder
         self._names = names
 

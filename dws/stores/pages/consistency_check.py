@@ -15,10 +15,8 @@ The check can also run beside the web server. It then skips the replay, and writ
 """
 
 import errno
-import json
 import os
 import struct
-import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -70,7 +68,6 @@ from dws.stores.pages.segments import (
 )
 from dws.stores.preallocation import is_out_of_space
 from dws.stores.store_directory import RESERVE_NAME, SEGMENTS_NAME, STORE_NAME
-from patterns.zeromq.lifeline import tie
 
 #: How much recent data is verified: more than a disk could have had pending when the server died.
 LAST_BYTES: Final = 64 * MIB
@@ -326,15 +323,3 @@ class _Checker:
         is_late = time.monotonic() > self._until
         self._is_partial |= is_late
         return is_late
-
-
-def main(arguments: list[str]) -> int:
-    """Print the result of a check as JSON. Earlier releases run this module as their child process."""
-    path, within_s, lifeline = arguments
-    tie(int(lifeline))
-    print(json.dumps(msgspec.to_builtins(_look_in_child(Path(path), float(within_s)))))
-    return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))

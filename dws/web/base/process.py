@@ -188,7 +188,7 @@ class Process(ABC, Generic[_Settings]):
     def _is_replaced(self) -> bool:
         """Return True if node.json does not name this process or its parent, as after a successor's start."""
         data = self.settings.data
-        return bool(data and self.main_pid and not announced_endpoint(data, self.main_pid))
+        return bool(data and not announced_endpoint(data, self.main_pid))
 
     def _withdraw(self) -> None:
         if self.settings.data is not None and not self._is_replaced():
@@ -202,8 +202,7 @@ class Process(ABC, Generic[_Settings]):
 
     def _bulk_worker(self, listener: socket.socket) -> BulkWorker | None:
         rules, number = self.bulk_rules(), self.settings.workers + self.worker_number
-        # The tables of an older parent, which sends no pid, have no rows for bulk workers.
-        if not rules or isinstance(listener, ChannelListener) or not self.main_pid:
+        if not rules or isinstance(listener, ChannelListener):
             return None
         listeners = {"": listener, **self.extra_listeners}
         addresses = {label: listeners[label].getsockname()[:2] for label in ("", *rules)}

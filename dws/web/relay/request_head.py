@@ -35,10 +35,7 @@ def upstream_target(request: AppRequest, strip_prefix: bool) -> str:
     """Return the path and query as the visitor sent them, as far as the gateway has authorized that form."""
     root = request.root
     raw, mark, query = request.target.partition("?")
-    if not raw:
-        # A gateway before 0.7.0 does not consider that the URL parser of Node.js reads `\` as `/`.
-        raw, mark, query = quote(request.raw_path, _IN_PATH + "%"), "?" * bool(request.query), request.query
-    elif not root:
+    if not root:
         return request.target
     raw_root = "/".join(raw.split("/")[: root.count("/") + 1])
     if raw.startswith("/") and unquote(raw_root) == root:

@@ -26,10 +26,10 @@ class Worker(Struct, frozen=True):
     number: int
     listener: int
     shared: tuple[int, ...]
-    plain_listeners: dict[str, int] = {}
-    """All further ports by label, with or without TLS. A parent of an older version sends this name."""
-    main_pid: int = 0
-    """The ancestor of all workers. A parent that is too old to allow for bulk workers does not send it."""
+    plain_listeners: dict[str, int]
+    """All further ports by label, with or without TLS."""
+    main_pid: int
+    """The ancestor of all workers."""
     channels: dict[str, Peer] = {}
     """For a bulk worker, whose listeners are channels from its parent: the address of each port, by label."""
 

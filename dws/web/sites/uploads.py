@@ -11,7 +11,6 @@ If a client disconnects before the response, its write never undoes later writes
 """
 
 import logging
-import time
 from collections.abc import Callable
 from contextlib import closing
 from typing import Final
@@ -45,8 +44,6 @@ from dws.web.server.request_fields import HeaderFields
 
 _log = logging.getLogger("dws.http.uploads")
 
-#: After a put result has reported whether its page was new, skip the separate existence check this long.
-_SKIP_STAT_S: Final = 1.0
 _RETRY_AFTER_S: Final = "2"
 _CONDITIONS: Final = ("if-match", "if-none-match", "if-unmodified-since")
 
@@ -77,7 +74,6 @@ class UploadHandler:
         self._permission = permission or Permission()
         self._transfers = bounds or Transfers()
         self._name = name
-        self._skip_stat_until = 0.0
         self._first_uploads = FirstUploads()
 
     def ending(self) -> None:
@@ -178,10 +174,6 @@ class UploadHandler:
         self, head: _UploadRequest, body: bytes | HashedStream, condition: int, request: Exchange
     ) -> tuple[int, bool]:
         """Store a page durably. Return the number of copies, and True if the page is new."""
-        is_new = condition == ABSENT
-        if condition == ANY and time.monotonic() >= self._skip_stat_until:
-            # An older balancer does not report whether the page is new.
-            is_new = await self._visible(head.name) is None
         result = await self._client.put(
             {head.name: body},
             conditions=None if condition == ANY else {head.name: condition},
@@ -189,9 +181,7 @@ class UploadHandler:
             extras={head.name: declaration(head.content_type)},
             is_wanted=request.is_awaited,
         )
-        if condition == ANY and result.new is not None:
-            is_new, self._skip_stat_until = bool(result.new), time.monotonic() + _SKIP_STAT_S
-        return result.copies, is_new
+        return result.copies, bool(result.new) if condition == ANY else condition == ABSENT
 
 
 def _send_error(request: Exchange, status: int, text: str, more: tuple[tuple[str, str], ...] = ()) -> None:

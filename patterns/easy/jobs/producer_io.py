@@ -10,7 +10,7 @@ from typing import Final
 
 from patterns.easy.backlog import NO_WORKER
 from patterns.easy.jobs import protocol
-from patterns.easy.jobs.protocol import NO, OK, YES, JobOptions
+from patterns.easy.jobs.protocol import NO, JobOptions
 from patterns.easy.kinds import Kind
 from patterns.easy.links import Links, Promise
 from patterns.easy.loops import Loop, earliest
@@ -147,11 +147,7 @@ class ProducerIO:
                 self.query(request, reply)
 
     def _on_query_reply(self, reply: Promise, body: memoryview | None) -> None:
-        if body is None or self._queries.pop(reply, None) is None:
-            return
-        if bytes(body) == YES:
-            _fail([reply], self._too_old("this request"))
-        else:
+        if body is not None and self._queries.pop(reply, None) is not None:
             _settle([reply], bytes(body))
 
     def _offer(self, each: _Submitted) -> None:
@@ -160,15 +156,14 @@ class ProducerIO:
         if not self._links.has_room():
             self._offer_later(each)
         elif each.call or each.accepted:
-            request = each.request()
-            self._links.ask(self._endpoint, request, partial(self._offered, each, request[:1]), inf)
+            self._links.ask(self._endpoint, each.request(), partial(self._offered, each), inf)
         else:
             self._await(each)
 
     def _offer_later(self, each: _Submitted) -> None:
         self._resubmits.append((time.monotonic() + _RESUBMIT_S, each))
 
-    def _offered(self, each: _Submitted, kind: bytes, body: memoryview | None) -> None:
+    def _offered(self, each: _Submitted, body: memoryview | None) -> None:
         if body is None or not self._is_wanted(each):
             return
         if bytes(body) == NO:
@@ -176,33 +171,12 @@ class ProducerIO:
         elif bytes(body) == protocol.NOT_FAILED:
             text = "it has not failed, or the queue no longer keeps its arguments"
             self._give_up(each, LookupError(f"cannot requeue the job {each.job.hex()}: {text}"))
-        elif kind != protocol.SUBMIT and bytes(body) != OK:
-            self._offer_to_older_queue(each, kind)
         else:
             if each.accepted:
                 self._drop(each)
                 each.is_named = False
                 _settle(each.accepted, None)
             self._await(self._join(each))
-
-    def _offer_to_older_queue(self, each: _Submitted, unknown_kind: bytes) -> None:
-        """Submit a job without the options that the queue does not know, unless the job depends on them."""
-        if unknown_kind == protocol.REQUEUE:
-            self._give_up(each, self._too_old("requeue"))
-            return
-        if unknown_kind == protocol.SUBMIT_NAMED:
-            each.is_named = False
-            self._offer(each)
-            return
-        if each.options.delay_s or each.options.time_limit_s:
-            self._give_up(each, self._too_old("delay_s and time_limit_s"))
-            return
-        if unknown_kind == protocol.SUBMIT_TRIES:
-            self._warn(f"the job queue at {self._endpoint} is too old for tries=; using its own tries_max")
-            each.options = JobOptions()
-        else:
-            each.options = JobOptions(each.options.tries)
-        self._offer(each)
 
     def _await(self, each: _Submitted) -> None:
         if not each.is_result_requested:
@@ -227,9 +201,6 @@ class ProducerIO:
     def _give_up(self, each: _Submitted, error: Exception) -> None:
         self._drop(each)
         _fail(each.accepted + each.outcomes, error)
-
-    def _too_old(self, feature: str) -> RuntimeError:
-        return RuntimeError(f"the job queue at {self._endpoint} is too old for {feature}; upgrade it first")
 
     def _log_error(self, each: _Submitted, outcome: memoryview) -> None:
         try:

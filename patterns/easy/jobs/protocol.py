@@ -1,7 +1,6 @@
 """The requests that producers and workers send to a job queue, and the queue's replies.
 
-The first byte of a request is its type. A queue replies YES to a type that it does not know. Requests that
-older queues lack therefore never use YES as their reply, unless the client works without them.
+The first byte of a request is its type. A queue replies YES to a type that it does not know.
 
 In the messages of workers, a job's id is its run id; see `patterns/easy/backlog.py`.
 """
@@ -46,15 +45,14 @@ RESUBMITTING: Final = b"u"
 ASK: Final = b"a"
 """A worker's request for a job. Payload: u16 worker concurrency, task names, WANTS_TRIES. Reply: job id and
 call once available, or NO to request again. If the job has its own limit on attempts, WITH_TRIES and the u16
-limit precede the call. Older workers omit WANTS_TRIES and do not receive the limit."""
+limit precede the call."""
 TRACEBACK: Final = b"T"
-"""The traceback for the worker's next report. Payload: UTF-8 text. Reply: YES. It is not a part of the
-outcome, because older queues would pass it on to producers that cannot decode it."""
+"""The traceback for the worker's next report. Payload: UTF-8 text. Reply: YES."""
 DONE: Final = b"d"
 """A worker's report that it has run a job. Payload: job id, encoded result or error. Reply: YES."""
 BEAT: Final = b"b"
-"""A worker's heartbeat. Payload: the worker's task names and its running jobs (`pack_running`). Older
-workers omit the jobs, or both. Reply: YES, followed by the ids of the jobs that the worker must abort."""
+"""A worker's heartbeat. Payload: the worker's task names and its running jobs (`pack_running`).
+Reply: YES, followed by the ids of the jobs that the worker must abort."""
 LEAVE: Final = b"x"
 """A worker's notice that it is shutting down. Reply: YES, after NO to each of its pending job requests."""
 
@@ -64,6 +62,7 @@ NO: Final = b""
 NOT_FAILED: Final = b"-"
 #: No outcome starts with this byte.
 TRIED: Final = b"t"
+#: A queue of 0.7.0 tells a worker the limit only if the request has this.
 WANTS_TRIES: Final = "tries"
 #: No call begins with this byte.
 WITH_TRIES: Final = b"n"
@@ -92,7 +91,7 @@ class JobOptions(NamedTuple):
 
 
 def pack_submit(job: bytes, call: bytes, options: JobOptions, *, is_named: bool = False) -> bytes:
-    """Encode the request that adds a job, using the oldest request type that can carry its options."""
+    """Encode the request that adds a job, using the shortest request type that can carry its options."""
     tries, delay_s, time_limit_s, parent = options
     if is_named or delay_s or time_limit_s or parent:
         kind = SUBMIT_NAMED if is_named else SUBMIT_OPTIONS

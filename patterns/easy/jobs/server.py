@@ -36,10 +36,8 @@ _DEFERRED_MAX: Final = 1 << 20
 _PAGE_BYTES: Final = 1 << 20
 
 
-def _tasks_in(frame: memoryview) -> frozenset[str] | None:
+def _tasks_in(frame: memoryview) -> frozenset[str]:
     match unpack(frame):
-        case []:
-            return None
         case [list(names), *_] if all(isinstance(name, str) for name in names):
             return frozenset(names)
     raise RemoteError("malformed list of task names")
@@ -49,7 +47,7 @@ def _running_in(frame: memoryview) -> dict[bytes, float]:
     match unpack(frame):
         case [_, bytes(running), *_]:
             return protocol.unpack_running(running)
-    return {}
+    raise RemoteError("malformed list of running jobs")
 
 
 class _QueueIO:
@@ -67,7 +65,6 @@ class _QueueIO:
         self._job_requests: dict[bytes, deque[int]] = {}
         self._waiting: dict[bytes, dict[bytes, int]] = {}
         self._workers: set[bytes] = set()
-        self._workers_wanting_tries: set[bytes] = set()
         # Each worker's traceback for the report that follows it.
         self._tracebacks: dict[bytes, str] = {}
         # Replies are held back until the changes that they report are on disk.
@@ -142,8 +139,6 @@ class _QueueIO:
             if kind == protocol.ASK:
                 self._workers.add(peer)
                 self._job_requests.setdefault(peer, deque()).append(token)
-                if protocol.WANTS_TRIES in unpack(rest[CONCURRENCY.size :]):
-                    self._workers_wanting_tries.add(peer)
                 self._apply(self._backlog.asks(peer, max(1, room), now, tasks))
             else:
                 self._wait(peer, job, token)
@@ -237,11 +232,10 @@ class _QueueIO:
         for effect in effects:
             match effect:
                 case Give(worker, job, call):
-                    tries = self._backlog.tries(job) if worker in self._workers_wanting_tries else None
+                    tries = self._backlog.tries(job)
                     option = b"" if tries is None else protocol.WITH_TRIES + TRIES.pack(tries)
                     self._resolve(self._job_requests[worker].popleft(), job + option + call)
                 case Dismiss(worker):
-                    self._workers_wanting_tries.discard(worker)
                     for token in self._job_requests.pop(worker, ()):
                         self._resolve(token, NO)
                 case Retry(job, outcome):

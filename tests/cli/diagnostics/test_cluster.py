@@ -120,11 +120,11 @@ def test_status_shows_app_statistics_and_drain_state() -> None:
 
 def test_status_groups_the_nodes_by_version() -> None:
     status = FakeClient().status()
-    status.dws_version = "0.3.0"
-    assert "version   0.3.0: balancer\nversion   unknown or 0.1.0: web-1" in status_text(status)
-    status.servers[0].dws_version = "0.2.0"
+    status.dws_version = "0.8.0"
+    assert "version   0.8.0: balancer\nversion   unknown: web-1" in status_text(status)
+    status.servers[0].dws_version = "0.7.0"
     status.balancers = [
-        BalancerStatus("b-1", "tcp://b-1:5600", "leading", dws_version="0.3.0"),
-        BalancerStatus("b-2", "tcp://b-2:5600", "following", dws_version="0.2.0"),
+        BalancerStatus("b-1", "tcp://b-1:5600", "leading", dws_version="0.8.0"),
+        BalancerStatus("b-2", "tcp://b-2:5600", "following", dws_version="0.7.0"),
     ]
-    assert "version   0.3.0: b-1\nversion   0.2.0: b-2, web-1" in status_text(status)
+    assert "version   0.8.0: b-1\nversion   0.7.0: b-2, web-1" in status_text(status)

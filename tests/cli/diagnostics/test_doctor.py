@@ -244,7 +244,7 @@ def test_doctor_reports_expiring_and_expired_https_certificates(
 def test_unfinished_change_is_reported_and_only_an_interrupted_one_is_a_problem(
     command: str, change: BulkChange | None, is_problem: bool, said: str
 ) -> None:
-    client = FakeClient(*[status(dws_version="0.4.0")] * 2)
+    client = FakeClient(*[status()] * 2)
     client.changes, client.silent = ([change], set()) if change else ([], {"bulk"})
     result = CliRunner().invoke(program, [command], obj=Session(cast(Any, client.connect)))
     assert said in result.stdout and "\x1b" not in result.stdout

@@ -156,18 +156,6 @@ def test_changes_record_their_message_key_and_audit_entry(
     ]  # fmt: skip
 
 
-def test_a_deploy_succeeds_if_an_old_node_refuses_the_audit_entry(
-    client: dws.Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def refuse(*arguments: object, **options: object) -> None:
-        raise dws.Refused("first upgrade web-1")
-
-    monkeypatch.setattr(store, "put_audited", refuse)
-    site = dws.Site(client, "/mixed")
-    site.deploy(write_tree("site", {"a": b"1"}))
-    assert [it.state for it in site.releases()] == ["shown"]
-
-
 def test_deploy_with_a_message_is_refused_by_an_old_gateway() -> None:
     steps = store.Look | store.TakeTurn | store.Store | store.PublishRelease | store.Sweep | store.EndTurn
     seen = []

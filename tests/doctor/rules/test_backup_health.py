@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from dws.doctor.rules.backup_health import HEALTH_PAGES, backup_findings, backup_health, can_report_backups
+from dws.doctor.rules.backup_health import HEALTH_PAGES, backup_findings, backup_health
 from dws.protocol.extras import pack_extra
 from dws.protocol.limits import EXTRA_MAX_BYTES
 from dws.protocol.messages import ClusterStatus, PageStat, Record
@@ -26,7 +26,7 @@ from dws.tenancy.records.backup_schedule import (
 )
 
 CLUSTER = b"c" * 16
-STATUS = ClusterStatus(CLUSTER, 1, 1, "", 2, 0, 0, [0] * 4, 0, 0, 1.0, 0, [], {}, dws_version="0.5.0")
+STATUS = ClusterStatus(CLUSTER, 1, 1, "", 2, 0, 0, [0] * 4, 0, 0, 1.0, 0, [], {})
 VERSION = 7
 EMPTY_PAGE = Record("/a", VERSION, bytes(16), 0, bytes(32), b"", "", 0.0, 1)
 
@@ -142,20 +142,6 @@ def test_bucket_report_outlasts_a_failed_run_but_not_a_change_of_the_target():
     assert latest.after(bad(2)).bucket_of("s3://vault/dws") == bucket
     assert latest.bucket_of("s3://other") is None
     assert latest.after(replace(bad(2), target="s3://other")).bucket is None
-
-
-@pytest.mark.parametrize(
-    ("version", "log", "expected"),
-    [
-        ("", "", False),
-        ("0.4.1", "", False),
-        ("0.5.0", "", True),
-        ("0.10.0", "", True),
-        ("1.0", "down", False),
-    ],
-)
-def test_backups_are_not_reported_by_an_old_balancer_or_without_etcd(version, log, expected):
-    assert can_report_backups(replace(STATUS, dws_version=version, log=log)) is expected
 
 
 def test_backup_that_is_not_one_moment_is_reported_but_has_not_failed():

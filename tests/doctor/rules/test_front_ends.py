@@ -6,7 +6,7 @@ from tests.doctor.rules.test_cluster import found, status
 
 
 def gateway(state: str, url: str = "http://a", trouble: str = "") -> FrontEndStatus:
-    return FrontEndStatus("gateway", "gateway", "host-1", url, {}, "0.5.0", state, 9.0, trouble)
+    return FrontEndStatus("gateway", "gateway", "host-1", url, {}, "0.8.0", state, 9.0, trouble)
 
 
 def test_dead_front_end_is_a_problem_and_a_stopped_one_a_notice() -> None:

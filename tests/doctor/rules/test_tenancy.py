@@ -29,7 +29,7 @@ def config_of(*buckets: Bucket, private: tuple[str, ...] = ()) -> ClusterConfig:
 def test_doctor_reports_a_bucket_that_is_public_only_by_default(
     config: ClusterConfig, is_reported: bool
 ) -> None:
-    assert len(list(rules.public_bucket_findings(config, ["shop"], is_old=False))) == is_reported
+    assert len(list(rules.public_bucket_findings(config, ["shop"]))) == is_reported
 
 
 @pytest.mark.parametrize(

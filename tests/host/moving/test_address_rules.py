@@ -4,11 +4,10 @@ import pytest
 from msgspec.structs import replace
 
 from dws.auth.keys import ClusterKeys
-from dws.errors import BadRequest, ConfigError, Refused, Unreachable
+from dws.errors import ConfigError, Refused, Unreachable
 from dws.host.agent.options import HostOptions
 from dws.host.agent.own_address import settle_address
 from dws.host.directory import HostDirectory
-from dws.host.link.messages import Failure
 from dws.host.moving.address_book import AddressBook
 from dws.host.moving.renumbering import renumber
 from dws.host.moving.rules import locations_in
@@ -65,7 +64,6 @@ def test_host_starts_at_its_current_address(directory, replies, saved, address, 
         (NEW, running(PAIR, "a"), "copy of the host a"),
         ("", running(PAIR, "a", "b"), "copy of the host a"),
         (A.address, running(MOVED, "a", "b"), f"running at {NEW}"),
-        (NEW, {B.agent: Failure(BadRequest.code, "")}, "older dws is running on b"),
         (B.address, {}, "belong to b"),
         ("127.0.0.1", {}, "an address that it can reach"),
     ],

@@ -181,10 +181,7 @@ def test_unavailable_snapshot_raises_an_error_with_the_reason(publisher: Publish
         subscriber.snapshot(0.01)
 
 
-@pytest.mark.parametrize("is_older_publisher", [False, True])
-def test_subscriber_gets_only_its_prefixes(publisher: Publisher, monkeypatch, is_older_publisher) -> None:
-    if is_older_publisher:
-        monkeypatch.setattr("patterns.easy.listener.OFFER", b"unknown")
+def test_subscriber_gets_only_its_prefixes(publisher: Publisher, monkeypatch) -> None:
     sent, wants = set(), Subscribing._wants
     monkeypatch.setattr(Subscribing, "_wants", lambda self, topic: sent.add(topic) or wants(self, topic))
     for topic in ("orders.eu", "prices", "über"):
@@ -194,7 +191,7 @@ def test_subscriber_gets_only_its_prefixes(publisher: Publisher, monkeypatch, is
         for topic, value in (("prices", 2), ("orders.us", 2), ("orders", 2), ("über", None)):
             publisher.publish(topic, value)
         assert [subscriber.get(60), subscriber.get(60)] == [("orders.us", 2, 5), ("über", None, 7)]
-    assert ("prices" in sent) == is_older_publisher
+    assert "prices" not in sent
 
 
 def test_subscriber_reports_how_many_updates_it_skipped(tmp_path: Path, caplog) -> None:

@@ -123,7 +123,7 @@ def test_gateway_follows_a_killed_server_to_its_new_socket(tmp_path, keys, has_k
         pytest.param(lambda offer: replace(offer, path=offer.path + b"0"), id="no such socket"),
         pytest.param(lambda offer: replace(offer, path=offer.path + b"0" * 200), id="invalid name"),
         pytest.param(lambda offer: replace(offer, path=offer.path + b"0/0"), id="no such directory"),
-        pytest.param(lambda offer: Pong("a", 0, 0), id="older server"),
+        pytest.param(lambda offer: Pong("a", 0, 0), id="no offer"),
     ],
 )
 def test_unusable_offer_leaves_the_gateway_on_tcp(keys, endpoint, alter):

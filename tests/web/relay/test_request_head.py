@@ -43,12 +43,6 @@ def test_target_keeps_its_encoding_and_stays_below_the_prefix(target, whole, str
     assert upstream_target(request(target, "/api"), strip_prefix=True) == stripped
 
 
-@pytest.mark.parametrize(("raw_path", "sent"), [("/api/..\\x", "/api/..%5Cx?q"), ("", "/api/x?q")])
-def test_path_from_an_older_gateway_cannot_leave_the_prefix(raw_path, sent):
-    old = AppRequest(0, "GET", "http", "", "", "/api", "/x", "q", [], raw_path=raw_path)
-    assert upstream_target(old, strip_prefix=False) == sent
-
-
 def test_visitor_cannot_forge_the_forwarding_headers():
     forged = ["forwarded", "x-forwarded-for", "x_forwarded_for", "x-forwarded-prefix", "x-real-ip", "expect"]
     headers = [*((name, "forged") for name in forged), ("a", "1"), ("a", "\xc3\xa9"), ("forwarded", "own")]

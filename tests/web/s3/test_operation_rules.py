@@ -106,7 +106,8 @@ def test_the_metadata_cache_is_bounded_in_bytes() -> None:
     extra = msgpack.encode({f"x-amz-meta-{number}": "ab" for number in range(150)})
 
     async def locate(name: str) -> Lookup:
-        return Lookup((name,), {name: LocatedPage(name, 1, 1, bytes(32), b"", [1])}, None)
+        record = Record(name, 1, bytes(16), 1, bytes(32), b"", "", 0.0, 1)
+        return Lookup((name,), {name: LocatedPage(name, 1, 1, bytes(32), b"", [1], record)}, None)
 
     async def record_of(page: LocatedPage) -> Record:
         return replace(record(page.name, 1), packed_extra=extra)

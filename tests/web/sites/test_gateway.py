@@ -24,6 +24,7 @@ from dws.protocol.messages import (
     Located,
     Ping,
     Pong,
+    Record,
     ServerRef,
     ServerStatus,
     Status,
@@ -111,9 +112,11 @@ class FakeBalancer:
         found = [self._page(name) for name in asked.names]
         refs = [ServerRef(n, f"web-{n}", f"tcp://web-{n}.test:1", 1, url) for n, url in self.http.items()]
         later = [self.later] if self.later else []
+        names = (name for name in asked.names if name in self.pages)
+        records = [Record(name, VERSION, bytes(16), 5, DIGEST, b"", "text/html", 0.0, 1) for name in names]
         if asked.table == self.table:
-            return Located(3, self.table, None, found, later)
-        return Located(3, self.table, refs, found, later, self.private)
+            return Located(3, self.table, None, found, later, records=records)
+        return Located(3, self.table, refs, found, later, self.private, records=records)
 
     def _page(self, name: str) -> Any:
         holders = self.pages.get(name)

@@ -77,7 +77,7 @@ class Bodies:
         if local is not None and not (compression or page.was_read) and page.size <= PAGE_MAX:
             # The operating system caches the local disk, so a page gets a copy here only on its second read.
             page.was_read = True
-            if (body := await local.body(await self._lookups.record(page))) is not None:
+            if (body := await local.body(page.record)) is not None:
                 return body, False
             local = None
         if not (compression or self.segments is None or (page.digest, "") in self._bodies):
@@ -93,7 +93,7 @@ class Bodies:
                 plain, is_fetched = await self.load(page, "")
                 body = await in_thread(folder_of(page.name), compress, plain, compression)
                 return body, len(body)
-            stored = await local.body(await self._lookups.record(page)) if local else None
+            stored = await local.body(page.record) if local else None
             if stored is None:
                 is_fetched = True
                 stored = await self._fetcher.whole(await self._lookups.replicas(page, _REPLICAS_AGE_S))
@@ -117,7 +117,7 @@ class Bodies:
     async def open(self, page: LocatedPage, start: int, end: int) -> Download:
         """Return a download of a byte range of a page, from the local disk or else from its best replicas."""
         if self.local is not None and page.size > PAGE_MAX:
-            if own := self.local.copy_of(await self._lookups.record(page)):
+            if own := self.local.copy_of(page.record):
                 return self.download(page, start, end, own)
         page.check_available()
         return self.download(await self._lookups.replicas(page), start, end)
@@ -151,7 +151,7 @@ class Bodies:
     async def _start_of(self, page: LocatedPage, size_bytes: int) -> bytes:
         if page.size <= PAGE_MAX or (page.digest, "") in self._bodies:
             return (await self.load(page, ""))[0][:size_bytes]
-        if self.local is not None and (start := await self.local.head(await self._lookups.record(page))):
+        if self.local is not None and (start := await self.local.head(page.record)):
             return start[:size_bytes]
         with await self.open(page, 0, min(page.size, size_bytes)) as download:
             return b"".join([piece async for piece in download.pieces(size_bytes)])

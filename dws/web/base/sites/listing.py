@@ -20,8 +20,7 @@ from dws.web.server.headers import url_path
 
 #: The maximum number of entries in a listing. A longer listing is truncated and says so.
 _ENTRIES_MAX: Final = 10_000
-#: The maximum number of List requests per listing. An older balancer returns a subfolder's pages instead of
-#: the subfolder, so each large subfolder costs one more request.
+#: The maximum number of List requests per listing.
 _REQUESTS_MAX: Final = 200
 
 
@@ -40,13 +39,7 @@ async def list_folder(ask: Ask, prefix: str) -> Folder:
     for _ in range(_REQUESTS_MAX):
         listing = await pager.next()
         found.folders += (name[len(prefix) : -1] for name in listing.folders)
-        for record in listing.records:
-            first, slash, _ = record.name[len(prefix) :].partition("/")
-            if not slash:
-                found.files.append(record)
-            elif not found.folders or found.folders[-1] != first:
-                found.folders.append(first)
-                pager.skip_folder(f"{prefix}{first}/")
+        found.files += listing.records
         if not listing.more:
             return found
         if len(found.files) + len(found.folders) > _ENTRIES_MAX:

@@ -32,7 +32,6 @@ class Services(Struct, frozen=True, kw_only=True):
 
     Attributes:
         client: A client with a node's rights. A handler must check the caller's rights before it uses this.
-        logs: The reader of the request log. It is optional only because release 0.6.0 had none.
         gateway_url: The URL at which visitors reach the HTTP gateway, or "" if it is unknown.
         spool: The directory for the files of deploys, or None for the system's temporary directory.
     """
@@ -47,7 +46,7 @@ class Services(Struct, frozen=True, kw_only=True):
     sites: SiteRunner
     monitoring: MonitoringRoutes
     doctor: Doctor
-    logs: LogReading | None = None
+    logs: LogReading
     key_file: Path | None = None
     gateway_url: str
     spool: Path | None

@@ -4,7 +4,7 @@ import time
 
 from dws.access.principal import Action
 from dws.doctor.contents import Contents, contents_of, read_sites
-from dws.doctor.rules.backup_health import HEALTH_PAGES, backup_health, can_report_backups
+from dws.doctor.rules.backup_health import HEALTH_PAGES, backup_health
 from dws.doctor.rules.findings import Diagnosis
 from dws.sdk.transport.hosts_behind import hosts_behind_warnings
 from dws.web.console.api.call import Call, Document
@@ -15,7 +15,7 @@ async def backup(call: Call) -> Document:
     call.caller.check(Action.ADMINISTER)
     call.query(Parameters)
     status = await call.client.status()
-    if not can_report_backups(status):
+    if status.log:  # a balancer that has lost etcd cannot read pages
         return {"backup": None}
     return {"backup": backup_health(status, await call.client.stat(HEALTH_PAGES), time.time())}
 

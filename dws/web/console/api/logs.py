@@ -23,7 +23,6 @@ async def list_entries(call: Call) -> Document:
     query = query_of(site=wanted.site, bucket=wanted.bucket, key=wanted.key, has_routine=wanted.all)
     if wanted.all:
         query = replace(query, limit=LIMIT_MAX)  # The reads of this route are left out below.
-    assert call.services.logs is not None
     page = await call.services.logs.read(call.caller.principal, LogRequest(query))
     entries = (it for it in page.entries if not _is_read_of(call.request.path, it))
     return {

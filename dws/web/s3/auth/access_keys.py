@@ -25,8 +25,7 @@ _SECRET_CHARS: Final = 40
 _KEY_PREFIX: Final = "DWS"
 #: The first bytes of the secret's id, and the expiry time. Lines of writable and readable buckets follow.
 _HEADER: Final = struct.Struct(">4sI")
-#: Precedes the time of issue, in hexadecimal milliseconds. Older gateways read it as one more readable
-#: bucket, whose name no page can have.
+#: Precedes the time of issue, in hexadecimal milliseconds. No bucket can have this name.
 _ISSUED: Final = "/\0"
 
 

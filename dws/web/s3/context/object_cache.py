@@ -59,7 +59,7 @@ class ObjectCache:
         lookup = await self._link.lookups.locate(name)
         if (page := lookup.pages.get(name)) is None:
             return None
-        record = await self._link.lookups.record(page)
+        record = page.record
         # Expiry counts from the upload time in the revision. The record may have the file's own date.
         needs_revision = is_versioned or (rules and expiry_of(rules, Candidate.of(record), time.time()))
         revision, former_id = await self._revision(page) if needs_revision else (None, "")

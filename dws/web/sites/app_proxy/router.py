@@ -278,10 +278,9 @@ class AppRouter:
         self._update(answer)
 
     def _update(self, answer: object) -> None:
-        # BadRequest comes from an older balancer without app support. Other errors change nothing.
-        self.are_known |= isinstance(answer, AppsAre | BadRequest)
         if not isinstance(answer, AppsAre):
-            return
+            return  # errors change nothing
+        self.are_known = True
         if answer.apps is not None:
             self._set_processes(answer.apps, answer.settled)
             # Keep requesting the full list until the balancer has heard from all app processes.

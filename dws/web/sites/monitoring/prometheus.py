@@ -358,7 +358,6 @@ def _server_metrics(servers: Sequence[ServerStatus], stats: Sequence[NodeStatsAr
     text = "The server's response time for page requests."
     times = HistogramMetricFamily("dws_server_response_seconds", text, labels=["server"])
     for label, each in zip(_unique(each.name for each in stats), stats, strict=True):
-        # An older server reports no sum. Omitting the sum is better than exporting a wrong one.
         _add_times(times, [label], each.response, each.counters.get("response s"))
     yield times
 

@@ -17,7 +17,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct
 
-from dws.doctor.rules.backup_health import HEALTH_PAGES, BackupHealth, backup_health, can_report_backups
+from dws.doctor.rules.backup_health import HEALTH_PAGES, BackupHealth, backup_health
 from dws.errors import DwsError, Unreachable
 from dws.protocol.limits import KIB, MIB
 from dws.protocol.messages import (
@@ -192,7 +192,7 @@ class MonitoringRoutes:
 
     async def _query_backups(self, status: ClusterStatus) -> BackupHealth | None:
         """Return the health of the backups. The status is still shown if their records cannot be read."""
-        if not can_report_backups(status):
+        if status.log:  # a balancer that has lost etcd cannot read pages
             return None
         try:
             reply = await self._ask_balancer(Stat(list(HEALTH_PAGES)))

@@ -177,7 +177,7 @@ def route_bytes(key: RouteKey, route: Route) -> int:
         size_bytes += _PAGE_BYTES * len(lookup.pages) + sum(map(getsizeof, lookup.names))
     if type(route.target) is Reply:
         size_bytes += len(route.target.body) + _headers_bytes(route.target.headers)
-    elif type(route.target) is PageTarget and route.target.page.record is not None:
+    elif type(route.target) is PageTarget:
         size_bytes += len(route.target.page.record.packed_extra)
     elif type(route.target) is AppRoute:
         size_bytes += getsizeof(route.target.path) + len(route.target.query)

@@ -58,7 +58,7 @@ class VariantSelector:
 
         A precompressed file comes first, then compression by dws, then the page as it is stored.
         """
-        source, record = target.page, await self._link.lookups.record(target.page)
+        source, record = target.page, target.page.record
         if target.name != record.name:
             # One blob of a release may be files of several types.
             record = replace(record, content_type=content_type(target.name))
@@ -78,7 +78,7 @@ class VariantSelector:
             files = await self._precompressed(key, route, target, record, may_compress)
             if encoding := next((each for each in encodings if each in files), ""):
                 source, encoded = files[encoding], representation_of(record, encoding)
-                representation = as_precompressed(encoded, await self._link.lookups.record(source))
+                representation = as_precompressed(encoded, source.record)
             elif may_compress:
                 compression = encodings[0]
                 representation = representation_of(record, compression)
@@ -117,7 +117,7 @@ class VariantSelector:
             page = pages.get(name)
             if page is None or not page.holders or (may_compress and page.size > max(record.size, PAGE_MAX)):
                 continue
-            its = await self._link.lookups.record(page)
+            its = page.record
             is_newer = its.modified == record.modified or credible(its.modified, time()) > record.modified
             is_current = blobs is not None or its.version >= record.version or is_newer
             readers = {

@@ -12,7 +12,6 @@ import pytest
 
 from patterns.easy import AsyncProducer, AsyncWorker, HandlerError, JobAborted, JobQueue, Producer, Worker
 from patterns.easy.aborts import Abortable
-from patterns.easy.jobs import protocol, server
 from patterns.easy.journal import JobsFile
 from tests.patterns.endpoints import ANY_PORT, worker_of
 from tests.support.waiting import until
@@ -228,30 +227,6 @@ def test_tasks_can_submit_jobs_to_a_full_queue() -> None:
             producer.submit(crawl, "").result()
             until(lambda: producer.queue_length() == 0, "all pages are visited", WITHIN_S)
     assert len(visited) == len(set(visited)) == 1 + 3 + 9 + 27 + 81
-
-
-def test_older_queue_runs_basic_jobs_and_newer_features_raise(monkeypatch: pytest.MonkeyPatch) -> None:
-    answer = server._QueueIO._answer
-    known = (protocol.SUBMIT, protocol.SUBMIT_TRIES, protocol.DONE, protocol.BEAT)
-
-    def older_answer(self, peer, kind, *rest):
-        return answer(self, peer, kind, *rest) if kind in known else protocol.YES
-
-    monkeypatch.setattr(server._QueueIO, "_answer", older_answer)
-    with JobQueue(ANY_PORT) as queue, Producer(queue.endpoint) as producer:
-
-        def parent() -> int:
-            return producer.submit(abs, -1, tries=2).result()
-
-        with worker_of(queue, parent, abs, threads=2) as worker:
-            job = producer.submit(parent)
-            assert job.result() == producer.submit_as("named", abs, -1).result() == 1
-            worker.stop()
-        delayed = producer.with_options(delay_s=1)
-        queries = job.cancel, producer.queue_length, producer.failed_jobs
-        for call in (*queries, lambda: delayed.submit(abs, 1), lambda: producer.requeue(job.id)):
-            with pytest.raises(RuntimeError, match="is too old for"):
-                call()
 
 
 def test_a_stopped_worker_finishes_its_job_and_takes_no_other(queue: JobQueue, producer: Producer) -> None:

@@ -2,6 +2,7 @@
 
 import asyncio
 import re
+from functools import partial
 from typing import Any
 
 import pytest
@@ -19,16 +20,21 @@ def record(name: str) -> Record:
 
 
 class Balancer:
-    """Of an earlier release: it heeds no delimiter."""
+    """A balancer that lists files, and so needs no delimiter."""
 
     def __init__(self, *names: str) -> None:
         self.names = sorted(names)
-        self.asked: list[List] = []
 
     async def ask(self, message: Any) -> Any:
-        self.asked.append(message)
         found = [name for name in self.names if name.startswith(message.prefix) and name > message.after]
         return Listing([record(name) for name in found[: message.limit]], len(found) > message.limit)
+
+
+async def ask_desk(desk: Desk, message: List) -> Any:
+    token = desk.ask(message)
+    while token not in desk.answers:
+        desk.happen(Tick())
+    return desk.answers[token]
 
 
 def listed(balancer: Balancer, prefix: str) -> Folder:
@@ -47,17 +53,12 @@ def listed(balancer: Balancer, prefix: str) -> Folder:
 def test_folder_listing_contains_only_direct_children(
     prefix: str, folders: list[str], files: list[str]
 ) -> None:
-    folder = listed(Balancer("/a/1", "/a/2", "/a/deep/x", "/a-b/y", "/z.txt"), prefix)
+    desk = Desk()
+    for name in ("/a/1", "/a/2", "/a/deep/x", "/a-b/y", "/z.txt"):
+        desk.balancer.catalog.apply(decision(0, [record(name)]), [], desk.now)
+    folder = asyncio.run(list_folder(partial(ask_desk, desk), prefix))
     assert (folder.folders, [file.name for file in folder.files]) == (folders, files)
     assert not folder.is_truncated
-
-
-def test_listing_skips_a_large_subfolder_with_one_extra_request() -> None:
-    below = [f"/a/{number:05}" for number in range(20_000)]
-    balancer = Balancer(*below, "/b", "/a0")
-    folder = listed(balancer, "/")
-    assert (folder.folders, [file.name for file in folder.files]) == (["a"], ["/a0", "/b"])
-    assert len(balancer.asked) == 2
 
 
 def test_listing_of_1100_folders_takes_two_balancer_requests() -> None:
@@ -67,10 +68,8 @@ def test_listing_of_1100_folders_takes_two_balancer_requests() -> None:
         desk.balancer.catalog.apply(decision(0, [record(name)]), [], desk.now)
 
     async def ask(message: List) -> Any:
-        asked.append(desk.ask(message))
-        while asked[-1] not in desk.answers:
-            desk.happen(Tick())
-        return desk.answers[asked[-1]]
+        asked.append(message)
+        return await ask_desk(desk, message)
 
     found = asyncio.run(list_folder(ask, "/"))
     assert (found.folders, [file.name for file in found.files], len(asked)) == (folders, ["/0500", "/z"], 2)

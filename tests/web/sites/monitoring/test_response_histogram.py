@@ -33,9 +33,3 @@ def test_histogram_covers_the_web_server_and_its_http_endpoint() -> None:
     assert (told["0.001"], told["0.0025"], told["0.5"], told["10.0"]) == (0, 3, 4, 4)
     assert (told["+Inf"], told["_count"]) == (5, 5)
     assert told["_sum"] == pytest.approx(3 * 0.002 + 20.5)
-
-
-def test_histogram_of_an_older_server_has_buckets_but_no_sum() -> None:
-    told = samples(NodeStatsAre("web-1", 30.0, 1.0, {}, [], [], LoadStats(30.0, 0.0).response))
-    assert "+Inf" in told
-    assert "_sum" not in told

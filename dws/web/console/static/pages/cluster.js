@@ -47,7 +47,7 @@ const overview = ({files, size_bytes, free_bytes, sites, space}) => details([
 const BACKUP_TONES = {ok: "good", failed: "bad", overdue: "bad"};
 
 function lastBackup({backup}) {
-  if (!backup) return emptyState("The balancer cannot report on backups. It is older than dws 0.5.0, or it cannot reach etcd.");
+  if (!backup) return emptyState("The balancer cannot report on backups, because it cannot reach etcd.");
   const good = backup.last_good;
   return [
     el("div", {class: "finding"}, pill(backup.state, BACKUP_TONES[backup.state] ?? "warn"), text(backup.text)),

@@ -78,8 +78,7 @@ export const showFeed = (feed, points) => {
   fill("apps", feed.apps, "", 8, buildApp, showApp);
   $("balancers-card").hidden = !cluster.balancers.length;
   fill("balancers", cluster.balancers, "", 4, buildBalancer, (parts, balancer) => showBalancer(parts, balancer, cluster.log));
-  // During an upgrade, the feed may come from an older gateway at the same address.
-  const frontEnds = feed.front_ends || [];
+  const frontEnds = feed.front_ends;
   $("front-ends-card").hidden = !frontEnds.length;
   write($("front-ends-note"), feed.front_ends_total > frontEnds.length ? `${frontEnds.length} of ${feed.front_ends_total} shown: unhealthy first` : "");
   fill("front-ends", frontEnds, "", 5, buildFrontEnd, showFrontEnd);
