@@ -10,7 +10,6 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.primitives.versions import is_at_least
 from dws.protocol.messages import Record
 from dws.protocol.names import BACKUP_PREFIX
 from dws.tenancy.records.kind import RecordKind, Write, declare
@@ -133,11 +132,6 @@ def results_in(record: Record | None, cluster: bytes) -> LatestResults:
     """
     found = _RESULTS_KIND.read(record)
     return found if found and found.cluster == cluster.hex() else LatestResults(cluster.hex())
-
-
-def records_backups(dws_version: str) -> bool:
-    """Return True if a balancer of this version keeps the records of backups."""
-    return is_at_least(dws_version, (0, 5))
 
 
 def _one_line(text: str, max_bytes: int) -> str:

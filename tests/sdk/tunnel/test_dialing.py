@@ -44,7 +44,7 @@ def gateway(stream, headers):
         stream.sendall(b"HTTP/1.0 200 OK\r\n\r\n" + msgspec.msgpack.encode(StepResult()))
 
 
-OLD_GATEWAY = response(404, body="<p>There is no page <code>/_dws/tunnel</code> on this cluster.</p>")
+NOT_FOUND = response(404, body="<p>There is no page <code>/_dws/tunnel</code> on this cluster.</p>")
 
 
 @pytest.fixture(autouse=True)
@@ -100,7 +100,7 @@ def send_deploy_step(url):
     [
         (response(401, TEXT, f"\x1b[2J{TOKEN}\n" * 900), NotAllowed, "dws access-key create"),
         (response(403), NotAllowed, "must forward /_dws/tunnel"),
-        (OLD_GATEWAY, DwsError, "older than dws 0.6.0"),
+        (NOT_FOUND, DwsError, "opened no tunnel"),
         (response(200), DwsError, "a site's domain"),
         (response(101), DwsError, "opened no tunnel"),
         (response(308, "location: https://dws.test/_dws/tunnel"), DwsError, "to https://dws.test,"),
@@ -136,7 +136,7 @@ def test_only_a_denial_is_permanent_after_a_success():
     with Server(gateway) as server:
         opener = Opener(f"http://{NAME}:{server.port}", TOKEN)
         address_of(opener)
-        for server.answer, kind in (OLD_GATEWAY, GatewayUnreachable), (response(401), NotAllowed):
+        for server.answer, kind in (NOT_FOUND, GatewayUnreachable), (response(401), NotAllowed):
             with pytest.raises(kind):
                 opener.open()
 
@@ -146,7 +146,7 @@ def test_frame_that_arrives_with_the_handshake_is_kept(secure):
         assert opened.identity == (b"k", "ann") and len(opened.protocol.events_received()) == 1
 
 
-@pytest.mark.parametrize("fault", ["refuses", "drops", hang, response(502), response(503), OLD_GATEWAY])
+@pytest.mark.parametrize("fault", ["refuses", "drops", hang, response(502), response(503), NOT_FOUND])
 def test_faulty_address_is_skipped(fault):
     with ExitStack() as stack:
         good = stack.enter_context(Server(gateway, (ADDRESSES[2], 0)))
@@ -158,7 +158,7 @@ def test_faulty_address_is_skipped(fault):
             stack.enter_context(Server(fault, first))
         opener, began = Opener(url, TOKEN), time.monotonic()
         assert [address_of(opener), address_of(opener)] == [ADDRESSES[2]] * 2
-        if fault is not OLD_GATEWAY:
+        if fault is not NOT_FOUND:
             send_deploy_step(url)
         assert time.monotonic() - began < 6
 
@@ -173,8 +173,8 @@ def test_reconnects_take_turns_among_all_addresses(monkeypatch):
         assert [address_of(opener) for _ in range(6)] == ADDRESSES * 2
 
 
-def test_busy_gateway_is_retried_although_another_is_old():
-    with Server(OLD_GATEWAY) as old, Server(response(503), (ADDRESSES[1], old.port)):
+def test_busy_gateway_is_retried_although_another_address_has_no_tunnel():
+    with Server(NOT_FOUND) as old, Server(response(503), (ADDRESSES[1], old.port)):
         assert failure_of(f"http://{NAME}:{old.port}")[0] is GatewayUnreachable
 
 

@@ -15,6 +15,8 @@ import zmq
 
 from dws.protocol import messages
 from dws.protocol.messages import (
+    Apps,
+    AppsAre,
     Because,
     Choice,
     ClusterStatus,
@@ -94,6 +96,8 @@ class FakeBalancer:
         match asked:
             case Locate():
                 return self._locate(asked)
+            case Apps():
+                return AppsAre(table=1, apps=[])
             case Ping():
                 return Pong("balancer", 0, 3)
             case Status():

@@ -133,14 +133,14 @@ class Pipeline:
         listings: If True, a folder without an index page gets a directory listing.
         url: The public URL of this process.
         hostname: The name for uploads and deploys, which no domain can take.
-        relays: The relays of the domains' proxies. Without them, those proxies answer 503.
+        relays: The relays of the domains' proxies.
     """
 
     def __init__(
         self, link: ClusterLink, apps: AppRouter, permission: Permission, proxies: TrustedProxies,
         metrics: MetricsRecorder, *, redirector: Redirector | None = None,
         sites: Mapping[str, str] | None = None, listings: bool = False, url: str = "", hostname: str = "",
-        relays: ProxyTable | None = None,
+        relays: ProxyTable,
     ) -> None:  # fmt: skip
         self.visits = VisitLog(metrics.observe, metrics.visited)
         self.resolver = Resolver(link, apps, listings=listings, url=url)
@@ -338,8 +338,6 @@ class Pipeline:
             request.bucket = known_bucket(self._watch.config, key.root + key.path)
         if type(app.app) is not MountedProxy:
             await self._apps.serve(request, app, hides_token=hides)
-        elif self._relays is None:
-            raise TryAgain("this process relays no proxies")
         else:
             # Remove dws's password too: it may protect other sites, and the upstream would reject it.
             await self._relays.serve(request, app, app.app.record.name, hides_token=hides or has_password)

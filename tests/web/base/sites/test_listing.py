@@ -89,7 +89,10 @@ def test_listing_escapes_names_and_percent_encodes_links() -> None:
 
 def test_internal_pages_are_excluded_from_listings_and_version_urls() -> None:
     parts = [f"/_dws/s3/parts/{number}" for number in range(1_500)]
-    assert listed(Balancer(*parts, "/a/b"), "/").folders == ["a"]
+    desk = Desk()
+    for name in (*parts, "/a/b"):
+        desk.balancer.catalog.apply(decision(0, [record(name)]), [], desk.now)
+    assert asyncio.run(list_folder(partial(ask_desk, desk), "/")).folders == ["a"]
     assert parse_version_path("/_dws/version/c/1.1/a/b") and not parse_version_path(
         f"/_dws/version/c/1.1{parts[0]}"
     )
