@@ -106,6 +106,9 @@ class FakeClient:
     def domains(self) -> tuple[()]:
         return ()
 
+    def bulk_changes(self) -> tuple[()]:
+        return ()
+
     def history_policy(self, name: str) -> HistoryPolicy:
         return NO_HISTORY
 

@@ -18,12 +18,20 @@ from dws import BulkChange, errors
 from dws.cli.program import program
 from dws.cli.session import Session
 from dws.doctor import diagnosis, probes
+from dws.doctor.backup_survey import BackupSurvey
 from dws.doctor.rules import cluster as rules
 from dws.protocol.messages import ClusterStatus, Listing, NodeStatsAre
 from dws.tenancy.config import ClusterConfig
 from tests.doctor.rules.test_cluster import server, status
 from tests.support.app_processes import app
 from tests.web.sites.certificates import made
+
+
+@pytest.fixture(autouse=True)
+def without_backups_and_alerts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Leave out the two surveys whose records the fake client does not have."""
+    monkeypatch.setattr("dws.doctor.diagnosis.survey_backups", lambda *_: BackupSurvey())
+    monkeypatch.setattr("dws.doctor.diagnosis.survey_alerts", lambda *_: [])
 
 
 class FakeClient:
@@ -54,11 +62,11 @@ class FakeClient:
             raise told
         return told
 
-    def stat(self, names: list[str]) -> list[SimpleNamespace]:
+    def stat(self, names: list[str]) -> list[SimpleNamespace | None]:
         if "balancer" in self.silent:
             raise errors.TimedOut("not in time")
-        records = [SimpleNamespace(name=name, size=9) for name in names if name in self.pages]
-        return [SimpleNamespace(record=record) for record in records]
+        pages = {it: SimpleNamespace(record=SimpleNamespace(name=it, size=9)) for it in self.pages}
+        return [pages.get(name) for name in names]
 
     def config(self) -> ClusterConfig:
         return ClusterConfig()

@@ -115,21 +115,15 @@ def test_client_skips_an_endpoint_with_the_wrong_kind_of_server(caplog: pytest.L
 
 
 @pytest.mark.parametrize(
-    ("answer", "right", "found"),
+    ("answer", "found"),
     [
-        (b"\0\0\2\0\0\0\0", {Kind.SERVICE, Kind.FILES}, "a Service or a FileServer"),
-        (b"y", {Kind.QUEUE}, "a JobQueue"),
-        (b"\1", {Kind.PUBLISHER, Kind.PRESENCE}, "a Publisher or a PresenceServer"),
-        (b"", {Kind.LOCKS}, "a LockServer"),
-        (b"\x93\xa5error\xabbad-request\xa0", set(), "a node of a dws cluster"),
-        (b"\x1b[2J", set(), r"a ZeroMQ server that replies b'\x1b[2J'"),
+        (b"\x93\xa5error\xabbad-request\xa0", "a node of a dws cluster"),
+        (b"\x1b[2J", r"a ZeroMQ server that replies b'\x1b[2J'"),
     ],
 )
-def test_server_without_the_kind_query_is_identified_by_its_reply(
-    answer: bytes, right: set[Kind], found: str
-) -> None:
+def test_server_without_the_kind_query_is_identified_by_its_reply(answer: bytes, found: str) -> None:
     for wanted in Kind:
-        assert judge_answer(answer, wanted) == (None if wanted in right else found)
+        assert judge_answer(answer, wanted) == found
 
 
 @pytest.mark.parametrize(

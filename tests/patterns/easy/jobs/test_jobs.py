@@ -9,7 +9,6 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-import zmq
 
 from patterns.easy import (
     AsyncProducer,
@@ -23,9 +22,7 @@ from patterns.easy import (
 )
 from patterns.easy.jobs import server
 from patterns.easy.journal import JobsFile
-from patterns.easy.values import pack, pack_call, pack_failure, pack_value
-from patterns.request_reply import HEADER_BYTES, Requester
-from patterns.zeromq.sockets import make_socket
+from patterns.easy.values import pack_call, pack_failure, pack_value
 from tests.patterns.endpoints import ANY_PORT, worker_of
 from tests.support.waiting import until
 
@@ -346,19 +343,6 @@ def test_an_async_task_receives_tries_too(queue: JobQueue) -> None:
             return [await job.result() for job in jobs]
 
     assert asyncio.run(main()) == [5, 6]
-
-
-def test_a_worker_that_does_not_ask_for_tries_gets_the_plain_call(
-    context: "zmq.Context[zmq.Socket[bytes]]", queue: JobQueue, producer: Producer
-) -> None:
-    """Workers of earlier releases would take the extra bytes for a part of the call."""
-    job = producer.submit("ping", tries=5)
-    _, request = Requester[None](1).request(b"a\x00\x01" + pack([["ping"]]), None, 1e9)
-    with make_socket(context, zmq.DEALER, frame_max_bytes=1000) as worker:
-        worker.connect(queue.endpoint)
-        worker.send(request)
-        assert worker.poll(60_000)
-        assert worker.recv()[HEADER_BYTES:] == job.id + pack_call("ping", [], {})
 
 
 def test_finished_yields_jobs_in_completion_order(queue: JobQueue, producer: Producer) -> None:

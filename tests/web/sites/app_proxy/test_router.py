@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from dws.errors import BadRequest, Unreachable
+from dws.errors import Unreachable
 from dws.protocol.limits import MIB
 from dws.protocol.messages import (
     AppBody,
@@ -201,7 +201,7 @@ def test_running_apps_get_their_prefixes_reserved(reserved: Any, requested: list
     assert seen == requested
 
 
-@pytest.mark.parametrize(("answer", "are_known"), [(Unreachable("silent"), False), (BadRequest("old"), True)])
+@pytest.mark.parametrize(("answer", "are_known"), [(Unreachable("silent"), False), (AppsAre(1, []), True)])
 def test_a_silent_balancer_leaves_the_apps_unknown(answer: Any, are_known: bool) -> None:
     calls: Any = Calls()
     calls.table = answer

@@ -21,6 +21,8 @@ from dws.protocol.messages import (
     NodeStatsAre,
     ServerStatus,
     SilentPair,
+    Stat,
+    Stated,
     Status,
 )
 from dws.protocol.response_times import BUCKETS
@@ -58,6 +60,8 @@ class Cluster:
         answer: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         if self.lost:
             answer.set_exception(Unreachable("no answer"))
+        elif isinstance(message, Stat):
+            answer.set_result(Stated([None] * len(message.names)))
         elif isinstance(message, Status):
             self.asked += 1
             servers = [server(n, name) for n, name in enumerate(self.names)] + [server(9, "gone", "dead")]
