@@ -22,7 +22,7 @@ from dws.access.site_rules import FILE_MAX_BYTES
 from dws.client.batching.spreading import SplitBudget
 from dws.client.results import Progress
 from dws.deploy.project import read_rules
-from dws.deploy.rule_files import RULE_PATHS, RuleChanges, rule_changes, with_old_section
+from dws.deploy.rule_files import RULE_PATHS, RuleChanges, check_text, rule_changes, with_old_section
 from dws.deploy.store import (
     STORE_MAX_BYTES,
     TURN_S,
@@ -204,6 +204,8 @@ def _rule_changes(
     def content(path: str) -> bytes:
         return written.get(path) or (read_rules(new[path].path) if path in new else read_kept(path))
 
+    for path in filter(is_rules_file, new):
+        check_text(path, read_rules(new[path].path), path[1:])
     written: dict[str, bytes] = {}
     for path in RULE_PATHS:
         if path in new and path in kept and (data := with_old_section(path, read_kept(path), content(path))):
