@@ -37,7 +37,6 @@ class BackupResult(Struct, frozen=True):
         is_prune_refused: True if older backups were kept because the new one may not take their place.
         prune_error: The damage that has prevented pruning, or "".
         failed_checks: The messages of the failed steps that the new backup does not depend on.
-        is_snapshot_lost: True if the backup is not one moment, although the cluster's release has snapshots.
     """
 
     name: str
@@ -52,7 +51,6 @@ class BackupResult(Struct, frozen=True):
     prune_error: str
     failed_checks: tuple[str, ...] = ()
     bucket: BucketReport | None = None
-    is_snapshot_lost: bool = False
 
     @property
     def problems(self) -> list[str]:
@@ -63,7 +61,7 @@ class BackupResult(Struct, frozen=True):
                 f"the backup lacks {count:,} unreadable version{'s' * (count > 1)}; `dws doctor` shows the"
                 " cause. Pruning spares the last backup that has each such page"
             )
-        if self.is_snapshot_lost:
+        if not self.end.one_moment:
             found.append(
                 "the cluster could not keep the backup's snapshot, so its files are from different moments;"
                 " run `dws doctor` to look for a full disk or a lost server, and back up again"
@@ -119,7 +117,6 @@ def back_up(
         saver = Saver(client, listing, archive, reporter)
         head, end = saver.run(status)
     end.history = with_versions
-    is_snapshot_lost = not end.one_moment
     # The mark is stored first, so no crash can leave a backup that its own cluster does not recognize.
     end.position, end.takeover = add_mark(client, reporter), standing.takeover
     name = archive.finish(head, end)
@@ -128,7 +125,7 @@ def back_up(
     loss = ""
     with archive.checks.attempt(_COMPARE):
         loss = _loss_since_baseline(archive, name)
-    is_accepted = force_prune or not (saver.incomplete or loss or is_snapshot_lost)
+    is_accepted = force_prune or (end.one_moment and not (saver.incomplete or loss))
     if is_accepted and _COMPARE not in archive.checks.failed:
         with archive.checks.attempt("recording the last good backup"):
             archive.set_baseline(name)
@@ -146,7 +143,7 @@ def back_up(
     return BackupResult(
         name, end, archive.new_bytes, missing, archive.unrepaired(), saver.incomplete, loss, deleted,
         is_prune_refused=is_prune_refused, prune_error=prune_error,
-        failed_checks=archive.checks.problems, bucket=archive.bucket, is_snapshot_lost=is_snapshot_lost,
+        failed_checks=archive.checks.problems, bucket=archive.bucket,
     )  # fmt: skip
 
 

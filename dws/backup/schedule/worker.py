@@ -21,7 +21,6 @@ from dws.errors import Conflict, DwsError
 from dws.nodes.backup_launcher import WorkerSettings
 from dws.sdk.audited import RecordWrite, write_status
 from dws.sdk.client import Client, Progress
-from dws.tenancy.records.backup_results import NOT_ONE_MOMENT
 from dws.tenancy.records.backup_schedule import RUN_PAGE, BackupSchedule, Run, extra_of
 
 _log = logging.getLogger("dws.backup")
@@ -105,7 +104,7 @@ def _ended(run: Run, outcome: BackupResult | str) -> Run:
         return replace(run, error=outcome)
     run = replace(run, one_moment=outcome.end.one_moment, omitted_versions=outcome.end.omitted_versions)
     # Servers and the store may recover, and the next attempt has a new snapshot. The rest needs an operator.
-    may_pass = outcome.end.unreadable or outcome.failed_checks or outcome.is_snapshot_lost
+    may_pass = outcome.end.unreadable or outcome.failed_checks or not outcome.end.one_moment
     is_final = bool(outcome.missing) or not may_pass
     return replace(run, backup=outcome.name, error="; ".join(outcome.problems), is_final=is_final)
 
@@ -115,8 +114,6 @@ def _record_end(client: Client, run: Run, version: int, outcome: BackupResult | 
         _log.info("stored the backup %s", run.backup)
     if run.error:
         _log.error("the scheduled backup failed: %s", run.error)
-    elif run.one_moment is False:
-        _log.warning("%s", NOT_ONE_MOMENT)
     target = _schedule_of(client, run, version).target
     # In this order, a crash between the two writes repeats the backup, and never hides its result.
     if not is_resumed(run):  # a restart that only delays the backup must not raise an alert

@@ -26,7 +26,6 @@ from dws.cli.session import Session, client_command
 from dws.doctor.rules.backup_bucket import bucket_warnings
 from dws.errors import DwsError, NotAllowed, Unreachable
 from dws.sdk.client import Client
-from dws.tenancy.records.backup_results import NOT_ONE_MOMENT
 
 if TYPE_CHECKING:
     from dws.backup.encrypted.keys import WriteKey
@@ -194,8 +193,6 @@ def _report(session: Session, archive: BackupWriter, result: BackupResult) -> No
         if result.deleted:
             output.data(f"deleted {output.counted(result.deleted, 'older backup')}")
         output.data(history_text(end))
-    if not (end.one_moment or result.is_snapshot_lost):
-        output.warn(NOT_ONE_MOMENT)
     for problem in (*result.problems, *bucket_warnings(result.bucket, has_pruned=bool(result.deleted))):
         output.warn(output.printable(problem))
 

@@ -21,7 +21,7 @@ LINEAGE_PAGE: Final = f"{BACKUP_PREFIX}lineage"
 
 NOT_ONE_MOMENT: Final = (
     "pages kept changing during the backup, so it is not a snapshot of one moment, and its files may not"
-    " fit together; a snapshot needs dws 0.7.0 on every host"
+    " fit together; make another one"
 )
 
 #: With these limits, two runs fit in a page's user metadata even if JSON escapes every character.

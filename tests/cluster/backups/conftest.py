@@ -1,7 +1,10 @@
 """A backup covers a whole cluster, so these tests share one that is emptied before each of them."""
 
+from unittest.mock import Mock
+
 import pytest
 
+from dws.errors import Full
 from tests.cluster.actions import RELAXED, Shell
 from tests.cluster.backups.test_config_backup import wipe
 from tests.support.launcher.launch import NodeCluster, launch, shared
@@ -31,5 +34,5 @@ def dws(running, tmp_path, monkeypatch):
 
 @pytest.fixture
 def without_snapshots(monkeypatch):
-    """Make backups treat the cluster as one of a release before 0.7.0."""
-    monkeypatch.setattr("dws.backup.listing.is_at_least", lambda *_: False)
+    """Make backups list the live pages, as they do if the balancer has no space for a snapshot."""
+    monkeypatch.setattr("dws.backup.listing._ask", Mock(side_effect=Full("no space for a snapshot")))

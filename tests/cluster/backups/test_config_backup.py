@@ -295,7 +295,7 @@ def test_backup_includes_buckets_added_or_removed_while_it_runs(
             client.set_bucket("blog", public=False)
 
     monkeypatch.setattr(Saver, "_save", save_and_change)
-    back_up(running, tmp_path)
+    assert dws_json(running, "backup", tmp_path, role=READ)[0] == 5  # its files are from different moments
     wipe(client)
     assert dws_json(running, "restore", tmp_path)[0] == 0
     assert [(it.name, it.public, it.pages) for it in client.buckets()] == [
