@@ -50,8 +50,8 @@ COLLECT_EVERY_OBJECTS = 20_000
 FAILURE_MAX_CHARACTERS = 2_000
 #: Single tests in these folders take minutes.
 LONGEST_FOLDERS = (
-    "tests/systemd/", "tests/host/", "tests/pairs/", "tests/container/", "tests/cluster/load/",
-    "tests/web/certificates/",
+    "tests/systemd/", "tests/host/", "tests/pairs/", "tests/cluster/operation/", "tests/cluster/load/",
+    "tests/web/certificates/", "tests/container/",
 )  # fmt: skip
 
 SEED = int(os.environ.get("DWS_TEST_SEED") or 1)

@@ -104,8 +104,8 @@ def check_passwords_kept(old: bytes, new: bytes) -> None:
     if SECTION_BEGIN not in decode_text(new) and (lost := _lost_passwords(section_of(old).encode(), new)):
         raise Refused(
             f"nothing was deployed: the site's password for {lost} comes from {NETLIFY_TOML}, which is not"
-            " among these files. Add that file; clients before dws 0.5.0 must also be upgraded. To remove the"
-            " password, deploy the file without its Basic-Auth line"
+            " among these files. Add that file. To remove the password, deploy the file without its"
+            " Basic-Auth line"
         )
 
 

@@ -6,7 +6,7 @@ from dws.errors import ErrorReason, Refused
 
 
 def is_at_least(dws_version: str, wanted: tuple[int, int]) -> bool:
-    """Return True if a version such as "0.5.1" is `wanted` or later. An empty version is not."""
+    """Return True if a version such as "0.7.1" is `wanted` or later. An empty version is not."""
     found = re.match(r"(\d+)\.(\d+)", dws_version)
     return found is not None and (int(found[1]), int(found[2])) >= wanted
 

@@ -27,7 +27,7 @@ OUT_OF_SPACE: Final = (errno.ENOSPC, errno.EDQUOT)
 #: The size of LMDB's lock file for 126 readers.
 _LMDB_LOCK_BYTES: Final = 8192
 
-#: The key in a store's `meta` table that names the first release able to read its format, such as `0.1.0`. A
+#: The key in a store's `meta` table that names the first release able to read its format, such as `0.7.0`. A
 #: new format must update this value, and must keep `meta` and the format key in place, so that older releases
 #: can report which version is needed.
 READ_SINCE: Final = b"read-since"

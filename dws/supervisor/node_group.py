@@ -15,7 +15,6 @@ from msgspec import Struct
 
 from dws.errors import Refused
 from dws.runtime.processes import RestartableProcess
-from dws.runtime.processes import signal_name as signal_name  # noqa: PLC0414
 from patterns.zeromq import interrupts
 
 BALANCER: Final = "balancer"

@@ -8,6 +8,7 @@ import re
 from datetime import UTC, datetime
 from typing import Any
 
+import dws
 from tests.systemd.hosts import Host
 from tests.systemd.pages import Page, configure
 from tests.systemd.several import poll
@@ -103,6 +104,7 @@ def move_the_balancer(hosts: list[Host], to: Host) -> None:
 
 def update(hosts: list[Host]) -> None:
     script, wait = PAGE.commands("Update from 0.6.0 or earlier")
+    script = script.replace("0.7.0", dws.__version__)
     for host in reversed(hosts):
         host.run(f"cd wheels; {script}")
         poll(lambda host=host: host.attempt(wait).returncode == 0, f"all is well after {host.name}'s update")

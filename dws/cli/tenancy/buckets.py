@@ -433,9 +433,7 @@ def _is_removed(info: "BucketInfo") -> bool:
 
 
 def _file_and_release_cells(info: "BucketInfo") -> tuple[str, str]:
-    if info.space.release_bytes is None:
-        return "?", "?"  # a balancer before 0.7.0 counts them together
-    return output.bytes_text(info.space.file_bytes), output.bytes_text(info.space.release_bytes)
+    return output.bytes_text(info.space.file_bytes), output.bytes_text(info.space.release_bytes or 0)
 
 
 def _quota_text(info: "BucketInfo") -> str:

@@ -25,11 +25,11 @@ from dws.host.shared_settings import ACME_CA
 from dws.nodes.directives import Directives
 from dws.runtime.listener_store import VARIABLE, new_store
 from dws.runtime.prefork import DRAIN_S
-from dws.runtime.processes import Backoff, ChildProcess
+from dws.runtime.processes import Backoff, ChildProcess, signal_name
 from dws.stores.atomic_files import spare_of, write_atomic
 from dws.stores.checked_files import JSON, content_of
 from dws.stores.etcd.address import NO_PEERS
-from dws.supervisor.node_group import BALANCER, ETCD, WEBSERVER, NodeGroup, signal_name
+from dws.supervisor.node_group import BALANCER, ETCD, WEBSERVER, NodeGroup
 
 _log = logging.getLogger("dws.host")
 

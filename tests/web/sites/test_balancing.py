@@ -9,7 +9,7 @@ import psutil
 import pytest
 
 from dws.web.base.content.bodies import PAGE_MAX
-from loadgen.http_scenario import Links
+from loadgen.http_connections import Links
 from loadgen.slowdown import slowed_down
 from tests.support.launcher.launch import SupervisedCluster, launch
 from tests.support.launcher.supervised import SITE
@@ -33,7 +33,7 @@ def share_of_redirects(cluster, name):
     """Return the share of some redirects that go to web-1."""
     url = cluster.http_endpoints()["web-1"] + name
     with closing(Links(WITHIN_S)) as links:
-        responses = [links.ask("GET", cluster.gateway + name)[1] for _ in range(READS)]
+        responses = [links.ask("GET", cluster.gateway + name) for _ in range(READS)]
     return sum(response.headers["location"] == url for response in responses) / READS
 
 

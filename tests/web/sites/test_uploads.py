@@ -36,7 +36,9 @@ from pathlib import Path
 from dws.web.server.bodies import BodyLimits
 from dws.web.server.certificates import Certificate
 from dws.web.server.server import listen, run_http
-from dws.web.sites.uploads import UploadBounds, UploadHandler
+from dws.web.sites.uploads import UploadHandler
+from dws.web.base.transfers.resources import REQUEST_BYTES, Transfers
+from dws.web.server.budget import SharedBudget
 from dws.sdk.async_client import AsyncClient
 from dws.sdk.transport.leader_rpc import LeaderCalls
 from dws.sdk.transport.asyncio_runner import LoopRunner
@@ -44,10 +46,17 @@ from dws.sdk.transport.asyncio_runner import LoopRunner
 class App:
     def __rsgi_init__(self, loop):
         bounds = json.loads(sys.argv[2])
-        body = BodyLimits(**bounds.pop("body", {}))
+        transfers = Transfers()
+        transfers.body_limits, transfers.buffer_wait_s = BodyLimits(**bounds.get("body", {})), 5.0
+        for name, amount in (
+            ("requests", bounds.get("calls", 1000) * 3 * REQUEST_BYTES),
+            ("open_uploads", bounds.get("streams", 16)),
+            ("buffers", bounds.get("collected_bytes", 64 << 20)),
+        ):
+            setattr(transfers, name, SharedBudget(amount, getattr(transfers, name).when_full))
         self.runner = LoopRunner(LeaderCalls(loop, sys.argv[1]))
-        client = AsyncClient(self.runner, timeout_s=bounds.pop("ask_s", 45.0))
-        self.uploads = UploadHandler(client, "web-1", UploadBounds(body=body, **bounds))
+        client = AsyncClient(self.runner, timeout_s=bounds.get("ask_s", 45.0))
+        self.uploads = UploadHandler(client, "web-1", transfers)
     def ending(self): self.uploads.ending()
     def __rsgi_del__(self, loop): self.runner.close()
     async def __rsgi__(self, scope, proto): await self.uploads.handle(scope)
