@@ -35,7 +35,7 @@ test-slow: PROCESSES = 6
 CLIENT  = patterns/easy $(filter-out %/lifeline.py,$(wildcard patterns/zeromq/*.py)) \
           $(addprefix dws/,auth backup bulk client deploy filesystem importing sdk settings runtime/dns.py runtime/endpoints.py) \
           $(filter-out %/courier.py %/sender.py,$(wildcard dws/doctor/*.py dws/doctor/*/*.py)) \
-          $(addprefix dws/stores/,atomic_files.py memory_file.py store_directory.py) \
+          $(addprefix dws/runtime/files/,atomic_files.py memory_file.py store_directory.py) \
           $(addprefix dws/cli/,*.py backups deploys diagnostics files logins tenancy versions) \
           $(patsubst %,dws/cli/%.py,hosts/invite hosts/ls hosts/remove nodes/keys nodes/maintenance nodes/rebalance) \
           --exclude dws/backup/salvage

@@ -61,8 +61,8 @@ PURE_IN_IO_PACKAGES = (
 )  # fmt: skip
 #: The components of `dws`, from the lowest layer up. The components of one layer do not import each other.
 LAYERS = (
-    ("stores", "tenancy"), ("logs", "installation"), ("access",),
-    ("client", "balancer", "webserver", "auth", "runtime"), ("stores.pages",),
+    ("runtime",), ("stores", "tenancy"), ("logs", "installation"), ("access",),
+    ("client", "balancer", "webserver", "auth"),
     ("stores.catalog", "recording", "settings", "sdk", "web.server"), ("bulk",), ("sdk.client",),
     ("sim", "nodes", "deploy", "supervisor", "web.certificates", "web.relay"), ("apps", "host"), ("doctor",),
     ("backup", "web.base"), ("web.sites", "web.s3"), ("importing", "web.console", "filesystem"),
@@ -71,7 +71,7 @@ LAYERS = (
 #: The clients join the calls of `sdk` and of `bulk`, so they are a layer above both.
 CLIENTS = dict.fromkeys(("dws.sdk.client", "dws.sdk.async_client", "dws.sdk.all_calls"), "dws.sdk.client")
 #: The only components that may import a top-level package which imports their own. Do not add to them.
-SEPARATE_COMPONENTS = ("dws.sdk.client", "dws.stores.catalog", "dws.stores.pages")
+SEPARATE_COMPONENTS = ("dws.sdk.client", "dws.stores.catalog")
 LAYER_OF = {f"dws.{name}": layer for layer, names in enumerate(LAYERS, 1) for name in names}
 
 #: The modules that pure code must not import. A dotted entry forbids only that submodule.
@@ -519,7 +519,7 @@ BAD = [
     ("layers", "dws/balancer/a.py", "from ..webserver import WebServer"),
     ("layers", "dws/sdk/calls.py", "import dws.bulk.executor"),
     ("layers", "dws/bulk/a.py", "from dws.sdk.all_calls import AllCalls"),
-    ("layers", "dws/stores/a.py", "from dws.runtime.processes import Backoff"),
+    ("layers", "dws/runtime/a.py", "from dws.stores.interface import Decision"),
     ("layers", "dws/sim/a.py", FOR_TYPES + "import dws.nodes.webserver"),
     ("layers", "dws/nodes/a.py", "def f():\n    from dws.web.sites import server"),
     ("layers", "dws/backup/a.py", "from dws.web.s3.wire import checksums"),

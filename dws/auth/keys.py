@@ -29,8 +29,8 @@ from dws.errors import ConfigError, Refused
 from dws.primitives import pasted
 from dws.primitives.stored_times import is_misdated
 from dws.protocol.roles import ADMIN, CLIENT_ROLES, NODE, ROLES
-from dws.stores.atomic_files import write_atomic
-from dws.stores.checked_files import TEXT, SourceFile
+from dws.runtime.files.atomic_files import write_atomic
+from dws.runtime.files.checked_files import TEXT, SourceFile
 from patterns.zeromq.curve import KeyPair, dial
 from patterns.zeromq.rotation import Rotating
 

@@ -99,7 +99,7 @@ def saved_token(url: str) -> str:
 
 def save_profiles(profiles: Profiles) -> None:
     """Replace the file with one that only this user can read. On Windows, the user's folder ensures that."""
-    from dws.stores.atomic_files import write_atomic  # loaded on demand, for a faster start
+    from dws.runtime.files.atomic_files import write_atomic  # loaded on demand, for a faster start
 
     path = profiles_file()
     if not profiles.logins:

@@ -11,7 +11,7 @@ from msgspec import Struct
 from dws.errors import ConfigError
 from dws.primitives.pasted import decode_text
 from dws.protocol.limits import MIB
-from dws.stores.memory_file import secret_path
+from dws.runtime.files.memory_file import secret_path
 
 _FILE_MAX_BYTES: Final = MIB
 #: OpenSSL's error reasons for a private key that does not match the certificate.

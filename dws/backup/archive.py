@@ -35,10 +35,10 @@ from dws.backup.base.reporter import Reporter
 from dws.client.download import Page
 from dws.errors import ConfigError, DwsError, IntegrityError
 from dws.protocol.limits import MIB
+from dws.runtime.files.atomic_files import write_atomic
+from dws.runtime.files.checked_files import evict_from_cache
+from dws.runtime.files.store_directory import make_private
 from dws.runtime.spill import difference
-from dws.stores.atomic_files import write_atomic
-from dws.stores.checked_files import evict_from_cache
-from dws.stores.store_directory import make_private
 from patterns.zeromq.portable import lock_file, sync_path
 
 if TYPE_CHECKING:

@@ -17,12 +17,12 @@ from dws.errors import Refused
 from dws.host.directory import HostDirectory
 from dws.primitives.stored_times import is_misdated
 from dws.protocol.limits import MIB
+from dws.runtime.files.atomic_files import write_atomic
+from dws.runtime.files.store_directory import CATALOG_NAME, sync_directory
 from dws.runtime.isolation import ChildCrashed, IsolatedProcess
-from dws.stores.atomic_files import write_atomic
 from dws.stores.catalog import freshness
 from dws.stores.catalog.copy_store import CopyStore, promote_checked
 from dws.stores.catalog.shared_catalog_store import install_copy
-from dws.stores.store_directory import CATALOG_NAME, sync_directory
 
 _log = logging.getLogger("dws.host")
 

@@ -8,7 +8,7 @@ from msgspec import Struct
 
 from dws.errors import Refused
 from dws.host.roster import Host, Roster
-from dws.stores.checked_files import SourceFile
+from dws.runtime.files.checked_files import SourceFile
 
 _Document = TypeVar("_Document", bound=Struct)
 

@@ -23,10 +23,9 @@ from dws.host.roster import DISKS_OFFSET
 from dws.protocol.addresses import PORT_MAX
 from dws.protocol.capacity import is_emptied
 from dws.protocol.messages import ServerStatus
-from dws.stores.checked_files import SourceFile
-from dws.stores.mounts import refuse_unmounted
-from dws.stores.repairs import REPAIRS_NAME
-from dws.stores.store_directory import (
+from dws.runtime.files.checked_files import SourceFile
+from dws.runtime.files.mounts import refuse_unmounted
+from dws.runtime.files.store_directory import (
     ASIDE_NAME,
     SEGMENTS_NAME,
     STORE_NAME,
@@ -34,6 +33,7 @@ from dws.stores.store_directory import (
     make_directory,
     wrong_format,
 )
+from dws.stores.repairs import REPAIRS_NAME
 
 _log = logging.getLogger("dws.host")
 

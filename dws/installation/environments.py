@@ -16,8 +16,8 @@ from pathlib import Path
 from typing import Final
 
 from dws.errors import DwsError
-from dws.stores.atomic_files import write_atomic
-from dws.stores.store_directory import sync_directory
+from dws.runtime.files.atomic_files import write_atomic
+from dws.runtime.files.store_directory import sync_directory
 
 #: The file in which an environment has its number. An unfinished environment lacks it.
 NUMBER_FILE: Final = "dws-number"

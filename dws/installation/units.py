@@ -9,7 +9,7 @@ from typing import Final
 
 from dws.errors import Refused
 from dws.installation.commands import run
-from dws.stores.atomic_files import write_atomic
+from dws.runtime.files.atomic_files import write_atomic
 
 #: The virtual environment that the systemd units start dws from.
 PREFIX: Final = Path("/opt/dws")

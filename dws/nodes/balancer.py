@@ -30,6 +30,7 @@ from dws.runtime.endpoints import (
     advertised,
     withdraw,
 )
+from dws.runtime.files.store_directory import STORE_NAME, make_directory, refuse_foreign
 from dws.runtime.isolation import IsolatedProcess
 from dws.stores.catalog.catalog_rebuild import write_rebuilt
 from dws.stores.catalog.catalog_store import LmdbCatalogStore
@@ -38,7 +39,6 @@ from dws.stores.catalog.findings import damage_in, recording_findings
 from dws.stores.catalog.sorter import DiskSorter
 from dws.stores.etcd.address import NO_PEERS
 from dws.stores.interface import CatalogHead, Decision
-from dws.stores.store_directory import STORE_NAME, make_directory, refuse_foreign
 from patterns.request_reply import NO_REALM
 
 __all__ = ["BalancerSettings", "serve"]

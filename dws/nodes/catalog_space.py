@@ -10,8 +10,8 @@ from dws.balancer.requests.catalog_room import NO_ROOM, Write, has_room
 from dws.errors import Full
 from dws.protocol.limits import MIB
 from dws.protocol.messages import Error
+from dws.runtime.files.store_directory import OUT_OF_SPACE, free_disk_bytes
 from dws.stores.catalog.catalog_store import LmdbCatalogStore
-from dws.stores.store_directory import OUT_OF_SPACE, free_disk_bytes
 from patterns.zeromq import interrupts
 
 _log = logging.getLogger("dws.balancer")

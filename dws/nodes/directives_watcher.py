@@ -16,7 +16,7 @@ from dws.errors import ConfigError
 from dws.nodes.balancer_node import BalancerNode, BalancerSettings
 from dws.nodes.directives import Directives
 from dws.protocol.config import Config
-from dws.stores.checked_files import JSON
+from dws.runtime.files.checked_files import JSON
 from dws.stores.etcd.address import NO_PEERS, EtcdAddress, parse_etcd_address
 
 if TYPE_CHECKING:

@@ -14,8 +14,8 @@ import msgspec
 from dws.balancer.request_router import RequestRouter
 from dws.protocol import messages
 from dws.protocol.messages import ClusterStatus, FrontEndStatus, Status, encode
-from dws.stores.atomic_files import write_atomic
-from dws.stores.store_directory import SyncFailed
+from dws.runtime.files.atomic_files import write_atomic
+from dws.runtime.files.store_directory import SyncFailed
 from patterns.zeromq.calls import Calls
 
 _log = logging.getLogger("dws.balancer")

@@ -11,8 +11,8 @@ from typing import Final
 
 import msgspec
 
-from dws.stores.atomic_files import write_atomic
-from dws.stores.store_directory import SyncFailed
+from dws.runtime.files.atomic_files import write_atomic
+from dws.runtime.files.store_directory import SyncFailed
 from dws.webserver.traffic_history import SavedTraffic, TrafficHistory
 
 _log = logging.getLogger("dws.webserver")

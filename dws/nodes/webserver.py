@@ -48,6 +48,7 @@ from dws.runtime.endpoints import (
     with_offset,
     withdraw,
 )
+from dws.runtime.files.store_directory import ReadOnly
 from dws.runtime.heap import HeapTrimmer
 from dws.runtime.local_socket import bind_local, remove_sockets
 from dws.stores.interface import GOOD, UNREADABLE, OpResult
@@ -58,7 +59,6 @@ from dws.stores.pages.lifecycle import StoreLifecycle
 from dws.stores.pages.page_store import LmdbPageStore
 from dws.stores.pages.page_tables import INDEX_DAMAGE
 from dws.stores.pages.rebuild import take_back
-from dws.stores.store_directory import ReadOnly
 from dws.webserver.effects import (
     WRITE_BATCH_BYTES,
     AnswerData,

@@ -14,8 +14,8 @@ import zmq
 from dws.errors import ConfigError, Refused
 from dws.primitives.pasted import decode_text
 from dws.protocol.addresses import EXAMPLE, FILE, endpoint_error, endpoints_error, is_wildcard, split_list
-from dws.stores.atomic_files import retire, spare_of, write_atomic
-from dws.stores.store_directory import make_directory
+from dws.runtime.files.atomic_files import retire, spare_of, write_atomic
+from dws.runtime.files.store_directory import make_directory
 from patterns.address import Address, is_ipv6, plain_host
 from patterns.zeromq import endpoints
 

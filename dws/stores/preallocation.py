@@ -14,7 +14,7 @@ from typing import Final
 import lmdb
 
 from dws.protocol.limits import MIB
-from dws.stores.store_directory import OUT_OF_SPACE, allocate, free_disk_bytes
+from dws.runtime.files.store_directory import OUT_OF_SPACE, allocate, free_disk_bytes
 
 _log = logging.getLogger("dws.stores")
 

@@ -11,9 +11,9 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from dws.stores.atomic_files import write_atomic
-from dws.stores.checked_files import JSON, content_of, locked
-from dws.stores.store_directory import SyncFailed
+from dws.runtime.files.atomic_files import write_atomic
+from dws.runtime.files.checked_files import JSON, content_of, locked
+from dws.runtime.files.store_directory import SyncFailed
 
 _log = logging.getLogger("dws.stores")
 

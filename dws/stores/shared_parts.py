@@ -13,8 +13,8 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta, Struct
 
-from dws.stores.atomic_files import write_atomic
-from dws.stores.store_directory import if_space
+from dws.runtime.files.atomic_files import write_atomic
+from dws.runtime.files.store_directory import if_space
 
 _log = logging.getLogger("dws.store")
 

@@ -13,6 +13,7 @@ import lmdb
 
 from dws.errors import DwsError
 from dws.protocol.limits import MIB
+from dws.runtime.files.store_directory import CATALOG_NAME
 from dws.runtime.isolation import IsolatedProcess
 from dws.stores.catalog.archive import Archive
 from dws.stores.catalog.findings import damage_in, record_finding
@@ -22,7 +23,6 @@ from dws.stores.catalog.shared_catalog_store import (
     SharedLmdbCatalogStore,
     install_copy,
 )
-from dws.stores.store_directory import CATALOG_NAME
 from dws.supervisor.options import balancer_name
 
 FIRST: Final = balancer_name(1)

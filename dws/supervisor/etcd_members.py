@@ -19,7 +19,7 @@ from msgspec import Struct
 
 from dws.errors import ConfigError, Refused
 from dws.runtime.endpoints import announce
-from dws.stores.atomic_files import write_atomic
+from dws.runtime.files.atomic_files import write_atomic
 from dws.supervisor.options import fault_of_port
 from patterns.address import Address
 from patterns.zeromq.resolver import addresses_of

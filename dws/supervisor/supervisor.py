@@ -20,13 +20,13 @@ from msgspec import Struct
 from dws.auth.keys import ClusterKeys, admin_key
 from dws.errors import ConfigError, DwsError, Refused, TimedOut, TryAgain, Unreachable
 from dws.protocol.messages import ALIVE, DRAINING, ServerStatus
+from dws.runtime.files.atomic_files import retire, write_atomic
+from dws.runtime.files.store_directory import CATALOG_NAME
 from dws.runtime.processes import STANDARD_OUTPUT, Backoff, NodeProcess, exit_text
 from dws.sdk.client import Client, connect
 from dws.sdk.inputs.file_scan import PlannedFile, scan_tree
-from dws.stores.atomic_files import retire, write_atomic
 from dws.stores.catalog.findings import finding
 from dws.stores.etcd.address import NO_PEERS
-from dws.stores.store_directory import CATALOG_NAME
 from dws.supervisor import balancer_catalogs, etcd_members
 from dws.supervisor.node_group import (
     BALANCER,

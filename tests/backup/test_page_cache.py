@@ -14,8 +14,8 @@ from dws.backup import archive as archive_module
 from dws.backup.archive import writable
 from dws.backup.stores.directory import DirectoryStore
 from dws.protocol.limits import MIB
-from dws.stores.atomic_files import write_atomic
-from dws.stores.checked_files import evict_from_cache
+from dws.runtime.files.atomic_files import write_atomic
+from dws.runtime.files.checked_files import evict_from_cache
 
 
 def cached_bytes(path: Path | str) -> int:

@@ -12,7 +12,7 @@ from dws.errors import ConfigError, Refused
 from dws.host.directory import HostDirectory
 from dws.host.disks import Disk, Disks, adopt_disks
 from dws.protocol.messages import ServerStatus
-from dws.stores import mounts
+from dws.runtime.files import mounts
 from dws.stores.pages.lifecycle import StoreLifecycle
 from tests.doctor.rules.test_cluster import server
 

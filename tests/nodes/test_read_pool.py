@@ -14,7 +14,7 @@ from dws.nodes import read_pool
 from dws.nodes.read_pool import ReadPool
 from dws.protocol.limits import FETCH_MAX_BYTES, KIB, MIB
 from dws.protocol.messages import Fetch, Manifest, Read
-from dws.stores.checked_files import evict_from_cache
+from dws.runtime.files.checked_files import evict_from_cache
 from dws.stores.disk import page_cache
 from dws.stores.interface import WriteStaged
 from dws.stores.pages.page_store import LmdbPageStore

@@ -14,7 +14,7 @@ from dws.access.exposure import guarded_prefix
 from dws.backup.encrypted.keys import RecoveryKey
 from dws.protocol.messages import ALIVE, DEAD, PageVersion
 from dws.protocol.names import CONFIG_PREFIX, LOCKS, reservation_name
-from dws.stores.checked_files import SourceFile
+from dws.runtime.files.checked_files import SourceFile
 from tests.doctor.alerts.receivers import Webhook
 from tests.pairs.model import GROUPED_BUCKET, PROXY
 from tests.support.launcher.cluster import new_name

@@ -12,7 +12,7 @@ from dws.errors import Full
 from dws.nodes.catalog_space import CatalogSpace
 from dws.protocol.limits import KIB, MIB
 from dws.protocol.messages import Action, Revise, Step
-from dws.stores.atomic_files import write_atomic
+from dws.runtime.files.atomic_files import write_atomic
 from dws.stores.catalog.catalog_store import LmdbCatalogStore
 from dws.stores.interface import Decision, Remember
 from dws.stores.pages.consistency_check import look

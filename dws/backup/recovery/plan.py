@@ -21,8 +21,8 @@ from dws.host.roster import Roster
 from dws.host.roster_store import signed_roster
 from dws.host.shared_settings import COPIES, PRIVATE
 from dws.primitives.stored_times import is_misdated
+from dws.runtime.files.store_directory import make_directory
 from dws.settings.declarations import as_text
-from dws.stores.store_directory import make_directory
 from dws.tenancy.records import CERTIFICATES, KEYS
 
 if TYPE_CHECKING:

@@ -19,7 +19,7 @@ from dws.backup.base.reporter import Reporter
 from dws.errors import ConfigError
 from dws.primitives.printable import printable
 from dws.protocol.limits import MIB, TIME_MAX
-from dws.stores.store_directory import DirectoryLock
+from dws.runtime.files.store_directory import DirectoryLock
 
 #: The folder for the report, and for files that cannot have their own names. No user's file has this name.
 OWN: Final = "_dws"

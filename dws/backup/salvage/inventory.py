@@ -19,6 +19,7 @@ from dws.errors import DwsError, IntegrityError
 from dws.protocol.limits import INLINE_MAX_BYTES, MIB
 from dws.protocol.messages import Record
 from dws.protocol.namespace import Kind, kind_of
+from dws.runtime.files.store_directory import ASIDE_NAME, CATALOG_NAME, STORE_NAME
 from dws.stores.catalog.archive import Archive
 from dws.stores.catalog.repair import restore_archive
 from dws.stores.pages.page_files import FILE_NAME, page_path
@@ -27,7 +28,6 @@ from dws.stores.pages.page_reader import RESOURCE_ERRORS
 from dws.stores.pages.page_tables import inline_key, record_key, record_key_of
 from dws.stores.pages.segment_scan import all_statements, identity_in, slices_at
 from dws.stores.pages.segments import EXTENT_BYTES, unpack_extent
-from dws.stores.store_directory import ASIDE_NAME, CATALOG_NAME, STORE_NAME
 
 #: The origin of the highest versions in the page stores. Each catalog has a higher number.
 _STORES: Final = 0

@@ -8,7 +8,7 @@ from pathlib import Path
 from dws.errors import ConfigError, Refused
 from dws.host.directory import HostDirectory
 from dws.host.disks import listed_paths
-from dws.stores.store_directory import ASIDE_NAME, CATALOG_NAME, LOCK_NAME, SEGMENTS_NAME, STORE_NAME
+from dws.runtime.files.store_directory import ASIDE_NAME, CATALOG_NAME, LOCK_NAME, SEGMENTS_NAME, STORE_NAME
 from dws.supervisor.node_group import LOCK_FILE
 
 

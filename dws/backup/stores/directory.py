@@ -15,9 +15,9 @@ from dws.backup.stores.interface import (
     StoreFull,
 )
 from dws.errors import IntegrityError
-from dws.stores.atomic_files import write_atomic
-from dws.stores.checked_files import evict_from_cache
-from dws.stores.store_directory import SyncFailed, sync_directory
+from dws.runtime.files.atomic_files import write_atomic
+from dws.runtime.files.checked_files import evict_from_cache
+from dws.runtime.files.store_directory import SyncFailed, sync_directory
 
 
 class DirectoryStore:

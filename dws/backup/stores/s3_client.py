@@ -24,7 +24,7 @@ from dws.backup.stores.s3_access import S3Access
 from dws.backup.stores.s3_failures import REQUEST_ERRORS, THROTTLED, UNREACHABLE, diagnose
 from dws.errors import ConfigError
 from dws.runtime.background import in_background
-from dws.stores.memory_file import secret_path
+from dws.runtime.files.memory_file import secret_path
 
 #: A request or a response, as botocore represents it.
 Document: TypeAlias = dict[str, Any]

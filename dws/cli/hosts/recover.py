@@ -20,9 +20,9 @@ from dws.host.etcd.seats import own_entry
 from dws.host.link.client import fetch_reports, newest_roster
 from dws.host.roster import Roster
 from dws.protocol.names import ROSTER_PAGE
+from dws.runtime.files.store_directory import CATALOG_NAME
 from dws.sdk.client import connect
 from dws.stores.catalog import freshness
-from dws.stores.store_directory import CATALOG_NAME
 from dws.supervisor.node_group import lock_directory
 
 _TIMEOUT_S: Final = 3.0

@@ -17,8 +17,8 @@ from dws.host.joining.admission import address_error, port_range
 from dws.host.roster import DEFAULT_PORT
 from dws.host.shared_settings import ACME_CA, config_pairs
 from dws.protocol.addresses import is_wildcard
+from dws.runtime.files.mounts import is_anonymous_volume
 from dws.settings.resolution import Settings
-from dws.stores.mounts import is_anonymous_volume
 from dws.supervisor.node_group import GATEWAY
 from dws.supervisor.options import fault_of_port
 

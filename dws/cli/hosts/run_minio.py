@@ -6,8 +6,8 @@ from typing import Final
 
 from dws.cli import output
 from dws.errors import ConfigError, Refused
+from dws.runtime.files.mounts import is_anonymous_volume
 from dws.runtime.variables import is_service_link
-from dws.stores.mounts import is_anonymous_volume
 from dws.tenancy.provisioning import Provisions
 
 #: The variables of MinIO's and Bitnami's images, and those that replace them.

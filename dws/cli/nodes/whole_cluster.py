@@ -18,10 +18,10 @@ from dws.cli.option_groups import NODE_GROUPS, grouped
 from dws.cli.session import Session, pass_session
 from dws.errors import ConfigError
 from dws.host.directory import HostDirectory
+from dws.runtime.files.store_directory import LOCK_NAME
 from dws.settings.declarations import CLUSTER, DECLARED, declared_for
 from dws.settings.parsers import parse_port
 from dws.settings.resolution import Settings
-from dws.stores.store_directory import LOCK_NAME
 from dws.supervisor.node_group import CONSOLE
 from dws.supervisor.options import KEYS_FILE, ClusterOptions
 from dws.supervisor.supervisor import Supervisor

@@ -35,8 +35,8 @@ from dws.host.roster import DEFAULT_PORT, Host, HostState, Roster
 from dws.host.roster_store import RosterStore
 from dws.host.shared_settings import with_settings
 from dws.installation.units import SHIPPED, UNITS, services_in, systemctl
+from dws.runtime.files.checked_files import SourceFile
 from dws.settings.resolution import SYSTEM_FILE, Settings
-from dws.stores.checked_files import SourceFile
 from patterns.address import Address
 
 _FILE: Final = SYSTEM_FILE.with_name("conversion.json")

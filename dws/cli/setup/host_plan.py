@@ -30,10 +30,10 @@ from dws.host.shared_settings import gateway_values
 from dws.installation.units import HOST, SHIPPED
 from dws.primitives.pasted import decode_text
 from dws.protocol.messages import ALIVE
+from dws.runtime.files.mounts import refuse_unmounted
 from dws.settings.declarations import uses_cluster_certificates
 from dws.settings.resolution import SYSTEM_FILE
 from dws.stores.etcd.address import NO_PEERS
-from dws.stores.mounts import refuse_unmounted
 from dws.supervisor.node_group import GATEWAY
 from patterns.address import Address
 

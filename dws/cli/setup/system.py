@@ -12,7 +12,7 @@ from dws.errors import ConfigError, DwsError
 from dws.installation.commands import run
 from dws.installation.units import PREFIX, SHIPPED, UNITS, install_units, locked, unit_property
 from dws.primitives.pasted import checked_text
-from dws.stores.atomic_files import write_atomic
+from dws.runtime.files.atomic_files import write_atomic
 
 USER: Final = "dws"
 

@@ -12,8 +12,8 @@ import msgspec
 
 from dws.doctor.alerts.messages import Message, Outcome
 from dws.doctor.alerts.services import service_scheme
+from dws.runtime.files.memory_file import memory_file
 from dws.runtime.processes import ChildProcess
-from dws.stores.memory_file import memory_file
 
 #: The URL and the message for each receiver id.
 Parcels = Mapping[str, tuple[str, Message]]

@@ -49,10 +49,10 @@ from dws.host.recovery_record import unfinished_recovery
 from dws.host.report import HostReport
 from dws.host.roster import VOTERS, Host, HostState, Roster
 from dws.host.roster_store import RosterStore
+from dws.runtime.files.store_directory import if_space
 from dws.sdk.client import Client
 from dws.stores.catalog.archive import catalog_exists
 from dws.stores.repairs import report_repair
-from dws.stores.store_directory import if_space
 from dws.supervisor.options import address
 from patterns.address import Address
 from patterns.zeromq import interrupts

@@ -13,9 +13,9 @@ from dws.host.etcd.crashes import CRASHES_MIN, ROOM_BYTES, Crash, Replacements, 
 from dws.host.etcd.versions import version_problem
 from dws.host.report import NodeReport
 from dws.host.roster import Host, Roster
+from dws.runtime.files.store_directory import free_disk_bytes
 from dws.runtime.processes import STEADY_S
 from dws.stores.repairs import report_repair
-from dws.stores.store_directory import free_disk_bytes
 from dws.supervisor.etcd_members import installed_version
 from dws.supervisor.node_group import ETCD
 

@@ -15,7 +15,7 @@ from urllib.parse import quote, unquote
 
 from dws.installation.units import HANDOVER_FILE
 from dws.runtime.descriptor_store import DescriptorStore
-from dws.stores.checked_files import content_of
+from dws.runtime.files.checked_files import content_of
 
 _LIFELINE: Final = "lifeline"
 _LOG: Final = "log"

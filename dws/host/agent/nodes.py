@@ -23,11 +23,11 @@ from dws.host.rollout.rules import NodeState
 from dws.host.roster import Host, HostState, Roster
 from dws.host.shared_settings import ACME_CA
 from dws.nodes.directives import Directives
+from dws.runtime.files.atomic_files import spare_of, write_atomic
+from dws.runtime.files.checked_files import JSON, content_of
 from dws.runtime.listener_store import VARIABLE, new_store
 from dws.runtime.prefork import DRAIN_S
 from dws.runtime.processes import Backoff, ChildProcess, signal_name
-from dws.stores.atomic_files import spare_of, write_atomic
-from dws.stores.checked_files import JSON, content_of
 from dws.stores.etcd.address import NO_PEERS
 from dws.supervisor.node_group import BALANCER, ETCD, WEBSERVER, NodeGroup
 

@@ -18,7 +18,7 @@ from dws.host.roster import Host, Roster, Turn
 from dws.host.roster_store import RosterStore
 from dws.host.shared_settings import RESTARTING_KEYS, changed_keys, name_of, with_own_settings
 from dws.protocol.messages import AWAY, DEAD, JOINING, SUSPECT
-from dws.stores.checked_files import SourceFile
+from dws.runtime.files.checked_files import SourceFile
 from dws.supervisor.node_group import BALANCER, WEBSERVER
 
 _log = logging.getLogger("dws.host")

@@ -13,10 +13,10 @@ from dws.host.directory import HostDirectory
 from dws.host.disks import label_file
 from dws.host.report import RepairReport
 from dws.primitives.stored_times import credible
-from dws.stores.checked_files import SourceFile, evict_from_cache
+from dws.runtime.files.checked_files import SourceFile, evict_from_cache
+from dws.runtime.files.store_directory import CATALOG_NAME, STORE_NAME
 from dws.stores.lmdb_mutexes import MutexWatch
 from dws.stores.repairs import recorded_repairs, report_repair
-from dws.stores.store_directory import CATALOG_NAME, STORE_NAME
 
 #: How often the files are read from the disk instead of the page cache.
 _FROM_DISK_S: Final = 600.0

@@ -4,7 +4,7 @@ from pathlib import Path
 
 from dws.host.directory import HostDirectory
 from dws.host.roster import Host, Roster
-from dws.stores.atomic_files import write_atomic
+from dws.runtime.files.atomic_files import write_atomic
 
 
 def awaits_catalog(directory: HostDirectory, roster: Roster, host: Host) -> bool:

@@ -10,10 +10,10 @@ from typing import Final
 from dws.auth.keys import ClusterKeys
 from dws.errors import Refused
 from dws.host.directory import HostDirectory
-from dws.stores.atomic_files import write_atomic
-from dws.stores.checked_files import TEXT, content_of
+from dws.runtime.files.atomic_files import write_atomic
+from dws.runtime.files.checked_files import TEXT, content_of
+from dws.runtime.files.store_directory import if_space, make_directory
 from dws.stores.repairs import report_repair
-from dws.stores.store_directory import if_space, make_directory
 from dws.supervisor.etcd_members import Tls
 
 _ISSUE_TIMEOUT_S: Final = 120.0

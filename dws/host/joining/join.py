@@ -23,7 +23,7 @@ from dws.host.link.client import ask
 from dws.host.link.messages import Failure, Redeem, Welcome
 from dws.host.names import host_name
 from dws.host.roster import DEFAULT_PORT, Roster
-from dws.stores.store_directory import make_directory
+from dws.runtime.files.store_directory import make_directory
 from patterns.address import Address, plain_host
 from patterns.zeromq.curve import KeyPair, Secure, dial
 from patterns.zeromq.handshake import Handshake, look

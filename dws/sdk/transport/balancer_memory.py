@@ -14,7 +14,7 @@ import msgspec
 from dws.client.known_balancers import Learned
 from dws.errors import DwsError
 from dws.protocol.addresses import split_list
-from dws.stores.atomic_files import write_atomic
+from dws.runtime.files.atomic_files import write_atomic
 from patterns.zeromq.portable import lock_file
 
 _log = logging.getLogger("dws.balancers")

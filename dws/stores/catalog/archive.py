@@ -20,8 +20,8 @@ from msgspec.structs import replace
 
 from dws.errors import IntegrityError
 from dws.protocol.messages import encode
+from dws.runtime.files.store_directory import CATALOG_NAME, make_directory, sync_directory, sync_file
 from dws.stores.catalog.checked_records import checked_record, read_checked, write_at
-from dws.stores.store_directory import CATALOG_NAME, make_directory, sync_directory, sync_file
 
 ARCHIVE_NAME: Final = "archive"
 #: The warning for operators who have lost both the catalog and its archive.

@@ -11,8 +11,8 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from dws.runtime.files.store_directory import OUT_OF_SPACE
 from dws.stores.catalog.archive import Archive, ArchivePosition, ArchiveWriter
-from dws.stores.store_directory import OUT_OF_SPACE
 
 _log = logging.getLogger("dws.balancer")
 

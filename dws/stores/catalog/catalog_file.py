@@ -18,9 +18,9 @@ from msgspec import Struct
 from dws.balancer.metadata.tables import Changes, DamagedCatalog
 from dws.protocol.limits import GIB, MIB
 from dws.protocol.messages import encode
+from dws.runtime.files.store_directory import READ_SINCE, open_environment, wrong_format
 from dws.stores.catalog.lmdb_rows import LmdbRows
 from dws.stores.preallocation import used_bytes
-from dws.stores.store_directory import READ_SINCE, open_environment, wrong_format
 
 FORMAT: Final = 5
 FORMAT_SINCE: Final = b"0.7.0"

@@ -18,6 +18,7 @@ from dws.balancer.metadata.footprint import decision_footprint
 from dws.balancer.metadata.tables import MemoryRows, Overlay, Rows, Tables
 from dws.errors import Refused, Unavailable
 from dws.protocol.messages import Record
+from dws.runtime.files.store_directory import CATALOG_NAME
 from dws.stores.catalog.catalog_file import FORMAT, ROWS, open_for_reading, stored_format
 from dws.stores.catalog.earlier_formats import SETTINGS_PREFIXES, EarlierCatalog
 from dws.stores.catalog.header import Header
@@ -25,7 +26,6 @@ from dws.stores.catalog.installation_lock import installation_lock
 from dws.stores.catalog.lmdb_rows import LmdbRows
 from dws.stores.catalog.replay import JOURNAL_NAME, journaled_groups, replayed
 from dws.stores.interface import Decision
-from dws.stores.store_directory import CATALOG_NAME
 
 _ATTEMPTS: Final = 5
 

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from dws.errors import Full
 from dws.protocol.messages import Record
 from dws.protocol.temporary_pages import expiry_after_rebuild
+from dws.runtime.files.store_directory import CATALOG_NAME, DirectoryLock, make_directory, sync_directory
 from dws.stores.catalog import freshness
 from dws.stores.catalog.archive import Archive
 from dws.stores.catalog.building import build_catalog
@@ -26,7 +27,6 @@ from dws.stores.catalog.header import Header, RandomBytes, new_nonce
 from dws.stores.catalog.installation_lock import installation_lock
 from dws.stores.interface import CatalogEntry, KnownServer, RebuildState, StoredRevision
 from dws.stores.preallocation import is_out_of_space
-from dws.stores.store_directory import CATALOG_NAME, DirectoryLock, make_directory, sync_directory
 
 _REBUILDING: Final = f"{CATALOG_NAME}.rebuilding"
 

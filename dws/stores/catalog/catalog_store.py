@@ -25,7 +25,17 @@ from dws.balancer.metadata.tables import DamagedCatalog, Overlay
 from dws.errors import Full, Refused, Stale
 from dws.protocol.limits import KIB, MIB
 from dws.protocol.messages import encode
-from dws.stores.atomic_files import retire
+from dws.runtime.files.atomic_files import retire
+from dws.runtime.files.store_directory import (
+    CATALOG_NAME,
+    STORE_NAME,
+    DirectoryLock,
+    SyncFailed,
+    if_space,
+    make_directory,
+    refuse_foreign,
+    sync_directory,
+)
 from dws.stores.catalog.archive import ArchivePosition, catalog_exists
 from dws.stores.catalog.archiving import Archiving
 from dws.stores.catalog.catalog_file import MAP_BYTES, CatalogFile, preload
@@ -38,16 +48,6 @@ from dws.stores.catalog.replay import JOURNAL_NAME, DecisionGroup, catch_up, jou
 from dws.stores.catalog.snapshot import write_snapshot
 from dws.stores.interface import CatalogEntry, CatalogHead, Decision, RememberedBatch
 from dws.stores.preallocation import Preallocation, is_out_of_space
-from dws.stores.store_directory import (
-    CATALOG_NAME,
-    STORE_NAME,
-    DirectoryLock,
-    SyncFailed,
-    if_space,
-    make_directory,
-    refuse_foreign,
-    sync_directory,
-)
 
 #: The maximum number of expired batch ids that a commit deletes per decision. Each decision adds one id.
 FORGET_FACTOR: Final = 4

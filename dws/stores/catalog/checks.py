@@ -14,14 +14,14 @@ from dws.balancer.metadata.layout import HEADER
 from dws.balancer.metadata.tables import DamagedCatalog, MemoryRows, Overlay
 from dws.errors import Full, IntegrityError
 from dws.protocol.limits import MIB
+from dws.runtime.files.checked_files import evict_from_cache
+from dws.runtime.files.store_directory import CATALOG_NAME, free_disk_bytes
 from dws.stores.catalog.archive import Archive
 from dws.stores.catalog.catalog_file import FORMAT, ROWS, open_for_reading, preload, stored_format
 from dws.stores.catalog.header import Header
 from dws.stores.catalog.lmdb_rows import LmdbRows
 from dws.stores.catalog.snapshot import read_snapshot, write_snapshot
-from dws.stores.checked_files import evict_from_cache
 from dws.stores.preallocation import used_bytes
-from dws.stores.store_directory import CATALOG_NAME, free_disk_bytes
 
 #: A catalog up to this size is checked in full before it is used, which takes a fraction of a second.
 _SMALL_BYTES: Final = 16 * MIB

@@ -14,10 +14,10 @@ from typing import Final
 import lmdb
 
 from dws.balancer.metadata.tables import DamagedCatalog
+from dws.runtime.files.atomic_files import overwrite
+from dws.runtime.files.store_directory import if_space
 from dws.runtime.isolation import ChildCrashed
-from dws.stores.atomic_files import overwrite
 from dws.stores.catalog import freshness
-from dws.stores.store_directory import if_space
 
 FINDINGS_NAME: Final = "catalog.faults"
 _FINDING: Final = re.compile(r"^damaged: (.+)", re.MULTILINE)

@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Final
 
 from dws.protocol.limits import MIB
-from dws.stores.atomic_files import spare_of
+from dws.runtime.files.atomic_files import spare_of
+from dws.runtime.files.store_directory import sync_directory, sync_file
 from dws.stores.catalog.checked_records import checked_record, read_checked, write_at
-from dws.stores.store_directory import sync_directory, sync_file
 
 #: The fixed file size. When the journal is full, the store applies its records and rewinds it.
 JOURNAL_BYTES: Final = MIB

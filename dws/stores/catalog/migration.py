@@ -16,6 +16,7 @@ import msgspec
 from dws.balancer.metadata.tables import DamagedCatalog
 from dws.errors import Full
 from dws.protocol.limits import MIB
+from dws.runtime.files.store_directory import CATALOG_NAME, free_disk_bytes
 from dws.stores.catalog import freshness
 from dws.stores.catalog.building import build_catalog, space_for
 from dws.stores.catalog.catalog_file import (
@@ -30,7 +31,6 @@ from dws.stores.catalog.catalog_rebuild import replace_catalog
 from dws.stores.catalog.earlier_formats import EarlierCatalog
 from dws.stores.interface import CatalogEntry
 from dws.stores.preallocation import is_out_of_space
-from dws.stores.store_directory import CATALOG_NAME, free_disk_bytes
 
 _log = logging.getLogger("dws.balancer")
 

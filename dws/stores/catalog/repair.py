@@ -9,6 +9,7 @@ from typing import Final
 import lmdb
 
 from dws.errors import DwsError, Full, IntegrityError
+from dws.runtime.files.store_directory import CATALOG_NAME, DirectoryLock
 from dws.runtime.isolation import IsolatedProcess
 from dws.stores.catalog.archive import Archive
 from dws.stores.catalog.catalog_file import CatalogFile, remove_file
@@ -18,7 +19,6 @@ from dws.stores.catalog.findings import damage_in
 from dws.stores.catalog.replay import catch_up
 from dws.stores.catalog.snapshot import unpack_snapshot, write_catalog
 from dws.stores.preallocation import is_out_of_space
-from dws.stores.store_directory import CATALOG_NAME, DirectoryLock
 
 _log = logging.getLogger("dws.balancer")
 

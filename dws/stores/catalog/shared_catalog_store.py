@@ -13,6 +13,7 @@ from typing import Final
 import lmdb
 
 from dws.errors import Full, Refused
+from dws.runtime.files.store_directory import CATALOG_NAME, DirectoryLock, make_directory
 from dws.stores.catalog.archive import Archive
 from dws.stores.catalog.catalog_file import remove_file
 from dws.stores.catalog.catalog_rebuild import install_catalog
@@ -23,7 +24,6 @@ from dws.stores.catalog.replay import JOURNAL_NAME, DecisionGroup
 from dws.stores.catalog.snapshot import is_snapshot, unpack_snapshot
 from dws.stores.interface import CatalogHead, LogEntry, LogStep, Position, RememberedBatch
 from dws.stores.preallocation import is_out_of_space
-from dws.stores.store_directory import CATALOG_NAME, DirectoryLock, make_directory
 
 _COPYING: Final = f"{CATALOG_NAME}.copying"
 _UNPACKING: Final = f"{CATALOG_NAME}.unpacking"

@@ -16,11 +16,11 @@ import msgspec
 from dws.balancer.metadata.tables import Row, ScratchTables
 from dws.errors import IntegrityError, TimedOut
 from dws.protocol.messages import encode
+from dws.runtime.files.store_directory import sync_file
 from dws.stores.catalog.building import logged
 from dws.stores.catalog.catalog_file import CatalogFile, FileView
 from dws.stores.catalog.checked_records import checked_record, read_checked
 from dws.stores.catalog.lmdb_rows import LmdbRows
-from dws.stores.store_directory import sync_file
 
 SIGNATURE: Final = b"dws catalog snapshot 5\n"
 _LMDB_MAGIC: Final = (0xBEEFC0DE).to_bytes(4, sys.byteorder)

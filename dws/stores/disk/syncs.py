@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Final
 
 from dws.protocol.limits import MIB
+from dws.runtime.files.store_directory import sync_file, sync_open_directory
 from dws.stores.disk.page_cache import evict
-from dws.stores.store_directory import sync_file, sync_open_directory
 
 #: The syncs that may be under way. Each has a thread and an open file.
 SYNCS_MAX: Final = 32

@@ -18,7 +18,7 @@ from msgspec import Struct
 from dws.errors import DwsError
 from dws.protocol.etcd_states import FAILED_STATES
 from dws.protocol.messages import EtcdMemberStatus
-from dws.stores.atomic_files import write_atomic
+from dws.runtime.files.atomic_files import write_atomic
 from dws.stores.etcd.address import MANAGED_PREFIX
 from dws.stores.etcd.store import Etcd
 from dws.stores.etcd.survey import ProbedMember, Survey, Surveyor

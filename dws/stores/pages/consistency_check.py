@@ -34,6 +34,7 @@ from dws.errors import DwsError, Refused
 from dws.protocol.limits import CHUNK_BYTES, INLINE_MAX_BYTES, MANIFEST_BUCKETS, MIB
 from dws.protocol.messages import Record, decode_change
 from dws.protocol.names import MASK_64, record_hash
+from dws.runtime.files.store_directory import RESERVE_NAME, SEGMENTS_NAME, STORE_NAME
 from dws.runtime.isolation import ChildCrashed, IsolatedProcess, report_progress
 from dws.runtime.scheduling import give_way
 from dws.stores.interface import GOOD, UNREADABLE, WRONG, Part
@@ -67,7 +68,6 @@ from dws.stores.pages.segments import (
     unpack_extent,
 )
 from dws.stores.preallocation import is_out_of_space
-from dws.stores.store_directory import RESERVE_NAME, SEGMENTS_NAME, STORE_NAME
 
 #: How much recent data is verified: more than a disk could have had pending when the server died.
 LAST_BYTES: Final = 64 * MIB

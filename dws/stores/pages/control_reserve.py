@@ -12,10 +12,10 @@ from typing import Final
 from dws.protocol.control import is_control_record, reserve_cost
 from dws.protocol.limits import MIB
 from dws.protocol.names import CONFIG_PREFIX, KEYS_PREFIX
+from dws.runtime.files.store_directory import allocate, free_disk_bytes
 from dws.stores.interface import Blob
 from dws.stores.pages.inodes import hold_spare_inodes, release_spare_inodes
 from dws.stores.pages.segments import Segments
-from dws.stores.store_directory import allocate, free_disk_bytes
 
 _log = logging.getLogger("dws.store")
 

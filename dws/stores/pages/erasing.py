@@ -15,11 +15,11 @@ from dws.errors import BadRequest
 from dws.protocol.erasure import covers
 from dws.protocol.limits import INLINE_MAX_BYTES
 from dws.protocol.messages import MalformedMessage, Wiped, encode
+from dws.runtime.files.store_directory import ASIDE_NAME, sync_directory
 from dws.stores.interface import EraseStep, OpResult
 from dws.stores.pages.page_log import UNREADABLE_FRAME, PageLocation, pages_in
 from dws.stores.pages.quarantine import Quarantine
 from dws.stores.pages.segments import Segments
-from dws.stores.store_directory import ASIDE_NAME, sync_directory
 
 #: How much one step examines. Uploads wait while it runs.
 _STEP_QUARANTINED: Final = 100

@@ -21,14 +21,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import IO, Any, Final
 
-from dws.stores.atomic_files import overwrite, retire, write_atomic
-from dws.stores.mounts import refuse_unmounted
-from dws.stores.pages.consistency_check import CheckResult
-from dws.stores.pages.inodes import release_spare_inodes
-from dws.stores.pages.page_files import FILE_NAME
-from dws.stores.pages.rebuild import DAMAGED_INDEX, rebuild_index
-from dws.stores.pages.segments import sizes_in
-from dws.stores.store_directory import (
+from dws.runtime.files.atomic_files import overwrite, retire, write_atomic
+from dws.runtime.files.mounts import refuse_unmounted
+from dws.runtime.files.store_directory import (
     ASIDE_NAME,
     CATALOG_NAME,
     SEGMENTS_NAME,
@@ -39,6 +34,11 @@ from dws.stores.store_directory import (
     refuse_foreign,
     sync_directory,
 )
+from dws.stores.pages.consistency_check import CheckResult
+from dws.stores.pages.inodes import release_spare_inodes
+from dws.stores.pages.page_files import FILE_NAME
+from dws.stores.pages.rebuild import DAMAGED_INDEX, rebuild_index
+from dws.stores.pages.segments import sizes_in
 
 _log = logging.getLogger("dws.store")
 

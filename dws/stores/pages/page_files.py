@@ -13,9 +13,9 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
+from dws.runtime.files.store_directory import make_directory, sync_directory
 from dws.stores.disk.page_cache import open_without_read_ahead, read_cached
 from dws.stores.pages.page_layout import FileSlice, delete, files_of, range_of_fragment, slices_of
-from dws.stores.store_directory import make_directory, sync_directory
 
 OPEN_FILES_MAX: Final = 64  # others are reopened on demand
 FILE_NAME: Final = re.compile(r"(?P<page>[0-9a-f]{32})-(?P<version>[0-9a-f]{16})")

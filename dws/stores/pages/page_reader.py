@@ -20,8 +20,9 @@ from blake3 import blake3
 from dws.errors import OverBound, Refused
 from dws.protocol.limits import CHUNK_BYTES, GET_MAX_BYTES, INLINE_MAX_BYTES, KIB
 from dws.protocol.messages import Change, Dropped, Record, decode_change, decode_record
+from dws.runtime.files.checked_files import evict_from_cache
+from dws.runtime.files.store_directory import SEGMENTS_NAME, STORE_NAME
 from dws.runtime.log_format import LimitedLog
-from dws.stores.checked_files import evict_from_cache
 from dws.stores.interface import GOOD, NOT_THERE, UNREADABLE, WRONG, Part
 from dws.stores.pages.disk_reads import DirectReadCheck, DiskProbe, DiskReads
 from dws.stores.pages.page_files import PageFiles
@@ -41,7 +42,6 @@ from dws.stores.pages.page_tables import (
     record_key,
 )
 from dws.stores.pages.segments import EXTENT_BYTES, SegmentReader, unpack_extent
-from dws.stores.store_directory import SEGMENTS_NAME, STORE_NAME
 
 _log = logging.getLogger("dws.store")
 

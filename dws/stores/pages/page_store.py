@@ -26,6 +26,19 @@ from dws.protocol.control import is_control_record
 from dws.protocol.limits import CHUNK_BYTES, GIB, KIB, MANIFEST_BUCKETS, MIB, PAGE_MAX_BYTES
 from dws.protocol.messages import Span
 from dws.protocol.names import MASK_64, MULTIPART_PARTS, record_hash
+from dws.runtime.files.store_directory import (
+    CATALOG_NAME,
+    RESERVE_NAME,
+    SEGMENTS_NAME,
+    STORE_NAME,
+    DirectoryLock,
+    ReadOnly,
+    if_space,
+    make_directory,
+    open_environment,
+    refuse_foreign,
+    sync_directory,
+)
 from dws.stores.interface import (
     GOOD,
     DiscardStaged,
@@ -60,19 +73,6 @@ from dws.stores.pages.segments import SEGMENT_BYTES, Segments, unpack_extent
 from dws.stores.pages.staged_files import Gap, StagedFiles
 from dws.stores.preallocation import Preallocation, is_out_of_space
 from dws.stores.shared_parts import SHARED_PARTS_NAME
-from dws.stores.store_directory import (
-    CATALOG_NAME,
-    RESERVE_NAME,
-    SEGMENTS_NAME,
-    STORE_NAME,
-    DirectoryLock,
-    ReadOnly,
-    if_space,
-    make_directory,
-    open_environment,
-    refuse_foreign,
-    sync_directory,
-)
 
 _log = logging.getLogger("dws.store")
 

@@ -38,9 +38,9 @@ from dws.errors import Refused
 from dws.protocol.limits import INLINE_MAX_BYTES, MANIFEST_BUCKETS
 from dws.protocol.messages import MalformedMessage, Record, decode_record
 from dws.protocol.names import bucket_of, page_key
+from dws.runtime.files.store_directory import READ_SINCE, wrong_format
 from dws.stores.interface import Identity
 from dws.stores.pages.segments import EXTENT_BYTES
-from dws.stores.store_directory import READ_SINCE, wrong_format
 
 FORMAT: Final = b"5"
 #: Older formats that are upgraded when the store is opened.

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from dws.protocol.limits import CHUNK_BYTES, INLINE_MAX_BYTES, KIB
 from dws.protocol.messages import Change, Dropped, Record, encode
-from dws.stores.atomic_files import write_atomic
+from dws.runtime.files.atomic_files import write_atomic
 from dws.stores.interface import (
     UNREADABLE,
     WRONG,

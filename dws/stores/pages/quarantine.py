@@ -21,11 +21,11 @@ import msgspec
 
 from dws.protocol.messages import Dropped, MalformedMessage, Record
 from dws.protocol.names import format_version
+from dws.runtime.files.store_directory import make_directory, sync_directory, sync_file
 from dws.stores.interface import Damaged
 from dws.stores.pages.page_files import FILE_NAME, file_name
 from dws.stores.pages.page_layout import delete, files_of
 from dws.stores.pages.page_tables import record_key
-from dws.stores.store_directory import make_directory, sync_directory, sync_file
 
 #: The limit on quarantined pages, regardless of their size. Beyond it, the oldest are deleted.
 PAGES_MAX: Final = 10_000

@@ -22,7 +22,16 @@ from msgspec.structs import replace
 from dws.errors import Refused
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import INLINE_MAX_BYTES, MANIFEST_BUCKETS
-from dws.stores.atomic_files import write_atomic
+from dws.runtime.files.atomic_files import write_atomic
+from dws.runtime.files.store_directory import (
+    ASIDE_NAME,
+    RESERVE_NAME,
+    SEGMENTS_NAME,
+    STORE_NAME,
+    make_directory,
+    open_environment,
+    sync_directory,
+)
 from dws.stores.interface import Blob, DiscardStaged, Identity, Remember, StoreBatch
 from dws.stores.pages.page_files import PageFiles
 from dws.stores.pages.page_store import LmdbPageStore
@@ -32,15 +41,6 @@ from dws.stores.pages.segment_scan import StoredPage, identity_in, page_count_in
 from dws.stores.pages.segments import Segments, sizes_in
 from dws.stores.preallocation import is_out_of_space
 from dws.stores.repairs import report_repair
-from dws.stores.store_directory import (
-    ASIDE_NAME,
-    RESERVE_NAME,
-    SEGMENTS_NAME,
-    STORE_NAME,
-    make_directory,
-    open_environment,
-    sync_directory,
-)
 
 _log = logging.getLogger("dws.store")
 

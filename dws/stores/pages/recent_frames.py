@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from dws.protocol.limits import MIB
-from dws.stores.checked_files import content_of
+from dws.runtime.files.checked_files import content_of
 
 _log = logging.getLogger("dws.store")
 

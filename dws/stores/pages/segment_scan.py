@@ -16,6 +16,7 @@ from blake3 import blake3
 
 from dws.protocol.limits import CHUNK_BYTES, GET_MAX_BYTES, INLINE_MAX_BYTES
 from dws.protocol.messages import MalformedMessage, Record, decode_record
+from dws.runtime.files.store_directory import SEGMENTS_NAME, STORE_NAME
 from dws.runtime.spill import Sorter
 from dws.stores.interface import Identity
 from dws.stores.pages.page_files import page_path
@@ -31,7 +32,6 @@ from dws.stores.pages.page_tables import (
     record_key_of,
 )
 from dws.stores.pages.segments import EXTENT_BYTES, POSITION_BYTES, SegmentReader, sizes_in, unpack_extent
-from dws.stores.store_directory import SEGMENTS_NAME, STORE_NAME
 
 _log = logging.getLogger("dws.store")
 

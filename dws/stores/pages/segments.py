@@ -39,10 +39,8 @@ from typing import BinaryIO, Final, NamedTuple
 from blake3 import blake3
 
 from dws.protocol.limits import KIB, MIB
-from dws.stores.checked_files import evict_from_cache
-from dws.stores.disk.page_cache import evict, open_without_read_ahead, read_cached, read_without_caching
-from dws.stores.pages.recent_frames import RecentFrames
-from dws.stores.store_directory import (
+from dws.runtime.files.checked_files import evict_from_cache
+from dws.runtime.files.store_directory import (
     SyncFailed,
     allocate,
     if_space,
@@ -50,6 +48,8 @@ from dws.stores.store_directory import (
     sync_directory,
     sync_file,
 )
+from dws.stores.disk.page_cache import evict, open_without_read_ahead, read_cached, read_without_caching
+from dws.stores.pages.recent_frames import RecentFrames
 
 #: When a segment reaches this size, the next frame starts a new segment.
 SEGMENT_BYTES: Final = 64 * MIB

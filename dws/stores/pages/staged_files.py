@@ -13,11 +13,11 @@ from pathlib import Path
 from typing import Final
 
 from dws.protocol.limits import MIB
+from dws.runtime.files.store_directory import make_directory
 from dws.stores.disk.syncs import Syncs
 from dws.stores.pages.page_layout import FileSlice, delete, fragment_name
 from dws.stores.pages.writeback import start_writeback
 from dws.stores.shared_parts import SharedParts
-from dws.stores.store_directory import make_directory
 
 OPEN_FILES_MAX: Final = 64  # others are reopened on demand
 # A staged file is synced as it grows, so that its commit has at most this much left to sync.

@@ -24,11 +24,11 @@ from dws.protocol.limits import RESERVED_HOSTS_MAX
 from dws.protocol.messages import FrontEndBeat
 from dws.runtime.child_command import child_command
 from dws.runtime.endpoints import announce, announced_endpoint, withdraw
+from dws.runtime.files.memory_file import memory_file
 from dws.runtime.listener_store import deposit, inheriting
 from dws.runtime.prefork import DRAIN_S
 from dws.runtime.processes import ChildProcess
 from dws.runtime.scheduling import give_way
-from dws.stores.memory_file import memory_file
 from dws.web.base.heartbeat import Heartbeat
 from dws.web.base.link import ClusterLink
 from dws.web.base.log_recorder import recorder_of

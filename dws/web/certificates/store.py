@@ -20,11 +20,11 @@ from msgspec import Struct
 from dws.auth.sealing import unseal
 from dws.auth.tls_pair import TlsPair
 from dws.errors import ConfigError, DwsError, IntegrityError, NotFound, Unavailable
+from dws.runtime.files.atomic_files import write_atomic
+from dws.runtime.files.checked_files import JSON, content_of, evict_from_cache
+from dws.runtime.files.store_directory import make_directory
 from dws.sdk.async_client import AsyncClient
-from dws.stores.atomic_files import write_atomic
-from dws.stores.checked_files import JSON, content_of, evict_from_cache
 from dws.stores.repairs import report_repair
-from dws.stores.store_directory import make_directory
 from dws.tenancy.certificates import certificate_for, usable_certificates
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import HostCertificate, SealedPair, page_of

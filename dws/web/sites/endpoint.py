@@ -12,7 +12,7 @@ from dws.nodes.endpoint_process import CERTIFICATE_END_FILE, HTTP_DIRECTORY, End
 from dws.protocol.addresses import PORT_MAX
 from dws.protocol.limits import DELAY_MAX_S
 from dws.protocol.urls import DOCTOR, READY
-from dws.stores.atomic_files import write_atomic
+from dws.runtime.files.atomic_files import write_atomic
 from dws.stores.pages.page_reader import SharedPageReader
 from dws.web.base.auth.csrf import own_hosts
 from dws.web.base.content.local_store import LocalStore

@@ -20,7 +20,7 @@ from dws.host.directory import HostDirectory
 from dws.host.etcd.certificates import ensure_certificates
 from dws.nodes.directives_watcher import read_directives
 from dws.protocol.config import Config
-from dws.stores.checked_files import JSON, SourceFile
+from dws.runtime.files.checked_files import JSON, SourceFile
 from dws.stores.repairs import recorded_repairs, report_repair
 from tests.support.launcher.launch import HostCluster
 from tests.support.waiting import until
@@ -169,7 +169,7 @@ def test_full_disk_allows_a_repair_and_keeps_no_outdated_copy(directory: HostDir
     keys, roster = directory.keys.read_bytes(), SourceFile(directory.roster_file)
     directory.keys.unlink()
     (directory.path / ".roster.json.copy.spare").unlink()
-    with patch("dws.stores.atomic_files._create", side_effect=OSError(errno.ENOSPC, "full")):
+    with patch("dws.runtime.files.atomic_files._create", side_effect=OSError(errno.ENOSPC, "full")):
         roster.write(b'{"id": "new"}')
         scrub(directory)
     assert directory.keys.read_bytes() == keys and not roster.copy.exists()

@@ -6,9 +6,9 @@ import threading
 
 import pytest
 
+from dws.runtime.files.store_directory import SyncFailed
 from dws.stores.disk import syncs
 from dws.stores.pages import segments
-from dws.stores.store_directory import SyncFailed
 from tests.stores.pages.samples import INLINE, blob, codes, content, staging, storing
 
 COUNT, SIZE = 8, INLINE + 1

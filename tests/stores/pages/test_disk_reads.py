@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from dws.protocol.limits import CHUNK_BYTES, MIB
-from dws.stores.checked_files import evict_from_cache
+from dws.runtime.files.checked_files import evict_from_cache
 from dws.stores.interface import GOOD, WRONG, Damaged, Part, SetAside
 from dws.stores.pages import disk_reads
 from dws.stores.pages.disk_reads import DirectReadCheck, DiskReads

@@ -12,9 +12,9 @@ import pytest
 
 from dws.errors import Refused
 from dws.protocol.messages import Dropped
+from dws.runtime.files.store_directory import SyncFailed
 from dws.stores.interface import WriteStaged
 from dws.stores.pages.page_store import LmdbPageStore
-from dws.stores.store_directory import SyncFailed
 from tests.stores.interruptions import failing
 from tests.stores.pages.samples import (
     INLINE,

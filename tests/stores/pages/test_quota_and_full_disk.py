@@ -8,10 +8,10 @@ import pytest
 
 from dws.errors import Refused
 from dws.protocol.limits import MIB
+from dws.runtime.files.store_directory import ReadOnly
 from dws.stores.interface import DiscardStaged, KeepCursor, WriteStaged
 from dws.stores.pages import page_store, segments
 from dws.stores.pages.page_store import LmdbPageStore
-from dws.stores.store_directory import ReadOnly
 from tests.stores.disk_space import DiskSpace
 from tests.stores.interruptions import failing
 from tests.stores.pages.samples import (

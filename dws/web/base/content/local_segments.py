@@ -18,8 +18,8 @@ from msgspec import Struct
 
 from dws.client.download import Page
 from dws.primitives.cache import Cache, Section
+from dws.runtime.files.store_directory import SEGMENTS_NAME
 from dws.stores.pages.segments import EXTENT_BYTES, SegmentReader, unpack_extent
-from dws.stores.store_directory import SEGMENTS_NAME
 
 _CLOSE_EVERY_S: Final = 1.0
 #: A page is popular if it is read again within this time.

@@ -23,7 +23,7 @@ from dws.host.roster import Host
 from dws.protocol.limits import KIB
 from dws.protocol.messages import UP, UpstreamReport
 from dws.protocol.roles import NODE
-from dws.stores.memory_file import secret_path
+from dws.runtime.files.memory_file import secret_path
 from dws.tenancy.upstreams import Upstream
 from dws.web.relay.connection import UpstreamConnection, UpstreamError
 from dws.web.relay.dialer import CONNECT_TIMEOUT_S, Dialer, NotConnected, keep_alive

@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from dws.stores.store_directory import OUT_OF_SPACE, allocate, if_space, sync_directory, sync_file
+from dws.runtime.files.store_directory import OUT_OF_SPACE, allocate, if_space, sync_directory, sync_file
 
 #: How much larger than its file a new spare is.
 _SPARE_GROWTH_BYTES: Final = 4096

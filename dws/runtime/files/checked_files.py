@@ -19,8 +19,8 @@ from typing import Final, NamedTuple
 from blake3 import blake3
 
 from dws.errors import Refused
-from dws.stores.atomic_files import write_atomic
-from dws.stores.store_directory import if_space, sync_directory
+from dws.runtime.files.atomic_files import write_atomic
+from dws.runtime.files.store_directory import if_space, sync_directory
 from patterns.zeromq.portable import lock_file
 
 _DIGEST_BYTES: Final = 16

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from dws.stores.atomic_files import write_atomic
-from dws.stores.store_directory import SyncFailed
+from dws.runtime.files.atomic_files import write_atomic
+from dws.runtime.files.store_directory import SyncFailed
 from tests.stores.interruptions import failing
 
 

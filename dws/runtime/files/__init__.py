@@ -1,0 +1,1 @@
+"""Files and directories that survive a crash or a full disk."""
