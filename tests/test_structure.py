@@ -35,7 +35,7 @@ IO_PACKAGES = (
     "patterns.zeromq", "patterns.easy", "patterns.demos", "patterns.bench",
     "dws.stores", "dws.settings", "dws.auth", "dws.runtime", "dws.sdk", "dws.web", "dws.nodes", "dws.deploy",
     "dws.supervisor", "dws.apps", "dws.filesystem", "dws.backup", "dws.host", "dws.cli", "dws.bulk",
-    "dws.doctor", "dws.importing", "dws.installation",
+    "dws.doctor", "dws.importing", "dws.installation", "dws.catalog.disk",
 )  # fmt: skip
 #: The modules and subpackages that must be pure nevertheless. The first entry stands only for its `__init__`.
 PURE_IN_IO_PACKAGES = (
@@ -61,9 +61,9 @@ PURE_IN_IO_PACKAGES = (
 )  # fmt: skip
 #: The components of `dws`, from the lowest layer up. The components of one layer do not import each other.
 LAYERS = (
-    ("runtime",), ("stores", "tenancy"), ("logs", "installation"), ("access",),
+    ("runtime",), ("stores", "tenancy"), ("logs", "installation"), ("access",), ("catalog",),
     ("client", "balancer", "webserver", "auth"),
-    ("stores.catalog", "recording", "settings", "sdk", "web.server"), ("bulk",), ("sdk.client",),
+    ("catalog.disk", "recording", "settings", "sdk", "web.server"), ("bulk",), ("sdk.client",),
     ("sim", "nodes", "deploy", "supervisor", "web.certificates", "web.relay"), ("apps", "host"), ("doctor",),
     ("backup", "web.base"), ("web.sites", "web.s3"), ("importing", "web.console", "filesystem"),
     ("web.gateway",), ("cli",),
@@ -71,7 +71,7 @@ LAYERS = (
 #: The clients join the calls of `sdk` and of `bulk`, so they are a layer above both.
 CLIENTS = dict.fromkeys(("dws.sdk.client", "dws.sdk.async_client", "dws.sdk.all_calls"), "dws.sdk.client")
 #: The only components that may import a top-level package which imports their own. Do not add to them.
-SEPARATE_COMPONENTS = ("dws.sdk.client", "dws.stores.catalog")
+SEPARATE_COMPONENTS = ("dws.sdk.client",)
 LAYER_OF = {f"dws.{name}": layer for layer, names in enumerate(LAYERS, 1) for name in names}
 
 #: The modules that pure code must not import. A dotted entry forbids only that submodule.

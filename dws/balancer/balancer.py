@@ -52,8 +52,6 @@ from dws.balancer.members.partitions import Partitions, Reaching
 from dws.balancer.members.policy import LOAD_POLICIES
 from dws.balancer.members.rejected_hellos import RejectedHellos
 from dws.balancer.members.server import Server
-from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.listing import Listings
 from dws.balancer.recovery.closure import Closure
 from dws.balancer.recovery.late_servers import LateServers, Merging
 from dws.balancer.replication.erasure import Erasures, WipeStep
@@ -78,6 +76,8 @@ from dws.balancer.requests.removal_pruning import RemovalPruning
 from dws.balancer.requests.report_validation import NO_ORDER, WRONG_BUCKET, ReportValidator
 from dws.balancer.requests.state_guard import StateGuard
 from dws.balancer.status import StatusReporter
+from dws.catalog.catalog import Catalog
+from dws.catalog.listing import Listings
 from dws.errors import DwsError, Refused, TryAgain
 from dws.protocol.config import Config
 from dws.protocol.effects import Answer, Effects, Log

@@ -3,8 +3,8 @@
 from collections.abc import Iterable
 from itertools import chain, repeat
 
-from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.footprint import Footprint, Use
+from dws.catalog.catalog import Catalog
+from dws.catalog.footprint import Footprint, Use
 from dws.protocol.messages import (
     ChangesAre,
     Dropped,

@@ -22,10 +22,10 @@ from dws.balancer.core.clock import Clock
 from dws.balancer.core.effects import Ask, Connect, Rebuilt
 from dws.balancer.core.events import Answered, Beaten, ClientAsked, Event, ServerAsked, Tick, Unanswered
 from dws.balancer.history.rebuilding import disables_rules, rebuilt_pages, rebuilt_record
-from dws.balancer.metadata.tenants import Settings
 from dws.balancer.recovery.closure import CLOSED, stamp_of
 from dws.balancer.recovery.found_versions import FoundVersions, MemorySorter, RowSorter
-from dws.balancer.recovery.rebuild_state import DECISION_STEP
+from dws.catalog.rebuild_state import DECISION_STEP
+from dws.catalog.tenants import Settings
 from dws.errors import TryAgain, WrongCluster
 from dws.protocol.config import Config
 from dws.protocol.effects import Answer, Effects, Log, Purpose

@@ -14,7 +14,6 @@ from dws.balancer.members.membership import Members
 from dws.balancer.members.partitions import Partitions
 from dws.balancer.members.rejected_hellos import RejectedHellos
 from dws.balancer.members.server import Server
-from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.recovery.closure import CLOSED, Closure
 from dws.balancer.replication.garbage import GarbageCollector
 from dws.balancer.replication.hot_pages import HotPageTracker
@@ -29,6 +28,7 @@ from dws.balancer.requests.lookup import Lookup
 from dws.balancer.requests.losses import Losses
 from dws.balancer.requests.placement import Placement
 from dws.balancer.requests.space_use import SpaceReporter
+from dws.catalog.catalog import Catalog
 from dws.primitives.versions import old_peer_refusal
 from dws.protocol.config import Config
 from dws.protocol.limits import REFUSED_MAX

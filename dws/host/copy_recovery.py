@@ -12,7 +12,10 @@ from typing import Final
 
 import lmdb
 
-from dws.balancer.metadata.tables import DamagedCatalog
+from dws.catalog.disk import freshness
+from dws.catalog.disk.copy_store import CopyStore, promote_checked
+from dws.catalog.disk.shared_catalog_store import install_copy
+from dws.catalog.tables import DamagedCatalog
 from dws.errors import Refused
 from dws.host.directory import HostDirectory
 from dws.primitives.stored_times import is_misdated
@@ -20,9 +23,6 @@ from dws.protocol.limits import MIB
 from dws.runtime.files.atomic_files import write_atomic
 from dws.runtime.files.store_directory import CATALOG_NAME, sync_directory
 from dws.runtime.isolation import ChildCrashed, IsolatedProcess
-from dws.stores.catalog import freshness
-from dws.stores.catalog.copy_store import CopyStore, promote_checked
-from dws.stores.catalog.shared_catalog_store import install_copy
 
 _log = logging.getLogger("dws.host")
 

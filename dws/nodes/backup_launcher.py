@@ -13,7 +13,7 @@ from msgspec import Struct
 
 from dws.auth.keyring import Keyring
 from dws.balancer.backup_scheduler import BackupScheduler, Kill, Task
-from dws.balancer.metadata.catalog import Catalog
+from dws.catalog.catalog import Catalog
 from dws.runtime.child_command import child_command
 from dws.runtime.processes import ChildProcess
 from dws.tenancy.records.backup_schedule import STATE_PAGES, ScheduleState

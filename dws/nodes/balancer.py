@@ -10,6 +10,11 @@ from pathlib import Path
 import lmdb
 
 from dws.balancer.rebuild import Rebuild
+from dws.catalog.disk.catalog_rebuild import write_rebuilt
+from dws.catalog.disk.catalog_store import LmdbCatalogStore
+from dws.catalog.disk.checks import is_small
+from dws.catalog.disk.findings import damage_in, recording_findings
+from dws.catalog.disk.sorter import DiskSorter
 from dws.errors import DwsError
 from dws.nodes.balancer_node import (
     BalancerNode,
@@ -32,11 +37,6 @@ from dws.runtime.endpoints import (
 )
 from dws.runtime.files.store_directory import STORE_NAME, make_directory, refuse_foreign
 from dws.runtime.isolation import IsolatedProcess
-from dws.stores.catalog.catalog_rebuild import write_rebuilt
-from dws.stores.catalog.catalog_store import LmdbCatalogStore
-from dws.stores.catalog.checks import is_small
-from dws.stores.catalog.findings import damage_in, recording_findings
-from dws.stores.catalog.sorter import DiskSorter
 from dws.stores.etcd.address import NO_PEERS
 from dws.stores.interface import CatalogHead, Decision
 from patterns.request_reply import NO_REALM

@@ -21,7 +21,8 @@ from dws.balancer.core.effects import EndRun
 from dws.balancer.ha.election import LeaderElection
 from dws.balancer.ha.log import LEADER, FollowerStatus, decode_leader
 from dws.balancer.ha.standby import Standby
-from dws.balancer.metadata.footprint import decision_footprint
+from dws.catalog.disk.shared_catalog_store import REPLACED_NAME, SharedLmdbCatalogStore, install_copy
+from dws.catalog.footprint import decision_footprint
 from dws.errors import DwsError, Refused
 from dws.nodes.balancer_node import BalancerNode, BalancerSettings, make_balancer
 from dws.nodes.catalog.log_hold import holding_log
@@ -33,7 +34,6 @@ from dws.nodes.directives_watcher import DirectivesWatcher
 from dws.nodes.shared_log import SharedLog, lease_clock
 from dws.protocol.messages import ALIVE
 from dws.runtime.endpoints import SERVERS_OFFSET, advertised, with_offset, withdraw
-from dws.stores.catalog.shared_catalog_store import REPLACED_NAME, SharedLmdbCatalogStore, install_copy
 from dws.stores.etcd.store import Etcd
 from dws.stores.etcd.watch import MemberWatch
 from dws.stores.interface import LogEntry

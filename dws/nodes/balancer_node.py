@@ -40,6 +40,8 @@ from dws.balancer.core.events import (
 from dws.balancer.ha.standby import Standby
 from dws.balancer.request_router import CLIENTS, SERVERS, Forward, Machine, RequestRouter, SendReply
 from dws.balancer.retired import Retired
+from dws.catalog.disk.catalog_store import LmdbCatalogStore
+from dws.catalog.disk.checks import is_small
 from dws.nodes.bad_frames import refuse
 from dws.nodes.catalog.archive_upkeep import ArchiveUpkeep
 from dws.nodes.catalog.event_gate import Message
@@ -64,8 +66,6 @@ from dws.runtime.endpoints import (
     bind_in_a_row,
     with_offset,
 )
-from dws.stores.catalog.catalog_store import LmdbCatalogStore
-from dws.stores.catalog.checks import is_small
 from dws.stores.check_schedule import CheckSchedule
 from dws.stores.interface import CatalogStore
 from patterns.address import Address

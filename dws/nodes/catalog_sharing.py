@@ -12,6 +12,9 @@ from typing import Final
 from dws.balancer.balancer import Balancer
 from dws.balancer.catalog_feed import POLL_S, Backlog, CatalogFeed, Point
 from dws.balancer.request_router import RequestRouter
+from dws.catalog.disk import freshness
+from dws.catalog.disk.catalog_store import LmdbCatalogStore
+from dws.catalog.disk.shared_catalog_store import SharedLmdbCatalogStore
 from dws.nodes.catalog.backup_snapshots import BackupSnapshots
 from dws.nodes.catalog_snapshots import CatalogSnapshots
 from dws.nodes.directives import Directives
@@ -19,9 +22,6 @@ from dws.protocol import messages
 from dws.protocol.effects import Answer
 from dws.protocol.messages import Follow, Followed, encode
 from dws.runtime.endpoints import SERVERS_OFFSET, with_offset
-from dws.stores.catalog import freshness
-from dws.stores.catalog.catalog_store import LmdbCatalogStore
-from dws.stores.catalog.shared_catalog_store import SharedLmdbCatalogStore
 from dws.stores.interface import Decision, LogEntry
 
 _REPLY_TIMEOUT_S: Final = 1.5

@@ -16,13 +16,13 @@ from typing import Final
 
 import zmq
 
+from dws.catalog.disk.catalog_file import FORMAT, FORMAT_SINCE
+from dws.catalog.disk.catalog_store import LmdbCatalogStore
+from dws.catalog.disk.shared_catalog_store import COPY_NAME
 from dws.errors import BadRequest, DwsError, Refused, Stale, TimedOut, TryAgain
 from dws.protocol import messages
 from dws.protocol.limits import CHUNK_BYTES, FRAME_MAX_BYTES
 from dws.protocol.messages import CatalogData, Error, Follow, Followed, ReadCatalog, encode
-from dws.stores.catalog.catalog_file import FORMAT, FORMAT_SINCE
-from dws.stores.catalog.catalog_store import LmdbCatalogStore
-from dws.stores.catalog.shared_catalog_store import COPY_NAME
 from patterns.request_reply import Requester
 from patterns.zeromq.calls import Calls
 from patterns.zeromq.curve import Secure

@@ -7,11 +7,11 @@ from pathlib import Path
 from typing import Final, ParamSpec, TypeVar
 
 from dws.balancer.requests.catalog_room import NO_ROOM, Write, has_room
+from dws.catalog.disk.catalog_store import LmdbCatalogStore
 from dws.errors import Full
 from dws.protocol.limits import MIB
 from dws.protocol.messages import Error
 from dws.runtime.files.store_directory import OUT_OF_SPACE, free_disk_bytes
-from dws.stores.catalog.catalog_store import LmdbCatalogStore
 from patterns.zeromq import interrupts
 
 _log = logging.getLogger("dws.balancer")

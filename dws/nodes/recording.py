@@ -21,8 +21,8 @@ from msgspec import Struct
 
 import dws
 from dws.balancer.balancer import Balancer
-from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.tables import Tables
+from dws.catalog.catalog import Catalog
+from dws.catalog.tables import Tables
 from dws.errors import ConfigError
 from dws.nodes.source_digest import source_digest
 from dws.protocol.config import Config

@@ -21,11 +21,11 @@ from dws.balancer.core.effects import ApplyEntries, Compact, EndRun, Lead, Trans
 from dws.balancer.core.events import DecisionsApplied, Persisted
 from dws.balancer.ha.election import FOLLOWING, LANES, LOG_LANE, LeaderElection
 from dws.balancer.ha.operator_notices import NO_MAJORITY, OperatorNotices
+from dws.catalog.disk.shared_catalog_store import SharedLmdbCatalogStore
 from dws.errors import DwsError, Unreachable
 from dws.nodes.decision_log import QUEUE_DECISIONS, Handle, Used
 from dws.protocol.effects import Effects, Log
 from dws.protocol.messages import BalancerStatus, Error
-from dws.stores.catalog.shared_catalog_store import SharedLmdbCatalogStore
 from dws.stores.interface import Decision, LogEntry, LogStep
 from dws.stores.shared_log import SharedStore, Transacted
 from patterns.zeromq.reactor import Reactor

@@ -12,8 +12,7 @@ _DIGEST_BYTES = 8
 #: The files that determine the behaviour of the balancer's and the web server's state machines.
 _OF_DWS = (
     "*.py", "protocol/*.py", "primitives/*.py", "balancer/**/*.py", "webserver/*.py", "tenancy/**/*.py",
-    "access/*.py", "stores/interface.py", "stores/shared_log.py", "stores/catalog/__init__.py",
-    "stores/catalog/rebuild_state.py",
+    "access/*.py", "stores/interface.py", "stores/shared_log.py", "catalog/*.py",
 )  # fmt: skip
 _OF_PATTERNS = ("*.py",)
 

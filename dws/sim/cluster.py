@@ -14,8 +14,8 @@ from typing import Any, Final
 
 from dws.balancer.core.effects import Rebuilt
 from dws.balancer.ha.log import CLUSTER, LOG, decode_entry, decode_log_identity, next_step
-from dws.balancer.metadata.tables import DamagedCatalog
 from dws.balancer.rebuild import Rebuild
+from dws.catalog.tables import DamagedCatalog
 from dws.protocol.names import format_version
 from dws.sim.environment.buckets import buckets_for
 from dws.sim.environment.disks import BIG_BYTES, CatalogDisk, PageDisk

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from random import Random
 from typing import Final
 
-from dws.balancer.metadata.layout import PAGES, position_of
+from dws.catalog.layout import PAGES, position_of
 from dws.sim.cluster import Cluster
 from dws.sim.environment.disks import CatalogDisk
 from dws.sim.environment.observer import PUT, REMOVE, REVISE

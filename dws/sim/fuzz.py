@@ -13,9 +13,9 @@ from typing import Final
 from msgspec import Struct
 
 from dws.balancer.balancer import Balancer
-from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.entries import name_in
 from dws.balancer.rebuild import Rebuild
+from dws.catalog.catalog import Catalog
+from dws.catalog.entries import name_in
 from dws.protocol.names import epoch_of
 from dws.sim.environment.observer import DONE, BrokenInvariant, SimObserver
 from dws.sim.environment.options import Options

@@ -8,7 +8,7 @@ from collections import Counter
 from typing import Final
 
 from dws.balancer.balancer import Balancer
-from dws.balancer.metadata.entries import is_kept, name_in
+from dws.catalog.entries import is_kept, name_in
 from dws.protocol.messages import Located
 from dws.sim.cluster import changed_pages
 from dws.sim.rules import require

@@ -1,6 +1,6 @@
-"""On-disk storage: a balancer's catalog, a web server's pages, and backups.
+"""On-disk storage: a web server's pages, the log in etcd, and the interfaces of all stores.
 
 Start with interface.py, which states the guarantees of each store. The state machines depend only on those
-interfaces. catalog_store.py and page_store.py implement them on files and LMDB. The simulator implements them
-in memory, with fault injection.
+interfaces. page_store.py and `dws.catalog.disk` implement them on files and LMDB. The simulator implements
+them in memory, with fault injection.
 """

@@ -1,6 +1,6 @@
 """The interfaces of the page store and the catalog store, and the operations that they accept.
 
-tests/stores/catalog/test_catalog_contract.py and test_page_store_contract.py check every engine against them.
+tests/catalog/disk/test_catalog_contract.py and test_page_store_contract.py check every engine against them.
 
 Any thread may call a page store's read methods, which never wait for an fsync. One writer thread calls
 `commit`, and one checker thread verifies stored pages.
@@ -434,7 +434,7 @@ class CatalogStore(Protocol):
     One thread calls `commit` and `rest` (idle-time maintenance) while another reads. A file-based engine
     raises Refused if a second process opens it.
 
-    A running balancer reads the entries as ordered rows (dws/balancer/metadata/tables.py), and hands their
+    A running balancer reads the entries as ordered rows (dws/catalog/tables.py), and hands their
     changes back as checkpoints. `--peers` requires a SharedCatalogStore.
     """
 

@@ -11,18 +11,18 @@ from typing import Final
 
 import lmdb
 
-from dws.errors import DwsError
-from dws.protocol.limits import MIB
-from dws.runtime.files.store_directory import CATALOG_NAME
-from dws.runtime.isolation import IsolatedProcess
-from dws.stores.catalog.archive import Archive
-from dws.stores.catalog.findings import damage_in, record_finding
-from dws.stores.catalog.shared_catalog_store import (
+from dws.catalog.disk.archive import Archive
+from dws.catalog.disk.findings import damage_in, record_finding
+from dws.catalog.disk.shared_catalog_store import (
     COPY_NAME,
     REPLACED_NAME,
     SharedLmdbCatalogStore,
     install_copy,
 )
+from dws.errors import DwsError
+from dws.protocol.limits import MIB
+from dws.runtime.files.store_directory import CATALOG_NAME
+from dws.runtime.isolation import IsolatedProcess
 from dws.supervisor.options import balancer_name
 
 FIRST: Final = balancer_name(1)

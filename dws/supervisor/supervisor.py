@@ -18,6 +18,7 @@ import msgspec
 from msgspec import Struct
 
 from dws.auth.keys import ClusterKeys, admin_key
+from dws.catalog.disk.findings import finding
 from dws.errors import ConfigError, DwsError, Refused, TimedOut, TryAgain, Unreachable
 from dws.protocol.messages import ALIVE, DRAINING, ServerStatus
 from dws.runtime.files.atomic_files import retire, write_atomic
@@ -25,7 +26,6 @@ from dws.runtime.files.store_directory import CATALOG_NAME
 from dws.runtime.processes import STANDARD_OUTPUT, Backoff, NodeProcess, exit_text
 from dws.sdk.client import Client, connect
 from dws.sdk.inputs.file_scan import PlannedFile, scan_tree
-from dws.stores.catalog.findings import finding
 from dws.stores.etcd.address import NO_PEERS
 from dws.supervisor import balancer_catalogs, etcd_members
 from dws.supervisor.node_group import (

@@ -2,8 +2,8 @@
 
 from collections.abc import Collection
 
-from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.tables import DamagedCatalog, MemoryRows, Row, Tables, scan
+from dws.catalog.catalog import Catalog
+from dws.catalog.tables import DamagedCatalog, MemoryRows, Row, Tables, scan
 from dws.protocol.messages import Record
 from dws.stores.interface import Decision
 

@@ -27,8 +27,8 @@ from dws.balancer.core.events import (
     Tick,
     Unanswered,
 )
-from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.tables import Rows, Tables
+from dws.catalog.catalog import Catalog
+from dws.catalog.tables import Rows, Tables
 from dws.protocol import messages
 from dws.protocol.config import Config
 from dws.protocol.effects import Answer, Log

@@ -11,13 +11,13 @@ from dws.balancer import catalog_feed
 from dws.balancer.catalog_feed import HOLD_S, POLL_S, SILENT_S, WAIT_S, Backlog, CatalogFeed, Point
 from dws.balancer.core.events import ClientAsked, Persisted
 from dws.balancer.retired import Retired
+from dws.catalog.disk import freshness
+from dws.catalog.disk.catalog_reader import CatalogReader
+from dws.catalog.disk.catalog_store import LmdbCatalogStore
+from dws.catalog.disk.copy_store import CopyStore
+from dws.catalog.disk.shared_catalog_store import install_copy
 from dws.protocol.effects import Answer
 from dws.protocol.messages import Follow, Followed, HostsBehind, Outcome, Ping
-from dws.stores.catalog import freshness
-from dws.stores.catalog.catalog_reader import CatalogReader
-from dws.stores.catalog.catalog_store import LmdbCatalogStore
-from dws.stores.catalog.copy_store import CopyStore
-from dws.stores.catalog.shared_catalog_store import install_copy
 from dws.stores.interface import LogEntry
 from tests.balancer.desk import HASTY, Desk, page, record
 from tests.balancer.recovery.test_late_servers import settle

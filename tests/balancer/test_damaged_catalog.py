@@ -5,9 +5,9 @@ from copy import copy, deepcopy
 import pytest
 
 from dws.access.basic_auth import PASSWORD_FILES
-from dws.balancer.metadata import layout
-from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.tables import DamagedCatalog
+from dws.catalog import layout
+from dws.catalog.catalog import Catalog
+from dws.catalog.tables import DamagedCatalog
 from dws.protocol.messages import (
     Action,
     Error,

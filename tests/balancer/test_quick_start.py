@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from dws.balancer.balancer import Balancer
-from dws.balancer.metadata.consistency import check_catalog
+from dws.catalog.consistency import check_catalog
 from dws.protocol.messages import Change, Changes, ChangesAre, Error, List, Locate, Manifest, Sums
 from dws.protocol.names import bucket_of
 from dws.stores.interface import Decision

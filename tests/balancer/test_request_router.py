@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 
 from dws.balancer.ha.standby import Standby
-from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.request_router import Forward, RequestRouter, SendReply
+from dws.catalog.catalog import Catalog
 from dws.protocol.messages import (
     AppHello,
     Apps,

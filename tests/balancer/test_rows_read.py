@@ -4,8 +4,8 @@
 import pytest
 from msgspec.structs import replace
 
-from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.listing import Listings
+from dws.catalog.catalog import Catalog
+from dws.catalog.listing import Listings
 from dws.protocol.limits import NAME_MAX_BYTES
 from dws.protocol.messages import NULL_VERSION, Action, List, Locate, Revision, Step, Versions, View
 from dws.protocol.releases import blob_name

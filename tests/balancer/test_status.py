@@ -38,7 +38,7 @@ def test_list_returns_sorted_records_and_a_truncation_flag(desk: Desk) -> None:
 def test_a_search_returns_the_matches_and_where_to_continue(
     desk: Desk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dws.balancer.metadata.listing._SEARCHED_MAX", 4)
+    monkeypatch.setattr("dws.catalog.listing._SEARCHED_MAX", 4)
     for number, name in enumerate(["/c.x", "/d", "/e.x", "/f.x", "/g"], start=10):
         desk.put(number, name, on=("web-1", "web-2"))
 

@@ -6,7 +6,7 @@ import time
 import psutil
 import pytest
 
-from dws.stores.catalog.freshness import confirmed_at
+from dws.catalog.disk.freshness import confirmed_at
 from tests.support.launcher.hosts import Host
 from tests.support.waiting import until
 

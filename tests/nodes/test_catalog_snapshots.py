@@ -5,13 +5,13 @@ from pathlib import Path
 
 import pytest
 
+from dws.catalog.disk.catalog_file import FORMAT
+from dws.catalog.disk.shared_catalog_store import SharedLmdbCatalogStore, install_copy
 from dws.errors import TimedOut
 from dws.nodes import catalog_snapshots
 from dws.nodes.catalog_snapshots import CatalogSnapshots, fetch_catalog
 from dws.protocol.messages import CatalogData, Error, ReadCatalog
-from dws.stores.catalog.catalog_file import FORMAT
-from dws.stores.catalog.shared_catalog_store import SharedLmdbCatalogStore, install_copy
-from tests.stores.catalog.test_shared_catalog_store import STEPS, names
+from tests.catalog.disk.test_shared_catalog_store import STEPS, names
 from tests.support.waiting import until
 
 

@@ -7,7 +7,7 @@ from dws.protocol.messages import List, Record, Versions, View
 from dws.protocol.namespace import ALL_KINDS, DATA, FILES, OBJECTS, Kind, kind_of
 from dws.sdk.paging import Pager, VersionPager
 from tests.balancer.desk import Desk
-from tests.stores.catalog.decisions import decision
+from tests.catalog.disk.decisions import decision
 
 FOLDERS = ["/_dws/config/keys/", "/_dws/s3/parts/", "/a/_dws-releases/"]
 NEIGHBOURS = ["/_dws-a", "/_dws/apps/a", "/_dws0", "/a/ ", "/a/_dws-releases.txt", "/a/_dws-releases0", "/z"]

@@ -171,7 +171,7 @@ PLANTED = {
     ),
     "same-history": Planted(
         description="New tags of a kept version reach the disk, but not the catalog in memory.",
-        module="dws/balancer/metadata/catalog.py",
+        module="dws/catalog/catalog.py",
         old="if change.retagged:",
         new="if False:",
         options=HISTORY,

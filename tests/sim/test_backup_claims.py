@@ -10,8 +10,8 @@ from math import inf
 import pytest
 from msgspec.structs import replace
 
-from dws.balancer.metadata.entries import name_in
 from dws.balancer.replication.version_claims import LIFETIME_MIN_S, VersionClaims
+from dws.catalog.entries import name_in
 from dws.client.download import ReadPages
 from dws.client.operation import SimpleRequest
 from dws.client.page_stream import StreamPage

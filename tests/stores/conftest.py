@@ -8,7 +8,7 @@ import pytest
 
 from dws.stores.interface import Remember
 from dws.stores.pages.page_store import LmdbPageStore
-from tests.stores.catalog.decisions import Clock
+from tests.catalog.disk.decisions import Clock
 from tests.stores.interruptions import reopening
 from tests.stores.pages.samples import CLUSTER, EPOCH, QUOTA, Opener
 

@@ -12,16 +12,16 @@ from dws.auth.keys import ClusterKeys
 from dws.backup.archive import Archive
 from dws.backup.encrypted.keys import RecoveryKey
 from dws.backup.targets import open_reader
-from dws.balancer.metadata.consistency import check_catalog
+from dws.catalog.consistency import check_catalog
+from dws.catalog.disk import catalog_file
+from dws.catalog.disk.catalog_store import LmdbCatalogStore
+from dws.catalog.disk.replay import replayed
+from dws.catalog.disk.shared_catalog_store import SharedLmdbCatalogStore
 from dws.errors import Refused
 from dws.host.directory import HostDirectory, load_saved_settings
 from dws.host.disks import listed_paths, listed_ports
 from dws.protocol.messages import Record
 from dws.protocol.names import BACKUP_PREFIX, CONFIG_PREFIX, RESERVED_PREFIX, epoch_of
-from dws.stores.catalog import catalog_file
-from dws.stores.catalog.catalog_store import LmdbCatalogStore
-from dws.stores.catalog.replay import replayed
-from dws.stores.catalog.shared_catalog_store import SharedLmdbCatalogStore
 from dws.stores.interface import GOOD, Part, StoredRevision
 from dws.stores.pages import page_tables
 from dws.stores.pages.consistency_check import look, walk

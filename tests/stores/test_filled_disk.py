@@ -8,16 +8,16 @@ from pathlib import Path
 
 import pytest
 
+from dws.catalog.disk.catalog_store import LmdbCatalogStore
 from dws.errors import Full
 from dws.nodes.catalog_space import CatalogSpace
 from dws.protocol.limits import KIB, MIB
 from dws.protocol.messages import Action, Revise, Step
 from dws.runtime.files.atomic_files import write_atomic
-from dws.stores.catalog.catalog_store import LmdbCatalogStore
 from dws.stores.interface import Decision, Remember
 from dws.stores.pages.consistency_check import look
 from loadgen.drill.disks import SmallDisk
-from tests.stores.catalog.decisions import batch_id, decision, loaded, record
+from tests.catalog.disk.decisions import batch_id, decision, loaded, record
 from tests.stores.pages.samples import CLUSTER, EPOCH, Opener, blob, codes, dropping, put, storing, verify
 from tests.support.launcher.resources import small_disk
 from tests.support.waiting import WITHIN_S, until

@@ -3,8 +3,8 @@
 from contextlib import closing
 from pathlib import Path
 
-from dws.stores.catalog.catalog_store import LmdbCatalogStore
-from dws.stores.catalog.shared_catalog_store import SharedLmdbCatalogStore
+from dws.catalog.disk.catalog_store import LmdbCatalogStore
+from dws.catalog.disk.shared_catalog_store import SharedLmdbCatalogStore
 from dws.stores.interface import LogEntry, LogStep, Position
 from dws.supervisor.balancer_catalogs import adopt_newest, last_ran_alone, retire_other_catalogs
 

@@ -12,16 +12,16 @@ from typing import Final
 
 import lmdb
 
-from dws.balancer.metadata.footprint import decision_footprint
+from dws.catalog.disk.catalog_file import DATABASES, FORMAT, ROWS, stored_format
+from dws.catalog.disk.catalog_reader import excerpt, header_of
+from dws.catalog.disk.earlier_formats import EarlierCatalog
+from dws.catalog.disk.lmdb_rows import LmdbRows
+from dws.catalog.disk.replay import journaled_groups, replayed
+from dws.catalog.footprint import decision_footprint
 from dws.errors import IntegrityError
 from dws.protocol.limits import MIB
 from dws.protocol.messages import Horizon, Record
 from dws.runtime.isolation import ChildExited, IsolatedProcess
-from dws.stores.catalog.catalog_file import DATABASES, FORMAT, ROWS, stored_format
-from dws.stores.catalog.catalog_reader import excerpt, header_of
-from dws.stores.catalog.earlier_formats import EarlierCatalog
-from dws.stores.catalog.lmdb_rows import LmdbRows
-from dws.stores.catalog.replay import journaled_groups, replayed
 from dws.stores.interface import CatalogEntry
 
 #: The CPU time without progress that ends the child. A slow disk does not count towards it.

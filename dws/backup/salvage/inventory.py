@@ -15,13 +15,13 @@ from blake3 import blake3
 from dws.backup.salvage.catalogs import Head, read_catalog
 from dws.backup.salvage.folder import OWN, File, Folder
 from dws.backup.salvage.sources import Sources
+from dws.catalog.disk.archive import Archive
+from dws.catalog.disk.repair import restore_archive
 from dws.errors import DwsError, IntegrityError
 from dws.protocol.limits import INLINE_MAX_BYTES, MIB
 from dws.protocol.messages import Record
 from dws.protocol.namespace import Kind, kind_of
 from dws.runtime.files.store_directory import ASIDE_NAME, CATALOG_NAME, STORE_NAME
-from dws.stores.catalog.archive import Archive
-from dws.stores.catalog.repair import restore_archive
 from dws.stores.pages.page_files import FILE_NAME, page_path
 from dws.stores.pages.page_layout import read_range
 from dws.stores.pages.page_reader import RESOURCE_ERRORS

@@ -13,7 +13,7 @@ from msgspec import Struct
 
 from dws.balancer.ha.followers import AWAY_S
 from dws.balancer.ha.log import EntriesSum, decode_follower_status
-from dws.balancer.metadata.tables import DamagedCatalog
+from dws.catalog.tables import DamagedCatalog
 from dws.protocol.effects import Effects, Log
 from dws.stores.shared_log import Item
 

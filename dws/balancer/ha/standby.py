@@ -23,7 +23,7 @@ from dws.balancer.core.events import (
 from dws.balancer.ha.comparison import SumComparison
 from dws.balancer.members.anti_entropy import AntiEntropy, Catching, Reading, Summing
 from dws.balancer.members.server import Server
-from dws.balancer.metadata.catalog import Catalog
+from dws.catalog.catalog import Catalog
 from dws.errors import TryAgain
 from dws.protocol.config import Config
 from dws.protocol.effects import Answer, Effects, Purpose

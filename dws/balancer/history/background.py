@@ -7,7 +7,7 @@ from dws.balancer.core.commit_queue import CommitQueue
 from dws.balancer.core.versions import VersionCounter
 from dws.balancer.history.planner import SAFE_PAGES, HistoryPlanner
 from dws.balancer.members.membership import Members
-from dws.balancer.metadata.catalog import Catalog
+from dws.catalog.catalog import Catalog
 from dws.protocol.effects import Effects, Log
 from dws.protocol.limits import BATCH_MAX_PAGES
 from dws.protocol.messages import Revision, Step

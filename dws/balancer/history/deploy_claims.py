@@ -8,8 +8,8 @@ therefore cannot use a claim to destroy what an undo needs.
 from collections.abc import Callable, Iterable
 from itertools import groupby
 
-from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.version_listing import revisions_of
+from dws.catalog.catalog import Catalog
+from dws.catalog.version_listing import revisions_of
 from dws.protocol.names import FENCE, site_of
 from dws.protocol.releases import blob_name, claim_name, is_blob, state_name
 from dws.protocol.temporary_pages import EXPIRED

@@ -20,8 +20,8 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.balancer.metadata.history_index import DiskHistoryIndex, rank_of
-from dws.balancer.metadata.layout import LISTED, NULLS
+from dws.catalog.history_index import DiskHistoryIndex, rank_of
+from dws.catalog.layout import LISTED, NULLS
 from dws.errors import BadRequest, Locked, NotFound, Refused
 from dws.protocol.limits import PERIODS_MAX, TIME_MAX
 from dws.protocol.messages import NULL_VERSION, LivePeriod, ObjectLock, Revision

@@ -5,8 +5,8 @@ from itertools import chain, islice
 from typing import Final, Protocol
 
 from dws.access.exposure import guarded_prefix, may_protect
-from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.current_pages import AFTER_FOLDER
+from dws.catalog.catalog import Catalog
+from dws.catalog.current_pages import AFTER_FOLDER
 from dws.protocol.names import site_of
 from dws.protocol.namespace import FILES, RELEASES, kind_of, unwanted_folder
 from dws.protocol.releases import state_name

@@ -12,8 +12,8 @@ from typing import Final
 from dws.balancer.core.catalog_checks import CatalogChecks
 from dws.balancer.core.clock import Clock
 from dws.balancer.history.background import NAMES_PER_STEP, BackgroundWriter
-from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.layout import LISTED
+from dws.catalog.catalog import Catalog
+from dws.catalog.layout import LISTED
 from dws.protocol.effects import Effects
 from dws.protocol.extras import unpack_extra
 from dws.protocol.messages import Action, Revision, Step

@@ -19,11 +19,11 @@ from dws.access.exposure import guarded_prefix
 from dws.balancer.core.clock import Clock
 from dws.balancer.history.background import NAMES_PER_STEP, BackgroundWriter
 from dws.balancer.history.guards import GUARDS_PER_STEP, Write, is_needed
-from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.entries import Entry
-from dws.balancer.metadata.history_index import rank_of
-from dws.balancer.metadata.layout import LISTED
-from dws.balancer.metadata.version_listing import entries_of, names_from
+from dws.catalog.catalog import Catalog
+from dws.catalog.entries import Entry
+from dws.catalog.history_index import rank_of
+from dws.catalog.layout import LISTED
+from dws.catalog.version_listing import entries_of, names_from
 from dws.protocol.effects import Effects
 from dws.protocol.messages import Action, Revision, Step
 from dws.protocol.namespace import RELEASES, kind_of

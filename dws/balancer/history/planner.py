@@ -14,9 +14,9 @@ from dws.balancer.core.clock import Clock
 from dws.balancer.core.commit_queue import CommitQueue
 from dws.balancer.history.deploy_claims import unreleased_files
 from dws.balancer.history.editor import Moment, PageEditor, check_lockable
-from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.tables import DamagedCatalog
-from dws.balancer.metadata.version_ids import claims_taken_id, identified
+from dws.catalog.catalog import Catalog
+from dws.catalog.tables import DamagedCatalog
+from dws.catalog.version_ids import claims_taken_id, identified
 from dws.errors import DwsError, OverBound
 from dws.protocol.extras import with_tags, without_former_id
 from dws.protocol.messages import Action, Error, ObjectLock, PutPage, Revision, Step, encode

@@ -9,7 +9,7 @@ from typing import Final
 
 from dws.balancer.core.clock import Clock
 from dws.balancer.history.background import BackgroundWriter
-from dws.balancer.metadata.catalog import Catalog
+from dws.catalog.catalog import Catalog
 from dws.protocol.effects import Effects
 from dws.protocol.messages import Action, Step
 

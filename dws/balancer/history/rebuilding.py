@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 
 from msgspec.structs import replace
 
-from dws.balancer.metadata.tenants import Settings
+from dws.catalog.tenants import Settings
 from dws.protocol.extras import pack_extra
 from dws.protocol.limits import TIME_MAX
 from dws.protocol.messages import GOVERNANCE, ObjectLock, Record, Revision

@@ -13,10 +13,10 @@ from msgspec.structs import replace
 from dws.balancer.core.clock import JUMP_S, SAVE_S, Clock
 from dws.balancer.core.commit_queue import CommitQueue
 from dws.balancer.history.background import NAMES_PER_STEP, BackgroundWriter
-from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.current_pages import AFTER_FOLDER
-from dws.balancer.metadata.history_index import latest_time
-from dws.balancer.metadata.version_listing import names_from
+from dws.catalog.catalog import Catalog
+from dws.catalog.current_pages import AFTER_FOLDER
+from dws.catalog.history_index import latest_time
+from dws.catalog.version_listing import names_from
 from dws.protocol.effects import Effects, Log
 from dws.protocol.messages import Revision
 

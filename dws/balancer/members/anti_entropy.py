@@ -13,8 +13,8 @@ from msgspec import Struct
 
 from dws.balancer.core.effects import Ask
 from dws.balancer.members.server import Server
-from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.layout import POSITION_BYTES, position_of
+from dws.catalog.catalog import Catalog
+from dws.catalog.layout import POSITION_BYTES, position_of
 from dws.protocol.config import Config
 from dws.protocol.effects import Effects, Purpose
 from dws.protocol.limits import MANIFEST_MAX_RECORDS

@@ -10,10 +10,10 @@ from itertools import islice
 from msgspec.structs import replace
 
 from dws.balancer.history.rebuilding import rebuilt_record, rebuilt_revision
-from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.tenants import Settings
-from dws.balancer.metadata.version_listing import revisions_of
-from dws.balancer.recovery.rebuild_state import tombstone
+from dws.catalog.catalog import Catalog
+from dws.catalog.rebuild_state import tombstone
+from dws.catalog.tenants import Settings
+from dws.catalog.version_listing import revisions_of
 from dws.protocol.messages import Record, Revision
 from dws.protocol.temporary_pages import expiry_after_rebuild
 from dws.stores.interface import Decision, PageChange, RebuildState

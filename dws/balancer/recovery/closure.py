@@ -8,8 +8,8 @@ remembers has missed a record. It cannot tell whose, so every folder may be priv
 from collections.abc import Iterable
 from typing import Final
 
-from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.recovery.rebuild_state import state_after
+from dws.catalog.catalog import Catalog
+from dws.catalog.rebuild_state import state_after
 from dws.errors import Refused
 from dws.protocol.extras import is_extra, unpack_extra
 from dws.protocol.messages import Erase, Error, PutPage, Remove, Reserve, Revise

@@ -3,8 +3,8 @@
 from collections.abc import Container, Iterable, Iterator
 from typing import Final, Protocol
 
-from dws.balancer.metadata.layout import number_key
-from dws.balancer.metadata.tables import Row
+from dws.catalog.layout import number_key
+from dws.catalog.tables import Row
 from dws.protocol.messages import Record, decode_record, encode
 from dws.protocol.names import MASK_64
 

@@ -15,12 +15,12 @@ from dws.balancer.core.effects import Ask
 from dws.balancer.history.planner import SAFE_PAGES
 from dws.balancer.members.membership import Members
 from dws.balancer.members.server import Server
-from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.layout import MISSED, number_key, position_of
-from dws.balancer.metadata.tables import OVERLAY_BYTES, end_of
-from dws.balancer.metadata.tenants import Settings
 from dws.balancer.recovery.adoption import Adoption
 from dws.balancer.recovery.closure import Closure, stamp_of
+from dws.catalog.catalog import Catalog
+from dws.catalog.layout import MISSED, number_key, position_of
+from dws.catalog.tables import OVERLAY_BYTES, end_of
+from dws.catalog.tenants import Settings
 from dws.primitives.grouping import grouped
 from dws.protocol.effects import Effects, Log, Purpose
 from dws.protocol.limits import MANIFEST_MAX_RECORDS

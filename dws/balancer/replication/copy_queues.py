@@ -5,8 +5,8 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.balancer.metadata.placement_groups import GroupKey
 from dws.balancer.replication.group_scan import GroupScan
+from dws.catalog.placement_groups import GroupKey
 
 #: Rates are averaged over this many seconds, in one-second steps.
 _WINDOW_S: Final = 5

@@ -16,9 +16,9 @@ from dws.balancer.core.catalog_checks import CatalogChecks
 from dws.balancer.core.effects import Ask
 from dws.balancer.members.membership import Members
 from dws.balancer.members.server import Server
-from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.inventory import StoredVersion
 from dws.balancer.replication.garbage import GarbageCollector
+from dws.catalog.catalog import Catalog
+from dws.catalog.inventory import StoredVersion
 from dws.errors import TryAgain
 from dws.protocol.effects import Answer, Effects, Purpose
 from dws.protocol.erasure import covers

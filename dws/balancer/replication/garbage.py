@@ -20,10 +20,10 @@ from msgspec import Struct
 from dws.balancer.core.catalog_checks import CatalogChecks
 from dws.balancer.core.jobs import JobDispatcher
 from dws.balancer.members.server import Server
-from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.footprint import Footprint
-from dws.balancer.metadata.inventory import StoredVersion, Stray
 from dws.balancer.replication.version_claims import VersionClaims
+from dws.catalog.catalog import Catalog
+from dws.catalog.footprint import Footprint
+from dws.catalog.inventory import StoredVersion, Stray
 from dws.protocol.config import Config
 from dws.protocol.limits import BATCH_MAX_PAGES, REBUILD_EPOCH_STEP
 from dws.protocol.messages import Dropped

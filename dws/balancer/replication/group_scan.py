@@ -3,10 +3,10 @@
 from itertools import islice
 from typing import Final
 
-from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.entries import is_kept, name_in
-from dws.balancer.metadata.footprint import Footprint, Use
-from dws.balancer.metadata.placement_groups import GroupKey
+from dws.catalog.catalog import Catalog
+from dws.catalog.entries import is_kept, name_in
+from dws.catalog.footprint import Footprint, Use
+from dws.catalog.placement_groups import GroupKey
 
 #: The most names per slice. Listing them takes a few milliseconds.
 SLICE_PAGES: Final = 2_048

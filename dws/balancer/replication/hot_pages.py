@@ -18,10 +18,10 @@ from msgspec import Struct
 from dws.balancer.core.effects import Ask
 from dws.balancer.members.load import LoadTracker
 from dws.balancer.members.membership import Members
-from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.placement_groups import GroupKey
 from dws.balancer.replication.copy_queues import QueueItem
 from dws.balancer.replication.repair import Repair
+from dws.catalog.catalog import Catalog
+from dws.catalog.placement_groups import GroupKey
 from dws.protocol.config import Config
 from dws.protocol.effects import Effects, Log, Purpose
 from dws.protocol.limits import HOT_MAX

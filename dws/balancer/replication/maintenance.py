@@ -12,10 +12,10 @@ from functools import partial
 from dws.balancer.core.commit_queue import CommitQueue
 from dws.balancer.members.membership import Members
 from dws.balancer.members.server import Server
-from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.replication.under_replicated import ReplicaCounts
 from dws.balancer.requests.batch import Batch
 from dws.balancer.requests.placement import Placement
+from dws.catalog.catalog import Catalog
 from dws.errors import DwsError, Refused, TooFewServers
 from dws.protocol.effects import Answer, Effects, Log
 from dws.protocol.messages import DEAD, DRAINING, Drain, Error, Forget, Maintained, Pause, Resume

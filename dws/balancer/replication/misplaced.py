@@ -8,10 +8,10 @@ progress is stored: the affected pages are recomputed from the catalog periodica
 from typing import Final
 
 from dws.balancer.members.membership import Members
-from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.placement_groups import GroupKey
 from dws.balancer.replication.copy_queues import QueueItem
 from dws.balancer.replication.repair import Repair
+from dws.catalog.catalog import Catalog
+from dws.catalog.placement_groups import GroupKey
 from dws.protocol.messages import SeparationStatus
 
 #: The interval between scans for pages whose replicas share a failure domain.

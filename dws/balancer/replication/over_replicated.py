@@ -18,14 +18,14 @@ from dws.balancer.core.effects import Ask
 from dws.balancer.core.jobs import JobDispatcher
 from dws.balancer.members.membership import Members
 from dws.balancer.members.partitions import Partitions
-from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.entries import name_in
-from dws.balancer.metadata.layout import position_of
-from dws.balancer.metadata.placement_groups import EVERYWHERE, GroupKey
 from dws.balancer.replication.hot_pages import HotPageTracker
 from dws.balancer.replication.repair import VERIFY_BYTES_S, VERIFY_TIMEOUT_S
 from dws.balancer.replication.under_replicated import ReplicaCounts
 from dws.balancer.replication.utilization import share_of_fullest, stored, weight
+from dws.catalog.catalog import Catalog
+from dws.catalog.entries import name_in
+from dws.catalog.layout import position_of
+from dws.catalog.placement_groups import EVERYWHERE, GroupKey
 from dws.protocol.config import Config
 from dws.protocol.effects import Effects, Purpose
 from dws.protocol.limits import BATCH_MAX_PAGES, VERIFY_MAX_BYTES

@@ -16,8 +16,6 @@ from msgspec import Struct
 from dws.balancer.members.load import LoadTracker
 from dws.balancer.members.membership import Members
 from dws.balancer.members.partitions import Pair, Partitions
-from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.placement_groups import GroupKey
 from dws.balancer.replication.copy_queues import Meter, QueueItem
 from dws.balancer.replication.group_scan import GroupScan
 from dws.balancer.replication.over_replicated import SurplusReplicas
@@ -33,6 +31,8 @@ from dws.balancer.replication.utilization import (
     unevenness,
     weight,
 )
+from dws.catalog.catalog import Catalog
+from dws.catalog.placement_groups import GroupKey
 from dws.protocol.effects import Answer, Effects, Log
 from dws.protocol.messages import Rebalance, RebalanceStatus, Rebalancing
 

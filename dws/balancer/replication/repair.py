@@ -18,12 +18,12 @@ from dws.balancer.core.jobs import JobDispatcher
 from dws.balancer.members.load import LoadTracker
 from dws.balancer.members.membership import Members
 from dws.balancer.members.partitions import Partitions
-from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.entries import PageEntry, kept_key, name_in
-from dws.balancer.metadata.placement_groups import CONFIG_COPIES, EVERYWHERE, GroupKey
 from dws.balancer.replication.copy_queues import Budget, CopyQueue, QueueItem
 from dws.balancer.replication.under_replicated import ReplicaCounts
 from dws.balancer.requests.placement import Placement
+from dws.catalog.catalog import Catalog
+from dws.catalog.entries import PageEntry, kept_key, name_in
+from dws.catalog.placement_groups import CONFIG_COPIES, EVERYWHERE, GroupKey
 from dws.errors import IntegrityError
 from dws.protocol.config import Config
 from dws.protocol.effects import Effects, Log, Purpose

@@ -12,10 +12,10 @@ from typing import Final
 
 from dws.balancer.core.effects import Ask
 from dws.balancer.members.membership import Members
-from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.placement_groups import EVERYWHERE, GroupKey
 from dws.balancer.replication.copy_queues import CopyQueue, QueueItem
 from dws.balancer.replication.group_scan import GroupScan
+from dws.catalog.catalog import Catalog
+from dws.catalog.placement_groups import EVERYWHERE, GroupKey
 from dws.protocol.config import Config
 from dws.protocol.effects import Effects, Purpose
 from dws.protocol.messages import JOINING, NodeStats

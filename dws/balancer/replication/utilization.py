@@ -11,7 +11,7 @@ from typing import Final
 from msgspec import Struct
 
 from dws.balancer.members.failure_domains import FailureDomains
-from dws.balancer.metadata.placement_groups import GroupKey, PlacementGroup
+from dws.catalog.placement_groups import GroupKey, PlacementGroup
 from dws.protocol.limits import KIB
 
 #: The storage overhead assumed for each page.

@@ -10,8 +10,8 @@ from typing import Final, NamedTuple
 
 from dws.balancer.members.load import LoadTracker
 from dws.balancer.members.server import Server
-from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.inventory import Stray
+from dws.catalog.catalog import Catalog
+from dws.catalog.inventory import Stray
 from dws.errors import TryAgain
 from dws.protocol.capacity import Capacity
 from dws.protocol.messages import ClaimVersions, Error

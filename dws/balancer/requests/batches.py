@@ -28,7 +28,6 @@ from dws.balancer.core.commit_queue import CommitQueue
 from dws.balancer.core.versions import VersionCounter
 from dws.balancer.history.planner import HistoryPlanner
 from dws.balancer.members.membership import Members
-from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.requests.batch import (
     CONFLICT,
     DECIDING,
@@ -48,6 +47,7 @@ from dws.balancer.requests.placement import Placement
 from dws.balancer.requests.quotas import Quotas
 from dws.balancer.requests.space_use import full_advice
 from dws.balancer.requests.state_guard import StateGuard
+from dws.catalog.catalog import Catalog
 from dws.errors import Conflict, NeverStored, Stale, TryAgain
 from dws.protocol.config import Config
 from dws.protocol.control import is_control_record

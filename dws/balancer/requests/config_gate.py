@@ -8,7 +8,7 @@ which the cluster updates by itself, can be changed by conditional writes instea
 from collections import Counter
 from collections.abc import Iterator
 
-from dws.balancer.metadata.catalog import Catalog
+from dws.catalog.catalog import Catalog
 from dws.errors import ErrorReason, OverBound, Refused
 from dws.primitives.versions import old_peer_refusal
 from dws.protocol.extras import is_extra, unpack_extra

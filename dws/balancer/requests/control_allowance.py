@@ -9,7 +9,7 @@ from collections.abc import Collection
 from math import inf
 from typing import Final
 
-from dws.balancer.metadata.tenants import DiskTenants
+from dws.catalog.tenants import DiskTenants
 from dws.protocol.control import reserve_cost
 from dws.protocol.extras import unpack_extra
 from dws.protocol.limits import KIB, MIB

@@ -16,7 +16,7 @@ from dws.balancer.core.clock import Clock
 from dws.balancer.history.background import BackgroundWriter
 from dws.balancer.history.deploy_claims import ExpiredClaims
 from dws.balancer.history.guards import GUARDS_PER_STEP, Write, is_needed
-from dws.balancer.metadata.catalog import Catalog
+from dws.catalog.catalog import Catalog
 from dws.protocol.effects import Effects, Log
 from dws.protocol.limits import TIME_MAX
 from dws.protocol.names import AUDIT_PREFIX

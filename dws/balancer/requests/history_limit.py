@@ -9,9 +9,9 @@ from typing import Final
 
 from dws.balancer.members.load import LoadTracker
 from dws.balancer.members.membership import Members
-from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.tenants import charged_folder
 from dws.balancer.requests.batch import Batch
+from dws.catalog.catalog import Catalog
+from dws.catalog.tenants import charged_folder
 from dws.errors import Full
 from dws.protocol.capacity import Capacity
 from dws.protocol.limits import REFUSAL_MEMORY_S, REFUSED_MAX

@@ -16,9 +16,9 @@ from dws.balancer.members.health import Health
 from dws.balancer.members.load import LoadTracker
 from dws.balancer.members.membership import Members
 from dws.balancer.members.policy import POLICIES, REASONS, gather
-from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.entries import Entry
-from dws.balancer.metadata.placement_groups import MemberKind
+from dws.catalog.catalog import Catalog
+from dws.catalog.entries import Entry
+from dws.catalog.placement_groups import MemberKind
 from dws.protocol.config import Config
 from dws.protocol.limits import CHOICES_MAX
 from dws.protocol.messages import DEAD, Error, Later, Locate, Located, Mark, RecentChoice

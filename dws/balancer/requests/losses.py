@@ -5,9 +5,9 @@ from itertools import islice
 
 from dws.access.losses import reason_to_stay
 from dws.balancer.members.membership import Members
-from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.entries import is_kept
-from dws.balancer.metadata.placement_groups import MemberKind
+from dws.catalog.catalog import Catalog
+from dws.catalog.entries import is_kept
+from dws.catalog.placement_groups import MemberKind
 from dws.errors import Refused
 from dws.protocol.messages import LOST_NAMES_MAX, Action, LossStatus, Step
 

@@ -17,10 +17,10 @@ from dws.balancer.members.membership import Members
 from dws.balancer.members.partitions import Partitions
 from dws.balancer.members.policy import draw_targets
 from dws.balancer.members.server import Server
-from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.requests.batch import Batch
 from dws.balancer.requests.control_allowance import ControlAllowance
 from dws.balancer.requests.space_use import full_advice, measured_space
+from dws.catalog.catalog import Catalog
 from dws.errors import Full, TooFewServers, TryAgain
 from dws.protocol.capacity import Capacity
 from dws.protocol.extras import without_former_id

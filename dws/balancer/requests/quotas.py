@@ -12,9 +12,9 @@ from collections.abc import Iterable
 from typing import Final
 
 from dws.balancer.core.commit_queue import CommitQueue
-from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.tenants import charged_folder
 from dws.balancer.requests.batch import VISIBLE, Batch
+from dws.catalog.catalog import Catalog
+from dws.catalog.tenants import charged_folder
 from dws.errors import ErrorReason, Full
 from dws.protocol.messages import Error
 from dws.protocol.temporary_pages import upload_of

@@ -10,7 +10,7 @@ from typing import Final
 
 from dws.balancer.history.background import BackgroundWriter
 from dws.balancer.members.membership import Members
-from dws.balancer.metadata.catalog import Catalog
+from dws.catalog.catalog import Catalog
 from dws.protocol.effects import Effects, Log
 from dws.protocol.names import KEY_USE_PREFIX
 from dws.tenancy.orders import ORDERS

@@ -9,8 +9,8 @@ from typing import Final
 
 from dws.balancer.members.load import LoadTracker
 from dws.balancer.members.server import Server
-from dws.balancer.metadata.catalog import Catalog
 from dws.balancer.requests.batches import Batches
+from dws.catalog.catalog import Catalog
 from dws.protocol.effects import Effects, Log
 from dws.protocol.messages import Beat, Record
 from dws.protocol.names import format_version

@@ -6,10 +6,10 @@ from typing import Final
 from msgspec.structs import replace
 
 from dws.balancer.members.load import LoadTracker
-from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.layout import FOLDERS
-from dws.balancer.metadata.tables import end_of
-from dws.balancer.metadata.tenants import charged_folder
+from dws.catalog.catalog import Catalog
+from dws.catalog.layout import FOLDERS
+from dws.catalog.tables import end_of
+from dws.catalog.tenants import charged_folder
 from dws.protocol.messages import SpaceUse
 from dws.tenancy.space import SpacePart, full_disks_advice, largest_part, sizes_of
 

@@ -10,10 +10,10 @@ from itertools import chain
 
 from dws.balancer.core.clock import Clock
 from dws.balancer.core.commit_queue import CommitQueue
-from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.tables import DamagedCatalog
 from dws.balancer.requests.batch import Batch
 from dws.balancer.requests.losses import Losses
+from dws.catalog.catalog import Catalog
+from dws.catalog.tables import DamagedCatalog
 from dws.errors import DwsError, NotAllowed, Refused
 from dws.primitives.stored_times import CLOCK_SKEW_S
 from dws.protocol.extras import unpack_extra

@@ -8,6 +8,7 @@ from typing import Final
 import click
 
 from dws.auth.keys import ClusterKeys, admin_key
+from dws.catalog.disk import freshness
 from dws.cli import exits, output
 from dws.cli.hosts.connection import host_command, host_directory
 from dws.cli.prompts import confirm, preview, require_terminal, yes_option
@@ -22,7 +23,6 @@ from dws.host.roster import Roster
 from dws.protocol.names import ROSTER_PAGE
 from dws.runtime.files.store_directory import CATALOG_NAME
 from dws.sdk.client import connect
-from dws.stores.catalog import freshness
 from dws.supervisor.node_group import lock_directory
 
 _TIMEOUT_S: Final = 3.0

@@ -10,13 +10,13 @@ import msgspec
 from msgspec import Struct
 
 import dws
+from dws.catalog.disk import catalog_file
 from dws.cli.setup import host_files, system
 from dws.cli.setup.host_plan import service_options
 from dws.cli.setup.settings_file import ENVIRONMENT_FILE, settings_of
 from dws.errors import DwsError
 from dws.host import disks
 from dws.settings.resolution import SYSTEM_FILE
-from dws.stores.catalog import catalog_file
 from dws.stores.pages import page_tables
 
 #: These load the libraries that a host needs, and the code that returns to the previous version.

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 import dws
 from dws.auth.keyring import Keyring
+from dws.catalog.disk.archive import catalog_exists
 from dws.errors import Refused
 from dws.host.agent.etcd_node import SeatMonitor
 from dws.host.agent.formation import Formation
@@ -51,7 +52,6 @@ from dws.host.roster import VOTERS, Host, HostState, Roster
 from dws.host.roster_store import RosterStore
 from dws.runtime.files.store_directory import if_space
 from dws.sdk.client import Client
-from dws.stores.catalog.archive import catalog_exists
 from dws.stores.repairs import report_repair
 from dws.supervisor.options import address
 from patterns.address import Address

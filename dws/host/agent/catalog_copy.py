@@ -13,6 +13,11 @@ from typing import Final
 
 import lmdb
 
+from dws.catalog.disk import freshness
+from dws.catalog.disk.archive import catalog_exists
+from dws.catalog.disk.copy_store import CopyStore
+from dws.catalog.disk.findings import damage_in
+from dws.catalog.disk.shared_catalog_store import REPLACED_NAME, discard_catalog, install_copy
 from dws.errors import DwsError, Refused, Stale
 from dws.host.agent.copy_process import CopyProcess
 from dws.host.agent.output import FailureLog
@@ -26,11 +31,6 @@ from dws.primitives.stored_times import credible
 from dws.protocol.messages import Error, Follow, Followed
 from dws.runtime.endpoints import SERVERS_OFFSET, with_offset
 from dws.runtime.processes import Backoff
-from dws.stores.catalog import freshness
-from dws.stores.catalog.archive import catalog_exists
-from dws.stores.catalog.copy_store import CopyStore
-from dws.stores.catalog.findings import damage_in
-from dws.stores.catalog.shared_catalog_store import REPLACED_NAME, discard_catalog, install_copy
 from dws.stores.preallocation import is_out_of_space
 from dws.stores.repairs import report_repair
 from patterns.zeromq.curve import Secure

@@ -3,11 +3,11 @@
 import time
 from pathlib import Path
 
+from dws.catalog.disk.copy_store import follow_copy, open_copy
 from dws.nodes.catalog.scrubber import CatalogScrubber
 from dws.protocol.config import Config
 from dws.protocol.messages import Horizon
 from dws.runtime.isolation import IsolatedProcess
-from dws.stores.catalog.copy_store import follow_copy, open_copy
 from dws.stores.check_schedule import CheckSchedule
 
 

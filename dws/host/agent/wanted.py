@@ -11,6 +11,7 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
+from dws.catalog.disk.archive import REBUILD_COST
 from dws.host.agent.options import LOOPBACK, HostOptions
 from dws.host.directory import HostDirectory
 from dws.host.disks import DiskState
@@ -20,7 +21,6 @@ from dws.host.roster import Host, HostState, Roster
 from dws.host.shared_settings import ACME_CA, config_pairs, gateway_values, is_read_by
 from dws.protocol.addresses import is_wildcard
 from dws.settings.declarations import flags_for, uses_cluster_certificates
-from dws.stores.catalog.archive import REBUILD_COST
 from dws.supervisor.node_group import BALANCER, CONSOLE, ETCD, GATEWAY, S3, WEBSERVER, NodeCommand
 
 _DASHBOARD_PORT: Final = 8080

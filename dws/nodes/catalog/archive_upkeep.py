@@ -5,12 +5,12 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from dws.catalog.disk.archive import Archive
+from dws.catalog.disk.catalog_store import LmdbCatalogStore
+from dws.catalog.disk.checks import archive_problem, renew_snapshot
 from dws.errors import Full
 from dws.protocol.limits import MIB
 from dws.runtime.files.store_directory import free_disk_bytes
-from dws.stores.catalog.archive import Archive
-from dws.stores.catalog.catalog_store import LmdbCatalogStore
-from dws.stores.catalog.checks import archive_problem, renew_snapshot
 from dws.stores.preallocation import is_out_of_space, used_bytes
 from dws.stores.repairs import report_repair
 

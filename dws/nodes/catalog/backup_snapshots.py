@@ -10,13 +10,13 @@ from typing import Final
 
 from msgspec import Struct
 
+from dws.catalog.disk.catalog_store import LmdbCatalogStore
+from dws.catalog.disk.replay import replayed
 from dws.errors import Full, Stale
 from dws.nodes.catalog.snapshot_entries import snapshot_entries
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import Error, ReadSnapshot, SnapshotEntry, SnapshotPart
 from dws.runtime.spill import SpilledList, UncompressedList
-from dws.stores.catalog.catalog_store import LmdbCatalogStore
-from dws.stores.catalog.replay import replayed
 
 SNAPSHOTS_MAX: Final = 4
 #: A snapshot is deleted when no part of it has been requested for this long.

@@ -11,9 +11,9 @@ from typing import Final, NamedTuple
 
 from dws.balancer.core.events import Answered, ClientAsked, ServerAsked
 from dws.balancer.event_footprints import footprint_of
-from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.footprint import Footprint, Use
-from dws.balancer.metadata.tables import OVERLAY_BYTES
+from dws.catalog.catalog import Catalog
+from dws.catalog.footprint import Footprint, Use
+from dws.catalog.tables import OVERLAY_BYTES
 from dws.errors import TryAgain
 from dws.nodes.catalog.read_ahead import SAMPLE_STRIDE, ReadAhead, is_finished
 from dws.protocol.effects import Answer

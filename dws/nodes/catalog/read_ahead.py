@@ -10,10 +10,10 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from typing import Final
 
-from dws.balancer.metadata.footprint import Footprint
-from dws.balancer.metadata.tables import DamagedCatalog, Rows
+from dws.catalog.disk.catalog_file import CatalogFile
+from dws.catalog.footprint import Footprint
+from dws.catalog.tables import DamagedCatalog, Rows
 from dws.primitives.grouping import grouped
-from dws.stores.catalog.catalog_file import CatalogFile
 
 #: The time for which one step of the loop may wait for the disk.
 _WAIT_S: Final = 0.04

@@ -11,13 +11,13 @@ from typing import Final
 
 import lmdb
 
+from dws.catalog.disk.checks import archive_problem, check_catalog
+from dws.catalog.disk.findings import damage_in
 from dws.errors import DwsError
 from dws.nodes.catalog.archive_upkeep import ArchiveUpkeep
 from dws.runtime.background import in_background
 from dws.runtime.isolation import IsolatedProcess
 from dws.runtime.scheduling import give_way
-from dws.stores.catalog.checks import archive_problem, check_catalog
-from dws.stores.catalog.findings import damage_in
 from dws.stores.check_schedule import CheckSchedule
 
 _log = logging.getLogger("dws.balancer")

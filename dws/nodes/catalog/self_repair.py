@@ -7,13 +7,13 @@ from pathlib import Path
 
 import lmdb
 
+from dws.catalog.disk import freshness
+from dws.catalog.disk.archive import REBUILD_COST
+from dws.catalog.disk.checks import check_at_start
+from dws.catalog.disk.findings import clear_findings, damage_in, finding, record_finding
+from dws.catalog.disk.repair import repair_from_archive, repair_from_rows
 from dws.errors import DwsError, Refused
 from dws.runtime.files.store_directory import DirectoryLock
-from dws.stores.catalog import freshness
-from dws.stores.catalog.archive import REBUILD_COST
-from dws.stores.catalog.checks import check_at_start
-from dws.stores.catalog.findings import clear_findings, damage_in, finding, record_finding
-from dws.stores.catalog.repair import repair_from_archive, repair_from_rows
 from dws.stores.repairs import report_repair
 
 _log = logging.getLogger("dws.balancer")

@@ -7,9 +7,9 @@ from itertools import groupby
 from operator import attrgetter
 from typing import Final
 
-from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.entries import Entry, entry_checksum
-from dws.balancer.metadata.tables import DamagedCatalog
+from dws.catalog.catalog import Catalog
+from dws.catalog.entries import Entry, entry_checksum
+from dws.catalog.tables import DamagedCatalog
 from dws.errors import TimedOut
 from dws.protocol.messages import SnapshotEntry
 from dws.runtime.spill import Sorter

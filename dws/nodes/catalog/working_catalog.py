@@ -10,14 +10,14 @@ from typing import Final
 
 import zmq
 
-from dws.balancer.metadata.catalog import Checkpoint
-from dws.balancer.metadata.tables import OVERLAY_BYTES, ScratchTables, Tables
+from dws.catalog.catalog import Checkpoint
+from dws.catalog.disk.catalog_file import CatalogFile, FileView, remove_file
+from dws.catalog.disk.catalog_store import LmdbCatalogStore
+from dws.catalog.disk.replay import replayed
+from dws.catalog.tables import OVERLAY_BYTES, ScratchTables, Tables
 from dws.errors import Full
 from dws.nodes.catalog.event_gate import EventGate, Message
 from dws.nodes.catalog.read_ahead import ReadAhead
-from dws.stores.catalog.catalog_file import CatalogFile, FileView, remove_file
-from dws.stores.catalog.catalog_store import LmdbCatalogStore
-from dws.stores.catalog.replay import replayed
 from patterns.zeromq.reactor import Reactor
 from patterns.zeromq.writer import Writer
 

@@ -15,8 +15,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.balancer.core.effects import Rebuilt
-from dws.balancer.metadata.tables import MemoryRows
-from dws.balancer.recovery.rebuild_state import state_after
+from dws.catalog.rebuild_state import state_after
+from dws.catalog.tables import MemoryRows
 from dws.errors import Full, Stale
 from dws.protocol.limits import CHUNK_BYTES, INLINE_MAX_BYTES, MANIFEST_BUCKETS
 from dws.protocol.messages import Change, Dropped, Record, Wiped

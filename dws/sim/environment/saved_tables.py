@@ -4,9 +4,9 @@ from collections.abc import Collection
 from random import Random
 from typing import Final
 
-from dws.balancer.metadata.catalog import Catalog, Checkpoint
-from dws.balancer.metadata.entries import name_in
-from dws.balancer.metadata.tables import DamagedCatalog, MemoryRows, Row, Tables
+from dws.catalog.catalog import Catalog, Checkpoint
+from dws.catalog.entries import name_in
+from dws.catalog.tables import DamagedCatalog, MemoryRows, Row, Tables
 from dws.sim.environment.disks import CatalogDisk
 
 _DAMAGES: Final = ("", "", "wrong", "missing")

@@ -25,11 +25,11 @@ from dws.balancer.core.events import (
     Tick,
     Unanswered,
 )
-from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.consistency import check_catalog
-from dws.balancer.metadata.tables import DamagedCatalog
 from dws.balancer.rebuild import Rebuild
 from dws.balancer.request_router import Forward, Machine, RequestRouter, SendReply
+from dws.catalog.catalog import Catalog
+from dws.catalog.consistency import check_catalog
+from dws.catalog.tables import DamagedCatalog
 from dws.errors import Full
 from dws.protocol import messages
 from dws.protocol.effects import Answer, Log

@@ -12,15 +12,15 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from dws.backup.salvage import catalogs
+from dws.catalog.disk import freshness
+from dws.catalog.disk.catalog_reader import CatalogReader
+from dws.catalog.disk.catalog_store import LmdbCatalogStore
 from dws.cli import exits
 from dws.protocol import releases
-from dws.stores.catalog import freshness
-from dws.stores.catalog.catalog_reader import CatalogReader
-from dws.stores.catalog.catalog_store import LmdbCatalogStore
 from dws.stores.interface import Blob, Remember
 from dws.stores.pages.page_store import LmdbPageStore
+from tests.catalog.disk.decisions import decision
 from tests.stores import earlier_stores as earlier
-from tests.stores.catalog.decisions import decision
 from tests.stores.pages.samples import QUOTA, record_of, spoil_byte, storing
 from tests.support.launcher.commands import run_dws
 from tests.support.launcher.launch import launch

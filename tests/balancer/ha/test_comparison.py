@@ -4,8 +4,8 @@ import pytest
 
 from dws.balancer.ha.comparison import SumComparison
 from dws.balancer.ha.followers import AWAY_S
-from dws.balancer.metadata.entries import Entry, entry_checksum
-from dws.balancer.metadata.tables import DamagedCatalog
+from dws.catalog.entries import Entry, entry_checksum
+from dws.catalog.tables import DamagedCatalog
 from dws.protocol.messages import ObjectLock, Revision
 from tests.balancer.ha.test_election import STEP_S, Lab
 

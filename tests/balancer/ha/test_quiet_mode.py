@@ -6,7 +6,7 @@ from dws.balancer.catalog_feed import POLL_S
 from dws.balancer.ha.comparison import SumComparison
 from dws.balancer.ha.election import LEASE_S, QUIET_LATE_S, LogSettings
 from dws.balancer.ha.followers import AWAY_S
-from dws.balancer.metadata.tables import DamagedCatalog
+from dws.catalog.tables import DamagedCatalog
 from tests.balancer.ha.test_election import STEP_S, Lab
 
 SETTLE_S = LogSettings().quiet_after_s + 2.0

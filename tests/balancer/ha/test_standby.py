@@ -15,8 +15,8 @@ from dws.balancer.core.events import (
     Tick,
 )
 from dws.balancer.ha.standby import Standby
-from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.consistency import check_catalog
+from dws.catalog.catalog import Catalog
+from dws.catalog.consistency import check_catalog
 from dws.protocol.effects import Answer, Effects
 from dws.protocol.messages import (
     Change,

@@ -5,7 +5,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from dws.balancer.metadata.tables import Rows
+from dws.catalog.tables import Rows
 from dws.protocol.messages import (
     ABSENT,
     Error,

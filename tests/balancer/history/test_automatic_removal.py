@@ -2,7 +2,7 @@
 
 import pytest
 
-from dws.balancer.metadata.consistency import check_catalog
+from dws.catalog.consistency import check_catalog
 from dws.protocol.messages import View
 from dws.protocol.names import RESERVATIONS_PREFIX
 from dws.tenancy.records import LifecycleRule

@@ -6,10 +6,10 @@ from typing import NamedTuple
 
 import pytest
 
-from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.consistency import check_catalog
+from dws.catalog.catalog import Catalog
+from dws.catalog.consistency import check_catalog
+from dws.catalog.disk.catalog_store import LmdbCatalogStore
 from dws.protocol.messages import NULL_VERSION, Action, Step, View
-from dws.stores.catalog.catalog_store import LmdbCatalogStore
 from dws.tenancy.records import ENABLED, SUSPENDED
 from tests.balancer.history.bucket_desk import HOUR_S, BucketDesk
 from tests.support.seeds import seeds

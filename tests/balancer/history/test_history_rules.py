@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from dws.balancer.metadata.consistency import check_catalog
+from dws.catalog.consistency import check_catalog
 from dws.protocol.limits import PERIODS_MAX
 from dws.protocol.messages import (
     NULL_VERSION,

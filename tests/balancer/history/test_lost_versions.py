@@ -4,8 +4,8 @@
 import pytest
 
 from dws.access.losses import reason_to_stay
-from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.consistency import check_catalog
+from dws.catalog.catalog import Catalog
+from dws.catalog.consistency import check_catalog
 from dws.doctor.rules.losses import loss_findings
 from dws.protocol.messages import Action, Forget, LossStatus, ObjectLock, Status, Step, View
 from dws.tenancy.records import ENABLED, SUSPENDED, LockSettings

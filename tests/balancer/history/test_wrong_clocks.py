@@ -4,8 +4,8 @@ import pytest
 from msgspec.structs import replace
 
 from dws.balancer.core.clock import SAVE_S, Clock
-from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.consistency import check_catalog
+from dws.catalog.catalog import Catalog
+from dws.catalog.consistency import check_catalog
 from dws.protocol.messages import ABSENT, Action, ObjectLock, Status, Step, View
 from dws.protocol.temporary_pages import AUDIT_KEEP_S
 from dws.stores.interface import Decision, SavedTime

@@ -17,8 +17,8 @@ from msgspec import field
 from dws.balancer.core.effects import Ask
 from dws.balancer.members.anti_entropy import AntiEntropy, Catching, Reading, Summing
 from dws.balancer.members.server import Server
-from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.consistency import check_catalog
+from dws.catalog.catalog import Catalog
+from dws.catalog.consistency import check_catalog
 from dws.protocol.config import Config
 from dws.protocol.effects import Effects
 from dws.protocol.limits import MANIFEST_BUCKETS

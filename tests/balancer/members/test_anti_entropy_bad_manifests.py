@@ -7,8 +7,8 @@ import pytest
 from dws.balancer.core.effects import Ask
 from dws.balancer.members.anti_entropy import AntiEntropy
 from dws.balancer.members.server import Server
-from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.consistency import check_catalog
+from dws.catalog.catalog import Catalog
+from dws.catalog.consistency import check_catalog
 from dws.protocol.config import Config
 from dws.protocol.limits import MANIFEST_BUCKETS
 from dws.protocol.messages import Manifest, ManifestPage, Sums, SumsAre

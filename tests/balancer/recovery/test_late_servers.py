@@ -6,9 +6,9 @@ import pytest
 from msgspec.structs import replace
 
 from dws.balancer.balancer import Balancer
-from dws.balancer.metadata.consistency import check_catalog
-from dws.balancer.recovery import rebuild_state
 from dws.balancer.recovery.closure import CLOSED, stamp_of
+from dws.catalog import rebuild_state
+from dws.catalog.consistency import check_catalog
 from dws.protocol.extras import pack_extra
 from dws.protocol.messages import COMPLIANCE, Locate, Record, Status
 from dws.sim.environment.disks import CatalogDisk

@@ -3,12 +3,12 @@
 
 import pytest
 
-from dws.balancer.metadata.catalog import Catalog
-from dws.balancer.metadata.layout import STRAYS
-from dws.balancer.metadata.placement_groups import GroupKey
-from dws.balancer.metadata.tables import end_of
 from dws.balancer.replication import garbage, group_scan, over_replicated, rebalance, repair
 from dws.balancer.replication.group_scan import GroupScan
+from dws.catalog.catalog import Catalog
+from dws.catalog.layout import STRAYS
+from dws.catalog.placement_groups import GroupKey
+from dws.catalog.tables import end_of
 from dws.protocol.limits import KIB
 from dws.protocol.messages import Rebalance, Status
 from tests.balancer.catalogs import hide

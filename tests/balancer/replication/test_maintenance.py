@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from dws.balancer.metadata.consistency import check_catalog
+from dws.catalog.consistency import check_catalog
 from dws.errors import Refused, TooFewServers
 from dws.protocol.messages import (
     ALIVE,

@@ -6,8 +6,8 @@ import pytest
 
 from dws.balancer.core.effects import Ask
 from dws.balancer.core.events import Answered, Unanswered
-from dws.balancer.metadata.consistency import check_catalog
 from dws.balancer.replication.over_replicated import TRANSITIONS
+from dws.catalog.consistency import check_catalog
 from dws.protocol.limits import VERIFY_MAX_BYTES
 from dws.protocol.messages import Change, Copy, Drain, Dropped, Status, Stored, Verified, Verify
 from tests.balancer.desk import HASTY, Desk, Figure, record

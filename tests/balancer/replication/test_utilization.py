@@ -4,7 +4,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dws.balancer.members.failure_domains import FailureDomains
-from dws.balancer.metadata.placement_groups import GroupKey, PlacementGroup
 from dws.balancer.replication.utilization import (
     PAGE_BYTES,
     Transfer,
@@ -17,6 +16,7 @@ from dws.balancer.replication.utilization import (
     unevenness,
     weight,
 )
+from dws.catalog.placement_groups import GroupKey, PlacementGroup
 from dws.protocol.limits import MIB
 
 ROOM = dict.fromkeys(range(10), 1 << 50)

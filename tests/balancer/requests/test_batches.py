@@ -11,8 +11,8 @@ from collections.abc import Callable
 import pytest
 from msgspec.structs import replace
 
-from dws.balancer.metadata.consistency import check_catalog
 from dws.balancer.requests.batch import CONFLICT, DECIDING, DOOMED, NEVER, OPEN, TRANSITIONS, VISIBLE
+from dws.catalog.consistency import check_catalog
 from dws.protocol.config import Config
 from dws.protocol.limits import BATCH_MAX_BYTES, DIRECT_MAX_BYTES, GIB, PAGE_MAX_BYTES
 from dws.protocol.messages import (

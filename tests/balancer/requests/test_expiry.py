@@ -2,7 +2,7 @@
 
 import pytest
 
-from dws.balancer.metadata.consistency import check_catalog
+from dws.catalog.consistency import check_catalog
 from dws.protocol.limits import BATCH_MAX_PAGES
 from dws.protocol.messages import Stat
 from tests.balancer.desk import Desk, page, record

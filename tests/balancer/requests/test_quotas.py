@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from dws.balancer.metadata.consistency import check_catalog
-from dws.balancer.metadata.tenants import charged_folder
+from dws.catalog.consistency import check_catalog
+from dws.catalog.tenants import charged_folder
 from dws.client.lease import Lease
 from dws.client.lookup import Lookup
 from dws.errors import Full

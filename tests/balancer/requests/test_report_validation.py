@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from dws.balancer.core.events import Answered
 from dws.balancer.members.anti_entropy import Summing
-from dws.balancer.metadata.consistency import check_catalog
+from dws.catalog.consistency import check_catalog
 from dws.protocol.limits import BATCH_MAX_PAGES
 from dws.protocol.messages import Change, CopyFailed, Drop, Error, Locate, ManifestPage, Status, Stored
 from dws.protocol.names import bucket_of, make_version

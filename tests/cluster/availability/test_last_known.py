@@ -10,9 +10,9 @@ from urllib.request import Request, urlopen
 import pytest
 
 import dws
+from dws.catalog.disk.freshness import CONFIRMED_NAME, confirmed_at
 from dws.protocol.names import reservation_name
 from dws.protocol.releases import blob_name
-from dws.stores.catalog.freshness import CONFIRMED_NAME, confirmed_at
 from tests.support.launcher.launch import launch
 from tests.support.waiting import until
 from tests.web.console.api_client import tree

@@ -12,11 +12,11 @@ from typing import Any
 import pytest
 
 from dws import __version__
+from dws.catalog.disk.replay import replayed
+from dws.catalog.disk.shared_catalog_store import REPLACED_NAME, SharedLmdbCatalogStore
 from dws.errors import ConfigError, TryAgain
 from dws.protocol.messages import Ping
 from dws.runtime.processes import Backoff, NodeProcess
-from dws.stores.catalog.replay import replayed
-from dws.stores.catalog.shared_catalog_store import REPLACED_NAME, SharedLmdbCatalogStore
 from dws.supervisor import etcd_members
 from dws.supervisor.options import BALANCERS_APART, ClusterOptions
 from dws.supervisor.supervisor import Supervisor

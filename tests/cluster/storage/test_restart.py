@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
+from dws.catalog.disk.catalog_file import CatalogFile
+from dws.catalog.disk.catalog_store import LmdbCatalogStore
+from dws.catalog.disk.replay import replayed
 from dws.errors import NotFound, TimedOut
 from dws.protocol.limits import MIB
 from dws.runtime.files.store_directory import CATALOG_NAME
-from dws.stores.catalog.catalog_file import CatalogFile
-from dws.stores.catalog.catalog_store import LmdbCatalogStore
-from dws.stores.catalog.replay import replayed
 from tests.support.launcher.launch import NodeCluster
 from tests.support.launcher.wire import Wire
 from tests.support.waiting import until

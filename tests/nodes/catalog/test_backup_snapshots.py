@@ -4,15 +4,15 @@ from contextlib import closing
 
 import pytest
 
-from dws.balancer.metadata.layout import PAGES
-from dws.balancer.metadata.tables import DamagedCatalog
+from dws.catalog.disk.replay import replayed
+from dws.catalog.disk.shared_catalog_store import SharedLmdbCatalogStore
+from dws.catalog.layout import PAGES
+from dws.catalog.tables import DamagedCatalog
 from dws.nodes.catalog import backup_snapshots
 from dws.nodes.catalog.backup_snapshots import IDLE_S, SNAPSHOTS_MAX, BackupSnapshots
 from dws.nodes.catalog.snapshot_entries import snapshot_entries
 from dws.protocol.messages import ReadSnapshot, SnapshotPart
-from dws.stores.catalog.replay import replayed
-from dws.stores.catalog.shared_catalog_store import SharedLmdbCatalogStore
-from tests.stores.catalog.test_shared_catalog_store import STEPS, names
+from tests.catalog.disk.test_shared_catalog_store import STEPS, names
 from tests.support.waiting import until
 
 NOT_READY = SnapshotPart(0, 0, [])

@@ -5,15 +5,15 @@ from contextlib import closing
 
 import pytest
 
-from dws.balancer.metadata.tables import DamagedCatalog
+from dws.catalog.disk.archive import Archive
+from dws.catalog.disk.catalog_store import LmdbCatalogStore
+from dws.catalog.disk.checks import archive_problem
+from dws.catalog.tables import DamagedCatalog
 from dws.nodes.catalog.archive_upkeep import ArchiveUpkeep
 from dws.nodes.catalog.scrubber import CatalogScrubber
 from dws.protocol.config import Config
-from dws.stores.catalog.archive import Archive
-from dws.stores.catalog.catalog_store import LmdbCatalogStore
-from dws.stores.catalog.checks import archive_problem
 from dws.stores.check_schedule import CheckSchedule
-from tests.stores.catalog.decisions import decision, record
+from tests.catalog.disk.decisions import decision, record
 from tests.support.waiting import until
 
 

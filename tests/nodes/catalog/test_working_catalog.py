@@ -10,18 +10,18 @@ import pytest
 import zmq
 
 from dws.balancer.core.events import Answered, ClientAsked
-from dws.balancer.metadata.catalog import stored_totals
-from dws.balancer.metadata.consistency import check_catalog
-from dws.balancer.metadata.footprint import Footprint
+from dws.catalog.catalog import stored_totals
+from dws.catalog.consistency import check_catalog
+from dws.catalog.disk.catalog_store import LmdbCatalogStore
+from dws.catalog.disk.replay import replayed
+from dws.catalog.footprint import Footprint
 from dws.nodes.catalog import event_gate, read_ahead, working_catalog
 from dws.nodes.catalog.read_ahead import StepBudget
 from dws.nodes.catalog.working_catalog import WorkingCatalog
 from dws.protocol.messages import Locate, ManifestPage, Stat, Status
-from dws.stores.catalog.catalog_store import LmdbCatalogStore
-from dws.stores.catalog.replay import replayed
 from patterns.zeromq.reactor import Reactor
-from tests.stores.catalog.decisions import decision, loaded, record
-from tests.stores.catalog.test_catalog_store import as_after_a_crash
+from tests.catalog.disk.decisions import decision, loaded, record
+from tests.catalog.disk.test_catalog_store import as_after_a_crash
 from tests.support.waiting import WITHIN_S, until
 
 NAMES = [f"/{number}" for number in range(64)]

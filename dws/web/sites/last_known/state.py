@@ -8,6 +8,8 @@ from math import inf
 from typing import Final
 
 from dws.access.exposure import controls_access
+from dws.catalog.disk.catalog_reader import CatalogReader, change_times
+from dws.catalog.disk.freshness import NEVER, confirmed_at
 from dws.client.lookup import LocatedPage
 from dws.errors import Unavailable
 from dws.host.directory import HostDirectory
@@ -16,8 +18,6 @@ from dws.host.roster import Roster
 from dws.protocol.messages import ServerRef
 from dws.protocol.names import normalize_prefix, reserved_app_prefix
 from dws.protocol.namespace import Kind, kind_of
-from dws.stores.catalog.catalog_reader import CatalogReader, change_times
-from dws.stores.catalog.freshness import NEVER, confirmed_at
 from dws.tenancy.config import ClusterConfig
 from dws.web.base.link import ClusterLink
 from dws.web.sites.last_known.rules import has_expired, why_unusable

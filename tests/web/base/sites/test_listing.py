@@ -12,7 +12,7 @@ from dws.protocol.messages import List, Listing, Record
 from dws.protocol.urls import parse_version_path
 from dws.web.base.sites.listing import Folder, list_folder, render_listing
 from tests.balancer.desk import Desk
-from tests.stores.catalog.decisions import decision
+from tests.catalog.disk.decisions import decision
 
 
 def record(name: str) -> Record:

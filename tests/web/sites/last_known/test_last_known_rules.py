@@ -7,7 +7,7 @@ from dws.client.lease import Lease
 from dws.protocol.messages import Held, Mark
 from dws.tenancy.records import BUCKETS, DOMAINS, PASSWORDS
 from dws.web.sites.last_known.rules import OutageDetector, has_expired, why_unusable
-from tests.stores.catalog.decisions import record
+from tests.catalog.disk.decisions import record
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,107 @@
+"""The table of current versions, by page name. Python sorts names by code point, as UTF-8 sorts by byte."""
+
+from collections.abc import Iterator
+from typing import Final
+
+from dws.catalog.confirmations import RULE_SUFFIXES, check_confirmation, update_confirmation
+from dws.catalog.entries import Entry, decode_entry, decode_record_fields
+from dws.catalog.layout import PAGES, SITES
+from dws.catalog.tables import Tables, scan
+from dws.protocol.limits import MIB, NAME_MAX_BYTES
+from dws.protocol.messages import Record, encode
+from dws.protocol.releases import state_name
+
+#: A folder name plus this suffix sorts after every name in the folder, since no name can be that long.
+AFTER_FOLDER: Final = "\U0010ffff" * (NAME_MAX_BYTES // 4)
+SITE_STATE: Final = state_name("")
+#: The most rows that a listing reads at once.
+_LISTED_ROWS: Final = 100
+_CACHE_BYTES: Final = 12 * MIB
+#: The memory of a cached entry's Python objects, without their content.
+_OBJECTS_BYTES: Final = 600
+
+
+class _Cache(dict[str, Entry | None]):
+    """Recent entries and missing names. A write asks for each name several times, as do visitors."""
+
+    def __init__(self, tables: Tables) -> None:
+        self._tables = tables
+        self._size_bytes = 0
+
+    def __missing__(self, name: str) -> Entry | None:
+        raw = self._tables.get(PAGES + name.encode())
+        entry = decode_entry(raw) if raw else None
+        if name.endswith(RULE_SUFFIXES):
+            check_confirmation(self._tables, name, entry)
+        return self.keep(name, entry, raw)
+
+    def keep(self, name: str, entry: Entry | None, raw: bytes | None) -> Entry | None:
+        self._size_bytes += _OBJECTS_BYTES + len(name) + len(raw or b"")
+        if self._size_bytes > _CACHE_BYTES:
+            self._size_bytes = 0
+            self.clear()
+        self[name] = entry
+        return entry
+
+
+class CurrentPages:
+    def __init__(self, tables: Tables) -> None:
+        self._tables = tables
+        self._cache = _Cache(tables)
+        self.get = self._cache.__getitem__
+        """Returns the entry of a page, or None if the page does not exist."""
+
+    def __contains__(self, name: str) -> bool:
+        return self.get(name) is not None
+
+    def put(self, name: str, old: Entry | None, entry: Entry | None) -> None:
+        """Replace the entry `old` of a page. None stands for a page that does not exist."""
+        update_confirmation(self._tables, name, old, entry)
+        raw = None if entry is None else encode(entry)
+        self._tables.put(PAGES + name.encode(), raw)
+        self._cache.keep(name, entry, raw)
+        if name.endswith(SITE_STATE):
+            self._tables.put(SITES + name.encode(), None if entry is None else b"")
+
+    def site_states(self, prefix: str, after: str) -> Iterator[Record]:
+        """Yield the records that `scan` would find, if their names end with SITE_STATE."""
+        for key, _ in scan(self._tables, SITES, *name_range(prefix, after)):
+            if entry := self.get(name := key[1:].decode()):
+                yield entry.record(name)
+
+    def scan(self, prefix: str = "", after: str = "") -> Iterator[tuple[str, Entry]]:
+        """Yield the pages whose names start with `prefix` and follow `after`, in order."""
+        for key, raw in scan(self._tables, PAGES, *name_range(prefix, after)):
+            yield key[1:].decode(), decode_entry(raw)
+
+    def listing(
+        self, prefix: str, after: str, delimiter: str, hidden: tuple[str, ...]
+    ) -> Iterator[Record | str]:
+        """Yield the records that `scan` would find, but only the name of each folder up to the delimiter.
+
+        A folder costs one search, whatever its size. So does each prefix in `hidden`, which is left out.
+        """
+        start, end = (PAGES + key for key in name_range(prefix, after))
+        count = 1
+        while rows := self._tables.read(start, end, count):
+            start, count = rows[-1][0] + b"\0", min(4 * count, _LISTED_ROWS)
+            for key, raw in rows:
+                name = key[1:].decode()
+                at = name.find(delimiter, len(prefix)) if delimiter else -1
+                folder = name[: at + len(delimiter)] if at >= 0 else ""
+                if hidden and (folder or name).startswith(hidden):
+                    folder = next(filter(name.startswith, hidden))
+                elif not folder:
+                    yield decode_record_fields(raw).record(name)
+                    continue
+                elif folder > after:
+                    yield folder
+                start, count = b"%b%b\xff" % (PAGES, folder.encode()), 1
+                break
+
+
+def name_range(prefix: str, after: str) -> tuple[bytes, bytes]:
+    """Return the first key and the end of the keys of the names with `prefix` that follow `after`."""
+    # A NUL follows the name in the keys of a history, and UTF-8 never has the byte 255.
+    start = max(prefix.encode(), after.partition("\0")[0].encode() + b"\1")
+    return start, start if "\0" in prefix else prefix.encode() + b"\xff"

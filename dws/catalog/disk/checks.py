@@ -1,0 +1,107 @@
+"""Full checks of a catalog and of its archive. They may run beside the process that writes the catalog."""
+
+import errno
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import lmdb
+
+from dws.catalog.disk.archive import Archive
+from dws.catalog.disk.catalog_file import FORMAT, ROWS, open_for_reading, preload, stored_format
+from dws.catalog.disk.header import Header
+from dws.catalog.disk.lmdb_rows import LmdbRows
+from dws.catalog.disk.snapshot import read_snapshot, write_snapshot
+from dws.catalog.layout import HEADER
+from dws.catalog.tables import DamagedCatalog, MemoryRows, Overlay
+from dws.errors import Full, IntegrityError
+from dws.protocol.limits import MIB
+from dws.runtime.files.checked_files import evict_from_cache
+from dws.runtime.files.store_directory import CATALOG_NAME, free_disk_bytes
+from dws.stores.preallocation import used_bytes
+
+#: A catalog up to this size is checked in full before it is used, which takes a fraction of a second.
+_SMALL_BYTES: Final = 16 * MIB
+
+
+def is_small(environment: lmdb.Environment) -> bool:
+    return used_bytes(environment) <= _SMALL_BYTES
+
+
+def check_at_start(directory: Path) -> None:
+    """Check a small catalog in full, and the header of a large one. There need not be a catalog yet."""
+    file = directory / CATALOG_NAME
+    if file.exists() and file.stat().st_size:
+        with open_for_reading(file) as environment:
+            if (found := stored_format(environment)) == FORMAT:
+                with environment.begin(db=environment.open_db(ROWS, create=False)) as txn:
+                    rows = LmdbRows(txn)
+                    rows.verify_header()
+                    if is_small(environment):
+                        preload(environment)
+                        deque(rows.verified(), 0)
+        if found is not None:
+            return
+    if Archive(directory).snapshot.exists():
+        raise DamagedCatalog(f"{CATALOG_NAME} is missing or empty")
+
+
+@contextmanager
+def all_rows(directory: Path) -> Iterator[tuple[lmdb.Environment, LmdbRows]]:
+    """Open a catalog for a full scan. This process must not have it open already."""
+    if not (file := directory / CATALOG_NAME).exists() or not file.stat().st_size:
+        raise DamagedCatalog(f"{CATALOG_NAME} is missing or empty")
+    with open_for_reading(file) as environment:
+        if stored_format(environment) != FORMAT:
+            raise DamagedCatalog(f"{CATALOG_NAME} does not have format {FORMAT}")
+        preload(environment)
+        with environment.begin(db=environment.open_db(ROWS, create=False)) as txn:
+            yield environment, LmdbRows(txn)
+
+
+def check_catalog(directory: Path, *, renews_archive: bool = False) -> None:
+    """Verify every row and sum, or raise an error that `damage_in` recognizes."""
+    with all_rows(directory) as (environment, rows):
+        has_space = partial(_has_space, environment, used_bytes(environment))
+        if renews_archive:
+            renew_snapshot(directory, rows, has_space)
+        elif not all(has_space() for _ in rows.verified()):
+            raise Full("the disk is too full to check the catalog while it changes")
+
+
+def _has_space(environment: lmdb.Environment, began_bytes: int) -> bool:
+    """Return False if a scan must end to leave space for writes. LMDB reuses no blocks during a scan."""
+    grown_bytes = used_bytes(environment) - began_bytes
+    return grown_bytes <= MIB + free_disk_bytes(Path(environment.path()))
+
+
+def renew_snapshot(directory: Path, rows: LmdbRows, is_wanted: Callable[[], bool] = lambda: True) -> None:
+    """Verify the rows, and make them the archive's snapshot. After an error, the old snapshot stays."""
+    archive = Archive(directory)
+    try:
+        write_snapshot(rows, archive.new_snapshot, is_wanted)
+        # The archive may have been deleted meanwhile, because the disk was full.
+        if position := Header(Overlay(rows)).fields.archive:
+            archive.adopt_snapshot(position)
+    finally:
+        archive.new_snapshot.unlink(missing_ok=True)
+
+
+def archive_problem(directory: Path) -> str:
+    """Return why the archive on the disk could not restore the catalog, or ""."""
+    archive = Archive(directory)
+    try:
+        for file in (archive.snapshot, *map(archive.log_file, archive.log_numbers())):
+            evict_from_cache(file)
+        header = MemoryRows(row for row in read_snapshot(archive.snapshot) if row[0].startswith(HEADER))
+        archive.verify_log(Header(Overlay(header)).fields.archive)
+    except IntegrityError as error:
+        return str(error)
+    except OSError as error:
+        if error.errno not in (errno.ENOENT, errno.EIO):
+            raise
+        return f"{error.filename or archive.path} cannot be read ({error.strerror})"
+    return ""

@@ -1,0 +1,89 @@
+"""The copy of the catalog on a host without a balancer, from which a recovery can start."""
+
+from collections.abc import Sequence
+from contextlib import closing
+from functools import cache
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from dws.catalog.disk.checks import check_at_start, check_catalog, is_small
+from dws.catalog.disk.shared_catalog_store import SharedLmdbCatalogStore
+from dws.catalog.rebuild_state import DECISION_STEP
+from dws.protocol.limits import REBUILD_EPOCH_STEP
+from dws.protocol.messages import Horizon
+from dws.protocol.names import make_version
+from dws.stores.interface import CatalogHead, CopyOrigin, LogEntry, RebuildState
+
+
+class CopyStore(SharedLmdbCatalogStore):
+    """A catalog that follows the leader's feed."""
+
+    def follow(self, entries: Sequence[LogEntry], horizon: Horizon | None) -> None:
+        """Durably apply the entries that follow `head`, all or none. Raises like `commit`."""
+        if not entries and horizon in (None, self._horizon()):
+            return
+        with self._writing([decision for entry in entries for decision in entry.decisions]) as header:
+            head = self._apply_entries(header, entries)
+            if horizon is not None:
+                header.fields.horizon = horizon
+        self.head = head
+
+    def promote(self) -> None:
+        """Turn the copy into a rebuilt catalog, whose balancer adds the newer writes from the web servers.
+
+        A repeated call changes nothing. Close the store afterwards.
+        """
+        head = self.head
+        epoch, origin = head.epoch + REBUILD_EPOCH_STEP, self._origin()
+        state = RebuildState(self._wall_clock(), make_version(epoch, 0), copy=origin)
+        if origin.unread and head.rebuild_state is not None:
+            state = replace(state, tombstones=head.rebuild_state.tombstones)
+        with self._writing([]) as header:
+            fields = header.fields
+            if fields.promoted_epoch == head.epoch:
+                return
+            header.start(head.cluster, epoch, head.nonce)
+            fields.promoted_epoch, fields.rebuilt, fields.decision, fields.position = (
+                epoch,
+                True,
+                origin.order,
+                None,
+            )
+            header.put_rebuild_state(state)
+            for server in head.servers:
+                header.put_server(replace(server, is_accounted_for=False))
+
+    def _origin(self) -> CopyOrigin:
+        head, horizon = self.head, self._horizon()
+        # The saved horizon may be older than the last applied writes. The batch table lists those writes.
+        with self._reading() as header:
+            decided = frozenset(filter(horizon.is_undecided, (it.version for it in header.outcomes())))
+        unread = frozenset(it.number for it in head.servers if head.rebuilt and not it.is_accounted_for)
+        return CopyOrigin(horizon, decided, unread, head.decision + DECISION_STEP)
+
+    def _horizon(self) -> Horizon:
+        with self._reading() as header:
+            return header.fields.horizon or Horizon(0, [])
+
+
+# A host's agent calls the following functions in a child process, which keeps the store open until it ends.
+_opened = cache(CopyStore)
+
+
+def open_copy(path: Path) -> tuple[CatalogHead, bool]:
+    """Return the copy's header, and whether the copy was small enough to be checked in full."""
+    check_at_start(path)
+    return _opened(path).head, is_small(_opened(path).file.environment)
+
+
+def follow_copy(path: Path, entries: Sequence[bytes], horizon: Horizon | None) -> CatalogHead:
+    _opened(path).follow([msgspec.msgpack.decode(raw, type=LogEntry) for raw in entries], horizon)
+    return _opened(path).head
+
+
+def promote_checked(path: Path) -> None:
+    with closing(CopyStore(path)) as store:
+        store.promote()
+    check_catalog(path)

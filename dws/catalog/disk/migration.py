@@ -1,0 +1,96 @@
+"""Migrates a catalog of an earlier format.
+
+The new file is written beside the old one, and one rename replaces it. A migration that is killed therefore
+starts again. Until the rename, the host's gateway serves public sites from the old file.
+"""
+
+import logging
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Final
+
+import lmdb
+import msgspec
+
+from dws.catalog.disk import freshness
+from dws.catalog.disk.building import build_catalog, space_for
+from dws.catalog.disk.catalog_file import (
+    EARLIER_FORMATS,
+    FORMAT,
+    open_file,
+    preload,
+    remove_file,
+    stored_format,
+)
+from dws.catalog.disk.catalog_rebuild import replace_catalog
+from dws.catalog.disk.earlier_formats import EarlierCatalog
+from dws.catalog.tables import DamagedCatalog
+from dws.errors import Full
+from dws.protocol.limits import MIB
+from dws.runtime.files.store_directory import CATALOG_NAME, free_disk_bytes
+from dws.stores.interface import CatalogEntry
+from dws.stores.preallocation import is_out_of_space
+
+_log = logging.getLogger("dws.balancer")
+
+_MIGRATING: Final = f"{CATALOG_NAME}.migrating"
+#: The files in which earlier releases saved the locations.
+_OBSOLETE: Final = ("replica-map", "replica-map.rewriting")
+#: The disk space for the outcome of one write.
+_OUTCOME_BYTES: Final = 400
+
+
+def migrate(directory: Path, map_bytes: int) -> None:
+    """Bring the catalog in a locked directory to the current format. After Full, it has its old format."""
+    remove_file(new_file := directory / _MIGRATING)
+    with ExitStack() as cleanup:
+        environment = cleanup.enter_context(open_file(directory / CATALOG_NAME, map_bytes))
+        if (found := stored_format(environment)) not in EARLIER_FORMATS:
+            return
+        cleanup.callback(remove_file, new_file)
+        old = EarlierCatalog(environment)
+        try:
+            _offer_to_gateway(directory, old)
+            _log.info("migrating the catalog from format %s to format %d", found, FORMAT)
+            preload(environment)
+            entries, count = _if_they_fit(directory, old), old.row_count("pages", "history")
+            build_catalog(new_file, map_bytes, entries, old.copy_header, "migrating the catalog", count)
+        except msgspec.DecodeError as error:
+            raise DamagedCatalog(f"a record of the catalog is damaged: {error}") from error
+        except (OSError, lmdb.Error) as error:
+            if is_out_of_space(error, directory):
+                raise _no_space(directory, f"ran out of space ({error})") from error
+            raise
+        environment.close()
+        for name in _OBSOLETE:
+            (directory / name).unlink(missing_ok=True)
+        replace_catalog(directory, new_file)
+    _log.info("the catalog is migrated")
+
+
+def _offer_to_gateway(directory: Path, old: EarlierCatalog) -> None:
+    """Make a catalog from before 0.6.0 usable as the last known state."""
+    if not old.has_settings_index:
+        # A single balancer's catalog has every acknowledged change.
+        if not old.is_shared and not (directory / freshness.CONFIRMED_NAME).exists():
+            freshness.confirm(directory)
+        # This comes last, because the index tells the next attempt that nothing is left to do.
+        old.index_settings()
+
+
+def _if_they_fit(directory: Path, old: EarlierCatalog) -> Iterator[CatalogEntry]:
+    """Yield the entries. If they would fill the disk, stop early, and raise Full with the space for all."""
+    free_bytes, needed_bytes = free_disk_bytes(directory), MIB + _OUTCOME_BYTES * old.row_count("batches")
+    for entry in old.entries():
+        needed_bytes += space_for(entry)
+        if needed_bytes <= free_bytes:
+            yield entry
+    if needed_bytes > free_bytes:
+        needed = f"needs {needed_bytes // MIB + 1:,} MiB of free disk space"
+        raise _no_space(directory, f"{needed}, but {free_bytes // MIB:,} MiB are free")
+
+
+def _no_space(directory: Path, problem: str) -> Full:
+    remedy = "The catalog is unchanged; free some space, or enlarge the disk"
+    return Full(f"{directory}: migrating the catalog {problem}. {remedy}")

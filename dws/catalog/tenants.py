@@ -1,0 +1,209 @@
+"""The catalog's index of buckets: their settings, and how much each top-level folder stores."""
+
+from collections.abc import Iterable
+from typing import Final
+
+import msgspec
+from msgspec import Struct, field
+from msgspec.structs import replace
+
+from dws.catalog.config_index import ConfigIndex
+from dws.catalog.current_pages import SITE_STATE
+from dws.catalog.entries import Entry, decode_entry
+from dws.catalog.layout import FOLDERS, HISTORY
+from dws.catalog.tables import Tables, end_of
+from dws.catalog.totals import CounterRows, Totals
+from dws.protocol.messages import FolderUsage, Record, SpaceUse
+from dws.protocol.names import MULTIPART_PARTS
+from dws.protocol.namespace import Kind, kind_of
+from dws.tenancy.history import NO_HISTORY, HistoryPolicy, folder_of, history_of
+from dws.tenancy.records import ROOT, Bucket, bucket_named_by, checksum_of, setting_of
+from dws.tenancy.records.kind import KINDS_BY_TYPE, Effect
+from dws.tenancy.records.registry import required_prefixes
+from dws.tenancy.space import space_of
+
+#: The kept versions that one step of a recount examines.
+_RECOUNT_ROWS: Final = 200
+
+
+def charged_folder(name: str) -> str | None:
+    """Return the top-level folder whose quota a page counts towards: ROOT for a top-level file, or None."""
+    return _charged_folder(name, kind_of(name))
+
+
+def _charged_folder(name: str, kind: Kind) -> str | None:
+    if kind is Kind.UPLOAD:
+        is_part = name.startswith(MULTIPART_PARTS)
+        return name.removeprefix(MULTIPART_PARTS).partition("/")[0] if is_part else None
+    # A site's state counts towards no quota, so that a full bucket can still be rolled back.
+    return folder_of(name) if kind.is_charged and not name.endswith(SITE_STATE) else None
+
+
+class Settings:
+    """The configuration records, decoded. Their number has a limit, so they stay in memory."""
+
+    def __init__(self, records: Iterable[Record] = ()) -> None:
+        self.buckets: dict[str, Bucket] = {}
+        self.buckets_with_quota: set[str] = set()
+        self.checksum = 0
+        """The checksum of all configuration records, by which gateways notice a change."""
+        self.config = ConfigIndex()
+        self.withheld: dict[str, tuple[str, ...]] = {}
+        """The prefixes of each required record that this release cannot read, by page name."""
+        self.tracked: dict[str, HistoryPolicy] = {}
+        """The policies of the buckets, including `/`, whose own settings use history or lifecycle rules."""
+        self._policies: dict[str, HistoryPolicy] = {}
+        """A cache of the policies that apply to buckets, which may depend on the settings of `/`."""
+        for record in records:
+            self.add(record)
+
+    def add(self, record: Record) -> None:
+        self.checksum ^= checksum_of(record.name, record.version)
+        self.config.add(record.name, setting := setting_of(record))
+        if setting is None and (prefixes := required_prefixes(record.extra)):
+            self.withheld[record.name] = prefixes
+        if isinstance(bucket := setting, Bucket):
+            self.buckets[bucket.name] = bucket
+            self._policies.clear()
+            if bucket.quota_bytes:
+                self.buckets_with_quota.add(bucket.name)
+            if bucket.uses_history:
+                self.tracked[bucket.name] = history_of({bucket.name: bucket}, bucket.name)
+
+    def remove(self, name: str, version: int) -> None:
+        self.checksum ^= checksum_of(name, version)
+        self.config.remove(name)
+        self.withheld.pop(name, None)
+        if (bucket := bucket_named_by(name)) is not None:
+            del self.buckets[bucket]
+            self.buckets_with_quota.discard(bucket)
+            self._policies.clear()
+            self.tracked.pop(bucket, None)
+
+    def protecting_pages(self) -> list[str]:
+        """Return the names of the records for which `protects_pages` is true."""
+        types = (record_type for record_type, kind in KINDS_BY_TYPE.items() if kind.effect is Effect.PROTECTS)
+        return [page for record_type in types for page in self.config.by_type[record_type]]
+
+    def policy_of(self, folder: str) -> HistoryPolicy:
+        """Return the history policy that applies to a top-level folder."""
+        bucket = folder if folder in self.buckets else ROOT
+        policy = self._policies.get(bucket)
+        if policy is None:
+            policy = self._policies[bucket] = history_of(self.buckets, folder)
+        return policy
+
+    def policy_of_page(self, name: str) -> HistoryPolicy:
+        """Return the history policy that applies to a page. Internal pages never have a history."""
+        return self.policy_of(folder_of(name)) if kind_of(name).has_history else NO_HISTORY
+
+
+class FolderTotals(Struct, array_like=True):
+    """A top-level folder's usage, the number of entries in its history, and how many of those S3 lists."""
+
+    usage: FolderUsage = field(default_factory=FolderUsage)
+    past: int = 0
+    listed: int = 0
+    release_bytes: int = 0
+
+
+_decode_folder = msgspec.msgpack.Decoder(FolderTotals).decode
+
+
+class DiskTenants(Settings):
+    """The settings and sizes of all top-level folders. The catalog reports each entry that comes or goes."""
+
+    def __init__(self, tables: Tables, totals: Totals, records: Iterable[Record]) -> None:
+        super().__init__(records)
+        self._tables = tables
+        self._totals = totals
+        self.folders: CounterRows[str, FolderTotals] = CounterRows(
+            tables, lambda folder: FOLDERS + folder.encode(), _decode_folder, FolderTotals
+        )
+
+    def usage_of(self, folder: str) -> FolderUsage:
+        """Return a copy of a top-level folder's counters."""
+        counted = self.folders[folder]
+        return replace(counted.usage, release_bytes=counted.release_bytes)
+
+    def space_of(self, folder: str) -> SpaceUse:
+        return space_of(folder, self.usage_of(folder), self.policy_of(folder).keeps_versions)
+
+    def is_empty(self, folder: str) -> bool:
+        return self.folders[folder].usage == FolderUsage()
+
+    def own_kept_bytes(self, folder: str) -> int:
+        """Return the size of a folder's history, without what a removed bucket of its name left."""
+        usage = self.folders[folder].usage
+        return usage.kept_bytes - usage.inherited_bytes
+
+    def has_history(self, name: str) -> bool:
+        """Return True if any page in the top-level folder of `name` has an entry in the history."""
+        return self.folders[folder_of(name)].past > 0
+
+    def count_current(self, name: str, entry: Entry, count: int) -> None:
+        """Add a current version to the counters, or subtract it if `count` is -1."""
+        totals, size_bytes = self._totals, count * entry.size
+        totals.pages += count
+        totals.size_bytes += size_bytes
+        if (kind := kind_of(name)).is_counted:
+            totals.files += count
+            totals.file_bytes += size_bytes
+        if (folder := _charged_folder(name, kind)) is None:
+            return
+        counted = self.folders.edit(folder)
+        if kind is Kind.UPLOAD:
+            counted.usage.parts_bytes += size_bytes
+            totals.parts_bytes += size_bytes
+            return
+        counted.usage.size_bytes += size_bytes
+        counted.usage.pages += count
+        if kind is Kind.RELEASE:
+            counted.release_bytes += size_bytes
+            totals.release_bytes += size_bytes
+
+    def count_past(self, folder: str, key: bytes, entry: Entry, count: int) -> None:
+        """Add the entry with this key in HISTORY to the counters, or subtract it if `count` is -1."""
+        totals, revision, size_bytes = self._totals, entry.revision, count * entry.size
+        counted = self.folders.edit(folder)
+        counted.past += count
+        counted.listed += count * revision.is_listed
+        if revision.is_marker:
+            return
+        for each in (totals, counted.usage):
+            each.kept_versions += count
+            each.kept_bytes += size_bytes
+        if entry.version <= totals.inherited.get(folder, 0) or key > totals.recounts.get(folder, key):
+            counted.usage.inherited_versions += count
+            counted.usage.inherited_bytes += size_bytes
+
+    def check_identity(self, folder: str) -> None:
+        """Start to count a bucket's inherited versions again if it has a new identity.
+
+        A version counts as inherited until it has been examined, which is exact for a new bucket.
+        """
+        totals, bucket = self._totals, self.buckets.get(folder)
+        version = bucket.identity.inherited_version if bucket else 0
+        if version == totals.inherited.get(folder, 0):
+            return
+        usage = self.folders.edit(folder).usage
+        if version:
+            usage.inherited_versions, usage.inherited_bytes = usage.kept_versions, usage.kept_bytes
+            totals.inherited[folder], totals.recounts[folder] = version, HISTORY + f"/{folder}/".encode()
+            self.recount(folder)
+        else:
+            usage.inherited_versions = usage.inherited_bytes = 0
+            del totals.inherited[folder]
+            totals.recounts.pop(folder, None)
+
+    def recount(self, folder: str) -> None:
+        """Do one step of a count that `check_identity` has started."""
+        totals, end = self._totals, end_of(HISTORY + f"/{folder}/".encode())
+        rows = self._tables.read(totals.recounts.pop(folder) + b"\0", end, _RECOUNT_ROWS)
+        usage = self.folders.edit(folder).usage
+        for entry in (decode_entry(raw) for _, raw in rows):
+            if entry.version > totals.inherited[folder] and not entry.revision.is_marker:
+                usage.inherited_versions -= 1
+                usage.inherited_bytes -= entry.size
+        if len(rows) == _RECOUNT_ROWS:
+            totals.recounts[folder] = rows[-1][0]

@@ -1,0 +1,226 @@
+"""Answers requests to list page versions. Each request examines a limited number of pages."""
+
+from collections.abc import Generator, Iterable, Iterator
+from heapq import merge
+from itertools import groupby
+from operator import itemgetter
+from typing import Final, NamedTuple
+
+from dws.catalog.catalog import Catalog
+from dws.catalog.current_pages import AFTER_FOLDER
+from dws.catalog.entries import Entry
+from dws.catalog.layout import HISTORY, LISTED
+from dws.catalog.version_ids import find_by_id, find_by_number, is_named, shown_former_id
+from dws.protocol.messages import PageVersion, Revision, VersionList, Versions, View
+from dws.protocol.names import RESERVED_PREFIX
+
+#: The most names that one request examines, and the most versions per step. Lookups wait for that long.
+_EXAMINED_MAX: Final = 4_000
+#: A long history is examined for this many versions between two looks at the time budget.
+_PACE_VERSIONS: Final = 128
+
+
+class _Page(NamedTuple):
+    name: str
+    current: Entry | None
+    may_have_past: bool
+
+
+def _pages(catalog: Catalog, prefix: str, after: str, table: bytes) -> Iterator[_Page]:
+    """Yield the pages that exist, or have rows in the table HISTORY or LISTED."""
+    past: Iterator[tuple[str, Entry | None]] = (
+        (it, None) for it in catalog.history.names(prefix, after, table)
+    )
+    for name, same in groupby(
+        merge(catalog.current.scan(prefix, after), past, key=itemgetter(0)), itemgetter(0)
+    ):
+        entries = [entry for _, entry in same]
+        yield _Page(name, entries[0], entries[-1] is None)
+
+
+def names_from(catalog: Catalog, prefix: str, after: str, table: bytes = HISTORY) -> Iterator[str]:
+    """Yield the names of the pages that exist, or have rows in the table HISTORY or LISTED."""
+    return (page.name for page in _pages(catalog, prefix, after, table))
+
+
+def entries_of(catalog: Catalog, name: str, table: bytes = HISTORY) -> Iterator[Entry]:
+    """Yield a page's current version, and then its entries in HISTORY or LISTED, newest first."""
+    return _entries(catalog, _Page(name, catalog.current.get(name), True), table)
+
+
+def revisions_of(catalog: Catalog, name: str) -> Iterator[Revision]:
+    """Yield all versions and delete markers of a page, newest first."""
+    return (entry.revision for entry in entries_of(catalog, name))
+
+
+def _entries(catalog: Catalog, page: _Page, table: bytes, after: Entry | None = None) -> Iterator[Entry]:
+    if page.current is not None and after is None:
+        yield page.current
+    if page.may_have_past:
+        position = None if after is None or after is page.current else after.revision
+        yield from catalog.history.newest_first(page.name, table, position)
+
+
+def list_versions(catalog: Catalog, request: Versions, wall: float) -> Iterator[VersionList | None]:
+    """Yield None after each step of a search through a long history, and finally the reply to a request."""
+    lister, name = _Lister(catalog, request, wall), request.prefix
+    if not request.exact:
+        yield from lister.add_pages()
+    elif "\0" not in name:
+        yield from lister.add_page(_Page(name, catalog.current.get(name), True), request.after_version)
+    yield lister.reply
+
+
+class _Lister:
+    def __init__(self, catalog: Catalog, request: Versions, wall: float) -> None:
+        self._catalog = catalog
+        self._request = request
+        self._table = LISTED if request.view is View.LISTED else HISTORY
+        self._forgotten: list[str] = []
+        self._examined = 0
+        self._has_paused = False
+        self.reply = VersionList([], [], False, request.after, request.after_version, wall, self._forgotten)
+
+    def add_pages(self) -> Iterator[None]:
+        request, reply, catalog = self._request, self.reply, self._catalog
+        prefix, after = request.prefix, request.after
+        if (
+            request.after_version
+            and after.startswith(prefix)
+            and not ("\0" in after or self._folder_of(after))
+        ):
+            yield from self.add_page(_Page(after, catalog.current.get(after), True), request.after_version)
+        pages = _pages(catalog, prefix, after, self._table)
+        for _ in catalog.paced(range(_EXAMINED_MAX)):
+            # After a pause, the pages that have been read ahead are out of date.
+            if reply.more or self._has_paused or self._examined > _EXAMINED_MAX:
+                break
+            if (page := next(pages, None)) is None:
+                return
+            if skipped := (yield from self._add_page_or_folder(page)):
+                pages = _pages(catalog, prefix, skipped + AFTER_FOLDER, self._table)
+        reply.more = True
+
+    def _add_page_or_folder(self, page: _Page) -> Generator[None, None, str]:
+        """Add a page, or the folder that stands for it. Return the folder to skip, if there is one."""
+        reply = self.reply
+        if page.name.startswith(RESERVED_PREFIX) and self._request.view is not View.LOST:
+            return RESERVED_PREFIX
+        if not (folder := self._folder_of(page.name)):
+            yield from self.add_page(page, 0)
+        elif folder != self._request.after:
+            selected, _ = yield from self._select(page, 0, 1)
+            if not selected:
+                reply.after, reply.after_version = page.name, 0
+                return ""
+            if not self._is_full():
+                reply.folders.append(folder)
+                reply.after, reply.after_version = folder, 0
+        return folder
+
+    def _folder_of(self, name: str) -> str:
+        prefix, delimiter = self._request.prefix, self._request.delimiter
+        at = name.find(delimiter, len(prefix)) if delimiter else -1
+        return name[: at + len(delimiter)] if at >= 0 else ""
+
+    def _is_full(self) -> bool:
+        """Return True, and note that more follows, if the reply has no room for another entry."""
+        reply = self.reply
+        reply.more = len(reply.versions) + len(reply.folders) + len(self._forgotten) == self._request.limit
+        return reply.more
+
+    def add_page(self, page: _Page, after_version: int) -> Iterator[None]:
+        reply, name, latest = self.reply, page.name, page.current
+        limit = self._request.limit - len(reply.versions) + 1
+        selected, is_forgotten = yield from self._select(page, after_version, limit)
+        if is_forgotten:
+            if self._is_full():
+                return
+            self._forgotten.append(name)
+        if latest is None and any(entry.revision.is_listed for entry in selected):
+            latest = next(_entries(self._catalog, page, LISTED), None)
+        for entry in selected:
+            if self._is_full():
+                return
+            record = None if (revision := entry.revision).is_marker else entry.record(name)
+            is_latest = latest is not None and entry.version == latest.version
+            current = page.current.version if page.current else 0
+            former_id = shown_former_id(self._catalog, name, page.current, entry)
+            reply.versions.append(PageVersion(name, revision, record, current, is_latest, former_id))
+            reply.after, reply.after_version = name, entry.version
+        reply.after, reply.after_version = name, 0
+
+    def _select(
+        self, page: _Page, after_version: int, limit: int
+    ) -> Generator[None, None, tuple[list[Entry], bool]]:
+        """Return a page's entries that the request asks for, newest first, and whether it is forgotten."""
+        request, is_forgotten = self._request, False
+        wanted = request.version if request.exact else 0
+        if request.exact and request.version_id:
+            if (named := find_by_id(self._catalog, page.name, page.current, request.version_id)) is None:
+                return [], False
+            wanted = named.version
+        if request.view in (View.AT, View.CHANGED):
+            only, is_forgotten = yield from self._at_time(page)
+        elif wanted:
+            only = self._find(page, wanted)
+        else:
+            # If that version is gone, the page starts again: a client that deletes what it lists misses none.
+            after = self._find(page, after_version) if after_version else None
+            return (yield from self._filter(page, after, limit)), False
+        if only is None or is_named(only, after_version) or (wanted and not is_named(only, wanted)):
+            return [], is_forgotten
+        return [only], is_forgotten
+
+    def _filter(self, page: _Page, after: Entry | None, limit: int) -> Generator[None, None, list[Entry]]:
+        selected: list[Entry] = []
+        for entry in self._with_pauses(_entries(self._catalog, page, self._table, after)):
+            if entry is None:
+                yield None
+            elif self._is_in_view(page.name, entry):
+                selected.append(entry)
+                if len(selected) == limit:
+                    break
+        return selected
+
+    def _at_time(self, page: _Page) -> Generator[None, None, tuple[Entry | None, bool]]:
+        """Return the entry to list, and True if the page existed at the time, but that version is gone."""
+        at, wants_changes, existed = self._request.at, self._request.view is View.CHANGED, False
+        for entry in self._with_pauses(_entries(self._catalog, page, HISTORY)):
+            if entry is None:
+                yield None
+            elif (revision := entry.revision).was_current_at(at):
+                return None if wants_changes and revision.is_current else entry, False
+            else:
+                existed |= revision.page_since is not None and revision.page_since <= at < revision.since
+        return page.current if wants_changes and not existed else None, wants_changes and existed
+
+    def _with_pauses(self, entries: Iterable[Entry]) -> Iterator[Entry | None]:
+        """Yield the entries of one page, and None whenever the step must end."""
+        for count, entry in enumerate(entries, 1):
+            self._examined += 1
+            yield entry
+            if count % _EXAMINED_MAX == 0 or (count % _PACE_VERSIONS == 0 and self._catalog.is_slow()):
+                self._has_paused = True
+                yield None
+
+    def _find(self, page: _Page, version: int) -> Entry | None:
+        """Return one version of a page, if the requested view has it."""
+        entry = find_by_number(self._catalog, page.name, page.current, version)
+        return entry if entry is not None and self._is_in_view(page.name, entry) else None
+
+    def _is_in_view(self, name: str, entry: Entry) -> bool:
+        match self._request.view:
+            case View.LISTED:
+                return entry.revision.is_listed
+            case View.DELETED:
+                return _was_deleted_since(entry.revision, self._request.at)
+            case View.LOST:
+                return self._catalog.groups.is_lost(name, entry.version)
+        return not entry.revision.is_marker
+
+
+def _was_deleted_since(revision: Revision, at: float) -> bool:
+    """Return True if a version was noncurrent at a time, and has left S3's list since."""
+    stored_at = (revision.earlier[0] if revision.earlier else revision).since
+    return stored_at <= at < revision.dropped_at and not revision.was_current_at(at)
