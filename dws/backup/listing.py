@@ -1,6 +1,8 @@
 """The versions that a backup saves. They come from a snapshot, unless the cluster cannot provide one."""
 
+import logging
 import os
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
@@ -12,23 +14,76 @@ from msgspec.structs import replace
 
 from dws.backup.base.manifest import CONTENT_KINDS
 from dws.backup.base.reporter import Reporter
-from dws.backup.claim import Claim
 from dws.backup.locked_versions import lock_time, locked_buckets, versions_to_save
-from dws.errors import Full, Stale, TimedOut
-from dws.protocol.messages import ClusterStatus, ReadSnapshot, Record, SnapshotEntry, SnapshotPart
+from dws.client.operation import SimpleRequest
+from dws.errors import DwsError, Full, Stale, TimedOut
+from dws.protocol.messages import (
+    ClaimVersions,
+    ClusterStatus,
+    ReadSnapshot,
+    Record,
+    SnapshotEntry,
+    SnapshotPart,
+)
 from dws.protocol.names import TENANCY_PREFIXES
 from dws.protocol.namespace import kind_of
 from dws.runtime.spill import SpilledList, UncompressedList
+from dws.sdk.calls import ClientCalls
 from dws.sdk.client import Client
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.history import folder_of
 from dws.tenancy.records import BUCKETS
+
+_log = logging.getLogger("dws.backup")
+
+_RENEW_S: Final = 1.0
+#: The end of a backup waits for the last renewal and the release, also if the cluster is down.
+_TIMEOUT_S: Final = 5.0
 
 #: How often a new snapshot is requested because the leader changed during the download of the last one.
 _RESTARTS_MAX: Final = 3
 _CREATION_TIMEOUT_S: Final = 4 * 3_600.0
 _POLL_MIN_S: Final = 0.005
 _POLL_MAX_S: Final = 1.0
+
+
+class Claim:
+    """Takes a claim on all versions, and renews it in a thread until `close`, however slow the target is.
+
+    Attributes:
+        request: The next renewal. Narrow it as soon as it is known which versions are not needed.
+    """
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        first = ClaimVersions(os.urandom(16))
+        client.internal.run(_send, first, client.timeout_s)
+        self.request = replace(first, is_renewal=True)
+        self._closed = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="dws-claim", daemon=True)
+        self._thread.start()
+
+    def close(self) -> None:
+        self._closed.set()
+        self._thread.join()
+
+    def _run(self) -> None:
+        while not self._closed.wait(_RENEW_S):
+            self._try_to_send(self.request)
+        self._try_to_send(replace(self.request, newest_version=0))
+
+    def _try_to_send(self, request: ClaimVersions) -> None:
+        try:
+            self._client.internal.run(_send, request, _TIMEOUT_S)
+        except DwsError as error:
+            # The backup reports any version that it loses, and a claim that is not released expires.
+            _log.info("cannot update the backup's claim: %s", error)
+
+
+async def _send(client: ClientCalls, request: ClaimVersions, timeout_s: float) -> None:
+    await client.internal.runner.result(
+        SimpleRequest(client.internal.runner.directory, time.monotonic() + timeout_s, request)
+    )
 
 
 class LiveListing:

@@ -12,6 +12,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cache
+from itertools import chain
 from typing import Final
 
 from msgspec.structs import replace
@@ -20,16 +21,15 @@ from dws.access.exposure import can_protect, guarded_prefix
 from dws.access.password_settings import setting_for
 from dws.access.visibility import stored_visibility
 from dws.backup.base.manifest import BackupEntry, is_tied_to_cluster
-from dws.backup.foreign_buckets import folders_opened_by, foreign_buckets
 from dws.backup.restore_guards import GuardCheck
 from dws.backup.restore_plan import Outcome, PlannedRestore, RestoreJob
 from dws.backup.restore_versions import saved_lock
 from dws.backup.saved_config import private_setting, record_of
-from dws.backup.unused_buckets import unused_buckets
 from dws.doctor.rules.tenancy import LIFTED_QUOTA_BYTES, foreign_key_findings
 from dws.errors import IntegrityError, Refused
 from dws.primitives.grouping import grouped
 from dws.protocol.extras import pack_extra
+from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import ABSENT, Record
 from dws.protocol.names import (
     AUDIT_PREFIX,
@@ -45,14 +45,17 @@ from dws.protocol.names import (
 from dws.protocol.namespace import Kind, kind_of
 from dws.runtime.spill import SpilledList
 from dws.sdk.audited import RecordWrite, write_records
+from dws.sdk.client import Client
 from dws.tenancy import rewriting
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.bucket_history import HistoryChange, changed
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
 from dws.tenancy.history import can_have_history, folder_of, history_of
+from dws.tenancy.provisioning import AUTHOR
 from dws.tenancy.proxies import host_ids
 from dws.tenancy.proxy_domains import covers_proxy
 from dws.tenancy.records import (
+    BY_ADMIN,
     DOMAINS,
     ROOT,
     AccessKey,
@@ -60,6 +63,7 @@ from dws.tenancy.records import (
     Domain,
     LockSettings,
     Proxy,
+    Setting,
     SitePassword,
     bucket_named_by,
     bucket_page,
@@ -69,6 +73,7 @@ from dws.tenancy.records import (
 )
 from dws.tenancy.records.kind import REQUIRED, Effect
 from dws.tenancy.records.registry import (
+    covered_prefixes,
     record_kind,
     required_prefixes,
     unstored_page,
@@ -80,6 +85,75 @@ from dws.tenancy.validation import is_bucket
 #: This many records fit in one put, even with the largest user metadata.
 _BATCH_PAGES: Final = 100
 _NEEDS_ADMIN: Final = "that requires the admin role, but your key is for write"
+
+
+def unused_buckets(client: Client, buckets: Iterable[Bucket]) -> Iterator[Bucket]:
+    """Yield the buckets that were created from DWS_BUCKETS, and are still empty and unchanged.
+
+    Nobody has chosen their settings, so a restore replaces them with those of the backup.
+    """
+    empty = [it for it in buckets if _has_defaults(it) and not client.has_versions(f"/{it.name}/")]
+    if not empty:
+        return
+    entries = client.audit_log(min(bucket.created_at for bucket in empty))
+    last_authors = {entry.target: entry.by for entry in entries if entry.action.startswith("bucket ")}
+    yield from (bucket for bucket in empty if last_authors.get(bucket.name) == AUTHOR)
+
+
+def _has_defaults(bucket: Bucket) -> bool:
+    return bucket == Bucket(
+        bucket.name, public=False, created_at=bucket.created_at, history_s=bucket.history_s,
+        history_since=bucket.history_since, is_site=None, creator=BY_ADMIN,
+    )  # fmt: skip
+
+
+def folders_opened_by(setting: Setting | None) -> set[str]:
+    """Return the top-level folders that a record applies to."""
+    return set(map(top_folder, covered_prefixes(setting)))
+
+
+def foreign_buckets(job: RestoreJob, saved: ClusterConfig, live: ClusterConfig) -> set[str]:
+    """Return the names of the cluster's buckets that are not the backup's bucket or folder of that name.
+
+    A restore must not hand one customer's pages to another, nor give the first one's keys and domains access
+    to the second one's pages.
+    """
+    is_same_cluster = job.archive.cluster(job.backup) == job.status.cluster.hex()
+    foreign, doubtful = set(), set()
+    for name in live.buckets.keys() - {ROOT, *job.merged_buckets}:
+        ours, theirs = saved.buckets.get(name, DEFAULTS), live.buckets[name]
+        if theirs.name_reused_at > ours.name_reused_at:
+            foreign.add(name)
+        elif theirs.removed_at and not ours.removed_at:
+            doubtful.add(name)
+        elif theirs.created_at != ours.created_at:
+            # Another cluster, or a release without lineages, may have given the name to anybody.
+            if not is_same_cluster or (name in saved.buckets and theirs.lineage is None):
+                doubtful.add(name)
+    return foreign | _used_by_others(job, doubtful, saved, live)
+
+
+def _used_by_others(job: RestoreJob, names: set[str], saved: ClusterConfig, live: ClusterConfig) -> set[str]:
+    """Return the buckets that have keys, domains or pages, but none that the backup has too."""
+
+    def users(config: ClusterConfig) -> set[tuple[str, str]]:
+        settings: Iterable[tuple[str, Setting]] = chain(config.keys.items(), config.domains.items())
+        found = ((folder, user) for user, it in settings for folder in folders_opened_by(it) & names)
+        return {(folder, user) for folder, user in found if live.bucket(folder)}
+
+    shared = {folder for folder, _ in users(live) & users(saved)}
+    used = {folder for folder, _ in users(live)}
+    # A restore keeps the modification time. Two customers may well have files with the same content.
+    samples = {
+        (record.name, record.digest.hex(), record.modified)
+        for name in names - used
+        for record in job.client.listing(f"/{name}/", limit=LIST_MAX_ENTRIES).records
+    }
+    used.update(top_folder(name) for name, _, _ in samples)
+    for entry in job.archive.versions(job.backup) if samples else ():
+        if (entry.name, entry.digest, entry.modified) in samples:
+            shared.add(top_folder(entry.name))
+    return used - shared
 
 
 class ConfigRestore:

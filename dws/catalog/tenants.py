@@ -1,13 +1,12 @@
 """The catalog's index of buckets: their settings, and how much each top-level folder stores."""
 
 from collections.abc import Iterable
-from typing import Final
+from typing import Final, cast
 
 import msgspec
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from dws.catalog.config_index import ConfigIndex
 from dws.catalog.current_pages import SITE_STATE
 from dws.catalog.entries import Entry, decode_entry
 from dws.catalog.layout import FOLDERS, HISTORY
@@ -17,13 +16,86 @@ from dws.protocol.messages import FolderUsage, Record, SpaceUse
 from dws.protocol.names import MULTIPART_PARTS
 from dws.protocol.namespace import Kind, kind_of
 from dws.tenancy.history import NO_HISTORY, HistoryPolicy, folder_of, history_of
-from dws.tenancy.records import ROOT, Bucket, bucket_named_by, checksum_of, setting_of
+from dws.tenancy.records import (
+    DOMAINS,
+    KEYS,
+    ROOT,
+    AccessKey,
+    AppGroups,
+    Bucket,
+    Domain,
+    HostCertificate,
+    Setting,
+    SitePassword,
+    bucket_named_by,
+    checksum_of,
+    protects_pages,
+    setting_of,
+)
 from dws.tenancy.records.kind import KINDS_BY_TYPE, Effect
-from dws.tenancy.records.registry import required_prefixes
+from dws.tenancy.records.registry import record_kind, removal_time, required_prefixes
+from dws.tenancy.removals import REMOVALS_KEPT
 from dws.tenancy.space import space_of
 
 #: The kept versions that one step of a recount examines.
 _RECOUNT_ROWS: Final = 200
+
+_Tables = dict[type[Setting], dict[str, Setting]]
+
+
+class ConfigIndex(Struct):
+    """An index of the records by their page names.
+
+    Attributes:
+        removals: The time of each removal that can be forgotten.
+        domain_of: The domain of each certificate that is used only while that domain exists.
+        keys: The access keys that are not revoked, by their own names.
+        by_type: The readable records, except those in `removals`. Three of its tables also have typed fields.
+    """
+
+    in_use: set[str] = set()
+    removals: dict[str, float] = {}
+    domain_of: dict[str, str] = {}
+    app_groups: dict[str, AppGroups] = {}
+    passwords: dict[str, SitePassword] = {}
+    keys: dict[str, AccessKey] = {}
+    domains: dict[str, Domain] = {}
+    by_type: _Tables = {}
+
+    def __post_init__(self) -> None:
+        typed = {AppGroups: self.app_groups, SitePassword: self.passwords, Domain: self.domains}
+        self.by_type = {record_type: {} for record_type in KINDS_BY_TYPE} | cast(_Tables, typed)
+
+    def add(self, name: str, setting: Setting | None) -> None:
+        if (removed_at := removal_time(setting)) and not protects_pages(name):
+            self.removals[name] = removed_at
+            return
+        if not removed_at:
+            self.in_use.add(name)
+        if setting is not None:
+            self.by_type[type(setting)][name] = setting
+        if isinstance(setting, HostCertificate) and setting.for_domain:
+            self.domain_of[name] = DOMAINS + setting.host
+        elif isinstance(setting, AccessKey):
+            self.keys[setting.name] = setting
+
+    def remove(self, name: str) -> None:
+        self.in_use.discard(name)
+        self.removals.pop(name, None)
+        self.domain_of.pop(name, None)
+        self.keys.pop(name.removeprefix(KEYS), None)
+        if record_type := record_kind(name).record_type:
+            self.by_type[record_type].pop(name, None)
+
+    @property
+    def excess_removals(self) -> int:
+        """The number of removals that are due to be forgotten."""
+        return max(0, len(self.removals) - REMOVALS_KEPT)
+
+    def count(self) -> int:
+        """Return the number of records that count towards the cluster's limit."""
+        unused_certificates = sum(map(self.removals.__contains__, self.domain_of.values()))
+        return len(self.in_use) - unused_certificates + self.excess_removals
 
 
 def charged_folder(name: str) -> str | None:

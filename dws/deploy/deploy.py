@@ -1,7 +1,7 @@
 """Runs a deploy: take the deploy lock, upload missing files, publish the release, delete unused files.
 
 Visitors see no change before the atomic publish step. A deploy that the cluster refuses deletes its files.
-Those of an interrupted deploy wait for the next attempt until their claim expires (see claim.py).
+Those of an interrupted deploy wait for the next attempt until their claim expires (see store.py).
 """
 
 import threading

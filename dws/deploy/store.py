@@ -23,7 +23,6 @@ from msgspec.structs import replace
 from dws.access.netlify_toml import NetlifyToml
 from dws.deploy.blobs import ReleaseBlobs
 from dws.deploy.changes import Changes
-from dws.deploy.claim import DeployClaim
 from dws.deploy.ordinary_pages import OrdinaryPages
 from dws.deploy.preview_links import preview_links
 from dws.deploy.review import Review, edit_record, lingering_files, review_activation
@@ -49,7 +48,16 @@ from dws.protocol import releases
 from dws.protocol.limits import BATCH_MAX_PAGES, KIB, MIB
 from dws.protocol.messages import ABSENT, Record
 from dws.protocol.names import LOCKS
-from dws.protocol.releases import METADATA_TYPE, Digest, File, Release, SiteState, blob_name, state_name
+from dws.protocol.releases import (
+    METADATA_TYPE,
+    Digest,
+    File,
+    Release,
+    SiteState,
+    blob_name,
+    claim_name,
+    state_name,
+)
 from dws.protocol.urls import NETLIFY_TOML
 from dws.sdk.all_calls import AllCalls
 from dws.sdk.audited import put_audited
@@ -58,7 +66,9 @@ from dws.sdk.inputs.file_scan import names_text
 from dws.sdk.inputs.open_folders import open_folders, warning_for
 from dws.sdk.inputs.sources import SizedStream
 from dws.tenancy.audit import AuditEntry
-from dws.tenancy.records import ROOT, Domain
+from dws.tenancy.config import ClusterConfig, quota_of
+from dws.tenancy.history import folder_of
+from dws.tenancy.records import ROOT, Domain, bucket_page
 from dws.tenancy.redirects import redirecting_to, redirects_of
 
 _log = logging.getLogger("dws.deploy")
@@ -77,6 +87,54 @@ _SURROGATE: Final = re.compile(r"[\ud800-\udfff]")
 _Secret = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
 _Grace = Annotated[float, Meta(ge=0, le=releases.GRACE_MAX_S)]
 _By = Annotated[str, Meta(min_length=1, max_length=BY_MAX_CHARS)]
+
+#: How long the files of an interrupted deploy wait for the next attempt, without and with a quota.
+#: Both outlast an outage of 45 s, during which a running deploy cannot renew its claim.
+KEEP_S: Final = 3_600.0
+KEEP_WITH_QUOTA_S: Final = 55.0
+
+
+class DeployClaim:
+    """The claim of one site. A `secret` identifies a deploy.
+
+    The claim is an empty page that the running deploy renews. Each new file gets the claim's modification
+    time, by which the balancer recognizes it. See dws/balancer/history/deploy_claims.py for what the balancer
+    does.
+    """
+
+    def __init__(self, client: AllCalls, site: str) -> None:
+        self._client = client
+        self._name = claim_name(site)
+
+    async def renew(self, secret: str, *, may_begin: bool) -> None:
+        """Extend the claim, which may be that of an interrupted deploy."""
+        name, held = self._name, await self._client.internal.record(self._name)
+        if held or may_begin:
+            await self._client.put(
+                {name: b""}, conditions={name: held.version if held else ABSENT}, keep_s=await self._keep_s(),
+                modified={name: held.modified if held else time.time()},
+                extras={name: held.extra if held else _extra(secret)},
+            )  # fmt: skip
+
+    async def is_inherited(self, secret: str) -> bool:
+        """Return True if another deploy began the claim, and so may have left files."""
+        held = await self._client.internal.record(self._name)
+        return held is not None and held.extra != _extra(secret)
+
+    async def end(self) -> None:
+        """Remove the claim, and keep its files."""
+        if await self._client.internal.record(self._name):
+            await self._client.remove([self._name])
+
+    async def _keep_s(self) -> float:
+        folder = folder_of(self._name)
+        pages = await self._client.stat([bucket_page(folder), bucket_page(ROOT)])
+        buckets = ClusterConfig(page.record for page in pages if page).buckets
+        return KEEP_WITH_QUOTA_S if quota_of(buckets, folder) else KEEP_S
+
+
+def _extra(secret: str) -> dict[str, str]:
+    return {"deploy": blake3(secret.encode()).hexdigest(16)}
 
 
 class _Step(Struct, frozen=True, tag=True):

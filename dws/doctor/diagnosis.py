@@ -1,36 +1,67 @@
 """Observes a cluster from this host, and applies all rules to the observations."""
 
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from math import inf
 from typing import Final, NamedTuple
 
-from dws.doctor.alert_survey import survey_alerts
+from dws.doctor.alerts.control import list_receivers
 from dws.doctor.app_survey import check_reservations, hidden_pages
 from dws.doctor.backup_survey import survey_backups
 from dws.doctor.bulk_survey import survey_bulk_changes
 from dws.doctor.connection import Connection
 from dws.doctor.host_survey import HostSurvey, survey_hosts
 from dws.doctor.probes import clock_skew_s, probe_servers
-from dws.doctor.proxy_survey import survey_proxies
-from dws.doctor.refusal_survey import survey_refusals
 from dws.doctor.release_survey import CHECK_MAX_S
 from dws.doctor.reports import DoctorReport
+from dws.doctor.rules.alerts import receiver_findings
 from dws.doctor.rules.cluster import examine
 from dws.doctor.rules.findings import Diagnosis, Finding, Observations, ServerProbe, is_unchecked, notice
 from dws.doctor.rules.hosts import adapted_to_hosts
+from dws.doctor.rules.proxies import proxy_findings
+from dws.doctor.rules.refusals import refusals_query, refused_key_findings
 from dws.doctor.rules.steadiness import is_steady
 from dws.doctor.rules.tenancy import certificate_findings
 from dws.doctor.scans import Scans
 from dws.doctor.surveys import Survey
+from dws.host.logs.reader import read_logs
 from dws.host.overview.listing import listing_of
+from dws.logs.reading import LogRequest
 from dws.protocol.messages import ClusterStatus
 from dws.runtime.endpoints import endpoints_of
 from dws.sdk.client import Client
+from dws.tenancy.config import ClusterConfig
+from dws.tenancy.records import DOMAINS, PROXIES
 
 #: Time between the two status requests, unless the cluster is steady. A rejected server retries every second.
 _BETWEEN_S: Final = 1.5
+
+_TIMEOUT_S: Final = 2.0
+
+
+def survey_refusals(session: Connection, status: ClusterStatus) -> Iterable[Finding]:
+    """Check the recent refusals in the hosts' logs, which needs the cluster's key file. Raises DwsError.
+
+    Hosts that do not answer are left out, because other checks report them.
+    """
+    if session.keys is None or status.log or not status.pages:
+        return ()
+    now, connect = time.time(), partial(session.client, timeout_s=_TIMEOUT_S, on_silence=None)
+    page = read_logs(LogRequest(refusals_query(now)), session.keys, session.host_of_keys, connect)
+    return refused_key_findings(page.entries, now)
+
+
+def survey_proxies(client: Client, status: ClusterStatus) -> Iterator[Finding]:
+    """Check the proxies. This reads few records, so that it can be a part of every run."""
+    if status.pages and (records := list(client.list(PROXIES))):
+        yield from proxy_findings(ClusterConfig([*records, *client.list(DOMAINS)]), status)
+
+
+def survey_alerts(client: Client, status: ClusterStatus) -> list[Finding]:
+    """Check the receivers of alerts. A read key is enough."""
+    receivers = client.internal.run(list_receivers, status.cluster)
+    return list(receiver_findings(receivers, time.time()))
 
 
 class TimeLimits(NamedTuple):

@@ -2,8 +2,10 @@
 
 import errno
 import io
+import os
 import re
-from collections.abc import Callable, Collection, Iterator
+import sys
+from collections.abc import Callable, Collection, Iterator, Sequence
 from datetime import UTC, datetime
 from functools import partial
 from glob import has_magic
@@ -29,7 +31,6 @@ from dws.bulk.review import publication_warning
 from dws.client.results import PutResult
 from dws.errors import BadName, NotAllowed
 from dws.filesystem import urls
-from dws.filesystem.local_targets import check_targets
 from dws.filesystem.os_errors import os_error, os_errors, waiting_while_busy
 from dws.filesystem.reading import PageFile, stale_cache_error
 from dws.filesystem.writing import CompressedWriter, FileWriter, PageTransaction, kept_metadata
@@ -50,6 +51,7 @@ from dws.runtime.endpoints import endpoints_of
 from dws.sdk.client import Client, calls_of
 from dws.sdk.inputs.arguments import LocalPath
 from dws.sdk.inputs.guessed_types import declaration_for_copy
+from dws.sdk.inputs.local_names import file_identity, windows_name_error
 from dws.sdk.paging import pages_of
 from dws.sdk.transfers import Source
 
@@ -57,6 +59,30 @@ from dws.sdk.transfers import Source
 _BUFFER_HINTS: Final = ("block_size", "cache_type", "cache_options", "default_cache")
 _TEXT_OPTIONS: Final = ("encoding", "errors", "newline")
 _Paths = LocalPath | list[LocalPath]
+
+
+def check_targets(pairs: Sequence[tuple[str, str]], is_folder: Callable[[str], bool]) -> None:
+    """Raise OSError if one of these (page name, local path) pairs is unsafe, or would overwrite another."""
+    if sys.platform == "win32":
+        for name, path in pairs:
+            _check_for_windows(name, path)
+    if len(pairs) < 2:
+        return
+    identity = file_identity(Path(os.path.dirname(pairs[-1][1])))
+    first: dict[str, tuple[str, str]] = {}
+    for name, path in pairs:
+        other, other_path = first.setdefault(identity(path), (name, path))
+        if other_path != path and not (is_folder(name) and is_folder(other)):
+            raise os_error(errno.EEXIST, path, f"{name} and {other} would be saved as the same file")
+
+
+def _check_for_windows(name: str, path: str) -> None:
+    """Check the last segments of the path, as far as they come from the page name and not from the caller."""
+    for segment, local in zip(reversed(name.split("/")), reversed(path.split("/")), strict=False):
+        if segment != local:
+            return
+        if error := windows_name_error(segment):
+            raise os_error(errno.EINVAL, name, error)
 
 
 class Info(TypedDict):

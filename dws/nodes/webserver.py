@@ -11,12 +11,15 @@ import logging
 import os
 import random
 import time
+import zlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, get_args
+from threading import Thread
+from typing import TYPE_CHECKING, Any, Final, get_args
 
+import msgspec
 import zmq
 from msgspec import Struct
 
@@ -30,8 +33,6 @@ from dws.nodes.pending_io import PendingIo
 from dws.nodes.process_stats import LiveCounters, ProcessStats, disk_stats
 from dws.nodes.reactor_calls import reactor_calls
 from dws.nodes.read_pool import Contents, DiskRequest, ReadPool
-from dws.nodes.space_samples import SpaceSamples
-from dws.nodes.traffic_file import TrafficFile
 from dws.protocol import messages
 from dws.protocol.addresses import is_wildcard, split_list
 from dws.protocol.config import Config
@@ -48,7 +49,8 @@ from dws.runtime.endpoints import (
     with_offset,
     withdraw,
 )
-from dws.runtime.files.store_directory import ReadOnly
+from dws.runtime.files.atomic_files import write_atomic
+from dws.runtime.files.store_directory import ReadOnly, SyncFailed
 from dws.runtime.heap import HeapTrimmer
 from dws.runtime.local_socket import bind_local, remove_sockets
 from dws.stores.interface import GOOD, UNREADABLE, OpResult
@@ -86,7 +88,9 @@ from dws.webserver.events import (
 )
 from dws.webserver.integrity import Inspection, JobsRead
 from dws.webserver.registration import Endpoints
+from dws.webserver.space_trend import Sample, growth_bytes_s, is_due, with_sample
 from dws.webserver.staging import error_reply
+from dws.webserver.traffic_history import SavedTraffic, TrafficHistory
 from dws.webserver.webserver import WebServer
 from patterns.address import Address, is_ip, plain_host
 from patterns.errors import RemoteError
@@ -119,6 +123,87 @@ _PROBED_FRAMES = 64
 #: The share of the time that verifying frames may take. Each frame costs two reads from the disk.
 _FRAMES_SHARE = 0.05
 _DISK_BUSY = "too many reads are waiting for the server's disk; retry later"
+
+FILE_NAME: Final = "traffic"
+#: A crash loses the traffic of at most this long.
+SAVE_EVERY_S: Final = 30
+
+
+class TrafficFile:
+    """Loads `history` from the file, and saves its changes in a thread, so that requests never wait.
+
+    The history is only statistics, so a damaged file or a full disk is logged and does not stop the server.
+    """
+
+    def __init__(self, directory: Path, history: TrafficHistory, wall: float) -> None:
+        self._path = directory / FILE_NAME
+        self._history = history
+        self._saved_changes = history.changes
+        self._tried_at = 0.0
+        self._is_failing = False
+        self._writer: Thread | None = None
+        history.now = int(wall)
+        try:
+            if self._path.exists():
+                # The zlib format has a checksum.
+                packed = zlib.decompress(self._path.read_bytes())
+                history.restore(msgspec.msgpack.decode(packed, type=SavedTraffic))
+        except (OSError, zlib.error, msgspec.DecodeError) as error:
+            _log.warning("cannot read %s: %s; this server's traffic history starts again", self._path, error)
+
+    def poll(self, wall: float) -> None:
+        """Set the history's clock, and start to save the history if that is due."""
+        history = self._history
+        history.now = int(wall)
+        is_due = history.changes != self._saved_changes and abs(wall - self._tried_at) >= SAVE_EVERY_S
+        if is_due and not (self._writer and self._writer.is_alive()):
+            self._tried_at = wall
+            self._writer = Thread(None, self._save, "dws-traffic", (history.saved(), history.changes))
+            self._writer.start()
+
+    def close(self) -> None:
+        """Save the latest changes, and wait until that is done."""
+        if self._writer:
+            self._writer.join()
+        if self._history.changes != self._saved_changes:
+            self._save(self._history.saved(), self._history.changes)
+
+    def _save(self, saved: SavedTraffic, changes: int) -> None:
+        try:
+            write_atomic(self._path, zlib.compress(msgspec.msgpack.encode(saved), 1), mode=0o600)
+        except (OSError, SyncFailed) as error:
+            if not self._is_failing:
+                _log.warning("cannot save %s: %s; new traffic counts stay in memory", self._path, error)
+            self._is_failing = True
+        else:
+            self._saved_changes, self._is_failing = changes, False
+
+
+class SpaceSamples:
+    """The samples serve only a forecast, so an I/O error is logged and does not stop the server."""
+
+    def __init__(self, directory: Path, free_bytes: Callable[[], int]) -> None:
+        self._file = directory / "free-space.json"
+        self._free_bytes = free_bytes
+        self._samples: list[Sample] = []
+        try:
+            if self._file.exists():
+                self._samples = msgspec.json.decode(self._file.read_bytes(), type=list[Sample])
+        except (OSError, msgspec.DecodeError) as error:
+            _log.warning("cannot read %s: %s; the forecast of free space starts again", self._file, error)
+        self._growth_bytes_s = growth_bytes_s(self._samples)
+
+    def poll(self, wall: float) -> float:
+        """Take a sample if one is due. Return the bytes per second by which the free space shrinks."""
+        if is_due(self._samples, wall):
+            self._samples = with_sample(self._samples, Sample(wall, self._free_bytes()))
+            self._growth_bytes_s = growth_bytes_s(self._samples)
+            try:
+                # No fsync, because this runs in the serving loop.
+                self._file.write_bytes(msgspec.json.encode(self._samples))
+            except OSError as error:
+                _log.warning("cannot save the samples of free space in %s: %s", self._file, error)
+        return self._growth_bytes_s
 
 
 class WebServerSettings(Struct):

@@ -12,7 +12,7 @@ from dws.auth.profiles import Login, Profiles, load_profiles, profiles_file, sav
 from dws.auth.sending import token_to_send
 from dws.backup.encrypted.keys import RecoveryKey
 from dws.backup.stores.s3_access import S3Access
-from dws.cli.logins.key_input import token_in
+from dws.cli.logins.commands import token_in
 from dws.settings.resolution import Settings
 from tests.support.launcher.commands import run_dws
 

@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from dws.access.visibility import stored_visibility
-from dws.importing.read_policy import read_policy
+from dws.importing.source_settings import read_policy
 from dws.tenancy.records import Bucket
 from dws.web.s3.wire.policy_documents import ARN, GET, LIST, LOCATE, parse_policy
 

@@ -3,7 +3,7 @@
 import pytest
 
 from dws.auth.profiles import Login, Profiles
-from dws.cli.logins.key_input import token_in
+from dws.cli.logins.commands import token_in
 from dws.errors import ConfigError
 from dws.settings.destination import Given, LocalCluster, choose, is_on_this_computer
 

@@ -10,7 +10,7 @@ import pytest
 
 from dws.catalog.disk.catalog_store import LmdbCatalogStore
 from dws.errors import Full
-from dws.nodes.catalog_space import CatalogSpace
+from dws.nodes.balancer import CatalogSpace
 from dws.protocol.limits import KIB, MIB
 from dws.protocol.messages import Action, Revise, Step
 from dws.runtime.files.atomic_files import write_atomic

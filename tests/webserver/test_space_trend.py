@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from dws.nodes.space_samples import SpaceSamples
+from dws.nodes.webserver import SpaceSamples
 from dws.webserver.space_trend import Sample, growth_bytes_s, with_sample
 
 

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from dws.nodes.traffic_file import FILE_NAME, SAVE_EVERY_S, TrafficFile
+from dws.nodes.webserver import FILE_NAME, SAVE_EVERY_S, TrafficFile
 from dws.protocol.messages import TRAFFIC_ROWS_MAX
 from dws.protocol.traffic import DAY_S, DAYS, INTERVAL_S, INTERVALS, by_period, traffic_query
 from dws.webserver import traffic_history

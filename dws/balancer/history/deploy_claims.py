@@ -1,4 +1,4 @@
-"""Frees the files of deploys that made no release. dws/deploy/claim.py describes a deploy's claim.
+"""Frees the files of deploys that made no release. dws/deploy/store.py describes a deploy's claim.
 
 Such files get no history, and are removed when their claim expires. A release is published after its files
 are stored, so a file that is older than any version of the site's state is never affected. A stolen key

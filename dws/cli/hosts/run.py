@@ -1,19 +1,21 @@
 """`dws host run`: run all nodes of this host, in the foreground."""
 
+import logging
 import shlex
 import sys
+import threading
+import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import click
 
 from dws.cli import exits, output
-from dws.cli.hosts.from_backup import pending_recovery, recovery_options, recovery_request
+from dws.cli.hosts.from_backup import pending_recovery, recovery_options, recovery_request, report_recovered
 from dws.cli.hosts.run_checks import check_address, check_directory, check_new_host, check_settings
 from dws.cli.hosts.run_minio import check_minio_variables, check_minio_volumes
 from dws.cli.hosts.run_provisions import hide_secrets
-from dws.cli.hosts.run_recovery import RecoveryThread
 from dws.cli.hosts.run_settings import check_variables, given, host_flags, host_options
 from dws.cli.nodes.node_settings import Values
 from dws.cli.option_groups import NODE_GROUPS, grouped
@@ -36,6 +38,7 @@ from dws.host.roster import DEFAULT_PORT, Roster
 from dws.protocol.public_names import LOCALHOST, public_names
 from dws.runtime import collector
 from dws.runtime.log_format import log_to
+from dws.sdk.client import Progress
 from dws.supervisor.node_group import CONSOLE, GATEWAY, S3, lock_directory
 from patterns.address import Address
 from patterns.zeromq import interrupts
@@ -43,6 +46,61 @@ from patterns.zeromq import interrupts
 if TYPE_CHECKING:
     from dws.backup.recovery.plan import RecoveryPlan, RecoveryRequest
     from dws.backup.targets import Target
+
+if TYPE_CHECKING:
+    from dws.backup.recovery.plan import RecoveryPlan
+
+_log = logging.getLogger("dws.host")
+
+_PROGRESS_INTERVAL_S: Final = 10.0
+
+
+class RecoveryThread(threading.Thread):
+    """Completes a recovery. If that fails, it keeps the exception in `error` and calls `stop_host`."""
+
+    def __init__(self, plan: "RecoveryPlan", stop_host: Callable[[], None]) -> None:
+        super().__init__(name="dws-recovery", daemon=True)
+        self._plan = plan
+        self._stop_host = stop_host
+        self.error: Exception | None = None
+
+    def run(self) -> None:
+        try:
+            # Other hosts do not load the restore, which would add to their memory use.
+            from dws.backup.recovery.completion import complete
+
+            complete(self._plan, _LogReporter())
+        except Exception as error:
+            self.error = error
+            self._stop_host()
+        else:
+            report_recovered(self._plan)
+
+
+class _LogReporter:
+    """Writes the progress to the host's log. A progress bar would be mixed up with the nodes' output."""
+
+    def __init__(self) -> None:
+        self.begin("recovery")
+
+    def begin(self, label: str, total: int = 0, total_bytes: int = 0, *, unit: str = "page") -> None:
+        self._label, self._total = label, output.counted(total, unit)
+        self._done, self._logged_at = 0, time.monotonic()
+
+    def advance(self, items: int = 1, size_bytes: int = 0) -> None:
+        self._done += items
+        if time.monotonic() >= self._logged_at + _PROGRESS_INTERVAL_S:
+            self._logged_at = time.monotonic()
+            self.say(f"{self._label}: {self._done:,} of {self._total}")
+
+    def __call__(self, update: Progress) -> None:
+        self.advance(0)
+
+    def say(self, text: str) -> None:
+        _log.info(output.printable(text))
+
+    def warn(self, text: str) -> None:
+        _log.warning(output.printable(text))
 
 
 @click.command(

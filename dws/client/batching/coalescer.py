@@ -10,6 +10,8 @@ callers directly. It must check `wake_at()` again after every new call, reply or
 
 from collections.abc import Callable
 from functools import partial
+from heapq import heappop, heappush
+from itertools import count
 from math import inf
 from typing import Any, Final
 
@@ -17,7 +19,6 @@ from dws.client.batching.caller import Caller, Callers, OnDone, SharedOperation
 from dws.client.batching.put_batcher import SMALL_MAX_BYTES, PutBatcher
 from dws.client.batching.shared_put import PutCaller, SharedPut
 from dws.client.batching.shared_read import OnServed, ReadCaller, SharedRead, SharedStat
-from dws.client.batching.write_queue import WriteQueue
 from dws.client.download import Page
 from dws.client.locations import HOLDERS, Locations, PageLocation
 from dws.client.operation import Directory, Operation
@@ -37,6 +38,55 @@ _WAIT_SHARE: Final = 0.1
 ROUND_S: Final = 0.003
 #: A put with a shorter timeout is not batched: it cannot wait, and its timeout would abort the shared batch.
 _BATCHING_MIN_TIMEOUT_S: Final = 1.0
+
+#: Called with the current time when a queued put may start.
+Start = Callable[[float], None]
+
+
+class WriteQueue:
+    """A per-page write queue: concurrent puts of the same page run one after another.
+
+    Without it, N concurrent puts of a page cost N² messages, because after each commit the balancer asks all
+    remaining writers to confirm their write. The queue is only an optimization: a put of several pages waits
+    only in the queue of the first one, and any put starts anyway once half of its timeout has passed.
+    """
+
+    def __init__(self) -> None:
+        self._queues: dict[str, dict[Caller, None]] = {}
+        """Maps a page name to its running and queued puts, in arrival order."""
+        self._waiting: dict[Caller, Start] = {}
+        self._due: list[tuple[float, int, Caller]] = []
+        self._serial = count()
+
+    def enter(self, caller: Caller, start: Start, now: float) -> None:
+        queue = self._queues.setdefault(caller.names[0], {})
+        queue[caller] = None
+        if len(queue) == 1:
+            start(now)
+        else:
+            self._waiting[caller] = start
+            wait_s = min(caller.patience_s, caller.deadline - now) / 2
+            heappush(self._due, (now + wait_s, next(self._serial), caller))
+
+    def leave(self, caller: Caller) -> None:
+        """Remove a finished or cancelled put, and schedule the next put of the same page."""
+        queue = self._queues[caller.names[0]]
+        del queue[caller]
+        self._waiting.pop(caller, None)
+        if queue:
+            first = next(iter(queue))
+            heappush(self._due, (first.began, next(self._serial), first))
+        else:
+            del self._queues[caller.names[0]]
+
+    def wake_at(self) -> float:
+        while self._due and self._due[0][2] not in self._waiting:
+            heappop(self._due)
+        return self._due[0][0] if self._due else inf
+
+    def tick(self, now: float) -> None:
+        while now >= self.wake_at():
+            self._waiting.pop(heappop(self._due)[2])(now)
 
 
 def can_share(items: list[PutItem]) -> bool:

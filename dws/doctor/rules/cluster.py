@@ -4,17 +4,17 @@ The rules for balancers, etcd, front ends, keys, space and buckets are in the ne
 """
 
 import shlex
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
+from dws.access.losses import reason_to_stay
 from dws.doctor.rules.app_summary import AppSummary, summarize_apps
 from dws.doctor.rules.balancers import FOREIGN_SERVERS, balancer_findings
 from dws.doctor.rules.findings import Finding, Observations, ServerProbe, notice, problem
-from dws.doctor.rules.front_ends import front_end_findings
-from dws.doctor.rules.keys import COPY_KEYS, key_findings, may_be_locked_out
-from dws.doctor.rules.losses import loss_findings
-from dws.doctor.rules.served_proxies import failing_proxies, served_proxy_findings
 from dws.doctor.rules.space import cluster_space_findings, more_space_remedy, server_space_findings
+from dws.primitives.key_refusals import MISDATED, ROTATION_GROUP, Reason, refusals_in
+from dws.primitives.plurals import counted
 from dws.protocol.addresses import host_port, is_loopback, split_list
 from dws.protocol.capacity import is_emptied, lacks_space_for
 from dws.protocol.limits import BATCH_MAX_BYTES, CERTIFICATE_WARNING_S
@@ -24,11 +24,17 @@ from dws.protocol.messages import (
     DEAD,
     DRAINING,
     JOINING,
+    STOPPED,
     SUSPECT,
+    AppStatus,
     ClusterStatus,
+    FrontEndStatus,
+    LossStatus,
     ServerStatus,
     SilentPair,
+    is_upstream,
 )
+from dws.protocol.names import is_in_releases, site_of
 from dws.protocol.places import is_configured
 from dws.tenancy.records.app_groups import command_for
 
@@ -57,6 +63,168 @@ _DAMAGED_S: Final = 3_600.0
 _DAY_S: Final = 86_400
 
 _KEYS_FIRST: Final = "the balancer is refusing keys, which may be the cause: solve that problem first"
+
+_ROLE_NAMES: Final = {"s3": "S3 gateway"}
+
+#: Fewer refusals in a row are normal: a node may try its previous key once before it switches.
+REFUSALS_MIN: Final = 3
+
+COPY_KEYS: Final = (
+    "copy the current key file to every host and check the hosts' clocks; restart a node that is still"
+    " refused"
+)
+
+#: For each reason: who is refused, and the remedy.
+_EXPLANATIONS: Final = {
+    Reason.EXPIRED_NODE: (
+        "a web server, gateway, S3 gateway, app or balancer whose key expired after `dws keys rotate`",
+        COPY_KEYS,
+    ),
+    Reason.EXPIRED_CLIENT: (
+        "a client whose key expired after `dws keys rotate`",
+        "give the client the key that `dws keys show ROLE` prints",
+    ),
+    Reason.UNKNOWN: (
+        "a node or client with an unknown key, which comes from an older or newer key file",
+        f"{COPY_KEYS}; give a client the key that `dws keys show ROLE` prints",
+    ),
+    Reason.FOREIGN: (
+        "a node or client with the key of another cluster, as after a second `dws keys init`",
+        "find the node that logs `is of another cluster`, give it this cluster's key file, and restart it",
+    ),
+}
+
+_BRING_BACK: Final = "bring the unavailable servers back; `dws stat NAME` shows which servers stored a page"
+_RESTORE: Final = "restore them from a backup with `dws restore`, or upload them again"
+_ACCEPT: Final = (
+    f"list the lost files with `dws lost ls`; {_RESTORE}; give up the rest with `dws lost accept`"
+)
+
+
+def failing_proxies(status: ClusterStatus) -> list[AppStatus]:
+    """Return the proxy processes whose upstream is down, except those that conflict with another app."""
+    live = [it for it in status.apps if it.state != DEAD and not it.draining]
+    taken = {(it.prefix, it.group) for it in live if not (it.text or is_upstream(it.app))}
+    groups = {(it.prefix, it.name) for it in status.app_groups}
+    grouped = {prefix for prefix, _ in groups}
+
+    def has_place(it: AppStatus) -> bool:
+        is_known = (it.prefix, it.group) in groups if it.group else it.prefix not in grouped
+        return is_known and (it.prefix, it.group) not in taken
+
+    return [it for it in live if it.text and is_upstream(it.app) and has_place(it)]
+
+
+def served_proxy_findings(status: ClusterStatus) -> Iterator[Finding]:
+    """Yield one finding for each prefix with failing upstreams. It is a problem if no other one serves."""
+    serving = {it.prefix for it in status.apps if it.state != DEAD and not (it.text or it.draining)}
+    causes: dict[str, set[str]] = {}
+    for it in failing_proxies(status):
+        causes.setdefault(it.prefix, set()).add(f"{it.name} ({it.app}): {it.text}")
+    remedy = "start the application, or read its log; it gets requests again as soon as it responds"
+    for prefix, texts in sorted(causes.items()):
+        cause = "; ".join(sorted(texts))
+        if prefix in serving:
+            yield notice("app-upstream-down", prefix, f"some of its upstreams are down: {cause}", remedy)
+        else:
+            yield problem("app-down", prefix, f"has no healthy upstream, so requests fail: {cause}", remedy)
+
+
+def loss_findings(status: ClusterStatus, absent: Sequence[str]) -> Iterator[Finding]:
+    """Yield one problem for all that cannot be read, and a notice for the losses that affect no current file.
+
+    `absent` names the unavailable web servers.
+    """
+    lost, texts, remedies = status.lost or LossStatus(), list[str](), list[str]()
+    if lost.pages:
+        texts.append(f"has lost {counted(lost.pages, 'file')}, with no live copy left: {_names_text(lost)}")
+        remedies += dict.fromkeys(reason_to_stay(name) or _ACCEPT for name in sorted(lost.names))
+    if unavailable := status.unavailable_pages:
+        what = "other " * bool(texts) + ("pages or kept versions" if status.kept_versions else "pages")
+        where = f"; unavailable servers: {', '.join(absent)}" if absent else ""
+        texts.append(f"{unavailable:,} {what} have no live copy and cannot be read{where}")
+        remedies.insert(0, _BRING_BACK if absent else f"no server is missing, so {_RESTORE}")
+    if texts:
+        yield problem("no-copy", "cluster", "; ".join(texts), "; ".join(remedies))
+    others = {"earlier version": lost.versions, "internal record": lost.records}
+    if listed := " and ".join(counted(count, noun) for noun, count in others.items() if count):
+        yield notice(
+            "lost-history", "cluster", f"has no copy of {listed}; no current file is among them",
+            "list them with `dws lost ls`; `dws lost accept` drops the versions that are not locked, and"
+            " stores settings and audit entries again",
+        )  # fmt: skip
+
+
+def _names_text(lost: LossStatus) -> str:
+    names = (f"parts of the site {site_of(it)}/" if is_in_releases(it) else it for it in sorted(lost.names))
+    more = lost.pages - len(lost.names)
+    return ", ".join(dict.fromkeys(names)) + (f" and {more:,} more" if more else "")
+
+
+def key_findings(seen: Observations) -> Iterator[Finding]:
+    """Yield a finding for a misdated rotation, and for each reason why nodes keep rejecting a peer's key."""
+    if seen.later.counters.get(f"{ROTATION_GROUP} {MISDATED}"):
+        text = "the last key rotation is dated in the future, so the old keys stay valid"
+        yield problem("key-rotation", "cluster", text, "check the hosts' clocks, then run `dws keys rotate`")
+    nodes: dict[Reason, set[str]] = defaultdict(set)
+    addresses: dict[Reason, set[str]] = defaultdict(set)
+    for node, reason, address in _repeated_refusals(seen):
+        nodes[reason].add(node)
+        addresses[reason].add(address)
+    for reason in sorted(nodes):
+        who, remedy = _EXPLANATIONS[reason]
+        known = ", ".join(sorted(addresses[reason] - {""}))
+        origin = f" from {known}" if known else ""
+        text = f"connections{origin} are refused by {', '.join(sorted(nodes[reason]))}: {who}"
+        level = notice if reason is Reason.EXPIRED_CLIENT else problem
+        yield level("key-refused", "cluster", text, remedy)
+
+
+def may_be_locked_out(seen: Observations) -> bool:
+    """Return True if the balancer keeps refusing an authentication key that may belong to a web server."""
+    return any(
+        count >= REFUSALS_MIN and reason is not Reason.EXPIRED_CLIENT
+        for reason, _, count in refusals_in(seen.later.counters)
+    )
+
+
+def _repeated_refusals(seen: Observations) -> Iterator[tuple[str, Reason, str]]:
+    """Yield the refusing node's name, the reason and the peer's address for each repeated key rejection."""
+    counters: list[tuple[str, Mapping[str, float]]] = [(seen.leader, seen.later.counters)]
+    counters += [
+        (server.name, probe.counters)
+        for server in seen.later.servers
+        if (probe := seen.probes.get(server.number))
+    ]
+    for node, counts in counters:
+        for reason, address, count in refusals_in(counts):
+            if count >= REFUSALS_MIN:
+                yield node, reason, address
+
+
+def front_end_findings(seen: Observations) -> Iterator[Finding]:
+    # A failover makes health checks fail for a moment, so a failure must appear in both status samples.
+    """Yield the findings for gateways, S3 gateways and consoles."""
+    failed_before = {(each.host, each.url) for each in seen.status.front_ends if each.trouble}
+    for each in seen.later.front_ends:
+        subject = f"the {_ROLE_NAMES.get(each.role, each.role)} at {each.url} on {each.host}"
+        if each.state == DEAD:
+            text = f"{subject} is considered dead: it has sent no heartbeat for {each.last_beat_age_s:,.0f} s"
+            step = "read its log and restart it, or if it is running, let it reach the balancers' three ports"
+            yield problem("front-end-dead", each.name, text, _remedy(step, each, seen))
+        elif each.state == STOPPED:
+            text = f"{subject} was shut down {each.last_beat_age_s:,.0f} s ago"
+            yield notice("front-end-stopped", each.name, text, _remedy("start it again", each, seen))
+        elif each.trouble and (each.host, each.url) in failed_before and not seen.later.log:
+            text = f"{subject} is running, but cannot serve: {each.trouble}"
+            step = "read its log, and check the network between its host and the balancers"
+            yield problem("front-end-unhealthy", each.name, text, step)
+
+
+def _remedy(step: str, front_end: FrontEndStatus, seen: Observations) -> str:
+    is_name_shared = sum(each.name == front_end.name for each in seen.later.front_ends) > 1
+    name = front_end.url if is_name_shared else front_end.name
+    return f"{step}; if it will not come back: dws node forget {shlex.quote(name)}"
 
 
 def examine(seen: Observations) -> list[Finding]:

@@ -22,9 +22,8 @@ from dws.auth.keyring import Keyring
 from dws.catalog.disk.archive import catalog_exists
 from dws.errors import Refused
 from dws.host.agent.etcd_node import SeatMonitor
-from dws.host.agent.formation import Formation
 from dws.host.agent.handover import Handover
-from dws.host.agent.memory import MemoryMonitor
+from dws.host.agent.kills import RecentKills
 from dws.host.agent.nodes import HostNodes, write_node_files
 from dws.host.agent.options import HostOptions
 from dws.host.agent.output import FailureLog
@@ -45,11 +44,14 @@ from dws.host.etcd.certificates import remove_certificates
 from dws.host.joining.discovery import discovery_server
 from dws.host.logs.collector import LogCollector
 from dws.host.logs.warnings import HostWarnings
+from dws.host.overview.observe import observe
+from dws.host.overview.survival import survival
 from dws.host.private_default import finish_founding, is_pending
 from dws.host.recovery_record import unfinished_recovery
-from dws.host.report import HostReport
+from dws.host.report import HostReport, MemoryReport
 from dws.host.roster import VOTERS, Host, HostState, Roster
 from dws.host.roster_store import RosterStore
+from dws.runtime import cgroups
 from dws.runtime.files.store_directory import if_space
 from dws.sdk.client import Client
 from dws.stores.repairs import report_repair
@@ -75,6 +77,59 @@ _AFTER_BUG_S: Final = 10.0
 _FOUNDING_S: Final = 10.0
 
 Watch = Callable[[RosterStore, Roster, Host], float]
+
+_POLL_S: Final = 1.0
+#: Some clusters never become highly available, such as one that keeps a single copy.
+_WAIT_MAX_S: Final = 120.0
+
+#: Measuring the memory reads several files, so it is done only this often.
+_EVERY_S: Final = 5.0
+
+
+class MemoryMonitor:
+    """Also counts the kernel's kills of processes that the agent does not watch, such as HTTP workers."""
+
+    def __init__(self) -> None:
+        self._total = cgroups.out_of_memory_kills()
+        self._kills = RecentKills()
+        self._pool: cgroups.MemoryPool | None = None
+        self._measure_at = 0.0
+
+    def report(self, now: float) -> MemoryReport | None:
+        """Return the state of the memory, or None if the system hides it."""
+        if (total := cgroups.out_of_memory_kills()) > self._total:
+            self._kills.add(now, total - self._total)
+            self._total = total
+        if now >= self._measure_at:
+            self._pool, self._measure_at = cgroups.scarcest_memory(), now + _EVERY_S
+        if (pool := self._pool) is None:
+            return None
+        return MemoryReport(pool.total_bytes, pool.available_bytes, pool.is_cgroup, self._kills.count(now))
+
+
+class Formation:
+    """Watches a cluster that is forming. Call `step` until `is_done`.
+
+    Users test a failover as soon as all containers are healthy. Until etcd and the standby balancers are set
+    up, the loss of the first host would stop the cluster.
+    """
+
+    def __init__(self, saved: Roster, *, is_awaited: bool) -> None:
+        self._saved = saved
+        self._deadline = time.monotonic() + _WAIT_MAX_S
+        self.is_done = not is_awaited
+
+    def step(self, store: RosterStore) -> float | None:
+        """Check the cluster once. Return the pause before the next check, or None if the wait is over."""
+        if self.is_done:
+            return None
+        verdict = survival(observe(store, self._saved))
+        if not verdict.survives_any_host:
+            if time.monotonic() < self._deadline:
+                return _POLL_S
+            _log.warning("the cluster is not highly available after %g s. %s", _WAIT_MAX_S, verdict.sentence)
+        self.is_done = True
+        return None
 
 
 class HostRemoved(Exception):

@@ -2,12 +2,12 @@
 
 import logging
 import time
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
 from dws.auth.keys import ClusterKeys
 from dws.errors import DwsError
 from dws.host.coordinator import steps
-from dws.host.coordinator.obstacles import Obstacles
 from dws.host.coordinator.plan import plan
 from dws.host.coordinator.steps import REPORT_TIMEOUT_S
 from dws.host.coordinator.votes import ETCD_MAJORITY
@@ -31,6 +31,24 @@ _AFTER_STEP_S: Final = 0.05
 #: How often a cluster with nothing to do is examined, unless its roster changes.
 _IDLE_S: Final = 10.0
 _LOG_WAITING_S: Final = 60.0
+
+#: Steps fail for this long in normal operation, for example until a new etcd member has started.
+QUIET_S: Final = 15.0
+
+
+class Obstacles:
+    """Remembers since when each obstacle has existed, so that only a lasting one is shown with its error."""
+
+    def __init__(self) -> None:
+        self._since: dict[str, float] = {}
+
+    def describe(self, awaited: Mapping[str, str], now: float) -> str:
+        """Return a text that can follow "waiting for". `awaited` maps each obstacle to its error or to ""."""
+        self._since = {text: self._since.get(text, now) for text in awaited}
+        return ", and for ".join(
+            f"{text} ({error})" if error and now >= self._since[text] + QUIET_S else text
+            for text, error in awaited.items()
+        )
 
 
 class Coordinator:

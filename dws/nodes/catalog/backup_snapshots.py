@@ -4,25 +4,73 @@ A client must not depend on the catalog's format, so it gets the entries as mess
 go to an unlinked file first, so that no transaction stays open for a slow reader.
 """
 
+import time
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
+from heapq import merge
+from itertools import groupby
 from math import ceil
+from operator import attrgetter
 from typing import Final
 
 from msgspec import Struct
 
+from dws.catalog.catalog import Catalog
 from dws.catalog.disk.catalog_store import LmdbCatalogStore
 from dws.catalog.disk.replay import replayed
-from dws.errors import Full, Stale
-from dws.nodes.catalog.snapshot_entries import snapshot_entries
+from dws.catalog.entries import Entry, entry_checksum
+from dws.catalog.tables import DamagedCatalog
+from dws.errors import Full, Stale, TimedOut
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import Error, ReadSnapshot, SnapshotEntry, SnapshotPart
-from dws.runtime.spill import SpilledList, UncompressedList
+from dws.runtime.spill import Sorter, SpilledList, UncompressedList
 
 SNAPSHOTS_MAX: Final = 4
 #: A snapshot is deleted when no part of it has been requested for this long.
 IDLE_S: Final = 30.0
 _NOT_READY: Final = SnapshotPart(0, 0, [])
 _GONE: Final = Error(Stale.code, "the balancer no longer has the backup's snapshot; start the backup again")
+
+#: After this many entries, the scan lets the event loop's thread take the interpreter lock.
+_TURN_ENTRIES: Final = 64
+_name_of = attrgetter("record.name")
+
+
+def snapshot_entries(
+    catalog: Catalog, is_wanted: Callable[[], bool], *, with_versions: bool
+) -> Iterator[SnapshotEntry]:
+    """Yield the entries of a catalog that does not change, sorted by name and then oldest first.
+
+    Raises DamagedCatalog at the end if an entry was missing or outdated, and TimedOut once `is_wanted`
+    returns False.
+    """
+    total = 0
+
+    def selected(entries: Iterator[tuple[str, Entry]], *, is_current: bool) -> Iterator[SnapshotEntry]:
+        nonlocal total
+        for number, (name, entry) in enumerate(entries):
+            if number % _TURN_ENTRIES == 0:
+                time.sleep(0)
+                if not is_wanted():
+                    raise TimedOut("the snapshot was cancelled")
+            total += entry_checksum(name, entry)
+            revision = entry.revision
+            if is_current or (
+                (with_versions or revision.lock) and revision.is_listed and not revision.is_marker
+            ):
+                yield SnapshotEntry(entry.record(name), revision.lock, is_current, revision.is_null)
+
+    histories = groupby(selected(catalog.history.scan(), is_current=False), _name_of)
+    older = (entry for _, newest_first in histories for entry in _reversed(newest_first))
+    yield from merge(older, selected(catalog.current.scan(), is_current=True), key=_name_of)
+    if total != catalog.totals.entries_sum:
+        raise DamagedCatalog("the catalog is damaged: its entries do not match their sum")
+
+
+def _reversed(entries: Iterable[SnapshotEntry]) -> Iterator[SnapshotEntry]:
+    """Reverse a page's history, which may not fit in memory."""
+    numbered = Sorter(list[tuple[int, SnapshotEntry]], lambda it: -it[0], enumerate(entries))
+    return (entry for _, entry in numbered)
 
 
 class _Snapshot(Struct):

@@ -14,7 +14,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import lmdb
 import msgspec
@@ -23,7 +23,7 @@ from msgspec.structs import replace
 from dws.errors import Refused
 from dws.primitives.grouping import grouped
 from dws.protocol.control import is_control_record
-from dws.protocol.limits import CHUNK_BYTES, GIB, KIB, MANIFEST_BUCKETS, MIB, PAGE_MAX_BYTES
+from dws.protocol.limits import CHUNK_BYTES, GIB, KIB, MANIFEST_BUCKETS, MIB, PAGE_MAX_BYTES, REFUSAL_MEMORY_S
 from dws.protocol.messages import Span
 from dws.protocol.names import MASK_64, MULTIPART_PARTS, record_hash
 from dws.runtime.files.store_directory import (
@@ -68,7 +68,6 @@ from dws.stores.pages.page_tables import IndexDamaged, open_tables, page_key_of,
 from dws.stores.pages.page_transaction import FreeSpace, PageTransaction, StoreParts, full
 from dws.stores.pages.quarantine import Quarantine
 from dws.stores.pages.recovery import RecoveredState, resume, write_checkpoint
-from dws.stores.pages.refused_writes import RefusedWrites
 from dws.stores.pages.segments import SEGMENT_BYTES, Segments, unpack_extent
 from dws.stores.pages.staged_files import Gap, StagedFiles
 from dws.stores.preallocation import Preallocation, is_out_of_space
@@ -112,6 +111,35 @@ _PREALLOCATION_MAX_BYTES: Final = 64 * MIB
 
 #: Operations that are applied in a transaction.
 Recorded = StoreBatch | DropRecords | Remember | SetAside | KeepCursor
+
+
+class _Refusal(NamedTuple):
+    size_bytes: int
+    until: float
+    is_unforeseen: bool
+
+
+class RefusedWrites:
+    """The writer thread records the results, and any thread may call `size_bytes`."""
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._last: _Refusal | None = None
+
+    def refused(self, size_bytes: int, *, is_unforeseen: bool) -> None:
+        """Record a refusal. It is unforeseen if the disk showed free space, as it does under a user quota."""
+        self._last = _Refusal(size_bytes, self._clock() + REFUSAL_MEMORY_S, is_unforeseen)
+
+    def written(self, size_bytes: int) -> None:
+        if self._last and size_bytes >= self._last.size_bytes:
+            self._last = None
+
+    def size_bytes(self, free_bytes: Callable[[], int]) -> int:
+        """Return the size of a recently refused write that would probably be refused again, or 0."""
+        last = self._last
+        if last and self._clock() < last.until and (last.is_unforeseen or last.size_bytes > free_bytes()):
+            return last.size_bytes
+        return 0
 
 
 class OpGroup:

@@ -7,6 +7,7 @@ until it needs a second, and then a directory of fragments (see page_layout.py).
 written to.
 """
 
+import ctypes
 import os
 from collections import OrderedDict
 from pathlib import Path
@@ -16,7 +17,6 @@ from dws.protocol.limits import MIB
 from dws.runtime.files.store_directory import make_directory
 from dws.stores.disk.syncs import Syncs
 from dws.stores.pages.page_layout import FileSlice, delete, fragment_name
-from dws.stores.pages.writeback import start_writeback
 from dws.stores.shared_parts import SharedParts
 
 OPEN_FILES_MAX: Final = 64  # others are reopened on demand
@@ -24,6 +24,20 @@ OPEN_FILES_MAX: Final = 64  # others are reopened on demand
 SYNC_EVERY_BYTES: Final = 16 * MIB
 #: The name of the fragment that is still growing.
 _LAST: Final = "last"
+
+#: SYNC_FILE_RANGE_WRITE. The flags that wait would consume a write error that the next sync must report.
+_START_ONLY: Final = 2
+
+_sync_file_range = ctypes.CDLL(None).sync_file_range
+_sync_file_range.argtypes = (ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint)
+
+
+def start_writeback(descriptor: int) -> None:
+    """Ask the kernel to start writing a file's modified data to disk, and do not wait for it.
+
+    This makes nothing durable and reports no errors. The caller must still sync the file.
+    """
+    _sync_file_range(descriptor, 0, 0, _START_ONLY)
 
 
 class Gap(Exception):

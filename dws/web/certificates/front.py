@@ -7,22 +7,23 @@ import os
 import socket
 import ssl
 import time
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from dws.auth.keyring import Keyring
-from dws.errors import DwsError, Refused
+from dws.errors import Conflict, DwsError, Refused
 from dws.protocol.addresses import host_name
 from dws.runtime.log_format import LimitedLog
 from dws.sdk.async_client import AsyncClient
+from dws.sdk.certificate_calls import read_orders, save_order
 from dws.sdk.transport.config_watch import ConfigWatch
 from dws.tenancy.validation import could_be_domain
 from dws.web.certificates.authority_process import AuthorityProcess
+from dws.web.certificates.issuance import after_visit
 from dws.web.certificates.previews import PreviewCertificates
 from dws.web.certificates.settings import NO_PORT, HttpsSettings
-from dws.web.certificates.visits import RetryTrigger
 from dws.web.server.server import listen
 
 if TYPE_CHECKING:
@@ -37,6 +38,46 @@ _INTERVAL_S: Final = 0.5
 #: An error that persists, as while the balancer is down, is logged this often.
 _WARN_EVERY_S: Final = 60.0
 _FIRST_UPDATE_S: Final = 3.0
+
+
+class RetryTrigger:
+    """Reports visitors of host names that lack a certificate, so that a failed order is repeated early.
+
+    It collects the visits in one process, which need not be the one that orders certificates. `previews` is
+    None unless the gateway orders certificates. Use it only on the event loop's thread.
+    """
+
+    def __init__(
+        self, own_hosts: Collection[str], client: AsyncClient, watch: ConfigWatch,
+        previews: PreviewCertificates | None,
+    ) -> None:  # fmt: skip
+        self._previews = previews
+        self._own_hosts = own_hosts
+        self._client = client
+        self._watch = watch
+        self._visited: set[str] = set()
+
+    def note(self, host: str) -> None:
+        """Remember a visit. Made-up names cannot fill the memory."""
+        if host in self._watch.config.domains or host in self._own_hosts:
+            self._visited.add(host)
+        elif self._previews is not None:
+            self._previews.note_visit(host)
+
+    async def report(self) -> None:
+        """Shorten the backoff of the names that were visited since the last call. Raises DwsError."""
+        hosts, self._visited = list(self._visited), set()
+        if self._previews is not None:
+            hosts += await self._previews.admit_visited()
+        if not hosts:
+            return
+        for order, version in await read_orders(self._client, hosts):
+            if (earlier := after_visit(order, time.time())) != order:
+                try:
+                    await save_order(self._client, earlier, version)
+                    _log.info("a visitor has asked for %s, so its order is repeated early", order.host)
+                except Conflict:
+                    _log.debug("another process has changed the certificate order for %s", order.host)
 
 
 def redirect_listeners(settings: HttpsSettings, bind: str, stack: ExitStack) -> dict[str, socket.socket]:

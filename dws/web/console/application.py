@@ -1,5 +1,6 @@
 """The console's request handler: its services, routing and error responses."""
 
+import hashlib
 import logging
 from pathlib import Path
 from typing import Final
@@ -14,11 +15,10 @@ from dws.web.base.link import ClusterLink
 from dws.web.base.log_reading import LogReading
 from dws.web.console.api.call import Call, Services
 from dws.web.console.api.routes import handler_for, operation_name
-from dws.web.console.assets import Assets
 from dws.web.console.requests.authentication import Authenticator
 from dws.web.console.requests.consent import OPTION, NeedsConsent
 from dws.web.console.requests.owners import owner_of
-from dws.web.console.requests.responses import INERT, send_error, send_json
+from dws.web.console.requests.responses import INERT, ISOLATED, send_error, send_json
 from dws.web.console.services.downloads import Downloads
 from dws.web.console.services.file_sources import FileSources
 from dws.web.console.services.links import LINKS, Links
@@ -29,6 +29,7 @@ from dws.web.server.budget import Claim, SharedBudget
 from dws.web.server.exchange import Exchange
 from dws.web.server.headers import READS, TEXT, HttpError
 from dws.web.server.writer import ClientGone
+from dws.web.sites.monitoring.dashboard_page import DASHBOARD, dashboard_file
 from dws.web.sites.monitoring.routes import MonitoringRoutes
 from dws.web.sites.static.attribution import visitor_url
 from dws.web.sites.uploads import UploadHandler
@@ -38,6 +39,52 @@ _log = logging.getLogger("dws.console")
 _API: Final = "/api/"
 #: The requests whose credentials are being checked. They pile up only while the balancer does not answer.
 _UNVERIFIED_MAX: Final = 1000
+
+_DIRECTORY: Final = Path(__file__).with_name("static")
+_TYPES: Final = {".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
+#: With Trusted Types and no policy, the browser refuses every API that turns a string into markup.
+_POLICY: Final = (
+    "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self';"
+    " media-src 'self'; frame-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none';"
+    " require-trusted-types-for 'script'; trusted-types 'none'"
+)
+
+
+class Assets:
+    """The console's page, scripts and styles, which are read once. Raises OSError.
+
+    They are the same for everyone, and need no credential.
+    """
+
+    def __init__(self) -> None:
+        page = (
+            (_DIRECTORY / "index.html")
+            .read_text("utf-8")
+            .replace("{{panels}}", dashboard_file("panels.html"))
+        )
+        self._files = {"/": ("text/html", page.encode())}
+        for prefix, directory in (("/static/", _DIRECTORY), ("/static/dashboard/", DASHBOARD)):
+            for path in directory.rglob("*"):
+                if path.suffix in _TYPES:
+                    self._files[f"{prefix}{path.relative_to(directory)}"] = (
+                        _TYPES[path.suffix],
+                        path.read_bytes(),
+                    )
+
+    def __contains__(self, path: str) -> bool:
+        return path in self._files
+
+    def send(self, request: Exchange) -> None:
+        kind, content = self._files[request.path]
+        etag = f'"{hashlib.sha256(content).hexdigest()[:32]}"'
+        headers = [
+            *ISOLATED, ("content-type", f"{kind}; charset=utf-8"), ("content-security-policy", _POLICY),
+            ("cache-control", "no-cache"), ("etag", etag),
+        ]  # fmt: skip
+        if request.headers.get("if-none-match") == etag:
+            request.response_empty(304, headers)
+        else:
+            request.response_bytes(200, headers, content)
 
 
 class Console:

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from dws.auth.keys import ClusterKeys
-from dws.backup.schedule.credentials import seal_access, unseal_access
+from dws.backup.schedule.target import seal_access, unseal_access
 from dws.backup.stores.s3_access import S3Access
 from dws.cli.moments import parse_daily_time
 from dws.errors import ConfigError

@@ -5,7 +5,7 @@ from itertools import product
 import pytest
 
 from dws.backup.stores.interface import DefaultRetention, StoreError
-from dws.backup.stores.s3_lifecycle import lifecycle_of
+from dws.backup.stores.s3 import lifecycle_of
 from dws.doctor.rules.backup_bucket import bucket_findings, bucket_lines
 from dws.tenancy.records.backup_results import BucketReport, LockState, SpaceState
 from tests.backup.memory_store import MemoryStore, back_up, backups_in, restored

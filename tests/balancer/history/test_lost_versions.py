@@ -6,7 +6,7 @@ import pytest
 from dws.access.losses import reason_to_stay
 from dws.catalog.catalog import Catalog
 from dws.catalog.consistency import check_catalog
-from dws.doctor.rules.losses import loss_findings
+from dws.doctor.rules.cluster import loss_findings
 from dws.protocol.messages import Action, Forget, LossStatus, ObjectLock, Status, Step, View
 from dws.tenancy.records import ENABLED, SUSPENDED, LockSettings
 from tests.balancer.catalogs import WatchedRows

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from dws.sdk.transport.balancer_memory import FILE_NAME
+from dws.sdk.transport.balancer_watch import FILE_NAME
 from dws.supervisor import etcd_members
 from tests.cluster.availability.test_directives import direct, start_etcd
 from tests.support.launcher.launch import NodeCluster

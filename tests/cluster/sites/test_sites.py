@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 import dws
-from dws.deploy import claim, store
+from dws.deploy import store
 from dws.deploy.deploy import ClientLink
 from dws.protocol.names import CONFIG_PREFIX
 from dws.protocol.namespace import ALL_KINDS
@@ -397,9 +397,9 @@ def test_refused_and_interrupted_deploys_give_their_quota_back(
     interrupted_deploy(bytes(900_000), b"reused")
     assert site.deploy(write_tree("site", {"a": b"reused", "b": bytes(200_000)})).sent_files == 1
     assert (released_bytes := stored_bytes()) < 201_000
-    monkeypatch.setattr(claim, "KEEP_WITH_QUOTA_S", 600.0)
+    monkeypatch.setattr(store, "KEEP_WITH_QUOTA_S", 600.0)
     interrupted_deploy(bytes(700_000), b"reused")
-    monkeypatch.setattr(claim, "KEEP_WITH_QUOTA_S", 0.1)
+    monkeypatch.setattr(store, "KEEP_WITH_QUOTA_S", 0.1)
     ClientLink(client, "/tight").take(store.TakeTurn("0" * 32, "ann"))
     until(lambda: client.stat([claim_name("/tight")]) == [None], "the claim has expired")
     assert stored_bytes() == released_bytes

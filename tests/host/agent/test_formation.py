@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from dws.host.agent import formation
+from dws.host.agent import agent
 from dws.host.overview.survival import Survival
 
 
@@ -21,10 +21,10 @@ def test_formation_wait_ends_at_high_availability_or_at_its_deadline(
     monkeypatch, caplog, is_awaited, checks, is_done, warns
 ):
     world = SimpleNamespace(now=0, survives=False)
-    monkeypatch.setattr(formation, "time", SimpleNamespace(monotonic=lambda: world.now))
-    monkeypatch.setattr(formation, "observe", lambda store, saved: None)
-    monkeypatch.setattr(formation, "survival", lambda seen: Survival("One copy.", world.survives))
-    wait = formation.Formation(None, is_awaited=is_awaited)
+    monkeypatch.setattr(agent, "time", SimpleNamespace(monotonic=lambda: world.now))
+    monkeypatch.setattr(agent, "observe", lambda store, saved: None)
+    monkeypatch.setattr(agent, "survival", lambda seen: Survival("One copy.", world.survives))
+    wait = agent.Formation(None, is_awaited=is_awaited)
     for now, survives in checks:
         world.now, world.survives = now, survives
         assert (wait.step(None) is None) == wait.is_done

@@ -1,6 +1,6 @@
 """The text that says what the coordinator is waiting for."""
 
-from dws.host.coordinator.obstacles import QUIET_S, Obstacles
+from dws.host.coordinator.runner import QUIET_S, Obstacles
 
 
 def test_error_is_shown_only_after_the_quiet_period():

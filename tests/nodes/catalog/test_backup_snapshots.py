@@ -9,8 +9,7 @@ from dws.catalog.disk.shared_catalog_store import SharedLmdbCatalogStore
 from dws.catalog.layout import PAGES
 from dws.catalog.tables import DamagedCatalog
 from dws.nodes.catalog import backup_snapshots
-from dws.nodes.catalog.backup_snapshots import IDLE_S, SNAPSHOTS_MAX, BackupSnapshots
-from dws.nodes.catalog.snapshot_entries import snapshot_entries
+from dws.nodes.catalog.backup_snapshots import IDLE_S, SNAPSHOTS_MAX, BackupSnapshots, snapshot_entries
 from dws.protocol.messages import ReadSnapshot, SnapshotPart
 from tests.catalog.disk.test_shared_catalog_store import STEPS, names
 from tests.support.waiting import until

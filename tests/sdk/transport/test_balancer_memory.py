@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from dws.client.known_balancers import Learned
-from dws.sdk.transport.balancer_memory import FILE_NAME, BalancerMemory
+from dws.sdk.transport.balancer_watch import FILE_NAME, BalancerMemory
 
 LEARNED = Learned(b"c" * 16, ("tcp://b:5600",))
 

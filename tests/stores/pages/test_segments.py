@@ -8,8 +8,7 @@ import pytest
 
 from dws.protocol.limits import MIB
 from dws.stores.pages import segments
-from dws.stores.pages.recent_frames import RECENT_NAME
-from dws.stores.pages.segments import FramePosition, Segments, unpack_extent
+from dws.stores.pages.segments import RECENT_NAME, FramePosition, Segments, unpack_extent
 from tests.stores.pages.samples import spoil_byte
 
 START = FramePosition()

@@ -5,7 +5,7 @@ import signal
 
 import pytest
 
-from dws.nodes.traffic_file import FILE_NAME
+from dws.nodes.webserver import FILE_NAME
 from tests.support.launcher.launch import launch
 from tests.support.waiting import until
 from tests.web.console.api_client import Api, fetch

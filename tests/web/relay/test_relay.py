@@ -19,8 +19,7 @@ from dws.web.relay import relay as relay_module
 from dws.web.relay import upstream_set
 from dws.web.relay.connection import UpstreamError
 from dws.web.relay.dialer import Dialer, NotConnected
-from dws.web.relay.probes import probe
-from dws.web.relay.relay import Relay
+from dws.web.relay.relay import Relay, probe
 from dws.web.server.server import run_loop
 from dws.web.server.writer import ClientGone
 from tests.web.sites.certificates import made

@@ -1,8 +1,9 @@
 """S3 multipart uploads. All state is in the cluster, so any gateway can continue an upload.
 
 An upload is stored as an empty page with the object's key and metadata, and each part as another page. All
-expire together (see upload_expiry.py). On completion, the web servers concatenate the parts in one write. The
-object records its upload id, so a client that missed the response can retry without a second write.
+expire together, after a week unless a lifecycle rule sets another period. On completion, the web servers
+concatenate the parts in one write. The object records its upload id, so a client that missed the response can
+retry without a second write.
 """
 
 import hashlib
@@ -21,16 +22,17 @@ from dws.errors import Conflict, SourceChanged
 from dws.protocol.messages import ObjectLock, Record
 from dws.protocol.s3.checksums import CHECKSUM_PREFIX, ETAG
 from dws.protocol.s3.part_layout import layout_pairs
-from dws.protocol.temporary_pages import UPLOAD_ID, UPLOAD_KEY
+from dws.protocol.temporary_pages import MULTIPART_KEEP_S, UPLOAD_ID, UPLOAD_KEY
 from dws.sdk.inputs.content_types import content_type
+from dws.tenancy.records import Bucket, LifecycleRule
 from dws.tenancy.state_rules import lock_refusal
+from dws.web.base.content.conditional import http_date
 from dws.web.s3.context.locks import check_lock, sent_lock
 from dws.web.s3.context.request import S3Request
 from dws.web.s3.context.responses import ACCOUNT, OWNER, Result, respond_when_done, respond_xml
 from dws.web.s3.context.storage import Storage, new_version_headers
 from dws.web.s3.operations.copies import checksums_for, copy, requested_span, source_of, whole
 from dws.web.s3.operations.objects import new_metadata
-from dws.web.s3.operations.upload_expiry import abort_headers, expiry_of, expiry_of_new_upload, is_overdue
 from dws.web.s3.wire.arguments import (
     PARTS_MAX,
     key_encoder,
@@ -54,6 +56,41 @@ _LOCK: Final = "lock"
 #: A digest of the size and checksums that were verified, so that a retry with other values does not succeed.
 _VERIFIED: Final = "verified"
 _UPLOAD_ELEMENTS: Final = element("Initiator", ACCOUNT) + OWNER
+
+
+def expiry_of_new_upload(settings: Bucket, key: str) -> int:
+    rule = _rule_for(settings, key)
+    return int(time.time()) + (rule.abort_s if rule else MULTIPART_KEEP_S)
+
+
+def expiry_of(settings: Bucket, key: str, upload: Record) -> int:
+    rule = _rule_for(settings, key)
+    return min(upload.expires, int(upload.modified) + rule.abort_s) if rule else upload.expires
+
+
+def is_overdue(settings: Bucket, key: str, upload: Record) -> bool:
+    """Return True if a lifecycle rule has ended an upload whose pages still exist."""
+    rule = _rule_for(settings, key)
+    return rule is not None and upload.modified + rule.abort_s <= time.time()
+
+
+def abort_headers(settings: Bucket, key: str, expires: int) -> list[tuple[str, str]]:
+    """Return the response headers that announce the end of an upload, if a lifecycle rule covers it.
+
+    The period at the upload's start becomes the expiry time of its pages. A rule that is added later can only
+    shorten it, and takes effect when a client next uses or lists the upload.
+    """
+    if (rule := _rule_for(settings, key)) is None:
+        return []
+    headers = [("x-amz-abort-date", http_date(expires))]
+    if rule.id and rule.id.isprintable():
+        headers.append(("x-amz-abort-rule-id", rule.id.encode().decode("latin-1")))
+    return headers
+
+
+def _rule_for(settings: Bucket, key: str) -> LifecycleRule | None:
+    rules = (it for it in settings.lifecycle if it.is_enabled and it.abort_s and key.startswith(it.prefix))
+    return min(rules, key=lambda rule: rule.abort_s, default=None)
 
 
 async def create_upload(storage: Storage, request: S3Request) -> None:

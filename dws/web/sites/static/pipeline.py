@@ -19,6 +19,7 @@ last known state (dws/web/sites/last_known/).
 
 import asyncio
 import logging
+import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from time import monotonic, time
 from typing import Final, Protocol
@@ -31,12 +32,12 @@ from dws.errors import DwsError, TimedOut, TryAgain, Unavailable, Unreachable, W
 from dws.primitives.cache import Section
 from dws.protocol.error_table import FAILED_READ_STATUS
 from dws.protocol.public_names import is_local_name
-from dws.protocol.releases import DEPLOY
+from dws.protocol.releases import DEPLOY, Release, state_name
 from dws.protocol.urls import STATE, VERSIONS, is_content, is_reserved, is_rules_file, normalize_path
 from dws.runtime.log_format import LimitedLog
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.history import folder_of
-from dws.tenancy.preview_hosts import parse_preview_host
+from dws.tenancy.preview_hosts import SECRET_FIELD, PreviewHost, parse_preview_host
 from dws.tenancy.records import Domain
 from dws.tenancy.records.proxies import DOMAIN_SCOPES
 from dws.tenancy.validation import could_be_domain
@@ -47,7 +48,7 @@ from dws.web.base.content.builtin_pages import PAGE_HEADERS, PREFLIGHT, RETRY_AF
 from dws.web.base.content.conditional import ConditionResult, content_range, evaluate_conditions, may_be_old
 from dws.web.base.content.encodings import accepted_encodings
 from dws.web.base.content.reasons import explain, internal_reason, known_bucket, refuse, s3_hint
-from dws.web.base.content.release_affinity import Visitor, visitor_of
+from dws.web.base.content.release_affinity import Visitor, in_preview, visitor_of
 from dws.web.base.link import ClusterLink
 from dws.web.base.sites.domains import redirect_domain
 from dws.web.base.transfers.resources import WRITE_TIMEOUT_S
@@ -70,7 +71,6 @@ from dws.web.sites.app_proxy.routes import AppRoute, MountedProxy
 from dws.web.sites.app_proxy.translate import is_websocket_upgrade
 from dws.web.sites.proxies.table import ProxyTable
 from dws.web.sites.static.attribution import assign_site, configured_site, site_of_host
-from dws.web.sites.static.preview_gate import admit_to_preview
 from dws.web.sites.static.resolver import Resolver
 from dws.web.sites.static.routes import (
     PageTarget,
@@ -82,7 +82,6 @@ from dws.web.sites.static.routes import (
     variant_bytes,
 )
 from dws.web.sites.static.variants import VariantSelector, is_in_future, response_headers
-from dws.web.sites.static.visits import VisitLog
 
 _log = logging.getLogger("dws.http.site")
 
@@ -101,6 +100,85 @@ _REFUSALS: Final = {412: "precondition failed: the page has changed", 416: "rang
 
 #: Maps (encoded URL path, query, numbers of the page's servers) to redirect headers. None: serve it here.
 Redirector = Callable[[str, str, list[int]], Headers | None]
+
+#: A site's `_headers` file cannot remove this header.
+_NOINDEX: Final = b"x-robots-tag: noindex\r\n"
+_COOKIES: Final = re.compile(rf"(?:^|[;\s]){SECRET_FIELD}=(\w+)".encode())
+#: The longest lifetime that browsers allow. An expired cookie might never be renewed, because a service
+#: worker can answer the preview's link from its cache.
+_COOKIE_S: Final = 400 * 86_400
+_MISSING: Final = "this preview does not exist"
+
+#: The most targets that wait to be reported. They stay in memory until then, even if the cache evicts them.
+_PENDING_MAX: Final = 4_096
+
+
+class VisitLog:
+    """The visits since the last `flush`. `observe` gets each response time, `report` each visited target.
+
+    A request only increments counters on its target, which it has at hand. Each visited target is handed to
+    the process's statistics once a second, so a popular page costs one update there instead of thousands.
+    """
+
+    def __init__(self, observe: Callable[[float], None], report: Callable[[PageTarget], None]) -> None:
+        self._observe = observe
+        self._report = report
+        self._pending: list[PageTarget] = []
+
+    def add(self, target: PageTarget, began: float, size_bytes: int = 0, is_demand: bool = False) -> None:
+        """Count a request that arrived at the monotonic time `began`."""
+        self._observe(monotonic() - began)
+        if not target.visits:
+            if len(self._pending) >= _PENDING_MAX:
+                self.flush()
+            self._pending.append(target)
+        target.visits += 1
+        if size_bytes:
+            target.sent_bytes += size_bytes
+        if is_demand:
+            target.demand += 1
+
+    def flush(self) -> None:
+        pending, self._pending = self._pending, []
+        for target in pending:
+            self._report(target)
+            target.visits = target.sent_bytes = target.demand = 0
+
+
+async def admit_to_preview(link: ClusterLink, request: Exchange, host: str, visitor: Visitor) -> Visitor:
+    """Return a visitor who sees the host's preview. Raise HttpError unless the request has its secret.
+
+    The secret moves from the query to a cookie, so that no redirect rule passes it on to another site.
+    """
+    request.extra_lines += _NOINDEX
+    in_query = _take_secrets(request)
+    if (preview := parse_preview_host(link.watch.config, host)) is None:
+        raise HttpError(404, _MISSING)
+    if (release := await _release_at(link, preview)) is None:
+        # Otherwise a service worker would keep showing the preview. No site has data in this origin.
+        raise HttpError(404, _MISSING, (("clear-site-data", '"storage"'),))
+    request.site = f"{preview.root}/"
+    if any(map(release.has_secret, in_query)):
+        cookie = f"{SECRET_FIELD}={release.link_secret}; Path=/; Max-Age={_COOKIE_S}; HttpOnly; SameSite=Lax"
+        request.extra_lines += f"set-cookie: {cookie}{'; Secure' if visitor.is_https else ''}\r\n".encode()
+    elif not any(map(release.has_secret, _COOKIES.findall(request.known.cookie or b""))):
+        text = f"to see this preview, open its complete link, which has ?{SECRET_FIELD}=SECRET"
+        raise HttpError(403, text, reason="the secret of the preview's link is missing or wrong")
+    # After a preview is activated, its host shows the live site.
+    return visitor if release.shown_at else in_preview(visitor, preview.site, release)
+
+
+def _take_secrets(request: Exchange) -> list[bytes]:
+    """Remove the preview's parameter from a request's query, and return its values."""
+    start, fields = f"{SECRET_FIELD}=", request.query_string.split("&")
+    request.query_string = "&".join(it for it in fields if not it.startswith(start))
+    return [it.removeprefix(start).encode(errors="replace") for it in fields if it.startswith(start)]
+
+
+async def _release_at(link: ClusterLink, preview: PreviewHost) -> Release | None:
+    name = state_name(preview.site)
+    page = (await link.lookups.locate(name)).pages.get(name)
+    return preview.release_in(await link.site_files.state(page)) if page else None
 
 
 class MetricsRecorder(Protocol):

@@ -20,9 +20,8 @@ from hyperframe.frame import (
 from dws.protocol.limits import KIB
 from dws.web.server.bodies import BodyLimits, BodyReader
 from dws.web.server.budget import Claim, SharedBudget
-from dws.web.server.frame_budget import BURST_FRAMES, FRAMES_PER_S
 from dws.web.server.headers import HttpError
-from dws.web.server.http2 import KEEP_ALIVE_S
+from dws.web.server.http2 import BURST_FRAMES, FRAMES_PER_S, KEEP_ALIVE_S
 from dws.web.server.http2_uploads import QUIET_S
 from dws.web.server.interfaces import IDLE_S
 from dws.web.server.nghttp2.session import STREAMS_MAX, ErrorCode
