@@ -45,7 +45,7 @@ def seal_access(schedule: BackupSchedule, access: S3Access, keys: ClusterKeys | 
 def unseal_access(schedule: BackupSchedule, content: bytes, keys: ClusterKeys | None) -> S3Access:
     """Return the access to a schedule's target. Raise ConfigError unless `seal_access` made the content.
 
-    Admin keys can read and write the schedule's page, so its content is encrypted and authenticated with a key
+    Admin keys can read and write the schedule's page, so it is encrypted and authenticated with a key
     that only the key file provides, and repeats the schedule. An admin key can neither read the credentials,
     nor send the hosts to another address, nor shorten the retention. A cluster without keys has nothing to
     encrypt with.

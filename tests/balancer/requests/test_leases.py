@@ -31,7 +31,7 @@ class Gateway:
         self.ask()
         self.hear()
         self.ask()
-        self.learn(self.desk.get(Locate(NAMES)))
+        self.learn(self.desk.get(Locate(NAMES, with_records=True)))
         assert self.sees() == [self.version, 0]
 
     def ask(self) -> None:
@@ -91,15 +91,15 @@ def test_expiry_waits_for_the_lease_holder_to_acknowledge_it(gateway: Gateway) -
 
 
 def test_lease_does_not_cover_lookups_made_before_a_change_is_visible(gateway: Gateway) -> None:
-    overtaken = gateway.desk.get(Locate(NAMES))
+    overtaken = gateway.desk.get(Locate(NAMES, with_records=True))
     assert gateway.is_waited_for(2)
     gateway.hear()
-    between = gateway.desk.get(Locate(NAMES))
+    between = gateway.desk.get(Locate(NAMES, with_records=True))
     gateway.ask()
     for located in overtaken, between:
         gateway.learn(located)
         assert gateway.sees() is None
-    gateway.learn(gateway.desk.get(Locate(NAMES)))
+    gateway.learn(gateway.desk.get(Locate(NAMES, with_records=True)))
     assert gateway.sees() == [0, 0]
 
 
@@ -144,7 +144,7 @@ def test_lease_is_renewed_without_gaps_until_the_holder_is_idle(gateway: Gateway
 
 
 def test_server_restart_invalidates_cached_lookups(gateway: Gateway) -> None:
-    before = gateway.desk.get(Locate(NAMES))
+    before = gateway.desk.get(Locate(NAMES, with_records=True))
     gateway.desk.rejoin(gateway.desk.figures["web-1"])
     gateway.hear()
     gateway.learn(before)

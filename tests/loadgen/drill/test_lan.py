@@ -11,6 +11,9 @@ import pytest
 from loadgen.drill.lan import Lan, address
 from loadgen.drill.links import NotPossible
 
+# They need iproute2, which CI installs only after the fast tests.
+pytestmark = pytest.mark.slow
+
 
 def lan_or_skip(*arguments: object) -> Lan:
     try:

@@ -71,7 +71,7 @@ def look(server: PresenceServer) -> None:
     ("make", "use", "last"),
     [
         (Service, call, b"h"),
-        (JobQueue, submit, b"b"),
+        (JobQueue, submit, b"x"),
         (partial(LockServer, lease_s=3), enter, b""),
         (Publisher, publish, b"c"),
         (PresenceServer, look, b"c"),
