@@ -155,12 +155,13 @@ class Site:
         return headers["location"]
 
 
-@pytest.fixture(scope="module")
-def gateway(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[int, FakeBalancer]]:
+@pytest.fixture
+def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
+    """Each test has its own gateway, because a gateway avoids the servers that it has failed to read from."""
     directory = tmp_path_factory.mktemp("gateway")
     balancer = FakeBalancer()
     node = started(directory, balancer)
-    yield int(node.endpoint.rpartition(":")[2]), balancer
+    yield Site(int(node.endpoint.rpartition(":")[2]), balancer)
     node.terminate()
     assert node.wait(time.monotonic() + WITHIN_S), "it ends by itself"
     assert not (directory / "g/node.json").exists()
@@ -175,18 +176,6 @@ def started(directory: Path, balancer: FakeBalancer, port: int = 0) -> NodeProce
     node.start()
     until(lambda: node.announced() or node.exit_code() is not None, "it listens or has ended")
     return node
-
-
-@pytest.fixture
-def site(gateway: tuple[int, FakeBalancer]) -> Iterator[Site]:
-    port, balancer = gateway
-    before = dict(vars(balancer))
-    balancer.pages = dict(balancer.pages)
-    balancer.located = []
-    yield Site(port, balancer)
-    for field in ("pages", "http", "later", "servers", "silent", "private"):
-        setattr(balancer, field, before[field])
-    balancer.table += 1
 
 
 # Pages
