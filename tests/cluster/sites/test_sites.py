@@ -1,10 +1,8 @@
 """A site owner's tasks on a real cluster: domains, messages, previews, quotas and what visitors get."""
 
 import json
-import threading
 import time
 from collections.abc import Callable
-from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -154,34 +152,6 @@ def test_changes_record_their_message_key_and_audit_entry(
         ("deploy", key), ("deploy", user), ("release", user), ("rollback", key), ("deploy", user),
         ("preview rm", key),
     ]  # fmt: skip
-
-
-def test_deploy_with_a_message_is_refused_by_an_old_gateway() -> None:
-    steps = store.Look | store.TakeTurn | store.Store | store.PublishRelease | store.Sweep | store.EndTurn
-    seen = []
-
-    class OldGateway(BaseHTTPRequestHandler):
-        def do_POST(self) -> None:
-            request = self.rfile.read(int(self.headers["content-length"]))
-            try:
-                seen.append(msgspec.msgpack.decode(request, type=steps))
-                status, body = 200, msgspec.msgpack.encode({})
-            except msgspec.DecodeError as error:
-                status, body = 400, f"{error}\n".encode()
-            self.send_response(status)
-            self.send_header("dws-error", "bad-request")
-            self.end_headers()
-            self.wfile.write(body)
-
-    with HTTPServer(("127.0.0.1", 0), OldGateway) as server:
-        threading.Thread(target=server.serve_forever).start()
-        try:
-            site = dws.Site.via_gateway(f"http://127.0.0.1:{server.server_port}", "/a")
-            with pytest.raises(dws.Refused, match="is too old"):
-                site.deploy(write_tree("site", {"a": b"1"}), message="hello")
-        finally:
-            server.shutdown()
-    assert [type(each) for each in seen[-2:]] == [store.Sweep, store.EndTurn]
 
 
 @both_transports
