@@ -233,6 +233,10 @@ class Bucket(Struct, frozen=True, omit_defaults=True):
     public_patterns: tuple[str, ...] = ()
 
     @property
+    def selective_rules(self) -> set[LifecycleRule]:
+        return {rule for rule in self.lifecycle if rule.is_selective}
+
+    @property
     def identity(self) -> Identity:
         return self.lineage.identity if self.lineage else Identity()
 
