@@ -32,7 +32,7 @@ from dws.catalog.footprint import Footprint
 from dws.catalog.history_index import DiskHistoryIndex
 from dws.catalog.inventory import DiskInventory, Run, SavedInventory, decode_inventory
 from dws.catalog.layout import CONFIG_STRAYS, INVENTORIES, STRAYS, TOTALS, number_key, position_of
-from dws.catalog.placement_groups import DiskPlacementGroups, GroupKey, MemberKind
+from dws.catalog.placement_groups import DiskPlacementGroups, GroupKey
 from dws.catalog.tables import (
     Changes,
     DamagedCatalog,
@@ -83,7 +83,8 @@ class Catalog:
     ) -> None:
         self.tables = tables = tables or ScratchTables(MemoryRows())
         self.totals = totals = stored_totals(tables)
-        self.current = CurrentPages(tables)
+        self.groups = DiskPlacementGroups(tables, totals)
+        self.current = CurrentPages(tables, self.groups)
         self.tenants = DiskTenants(tables, totals, self.records_below(CONFIG_PREFIX))
         if totals.config_checksum not in (None, self.tenants.checksum):
             # Without its record, a bucket would lose its protection and its history.
@@ -93,7 +94,6 @@ class Catalog:
             raise DamagedCatalog(OUTDATED_ENTRY)
         self.history = DiskHistoryIndex(tables, totals, self.tenants)
         self.expiries = DiskExpiryIndex(tables, totals)
-        self.groups = DiskPlacementGroups(tables, totals)
         self.pages: Mapping[str, PageEntry] = _Pages(self)
         self.is_slow: Callable[[], bool] = lambda: False
         self.read_ahead: Callable[[Footprint], None] = lambda footprint: None
@@ -119,13 +119,9 @@ class Catalog:
             return name
         return key if self.entry(key := kept_key(name, version)) else None
 
-    def check_current(self, name: str, *, may_be_locked: bool) -> None:
-        """Raise DamagedCatalog if other tables show that a page's current entry is outdated."""
-        entry = self.current.get(name)
-        if entry and self.groups.subgroup_of(name, entry.version).kind is MemberKind.KEPT:
-            raise DamagedCatalog(OUTDATED_ENTRY)
-        if may_be_locked:
-            check_confirmation(self.tables, name, entry)
+    def check_lock(self, name: str) -> None:
+        """Raise DamagedCatalog if the lock in a page's current entry is outdated."""
+        check_confirmation(self.tables, name, self.current.get(name))
 
     def visible(self, name: str) -> tuple[int, bytes] | None:
         """Return a page's (version, digest), or None if it does not exist."""

@@ -3,10 +3,11 @@
 from collections.abc import Iterator
 from typing import Final
 
-from dws.catalog.confirmations import RULE_SUFFIXES, check_confirmation, update_confirmation
+from dws.catalog.confirmations import OUTDATED_ENTRY, RULE_SUFFIXES, check_confirmation, update_confirmation
 from dws.catalog.entries import Entry, decode_entry, decode_record_fields
-from dws.catalog.layout import PAGES, SITES
-from dws.catalog.tables import Tables, scan
+from dws.catalog.layout import PAGES, SITES, position_of
+from dws.catalog.placement_groups import DiskPlacementGroups, MemberKind
+from dws.catalog.tables import DamagedCatalog, Tables, scan
 from dws.protocol.limits import MIB, NAME_MAX_BYTES
 from dws.protocol.messages import Record, encode
 from dws.protocol.releases import state_name
@@ -24,13 +25,19 @@ _OBJECTS_BYTES: Final = 600
 class _Cache(dict[str, Entry | None]):
     """Recent entries and missing names. A write asks for each name several times, as do visitors."""
 
-    def __init__(self, tables: Tables) -> None:
+    def __init__(self, tables: Tables, groups: DiskPlacementGroups) -> None:
         self._tables = tables
+        self._groups = groups
         self._size_bytes = 0
 
     def __missing__(self, name: str) -> Entry | None:
         raw = self._tables.get(PAGES + name.encode())
         entry = decode_entry(raw) if raw else None
+        if entry is not None:
+            # After a lost write, a block can hold a removed or replaced entry with a valid checksum.
+            placed = self._groups.find(entry.version, position_of(name, entry.version))
+            if placed is None or placed[0].kind is MemberKind.KEPT:
+                raise DamagedCatalog(OUTDATED_ENTRY)
         if name.endswith(RULE_SUFFIXES):
             check_confirmation(self._tables, name, entry)
         return self.keep(name, entry, raw)
@@ -45,9 +52,9 @@ class _Cache(dict[str, Entry | None]):
 
 
 class CurrentPages:
-    def __init__(self, tables: Tables) -> None:
+    def __init__(self, tables: Tables, groups: DiskPlacementGroups) -> None:
         self._tables = tables
-        self._cache = _Cache(tables)
+        self._cache = _Cache(tables, groups)
         self.get = self._cache.__getitem__
         """Returns the entry of a page, or None if the page does not exist."""
 

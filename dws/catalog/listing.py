@@ -15,12 +15,14 @@ from math import inf
 from typing import Final
 
 from dws.catalog.catalog import Catalog
-from dws.catalog.current_pages import SITE_STATE
+from dws.catalog.confirmations import OUTDATED_ENTRY
+from dws.catalog.current_pages import AFTER_FOLDER, SITE_STATE
+from dws.catalog.tables import DamagedCatalog
 from dws.catalog.version_listing import list_versions
 from dws.protocol.effects import Answer, Effects
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import List, Listing, Record, VersionList, Versions
-from dws.protocol.names import UNLISTED_PREFIXES
+from dws.protocol.names import CONFIG_PREFIX, UNLISTED_PREFIXES
 
 #: The names that a request with a suffix examines. This takes about as long as a full reply.
 _SEARCHED_MAX: Final = 4_000
@@ -82,7 +84,16 @@ class Listings:
             # The rows are in memory now, so they can be read again at one moment.
             self._fill(listing := Listing([], False, [], ""), message, lambda: False)
         self._listed += len(listing.records) + len(listing.folders)
+        if message.prefix == CONFIG_PREFIX and not message.delimiter:
+            self._check_config(listing, message.after)
         yield listing
+
+    def _check_config(self, listing: Listing, after: str) -> None:
+        """Raise DamagedCatalog if a listing of the configuration, which gateways enforce, is outdated."""
+        last, versions = listing.last if listing.more else AFTER_FOLDER, self._catalog.tenants.versions
+        expected = {name: version for name, version in versions.items() if after < name <= last}
+        if expected != {record.name: record.version for record in listing.records}:
+            raise DamagedCatalog(OUTDATED_ENTRY)
 
     def _fill(self, listing: Listing, message: List, is_slow: Callable[[], bool]) -> bool:
         """Add the next pages and folders to a reply. Return True if the reply is complete."""

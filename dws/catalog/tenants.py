@@ -119,6 +119,7 @@ class Settings:
         self.buckets_with_quota: set[str] = set()
         self.checksum = 0
         """The checksum of all configuration records, by which gateways notice a change."""
+        self.versions: dict[str, int] = {}
         self.config = ConfigIndex()
         self.withheld: dict[str, tuple[str, ...]] = {}
         """The prefixes of each required record that this release cannot read, by page name."""
@@ -131,6 +132,7 @@ class Settings:
 
     def add(self, record: Record) -> None:
         self.checksum ^= checksum_of(record.name, record.version)
+        self.versions[record.name] = record.version
         self.config.add(record.name, setting := setting_of(record))
         if setting is None and (prefixes := required_prefixes(record.extra)):
             self.withheld[record.name] = prefixes
@@ -144,6 +146,7 @@ class Settings:
 
     def remove(self, name: str, version: int) -> None:
         self.checksum ^= checksum_of(name, version)
+        del self.versions[name]
         self.config.remove(name)
         self.withheld.pop(name, None)
         if (bucket := bucket_named_by(name)) is not None:

@@ -21,8 +21,9 @@ from dws.protocol.messages import (
     View,
     Why,
 )
-from dws.protocol.names import RESERVATIONS_PREFIX
+from dws.protocol.names import CONFIG_PREFIX, RESERVATIONS_PREFIX
 from dws.protocol.releases import state_name
+from dws.stores.interface import Decision
 from dws.tenancy.records import ENABLED, LockSettings, bucket_page
 from tests.balancer.catalogs import WatchedRows, show
 from tests.balancer.desk import HASTY, page, record
@@ -164,3 +165,30 @@ def test_an_outdated_block_does_not_lift_a_legal_hold(table, index):
     restart_with_outdated(bucket, table, old)
     with pytest.raises(DamagedCatalog):
         bucket.revise(Step(Action.DELETE, NAME, version))
+
+
+@pytest.mark.parametrize("request_", [Locate([NAME]), Stat([NAME])], ids=["locate", "stat"])
+@pytest.mark.parametrize("successor", [None, record(NAME, 2)], ids=["removed", "replaced"])
+def test_an_outdated_block_does_not_revive_a_version_that_no_history_keeps(successor, request_):
+    bucket = BucketDesk()
+    catalog = bucket.desk.balancer.catalog
+    # Another page of the same upload remains, so the version is still in a placement group.
+    catalog.apply(Decision(0, bytes(16), 1, [record(NAME, 1), record("/b/other", 1)], [], 0.0), (), 0.0)
+    old = WatchedRows(catalog)
+    catalog.apply(Decision(0, bytes(16), 2, *([successor], []) if successor else ([], [NAME]), 0.0), (), 0.0)
+    restart_with_outdated(bucket, layout.PAGES, old)
+    with pytest.raises(DamagedCatalog):
+        bucket.desk.get(request_)
+
+
+def test_gateways_get_no_configuration_from_a_block_that_became_outdated_after_the_start():
+    bucket = BucketDesk()
+    bucket.configure(public=True)
+    old = WatchedRows(bucket.desk.balancer.catalog)
+    bucket.configure(public=False)
+    bucket.restart(rows=(rows := WatchedRows(bucket.desk.balancer.catalog)))
+    assert bucket.desk.get(List(CONFIG_PREFIX, "", 10)).records
+    key = layout.PAGES + bucket_page("b").encode()
+    rows.write({key: old.values[key]})
+    with pytest.raises(DamagedCatalog):
+        bucket.desk.get(List(CONFIG_PREFIX, "", 10))

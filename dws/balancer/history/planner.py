@@ -107,7 +107,8 @@ class HistoryPlanner:
                 pages if is_put else self._catalog.current
             ):
                 continue
-            self._catalog.check_current(name, may_be_locked=policy.object_lock is not None)
+            if policy.object_lock is not None:
+                self._catalog.check_lock(name)
             has_id = is_put and self._admit_former_id(decision, index) not in ("", NULL_ID)
             policy = NO_HISTORY if name in unreleased else policy
             current, lock = self._catalog.revision_of(name), pages[name].lock if is_put else None
@@ -139,7 +140,8 @@ class HistoryPlanner:
         for step in steps:
             if step.name not in editors:
                 policy = self._catalog.tenants.policy_of_page(step.name)
-                self._catalog.check_current(step.name, may_be_locked=policy.object_lock is not None)
+                if policy.object_lock is not None:
+                    self._catalog.check_lock(step.name)
                 editors[step.name] = self._editor(step.name, policy, moment)
             self._take_step(decision, editors[step.name], step)
         for name in dict.fromkeys(step.name for step in steps if step.action is Action.DELETE):

@@ -18,7 +18,6 @@ from dws.balancer.members.membership import Members
 from dws.balancer.members.policy import POLICIES, REASONS, gather
 from dws.catalog.catalog import Catalog
 from dws.catalog.entries import Entry
-from dws.catalog.placement_groups import MemberKind
 from dws.protocol.config import Config
 from dws.protocol.limits import CHOICES_MAX
 from dws.protocol.messages import DEAD, Error, Later, Locate, Located, Mark, RecentChoice
@@ -32,8 +31,6 @@ _RETRY_S: Final = 0.1
 _GATHER_PAGES: Final = 32
 #: The maximum number of client locations for which server distances are cached.
 _PLACES_MAX: Final = 256
-#: A module constant is quicker to read than a member of an enum.
-_KEPT: Final = MemberKind.KEPT
 
 
 class Lookup:
@@ -80,12 +77,10 @@ class Lookup:
         penalties = self._penalties_for(request.place) if request.place else None
         found: list[Any] = []
         later: list[Later] = []
-        for (name, entry), subgroup in zip(entries, subgroups, strict=True):
+        for (_, entry), subgroup in zip(entries, subgroups, strict=True):
             if entry is None or subgroup is None:
                 found.append(None)
                 continue
-            if subgroup.kind is _KEPT:
-                self._catalog.check_current(name, may_be_locked=False)
             holders = subgroup.key.holders
             live: Any = live_of.get(holders)
             if live is None:

@@ -21,6 +21,8 @@ from dws.catalog.disk.installation_lock import installation_lock
 from dws.catalog.disk.lmdb_rows import LmdbRows
 from dws.catalog.disk.replay import JOURNAL_NAME, journaled_groups, replayed
 from dws.catalog.footprint import decision_footprint
+from dws.catalog.layout import PAGES
+from dws.catalog.placement_groups import DiskPlacementGroups
 from dws.catalog.tables import MemoryRows, Overlay, Rows, Tables
 from dws.errors import Refused, Unavailable
 from dws.protocol.messages import Record
@@ -84,17 +86,20 @@ class CatalogReader:
             self.settings = [
                 record for prefix in SETTINGS_PREFIXES for record in catalog.records_below(prefix)
             ]
-        self._replayed_decision, self._replayed_rows = catalog.totals.decision, catalog.tables.changes
+            changed = [key[1:].decode() for key in catalog.tables.changes if key.startswith(PAGES)]
+            self._replayed_pages = {name: catalog.current.get(name) for name in changed}
+        self._replayed_decision = catalog.totals.decision
 
     def records(self, names: Iterable[str]) -> list[tuple[Record, float]]:
         """Return the pages among `names`, each with the Unix time at which it was restored, or 0."""
         names = list(names)
         with self._reading() as source:
             tables = Tables(excerpt(source, names, []) if isinstance(source, EarlierCatalog) else source)
-            if stored_totals(tables).decision < self._replayed_decision:
-                tables.changes = self._replayed_rows
-            pages = CurrentPages(tables)
-            return [(entry.record(name), entry.restored_at) for name in names if (entry := pages.get(name))]
+            totals = stored_totals(tables)
+            newer = self._replayed_pages if totals.decision < self._replayed_decision else {}
+            pages = CurrentPages(tables, DiskPlacementGroups(tables, totals))
+            entries = ((name, newer[name] if name in newer else pages.get(name)) for name in names)
+            return [(entry.record(name), entry.restored_at) for name, entry in entries if entry]
 
     @contextmanager
     def _reading(self) -> Iterator[LmdbRows | EarlierCatalog]:
