@@ -109,12 +109,14 @@ class Damaged(Struct):
     version: int
     chunk: int
     reason: str
+    is_intact_elsewhere: bool = False  # another server has just verified its copy
 
 
 class SetAside(Struct):
     """A store operation that atomically removes damaged pages and moves their content to quarantine.
 
-    Each bad chunk is verified once more first. A page that passes this check stays in the store.
+    Each bad chunk is verified once more first. A page that passes this check stays in the store. So does a
+    page that cannot be read, unless it is intact elsewhere.
     """
 
     pages: list[Damaged]

@@ -275,8 +275,7 @@ class Assemblies:
             locate = Locate(
                 [it.name for it in spans], place=self._place, versions=[it.version for it in spans]
             )
-            lookup = Relayed(encode(locate), NODE)
-            self._effects.append(Report(lookup, SourcesLookup(key), _LOOKUP_S, self._leader()))
+            self._effects.append(look_up(locate, SourcesLookup(key), self._leader()))
         return assembly
 
     def located(self, lookup: SourcesLookup, reply: Any, now: float) -> Effects:
@@ -284,7 +283,7 @@ class Assemblies:
         if assembly := self._wake(lookup.key, now):
             with _ending_on_error(assembly):
                 spans = [part.span for part in assembly.unlocated]
-                sources = _sources(spans, _located(reply, len(spans)), self._store.identity.incarnation)
+                sources = _sources(spans, located_in(reply, len(spans)), self._store.identity.incarnation)
                 assembly.begin(sources, self._store)
         return self._collect()
 
@@ -387,7 +386,13 @@ def _check_parts(parts: list[AssemblePart]) -> None:
             raise BadRequest("byte ranges to copy must be ordered by target page, with no gaps or overlaps")
 
 
-def _located(reply: Any, names: int) -> Located:
+def look_up(locate: Locate, tag: Purpose, leader: int) -> Report:
+    """Return the instruction to send a web server's own lookup to the balancer."""
+    return Report(Relayed(encode(locate), NODE), tag, _LOOKUP_S, leader)
+
+
+def located_in(reply: Any, names: int) -> Located:
+    """Return the result of `look_up` for this many names. Raises DwsError."""
     if reply is None:
         raise Unreachable("the balancer did not respond when a web server looked up the pages to copy from")
     try:

@@ -1,7 +1,7 @@
 """A web server's corruption checks: on request, after a bad read, by background scan, and disk probes."""
 
 from collections import Counter, deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Final, assert_never
 
 from msgspec import Struct
@@ -63,9 +63,11 @@ class _Verification(Struct, frozen=True):
 
 
 class Integrity:
-    def __init__(self, store: PageStore, config: Config, counters: Counter[str], now: float) -> None:
+    def __init__(
+        self, store: PageStore, config: Config, counters: Counter[str], now: float, leader: Callable[[], int]
+    ) -> None:
         self.scrubber = Scrubber(store, config, store.place(), now)
-        self.suspects = SuspectPages(store, counters)
+        self.suspects = SuspectPages(store, counters, leader)
         self._store = store
         self._counters = counters
         self._every_s = config.disk_check_s
@@ -174,9 +176,11 @@ class Integrity:
     def _verified(self, request: _Verification, job: Job) -> Effects:
         good, damaged = [], []
         effects: Effects = []
+        # If two failing disks vouched for each other, both servers would give up their copies.
+        trusted = request.held.difference(self.suspects.unreadable())
         for index, key in enumerate(request.requested):
             verdict, _ = job.faults.get(key, (0, 0))
-            if key in request.held and not verdict:
+            if key in trusted and not verdict:
                 good.append(index)
             elif verdict == WRONG:
                 damaged.append(index)

@@ -1,21 +1,28 @@
 """Pages suspected of corruption: check them repeatedly, and quarantine them if the damage is confirmed.
 
-A page is quarantined after two consecutive checks, AGAIN_S apart, find it corrupt, or after _UNREAD_MAX
-consecutive read errors. Read errors may be temporary, so they are retried with exponential backoff.
-Quarantining removes the page's record, so the balancer sees a change and replicates the page again. The
-damaged content is kept, because it may be the last copy.
+A page is quarantined after two consecutive checks, AGAIN_S apart, find it corrupt. Quarantining removes the
+page's record, so the balancer sees a change and replicates the page again. The damaged content is kept,
+because it may be the last copy.
+
+A read error says nothing about the content. After _UNREAD_MAX of them in a row, the page is quarantined only
+if another server verifies its own copy. Until then the page stays in the store, and is checked with backoff.
 """
 
 from collections import Counter
-from typing import Final
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final
 
 from msgspec import Struct
 
+from dws.errors import DwsError
 from dws.protocol.effects import Effects, Log, Purpose
-from dws.protocol.limits import CHUNK_BYTES
+from dws.protocol.limits import CHUNK_BYTES, MIB
+from dws.protocol.messages import Locate, Verified, Verify
 from dws.protocol.names import format_version
 from dws.stores.interface import NOT_THERE, UNREADABLE, WRONG, Damaged, OpResult, PageStore, Part, SetAside
-from dws.webserver.effects import Write
+from dws.webserver.assembling import located_in, look_up
+from dws.webserver.effects import AskPeer, Write
 from dws.webserver.readback import Job, Key, Pieces, parts_of
 
 #: The maximum number of suspect pages. Further reports are ignored; a reader or the scrubber will repeat
@@ -23,10 +30,18 @@ from dws.webserver.readback import Job, Key, Pieces, parts_of
 SUSPECTS_MAX: Final = 1000
 AGAIN_S: Final = 0.5
 _UNREAD_MAX: Final = 5
+#: After this many read errors, which take four minutes, checks become rare. A bad sector can stall a disk.
+_UNREAD_LASTING: Final = 20
+_LASTING_AGAIN_S: Final = 600.0
+#: The number of pages about which other servers are asked at once. They must also verify for the balancer.
+_ASKING_MAX: Final = 4
+#: The time limit for another server's check: a fixed time, plus that of reading the page at a low rate.
+_VERIFY_S: Final = 5.0
+_VERIFY_BYTES_S: Final = 4 * MIB
 #: The retry delay after a page could not be quarantined because the disk is full.
 _FULL_S: Final = 60.0
 
-LOOKING, RESTING, GOING = "looking", "resting", "going"
+LOOKING, RESTING, QUEUED, ASKING, GOING = "looking", "resting", "queued", "asking", "going"
 
 #: (state, event) → next state. None means that the page is no longer a suspect.
 TRANSITIONS: Final[dict[tuple[str, str], str | None]] = {
@@ -34,14 +49,24 @@ TRANSITIONS: Final[dict[tuple[str, str], str | None]] = {
     (LOOKING, "not held"): None,
     (LOOKING, "in doubt"): RESTING,
     (LOOKING, "certain"): GOING,
+    (LOOKING, "unreadable"): QUEUED,
+    (QUEUED, "asked"): ASKING,
+    (ASKING, "answered"): GOING,
     (RESTING, "rested"): LOOKING,
     (GOING, "settled"): None,
     (GOING, "refused"): RESTING,
+    (GOING, "kept"): RESTING,
 }
 
 
 class SuspectCheck(Struct, frozen=True):
     """The key of a verification job that rereads one page that is suspected to be corrupt."""
+
+    key: Key
+
+
+class OtherCopy(Purpose, frozen=True):
+    """The I/O label for finding another server with an unreadable page, and for having it verify its copy."""
 
     key: Key
 
@@ -60,15 +85,17 @@ class _Suspect(Struct):
     wrong: int = 0  # consecutive checks that found corruption
     unread: int = 0
     again_at: float = 0.0
+    size_bytes: int = 0
 
 
 class SuspectPages:
-    def __init__(self, store: PageStore, counters: Counter[str]) -> None:
+    def __init__(self, store: PageStore, counters: Counter[str], leader: Callable[[], int]) -> None:
         self.set_aside = 0
         """The number of pages quarantined since the process started."""
         self._set_aside_at = 0.0
         self._store = store
         self._counters = counters
+        self._leader = leader
         self._all: dict[Key, _Suspect] = {}
 
     def __len__(self) -> int:
@@ -77,6 +104,10 @@ class SuspectPages:
     def set_aside_age_s(self, now: float) -> float:
         """Return the time since a page was last quarantined, or 0 if none was."""
         return max(0.0, now - self._set_aside_at) if self.set_aside else 0.0
+
+    def unreadable(self) -> list[Key]:
+        """Return the pages that stay in the store although they have failed many reads in a row."""
+        return [key for key, each in self._all.items() if each.unread >= _UNREAD_MAX]
 
     def doubt(
         self, key: Key, why: str, part: Part | None = None, verdict: int = 0, now: float = 0.0
@@ -90,10 +121,14 @@ class SuspectPages:
             return []
         if len(self._all) >= SUSPECTS_MAX:
             self._counters["doubts passed over"] += 1
-            return []
+            # Pages that stay unreadable must not keep the others from being repaired.
+            kept = (k for k, it in self._all.items() if it.state == RESTING and it.unread > _UNREAD_LASTING)
+            if (oldest := next(kept, None)) is None:
+                return []
+            del self._all[oldest]
         self._counters["doubts"] += 1
         parts = list(parts_of(record, 1, doubted=True)) if part is None else _singly(part)
-        suspect = self._all[key] = _Suspect(parts, why)
+        suspect = self._all[key] = _Suspect(parts, why, size_bytes=record.size)
         if verdict:
             self._needs_recheck(suspect, verdict, now)
         return [Log("warning", f"checking {_title(key)} for corruption: {why}")]
@@ -113,7 +148,7 @@ class SuspectPages:
     def wake_at(self) -> float | None:
         if not self._all:
             return None
-        waiting = [each.again_at for each in self._all.values() if each.state != GOING]
+        waiting = [each.again_at for each in self._all.values() if each.state in (LOOKING, RESTING)]
         return min(waiting, default=None)
 
     def checked(self, job: Job, now: float) -> Effects:
@@ -132,24 +167,62 @@ class SuspectPages:
         suspect.parts = [each for each in suspect.parts if each[0].chunk == chunk]
         if self._needs_recheck(suspect, verdict, now):
             return []
-        what = "cannot be read" if suspect.unread >= _UNREAD_MAX else "does not match its digest"
+        return self._ask() if suspect.state == QUEUED else [self._set_aside(key, "does not match its digest")]
+
+    def _set_aside(self, key: Key, what: str, *, is_intact_elsewhere: bool = False) -> Write:
+        suspect = self._all[key]
+        chunk = suspect.parts[0][0].chunk
         reason = f"chunk {chunk} {what}; {suspect.why}"
-        op = SetAside([Damaged(key[0], key[1], chunk, reason)])
-        return [Write("drop", op, PageSetAside(key, reason), 0)]
+        op = SetAside([Damaged(*key, chunk, reason, is_intact_elsewhere)])
+        return Write("drop", op, PageSetAside(key, reason), 0)
+
+    def _ask(self) -> Effects:
+        """Look up the other copies of the next unreadable page, unless too many such questions are open."""
+        states = [each.state for each in self._all.values()]
+        if QUEUED not in states or states.count(ASKING) >= _ASKING_MAX:
+            return []
+        key, suspect = list(self._all.items())[states.index(QUEUED)]
+        self._step(key, suspect, "asked")
+        locate = Locate([key[0]], versions=[key[1]])
+        return [look_up(locate, OtherCopy(key), self._leader())]
+
+    def located(self, tag: OtherCopy, reply: Any) -> Effects:
+        """Ask one of the servers in the balancer's reply (None after a timeout) to verify its copy."""
+        with suppress(DwsError):
+            located = located_in(reply, 1)
+            holders = page[4] if (page := located.pages[0]) else []
+            own, suspect = self._store.identity.incarnation, self._all[tag.key]
+            if others := [
+                it for it in located.servers or () if it.number in holders and it.incarnation != own
+            ]:
+                other = others[suspect.unread % len(others)]
+                timeout_s = _VERIFY_S + suspect.size_bytes / _VERIFY_BYTES_S
+                return [AskPeer(other.endpoint, Verify(other.incarnation, [tag.key]), tag, timeout_s)]
+        return self.verified(tag, None)
+
+    def verified(self, tag: OtherCopy, reply: Any) -> Effects:
+        """Handle another server's check of its copy, or None if there was no such check."""
+        self._step(tag.key, self._all[tag.key], "answered")
+        # The write is needed in either case, because the store may have a second copy in its index.
+        is_intact = isinstance(reply, Verified) and bool(reply.good)
+        return [self._set_aside(tag.key, "is unreadable", is_intact_elsewhere=is_intact), *self._ask()]
 
     def _needs_recheck(self, suspect: _Suspect, verdict: int, now: float) -> bool:
         """Record a failed check. Return True if another check is needed to confirm the damage."""
         suspect.wrong = suspect.wrong + 1 if verdict == WRONG else 0
         suspect.unread = suspect.unread + 1 if verdict == UNREADABLE else 0
-        certain = suspect.wrong >= 2 or suspect.unread >= _UNREAD_MAX
-        suspect.state = TRANSITIONS[suspect.state, "certain" if certain else "in doubt"] or RESTING
-        # Cap the backoff, because checks continue for as long as a full disk prevents quarantining.
+        event = (
+            "certain" if suspect.wrong >= 2 else "unreadable" if suspect.unread >= _UNREAD_MAX else "in doubt"
+        )
+        suspect.state = TRANSITIONS[suspect.state, event] or RESTING
         doublings = min(max(0, suspect.unread - 1), _UNREAD_MAX)
-        suspect.again_at = now + AGAIN_S * 2.0**doublings
-        return not certain
+        suspect.again_at = now + (
+            _LASTING_AGAIN_S if suspect.unread > _UNREAD_LASTING else AGAIN_S * 2**doublings
+        )
+        return suspect.state == RESTING
 
     def written(self, page: PageSetAside, result: OpResult, now: float) -> Effects:
-        """Handle the result of a quarantine operation: done, page intact after all, or disk full."""
+        """Handle the result of a quarantine operation: done, page kept, or disk full."""
         key = page.key
         suspect = self._all[key]
         if result.code:
@@ -157,6 +230,10 @@ class SuspectPages:
             self._step(key, suspect, "refused")
             suspect.again_at = now + _FULL_S
             return [Log("error", f"{_title(key)} is damaged and cannot be quarantined: {result.text}")]
+        if result.change is None and suspect.unread:
+            self._step(key, suspect, "kept")
+            text = f"{_title(key)} cannot be read, and is kept because no other server has verified a copy"
+            return [Log("error", text)] if suspect.unread == _UNREAD_MAX else []
         self._step(key, suspect, "settled")
         if result.change is None:
             self._counters["doubts without reason"] += 1

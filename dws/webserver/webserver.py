@@ -87,7 +87,7 @@ from dws.webserver.registration import (
 )
 from dws.webserver.span_reading import SpanQuestion
 from dws.webserver.staging import BatchCommit, PartWrite, Uploads
-from dws.webserver.suspect_pages import PageSetAside
+from dws.webserver.suspect_pages import OtherCopy, PageSetAside
 from patterns.jobs import Gate
 
 
@@ -140,7 +140,7 @@ class WebServer:
         self._uploads = Uploads(name, store, config, lambda: self._registration.epoch)
         self._registration = Registration(name, store, endpoints, now, balancers)
         self._copies = CopyJobs(store, config, self._uploads.new_handle, lambda: self._registration.leader)
-        self._integrity = Integrity(store, config, self.counters, now)
+        self._integrity = Integrity(store, config, self.counters, now, lambda: self._registration.leader)
         self._assemblies = Assemblies(
             store, self._uploads, config, endpoints.place, lambda: self._registration.leader,
             self._copies.lines,
@@ -337,6 +337,8 @@ class WebServer:
             return [Answer(event.tag.token, Reached(is_meant))]
         if isinstance(event.tag, SpanQuestion):
             return self._assemblies.answered(event.tag, event.message, event.data, now)
+        if isinstance(event.tag, OtherCopy):
+            return self._integrity.suspects.verified(event.tag, event.message)
         return self._copies.answered(event.tag, event.message, event.data, now)
 
     def _peer_unanswered(self, event: PeerUnanswered, now: float) -> Effects:
@@ -346,6 +348,8 @@ class WebServer:
             return [Answer(event.tag.token, Reached(has_sent))]
         if isinstance(event.tag, SpanQuestion):
             return self._assemblies.unanswered(event.tag, now)
+        if isinstance(event.tag, OtherCopy):
+            return self._integrity.suspects.verified(event.tag, None)
         return self._copies.unanswered(event.tag, now)
 
     def hoped_until(self, request: Report | AskPeer) -> float:
@@ -415,6 +419,8 @@ class WebServer:
                 return self._registration.answered(event.tag, event.balancer, reply, now)
             case SourcesLookup():
                 return self._assemblies.located(event.tag, reply, now)
+            case OtherCopy():
+                return self._integrity.suspects.located(event.tag, reply)
             case FailureReport():
                 return []
         assert_never(event.tag)

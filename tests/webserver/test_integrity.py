@@ -18,11 +18,11 @@ from msgspec.structs import replace
 from dws.protocol.config import Config
 from dws.protocol.effects import Answer, Effects, Log
 from dws.protocol.limits import CHUNK_BYTES, MIB, VERIFY_MAX_BYTES
-from dws.protocol.messages import Dropped, Error, Record, Verified, Verify
+from dws.protocol.messages import Dropped, Error, Located, Record, ServerRef, Verified, Verify
 from dws.protocol.names import page_key
 from dws.sim.environment.disks import DiskPage, PageDisk
 from dws.stores.interface import GOOD, NOT_THERE, UNREADABLE, WRONG, KeepCursor, OpResult, Part, SetAside
-from dws.webserver.effects import Inspect, Write
+from dws.webserver.effects import AskPeer, Inspect, Report, Write
 from dws.webserver.integrity import Integrity, SmallRead, SmallWrite
 from dws.webserver.readback import GROUP_BYTES, RECORD_BYTES, Job, Pieces, Readback, Scrubber, parts_of
 from dws.webserver.suspect_pages import AGAIN_S, SUSPECTS_MAX, TRANSITIONS, PageSetAside
@@ -257,7 +257,8 @@ class Bench:
         self.now = 10.0
         self.counters: Counter[str] = Counter()
         config = Config(**{"scrub_bytes_s": 0, "disk_check_s": 1000.0} | settings)
-        self.integrity = Integrity(disk, config, self.counters, self.now)
+        self.integrity = Integrity(disk, config, self.counters, self.now, lambda: 0)
+        self.other_copy: Verified | None = None  # the reply of the only other server, if there is one
         self.verdicts: dict[str, int] = {}
         self.reads: list[Part] = []
         self.probe_reads = 0
@@ -282,6 +283,14 @@ class Bench:
                         self.do(self.integrity.suspects.written(tag, result, self.now))
                     else:
                         self.integrity.written(tag, result)
+                case Report(_, tag):
+                    servers = [ServerRef(1, "own", "own", self.disk.identity.incarnation)]
+                    servers += [ServerRef(2, "other", "other", 5)] if self.other_copy else []
+                    located = Located(1, 1, servers, [(VERSION, 1, bytes(32), b"", [1, 2])])
+                    self.do(self.integrity.suspects.located(tag, located))
+                case AskPeer(endpoint, message, tag):
+                    assert (endpoint, message) == ("other", Verify(5, [tag.key]))
+                    self.do(self.integrity.suspects.verified(tag, self.other_copy))
                 case Answer(token, message):
                     self.answers[token] = message
                 case Log(_, text):
@@ -365,14 +374,50 @@ def test_transient_read_error_does_not_trigger_quarantine(bench: Bench) -> None:
     assert len(bench.integrity.suspects) == 0
 
 
-def test_persistent_read_error_triggers_quarantine(bench: Bench) -> None:
-    bench.verdicts["/good"] = UNREADABLE
+def test_unreadable_page_is_quarantined_once_another_server_has_verified_its_copy(bench: Bench) -> None:
+    bench.disk.unreadable.add(("/good", VERSION))
+    bench.other_copy = Verified([0], [])
     bench.doubt("/good")
     bench.wait(7.0)
     assert not bench.writes
     bench.wait(30.0)
     assert [type(write.op) for write in bench.writes] == [SetAside]
-    assert len(bench.reads) == 5
+    assert (len(bench.reads), bench.set_aside) == (5, 1)
+
+
+@pytest.mark.parametrize("other_copy", [None, Verified([], []), Verified([], [0])])
+def test_unreadable_page_stays_while_no_other_copy_is_verified(bench: Bench, other_copy: Any) -> None:
+    bench.disk.unreadable.add(("/good", VERSION))
+    bench.other_copy = other_copy
+    bench.doubt("/good")
+    bench.wait(3600.0)
+    assert bench.integrity.suspects.unreadable() == [("/good", VERSION)]
+    assert len(bench.reads) < 30
+    assert sum("cannot be read" in line for line in bench.log) == 1
+    bench.disk.unreadable.clear()
+    bench.wait(601.0)
+    assert (bench.set_aside, len(bench.integrity.suspects)) == (0, 0)
+
+
+def test_server_does_not_vouch_for_a_page_that_it_may_give_up(bench: Bench) -> None:
+    bench.disk.unreadable.add(("/good", VERSION))
+    bench.doubt("/good")
+    bench.wait(8.0)
+    bench.disk.unreadable.clear()
+    bench.do(bench.integrity.verify(1, Verify(0, [("/good", VERSION)])))
+    bench.wait(0.2)
+    assert bench.answers[1] == Verified([], [])
+
+
+def test_pages_that_stay_unreadable_make_room_for_a_corrupt_one(bench: Bench, monkeypatch: Any) -> None:
+    monkeypatch.setattr("dws.webserver.suspect_pages.SUSPECTS_MAX", 1)
+    bench.disk.unreadable.add(("/good", VERSION))
+    bench.disk.rot("/bad", VERSION)
+    bench.doubt("/good")
+    bench.wait(300.0)
+    bench.doubt("/bad")
+    bench.wait(2.0)
+    assert list(bench.disk.aside) == [("/bad", VERSION)]
 
 
 def test_mismatches_separated_by_a_read_error_do_not_trigger_quarantine(bench: Bench) -> None:
@@ -514,7 +559,8 @@ def test_disk_health_check_writes_and_reads_at_the_configured_interval() -> None
 
 
 def test_disk_health_check_does_not_repeat_a_pending_operation() -> None:
-    integrity = Integrity(disk_with(a=10), Config(scrub_bytes_s=0, disk_check_s=2.0), Counter(), 0.0)
+    config = Config(scrub_bytes_s=0, disk_check_s=2.0)
+    integrity = Integrity(disk_with(a=10), config, Counter(), 0.0, lambda: 0)
     first = integrity.poll(0, 2.0)
     assert {type(effect) for effect in first} == {Write, Inspect}
     assert integrity.poll(0, 4.0) == []

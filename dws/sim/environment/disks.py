@@ -24,6 +24,7 @@ from dws.protocol.names import bucket_of, page_key, record_hash
 from dws.stores.interface import (
     GOOD,
     NOT_THERE,
+    UNREADABLE,
     WRONG,
     CatalogEntry,
     CatalogHead,
@@ -73,6 +74,8 @@ class PageDisk:
         """True if no content is in the page cache."""
         self.held: dict[tuple[str, int], DiskPage] = {}
         self.rotten: set[tuple[str, int]] = set()
+        self.unreadable: set[tuple[str, int]] = set()
+        """Pages whose reads fail at the moment."""
         self.aside: dict[tuple[str, int], DiskPage] = {}
         """Pages that were found corrupt and quarantined. They are no longer served."""
         self._cursor = b""
@@ -103,13 +106,14 @@ class PageDisk:
         pass
 
     def get(self, name: str, version: int) -> bytes | None:
-        return held.data if (held := self.held.get((name, version))) else None
+        held = self.held.get((name, version))
+        return held.data if held and (name, version) not in self.unreadable else None
 
     def get_each(self, pages: Iterable[tuple[str, int]]) -> Iterator[bytes | None]:
         return (self.get(name, version) for name, version in pages)
 
     def read(self, name: str, version: int, offset: int, length: int) -> bytes | None:
-        return held.data[offset : offset + length] if (held := self.held.get((name, version))) else None
+        return None if (data := self.get(name, version)) is None else data[offset : offset + length]
 
     def read_cached(self, name: str, version: int, offset: int, length: int) -> bytes | None:
         return None if self.is_cold else self.read(name, version, offset, length)
@@ -155,6 +159,8 @@ class PageDisk:
         held = self.held.get((part.name, part.version))
         if held is None:
             return NOT_THERE
+        if (part.name, part.version) in self.unreadable:
+            return UNREADABLE
         chunks = len(held.digests) // 32 or 1
         for chunk in range(part.chunk, min(chunks, part.chunk + part.chunks)):
             data = held.data[chunk * CHUNK_BYTES : (chunk + 1) * CHUNK_BYTES]
@@ -266,7 +272,8 @@ class PageDisk:
         gone = []
         for page in op.pages:
             key = (page.name, page.version)
-            if self._check(Part(page.name, page.version, page.chunk, 1)) == WRONG:
+            verdict = self._check(Part(page.name, page.version, page.chunk, 1))
+            if verdict == WRONG or (verdict == UNREADABLE and page.is_intact_elsewhere):
                 self.aside[key] = self.held[key]
                 gone.append(Dropped(page.name, page.version))
         return self._change([], gone)
@@ -296,6 +303,7 @@ class PageDisk:
     def _release(self, name: str, version: int) -> None:
         held = self.held.pop((name, version))
         self.rotten.discard((name, version))
+        self.unreadable.discard((name, version))
         self._bytes -= held.record.size
         key = page_key(name)
         bucket = bucket_of(version)

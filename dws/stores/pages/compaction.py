@@ -43,10 +43,11 @@ class Compactor:
         self._left: Iterator[bytes] | None = None
         self._is_scanning_index = False
         self._lost = 0  # the pages of the victim that cannot be moved
+        self._has_read_error = False  # some of those pages may be intact
         self._finished: list[tuple[int, int]] = []  # this transaction's victims, with their lost pages
         self.has_room = False
         """True if the disk has room for rewriting a segment without garbage."""
-        # Segments that cannot be emptied because part of them is unreadable.
+        # Segments whose remaining pages are damaged or unreadable. Any thread may clear this set.
         self.stuck: set[int] = set()
         self.required: set[int] = set()
         """Segments to empty next, however little garbage they have. They must not be the active one."""
@@ -100,7 +101,7 @@ class Compactor:
                 if victim is None:
                     break
                 self._victim, self._left = victim, self._keys_in(victim)
-                self._is_scanning_index, self._lost = False, 0
+                self._is_scanning_index, self._lost, self._has_read_error = False, 0, False
             is_needed = self._victim == NO_SEGMENT or edits.live_in(self._victim)
             if is_needed and (key := next(self._left, None)) is not None:
                 left_bytes -= _SCAN_COST_BYTES + self._move_page(edits, draft, entry, key)
@@ -111,7 +112,8 @@ class Compactor:
                 if edits.live_in(self._victim):
                     self.stuck.add(self._victim)
                 self.required.discard(self._victim)
-                self._finished.append((self._victim, self._lost))
+                if not (self._has_read_error and self._lost):
+                    self._finished.append((self._victim, self._lost))
                 self._left = None
 
     def _move_page(self, edits: Edits, draft: Draft, entry: FrameMetadata, key: bytes) -> int:
@@ -126,7 +128,7 @@ class Compactor:
         return draft.data_bytes + edits.copied_bytes - before_bytes + len(rows.digests)
 
     def rewrite(self, edits: Edits, draft: Draft, entry: FrameMetadata, key: bytes, rows: PageRows) -> bool:
-        """Write a page into the commit being built. Return False if its content is lost."""
+        """Write a page into the commit being built. Return False if it is damaged or unreadable."""
         record = rows.record
         copy = edits.second_copy(key, record) if rows.place else None
         if not 0 < record.size <= INLINE_MAX_BYTES:
@@ -175,10 +177,11 @@ class Compactor:
             _log.error("cannot read %s: %s", self._segments.path(segment), error)
 
     def _read(self, rows: PageRows) -> bytes | None:
-        """Return a small page's content, or None if it is damaged."""
+        """Return a small page's content, or None if it is damaged or unreadable."""
         try:
             data = self._segments.read_in_order(*unpack_extent(rows.place))
-        except OSError:
+        except OSError as error:
+            self._has_read_error |= not isinstance(error, FileNotFoundError)
             return None
         is_suspect = self._victim in self._segments.damaged or len(data) != rows.record.size
         return None if is_suspect and not has_digest(data, rows.record) else data

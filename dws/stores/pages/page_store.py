@@ -49,6 +49,7 @@ from dws.stores.interface import (
     LinkStaged,
     OpResult,
     PageStoreOp,
+    Part,
     Remember,
     SetAside,
     StoreBatch,
@@ -245,7 +246,7 @@ class LmdbPageStore(PageReader):
             undo.callback(segments.close)
             super().__init__(environment, open_tables(environment), PageFiles(path / "pages"), segments)
             self._segment_log = segments
-            self._frame_scrub = segments.scrub()
+            self._frame_scrub = segments.scrub(clock)
             self._staged = StagedFiles(path / "staging")
             self.quarantine = Quarantine(path / "quarantine", set_aside_bytes)
             reserve = ControlReserve(path / RESERVE_NAME, segments)
@@ -313,11 +314,20 @@ class LmdbPageStore(PageReader):
         """Return the saved position of the background corruption scan."""
         return self._scrubbed
 
+    def check(self, parts: Sequence[Part]) -> list[int]:
+        """Verify ranges of pages, and let compaction try again if a page that it could not move is intact."""
+        verdicts, stuck = super().check(parts), self._parts.compactor.stuck
+        for part, verdict in zip(parts, verdicts, strict=True) if stuck else ():
+            extent = self.extent(part.name, part.version)
+            if verdict == GOOD and extent and unpack_extent(extent)[0] in stuck:
+                stuck.clear()
+        return verdicts
+
     def scrub_frames(self, count: int) -> None:
         """Verify the metadata of the next `count` frames. Checker thread only."""
         try:
             if len(list(islice(self._frame_scrub, count))) < count:
-                self._frame_scrub = self._segment_log.scrub()
+                self._frame_scrub = self._segment_log.scrub(self._clock)
         except OSError as error:
             _log.warning("%s: cannot verify the segments now: %s", self.path, error)
 
@@ -653,7 +663,7 @@ class LmdbPageStore(PageReader):
         if segment not in self._segment_log.sizes:
             return ""
         if segment in compactor.stuck:
-            return "it has damaged pages; erase again after the scrubber has quarantined them"
+            return "it has damaged or unreadable pages; erase again once they are repaired or removed"
         return no_space
 
     # -- free space ----------------------------------------------------------------------

@@ -228,10 +228,10 @@ class PageTransaction:
                     self._parts.files.remove(key)
                     write_atomic(self._parts.files.path(key), copy)
                 self._restored[key] = record.name
-                continue
-            self._quarantine(key, record, page)
-            self._delete(key)
-            gone.append(Dropped(page.name, page.version))
+            elif found == WRONG or page.is_intact_elsewhere:
+                self._quarantine(key, record, page)
+                self._delete(key)
+                gone.append(Dropped(page.name, page.version))
         return OpResult(change=self._log([], gone)) if gone else OpResult()
 
     def _quarantine(self, key: bytes, record: Record, page: Damaged) -> None:

@@ -63,6 +63,8 @@ _LAST_RESORT_BYTES: Final = 128 * KIB
 _PIECES_MAX: Final = 1024
 #: A power loss may leave any sector of a write unwritten.
 _SECTOR_BYTES: Final = 512
+#: A segment whose frames stay unreadable for this long probably has a bad sector.
+_BAD_SECTOR_S: Final = 600.0
 
 _MAGIC: Final = b"dws5"
 _LEGACY_MAGIC: Final = b"dwsF"
@@ -324,6 +326,7 @@ class Segments(SegmentReader):
         """The segments that have lost frames. Compaction empties them, with the help of the index."""
         self.outdated: set[int] = set()
         """Segments to compact without a report: they have legacy frames, or damage that was reported."""
+        self._unreadable_since: dict[int, float] = {}  # by segment
         # The active segment, which is opened on the first append.
         self._path = directory
         self._descriptor = -1
@@ -354,7 +357,8 @@ class Segments(SegmentReader):
         if self._descriptor >= 0:
             # Avoid fstat: it makes Linux update the mtime on the next write, which slows the fsync.
             is_short = os.lseek(self._descriptor, 0, os.SEEK_END) < self.end.offset
-            if is_short or not os.access(self._path, os.F_OK):
+            # `access` also returns False after a read error, which `exists` raises.
+            if is_short or not (os.access(self._path, os.F_OK) or self._path.exists()):
                 self.damaged.add(self.end.segment)
                 self._close_segment()
                 rotate = True
@@ -422,6 +426,7 @@ class Segments(SegmentReader):
         self.damaged.discard(segment)
         self.outdated.discard(segment)
         self._open.pop(segment, None)
+        self._unreadable_since.pop(segment, None)
 
     def _extend(self, size_bytes: int) -> None:
         """Allocate a frame's space first, because undoing a failed write would release the reserve."""
@@ -486,12 +491,12 @@ class Segments(SegmentReader):
                 self.sizes[segment] = size
         self.bytes = sum(self.sizes.values())
 
-    def scrub(self) -> Iterator[None]:
-        """Verify the metadata of all frames, one in each step, and note the damaged segments."""
+    def scrub(self, clock: Callable[[], float]) -> Iterator[None]:
+        """Verify the metadata of all frames, one in each step, and note the segments that need a rewrite."""
         # In a fixed order, a server that restarts often would never reach the last segments.
         sizes = list(self.sizes.items())
         for segment, size in random.sample(sizes, len(sizes)):
-            offset = 0
+            offset, since = 0, self._unreadable_since.pop(segment, clock())
             try:
                 with self.path(segment).open("rb", buffering=0) as file:
                     os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_RANDOM)
@@ -502,6 +507,8 @@ class Segments(SegmentReader):
             except OSError as error:
                 if error.errno not in (errno.EIO, errno.ENOENT):
                     raise
+                if error.errno == errno.EIO and clock() - since < _BAD_SECTOR_S:
+                    self._unreadable_since[segment], offset = since, size
             if offset < size and segment in self.sizes and segment not in self.outdated:
                 self.damaged.add(segment)
             yield
