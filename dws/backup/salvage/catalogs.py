@@ -37,6 +37,7 @@ class Head:
     decision: int
     horizon: Horizon
     is_replica: bool
+    servers: frozenset[bytes]
 
 
 def read_catalog(file: Path, directory: Path, add: Callable[[Record], None]) -> Head:
@@ -99,4 +100,5 @@ def _items(file: Path, directory: Path) -> Iterator[Record | Head | None]:
         yield from (None for _ in source.verified())
     decision = max([fields.decision, *(it.number for it in journaled)])
     is_replica = bool(fields.horizon or fields.position)
-    yield Head(fields.cluster, decision, Horizon(newest, sorted(uncommitted)), is_replica)
+    servers = frozenset(it.server for it in header.head().servers)
+    yield Head(fields.cluster, decision, Horizon(newest, sorted(uncommitted)), is_replica, servers)

@@ -1,9 +1,12 @@
 """Decides which files a salvage writes, and under which names."""
 
+import os
 import sqlite3
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from itertools import starmap
 from pathlib import Path
+from typing import Final
 
 from dws.access.basic_auth import states_above
 from dws.backup.base.reporter import Reporter
@@ -24,18 +27,21 @@ from dws.protocol.releases import (
     state_name,
 )
 
+_WRITTEN: Final = """CREATE TABLE IF NOT EXISTS saved.written (
+    digest, name, size, modified, PRIMARY KEY (digest, name)) WITHOUT ROWID"""
+_OUTDATED: Final = f"""SELECT name, x'', size, digest, modified FROM written AS it
+    WHERE name NOT GLOB '/{OWN}/*'
+    AND NOT EXISTS (SELECT 1 FROM plan WHERE name = it.name AND digest = it.digest)"""
+
 
 def salvage_files(data: Path, disks: Sequence[Path], target: Path, reporter: Reporter) -> Folder:
     """Write the files of a data directory into `target`, and return the closed folder with its counts."""
     sources = Sources(data, disks, reporter.warn)
     sources.refuse_overlap(target)
     with sources.locked(), opened_folder(target, reporter) as folder, scratch_database() as database:
+        database.execute("ATTACH ? AS saved", (os.fsencode(folder.path / OWN / "salvaged.sqlite"),))
         _Export(Inventory(sources, folder, database), folder, database).write()
     return folder
-
-
-def _unnamed(site: str, file: File) -> str:
-    return f"/{OWN}/unnamed{site}/{file.digest.hex()}"
 
 
 class _Export:
@@ -44,9 +50,20 @@ class _Export:
         self._deployed: set[str] = set()
         self._unreadable: set[str] = set()
         folder.reporter.begin("choose the files", unit="file")
+        self._execute(_WRITTEN)
         self._execute("CREATE TABLE plan (name, key, size, digest, modified)")
         database.executemany("INSERT INTO plan VALUES (?, ?, ?, ?, ?)", self._wanted())
         self._execute("CREATE INDEX planned_names ON plan (name)")
+        self._move_outdated()
+        # Even if this run is killed, the next one must know which files it may have written.
+        self._execute("INSERT OR IGNORE INTO written SELECT digest, name, size, modified FROM plan")
+        database.commit()
+
+    def _move_outdated(self) -> None:
+        """Move the files of earlier runs out of the way, if a newer catalog has replaced or removed them."""
+        for file in starmap(File, self._execute(_OUTDATED)):
+            if name := self._folder.move_outdated(file):
+                self._execute("REPLACE INTO written VALUES (?, ?, 0, 0)", (file.digest, name))
 
     def write(self) -> None:
         folder = self._folder
@@ -67,9 +84,10 @@ class _Export:
 
     def _copies(self, file: File) -> Iterator[Iterator[bytes]]:
         yield from self._inventory.copies(file)
-        # The salvage of another host may have found a site's content, but not its names.
-        for state in self._deployed:
-            yield from self._folder.saved_copies(_unnamed(site_of(state), file))
+        # The salvage of another host may have found the content without its name, or under another one.
+        query = f"SELECT name FROM written WHERE digest = ? AND name GLOB '/{OWN}/*'"
+        for (name,) in self._execute(query, (file.digest,)):
+            yield from self._folder.saved_copies(name)
 
     def _wanted(self) -> Iterator[File]:
         states = [it for it in self._inventory.files() if is_state(it.name)]
@@ -81,7 +99,7 @@ class _Export:
             if (kind := kind_of(file.name, file.size)) in OBJECTS:
                 yield self._placed(file) if kind is Kind.FILE else file
             elif is_blob(file.name) and self._lacks_names(site_of(file.name)):
-                yield file._replace(name=_unnamed(site_of(file.name), file))
+                yield file._replace(name=f"/{OWN}/unnamed{site_of(file.name)}/{file.digest.hex()}")
         yield from self._inventory.unlisted()
 
     def _lacks_names(self, site: str) -> bool:

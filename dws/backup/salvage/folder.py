@@ -7,7 +7,7 @@ import shutil
 import stat
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -66,6 +66,8 @@ class Folder:
                     os.rename(self._part, self._path_of(name, makes_parents=True))
                 elif not _holds(path, file):
                     reason = "another file has that name"
+                    if not name.startswith(f"/{OWN}/"):
+                        self.note("uncertain", f"{name} has other content than the catalog says")
                     continue
             except (OSError, ValueError) as error:
                 if name != file.name or (isinstance(error, OSError) and error.errno not in _UNFIT_NAME):
@@ -76,6 +78,22 @@ class Folder:
                 self.note("renamed", f"{file.name} is saved as {name[1:]} ({reason})")
             break
         return path
+
+    def move_outdated(self, file: File) -> str:
+        """Move a file that an earlier run has saved, unless it was edited. Return its new name, or ""."""
+        try:
+            path = self._path_of(file.name)
+        except ValueError:
+            return ""  # It was saved under a substitute.
+        outdated = file._replace(name=f"/{OWN}/outdated{file.name}")
+        is_unedited = os.path.isfile(path) and _holds(path, file)
+        if not (is_unedited and self.save(outdated, self.saved_copies(file.name))):
+            return ""
+        path.unlink()
+        with suppress(OSError):  # The folder has other files.
+            os.removedirs(path.parent)
+        self.note("outdated", f"{file.name} was replaced or removed, so it goes to {OWN}/outdated")
+        return outdated.name
 
     def saved_copies(self, name: str) -> Iterator[Iterator[bytes]]:
         """Yield the unverified content that an earlier run has saved under a name, if there is any."""

@@ -1,4 +1,7 @@
-"""The current pages of a data directory and the locations of their content, in a temporary database."""
+"""The current pages of a data directory and the locations of their content, in a database.
+
+The tables in `saved` stay in the output folder, so that the newest catalog of all salvaged hosts decides.
+"""
 
 import os
 import sqlite3
@@ -10,6 +13,7 @@ from pathlib import Path
 from typing import Final
 
 import lmdb
+import msgspec
 from blake3 import blake3
 
 from dws.backup.salvage.catalogs import Head, read_catalog
@@ -17,11 +21,12 @@ from dws.backup.salvage.folder import OWN, File, Folder
 from dws.backup.salvage.sources import Sources
 from dws.catalog.disk.archive import Archive
 from dws.catalog.disk.repair import restore_archive
-from dws.errors import DwsError, IntegrityError
+from dws.errors import ConfigError, DwsError, IntegrityError
 from dws.protocol.limits import INLINE_MAX_BYTES, MIB
-from dws.protocol.messages import Record
+from dws.protocol.messages import Record, encode
 from dws.protocol.namespace import Kind, kind_of
 from dws.runtime.files.store_directory import ASIDE_NAME, CATALOG_NAME, STORE_NAME
+from dws.stores.interface import Identity
 from dws.stores.pages.page_files import FILE_NAME, page_path
 from dws.stores.pages.page_layout import read_range
 from dws.stores.pages.page_reader import RESOURCE_ERRORS
@@ -31,14 +36,20 @@ from dws.stores.pages.segments import EXTENT_BYTES, unpack_extent
 
 #: The origin of the highest versions in the page stores. Each catalog has a higher number.
 _STORES: Final = 0
+#: The origin of the newest catalog that any run has read.
+_NEWEST: Final = -1
 _SCHEMA: Final = """
-    CREATE TABLE pages (origin, name, key, size, digest, modified, PRIMARY KEY (origin, name)) WITHOUT ROWID;
+    CREATE TABLE IF NOT EXISTS saved.pages (
+        origin, name, key, size, digest, modified, PRIMARY KEY (origin, name)) WITHOUT ROWID;
+    CREATE TABLE IF NOT EXISTS saved.sources (value);
     CREATE TABLE places (key, store, extent, PRIMARY KEY (key, store, extent)) WITHOUT ROWID;
     CREATE TABLE unnamed (key PRIMARY KEY, size)"""
 _ADD: Final = """INSERT INTO pages VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT (origin, name) DO UPDATE
     SET (key, size, digest, modified) = (excluded.key, excluded.size, excluded.digest, excluded.modified)
     WHERE excluded.key > key"""
 _FILES: Final = "SELECT name, key, size, digest, modified FROM pages WHERE origin = ?"
+
+_Sources = tuple[Head | None, set[Identity], set[bytes]]
 
 
 class Inventory:
@@ -49,15 +60,17 @@ class Inventory:
         database.executescript(_SCHEMA)
         for number, store in enumerate(self._stores):
             self._read_store(number, store)
-        self._identities = [it for store in self._stores if (it := identity_in(store / STORE_NAME))]
-        heads = {}
+        self._identities = {it for store in self._stores if (it := identity_in(store / STORE_NAME))}
+        heads: dict[int, Head] = {}
         for origin, directory in enumerate(sources.catalogs, _STORES + 1):
             try:
                 heads[origin] = self._read_catalog(origin, directory)
             except IntegrityError as error:
                 folder.note("uncertain", f"the catalog in {directory} is unusable: {error}")
-        self._origin = max(heads, key=lambda it: heads[it].decision, default=_STORES)
-        self._head = head = heads.get(self._origin)
+        self._servers = {it.server for it in self._identities if heads}
+        """The web servers on the hosts whose catalogs have been read."""
+        self._head = head = self._keep_newest(heads)
+        self._origin = _NEWEST if head else _STORES
         if head is None:
             folder.note(
                 "uncertain", "there is no usable catalog, so each file has the highest version found."
@@ -65,11 +78,29 @@ class Inventory:
             )  # fmt: skip
         elif any(it.cluster == head.cluster and it.decision > head.decision for it in self._identities):
             folder.note("uncertain", "the catalog lacks the latest changes, so removed files may appear")
+        elif head.is_replica and not head.servers <= self._servers:
+            folder.note("uncertain", "the catalog is only a copy, and another host may have a newer one")
         for store in self._stores:
             if head and store.parent.name == ASIDE_NAME:
                 folder.note(
                     "note", f"to also get files that the catalog no longer lists, salvage {store} itself"
                 )
+
+    def _keep_newest(self, heads: dict[int, Head]) -> Head | None:
+        """Save the newest catalog of this run and the earlier ones, and return its head."""
+        for (raw,) in self._execute("SELECT * FROM sources"):
+            head, identities, servers = msgspec.msgpack.decode(raw, type=_Sources)
+            if head and heads and all(it.cluster != head.cluster for it in heads.values()):
+                raise ConfigError(f"{self._folder.path} has files of another cluster; choose a new folder")
+            self._identities |= identities
+            self._servers |= servers
+            heads = heads | {_NEWEST: head} if head else heads
+        origin = max(heads, key=lambda it: (heads[it].decision, not heads[it].is_replica), default=_NEWEST)
+        self._execute("DELETE FROM pages WHERE origin NOT IN (?, ?)", (_STORES, origin))
+        self._execute("UPDATE pages SET origin = ? WHERE origin = ?", (_NEWEST, origin))
+        sources = encode((heads.get(origin), self._identities, self._servers))
+        self._execute("REPLACE INTO sources (rowid, value) VALUES (1, ?)", (sources,))
+        return heads.get(origin)
 
     def _read_store(self, number: int, store: Path) -> None:
         self._folder.reporter.begin(f"read {store.name}")
@@ -144,7 +175,7 @@ class Inventory:
             if content := b"".join(next(self.copies(file))):
                 self._folder.note("unnamed", f"{file.name[1:]} has lost its name, and cannot be verified")
                 yield file._replace(digest=blake3(content).digest())
-        self._execute("CREATE INDEX named_keys ON pages (key)")
+        self._execute("CREATE INDEX IF NOT EXISTS saved.named_keys ON pages (key)")
         for path in (it for store in self._stores for part in store.glob("pages/*") for it in part.glob("*")):
             if parts := FILE_NAME.fullmatch(path.name):
                 query = "SELECT 1 FROM pages WHERE key = :key UNION SELECT 1 FROM places WHERE key = :key"

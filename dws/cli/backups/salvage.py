@@ -11,7 +11,7 @@ from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, json_option, pass_session
 
 _DIRECTORY: Final = LocalPath(path_type=Path, file_okay=False)
-_FINDINGS: Final = ("missing", "renamed", "hidden", "unconfirmed", "unnamed")
+_FINDINGS: Final = ("missing", "outdated", "renamed", "hidden", "unconfirmed", "unnamed")
 
 
 @click.command(
@@ -36,10 +36,10 @@ def salvage(session: Session, /, source: Path, to: Path, disks: tuple[Path, ...]
     """Copy the files out of a stopped host's data directory.
 
     Each file is verified and written under its name, and each site is written as its active release. This
-    needs no cluster and no keys, changes nothing in DATA_DIRECTORY, and replaces no file in FOLDER.
+    needs no cluster and no keys, changes nothing in DATA_DIRECTORY, and destroys no file in FOLDER.
 
     The exit code is 1 if files are missing or the result is uncertain. A report in FOLDER/_dws has the
-    details. To add missing files, salvage another host into the same folder.
+    details. Salvage all hosts into the same folder, in any order: the newest catalog decides.
     """
     from dws.backup.salvage.export import salvage_files  # imported late, to keep msgspec out of `--help`
 
@@ -54,7 +54,7 @@ def salvage(session: Session, /, source: Path, to: Path, disks: tuple[Path, ...]
     if counts["missing"]:
         lines.append("The result is incomplete. If there are other hosts, salvage them into the same folder.")
     if counts["uncertain"]:
-        lines.append(f"The result is uncertain, and {report} says why.")
+        lines.append(f"The result is uncertain, and {report} says why. Salvage any other hosts too.")
     is_complete = not (counts["missing"] or counts["uncertain"])
     document = {kind: counts[kind] for kind in ("files", "bytes", *_FINDINGS, "uncertain")}
     session.print_result({**document, "complete": is_complete, "report": report}, "\n".join(lines))

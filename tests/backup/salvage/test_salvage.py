@@ -51,7 +51,7 @@ def salvage(data: Path, out: Path, *flags: object) -> dict:
 def write(data: Path, files: dict[str, bytes], removes=(), elsewhere=()) -> None:
     """Commit one decision on a stopped host. The files in `elsewhere` are only in its catalog."""
     with (
-        closing(LmdbCatalogStore(data / "balancer")) as catalog,
+        closing(LmdbCatalogStore(data / "balancer", random_bytes=Random(1).randbytes)) as catalog,
         closing(LmdbPageStore(data / "webserver", quota_bytes=QUOTA)) as store,
     ):
         head, number = catalog.head, catalog.decision + 1
@@ -160,7 +160,7 @@ def test_outdated_or_new_catalog_hides_no_file(data, out, tmp_path):
     assert files_in(out / "_dws/unconfirmed") == {"/new": b"new"}
     shutil.rmtree(data / "balancer")
     LmdbCatalogStore(data / "balancer").close()
-    assert "another cluster" in salvage(data, out)["report"]
+    assert "another cluster" in salvage(data, out := tmp_path / "again")["report"]
     assert files_in(out) == {"/old": b"old", "/new": b"new"}
 
 
@@ -175,6 +175,41 @@ def test_second_host_adds_the_missing_and_damaged_files(data, out, tmp_path):
     assert files_in(out).keys() == {"/first", "/www/index.html"}
     assert salvage(tmp_path / "other", out)["complete"]
     assert files_in(out) == files | {"/www/index.html": b"front"}
+
+
+@pytest.mark.parametrize("order", [("behind", "current"), ("current", "behind")])
+def test_two_hosts_yield_the_files_of_the_newer_catalog_in_either_order(order, tmp_path, out):
+    old = {"/ledger": b"old", "/gone/removed": b"removed", "/moved": b"moved", "/kept": b"kept"}
+    write(tmp_path / "behind", old | deployed("/www", {"/a": b"a1", "/secret": b"s"}))
+    write(tmp_path / "current", old, elsewhere=["/kept", "/moved"])
+    new = {"/ledger": b"new", "/gone": b"now a file"}
+    write(tmp_path / "current", new | deployed("/www", {"/a": b"a2"}), ["/gone/removed", "/moved"])
+    salvage(tmp_path / order[0], out)
+    assert salvage(tmp_path / order[1], out)["complete"]
+    assert files_in(out) == new | {"/kept": b"kept", "/www/a": b"a2"}
+    if order[0] == "behind":
+        outdated = files_in(out / "_dws/outdated")
+        assert outdated.keys() == {"/ledger", "/gone/removed", "/moved", "/www/a", "/www/secret"}
+
+
+def test_newer_catalog_confirms_an_upload_that_only_the_first_host_has(data, out, tmp_path):
+    write(data, {"/old": b"old"})
+    shutil.copytree(data, current := tmp_path / "current")
+    write(current, {"/new": b"new"}, elsewhere=["/new"])
+    shutil.copytree(data / "balancer", tmp_path / "saved")
+    write(data, {"/new": b"new"})
+    shutil.rmtree(data / "balancer")
+    (tmp_path / "saved").rename(data / "balancer")
+    assert salvage(data, out)["unconfirmed"]
+    assert salvage(current, out)["complete"] and files_in(out) == {"/old": b"old", "/new": b"new"}
+
+
+def test_folder_of_another_cluster_is_refused(data, out, tmp_path):
+    write(data, {"/a": b"a"})
+    salvage(data, out)
+    earlier.unpack(earlier.WITH_HISTORY, other := tmp_path / "other")
+    assert "another cluster" in run_dws("salvage", other, "-o", out, check=False).stderr
+    assert files_in(out) == {"/a": b"a"}
 
 
 def test_sites_appear_as_visitors_see_them_and_other_content_is_kept(data, out):
@@ -195,7 +230,7 @@ def test_unfit_names_are_saved_inside_the_folder_and_replace_nothing(data, out, 
     (out / "link").symlink_to(tmp_path / "outside")
     site = deployed("/www", {"/../../outside/x": b"2", "/nul\0": b"3"})
     write(data, site | {"/link/x": b"4", "/../outside/x": b"5", f"/{'é' * 200}/x": b"6", "/a/b/c": b"7"})
-    assert salvage(data, out)["complete"]
+    assert "uncertain: /edited has other content" in salvage(data, out)["report"]
     assert files_in(out) == {"/edited": b"mine", "/a/b": b"fits"} and not files_in(tmp_path / "outside")
     assert b"".join(sorted(files_in(out / "_dws/renamed").values())) == b"01234567fits"
 
@@ -246,7 +281,7 @@ def test_two_killed_hosts_yield_all_files(tmp_path, out):
         until(lambda: freshness.confirmed_at(two.catalog_copy), "a copy of the catalog")
         until(lambda: CatalogReader(two.catalog_copy).decision >= last, "the copy to be current")
         assert "dws is running" in run_dws("salvage", one.path, "-o", out, check=False).stderr
-    assert not salvage(two.path, out)["uncertain"]
+    assert "only a copy" in salvage(two.path, out)["report"]
     assert salvage(one.path, out)["complete"]
     assert files_in(out) == files | {"/www/index.html": b"live"}
 
