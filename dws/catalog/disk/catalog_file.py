@@ -17,9 +17,19 @@ from msgspec import Struct
 
 from dws.catalog.disk.lmdb_rows import LmdbRows
 from dws.catalog.tables import Changes, DamagedCatalog
+from dws.errors import Unavailable
 from dws.protocol.limits import GIB, MIB
 from dws.protocol.messages import encode
-from dws.runtime.files.store_directory import READ_SINCE, open_environment, wrong_format
+from dws.runtime.files.store_directory import (
+    CATALOG_NAME,
+    READ_SINCE,
+    free_dead_readers,
+    lock_file_of,
+    move_lock_to_disk,
+    open_environment,
+    open_read_only,
+    wrong_format,
+)
 from dws.stores.preallocation import used_bytes
 
 FORMAT: Final = 5
@@ -60,17 +70,25 @@ def open_file(file: Path, map_bytes: int) -> lmdb.Environment:
     return open_environment(file, map_bytes=map_bytes, databases=DATABASES, readahead=False)
 
 
-def open_for_reading(file: Path) -> lmdb.Environment:
-    """Open a file that another process may be writing."""
+@contextmanager
+def open_for_reading(file: Path, *, is_in_use: bool = False) -> Iterator[lmdb.Environment]:
+    """Open a file that another process may be writing.
+
+    Without `is_in_use`, the reader writes nothing and never waits, but the writer does not know of it. The
+    block then raises Unavailable at its end, if the writer may have reused the blocks that were read.
+    """
     try:
-        return lmdb.open(
-            str(file), map_size=0, subdir=False, readonly=True, create=False, readahead=False, mode=0o644,
-            max_dbs=DATABASES,
-        )  # fmt: skip
+        environment = open_read_only(file, is_in_use=is_in_use)
     except lmdb.MemoryError as error:
         if resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY:
             raise
         raise DamagedCatalog(f"the header of {file.name} has an impossible size") from error
+    with environment:
+        began_id = environment.info()["last_txnid"]
+        yield environment
+        # LMDB keeps the blocks of the last two commits, also while it writes the next one.
+        if not is_in_use and environment.info()["last_txnid"] > began_id + 1:
+            raise Unavailable(f"{file} changes too quickly to be read")
 
 
 def preload(environment: lmdb.Environment) -> None:
@@ -86,14 +104,15 @@ def preload(environment: lmdb.Environment) -> None:
 
 
 def remove_file(file: Path) -> None:
-    for suffix in ("", "-lock"):
-        file.with_name(file.name + suffix).unlink(missing_ok=True)
+    file.unlink(missing_ok=True)
+    lock_file_of(file).unlink(missing_ok=True)
 
 
 class CatalogFile:
     """Opens or creates a file of the current format. Any thread may read, and one at a time may write."""
 
     def __init__(self, file: Path, map_bytes: int = MAP_BYTES) -> None:
+        self._path = file
         self.environment = open_file(file, map_bytes)
         self._last_sums: dict[int, int] | None = None
         try:
@@ -119,6 +138,8 @@ class CatalogFile:
 
     @contextmanager
     def rows(self, *, write: bool = False) -> Iterator[LmdbRows]:
+        if write:
+            free_dead_readers(self.environment)
         with self.begin(write=write) as txn:
             rows = LmdbRows(txn)
             # An outdated root block leads to an earlier state, whose rows match its own sums.
@@ -132,6 +153,8 @@ class CatalogFile:
 
     def close(self) -> None:
         self.environment.close()
+        if self._path.name == CATALOG_NAME:
+            move_lock_to_disk(self._path)
 
 
 class FileView(LmdbRows):

@@ -173,7 +173,7 @@ class LmdbCatalogStore:
         map_bytes: int = MAP_BYTES,
         leaves_peers: bool = False,
     ) -> None:
-        """Open or create the catalog. Raises OSError, lmdb.Error, ConfigError if `map_bytes` is too large, or
+        """Open or create the catalog. Raises OSError, lmdb.Error, ConfigError without address space, or
         Refused if the directory is in use, is not a catalog, or its count of balancer starts would overflow.
         """
         # True lets a single balancer open a catalog that was used in HA mode.

@@ -50,11 +50,11 @@ def check_at_start(directory: Path) -> None:
 
 
 @contextmanager
-def all_rows(directory: Path) -> Iterator[tuple[lmdb.Environment, LmdbRows]]:
+def all_rows(directory: Path, *, is_in_use: bool = False) -> Iterator[tuple[lmdb.Environment, LmdbRows]]:
     """Open a catalog for a full scan. This process must not have it open already."""
     if not (file := directory / CATALOG_NAME).exists() or not file.stat().st_size:
         raise DamagedCatalog(f"{CATALOG_NAME} is missing or empty")
-    with open_for_reading(file) as environment:
+    with open_for_reading(file, is_in_use=is_in_use) as environment:
         if stored_format(environment) != FORMAT:
             raise DamagedCatalog(f"{CATALOG_NAME} does not have format {FORMAT}")
         preload(environment)
@@ -64,7 +64,7 @@ def all_rows(directory: Path) -> Iterator[tuple[lmdb.Environment, LmdbRows]]:
 
 def check_catalog(directory: Path, *, renews_archive: bool = False) -> None:
     """Verify every row and sum, or raise an error that `damage_in` recognizes."""
-    with all_rows(directory) as (environment, rows):
+    with all_rows(directory, is_in_use=True) as (environment, rows):
         has_space = partial(_has_space, environment, used_bytes(environment))
         if renews_archive:
             renew_snapshot(directory, rows, has_space)

@@ -6,7 +6,7 @@ import os
 import stat
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -26,6 +26,9 @@ RESERVE_NAME: Final = "reserve"
 OUT_OF_SPACE: Final = (errno.ENOSPC, errno.EDQUOT)
 #: The size of LMDB's lock file for 126 readers.
 _LMDB_LOCK_BYTES: Final = 8192
+_SHARED_MEMORY: Final = Path("/dev/shm")
+#: A map leaves a file this much room to grow. Several such maps fit into an address space of 39 bits.
+_MAP_ROOM_BYTES: Final = 64 << 30
 
 #: The key in a store's `meta` table that names the first release able to read its format, such as `0.7.0`. A
 #: new format must update this value, and must keep `meta` and the format key in place, so that older releases
@@ -177,26 +180,112 @@ def wrong_format(path: Path | str, kind: str, found: str, ours: str, since: byte
     return Refused(f"{text}: start dws {since.decode('ascii', 'replace')} or later, which reads it")
 
 
+def lock_file_of(path: Path) -> Path:
+    return path.with_name(f"{path.name}-lock")
+
+
+def _move_lock_to_memory(path: Path) -> None:
+    """Replace the lock file of an LMDB file by a link to a new file in shared memory.
+
+    Each read transaction writes to the lock file, and holds the GIL meanwhile. On the store's own volume,
+    that would stop the whole process for as long as writes to the volume hang.
+    """
+    lock, link = lock_file_of(path), lock_file_of(path.with_suffix(".new"))
+    target = _SHARED_MEMORY / f"{_lock_prefix(path)}{os.urandom(8).hex()}"
+    try:
+        target.touch(0o600, exist_ok=False)
+        allocate(target, _LMDB_LOCK_BYTES)
+        link.unlink(missing_ok=True)
+        link.symlink_to(target)
+        if lock.exists() and not lock.is_symlink():
+            lock.replace(_spare_lock_of(path))  # a full disk would not give its blocks back
+        link.replace(lock)
+        _delete_unused_locks(path)
+    except OSError as error:
+        logging.getLogger("dws.stores").warning("reads of %s will wait if its disk hangs: %s", path, error)
+        move_lock_to_disk(path)
+
+
+def move_lock_to_disk(path: Path) -> None:
+    """Give a closed LMDB file an ordinary lock file again, so that its directory is complete by itself."""
+    # If this fails, the link stays. That is the state after a crash, which the next start handles.
+    with suppress(OSError):
+        if (lock := lock_file_of(path)).is_symlink():
+            allocate(spare := _spare_lock_of(path), _LMDB_LOCK_BYTES)
+            spare.replace(lock)
+        _delete_unused_locks(path)
+
+
+def _spare_lock_of(path: Path) -> Path:
+    return lock_file_of(path.with_suffix(".spare"))
+
+
+def _delete_unused_locks(path: Path) -> None:
+    for file in _SHARED_MEMORY.glob(f"{_lock_prefix(path)}*"):
+        if file.name != lock_file_of(path).resolve().name:
+            with suppress(PermissionError):  # any local user can create files there
+                file.unlink()
+
+
+def _lock_prefix(path: Path) -> str:
+    """Identify a store by its directory's inode, so that a copy never deletes the original's lock file."""
+    status = path.parent.stat()
+    return f"dws-{status.st_dev:x}-{status.st_ino:x}-"
+
+
+def _require_lock_file(path: Path) -> None:
+    """Raise OSError if the lock file was deleted. With another one, a reader and the writer would clash."""
+    if (lock := lock_file_of(path)).is_symlink() and not lock.exists():
+        raise OSError(errno.ENOLCK, f"the lock file {lock.readlink()} was deleted", str(path))
+
+
+def free_dead_readers(environment: "lmdb.Environment") -> int:
+    """Free the reader slots of killed processes, which keep freed space from being reused, and count them.
+
+    Only the writing process calls this. After an OSError, it must open the file again.
+    """
+    _require_lock_file(Path(environment.path()))
+    return environment.reader_check()
+
+
+def map_bytes_for(path: Path) -> int:
+    """Return the size of a map for an LMDB file. It is never less than that of an earlier call."""
+    return _MAP_ROOM_BYTES + (path.stat().st_size if path.exists() else 0)
+
+
+def open_read_only(path: Path, *, is_in_use: bool, readahead: bool = False) -> "lmdb.Environment":
+    """Open an LMDB file for reading. With `is_in_use`, its writer keeps the blocks that this reader needs."""
+    import lmdb
+
+    if is_in_use:
+        _require_lock_file(path)
+    return lmdb.open(
+        str(path), map_size=map_bytes_for(path), subdir=False, readonly=True, create=False,
+        readahead=readahead, lock=is_in_use, mode=0o644, max_dbs=8,
+    )  # fmt: skip
+
+
 def open_environment(path: Path, *, map_bytes: int, databases: int, readahead: bool) -> "lmdb.Environment":
     """Open or create the LMDB file at `path`. The caller must hold the directory's lock.
 
-    `map_bytes` is the address space to reserve, and the maximum file size. The file grows only as needed.
+    `map_bytes` is the maximum file size. Call `move_lock_to_disk` after closing a catalog or an index.
     Raises ConfigError if the mapping fails, Refused if the file is not an LMDB store, or PermissionError.
     """
     # Imported lazily, because clients and the supervisor use this module without opening a store.
     import lmdb
 
+    map_bytes = min(map_bytes, map_bytes_for(path))
+    if path.name in (CATALOG_NAME, STORE_NAME):
+        _move_lock_to_memory(path)
     # LMDB would map a sparse lock file, and a write to that kills the process if the disk is full.
-    lock = path.with_name(f"{path.name}-lock")
-    if not lock.exists() or not lock.stat().st_size:
-        allocate(lock, _LMDB_LOCK_BYTES)
+    allocate(lock_file_of(path), _LMDB_LOCK_BYTES)
     try:
         # Threads: py-lmdb always sets MDB_NOTLS, which ties a reader slot to its transaction rather than to
         # a thread. So any thread may read while one writes, and a finished read transaction, kept as a spare,
         # is renewed by whichever thread reads next: that saves an allocation and the reader table's lock.
         # A write transaction must end in the thread that began it; only the writer thread begins them.
         # The map is only ever read (writemap=False): a stray write cannot reach the file.
-        environment = lmdb.open(
+        return lmdb.open(
             str(path),
             map_size=map_bytes,
             subdir=False,
@@ -210,15 +299,12 @@ def open_environment(path: Path, *, map_bytes: int, databases: int, readahead: b
             max_readers=126,
             max_spare_txns=8,
         )
-    except (lmdb.MemoryError, OverflowError) as error:
+    except lmdb.MemoryError as error:
         raise ConfigError(
             f"cannot map {map_bytes:,} bytes of address space for {path} ({error}): "
-            "use a smaller map size, or raise the limit (ulimit -v)"
+            "raise the limit on virtual memory (`ulimit -v`, or LimitAS in a systemd unit)"
         ) from error
     except lmdb.ReadonlyError as error:
         raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), str(path)) from error
     except (lmdb.InvalidError, lmdb.CorruptedError, lmdb.VersionMismatchError) as error:
         raise Refused(f"{path} is not a valid dws store: {error}") from error
-    # Free the reader slots of killed processes, which would keep freed space from being reused.
-    environment.reader_check()
-    return environment

@@ -34,7 +34,13 @@ from dws.errors import DwsError, Refused
 from dws.protocol.limits import CHUNK_BYTES, INLINE_MAX_BYTES, MANIFEST_BUCKETS, MIB
 from dws.protocol.messages import Record, decode_change
 from dws.protocol.names import MASK_64, record_hash
-from dws.runtime.files.store_directory import RESERVE_NAME, SEGMENTS_NAME, STORE_NAME
+from dws.runtime.files.store_directory import (
+    RESERVE_NAME,
+    SEGMENTS_NAME,
+    STORE_NAME,
+    map_bytes_for,
+    open_read_only,
+)
 from dws.runtime.isolation import ChildCrashed, IsolatedProcess, report_progress
 from dws.runtime.scheduling import give_way
 from dws.stores.interface import GOOD, UNREADABLE, WRONG, Part
@@ -164,10 +170,12 @@ def _check_headers(index: Path) -> None:
 
 def _open(path: Path, *, readonly: bool, is_in_use: bool = False) -> lmdb.Environment:
     _check_headers(path / STORE_NAME)
-    # The caller's directory lock excludes other writers, so LMDB's lock is needed only if the caller writes.
+    if readonly:
+        return open_read_only(path / STORE_NAME, is_in_use=is_in_use, readahead=True)
+    # The caller's directory lock excludes other writers, so LMDB's lock is not needed.
     return lmdb.open(
-        str(path / STORE_NAME), map_size=1 << 40, subdir=False, readonly=readonly, create=False,
-        lock=is_in_use, readahead=readonly, max_dbs=8,
+        str(path / STORE_NAME), map_size=map_bytes_for(path / STORE_NAME), subdir=False, create=False,
+        lock=False, readahead=False, max_dbs=8,
     )  # fmt: skip
 
 

@@ -21,7 +21,7 @@ from dws.errors import OverBound, Refused
 from dws.protocol.limits import CHUNK_BYTES, GET_MAX_BYTES, INLINE_MAX_BYTES, KIB
 from dws.protocol.messages import Change, Dropped, Record, decode_change, decode_record
 from dws.runtime.files.checked_files import evict_from_cache
-from dws.runtime.files.store_directory import SEGMENTS_NAME, STORE_NAME
+from dws.runtime.files.store_directory import SEGMENTS_NAME, STORE_NAME, free_dead_readers, open_read_only
 from dws.runtime.log_format import LimitedLog
 from dws.stores.interface import GOOD, NOT_THERE, UNREADABLE, WRONG, Part
 from dws.stores.pages.disk_reads import DirectReadCheck, DiskProbe, DiskReads
@@ -279,7 +279,7 @@ class PageReader:
 
     def check_readers(self) -> None:
         """Free the LMDB reader slots of killed processes, which would keep freed space from being reused."""
-        if self._environment.reader_check():
+        if free_dead_readers(self._environment):
             self.is_index_doubted = True  # a damaged index may have crashed the process
 
     # -- manifests and the change log ---------------------------------------------------
@@ -500,17 +500,12 @@ class PageReader:
 class SharedPageReader(PageReader):
     """A read-only view of a page store that another process has open. It does not lock the directory."""
 
-    def __init__(self, path: Path, *, map_bytes: int = 1 << 40) -> None:
+    def __init__(self, path: Path) -> None:
         """Open the store at `path`. Raises Refused if there is no page store."""
-        file = path / STORE_NAME
         try:
-            environment = lmdb.open(
-                str(file), map_size=map_bytes, subdir=False, readonly=True, create=False, readahead=False,
-                lock=True, max_dbs=8, max_readers=126, max_spare_txns=8,
-            )  # fmt: skip
+            environment = open_read_only(path / STORE_NAME, is_in_use=True)
         except lmdb.Error as error:
             raise Refused(f"{path} is not a web server's data directory: {error}") from error
-        environment.reader_check()
         try:
             files, segments = PageFiles(path / "pages", make=False), SegmentReader(path / SEGMENTS_NAME)
             super().__init__(environment, find_tables(environment), files, segments)

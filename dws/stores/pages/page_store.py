@@ -35,6 +35,7 @@ from dws.runtime.files.store_directory import (
     ReadOnly,
     if_space,
     make_directory,
+    move_lock_to_disk,
     open_environment,
     refuse_foreign,
     sync_directory,
@@ -208,7 +209,7 @@ class LmdbPageStore(PageReader):
         `quota_bytes` limits stored and staged page content, `set_aside_bytes` the quarantine, and `map_bytes`
         the LMDB index file. If the caller already holds the directory's `lock`, it passes it and keeps it.
 
-        Raises Refused (in use, or not a store), ConfigError (`map_bytes`), OSError, lmdb.Error or SyncFailed.
+        Raises Refused (in use, or not a store), ConfigError (no map), OSError, lmdb.Error or SyncFailed.
         """
         self.path = path
         self.quota_bytes = quota_bytes
@@ -276,6 +277,7 @@ class LmdbPageStore(PageReader):
         with ExitStack() as cleanup:
             if self._lock is not None:
                 cleanup.callback(self._lock.close)
+            cleanup.callback(move_lock_to_disk, self.path / STORE_NAME)
             cleanup.callback(super().close)
             cleanup.callback(self._staged.close)
             if self._failure is None:

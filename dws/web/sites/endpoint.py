@@ -68,7 +68,6 @@ class Endpoint(Application):
 
     def tick(self, now: float) -> None:
         self._report()
-        self._local.tick(now)
         self._reader.close_deleted()
 
     def count_proxied(self, site: str, size_bytes: int) -> None:

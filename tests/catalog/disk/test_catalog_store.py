@@ -22,7 +22,7 @@ from dws.catalog.disk.catalog_store import CATALOG_NAME, JOURNAL_NAME, LmdbCatal
 from dws.catalog.disk.replay import replayed
 from dws.catalog.layout import OUTCOME_ENDS, OUTCOMES
 from dws.catalog.tables import scan
-from dws.errors import ConfigError, Full, Refused
+from dws.errors import Full, Refused
 from dws.protocol.limits import EPOCH_BITS, RECORD_FORMAT
 from dws.protocol.messages import Record
 from dws.stores.interface import KnownServer, RememberedBatch
@@ -76,9 +76,7 @@ def test_catalog_refuses_to_open_when_epochs_are_exhausted(tmp_path: Path) -> No
         LmdbCatalogStore(tmp_path)
 
 
-def test_open_reports_an_oversized_map_or_an_invalid_file(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="cannot map"):
-        LmdbCatalogStore(tmp_path, map_bytes=1 << 60)
+def test_open_reports_an_invalid_file(tmp_path: Path) -> None:
     (tmp_path / CATALOG_NAME).write_bytes(b"not a catalog" * 1000)
     with pytest.raises(Refused, match="is not a valid dws store"):
         LmdbCatalogStore(tmp_path)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from dws.errors import ConfigError, Refused
+from dws.errors import Refused
 from dws.stores.pages import page_store
 from dws.stores.pages.page_store import LmdbPageStore
 from tests.stores.pages.samples import (
@@ -25,12 +25,6 @@ def test_second_open_is_refused_with_the_pid_of_the_lock_holder(store: LmdbPageS
         LmdbPageStore(store.path, quota_bytes=QUOTA)
     store.close()
     LmdbPageStore(store.path, quota_bytes=QUOTA).close()
-
-
-def test_an_impossible_map_is_a_config_error_and_frees_the_lock(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="cannot map"):
-        LmdbPageStore(tmp_path / "store", quota_bytes=QUOTA, map_bytes=1 << 60)
-    LmdbPageStore(tmp_path / "store", quota_bytes=QUOTA).close()
 
 
 def test_invalid_store_file_is_refused(tmp_path: Path) -> None:

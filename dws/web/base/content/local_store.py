@@ -22,7 +22,6 @@ from dws.web.base.transfers.local_files import LocalCopy
 
 _log = logging.getLogger("dws.http.endpoint")
 
-_READERS_EVERY_S: Final = 60.0
 _HEAD_BYTES: Final = 64 * KIB
 _THREADS: Final = 16
 
@@ -37,16 +36,9 @@ class LocalStore:
         self._reader = reader
         self._damaged = damaged
         self._threads = FairThreads(_THREADS, "dws-read")
-        self._readers_at = 0.0
 
     def close(self) -> None:
         self._threads.close()
-
-    def tick(self, now: float) -> None:
-        """Free the LMDB reader slots of dead processes once a minute. Call this about once a second."""
-        if now >= self._readers_at:
-            self._readers_at = now + _READERS_EVERY_S
-            self._reader.check_readers()
 
     def record(self, name: str, version: int) -> Record | None:
         """Return the metadata of a page version, or None if it is not on this disk or cannot be read."""
