@@ -7,7 +7,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from dws.auth.keyring import Keyring
-from dws.errors import DwsError
+from dws.errors import DwsError, ErrorReason
 from dws.host.agent.output import FailureLog
 from dws.host.agent.own_changes import OwnChanges
 from dws.host.directory import HostDirectory, SavedSettings, load_saved_settings, save_document
@@ -47,6 +47,7 @@ class RosterFeed:
         self._given = given
         self._servers: list[ServerStatus] | None = None
         self._has_published = False
+        self._refusal: DwsError | None = None
         self._pace = Pace()
         self._reading = FailureLog("read the list of hosts", _QUIET_S)
         self._writing = FailureLog("update the list of hosts", _QUIET_S)
@@ -62,7 +63,12 @@ class RosterFeed:
         return self.addresses.applied(self._roster)
 
     def roster_for(self, own: Host) -> Roster:
-        """Return the roster for the host that runs as `own`. Raise Refused if another has its identity."""
+        """Return the roster for the host that runs as `own`.
+
+        Raise Refused if another host has its identity, or if the leading balancer is too old.
+        """
+        if self._refusal:
+            raise self._refusal
         self.addresses.check_identity(roster := self.roster, own)
         return roster
 
@@ -91,9 +97,14 @@ class RosterFeed:
     def _read(self, store: RosterStore) -> Roster:
         store.known = self.roster
         try:
+            if not self.has_read:
+                store.client.status()  # refuses a leader that is too old
             stored = store.read()
-        except DwsError:
-            self.ask_agents()
+        except DwsError as error:
+            if error.reason == ErrorReason.OLD_NODE:
+                self._refusal = error
+            else:
+                self.ask_agents()
             raise
         self._roster, self.has_read = self._edited(stored), True
         return stored

@@ -7,6 +7,7 @@ import sys
 import tomllib
 from contextlib import suppress
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner
@@ -22,6 +23,7 @@ from dws.host.directory import HostDirectory, Identity
 from dws.host.disks import Disks
 from dws.host.roster import Roster
 from dws.host.shared_settings import with_settings
+from dws.primitives.versions import old_peer_refusal
 from dws.runtime import cgroups
 from dws.settings.resolution import Settings
 from tests.support.launcher.hosts import Host
@@ -140,6 +142,7 @@ def test_interrupted_join_never_founds_a_cluster(tmp_path: Path) -> None:
 class MemoryStore:
     def __init__(self, roster: Roster) -> None:
         self.roster = roster
+        self.client = Mock()
 
     def read(self) -> Roster:
         return self.roster
@@ -165,6 +168,17 @@ def test_restart_does_not_undo_a_change_by_another_host(tmp_path: Path, caplog) 
     assert "the newer value applies" in caplog.text
     assert hostname_after_start({key: "third.test"}) == "third.test"
     assert hostname_after_start({}) == "third.test"
+
+
+def test_host_stops_if_the_leading_balancer_is_too_old(tmp_path: Path) -> None:
+    store = MemoryStore(found(directory := HostDirectory(tmp_path), "a"))
+    store.client.status.side_effect = old_peer_refusal("the balancer", "0.6.0")
+    [host] = store.roster.hosts
+    changes = OwnChanges(host_id=host.id, version="", can_vote=False, place="", settings={})
+    feed = RosterFeed(directory, store.roster, changes, Disks(directory, "a", 5600, []), {})
+    feed.step(store)
+    with pytest.raises(Refused, match=r"the balancer runs dws 0\.6\.0"):
+        feed.roster_for(host)
 
 
 def test_commands_find_the_balancers_from_the_key_file_of_a_host(tmp_path: Path) -> None:
