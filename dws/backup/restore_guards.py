@@ -13,11 +13,9 @@ from dws.access.readers import Barrier, Reach, Readers, exposure_of
 from dws.access.visibility import Visibility, opened_examples, stored_visibility, visibility
 from dws.backup.base.manifest import BackupEntry
 from dws.backup.restore_plan import Outcome, PlannedRestore, RestoreJob
-from dws.backup.saved_config import private_setting, record_of
 from dws.bulk.undo.publication import opened_paths
 from dws.errors import IntegrityError, NotFound, Unavailable
 from dws.protocol.names import (
-    CONFIG_PREFIX,
     RESERVATIONS_PREFIX,
     RESERVED_PREFIX,
     S3_BUCKETS,
@@ -39,14 +37,8 @@ class GuardCheck:
     """The protection of a backup's pages, and what the cluster has in its place."""
 
     def __init__(
-        self, job: RestoreJob, guards: Iterable[BackupEntry], saved: ClusterConfig | None = None,
-        live: ClusterConfig | None = None,
-    ) -> None:  # fmt: skip
-        if saved is None:
-            records = [it for it in job.archive.entries(job.backup) if it.name.startswith(CONFIG_PREFIX)]
-            private = private_setting(job.archive.end(job.backup).private, records)
-            saved = ClusterConfig(map(record_of, records), private)
-        live = live or ClusterConfig(job.client.list(CONFIG_PREFIX), job.client.private_prefixes())
+        self, job: RestoreJob, guards: Iterable[BackupEntry], saved: ClusterConfig, live: ClusterConfig
+    ) -> None:
         self._job = job
         self._saved: dict[str, bytes | None] = {}
         self._live: dict[str, bytes | None] = {}

@@ -58,8 +58,8 @@ _UNUSED_PAGE: Final = "/unused"
 
 
 class Faults:
-    def __init__(self, world: Cluster, workload: Workload | None = None) -> None:
-        self._workload: Workload = workload or vars(world)["workload"]  # a `World` has its own
+    def __init__(self, world: Cluster, workload: Workload) -> None:
+        self._workload = workload
         self._world = world
         self._rng = world.rng_faults
         self._rng_holders = Random(f"troubles of holders {world.seed}")

@@ -437,7 +437,7 @@ class CatalogStore(Protocol):
     raises Refused if a second process opens it.
 
     A running balancer reads the entries as ordered rows (dws/catalog/tables.py), and hands their
-    changes back as checkpoints. `--peers` requires a SharedCatalogStore.
+    changes back as checkpoints.
     """
 
     head: CatalogHead
@@ -462,21 +462,3 @@ class CatalogStore(Protocol):
 
     def close(self) -> None:
         """Close the store after the other threads have stopped. Durability must not depend on this call."""
-
-
-class SharedCatalogStore(CatalogStore, Protocol):
-    """A balancer's local copy of the page catalog in HA mode, updated from a shared log in etcd."""
-
-    @property
-    def position(self) -> Position: ...
-
-    def coming(self, steps: Sequence[LogStep]) -> None:
-        """Remember the uploads that these etcd log entries commit, so that `outcome` reports them as
-        committed even before the entries reach the local disk."""
-
-    def take_in(self, steps: Sequence[LogStep]) -> None:
-        """Durably apply entries of the balancers' etcd log in order, all or none, and save the log position.
-
-        Raises Refused if the first entry does not follow the last applied one. Afterwards `head.epoch` is the
-        leadership term of the last entry.
-        """

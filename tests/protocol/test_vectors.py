@@ -220,7 +220,7 @@ STATUS_OF_WEB_1 = ServerStatus(
 )  # fmt: skip
 SHOP = "tcp://192.0.2.21:6001"
 CALL = 9
-GATEWAY = ("dws-1", "gateway", "dws-1", "https://192.0.2.1", {"s3": "https://s3.example.org"}, "0.5.0")
+GATEWAY = ("dws-1", "gateway", "dws-1", "https://192.0.2.1", {"s3": "https://s3.example.org"}, "0.7.0")
 CHOICE = Choice("web-1", "alive", True, 4.5e-4, 2.0, 4e-4, 0.0, 1.0, 5e-5, 1, "eligible")
 RESTORE = Step(Action.RESTORE, "/a", OLD, ABSENT)
 LOCK = ObjectLock("governance", 1_900_000_000.0)

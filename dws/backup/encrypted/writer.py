@@ -4,7 +4,7 @@ import random
 import sqlite3
 from collections.abc import Callable, Iterable, Iterator, Set
 from concurrent.futures import Executor
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from functools import partial
 from typing import BinaryIO, Final, cast
 
@@ -85,7 +85,7 @@ class Protection(Struct, frozen=True):
 
 def extend_locks(
     metadata: MetadataStore, names: Set[str], pool: Executor, reporter: Reporter,
-    checks: SideChecks | None = None, *, is_complete: bool = True,
+    checks: SideChecks, *, is_complete: bool,
 ) -> BucketReport:  # fmt: skip
     """Lock objects for the bucket's default retention period, if it has one. Return what the bucket does.
 
@@ -94,17 +94,16 @@ def extend_locks(
     now.
 
     Args:
-        checks: Collects the errors of the store. Without it, they are raised.
+        checks: Collects the errors of the store.
         is_complete: False if `names` may lack needed objects, because a snapshot could not be read.
     """
     report, lock, outages = survey(metadata.store)
     for outage in outages:
         reporter.warn(str(outage))
     protection = Protection()
-    attempt = checks.attempt if checks else nullcontext
-    with attempt("reading the record of the locks"), suppress(IntegrityError):
+    with checks.attempt("reading the record of the locks"), suppress(IntegrityError):
         protection = metadata.get(RETENTION, Protection)
-    with attempt("extending the Object Lock"):
+    with checks.attempt("extending the Object Lock"):
         if isinstance(lock, StoreError):
             # Some credentials, such as R2's object tokens, can never read the settings of a bucket.
             if protection.mode or isinstance(lock, StoreUnavailable):
@@ -116,7 +115,7 @@ def extend_locks(
             if is_complete:
                 report = replace(report, lock=LockState.LOCKED, locked_until=int(protection.until))
             # After a failure, a later run may need objects that this run has left out.
-            if checks and checks.failed:
+            if checks.failed:
                 protection = replace(protection, stored_before=0.0)
             metadata.put(RETENTION, protection)
         elif protection.mode:

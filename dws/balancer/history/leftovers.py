@@ -37,11 +37,9 @@ class EndedUploads:
     If the upload's page is merely absent, the catalog must also pass a check.
     """
 
-    def __init__(
-        self, catalog: Catalog, writer: BackgroundWriter, checks: CatalogChecks | None = None
-    ) -> None:
+    def __init__(self, catalog: Catalog, writer: BackgroundWriter, checks: CatalogChecks) -> None:
         self._catalog = catalog
-        self._checks = checks or CatalogChecks()
+        self._checks = checks
         self._writer = writer
         self._due = -inf
         self._after = ""

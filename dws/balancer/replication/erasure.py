@@ -79,13 +79,13 @@ class Erasures:
 
     def __init__(
         self, catalog: Catalog, members: Members, garbage: GarbageCollector,
-        copying_to: Callable[[int], Iterable[StoredVersion]], checks: CatalogChecks | None = None,
+        copying_to: Callable[[int], Iterable[StoredVersion]], checks: CatalogChecks,
     ) -> None:  # fmt: skip
         self._catalog = catalog
         self._members = members
         self._garbage = garbage
         self._copying_to = copying_to
-        self._checks = checks or garbage.checks
+        self._checks = checks
         self._running: dict[bytes, _Erasure] = {}
         self._serial = 0
 

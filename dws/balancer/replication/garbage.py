@@ -60,9 +60,9 @@ class GarbageCollector:
         head: CatalogHead,
         config: Config,
         is_open: Callable[[int], bool],
-        has_failed: Callable[[int], bool] = lambda version: False,
-        checks: CatalogChecks | None = None,
-        claims: VersionClaims | None = None,
+        has_failed: Callable[[int], bool],
+        checks: CatalogChecks,
+        claims: VersionClaims,
     ) -> None:
         self._catalog = catalog
         self._dispatcher = dispatcher
@@ -71,7 +71,7 @@ class GarbageCollector:
         # Tests whether the upload with this version may still commit.
         self._is_open = is_open
         self._has_failed = has_failed
-        self.checks = checks or CatalogChecks()
+        self._checks = checks
         self._claims = claims
         self._serial = 0
         self._dropping: dict[int, dict[int, list[StoredVersion]]] = {}  # by server and serial
@@ -90,15 +90,14 @@ class GarbageCollector:
         remaining = catalog.inventories[number].strays.scan(this.position)
         strays = list(islice(catalog.paced(remaining), _SWEEP_MAX))
         old = [it for it in strays if it.found_at <= found_by]
-        if self._claims is not None:
-            old = self._claims.unclaimed(server, old, now)
+        old = self._claims.unclaimed(server, old, now)
         catalog.read_ahead(Footprint([stray.copy for stray in old]))
         due: list[StoredVersion] = []
         unexamined = iter(old)
         for stray in catalog.paced(unexamined):
             if self.is_spared(server, *stray.copy):
                 this.spared += 1
-            elif not self.is_wanted(*stray.copy) and self.checks.has_passed(self.check_for(number, stray)):
+            elif not self.is_wanted(*stray.copy) and self._checks.has_passed(self.check_for(number, stray)):
                 due.append(stray.copy)
                 if len(due) == BATCH_MAX_PAGES:
                     break
@@ -115,7 +114,7 @@ class GarbageCollector:
             return stray.check
         if self._has_failed(stray.copy[1]):
             return 0
-        self._catalog.inventories[number].strays.set_check(stray, check := self.checks.request())
+        self._catalog.inventories[number].strays.set_check(stray, check := self._checks.request())
         return check
 
     def drop(self, number: int, due: list[StoredVersion], decision: int) -> None:

@@ -55,11 +55,9 @@ def share_of_fullest(levels: Iterable[float], size_bytes: float) -> float:
 
 
 def after_drops(
-    full: Utilization, groups: _Groups, surplus: Mapping[GroupKey, int],
-    domains: FailureDomains | None = None,
-) -> Utilization:  # fmt: skip
+    full: Utilization, groups: _Groups, surplus: Mapping[GroupKey, int], domains: FailureDomains
+) -> Utilization:
     """Predict each server's stored bytes after all excess replicas have been deleted."""
-    domains = domains or FailureDomains({})
     left = dict(full)
     for key, count in surplus.items():
         holders = domains.may_drop([number for number in key.holders if number in left])
@@ -85,10 +83,8 @@ def fair_shares(
     return domains.shares(list(servers), pages)
 
 
-def unevenness(full: Utilization, fair: Utilization | None = None) -> float:
-    """Return the largest relative deviation of any server from its target, by default from the mean."""
-    if fair is None:
-        fair = {number: sum(full.values()) / len(full) for number in full}
+def unevenness(full: Utilization, fair: Utilization) -> float:
+    """Return the largest relative deviation of any server from its fair share."""
     return max((abs(full[number] - share) / share for number, share in fair.items() if share), default=0.0)
 
 

@@ -37,14 +37,13 @@ class AgentServer(LinkServer):
 
     def __init__(
         self, directory: HostDirectory, address: Address, report: Callable[[], HostReport],
-        open_store: OpenStore, on_locations: Callable[[Locations], None] = lambda _told: None,
-        log: LogCollector | None = None,
+        open_store: OpenStore, on_locations: Callable[[Locations], None], log: LogCollector,
     ) -> None:  # fmt: skip
         self._directory = directory
         self._report = report
         self._open_store = open_store
         self._on_locations = on_locations
-        self._log = log or LogCollector()
+        self._log = log
         self._keyring = Keyring(directory.keys)
         super().__init__(address, self._keyring.listening(ALL), self._answer_host)
 

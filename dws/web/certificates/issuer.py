@@ -66,8 +66,8 @@ class Issuer:
 
     def __init__(
         self, name: str, settings: HttpsSettings, own_hosts: Collection[str], identity: KeyPair,
-        client: AsyncClient, watch: ConfigWatch, store: CertificateStore | None = None,
-        authority: AuthorityProcess | None = None, previews: PreviewCertificates | None = None,
+        client: AsyncClient, watch: ConfigWatch, store: CertificateStore, authority: AuthorityProcess,
+        previews: PreviewCertificates,
     ) -> None:  # fmt: skip
         # A backup of another cluster may bring an account whose key this cluster cannot decrypt.
         account = hashlib.sha256(settings.directory.encode() + identity.public).hexdigest()[:32]
@@ -79,8 +79,8 @@ class Issuer:
         self._client = client
         self._watch = watch
         self._store = store
-        self._authority = authority or AuthorityProcess(settings)
-        self._previews = previews or PreviewCertificates(client, watch)
+        self._authority = authority
+        self._previews = previews
         self._rng = Random()
         self._running: dict[str, asyncio.Task[None]] = {}
         self._seen_at: dict[Order, float] = {}
@@ -130,7 +130,7 @@ class Issuer:
                 await asyncio.sleep(_ERROR_PAUSE_S)
                 return
             old_chain = ""
-            if self._store and current is not None and current.directory == self._settings.directory:
+            if current is not None and current.directory == self._settings.directory:
                 old_chain = self._store.chain_of(current)
             async with self._authority.session() as session:
                 account_key, account_version = await self._account_key(session)

@@ -87,15 +87,6 @@ def run_loop(main: Coroutine[object, None, None]) -> None:
         runner.run(main)
 
 
-def run_http(
-    app: object, listener: socket.socket, on_listening: Callable[[int], None] = lambda port: None, *,
-    certificate: Certificate | None = None,
-) -> None:  # fmt: skip
-    """Serve an application that needs no link to a cluster, on a new event loop. See `serve_http`."""
-    with listener:
-        run_loop(serve_http(app, listener, on_listening, certificate=certificate))
-
-
 def listeners_for(workers: int, host: str, port: int, previous_port: int = 0) -> list[socket.socket]:
     """Return one listening socket per worker, all on the same port. See `listen` for ports and errors."""
     first = listen(host, port, previous_port)

@@ -49,9 +49,9 @@ _decoder: Final = msgspec.msgpack.Decoder(Step)
 class DeployHandler:
     """The handler of deploy requests. Use it only on the event loop's thread."""
 
-    def __init__(self, client: AsyncClient, transfers: Transfers | None = None) -> None:
+    def __init__(self, client: AsyncClient, transfers: Transfers) -> None:
         self._client = client
-        self._transfers = transfers or Transfers()
+        self._transfers = transfers
         busy = "the gateway has too many deploy requests in progress; retry later"
         self._steps = SharedBudget(_STEPS_MAX, busy)
 

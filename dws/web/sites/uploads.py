@@ -65,14 +65,14 @@ class UploadHandler:
         self,
         client: AsyncClient,
         name: str,
-        bounds: Transfers | None = None,
-        permission: Permission | None = None,
+        transfers: Transfers,
+        permission: Permission,
         send_error: Callable[[Exchange, int, str, tuple[tuple[str, str], ...]], None] | None = None,
     ) -> None:
         self._send_error = send_error or _send_error
         self._client = client
-        self._permission = permission or Permission()
-        self._transfers = bounds or Transfers()
+        self._permission = permission
+        self._transfers = transfers
         self._name = name
         self._first_uploads = FirstUploads()
 

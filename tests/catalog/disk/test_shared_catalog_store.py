@@ -13,7 +13,7 @@ from dws.catalog.disk.shared_catalog_store import SharedLmdbCatalogStore, instal
 from dws.errors import IntegrityError, Refused, Stale
 from dws.protocol.limits import RECORD_FORMAT
 from dws.protocol.messages import Record, encode
-from dws.stores.interface import Decision, LogEntry, LogStep, Position, SharedCatalogStore
+from dws.stores.interface import Decision, LogEntry, LogStep, Position
 
 CLUSTER = b"c" * 16
 LOG = Position(b"l" * 16)
@@ -43,8 +43,7 @@ def names(store: LmdbCatalogStore) -> dict[str, int]:
 
 def test_applied_log_entries_and_position_survive_a_reopen(tmp_path: Path) -> None:
     store = SharedLmdbCatalogStore(tmp_path)
-    kept: SharedCatalogStore = store
-    assert (kept.position, store.head.epoch, store.head.cluster) == (Position(), 0, b"")
+    assert (store.position, store.head.epoch, store.head.cluster) == (Position(), 0, b"")
     store.take_in(STEPS[:2])
     store.take_in(STEPS[2:])
     store.close()

@@ -23,6 +23,7 @@ from dws.host.joining.network import listening
 from dws.host.link.client import ask, fetch_reports, newest_roster
 from dws.host.link.key_rotation import distribute
 from dws.host.link.messages import GetReport, GetRoster, Locations, ReplaceKeys
+from dws.host.logs.collector import LogCollector
 from dws.host.report import HostReport
 from dws.host.roster import Host, HostState, Roster
 from patterns.address import Address
@@ -70,7 +71,10 @@ class Hosts:
     def serve(self, number):
         host = self.roster.named(f"h{number}")
         report = HostReport(host_id=host.id, version="1", generation=1)
-        server = AgentServer(self.directory(number), host.agent, lambda: report, lambda: nullcontext(self))
+        server = AgentServer(
+            self.directory(number), host.agent, lambda: report, lambda: nullcontext(self), lambda told: None,
+            LogCollector(),
+        )  # fmt: skip
         self.stack.enter_context(closing(server))
 
     def invite(self):

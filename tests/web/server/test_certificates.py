@@ -24,14 +24,15 @@ APP = """
 import sys
 from pathlib import Path
 from dws.web.server.certificates import Certificate
-from dws.web.server.server import listen, run_http
+from dws.web.server.server import listen, run_loop, serve_http
 
 class App:
     async def __rsgi__(self, scope, proto):
         proto.response_str(200, [("content-type", "text/plain")], scope.path)
 
 certificate = Certificate(Path(sys.argv[1]), Path(sys.argv[2]))
-run_http(App(), listen("127.0.0.1", 0), lambda port: print(port, flush=True), certificate=certificate)
+listener = listen("127.0.0.1", 0)
+run_loop(serve_http(App(), listener, lambda port: print(port, flush=True), certificate=certificate))
 """
 
 

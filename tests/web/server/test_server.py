@@ -12,7 +12,7 @@ from tests.web.server.scripts import running_script
 
 APP = """
 import sys
-from dws.web.server.server import listen, run_http
+from dws.web.server.server import listen, run_loop, serve_http
 
 class App:
     def __rsgi_init__(self, loop): pass
@@ -20,7 +20,7 @@ class App:
     async def __rsgi__(self, scope, proto):
         proto.response_str(200, [("content-type", "text/plain")], scope.path)
 
-run_http(App(), listen("127.0.0.1", 0), lambda port: print(port, flush=True))
+run_loop(serve_http(App(), listen("127.0.0.1", 0), lambda port: print(port, flush=True)))
 print("ended", flush=True)
 """
 

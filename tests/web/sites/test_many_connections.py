@@ -29,7 +29,7 @@ class App:
 
 http1.IDLE_S = 3600.0
 prepare_process()
-server.run_http(App(), server.listen("127.0.0.1", 0), lambda port: print(port, flush=True))
+server.run_loop(server.serve_http(App(), server.listen("127.0.0.1", 0), lambda port: print(port, flush=True)))
 """
 
 

@@ -17,6 +17,8 @@ import pytest
 from blake3 import blake3
 
 from dws.protocol.limits import CHUNK_BYTES, MIB
+from dws.web.base.auth.permission import Permission
+from dws.web.base.transfers.resources import Transfers
 from dws.web.sites.uploads import UploadHandler
 from tests.cluster.storage.half_stored import HalfStored
 from tests.support.launcher.launch import NodeCluster, launch
@@ -35,7 +37,8 @@ import json, sys
 from pathlib import Path
 from dws.web.server.bodies import BodyLimits
 from dws.web.server.certificates import Certificate
-from dws.web.server.server import listen, run_http
+from dws.web.server.server import listen, run_loop, serve_http
+from dws.web.base.auth.permission import Permission
 from dws.web.sites.uploads import UploadHandler
 from dws.web.base.transfers.resources import REQUEST_BYTES, Transfers
 from dws.web.server.budget import SharedBudget
@@ -56,13 +59,14 @@ class App:
             setattr(transfers, name, SharedBudget(amount, getattr(transfers, name).when_full))
         self.runner = LoopRunner(LeaderCalls(loop, sys.argv[1]))
         client = AsyncClient(self.runner, timeout_s=bounds.get("ask_s", 45.0))
-        self.uploads = UploadHandler(client, "web-1", transfers)
+        self.uploads = UploadHandler(client, "web-1", transfers, Permission())
     def ending(self): self.uploads.ending()
     def __rsgi_del__(self, loop): self.runner.close()
     async def __rsgi__(self, scope, proto): await self.uploads.handle(scope)
 
 certificate = Certificate(*map(Path, sys.argv[3:])) if sys.argv[3:] else None
-run_http(App(), listen("127.0.0.1", 0), lambda port: print(port, flush=True), certificate=certificate)
+listener = listen("127.0.0.1", 0)
+run_loop(serve_http(App(), listener, lambda port: print(port, flush=True), certificate=certificate))
 """
 
 
@@ -458,7 +462,7 @@ def test_empty_and_repeated_preconditions_are_not_dropped(
 def test_a_conditional_delete_spares_a_page_stored_after_its_check() -> None:
     client = AsyncMock(**{"stat.return_value": [None]})
     request = Mock(method="DELETE", path="/new", headers={"if-none-match": "*", "expect": "100-continue"})
-    asyncio.run(UploadHandler(client, "web-1").handle(request))
+    asyncio.run(UploadHandler(client, "web-1", Transfers(), Permission()).handle(request))
     assert request.response_str.call_args.args[0] == 404
     client.remove.assert_not_called()
 

@@ -42,11 +42,11 @@ class Bodies:
     """
 
     def __init__(
-        self, cache: Cache, lookups: LookupBatcher, fetcher: PageFetcher, files: LocalFiles | None = None,
-        transfers: Transfers | None = None,
+        self, cache: Cache, lookups: LookupBatcher, fetcher: PageFetcher, files: LocalFiles,
+        transfers: Transfers,
     ) -> None:  # fmt: skip
-        self._files = files or LocalFiles(lambda server: None)
-        self._chunks = HeldChunks(transfers or Transfers(), fetcher)
+        self._files = files
+        self._chunks = HeldChunks(transfers, fetcher)
         self._lookups = lookups
         self._fetcher = fetcher
         self.local: LocalStore | None = None

@@ -5,7 +5,6 @@ A folder arrives as a line of JSON that lists the files, followed by their conte
 temporary files are numbered: a path from the request never becomes a path on the disk.
 """
 
-import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -99,13 +98,12 @@ async def receive_file(reader: BodyReader, directory: Path) -> Path:
 
 async def receive_zip(
     reader: BodyReader, site: str, directory: Path, tell: Callable[[str], None],
-    before_unpacking: Callable[[], Awaitable[None]] | None = None,
-    run: Callable[[Callable[[], list[PlannedFile]]], Awaitable[list[PlannedFile]]] = asyncio.to_thread,
+    before_unpacking: Callable[[], Awaitable[None]],
+    run: Callable[[Callable[[], list[PlannedFile]]], Awaitable[list[PlannedFile]]],
 ) -> list[PlannedFile]:  # fmt: skip
     """Unpack the zip in a request body to `directory`, in a thread of `run`. `tell` gets user messages."""
     packed, limits = await receive_file(reader, directory), ZipLimits(DEPLOY_MAX_FILES, DEPLOY_MAX_BYTES)
-    if before_unpacking is not None:
-        await before_unpacking()
+    await before_unpacking()
     with _writing():
         return await run(lambda: unpack(packed, site, directory, limits, tell))
 
