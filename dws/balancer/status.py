@@ -247,6 +247,7 @@ class StatusReporter:
             draining=server.draining,
             damaged=beat.damaged if beat else 0,
             damaged_age_s=beat.damaged_age_s if beat else 0.0,
+            unreadable=beat.unreadable if beat else 0,
             to_move=to_move,
             to_move_bytes=to_move_bytes,
             paused_s=server.paused_s(now),

@@ -813,6 +813,7 @@ class ServerStatus(_Message):
     refused_bytes: Count = 0  # the size of an upload that the store recently refused for lack of space
     full_in_s: float = -1.0  # when the server will be full at its recent growth; -1: it is not filling
     damaged_age_s: Annotated[float, Meta(ge=0)] = 0.0  # as in Beat
+    unreadable: Count = 0  # as in Beat
 
 
 class RefusedServer(_Message):
@@ -2015,6 +2016,7 @@ class Beat(_Message, tag="beat", kw_only=True):
     growth_bytes_s: Annotated[float, Meta(ge=0)] = 0.0  # the lasting rate at which free space shrinks
     refused_bytes: Count = 0  # the size of an upload that the store recently refused for lack of space
     damaged_age_s: Annotated[float, Meta(ge=0)] = 0.0  # time since `damaged` last rose
+    unreadable: Count = 0  # pages that fail every read, and have no verified copy elsewhere
 
 
 # -- front end → balancer, heartbeats -----------------------------------------------------

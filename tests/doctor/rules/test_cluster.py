@@ -155,6 +155,9 @@ CASES: dict[str, tuple[ClusterStatus, list[tuple[str, ...]]]] = {
         status(page_copies=[0, 2, 8, 0], repair=RepairStatus(missing=2)),
         [("problem", "too-few-copies", "cluster")],
     ),
+    "files that cannot be read": (
+        status(server(1, unreadable=2), server(2)), [("problem", "unreadable", "web-1")],
+    ),
     "damage that has not recurred": (
         status(server(1, damaged=2, damaged_age_s=4_000.0), server(2)),
         [("notice", "damaged-earlier", "web-1")],
