@@ -310,5 +310,8 @@ def _header_line(name: str, value: object) -> str:
 
 
 def _check(redirects: str = "", headers: str = "") -> None:
+    # Only a stored file can have an invalid byte. The parser of `_headers` then blocks that one path.
+    if "\ufffd" in headers:
+        return
     if errors := Rules.parse(redirects.encode(), headers.encode()).errors:
         raise ValueError(_LOCATION_OR_EFFECT.sub("", errors[0]))

@@ -74,18 +74,13 @@ def unserved_hosts(plan: Iterable[PlannedFile], site: str, domains: Iterable[Dom
 
 
 def check_cluster(client: "Client", sites: Sites) -> list[Finding]:
-    """Check the rule files that are stored in the cluster."""
-    known = [f"{root}/{file}" for root in sorted(sites.roots) for file in _FILES]
-    listed = [record.name for record in islice(client.list(kinds=FILES), NAMES_MAX)]
-    return check_pages(client, known + listed, sites)
-
-
-def check_pages(client: "Client", names: Iterable[str], sites: Sites) -> list[Finding]:
-    """Check the rule files among `names`.
+    """Check the rule files that are stored in the cluster.
 
     Stop with a notice at the first unreadable page, because each further one could take a full timeout.
     """
-    pages = client.stat(list(dict.fromkeys(filter(is_rules_file, names))))
+    known = [f"{root}/{file}" for root in sorted(sites.roots) for file in _FILES]
+    listed = [record.name for record in islice(client.list(kinds=FILES), NAMES_MAX)]
+    pages = client.stat(list(dict.fromkeys(filter(is_rules_file, known + listed))))
     found: list[Finding] = []
     for record in islice((page.record for page in pages if page), FILES_MAX):
         name = record.name

@@ -3,6 +3,7 @@
 import pytest
 
 import dws
+from dws.access.netlify_toml import password_headers
 from dws.access.site_rules import Redirect, Rules
 from dws.doctor.rules.sites import Sites, rule_file_findings
 from dws.primitives.pasted import checked_text
@@ -60,6 +61,13 @@ def test_password_for_an_unreadable_path_blocks_only_what_it_may_mean(pattern, e
 def test_unreadable_password_blocks_its_path_and_an_unreadable_exemption_opens_nothing():
     headers = "/a/*\n  Basic-Auth: ann:ä\n/b/*\n  Basic-Auth: b:c\n/b/ö/*\n  ! Basic-Auth\n".encode("cp1252")
     assert [status(headers, it, basic("ann:\ufffd")) for it in ("/a/x", "/b/x/y", "/c")] == [403, 401, 200]
+
+
+@pytest.mark.parametrize(("path", "users"), [("/büro/*", "ann:secret"), ("/b*", "ann:ä")])
+def test_stray_byte_in_a_stored_netlify_toml_blocks_only_the_path_of_its_password(path, users):
+    rule = '[[headers]]\nfor = "{}"\nvalues = {{ Basic-Auth = "{}" }}\n'.format
+    headers = password_headers((rule(path, users) + rule("/team/*", "bob:two")).encode("cp1252"))
+    assert [status(headers, it) for it in ("/büro/a", "/team/a", "/index.html")] == [403, 401, 200]
 
 
 @pytest.mark.parametrize(("rule", "name"), [("/é/*", "/e\u0301/a"), ("/e\u0301/*", "/é/a")])

@@ -34,6 +34,9 @@ def test_put_warns_about_invalid_rules_with_file_and_line_and_succeeds(
 
 def test_put_checks_a_rule_file_from_standard_input(run: Run) -> None:
     assert "/_redirects: line 1: " in run("put", "-", "--to", "/_redirects", stdin=b"/c").stderr
+    refused = run("put", "-", "--to", "/_headers", stdin=b"\n# caf\xe9")
+    assert refused.exit_code and "/_headers, line 2: this is not UTF-8" in refused.stderr
+    assert "_headers" not in run("ls").stdout
 
 
 def test_put_recognizes_site_roots_from_the_config_file(run: Run) -> None:

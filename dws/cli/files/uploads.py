@@ -8,7 +8,7 @@ from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from shutil import copyfileobj
-from tempfile import SpooledTemporaryFile
+from tempfile import TemporaryDirectory
 from typing import IO, TYPE_CHECKING, Any
 
 import click
@@ -317,20 +317,23 @@ def _put_stdin(
     written = WrittenFiles()
     with ExitStack() as stack:
         source: IO[bytes] = sys.stdin.buffer
-        if can_protect(name) and condition != ABSENT:
-            source = stack.enter_context(SpooledTemporaryFile(FILE_MAX_BYTES))
+        if can_protect(name) or site_checks.is_rules_file(name):
+            # The checks read the content before the upload does, and a pipe can be read only once.
+            path = Path(stack.enter_context(TemporaryDirectory()), "0")
+            source = stack.enter_context(path.open("w+b"))
             copyfileobj(sys.stdin.buffer, source)
-            source.seek(0)
-            review(session, uploaded={name: source.read(FILE_MAX_BYTES + 1)}, may_ask=False)
+            source.flush()
+            plan = [PlannedFile(name, path, source.tell())]
+            for finding in site_checks.check_files(plan, _sites(session, [name])):
+                output.warn(exposure.finding_line(finding))
+            if can_protect(name) and condition != ABSENT:
+                source.seek(0)
+                review(session, uploaded={name: source.read(FILE_MAX_BYTES + 1)}, may_ask=False)
             source.seek(0)
         with session.client() as client, open_folders.noted(session, client, [name]):
             info = _put_one(client, name, source, condition, options, written)
             put_target.warn_of_clash(client, name)
     _report(session, info, options.get("keep_s"), written)
-    if site_checks.is_rules_file(name):  # stdin cannot be reread, so check the stored page
-        with session.client() as client:
-            for finding in site_checks.check_pages(client, [name], _sites(session, [name])):
-                output.warn(exposure.finding_line(finding))
 
 
 def _sites(session: Session, names: Iterable[str]) -> Sites:
