@@ -7,7 +7,7 @@ from http.client import HTTPException
 from pathlib import Path
 
 import dws
-from dws.errors import DwsError, Locked
+from dws.errors import DwsError, Locked, NotFound
 from dws.protocol.messages import Action, Step
 from loadgen.drill.stage import is_settled
 from tests.cluster.damage.contents import BUCKETS, Contents, Version
@@ -58,10 +58,23 @@ class Checks:
         self._wait_for(self._listing, self._sites, self._files, self._locks, self._keys)
         self.wait_until_repaired()
 
+    def wait_until_healthy(self) -> None:
+        """Check everything, including the writes during a fault, and wait until `dws doctor` agrees."""
+        self._wait_for(self._hosts)
+        self.wait_until_all_hold()
+        self._wait_for(self._outcomes, self._doctor)
+
+    def visit_public_sites(self) -> None:
+        """Visit each public page on each host, without a second chance."""
+        pages = self._contents.public.items()
+        with ThreadPoolExecutor(_THREADS) as pool:
+            for done in [pool.submit(self.visit, host, *it) for host in self._cluster.hosts for it in pages]:
+                done.result()
+
     def wait_for_last_known_state(self, host: Host) -> None:
         """Check the deployed public site on a host that has no balancer to ask."""
         pages = {page: it for page, it in self._contents.public.items() if page.domain == "shop.test"}
-        self._wait_for(lambda _: [self._visit(host, *it) for it in pages.items()])
+        self._wait_for(lambda _: [self.visit(host, *it) for it in pages.items()])
 
     def _wait_for(self, *checks) -> None:
         problem = ""
@@ -144,6 +157,18 @@ class Checks:
         for name, held in self._cluster.copies(files).items():
             expect(list(held.values()).count(files[name]) >= self._copies, f"a copy of {name} is unreadable")
 
+    def _outcomes(self, client: dws.Client) -> None:
+        for name, allowed in self._contents.outcomes.items():
+            try:
+                found = client.get(name)
+            except NotFound:
+                found = None
+            assert found in allowed, f"{name} is {'lost' if found is None else 'back, or has wrong bytes'}"
+
+    def _doctor(self, _client: dws.Client) -> None:
+        result = self._cluster.hosts[0].command("doctor", check=False)
+        expect(not result.exit_code, result.output)
+
     def _sites(self, _client: dws.Client) -> None:
         contents = self._contents
         with ThreadPoolExecutor(_THREADS) as pool:
@@ -153,17 +178,17 @@ class Checks:
                     [*contents.behind_passwords, *contents.private],
                     contents.behind_passwords,
                 )
-                visits += [pool.submit(self._visit_protected, host, page) for page in protected]
-                visits += [pool.submit(self._visit, host, *it) for it in contents.public.items()]
-                visits.append(pool.submit(self._visit, host, *next(iter(members.items())), signs_in=True))
+                visits += [pool.submit(self.visit_protected, host, page) for page in protected]
+                visits += [pool.submit(self.visit, host, *it) for it in contents.public.items()]
+                visits.append(pool.submit(self.visit, host, *next(iter(members.items())), signs_in=True))
         # An unavailable page must not hide a failed assertion about another one.
         for done in sorted(visits, key=lambda it: isinstance(it.exception(), NotYetError)):
             done.result()
 
-    def _visit_protected(self, host: Host, page: Page) -> None:
+    def visit_protected(self, host: Host, page: Page) -> None:
         assert not (problem := protected_problem(visit(host.url, page), False)), f"{page} was {problem}"
 
-    def _visit(self, host: Host, page: Page, version: Version, signs_in: bool = False) -> None:
+    def visit(self, host: Host, page: Page, version: Version, signs_in: bool = False) -> None:
         response = visit(host.url, page, signs_in=signs_in)
         where = f"{''.join(page)} on {host.directory.path.name}"
         if version not in self._contents.parts:

@@ -5,6 +5,7 @@ import time
 from random import Random
 from typing import NamedTuple
 
+import dws
 from dws.tenancy.records import LockSettings
 from tests.cluster.troubles.visitors import PASSWORD, SECRET, USER, Page
 from tests.support.launcher.cluster import Cluster
@@ -12,6 +13,8 @@ from tests.web.s3.sender import Sender, named_sender, parts_xml
 
 #: The buckets whose versions the drill knows completely.
 BUCKETS = ("www", "kept", "vault")
+#: The bucket for writes that may fail.
+BUSY_BUCKET = "busy"
 _LARGE_BYTES = 270_000
 _DAY_S = 86_400
 
@@ -29,6 +32,7 @@ class Contents:
         current: The current version of each file.
         public: The pages that anybody may read.
         behind_passwords: The pages that only USER may read.
+        outcomes: What each file in BUSY_BUCKET may contain, with None for a missing file.
     """
 
     def __init__(self, cluster: Cluster, rng: Random) -> None:
@@ -38,6 +42,7 @@ class Contents:
         self.current: dict[str, Version] = {}
         self.public: dict[Page, Version] = {}
         self.behind_passwords: dict[Page, Version] = {}
+        self.outcomes: dict[str, list[bytes | None]] = {}
         self.private: list[Page] = []
         self.locked: list[Version] = []
         self.revoked: list[Sender] = []
@@ -48,6 +53,7 @@ class Contents:
 
     def fill(self) -> None:
         self._client.create_bucket("www", history_s=0)
+        self._client.create_bucket(BUSY_BUCKET, history_s=0)
         self._client.create_bucket("kept", history_s=_DAY_S)
         self._client.create_bucket("vault", object_lock=LockSettings())
         self._cluster.command("domain", "add", "www.test", "--to", "/www", "--yes")
@@ -55,8 +61,8 @@ class Contents:
         self.behind_passwords |= self._deploy("staff", SECRET)
         self._client.set_password("/staff/", USER, PASSWORD)
         for batch in range(6):
-            self._put({self._new_name("kept"): self._small() for _ in range(25)})
-            self._put({self._new_name("www"): self._small() for _ in range(4)})
+            self._put({self.new_name("kept"): self._small() for _ in range(25)})
+            self._put({self.new_name("www"): self._small() for _ in range(4)})
             if batch % 3 == 0:
                 self._upload_parts()
                 for change in self._CHANGES:
@@ -69,16 +75,28 @@ class Contents:
             change(self)
 
     def add_file(self) -> None:
-        self._put({self._new_name("www"): self._small()})
+        self._put({self.new_name("www"): self._small()})
+
+    def write_at_risk(self, client: dws.Client, name: str, removes: bool) -> None:
+        """Put or remove a file in BUSY_BUCKET. If that fails, both the old and the new state are right."""
+        size_bytes = self._rng.choice((100, 100, 5_000, 50_000, _LARGE_BYTES))
+        content = None if removes else self._rng.randbytes(size_bytes)
+        self.outcomes.setdefault(name, [None]).append(content)
+        self.parts.pop(self.current.pop(name, None), None)
+        if removes:
+            client.remove([name])
+        else:
+            self._remember(Version(name, client.put({name: content}).version), [content])
+        self.outcomes[name] = [content]
 
     def _add_large_file(self) -> None:
-        self._put({self._new_name("www"): self._rng.randbytes(_LARGE_BYTES)})
+        self._put({self.new_name("www"): self._rng.randbytes(_LARGE_BYTES)})
 
     def _replace_files(self) -> None:
         self._put({self._any_name(bucket): self._small() for bucket in ("www", "kept")})
 
     def _remove_files(self) -> None:
-        self._put({(large := self._new_name("www")): self._rng.randbytes(_LARGE_BYTES)})
+        self._put({(large := self.new_name("www")): self._rng.randbytes(_LARGE_BYTES)})
         names = sorted({large, self._any_name("www"), self._any_name("kept")})
         self._client.remove(names)
         for name in names:
@@ -86,12 +104,12 @@ class Contents:
 
     def _compact_segments(self) -> None:
         """Erase a file, because the web servers then compact its segment, however small that is."""
-        self._client.put({(name := self._new_name("kept")): self._small()})
+        self._client.put({(name := self.new_name("kept")): self._small()})
         self._client.remove([name])
         self._client.erase(name)
 
     def _lock_file(self) -> None:
-        self._put({(name := self._new_name("vault")): SECRET + self._small()})
+        self._put({(name := self.new_name("vault")): SECRET + self._small()})
         self._client.set_retention(name, "compliance", time.time() + _DAY_S)
         self.locked.append(self.current[name])
         self.private.append(Page("127.0.0.1", name))
@@ -114,7 +132,7 @@ class Contents:
     )  # fmt: skip
 
     def _upload_parts(self) -> None:
-        name, send = self._new_name("www"), self.valid_key
+        name, send = self.new_name("www"), self.valid_key
         parts = [self._rng.randbytes(size_bytes) for size_bytes in (1 << 20, _LARGE_BYTES)]
         upload = send.start_upload(name)
         etags = [send(f"PUT {upload}&partNumber={number}", it).etag for number, it in enumerate(parts, 1)]
@@ -156,7 +174,7 @@ class Contents:
     def _small(self) -> bytes:
         return self._rng.randbytes(self._rng.randrange(32, 400))
 
-    def _new_name(self, bucket: str) -> str:
+    def new_name(self, bucket: str) -> str:
         return f"/{bucket}/file-{next(self._numbers)}.bin"
 
     def _any_name(self, bucket: str) -> str:

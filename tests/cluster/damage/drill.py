@@ -11,8 +11,6 @@ the same draw may hit another record.
 import argparse
 import shlex
 import shutil
-import signal
-import sys
 import tempfile
 import time
 import traceback
@@ -220,9 +218,8 @@ def play(directory: Path, hosts: int, rounds: Iterable[tuple[int, argparse.Names
     return failures
 
 
-def main() -> int:
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the hosts are stopped too
-    options = parse(sys.argv[1:])
+def main(arguments: Sequence[str]) -> int:
+    options = parse(arguments)
     failures = play(options.directory, options.hosts, enumerate([options] * options.rounds, options.first))
     print(f"{options.rounds - failures} of {options.rounds} rounds held")
     return 1 if failures else 0

@@ -1,5 +1,9 @@
-"""Runs drill.py. `python -m` would not find it, because a test dependency installs a package named tests."""
+"""Runs drill.py, or passing.py if the first argument is `passing`.
 
+`python -m` would not find them, because a test dependency installs a package named tests.
+"""
+
+import signal
 import sys
 from pathlib import Path
 from types import ModuleType
@@ -7,6 +11,7 @@ from types import ModuleType
 if __name__ == "__main__":
     sys.modules["tests"] = package = ModuleType("tests")
     package.__path__ = [str(Path(__file__).resolve().parents[2])]
-    from tests.cluster.damage.drill import main
+    from tests.cluster.damage import drill, passing
 
-    sys.exit(main())
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the hosts are stopped too
+    sys.exit(passing.main(sys.argv[2:]) if sys.argv[1:2] == ["passing"] else drill.main(sys.argv[1:]))
