@@ -98,8 +98,7 @@ class DeployClaim:
     """The claim of one site. A `secret` identifies a deploy.
 
     The claim is an empty page that the running deploy renews. Each new file gets the claim's modification
-    time, by which the balancer recognizes it. See dws/balancer/history/deploy_claims.py for what the balancer
-    does.
+    time, by which the balancer recognizes it. See dws/balancer/history/deploy_claims.py for its part.
     """
 
     def __init__(self, client: AllCalls, site: str) -> None:

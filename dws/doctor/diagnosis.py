@@ -37,7 +37,7 @@ from dws.tenancy.records import DOMAINS, PROXIES
 #: Time between the two status requests, unless the cluster is steady. A rejected server retries every second.
 _BETWEEN_S: Final = 1.5
 
-_TIMEOUT_S: Final = 2.0
+_LOGS_TIMEOUT_S: Final = 2.0
 
 
 def survey_refusals(session: Connection, status: ClusterStatus) -> Iterable[Finding]:
@@ -47,7 +47,7 @@ def survey_refusals(session: Connection, status: ClusterStatus) -> Iterable[Find
     """
     if session.keys is None or status.log or not status.pages:
         return ()
-    now, connect = time.time(), partial(session.client, timeout_s=_TIMEOUT_S, on_silence=None)
+    now, connect = time.time(), partial(session.client, timeout_s=_LOGS_TIMEOUT_S, on_silence=None)
     page = read_logs(LogRequest(refusals_query(now)), session.keys, session.host_of_keys, connect)
     return refused_key_findings(page.entries, now)
 

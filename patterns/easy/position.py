@@ -1,7 +1,7 @@
 """The files in which a subscriber records its progress.
 
-The position file holds a feed id and an update number. The
-publisher's runs (see `patterns/easy/feed.py`) are in a second file, after a copy of the position.
+The position file holds a feed id and an update number. The publisher's runs (see `patterns/easy/feed.py`) are
+in a second file, after a copy of the position.
 """
 
 import os

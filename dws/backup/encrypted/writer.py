@@ -66,7 +66,7 @@ _READ_BACK: Final = "reading back the new backup"
 _CLEAN_UP: Final = "deleting temporary objects"
 
 #: Locks are extended by this multiple of the period, so that most runs extend only those of new objects.
-_MARGIN: Final = 1.25
+_LOCK_MARGIN: Final = 1.25
 
 
 class Protection(Struct, frozen=True):
@@ -78,9 +78,9 @@ class Protection(Struct, frozen=True):
 
     def renewed(self, wanted: DefaultRetention, now: float) -> "Protection":
         """Return this protection if it is still enough, or else a new one that covers no object yet."""
-        if self.mode == wanted.mode and wanted.period_s <= self.until - now <= wanted.period_s * _MARGIN:
+        if self.mode == wanted.mode and wanted.period_s <= self.until - now <= wanted.period_s * _LOCK_MARGIN:
             return self
-        return Protection(wanted.mode, now + wanted.period_s * _MARGIN)
+        return Protection(wanted.mode, now + wanted.period_s * _LOCK_MARGIN)
 
 
 def extend_locks(
@@ -90,8 +90,7 @@ def extend_locks(
     """Lock objects for the bucket's default retention period, if it has one. Return what the bucket does.
 
     A bucket locks an object for a period from its upload, but a pack is needed for as long as any backup
-    refers to it. Each run therefore makes sure that every needed object stays locked for that period from
-    now.
+    refers to it. Each run therefore makes sure that every needed object stays locked for that long from now.
 
     Args:
         checks: Collects the errors of the store.

@@ -57,9 +57,9 @@ _RUN_SHARE: Final = 0.03
 #: How long control records that have one copy wait for more on servers that seem healthy.
 _CONTROL_WAIT_S: Final = 3.0
 
-_FOLDER_BYTES: Final = 512 * KIB
-_TOTAL_BYTES: Final = 2 * MIB
-_PERIOD_S: Final = 86_400.0
+_FOLDER_ALLOWANCE_BYTES: Final = 512 * KIB
+_ALLOWANCE_BYTES: Final = 2 * MIB
+_ALLOWANCE_PERIOD_S: Final = 86_400.0
 
 
 class ControlAllowance:
@@ -79,12 +79,15 @@ class ControlAllowance:
         # After a stolen key is revoked, the damage must be undone, whatever the thief has used up.
         if now >= self._renew_at or any(page.name.startswith(KEYS) for page in pages):
             self._used.clear()
-            self._renew_at = now + _PERIOD_S
+            self._renew_at = now + _ALLOWANCE_PERIOD_S
         if any(map(self._is_exempt, pages)):
             return True
         folder = max(self._folder_of(page) for page in pages)
         cost = sum(reserve_cost(page.size, page.packed_extra) for page in pages)
-        if self._used[folder] + cost > _FOLDER_BYTES or self._used.total() + cost > _TOTAL_BYTES:
+        if (
+            self._used[folder] + cost > _FOLDER_ALLOWANCE_BYTES
+            or self._used.total() + cost > _ALLOWANCE_BYTES
+        ):
             return False
         self._used[folder] += cost
         return True

@@ -139,8 +139,7 @@ class Quotas:
                 if is_temporary := used_bytes + more_bytes <= quota_bytes:
                     advice = (
                         "Retry when those uploads have ended (an interrupted one ends within a minute),"
-                        " or raise the quota"
-                        " with `dws bucket set`"
+                        " or raise the quota with `dws bucket set`"
                     )
                 return Error(
                     Full.code,

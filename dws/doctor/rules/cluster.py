@@ -75,7 +75,7 @@ COPY_KEYS: Final = (
 )
 
 #: For each reason: who is refused, and the remedy.
-_EXPLANATIONS: Final = {
+_KEY_REFUSALS: Final = {
     Reason.EXPIRED_NODE: (
         "a web server, gateway, S3 gateway, app or balancer whose key expired after `dws keys rotate`",
         COPY_KEYS,
@@ -172,7 +172,7 @@ def key_findings(seen: Observations) -> Iterator[Finding]:
         nodes[reason].add(node)
         addresses[reason].add(address)
     for reason in sorted(nodes):
-        who, remedy = _EXPLANATIONS[reason]
+        who, remedy = _KEY_REFUSALS[reason]
         known = ", ".join(sorted(addresses[reason] - {""}))
         origin = f" from {known}" if known else ""
         text = f"connections{origin} are refused by {', '.join(sorted(nodes[reason]))}: {who}"
@@ -203,25 +203,27 @@ def _repeated_refusals(seen: Observations) -> Iterator[tuple[str, Reason, str]]:
 
 
 def front_end_findings(seen: Observations) -> Iterator[Finding]:
-    # A failover makes health checks fail for a moment, so a failure must appear in both status samples.
     """Yield the findings for gateways, S3 gateways and consoles."""
+    # A failover makes health checks fail for a moment, so a failure must appear in both status samples.
     failed_before = {(each.host, each.url) for each in seen.status.front_ends if each.trouble}
     for each in seen.later.front_ends:
         subject = f"the {_ROLE_NAMES.get(each.role, each.role)} at {each.url} on {each.host}"
         if each.state == DEAD:
             text = f"{subject} is considered dead: it has sent no heartbeat for {each.last_beat_age_s:,.0f} s"
             step = "read its log and restart it, or if it is running, let it reach the balancers' three ports"
-            yield problem("front-end-dead", each.name, text, _remedy(step, each, seen))
+            yield problem("front-end-dead", each.name, text, _front_end_remedy(step, each, seen))
         elif each.state == STOPPED:
             text = f"{subject} was shut down {each.last_beat_age_s:,.0f} s ago"
-            yield notice("front-end-stopped", each.name, text, _remedy("start it again", each, seen))
+            yield notice(
+                "front-end-stopped", each.name, text, _front_end_remedy("start it again", each, seen)
+            )
         elif each.trouble and (each.host, each.url) in failed_before and not seen.later.log:
             text = f"{subject} is running, but cannot serve: {each.trouble}"
             step = "read its log, and check the network between its host and the balancers"
             yield problem("front-end-unhealthy", each.name, text, step)
 
 
-def _remedy(step: str, front_end: FrontEndStatus, seen: Observations) -> str:
+def _front_end_remedy(step: str, front_end: FrontEndStatus, seen: Observations) -> str:
     is_name_shared = sum(each.name == front_end.name for each in seen.later.front_ends) > 1
     name = front_end.url if is_name_shared else front_end.name
     return f"{step}; if it will not come back: dws node forget {shlex.quote(name)}"

@@ -46,7 +46,7 @@ class _Content(msgspec.Struct):
 
 
 class BalancerMemory:
-    """Loads and saves the list. It saves in a thread, so a slow disk does not stall the event loop.
+    """Stores the list of known balancers. It saves in a thread, so a slow disk does not stall the event loop.
 
     The list is only a hint, so a node runs on if the file cannot be read or written. It applies only to the
     `balancer` setting with which it was learned, so an operator can point the node elsewhere.

@@ -47,7 +47,7 @@ _READS_PER_ROUND: Final = 64
 
 
 class Connection:
-    """Its methods raise OSError or DwsError once the connection has ended."""
+    """A non-blocking WebSocket to a gateway. Its methods raise OSError or DwsError once it has ended."""
 
     def __init__(self, url: str, opened: Opened) -> None:
         self.socket = opened.socket

@@ -40,8 +40,8 @@ _API: Final = "/api/"
 #: The requests whose credentials are being checked. They pile up only while the balancer does not answer.
 _UNVERIFIED_MAX: Final = 1000
 
-_DIRECTORY: Final = Path(__file__).with_name("static")
-_TYPES: Final = {".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
+_STATIC: Final = Path(__file__).with_name("static")
+_STATIC_TYPES: Final = {".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
 #: With Trusted Types and no policy, the browser refuses every API that turns a string into markup.
 _POLICY: Final = (
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self';"
@@ -58,16 +58,16 @@ class Assets:
 
     def __init__(self) -> None:
         page = (
-            (_DIRECTORY / "index.html")
+            (_STATIC / "index.html")
             .read_text("utf-8")
             .replace("{{panels}}", dashboard_file("panels.html"))
         )
         self._files = {"/": ("text/html", page.encode())}
-        for prefix, directory in (("/static/", _DIRECTORY), ("/static/dashboard/", DASHBOARD)):
+        for prefix, directory in (("/static/", _STATIC), ("/static/dashboard/", DASHBOARD)):
             for path in directory.rglob("*"):
-                if path.suffix in _TYPES:
+                if path.suffix in _STATIC_TYPES:
                     self._files[f"{prefix}{path.relative_to(directory)}"] = (
-                        _TYPES[path.suffix],
+                        _STATIC_TYPES[path.suffix],
                         path.read_bytes(),
                     )
 

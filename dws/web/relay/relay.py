@@ -44,9 +44,9 @@ _SPARE_TRIES: Final = 2
 
 _T = TypeVar("_T")
 
-_RESPONSE_TIMEOUT_S: Final = 5.0
+_PROBE_TIMEOUT_S: Final = 5.0
 #: `dws proxy add` waits for the first probe, and a slow home page says nothing about health.
-_FIRST_TIMEOUT_S: Final = 2.0
+_FIRST_PROBE_TIMEOUT_S: Final = 2.0
 #: Docker accepts connections at the port of a stopped application, and closes them within this time.
 _HOLD_S: Final = 0.1
 
@@ -73,13 +73,13 @@ async def probe(proxy: Proxy, upstream: ProxyUpstream, connect: Connect, *, asks
         return error.report
     with closing(connection):
         if proxy.health_path:
-            status, text = await _ask(connection, head, target, _RESPONSE_TIMEOUT_S)
+            status, text = await _ask(connection, head, target, _PROBE_TIMEOUT_S)
             return UpstreamReport(UP if 0 < status < 400 else DOWN, text)
         await asyncio.sleep(_HOLD_S)
         if not connection.is_idle:
             text = "it does not speak HTTP" if connection.take() else "it closes each connection at once"
             return UpstreamReport(DOWN, text)
-        status, text = await _ask(connection, head, target, _FIRST_TIMEOUT_S) if asks else (0, "")
+        status, text = await _ask(connection, head, target, _FIRST_PROBE_TIMEOUT_S) if asks else (0, "")
         if status == 400 and upstream.url.startswith("http://"):
             text += "; check whether it expects https://, or another Host header"
         elif status == 502:

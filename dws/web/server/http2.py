@@ -62,7 +62,7 @@ _SENT_BYTES_PER_FRAME: Final = 512
 
 
 class FrameBudget:
-    """A token bucket for one connection. Time refills it slowly, and useful work refills it at once.
+    """A token bucket for the frames of one connection. Time refills it slowly, and useful work at once.
 
     A client that receives its responses thus never runs out, however fast it is. One that resets its streams,
     or opens its window a few bytes at a time, does.

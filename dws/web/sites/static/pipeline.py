@@ -103,11 +103,11 @@ Redirector = Callable[[str, str, list[int]], Headers | None]
 
 #: A site's `_headers` file cannot remove this header.
 _NOINDEX: Final = b"x-robots-tag: noindex\r\n"
-_COOKIES: Final = re.compile(rf"(?:^|[;\s]){SECRET_FIELD}=(\w+)".encode())
+_PREVIEW_COOKIES: Final = re.compile(rf"(?:^|[;\s]){SECRET_FIELD}=(\w+)".encode())
 #: The longest lifetime that browsers allow. An expired cookie might never be renewed, because a service
 #: worker can answer the preview's link from its cache.
-_COOKIE_S: Final = 400 * 86_400
-_MISSING: Final = "this preview does not exist"
+_PREVIEW_S: Final = 400 * 86_400
+_NO_PREVIEW: Final = "this preview does not exist"
 
 #: The most targets that wait to be reported. They stay in memory until then, even if the cache evicts them.
 _PENDING_MAX: Final = 4_096
@@ -153,15 +153,15 @@ async def admit_to_preview(link: ClusterLink, request: Exchange, host: str, visi
     request.extra_lines += _NOINDEX
     in_query = _take_secrets(request)
     if (preview := parse_preview_host(link.watch.config, host)) is None:
-        raise HttpError(404, _MISSING)
+        raise HttpError(404, _NO_PREVIEW)
     if (release := await _release_at(link, preview)) is None:
         # Otherwise a service worker would keep showing the preview. No site has data in this origin.
-        raise HttpError(404, _MISSING, (("clear-site-data", '"storage"'),))
+        raise HttpError(404, _NO_PREVIEW, (("clear-site-data", '"storage"'),))
     request.site = f"{preview.root}/"
     if any(map(release.has_secret, in_query)):
-        cookie = f"{SECRET_FIELD}={release.link_secret}; Path=/; Max-Age={_COOKIE_S}; HttpOnly; SameSite=Lax"
+        cookie = f"{SECRET_FIELD}={release.link_secret}; Path=/; Max-Age={_PREVIEW_S}; HttpOnly; SameSite=Lax"
         request.extra_lines += f"set-cookie: {cookie}{'; Secure' if visitor.is_https else ''}\r\n".encode()
-    elif not any(map(release.has_secret, _COOKIES.findall(request.known.cookie or b""))):
+    elif not any(map(release.has_secret, _PREVIEW_COOKIES.findall(request.known.cookie or b""))):
         text = f"to see this preview, open its complete link, which has ?{SECRET_FIELD}=SECRET"
         raise HttpError(403, text, reason="the secret of the preview's link is missing or wrong")
     # After a preview is activated, its host shows the live site.
