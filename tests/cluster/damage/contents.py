@@ -77,16 +77,17 @@ class Contents:
     def add_file(self) -> None:
         self._put({self.new_name("www"): self._small()})
 
-    def write_at_risk(self, client: dws.Client, name: str, removes: bool) -> None:
+    def write_at_risk(self, client: dws.Client, name: str, removes: bool, timeout_s: float) -> None:
         """Put or remove a file in BUSY_BUCKET. If that fails, both the old and the new state are right."""
         size_bytes = self._rng.choice((100, 100, 5_000, 50_000, _LARGE_BYTES))
         content = None if removes else self._rng.randbytes(size_bytes)
         self.outcomes.setdefault(name, [None]).append(content)
         self.parts.pop(self.current.pop(name, None), None)
         if removes:
-            client.remove([name])
+            client.remove([name], timeout_s=timeout_s)
         else:
-            self._remember(Version(name, client.put({name: content}).version), [content])
+            number = client.put({name: content}, timeout_s=timeout_s).version
+            self._remember(Version(name, number), [content])
         self.outcomes[name] = [content]
 
     def _add_large_file(self) -> None:

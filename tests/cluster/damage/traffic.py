@@ -11,13 +11,16 @@ from random import Random
 import dws
 from dws.errors import DwsError, NotFound
 from tests.cluster.damage.checks import Checks, NotYetError
-from tests.cluster.damage.contents import BUSY_BUCKET, Contents
+from tests.cluster.damage.contents import BUSY_BUCKET, Contents, Version
 from tests.support.launcher.hosts import HostCluster
+from tests.support.waiting import WITHIN_S
 
 _WRITERS = 3
 _FILES_PER_WRITER = 12
 _PAUSE_S = 0.4
 _TIMEOUT_S = 3.0
+#: Some writes give up during a fault, and others outlast it.
+_WRITE_TIMEOUTS_S = (1.0, 3.0, 3.0, 20.0)
 
 
 class Traffic:
@@ -26,12 +29,17 @@ class Traffic:
     def __init__(self, cluster: HostCluster, contents: Contents, checks: Checks, rng: Random) -> None:
         self._cluster, self._contents, self._checks, self._rng = cluster, contents, checks, rng
         self._stopped = threading.Event()
-        self._steady = [it for it in contents.parts if not it.name.startswith(f"/{BUSY_BUCKET}/")]
         self.counts: Counter[str] = Counter()
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        tasks = [self._read, self._visit, *(partial(self._write, []) for _ in range(_WRITERS))]
+        steady = [it for it in self._contents.parts if it.name not in self._contents.outcomes]
+        tasks = [partial(self._read, steady), self._visit]
+        for _ in range(_WRITERS):
+            names = [self._contents.new_name(BUSY_BUCKET) for _ in range(_FILES_PER_WRITER // 2)]
+            for name in names:
+                self._contents.write_at_risk(self._cluster.admin, name, False, WITHIN_S)
+            tasks.append(partial(self._write, names))
         with ThreadPoolExecutor(len(tasks)) as pool:
             futures = [pool.submit(self._repeat, task) for task in tasks]
             try:
@@ -47,8 +55,8 @@ class Traffic:
                 with suppress(DwsError, NotYetError):
                     task(client)
 
-    def _read(self, client: dws.Client) -> None:
-        version = self._rng.choice(self._steady)
+    def _read(self, versions: list[Version], client: dws.Client) -> None:
+        version = self._rng.choice(versions)
         try:
             content = client.get(version.name, version=version.number)
         except NotFound:
@@ -66,9 +74,9 @@ class Traffic:
         name = self._contents.new_name(BUSY_BUCKET) if is_new else names.pop(self._rng.randrange(len(names)))
         removes = not is_new and self._rng.random() < 0.5
         self.counts["tried"] += 1
-        self._contents.write_at_risk(client, name, removes)
+        self._contents.write_at_risk(client, name, removes, self._rng.choice(_WRITE_TIMEOUTS_S))
         self.counts["acknowledged"] += 1
         if not removes:
             names.append(name)
         elif self._rng.random() < 0.3:
-            client.erase(name)  # which compacts the segments
+            client.erase(name, timeout_s=_TIMEOUT_S)  # which compacts the segments
