@@ -7,7 +7,6 @@ not help, because the program that fills the disk also takes whatever dws releas
 import errno
 import logging
 import os
-from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
@@ -27,40 +26,64 @@ _FACTOR: Final = 2
 
 
 class Preallocation:
-    """The preallocation of one LMDB file. Only the thread that writes the file may call `refill`."""
+    """The preallocation of one LMDB file. Its methods, except `room_bytes`, are for the writing thread."""
 
     def __init__(self, environment: lmdb.Environment, min_bytes: int, max_bytes: int) -> None:
-        self._environment = environment
-        self._path = Path(environment.path())
+        self.path = Path(environment.path())
         self._min_bytes = min_bytes
         self._max_bytes = max_bytes
-        self._block_bytes = environment.stat()["psize"]
-        self.file_bytes = self._path.stat().st_size
         self.is_short = False
         """True if the disk could not give the last `refill` all that it wanted."""
+        self.live_bytes = self.reusable_bytes = 0
+        """The size of the blocks that held rows at the last `refill`, and of the free blocks between them."""
+        self.follow(environment)
+
+    def follow(self, environment: lmdb.Environment) -> None:
+        """Continue with the file that is now at `path`, and whose databases all exist."""
+        self.environment = environment
+        with environment.begin() as txn:
+            names = list(txn.cursor().iternext(values=False))
+        self.databases = {name: environment.open_db(name, create=False) for name in names}
+        self.file_bytes = self.path.stat().st_size
         self.refill()
 
     def refill(self) -> None:
         """Extend the file as far as the disk allows. Call this after each write transaction."""
-        data_bytes = used_bytes(self._environment)
+        data_bytes = used_bytes(self.environment)
+        with self.environment.begin() as txn:
+            stats = [txn.stat(database) for database in self.databases.values()]
+        self.live_bytes = sum(
+            it["psize"] * (it["branch_pages"] + it["leaf_pages"] + it["overflow_pages"]) for it in stats
+        )
+        self.reusable_bytes = data_bytes - self.live_bytes
         wanted_bytes = data_bytes + min(self._min_bytes + _FACTOR * data_bytes, self._max_bytes)
         if self.file_bytes < wanted_bytes:
-            affordable_bytes = self.file_bytes + free_disk_bytes(self._path) - _LEFT_FREE_BYTES
+            affordable_bytes = self.file_bytes + free_disk_bytes(self.path) - _LEFT_FREE_BYTES
             size_bytes = max(data_bytes + self._min_bytes, min(wanted_bytes + _STEP_BYTES, affordable_bytes))
             try:
-                allocate(self._path, size_bytes)
+                allocate(self.path, size_bytes)
             except OSError as error:
                 if not self.is_short:
-                    _log.warning("%s cannot grow, and uses its reserved space: %s", self._path, error)
-            self.file_bytes = self._path.stat().st_size
+                    _log.warning("%s cannot grow, and uses its reserved space: %s", self.path, error)
+            self.file_bytes = self.path.stat().st_size
         self.is_short = self.file_bytes < wanted_bytes
 
-    def room_bytes(self, tables: "Iterable[lmdb._Database]") -> int:
-        """Return the space that `tables` do not occupy, in the file and on its disk."""
-        with self._environment.begin() as txn:
-            stats = [txn.stat(table) for table in tables]
-        blocks = sum(each["branch_pages"] + each["leaf_pages"] + each["overflow_pages"] for each in stats)
-        return self.file_bytes - blocks * self._block_bytes + free_disk_bytes(self._path)
+    def room_bytes(self) -> int:
+        """Return the space that the rows do not occupy, in the file and on its disk."""
+        return self.file_bytes - self.live_bytes + free_disk_bytes(self.path)
+
+    def make_room(self) -> int:
+        """Return the size of a compact copy with the minimum preallocation, or 0 if the disk cannot hold it.
+
+        If necessary, the file gives up its own preallocation. Its free blocks must be able to replace that.
+        """
+        size_bytes, data_bytes = self.live_bytes + self._min_bytes, used_bytes(self.environment)
+        if (missing_bytes := size_bytes + _STEP_BYTES - free_disk_bytes(self.path)) > 0:
+            if self.file_bytes - missing_bytes < data_bytes:
+                return 0
+            os.truncate(self.path, self.file_bytes - missing_bytes)
+            self.file_bytes -= missing_bytes
+        return size_bytes
 
 
 def used_bytes(environment: lmdb.Environment) -> int:

@@ -2,7 +2,8 @@
 
 import os
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, suppress
+from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
@@ -26,3 +27,12 @@ def failing(owner: object, function: str, number: int) -> AbstractContextManager
         raise OSError(number, os.strerror(number))
 
     return patch.object(owner, function, fail)
+
+
+def deleted_files(pid: object) -> list[str]:
+    """Return the deleted files that a process has open, and whose disk space is therefore still in use."""
+    links = []
+    for link in Path(f"/proc/{pid}/fd").iterdir():
+        with suppress(FileNotFoundError):
+            links.append(os.readlink(link))
+    return [it for it in links if it.endswith("(deleted)")]

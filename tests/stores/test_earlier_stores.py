@@ -82,7 +82,7 @@ def test_every_page_is_in_the_catalog_and_on_two_servers(archive: Path, tmp_path
             while store.rest() is not None:
                 pass
         with store._environment.begin() as txn:
-            assert txn.stat(store._tables.inline)["entries"] == 0
+            assert txn.stat(store._pending.tables.inline)["entries"] == 0
         assert not store.damaged
         store.close()
     with closing(LmdbPageStore(tmp_path / DRAINED, quota_bytes=QUOTA)) as drained:
@@ -182,7 +182,7 @@ def test_half_migrated_page_store_is_readable_and_finishes_its_migration(name: s
     with closing(LmdbPageStore(tmp_path / name, quota_bytes=QUOTA, clock=count().__next__)) as store:
         for is_migrated in (False, True):
             with store._environment.begin() as txn:
-                inline_pages = txn.stat(store._tables.inline)["entries"]
+                inline_pages = txn.stat(store._pending.tables.inline)["entries"]
             has_old_frames = any(b"dwsF" in it.read_bytes() for it in (store.path / "segments").iterdir())
             assert (not inline_pages and not has_old_frames) == is_migrated
             newest = dict(sorted((it.name, it.version) for it in whole_manifest(store, 99)))

@@ -7,7 +7,7 @@ and the oldest release that reads it, under the keys at which every release look
 import errno
 import resource
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -116,20 +116,26 @@ class CatalogFile:
         self.environment = open_file(file, map_bytes)
         self._last_sums: dict[int, int] | None = None
         try:
-            is_empty = stored_format(self.environment) is None
-            with self.environment.begin(write=True) as txn:
-                self.database = self.environment.open_db(ROWS, txn=txn, create=is_empty)
-                if is_empty:
+            if stored_format(self.environment) is None:
+                with self.environment.begin(write=True) as txn:
+                    self.environment.open_db(ROWS, txn=txn)
                     meta = self.environment.open_db(b"meta", txn=txn)
                     txn.put(b"head", encode(_Format(FORMAT)), db=meta)
                     txn.put(READ_SINCE, FORMAT_SINCE, db=meta)
-            self._last_id: int = self.environment.info()["last_txnid"]
+            self.adopt(self.environment)
         except BaseException:
             self.close()
             raise
 
+    def adopt(self, environment: lmdb.Environment) -> None:
+        """Begin all later transactions in this file, which has the same rows."""
+        self.environment = environment
+        # One attribute, so that no reader mixes two files: the file, its rows and its last transaction.
+        self._current = environment, environment.open_db(ROWS, create=False), environment.info()["last_txnid"]
+
     def begin(self, *, write: bool = False) -> "lmdb.Transaction[bytes]":
-        last_id, txn = self._last_id, self.environment.begin(db=self.database, write=write)
+        environment, database, last_id = self._current
+        txn = environment.begin(db=database, write=write)
         # With a damaged lock file, LMDB would silently go back to the state before the last commit.
         if txn.id() != last_id + 1 if write else txn.id() < last_id:
             txn.abort()
@@ -140,8 +146,7 @@ class CatalogFile:
     def rows(self, *, write: bool = False) -> Iterator[LmdbRows]:
         if write:
             free_dead_readers(self.environment)
-        with self.begin(write=write) as txn:
-            rows = LmdbRows(txn)
+        with self.begin(write=write) as txn, closing(LmdbRows(txn)) as rows:
             # An outdated root block leads to an earlier state, whose rows match its own sums.
             if write and self._last_sums not in (None, rows.sums()):
                 raise DamagedCatalog(OUTDATED)
@@ -149,7 +154,7 @@ class CatalogFile:
             if not write:
                 return
             sums = rows.sums()
-        self._last_id, self._last_sums = self.environment.info()["last_txnid"], sums
+        self._current, self._last_sums = (*self._current[:2], self.environment.info()["last_txnid"]), sums
 
     def close(self) -> None:
         self.environment.close()

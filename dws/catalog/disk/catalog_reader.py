@@ -17,7 +17,6 @@ from dws.catalog.current_pages import CurrentPages
 from dws.catalog.disk.catalog_file import FORMAT, ROWS, open_for_reading, stored_format
 from dws.catalog.disk.earlier_formats import SETTINGS_PREFIXES, EarlierCatalog
 from dws.catalog.disk.header import Header
-from dws.catalog.disk.installation_lock import installation_lock
 from dws.catalog.disk.lmdb_rows import LmdbRows
 from dws.catalog.disk.replay import JOURNAL_NAME, journaled_groups, replayed
 from dws.catalog.footprint import decision_footprint
@@ -26,6 +25,7 @@ from dws.catalog.placement_groups import DiskPlacementGroups
 from dws.catalog.tables import MemoryRows, Overlay, Rows, Tables
 from dws.errors import Refused, Unavailable
 from dws.protocol.messages import Record
+from dws.runtime.files.installation_lock import installation_lock
 from dws.runtime.files.store_directory import CATALOG_NAME
 from dws.stores.interface import Decision
 
@@ -105,7 +105,7 @@ class CatalogReader:
     def _reading(self) -> Iterator[LmdbRows | EarlierCatalog]:
         try:
             with (
-                installation_lock(self._directory, is_reader=True),
+                installation_lock(self._directory, is_reader=True, waits=False),
                 open_for_reading(self._directory / CATALOG_NAME) as environment,
             ):
                 if stored_format(environment) == FORMAT:

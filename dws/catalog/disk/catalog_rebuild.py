@@ -20,10 +20,10 @@ from dws.catalog.disk.building import build_catalog
 from dws.catalog.disk.catalog_file import MAP_BYTES, remove_file
 from dws.catalog.disk.findings import clear_findings
 from dws.catalog.disk.header import Header, RandomBytes, new_nonce
-from dws.catalog.disk.installation_lock import installation_lock
 from dws.errors import Full
 from dws.protocol.messages import Record
 from dws.protocol.temporary_pages import expiry_after_rebuild
+from dws.runtime.files.installation_lock import installation_lock
 from dws.runtime.files.store_directory import CATALOG_NAME, DirectoryLock, make_directory, sync_directory
 from dws.stores.interface import CatalogEntry, KnownServer, RebuildState, StoredRevision
 from dws.stores.preallocation import is_out_of_space

@@ -14,6 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -23,11 +24,11 @@ from msgspec.structs import replace
 
 from dws.catalog.catalog import Checkpoint
 from dws.catalog.disk.archive import Archive, ArchivePosition, ArchiveWriter, catalog_exists
-from dws.catalog.disk.catalog_file import MAP_BYTES, CatalogFile, preload
+from dws.catalog.disk.catalog_file import MAP_BYTES, ROWS, CatalogFile, open_file, preload
 from dws.catalog.disk.catalog_rebuild import clear_rebuilding
 from dws.catalog.disk.header import Header, RandomBytes, new_nonce, outcome_in, start_key
 from dws.catalog.disk.journal import Journal
-from dws.catalog.disk.lmdb_rows import LmdbRows
+from dws.catalog.disk.lmdb_rows import LmdbRows, stored_keys
 from dws.catalog.disk.migration import migrate
 from dws.catalog.disk.replay import JOURNAL_NAME, DecisionGroup, catch_up, journaled_groups, replayed
 from dws.catalog.disk.snapshot import write_snapshot
@@ -37,6 +38,7 @@ from dws.errors import Full, Refused, Stale
 from dws.protocol.limits import KIB, MIB
 from dws.protocol.messages import encode
 from dws.runtime.files.atomic_files import retire
+from dws.runtime.files.installation_lock import installation_lock
 from dws.runtime.files.store_directory import (
     CATALOG_NAME,
     OUT_OF_SPACE,
@@ -50,9 +52,12 @@ from dws.runtime.files.store_directory import (
 )
 from dws.stores.interface import CatalogEntry, CatalogHead, Decision, RememberedBatch
 from dws.stores.preallocation import Preallocation, is_out_of_space
+from dws.stores.shrinking import SETTLE_S, Shrinker
 
 #: The maximum number of expired batch ids that a commit deletes per decision. Each decision adds one id.
 FORGET_FACTOR: Final = 4
+#: Without commits, expired batch ids are deleted in groups of this size.
+_FORGOTTEN_AT_ONCE: Final = 1000
 #: A larger commit bypasses the journal and gets its own LMDB transaction.
 _JOURNAL_RECORD_MAX_BYTES: Final = 64 * KIB
 #: The journal is copied to LMDB after this long without a commit, unless a checkpoint has done so.
@@ -202,6 +207,8 @@ class LmdbCatalogStore:
             self._preallocation = Preallocation(
                 self.file.environment, _PREALLOCATION_MIN_BYTES, _PREALLOCATION_MAX_BYTES
             )
+            reopen = partial(open_file, map_bytes=map_bytes)
+            self._shrinker = Shrinker(self._preallocation, reopen, self._adopt)
             self._archiving = Archiving(path)
             undo.callback(self._archiving.close)
             self._replay_journal()
@@ -220,6 +227,7 @@ class LmdbCatalogStore:
         finally:
             self._journal = None
             self._archiving.close()
+            self._shrinker.close()
             self.file.close()
             self._lock.close()
 
@@ -242,7 +250,8 @@ class LmdbCatalogStore:
     def snapshot(self) -> Iterator[LmdbRows]:
         """Open the rows at the last durable decision, for one full scan. Any thread may call this."""
         self._flush_journal()
-        preload(self.file.environment)
+        with installation_lock(self.path, is_reader=True):
+            preload(self.file.environment)
         with self.file.rows() as rows:
             yield rows
 
@@ -280,9 +289,12 @@ class LmdbCatalogStore:
         """Return the space that is left if the disk is too full to preallocate more, or else None."""
         if not self.is_short:
             return None
-        return CatalogRoom(
-            self._preallocation.room_bytes([self.file.database]), self._preallocation.file_bytes
-        )
+        return CatalogRoom(self._preallocation.room_bytes(), self._preallocation.file_bytes)
+
+    @property
+    def live_bytes(self) -> int:
+        """The size of the file without its free blocks."""
+        return self._preallocation.live_bytes
 
     def commit(self, decisions: Sequence[Decision], epoch: int) -> None:
         """Durably apply the catalog updates in order, either all or none.
@@ -318,6 +330,27 @@ class LmdbCatalogStore:
             return wait_s
         self._flush_journal()
         return None
+
+    def tidy(self) -> float:
+        """Do a step that gives back unused disk space, and return the seconds until the next one.
+
+        Any thread may call this. Raises like `commit`, but never Full.
+        """
+        with self._write_lock, suppress(Full):
+            if self._failure is None:
+                with self._reading() as header:
+                    expired = header.expired_keys(self._wall_clock(), _FORGOTTEN_AT_ONCE)
+                if has_expired := len(expired) == _FORGOTTEN_AT_ONCE:
+                    with self._writing(()) as header:
+                        header.expire_outcomes(self._wall_clock(), _FORGOTTEN_AT_ONCE)
+                with self._handling_errors(()):
+                    wait_s = self._shrinker.step()
+                return 0.0 if has_expired else wait_s or SETTLE_S
+        return SETTLE_S
+
+    def _adopt(self, environment: lmdb.Environment) -> None:
+        self.file.adopt(environment)
+        self.commits += 1
 
     # -- the journal ---------------------------------------------------------------------
 
@@ -401,6 +434,7 @@ class LmdbCatalogStore:
                 if not self.awaits_checkpoints and self._unapplied_bytes >= _UNAPPLIED_MAX_BYTES:
                     self._take_checkpoint(header, replayed(header.rows).checkpoint())
                 rows.write(header.rows.changes)
+            self._shrinker.note((ROWS, key) for key in stored_keys(header.rows.changes))
             self.commits += 1
             self.decision = header.fields.decision
             # Replace the object instead of clearing it, because `outcome` takes no lock.

@@ -20,6 +20,7 @@ from dws.catalog.tables import DamagedCatalog, MemoryRows, Overlay
 from dws.errors import Full, IntegrityError
 from dws.protocol.limits import MIB
 from dws.runtime.files.checked_files import evict_from_cache
+from dws.runtime.files.installation_lock import installation_lock
 from dws.runtime.files.store_directory import CATALOG_NAME, free_disk_bytes
 from dws.stores.preallocation import used_bytes
 
@@ -64,7 +65,10 @@ def all_rows(directory: Path, *, is_in_use: bool = False) -> Iterator[tuple[lmdb
 
 def check_catalog(directory: Path, *, renews_archive: bool = False) -> None:
     """Verify every row and sum, or raise an error that `damage_in` recognizes."""
-    with all_rows(directory, is_in_use=True) as (environment, rows):
+    with (
+        installation_lock(directory, is_reader=True),
+        all_rows(directory, is_in_use=True) as (environment, rows),
+    ):
         has_space = partial(_has_space, environment, used_bytes(environment))
         if renews_archive:
             renew_snapshot(directory, rows, has_space)

@@ -80,6 +80,7 @@ def open_copy(path: Path) -> tuple[CatalogHead, bool]:
 
 def follow_copy(path: Path, entries: Sequence[bytes], horizon: Horizon | None) -> CatalogHead:
     _opened(path).follow([msgspec.msgpack.decode(raw, type=LogEntry) for raw in entries], horizon)
+    _opened(path).tidy()
     return _opened(path).head
 
 

@@ -136,8 +136,12 @@ class Header:
     def outcomes(self) -> Iterator[RememberedBatch]:
         return (_decode_outcome(raw) for _, raw in scan(self.rows, OUTCOMES))
 
+    def expired_keys(self, now: float, limit: int) -> list[bytes]:
+        ends = scan(self.rows, OUTCOME_ENDS, end=number_key(max(0, math.ceil(now))))
+        return [key for key, _ in islice(ends, limit)]
+
     def expire_outcomes(self, now: float, limit: int) -> None:
-        for key, _ in islice(scan(self.rows, OUTCOME_ENDS, end=number_key(max(0, math.ceil(now)))), limit):
+        for key in self.expired_keys(now, limit):
             # The id may have been stored again with a later expiry.
             if (outcome := outcome_in(self.rows, batch := key[9:])) and outcome.forget_at < now:
                 self.rows.put(OUTCOMES + batch, None)

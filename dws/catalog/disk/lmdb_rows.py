@@ -60,6 +60,13 @@ def _path(key: bytes) -> list[bytes]:
     return [*path, space + key]
 
 
+def stored_keys(changes: Changes) -> Iterator[bytes]:
+    """Yield the LMDB keys that `LmdbRows.write` may touch for these changes."""
+    yield _SUMS
+    for key in changes:
+        yield from _path(key)
+
+
 def _raise_damaged(what: str) -> NoReturn:
     raise DamagedCatalog(f"the balancer's catalog is damaged: {what}")
 
@@ -83,6 +90,10 @@ class LmdbRows:
         self._cursor, self._forward, self._backward = txn.cursor(), txn.cursor(), txn.cursor()
         self._gaps: dict[int, tuple[bytes, bytes]] = {}
         """For each table, the last two neighbours that were checked. New names tend to share such a gap."""
+
+    def close(self) -> None:
+        """Let go of the transaction. Even a finished one keeps the space of a replaced file in use."""
+        del self.txn, self._cursor, self._forward, self._backward
 
     def get(self, key: bytes) -> bytes | None:
         if len(key) > _PIECE_BYTES:

@@ -1,4 +1,4 @@
-"""Writes a new snapshot when a single balancer's archive is missing or damaged, or has a long log."""
+"""Writes a new snapshot when a single balancer's archive is missing or damaged, or is too large."""
 
 import logging
 import time
@@ -11,13 +11,15 @@ from dws.catalog.disk.checks import archive_problem, renew_snapshot
 from dws.errors import Full
 from dws.protocol.limits import MIB
 from dws.runtime.files.store_directory import free_disk_bytes
-from dws.stores.preallocation import is_out_of_space, used_bytes
+from dws.stores.preallocation import is_out_of_space
 from dws.stores.repairs import report_repair
 
 _log = logging.getLogger("dws.balancer")
 
 #: The log may grow to the size of the snapshot, or to this size. That bounds the time of a repair.
 _LOG_MIN_BYTES: Final = 16 * MIB
+#: A snapshot is also renewed if the catalog has since lost half of its size, and at least this much.
+_GAIN_MIN_BYTES: Final = 4 * MIB
 #: A snapshot is written only if this much disk space remains free for pages.
 _LEFT_FREE_BYTES: Final = 64 * MIB
 _AFTER_FULL_S: Final = 600.0
@@ -30,6 +32,8 @@ class ArchiveUpkeep:
         self._store = store
         self._archive = Archive(store.path)
         self._snapshot_bytes = self._archive.snapshot.stat().st_size if self._archive.snapshot.exists() else 0
+        self._copied_bytes = self._snapshot_bytes
+        """The size of the catalog when the snapshot was written."""
         self._retry_at = 0.0
         self._is_begun = len(self._archive.log_numbers()) > 1
         """True if the last snapshot was interrupted after the log had moved on to a new file."""
@@ -40,7 +44,9 @@ class ArchiveUpkeep:
             return False
         if (at := self._store.archived) is None or self._is_begun or not self._snapshot_bytes:
             return True
-        return at.offset > max(self._snapshot_bytes, _LOG_MIN_BYTES)
+        live_bytes = self._store.live_bytes
+        has_shrunk = self._copied_bytes - live_bytes > max(live_bytes, _GAIN_MIN_BYTES)
+        return has_shrunk or at.offset > max(self._snapshot_bytes, _LOG_MIN_BYTES)
 
     def maintain_now(self) -> None:
         """Run `maintain` in this thread, so that a small catalog has an archive before its first write."""
@@ -58,10 +64,11 @@ class ArchiveUpkeep:
         if not (problem or self.needs_snapshot(now)):
             return False
         try:
-            if free_disk_bytes(store.path) < used_bytes(store.file.environment) + _LEFT_FREE_BYTES:
+            if free_disk_bytes(store.path) < store.live_bytes + _LEFT_FREE_BYTES:
                 raise Full("the disk is nearly full")
             self._is_begun, self._snapshot_bytes = True, self._snapshot_bytes if store.archived else 0
             store.rotate_archive()
+            self._copied_bytes = store.live_bytes
             write_snapshot()
         except (Full, OSError) as error:
             if not (isinstance(error, Full) or is_out_of_space(error, store.path)):

@@ -47,8 +47,10 @@ class WorkingCatalog:
         self._scratch: CatalogFile | None = None
 
     def attend(self, context: "zmq.Context[zmq.Socket[bytes]]", reactor: Reactor) -> None:
-        """Start the background thread."""
-        self._writer = Writer(context, "dws-checkpoint", self._execute, {"": (1, 1)}, 1, reactor.used)
+        """Start the background thread, which also shrinks the file."""
+        self._writer = Writer(
+            context, "dws-checkpoint", self._execute, {"": (1, 1)}, 1, reactor.used, self._store.tidy
+        )
         reactor.add(self._writer.socket, self._drain, 1, is_told=True)
 
     def release(self, handle: Callable[[Message], None]) -> None:

@@ -9,7 +9,7 @@ import logging
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from dws.protocol.limits import INLINE_MAX_BYTES
+from dws.protocol.limits import INLINE_MAX_BYTES, MIB
 from dws.protocol.messages import Record
 from dws.stores.pages import segments
 from dws.stores.pages.page_index import Edits, LiveBytes, needs_second_copy
@@ -23,6 +23,8 @@ _log = logging.getLogger("dws.store")
 
 #: The tolerated fraction of garbage in all segments together.
 WASTE_SHARE: Final = 1 / 3
+#: An idle store keeps this much garbage, however few pages it has.
+_IDLE_WASTE_BYTES: Final = 4 * MIB
 #: The cost, in bytes of the move budget, of examining one page even if it is not moved.
 _SCAN_COST_BYTES: Final = 256
 
@@ -55,6 +57,11 @@ class Compactor:
     def waste(self) -> int:
         """Return the number of bytes that compaction could reclaim."""
         return max(0, self._segments.bytes - self._live.bytes)
+
+    def is_mostly_waste(self) -> bool:
+        """Return True if an idle store should reclaim all of its garbage, also that in the active segment."""
+        # The tombstones of a stuck segment would be copied again and again.
+        return not self.stuck and self.waste() > max(_IDLE_WASTE_BYTES, self._live.bytes)
 
     def bytes_to_move(self) -> int | None:
         """Return the live bytes in the segment that is being emptied, or None if there is no such segment."""

@@ -34,6 +34,7 @@ from dws.errors import DwsError, Refused
 from dws.protocol.limits import CHUNK_BYTES, INLINE_MAX_BYTES, MANIFEST_BUCKETS, MIB
 from dws.protocol.messages import Record, decode_change
 from dws.protocol.names import MASK_64, record_hash
+from dws.runtime.files.installation_lock import installation_lock
 from dws.runtime.files.store_directory import (
     RESERVE_NAME,
     SEGMENTS_NAME,
@@ -139,7 +140,10 @@ def look(
             if _was_never_used(path):
                 return CheckResult(text="the store was never used")
             _replay(path)
-        with closing(_Checker(path, within_s, on_progress, is_in_use=is_in_use)) as checker:
+        with (
+            installation_lock(path, is_reader=True),
+            closing(_Checker(path, within_s, on_progress, is_in_use=is_in_use)) as checker,
+        ):
             return checker.walk()
     except (lmdb.Error, msgspec.DecodeError, ValueError, OverflowError, struct.error) as error:
         if any(os.strerror(each) in str(error) for each in _UNRELATED_ERRORS):

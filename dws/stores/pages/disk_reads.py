@@ -132,6 +132,13 @@ class DiskProbe:
         os.preadv(self._descriptor, [self._buffer], 0)
         self._direct_check.after(self._path, before)
 
+    def reopen(self) -> None:
+        """Let go of a file that was replaced. Another thread may be in `read`. Raises OSError."""
+        if self._descriptor >= 0:
+            descriptor, _ = _open_direct(self._path, self._direct_check)
+            os.dup2(descriptor, self._descriptor, inheritable=False)
+            os.close(descriptor)
+
     def close(self) -> None:
         if self._descriptor >= 0:
             os.close(self._descriptor)

@@ -8,7 +8,8 @@ Readers check memory first, then LMDB. Updates leave memory only after they are 
 replaced rather than cleared, so a reader that holds the old one misses nothing.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from copy import copy
 from typing import Final, NamedTuple
 
 import lmdb
@@ -37,6 +38,8 @@ LOG_MAX_CHANGES: Final = 1024
 _TRIM_CHANGES: Final = 64
 # A change of 1,000 pages with the longest names takes 1.4 MiB, so the log also needs a size limit.
 LOG_MAX_BYTES: Final = 64 * MIB
+#: Above this size, the log is not larger than the store's records, which are then cheaper to compare.
+_LOG_MIN_BYTES: Final = 2 * MIB
 #: The approximate size of one page's metadata in a legacy frame.
 METADATA_BYTES: Final = 200
 #: The overhead of a moved page in a frame, beyond its content, its record and its chunk digests.
@@ -78,6 +81,30 @@ class PendingIndex:
         self.changes: Layer = {}
         self.homes: Layer = {}
         self.tombstones: Layer = {}
+
+
+class IndexView(PendingIndex):
+    """Pending updates with the LMDB file below them. A reader that holds one never mixes two files."""
+
+    __slots__ = ("environment", "tables")
+
+    def __init__(self, environment: lmdb.Environment, tables: PageTables) -> None:
+        super().__init__()
+        self.environment = environment
+        self.tables = tables
+
+    def over(self, environment: lmdb.Environment, tables: PageTables) -> "IndexView":
+        """Return the same updates on top of another file."""
+        view = copy(self)
+        view.environment, view.tables = environment, tables
+        return view
+
+    def written_rows(self) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the database and key of each row that the checkpoint of these updates has written."""
+        for name in PendingIndex.__slots__:
+            yield from ((name.encode(), key) for key in getattr(self, name))
+        with self.environment.begin(db=self.tables.meta) as txn:
+            yield from ((b"meta", key) for key, _ in txn.cursor())
 
 
 class LiveBytes:
@@ -272,8 +299,9 @@ class Edits:
         kept = LOG_MAX_CHANGES
         if self.number - self._oldest >= kept:
             kept -= _TRIM_CHANGES
+        max_bytes = min(LOG_MAX_BYTES, _LOG_MIN_BYTES + self._pages * METADATA_BYTES)
         while self._oldest < self.number and (
-            self.number - self._oldest >= kept or self._log_bytes > LOG_MAX_BYTES
+            self.number - self._oldest >= kept or self._log_bytes > max_bytes
         ):
             key = change_key(self._oldest)
             is_known = len(self._log_sizes) > self.number - self._oldest

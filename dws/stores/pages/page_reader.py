@@ -7,6 +7,8 @@ process sees a commit as soon as it is durable; other processes see it once the 
 
 import errno
 import logging
+import os
+import threading
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -21,12 +23,13 @@ from dws.errors import OverBound, Refused
 from dws.protocol.limits import CHUNK_BYTES, GET_MAX_BYTES, INLINE_MAX_BYTES, KIB
 from dws.protocol.messages import Change, Dropped, Record, decode_change, decode_record
 from dws.runtime.files.checked_files import evict_from_cache
+from dws.runtime.files.installation_lock import installation_lock
 from dws.runtime.files.store_directory import SEGMENTS_NAME, STORE_NAME, free_dead_readers, open_read_only
 from dws.runtime.log_format import LimitedLog
 from dws.stores.interface import GOOD, NOT_THERE, UNREADABLE, WRONG, Part
 from dws.stores.pages.disk_reads import DirectReadCheck, DiskProbe, DiskReads
 from dws.stores.pages.page_files import PageFiles
-from dws.stores.pages.page_index import OWN_MARK, Layer, PendingIndex
+from dws.stores.pages.page_index import OWN_MARK, IndexView, Layer
 from dws.stores.pages.page_layout import FileSlice, has_size
 from dws.stores.pages.page_tables import (
     IndexDamaged,
@@ -135,11 +138,7 @@ class PageReader:
         self.is_index_doubted = False
         """True if a read found a page missing from the index, or its rows inconsistent. A concurrent deletion
         looks the same, so only a consistency check can tell. Whoever starts that check resets this."""
-        self._environment = environment
-        self._tables = tables
-        self._pending = PendingIndex()
-        """Index updates not yet in LMDB. Get this reference before beginning an LMDB transaction, or a
-        concurrent checkpoint could hide updates from the reader."""
+        self._pending = IndexView(environment, tables)
         self._files = files
         self._segments = segments
         self._direct_check = DirectReadCheck()
@@ -152,6 +151,14 @@ class PageReader:
         self._segments.close()
         self._environment.close()
 
+    def _view(self) -> IndexView:
+        """Return the index. Call this before each transaction, or a checkpoint could hide updates from it."""
+        return self._pending
+
+    @property
+    def _environment(self) -> lmdb.Environment:
+        return self._pending.environment
+
     # -- pages -----------------------------------------------------------------------
 
     def get(self, name: str, version: int) -> bytes | None:
@@ -161,9 +168,9 @@ class PageReader:
     def get_each(self, pages: Iterable[tuple[str, int]]) -> Iterator[bytes | None]:
         """Lazily yield each page's content, or None if it is not stored. All reads share one transaction,
         because starting a transaction costs as much as reading a page."""
-        pending = self._pending
-        extents, table, read = pending.places, self._tables.places, self._read_extent
-        with self._environment.begin() as txn:
+        pending = self._view()
+        extents, table, read = pending.places, pending.tables.places, self._read_extent
+        with pending.environment.begin() as txn:
             for name, version in pages:
                 key = record_key(name, version)
                 small = inline_key(key)
@@ -178,29 +185,29 @@ class PageReader:
                 yield self._get_file(name, key, pending, txn) if data is None else data
 
     def _get(
-        self, table: str, key: bytes, pending: PendingIndex, txn: "lmdb.Transaction[bytes]"
+        self, table: str, key: bytes, pending: IndexView, txn: "lmdb.Transaction[bytes]"
     ) -> bytes | None:
         layer: Layer = getattr(pending, table)
         if key in layer:
             return layer[key]
-        found: bytes | None = txn.get(key, db=getattr(self._tables, table))
+        found: bytes | None = txn.get(key, db=getattr(pending.tables, table))
         return found
 
-    def _rows(self, key: bytes, pending: PendingIndex, txn: "lmdb.Transaction[bytes]") -> PageRows | None:
+    def _rows(self, key: bytes, pending: IndexView, txn: "lmdb.Transaction[bytes]") -> PageRows | None:
         try:
             return read_rows(lambda table, row: self._get(table, row, pending, txn), key)
         except IndexDamaged:
             self.is_index_doubted = True
             return None
 
-    def _second_copy(self, key: bytes, pending: PendingIndex, txn: "lmdb.Transaction[bytes]") -> bytes | None:
+    def _second_copy(self, key: bytes, pending: IndexView, txn: "lmdb.Transaction[bytes]") -> bytes | None:
         data = self._get("inline", inline_key(key), pending, txn)
         if data is None or (rows := self._rows(key, pending, txn)) is None:
             return None
         return data if has_digest(data, rows.record) else None
 
     def _get_file(
-        self, name: str, key: bytes, pending: PendingIndex, txn: "lmdb.Transaction[bytes]"
+        self, name: str, key: bytes, pending: IndexView, txn: "lmdb.Transaction[bytes]"
     ) -> bytes | None:
         if (rows := self._rows(key, pending, txn)) is None:
             self.is_index_doubted = True
@@ -225,11 +232,11 @@ class PageReader:
 
     def read_cached(self, name: str, version: int, offset: int, length: int) -> bytes | None:
         """Read like `read`, but return None instead of waiting for content, or of reporting a problem."""
-        key, pending = record_key(name, version), self._pending
+        key, pending = record_key(name, version), self._view()
         small = inline_key(key)
-        with self._environment.begin() as txn:
+        with pending.environment.begin() as txn:
             # A second copy in the index takes precedence, and may be cold.
-            copies = self._tables.inline
+            copies = pending.tables.inline
             if OWN_MARK in name and (small in pending.inline or txn.cursor(copies).set_key(small)):
                 return None
             extent = self._get("places", small, pending, txn)
@@ -250,8 +257,8 @@ class PageReader:
 
     def digest_list(self, name: str, version: int) -> bytes | None:
         """Return the page's concatenated chunk digests (b"" for one chunk), or None if it is not stored."""
-        key, pending = record_key(name, version), self._pending
-        with self._environment.begin() as txn:
+        key, pending = record_key(name, version), self._view()
+        with pending.environment.begin() as txn:
             rows = self._rows(key, pending, txn)
         return None if rows is None else rows.digests
 
@@ -259,8 +266,8 @@ class PageReader:
         self, name: str, version: int, offset: int = 0, length: int = INLINE_MAX_BYTES
     ) -> tuple[Record, bytes | None] | None:
         """Return a page's metadata and, if the page is small, a range of its content. None if not stored."""
-        key, pending = record_key(name, version), self._pending
-        with self._environment.begin() as txn:
+        key, pending = record_key(name, version), self._view()
+        with pending.environment.begin() as txn:
             if (rows := self._rows(key, pending, txn)) is None:
                 return None
             if rows.record.size > INLINE_MAX_BYTES:
@@ -288,8 +295,8 @@ class PageReader:
         """List page metadata from one of the store's 256 hash buckets, and the next cursor (b"" if done)."""
         records: list[Record] = []
         start = last = bytes((bucket,)) + after
-        pending = self._pending
-        with self._environment.begin() as txn:
+        pending = self._view()
+        with pending.environment.begin() as txn:
             for key, raw in self._walk("records", start, bytes((bucket,)) + _LAST, pending, txn):
                 if key == start:
                     continue
@@ -305,9 +312,9 @@ class PageReader:
         """
         found: list[Change] = []
         size = 0
-        pending = self._pending
-        with self._environment.begin() as txn:
-            cursor = txn.cursor(db=self._tables.changes)
+        pending = self._view()
+        with pending.environment.begin() as txn:
+            cursor = txn.cursor(db=pending.tables.changes)
             written = cursor.key() if cursor.last() else b""
             if since == int.from_bytes(max([written, *list(pending.changes)])):
                 return found
@@ -324,8 +331,8 @@ class PageReader:
         """Yield the items of a table whose keys have this prefix, without keeping a transaction open."""
         first = prefix or b"\0"
         while True:
-            pending = self._pending
-            with self._environment.begin() as txn:
+            pending = self._view()
+            with pending.environment.begin() as txn:
                 items = list(islice(self._walk(table, first, prefix + _LAST, pending, txn), step))
             if not items:
                 return
@@ -335,13 +342,13 @@ class PageReader:
             first = items[-1][0] + b"\0"
 
     def _walk(
-        self, table: str, first: bytes, last: bytes, pending: PendingIndex, txn: "lmdb.Transaction[bytes]"
+        self, table: str, first: bytes, last: bytes, pending: IndexView, txn: "lmdb.Transaction[bytes]"
     ) -> Iterator[tuple[bytes, bytes]]:
         """Yield an index table's items from key `first` to `last`, including updates not yet in LMDB."""
         layer: Layer = getattr(pending, table)
         # `list` takes an atomic snapshot while the writer may be adding items.
         ahead = deque(sorted(item for item in list(layer.items()) if first <= item[0] <= last))
-        cursor: Any = txn.cursor(db=getattr(self._tables, table))
+        cursor: Any = txn.cursor(db=getattr(pending.tables, table))
         more = cursor.set_range(first) and cursor.key() <= last
         while more or ahead:
             if ahead and not (more and cursor.key() < ahead[0][0]):
@@ -356,15 +363,17 @@ class PageReader:
 
     def place(self) -> bytes:
         """Return the saved position of the background corruption scan."""
-        with self._environment.begin() as txn:
-            return txn.get(b"place", db=self._tables.meta) or b""
+        pending = self._view()
+        with pending.environment.begin() as txn:
+            return txn.get(b"place", db=pending.tables.meta) or b""
 
     # -- preparing reads: other threads keep running while these wait for the disk ------------
 
     def preload_manifest(self, bucket: int, after: bytes, limit: int) -> None:
         """Load the part of the index that `manifest` will read into the page cache."""
-        with self._environment.begin() as txn:
-            cursor = txn.cursor(db=self._tables.records)
+        pending = self._view()
+        with pending.environment.begin() as txn:
+            cursor = txn.cursor(db=pending.tables.records)
             if cursor.set_range(bytes((bucket,)) + after):
                 for key, _ in islice(cursor, limit):
                     if key[0] != bucket:
@@ -397,8 +406,8 @@ class PageReader:
         return found
 
     def _check_part(self, part: Part, checks: PageChecks) -> int:
-        key, pending = record_key(part.name, part.version), self._pending
-        with self._environment.begin() as txn:
+        key, pending = record_key(part.name, part.version), self._view()
+        with pending.environment.begin() as txn:
             rows = self._rows(key, pending, txn)
             data = self._get("inline", inline_key(key), pending, txn)
         if rows is None:
@@ -441,15 +450,15 @@ class PageReader:
             self.damaged.append(found)
 
     def _record(self, key: bytes) -> Record | None:
-        pending = self._pending
-        with self._environment.begin() as txn:
+        pending = self._view()
+        with pending.environment.begin() as txn:
             rows = self._rows(key, pending, txn)
         return None if rows is None else rows.record
 
     def _extent(self, key: bytes) -> bytes | None:
         """Return the packed (segment file, offset, size) of a small page, or None if there is none."""
-        pending = self._pending
-        with self._environment.begin() as txn:
+        pending = self._view()
+        with pending.environment.begin() as txn:
             return self._get("places", inline_key(key), pending, txn)
 
     def _read_extent(
@@ -502,9 +511,11 @@ class SharedPageReader(PageReader):
 
     def __init__(self, path: Path) -> None:
         """Open the store at `path`. Raises Refused if there is no page store."""
+        self._file = str(path / STORE_NAME)
+        self._reopening = threading.Lock()
         try:
-            environment = open_read_only(path / STORE_NAME, is_in_use=True)
-        except lmdb.Error as error:
+            environment, self._inode = self._open(waits=True)
+        except (FileNotFoundError, lmdb.Error) as error:
             raise Refused(f"{path} is not a web server's data directory: {error}") from error
         try:
             files, segments = PageFiles(path / "pages", make=False), SegmentReader(path / SEGMENTS_NAME)
@@ -516,3 +527,25 @@ class SharedPageReader(PageReader):
     def close_deleted(self) -> None:
         """Release the disk space of files that the web server has deleted. Call this regularly."""
         self._segments.close_deleted()
+        self._view()
+
+    def _view(self) -> IndexView:
+        """Return the index, after moving to the new file if the web server has replaced it."""
+        # Until a new file can be opened, the web server has not written to it, so the old one is current.
+        try:
+            if os.stat(self._file).st_ino != self._inode:
+                self._reopen()
+        except (BlockingIOError, FileNotFoundError):
+            pass
+        return self._pending
+
+    def _reopen(self) -> None:
+        with self._reopening:
+            if os.stat(self._file).st_ino != self._inode:
+                environment, inode = self._open(waits=False)
+                self._pending, self._inode = IndexView(environment, find_tables(environment)), inode
+
+    def _open(self, *, waits: bool) -> tuple[lmdb.Environment, int]:
+        file = Path(self._file)
+        with installation_lock(file.parent, is_reader=True, waits=waits):
+            return open_read_only(file, is_in_use=True), file.stat().st_ino

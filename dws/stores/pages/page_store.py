@@ -62,7 +62,7 @@ from dws.stores.pages.control_reserve import ControlReserve
 from dws.stores.pages.erasing import Eraser
 from dws.stores.pages.inodes import inodes_of, lacks_inodes
 from dws.stores.pages.page_files import PageFiles
-from dws.stores.pages.page_index import Edits, IndexCounters, LiveBytes, PendingIndex
+from dws.stores.pages.page_index import Edits, IndexCounters, IndexView, LiveBytes
 from dws.stores.pages.page_layout import FileSlice
 from dws.stores.pages.page_log import split_tombstones
 from dws.stores.pages.page_reader import RESOURCE_ERRORS, PageReader
@@ -74,6 +74,7 @@ from dws.stores.pages.segments import SEGMENT_BYTES, Segments, unpack_extent
 from dws.stores.pages.staged_files import Gap, StagedFiles
 from dws.stores.preallocation import Preallocation, is_out_of_space
 from dws.stores.shared_parts import SHARED_PARTS_NAME
+from dws.stores.shrinking import Shrinker
 
 _log = logging.getLogger("dws.store")
 
@@ -239,9 +240,8 @@ class LmdbPageStore(PageReader):
             if self._lock is not None:
                 undo.callback(self._lock.close)
             refuse_foreign(path, CATALOG_NAME, "balancer")
-            environment = open_environment(
-                path / STORE_NAME, map_bytes=map_bytes, databases=8, readahead=False
-            )
+            open_index = partial(open_environment, map_bytes=map_bytes, databases=8, readahead=False)
+            environment = open_index(path / STORE_NAME)
             undo.callback(environment.close)
             segments = Segments(path / SEGMENTS_NAME, path / RESERVE_NAME)
             undo.callback(segments.close)
@@ -254,6 +254,7 @@ class LmdbPageStore(PageReader):
             self._preallocation = Preallocation(
                 environment, _PREALLOCATION_MIN_BYTES, _PREALLOCATION_MAX_BYTES
             )
+            self._shrinker = Shrinker(self._preallocation, open_index, self._adopt, clock)
             self._recover(random_bytes)
             self._staged.shared.load(path / SHARED_PARTS_NAME, self._size_of)
             compactor = Compactor(
@@ -279,6 +280,7 @@ class LmdbPageStore(PageReader):
                 cleanup.callback(self._lock.close)
             cleanup.callback(move_lock_to_disk, self.path / STORE_NAME)
             cleanup.callback(super().close)
+            cleanup.callback(self._shrinker.close)
             cleanup.callback(self._staged.close)
             if self._failure is None:
                 self._failure = Refused("the store is closed")
@@ -347,6 +349,7 @@ class LmdbPageStore(PageReader):
             results = self._commit(ops)
             self._committed_at = self._clock()
             self._checkpoint_if_due()
+            self._shrinker.step()  # a busy writer never rests
             return results
 
     def rest(self) -> float | None:
@@ -355,23 +358,27 @@ class LmdbPageStore(PageReader):
         if self._failure is not None:
             return None
         with self._stop_on_failure():
-            free = self._disk_free()
-            self._prepare_rewrites(free)
-            is_short = free < self._parts.compactor.waste()
-            is_large = self._segment_log.end.offset > _MOVED_IDLE_BYTES
-            if is_short and is_large and self._can_move(free) and self._parts.compactor.ends_in_waste():
-                self._segment_log.rotate()  # the active segment is never compacted
-            if self._can_move(free) and self._parts.compactor.is_wanted(all_waste=is_short):
-                self._transact([], _MOVED_IDLE_BYTES, all_waste=is_short)
-                self._checkpoint_if_due()
-                return _IDLE_S
-            if self._written_end == self._segment_log.end:
-                return self._reconcile_while_idle()
-            wait_s = self._committed_at + _IDLE_S - self._clock()
-            if wait_s <= 0:
-                self._checkpoint()
-                return _IDLE_S if self._index_error or self._reconciled < MANIFEST_BUCKETS else None
-            return wait_s
+            waits = self._work_while_idle(), self._shrinker.step()
+            return min((wait_s for wait_s in waits if wait_s is not None), default=None)
+
+    def _work_while_idle(self) -> float | None:
+        free, compactor = self._disk_free(), self._parts.compactor
+        self._prepare_rewrites(free)
+        all_waste = free < compactor.waste() or compactor.is_mostly_waste()
+        is_large = self._segment_log.end.offset > _MOVED_IDLE_BYTES
+        if all_waste and is_large and self._can_move(free) and compactor.ends_in_waste():
+            self._segment_log.rotate()  # the active segment is never compacted
+        if self._can_move(free) and compactor.is_wanted(all_waste=all_waste):
+            self._transact([], _MOVED_IDLE_BYTES, all_waste=all_waste)
+            self._checkpoint_if_due()
+            return _IDLE_S
+        if self._written_end == self._segment_log.end:
+            return self._reconcile_while_idle()
+        wait_s = self._committed_at + _IDLE_S - self._clock()
+        if wait_s <= 0:
+            self._checkpoint()
+            return _IDLE_S if self._index_error or self._reconciled < MANIFEST_BUCKETS else None
+        return wait_s
 
     def _prepare_rewrites(self, free_bytes: int) -> None:
         """Let compaction reach the damaged and outdated segments, if the disk has room for that."""
@@ -382,11 +389,11 @@ class LmdbPageStore(PageReader):
 
     def _edits(self, held: "lmdb.Transaction[bytes]") -> Edits:
         self._check_index_is_current(held)
-        return Edits(self._tables, held, self._pending, self._counters, self._live)
+        return Edits(self._pending.tables, held, self._pending, self._counters, self._live)
 
     def _check_index_is_current(self, txn: "lmdb.Transaction[bytes]") -> None:
         """Raise IndexDamaged if a damaged header or lock file has sent LMDB back to an earlier state."""
-        if txn.get(b"checksum", db=self._tables.meta) != self._checksum:
+        if txn.get(b"checksum", db=self._pending.tables.meta) != self._checksum:
             raise IndexDamaged("the index has lost its last checkpoint")
 
     @contextmanager
@@ -522,10 +529,10 @@ class LmdbPageStore(PageReader):
         with self._environment.begin() as txn:
             self._check_index_is_current(txn)
         self._written_at = self._clock()
-        end = self._segment_log.end
+        end, tables = self._segment_log.end, self._pending.tables
         known = RecoveredState(self._counters, self._live, self._pending, self.identity, self._scrubbed)
         try:
-            self._checksum = write_checkpoint(self._environment, self._tables, known, self._segment_log)
+            self._checksum = write_checkpoint(self._environment, tables, known, self._segment_log)
         except Exception as error:
             if not is_out_of_space(error, self.path):
                 raise
@@ -535,8 +542,13 @@ class LmdbPageStore(PageReader):
             self._index_error = str(error)
             return False
         self._index_error = ""
-        self._pending, self._written_end = PendingIndex(), end
+        self._shrinker.note(self._pending.written_rows())
+        self._pending, self._written_end = IndexView(self._environment, tables), end
         return True
+
+    def _adopt(self, environment: lmdb.Environment) -> None:
+        self._pending = self._pending.over(environment, open_tables(environment))
+        self._probe.reopen()
 
     def _refuse(self, op: Recorded, reason: str) -> OpResult:
         self._refusals.refused(_bytes_of(op), is_unforeseen=True)
@@ -707,8 +719,9 @@ class LmdbPageStore(PageReader):
 
     def _recover(self, random_bytes: Callable[[int], bytes]) -> None:
         """Load the store's state from disk, and save a new id for this process start (`incarnation`)."""
+        tables = self._pending.tables
         try:
-            known = resume(self._environment, self._tables, self._segment_log)
+            known = resume(self._environment, tables, self._segment_log)
         except (ValueError, msgspec.DecodeError) as error:
             raise Refused(f"{self.path} is a damaged store: {error}") from error
         last = known.identity or Identity(random_bytes(16), 0)
@@ -717,7 +730,7 @@ class LmdbPageStore(PageReader):
         self._counters, self._live, self._scrubbed = known.counters, known.live, known.cursor
         self._written_end = self._segment_log.end
         self._checksum = write_checkpoint(
-            self._environment, self._tables, known._replace(identity=self.identity), self._segment_log
+            self._environment, tables, known._replace(identity=self.identity), self._segment_log
         )
 
     def _reconcile_while_idle(self) -> float | None:

@@ -8,8 +8,8 @@ import pytest
 
 from dws.catalog.disk.catalog_reader import CatalogReader
 from dws.catalog.disk.catalog_store import LmdbCatalogStore
-from dws.catalog.disk.installation_lock import installation_lock
 from dws.errors import Unavailable
+from dws.runtime.files.installation_lock import installation_lock
 from tests.catalog.disk.decisions import decision, loaded, record
 from tests.catalog.disk.hashed_catalogs import hashed_catalog
 

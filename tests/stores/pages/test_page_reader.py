@@ -76,7 +76,7 @@ def test_second_reader_does_not_report_a_dropped_page_as_damaged(store: LmdbPage
     store._checkpoint()
     # As another process has it, which sees the index alone.
     files, places = PageFiles(store.path / "pages", make=False), SegmentReader(store.path / "segments")
-    other = page_reader.PageReader(store._environment, store._tables, files, places)
+    other = page_reader.PageReader(store._environment, store._pending.tables, files, places)
     assert other.get("/large", 1) == content("/large", 1, INLINE + 1)
     store.commit([dropping(store, ("/large", 1), ("/small", 1))])
     assert (other.get("/large", 1), other.damaged) == (None, [])
@@ -122,7 +122,7 @@ def test_verify_finds_a_changed_digest_list(store: LmdbPageStore) -> None:
     put(store, "/p", 1, CHUNK + 1)
     key = page_tables.record_key("/p", 1)
     store._checkpoint()
-    with store._environment.begin(write=True, db=store._tables.lists) as txn:
+    with store._environment.begin(write=True, db=store._pending.tables.lists) as txn:
         txn.put(key, b"x" * 64)
     assert not verify(store, "/p", 1)
 

@@ -1,4 +1,4 @@
-"""Keeps other processes from reading a catalog while its file is replaced.
+"""Keeps other processes from opening a catalog or an index while its file is replaced.
 
 A reader could otherwise pair the old file with LMDB's new lock file, which would then mislead the writer.
 """
@@ -11,8 +11,8 @@ from pathlib import Path
 
 
 @contextmanager
-def installation_lock(directory: Path, *, is_reader: bool = False) -> Iterator[None]:
-    """Lock a catalog's directory. A reader does not wait for the lock, but gets BlockingIOError."""
+def installation_lock(directory: Path, *, is_reader: bool = False, waits: bool = True) -> Iterator[None]:
+    """Lock a store's directory, which readers can share. Without `waits`, raise BlockingIOError if taken."""
     if sys.platform == "win32":
         # Windows does not replace a file that is open.
         yield
@@ -21,7 +21,8 @@ def installation_lock(directory: Path, *, is_reader: bool = False) -> Iterator[N
 
     descriptor = os.open(directory, os.O_RDONLY)
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB if is_reader else fcntl.LOCK_EX)
+        mode = fcntl.LOCK_SH if is_reader else fcntl.LOCK_EX
+        fcntl.flock(descriptor, mode if waits else mode | fcntl.LOCK_NB)
         yield
     finally:
         os.close(descriptor)

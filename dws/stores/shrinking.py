@@ -1,0 +1,188 @@
+"""Gives back the free blocks of an LMDB file, which LMDB reuses but never returns to the file system.
+
+The rows are copied to a new file in short steps, between the store's own writes. A row that changes after it
+was copied is copied again. The last step renames the copy over the file, so a crash leaves one complete file
+or the other. The copy has the same format, and its rows keep their checksums.
+"""
+
+import logging
+import os
+import time
+from collections.abc import Callable, Iterable
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Final
+
+import lmdb
+
+from dws.errors import DwsError
+from dws.protocol.limits import MIB
+from dws.runtime.files.installation_lock import installation_lock
+from dws.runtime.files.store_directory import SyncFailed, allocate, lock_file_of, sync_directory
+from dws.stores.preallocation import Preallocation
+
+_log = logging.getLogger("dws.stores")
+
+#: A file shrinks if more than half of it is free, and at least this much. Each copy therefore follows writes
+#: or deletions of at least its own size.
+_GAIN_MIN_BYTES: Final = 4 * MIB
+#: A copy begins only after the data has kept its size for this long, and so not in the middle of a purge.
+SETTLE_S: Final = 3.0
+#: The data has kept its size if it has changed by at most this share.
+_SETTLED_SHARE: Final = 1 / 16
+#: The time for which a step copies new rows, and the time between steps, which is left for writes.
+_STEP_S: Final = 0.025
+_PAUSE_S: Final = 0.025
+#: The interval between the end of a copy and the next one.
+_REST_S: Final = 60.0
+#: A complete copy waits this long for a check of the file to end.
+_READERS_WAIT_S: Final = 600.0
+
+#: The name of a database, and the key of one of its rows.
+RowKey = tuple[bytes, bytes]
+
+
+class _Copy:
+    """A copy of all databases of a file, which is made in the order of their names and keys."""
+
+    def __init__(self, source: Preallocation, target: lmdb.Environment) -> None:
+        self._source, self.target = source.environment, target
+        self._databases = {name: (it, target.open_db(name)) for name, it in source.databases.items()}
+        self._left = sorted(self._databases)
+        self._reached: RowKey = (b"", b"")
+        self._outdated: set[RowKey] = set()
+
+    def note(self, changed: Iterable[RowKey]) -> None:
+        self._outdated.update(row for row in changed if not self._left or row <= self._reached)
+
+    def advance(self, until: float) -> bool:
+        """Durably copy the changed rows, and further ones until that time. Return True if none is left."""
+        with self._source.begin() as source, self.target.begin(write=True) as target:
+            for name, key in sorted(self._outdated):
+                original, copy = self._databases[name]
+                if (value := source.get(key, db=original)) is None:
+                    target.delete(key, db=copy)
+                else:
+                    target.put(key, value, db=copy)
+            self._outdated.clear()
+            while self._left and self._append(self._left[0], source, target, until):
+                del self._left[0]
+        return not self._left
+
+    def _append(
+        self, name: bytes, source: "lmdb.Transaction[bytes]", target: "lmdb.Transaction[bytes]", until: float
+    ) -> bool:
+        original, copy = self._databases[name]
+        rows, end = source.cursor(original), target.cursor(copy)
+        last = self._reached[1] if self._reached[0] == name else b""
+        for key, value in rows if (rows.set_range(last) if last else rows.first()) else ():
+            if key == last:
+                continue
+            if not end.put(key, value, append=True):
+                raise lmdb.CorruptedError("its rows are out of order")
+            self._reached = name, key
+            if time.monotonic() >= until:
+                return False
+        if source.stat(original)["entries"] != target.stat(copy)["entries"]:
+            raise lmdb.CorruptedError("some of its rows cannot be found")
+        return True
+
+
+class Shrinker:
+    """Shrinks one file. Its methods must not run at the same time as a write, or as each other.
+
+    Args:
+        open_file: Opens a file for writing, in the same way as the store does.
+        adopt: Makes the store continue with the new file. It must not close the old one, which other threads
+            may be reading. That file closes when its last transaction ends.
+    """
+
+    def __init__(
+        self, space: Preallocation, open_file: Callable[[Path], lmdb.Environment],
+        adopt: Callable[[lmdb.Environment], None], clock: Callable[[], float] = time.monotonic,
+    ) -> None:  # fmt: skip
+        self._space = space
+        self._open_file = open_file
+        self._adopt = adopt
+        self._clock = clock
+        self._path = space.path.with_name(f"{space.path.name}.shrinking")
+        self._copy: _Copy | None = None
+        self._replaced: lmdb.Environment | None = None
+        self._seen_bytes = -_GAIN_MIN_BYTES
+        self._due_at = self._rested_at = self._gives_up_at = 0.0
+        self.close()
+
+    def note(self, changed: Iterable[RowKey]) -> None:
+        """Record the rows that a transaction has written or deleted. Call this after every commit."""
+        if self._copy is not None:
+            self._copy.note(changed)
+
+    def step(self) -> float | None:
+        """Do the work that is due. Return the seconds until more is, or None if not before the next write.
+
+        A copy that fails is deleted and tried again later. Raises SyncFailed if the store must be reopened.
+        """
+        if (now := self._clock()) < self._due_at:
+            return self._due_at - now
+        if self._replaced is not None:
+            # Freeing a large file is slow, so this thread does it, after the readers have moved on.
+            self._replaced = None
+            self._space.refill()
+        if self._copy is None and self._space.reusable_bytes < max(_GAIN_MIN_BYTES, self._space.live_bytes):
+            return None
+        try:
+            self._work(now)
+        except SyncFailed:
+            raise
+        except (DwsError, OSError, lmdb.Error) as error:
+            _log.warning("cannot shrink %s now: %s", self._space.path, error)
+            self._rested_at = now + _REST_S
+            self.close()
+        wait_s = SETTLE_S if self._copy is None else _PAUSE_S
+        self._due_at = self._clock() + wait_s
+        return wait_s
+
+    def close(self) -> None:
+        """Delete an unfinished copy."""
+        if self._copy is not None:
+            self._copy.target.close()
+        self._copy = self._replaced = None
+        self._path.unlink(missing_ok=True)
+        lock_file_of(self._path).unlink(missing_ok=True)
+
+    def _work(self, now: float) -> None:
+        if self._copy is None:
+            before_bytes, self._seen_bytes = self._seen_bytes, self._space.live_bytes
+            change = abs(self._seen_bytes - before_bytes) / max(_GAIN_MIN_BYTES, self._seen_bytes)
+            is_due = change <= _SETTLED_SHARE and now >= self._rested_at
+            if is_due and (size_bytes := self._space.make_room()):
+                self._copy = _Copy(self._space, self._open_file(self._path))
+                allocate(self._path, size_bytes)
+                self._gives_up_at = now + _READERS_WAIT_S
+        elif not self._copy.advance(time.monotonic() + _STEP_S):
+            self._gives_up_at = now + _READERS_WAIT_S
+        else:
+            with ExitStack() as stack:
+                try:
+                    stack.enter_context(installation_lock(self._path.parent, waits=False))
+                except BlockingIOError:
+                    if now < self._gives_up_at:
+                        return
+                    raise
+                self._install(self._copy)
+            self._rested_at = now + _REST_S
+
+    def _install(self, copy: _Copy) -> None:
+        space, before_bytes = self._space, self._space.file_bytes
+        copy.target.close()
+        self._copy, self._replaced = None, space.environment
+        try:
+            # Readers of the old file keep its lock file, so the new file needs another one.
+            os.replace(lock_file_of(self._path), lock_file_of(space.path))
+            os.replace(self._path, space.path)
+            sync_directory(space.path.parent)
+            self._adopt(environment := self._open_file(space.path))
+            space.follow(environment)
+        except (DwsError, OSError, lmdb.Error) as error:
+            raise SyncFailed(f"cannot replace {space.path} with its smaller copy: {error}") from error
+        _log.info("shrank %s from %d to %d MiB", space.path, before_bytes // MIB, space.file_bytes // MIB)
