@@ -9,12 +9,12 @@ A failed round leaves its cluster's logs and volumes in DIRECTORY, and prints th
 
 import argparse
 import shutil
+import signal
 import tempfile
 import time
 import traceback
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
-from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack, closing
 from functools import partial
 from multiprocessing import get_context
@@ -193,7 +193,10 @@ def main(arguments: Sequence[str]) -> int:
     options = parse(arguments)
     options.directory.mkdir(parents=True, exist_ok=True)
     clusters = in_clusters(draw(options.first + it, options) for it in range(options.rounds))
-    with ProcessPoolExecutor(options.clusters, get_context("fork")) as pool:
-        failures = sum(pool.map(partial(play_on_one_cluster, options), clusters))
+    # After Ctrl-C, the pool terminates its workers. A second signal would keep them from unmounting.
+    with get_context("fork").Pool(options.clusters, signal.signal, (signal.SIGINT, lambda *_: None)) as pool:
+        failures = sum(pool.imap_unordered(partial(play_on_one_cluster, options), clusters))
+        pool.close()
+        pool.join()
     print(f"{options.rounds - failures} of {options.rounds} rounds held")
     return 1 if failures else 0

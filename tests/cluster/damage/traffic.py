@@ -79,4 +79,4 @@ class Traffic:
         if not removes:
             names.append(name)
         elif self._rng.random() < 0.3:
-            client.erase(name, timeout_s=_TIMEOUT_S)  # which compacts the segments
+            client.erase(name)  # which compacts the segments
