@@ -1,11 +1,54 @@
-"""The format of the log of a node or an agent, and a limit on the rate of repeated messages."""
+"""The log of a node or an agent: its format, its writer, and a limit on the rate of repeated messages."""
 
 import logging
+import threading
 import time
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 from math import inf
-from typing import Any, TextIO
+from typing import Any, Final, TextIO
 
 from dws.primitives.printable import printable_lines, printable_message
+
+_WAIT_S: Final = 0.1
+#: Beyond this many unwritten lines, the oldest are dropped.
+_BACKLOG_MAX: Final = 10_000
+
+
+class LogWriter:
+    """Passes lines to `write` in a thread, so that a process keeps serving if its log hangs or fails.
+
+    A caller waits briefly for its line, so that the line survives a crash that follows.
+    """
+
+    def __init__(self, write: Callable[[str], object]) -> None:
+        self._write = write
+        self._backlog: deque[str] = deque(maxlen=_BACKLOG_MAX)
+        self._is_writing = threading.Lock()
+
+    def write(self, line: str) -> None:
+        self._backlog.append(line)
+        if self._is_writing.acquire(blocking=False):
+            try:
+                (thread := threading.Thread(target=self._drain, name="dws-log", daemon=False)).start()
+            except RuntimeError:  # the process is exiting, or has reached its limit of threads
+                self._drain()
+            else:
+                thread.join(_WAIT_S)
+
+    def _drain(self) -> None:
+        while True:
+            try:
+                with suppress(OSError):
+                    while self._backlog:
+                        self._write(self._backlog.popleft())
+            finally:
+                self._is_writing.release()
+            # A line may have arrived just before the release.
+            if not (self._backlog and self._is_writing.acquire(blocking=False)):
+                return
 
 
 class _Formatter(logging.Formatter):
@@ -37,7 +80,7 @@ class LimitedLog(logging.LoggerAdapter[logging.Logger]):
 
 def log_to(stream: TextIO, level: str, prefix: str = "") -> None:
     """Log one line per event, starting with `prefix` and the time in UTC."""
-    handler = logging.StreamHandler(stream)
+    handler = logging.StreamHandler(LogWriter(partial(print, end="", file=stream, flush=True)))
     line = f"{prefix}%(asctime)s.%(msecs)03dZ %(levelname)s %(name)s: %(message)s"
     formatter = _Formatter(line, "%Y-%m-%dT%H:%M:%S")
     formatter.converter = time.gmtime

@@ -2,6 +2,7 @@
 
 import os
 import signal
+import threading
 import time
 from collections.abc import Callable
 from typing import Any
@@ -24,6 +25,11 @@ def until(condition: Callable[[], Any], what: str, within_s: float = 120.0, ever
 
 def _cpu_s() -> float:
     return time.thread_time() + os.times().children_user
+
+
+def join_log_writers() -> None:
+    """Wait until the lines of `log_to` and `print_line` are written."""
+    until(lambda: all(it.name != "dws-log" for it in threading.enumerate()), "the log to be written")
 
 
 def suspend(pid: int) -> None:

@@ -6,11 +6,12 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from math import inf
 from typing import IO, Final
 
 from dws.errors import DwsError
+from dws.runtime.log_format import LogWriter
 from dws.runtime.processes import ChildProcess, RestartableProcess
 
 _log = logging.getLogger("dws.host")
@@ -18,11 +19,12 @@ _log = logging.getLogger("dws.host")
 _LINE_MAX_BYTES: Final = 64 << 10
 _LAST_LINES_S: Final = 1.0
 
+_output = LogWriter(lambda line: os.write(sys.stdout.fileno(), line.encode(errors="backslashreplace")))
+
 
 def print_line(line: str) -> None:
-    """Write a line to standard output in one piece. The host keeps serving if its log is closed or full."""
-    with suppress(OSError):
-        os.write(sys.stdout.fileno(), f"{line}\n".encode(errors="backslashreplace"))
+    """Write a line to standard output in one piece."""
+    _output.write(f"{line}\n")
 
 
 class RelayedNode(RestartableProcess):
