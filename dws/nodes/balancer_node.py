@@ -51,7 +51,7 @@ from dws.nodes.catalog_sharing import CatalogSharing
 from dws.nodes.decision_log import DecisionLog, Handle, Used
 from dws.nodes.directives import Directives
 from dws.nodes.front_end_keeper import FrontEndKeeper
-from dws.nodes.process_stats import ProcessStats
+from dws.nodes.process_stats import LiveCounters, ProcessStats
 from dws.nodes.reactor_calls import reactor_calls
 from dws.protocol.addresses import is_wildcard
 from dws.protocol.config import Config
@@ -297,6 +297,8 @@ class BalancerNode:
         is_checked = is_small(store.file.environment)
         schedule = CheckSchedule(self._settings.config, time.monotonic(), is_checked=is_checked)
         self._scrubber = CatalogScrubber(store.path, schedule, upkeep)
+        if upkeep is not None:
+            self.counters["archive"] = LiveCounters(upkeep.counters)
         self._perform_by[CheckCatalog] = lambda _: schedule.request()
         self._perform_by[HurryCheck] = lambda _: schedule.hurry()
 

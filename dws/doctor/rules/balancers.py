@@ -127,6 +127,10 @@ def _counters(seen: Observations) -> Iterator[Finding]:
         text = "its disk is full, and it refuses writes once the catalog's reserved space runs low"
         remedy = "delete other files on the disk of its data directory (see `du -x`), or enlarge that disk"
         yield problem("disk-full", seen.leader, text, remedy)
+    if after.get("archive missing"):
+        text = "its catalog has no second copy on its disk, so it could not repair itself after damage"
+        remedy = "free 64 MiB more than the catalog's size on that disk; dws then makes the copy by itself"
+        yield problem("no-catalog-archive", seen.leader, text, remedy)
     asleep = after.get("heartbeat asleep", 0)
     if asleep > _HARMLESS_STALLS_PER_DAY * max(1.0, seen.later.uptime_s / 86_400):
         text = f"was starved of CPU {asleep:,} times; no server was declared dead because of that"

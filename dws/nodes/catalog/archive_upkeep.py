@@ -22,11 +22,12 @@ _LOG_MIN_BYTES: Final = 16 * MIB
 _GAIN_MIN_BYTES: Final = 4 * MIB
 #: A snapshot is written only if this much disk space remains free for pages.
 _LEFT_FREE_BYTES: Final = 64 * MIB
-_AFTER_FULL_S: Final = 600.0
+#: The pause after a snapshot has failed for lack of space, although the disk seemed to have enough.
+_AFTER_FULL_S: Final = 20.0
 
 
 class ArchiveUpkeep:
-    """Checks and renews a store's archive. One thread at a time may use it."""
+    """Checks and renews a store's archive. One thread at a time may maintain it."""
 
     def __init__(self, store: LmdbCatalogStore) -> None:
         self._store = store
@@ -35,14 +36,26 @@ class ArchiveUpkeep:
         self._copied_bytes = self._snapshot_bytes
         """The size of the catalog when the snapshot was written."""
         self._retry_at = 0.0
+        self._problem = ""
         self._is_begun = len(self._archive.log_numbers()) > 1
         """True if the last snapshot was interrupted after the log had moved on to a new file."""
 
+    @property
+    def _is_missing(self) -> bool:
+        return self._store.archived is None or not self._snapshot_bytes or bool(self._problem)
+
+    def counters(self) -> dict[str, int]:
+        """Return the counter `missing`, which exists only while the archive cannot restore the catalog."""
+        return {"missing": 1} if self._is_missing else {}
+
     def needs_snapshot(self, now: float) -> bool:
-        """Return True if a new snapshot is due. This does no I/O."""
-        if now < self._retry_at or self._store.is_short:
+        """Return True if a new snapshot is due, and fits on the disk."""
+        if now < self._retry_at or not self._is_due():
             return False
-        if (at := self._store.archived) is None or self._is_begun or not self._snapshot_bytes:
+        return free_disk_bytes(self._store.path) >= self._store.live_bytes + _LEFT_FREE_BYTES
+
+    def _is_due(self) -> bool:
+        if (at := self._store.archived) is None or self._is_begun or self._is_missing:
             return True
         live_bytes = self._store.live_bytes
         has_shrunk = self._copied_bytes - live_bytes > max(live_bytes, _GAIN_MIN_BYTES)
@@ -60,12 +73,10 @@ class ArchiveUpkeep:
     def maintain(self, find_problem: Callable[[], str], write_snapshot: Callable[[], None]) -> bool:
         """Check the archive, and renew it if necessary. Return True if a snapshot was written."""
         store, now = self._store, time.monotonic()
-        problem = find_problem() if store.archived and self._snapshot_bytes else ""
-        if not (problem or self.needs_snapshot(now)):
+        self._problem = find_problem() if store.archived and self._snapshot_bytes else ""
+        if not self.needs_snapshot(now):
             return False
         try:
-            if free_disk_bytes(store.path) < store.live_bytes + _LEFT_FREE_BYTES:
-                raise Full("the disk is nearly full")
             self._is_begun, self._snapshot_bytes = True, self._snapshot_bytes if store.archived else 0
             store.rotate_archive()
             self._copied_bytes = store.live_bytes
@@ -78,6 +89,7 @@ class ArchiveUpkeep:
             return False
         if store.archived:
             self._is_begun, self._snapshot_bytes = False, self._archive.snapshot.stat().st_size
+            problem, self._problem = self._problem, ""
             if problem:
                 report_repair(store.path, f"the catalog's second copy was written again, because {problem}")
         return True

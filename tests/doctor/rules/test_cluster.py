@@ -203,6 +203,9 @@ CASES: dict[str, tuple[ClusterStatus, list[tuple[str, ...]]]] = {
     "a balancer's full disk": (
         status(counters={"catalog disk full": 1}), [("problem", "disk-full", "balancer")],
     ),
+    "a catalog without its second copy": (
+        status(counters={"archive missing": 1}), [("problem", "no-catalog-archive", "balancer")],
+    ),
     "rarely starved": (status(counters={"heartbeat asleep": 11}, uptime_s=1e6), []),
     "starved": (status(counters={"heartbeat asleep": 11}), [("notice", "starved", "balancer")]),
     "one balancer of several": (status(balancers=balancers("following", "following")), []),

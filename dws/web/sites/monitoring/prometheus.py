@@ -117,7 +117,7 @@ _CERTIFICATE_END: Final = "certificate end s"
 #: Node counters that are not exported as events: they have a metric of their own or are not counts.
 _NOT_EVENTS: Final = frozenset(
     {"served", "failed", "bytes sent", "response s", "orders open", "catalog disk full", _CERTIFICATE_END,
-     "key rotation misdated", *_PROCESS}
+     "archive missing", "key rotation misdated", *_PROCESS}
 )  # fmt: skip
 
 
