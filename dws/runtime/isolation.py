@@ -6,6 +6,7 @@ Arguments and results travel as msgpack, and are decoded by the annotations of t
 import inspect
 import logging
 import os
+import select
 import signal
 import sys
 from collections.abc import Callable
@@ -29,6 +30,7 @@ FAULT_SIGNALS: Final = (signal.SIGSEGV, signal.SIGBUS, signal.SIGILL, signal.SIG
 _LENGTH_BYTES: Final = 4
 #: A child that stops reporting progress for this long is assumed to hang on the disk.
 _HANGS_S: Final = 60
+_RESUME_EVERY_MS: Final = 10_000
 
 _Arguments = ParamSpec("_Arguments")
 _Result = TypeVar("_Result")
@@ -82,6 +84,10 @@ class IsolatedProcess:
         named = inspect.signature(function).bind(*arguments, **options).arguments
         try:
             _send(requests, _Call(_name_of(function), {name: _encode(it) for name, it in named.items()}))
+            (poller := select.poll()).register(replies, select.POLLIN)
+            while not poller.poll(_RESUME_EVERY_MS):
+                # A suspended child would keep its read transaction open, and the file would grow without end.
+                self._child.send_signal(signal.SIGCONT)
             reply = _receive(replies, _Reply)
         except (BrokenPipeError, EOFError):
             self.kill()

@@ -31,6 +31,8 @@ def test_child_serves_calls_until_a_signal_ends_it(tmp_path, monkeypatch, number
         with pytest.raises(Refused, match=r"^not a link$") as raised:
             child.call(target_of, link := tmp_path / "link")
         assert isinstance(raised.value.__cause__, FileNotFoundError)
+        monkeypatch.setattr("dws.runtime.isolation._RESUME_EVERY_MS", 10)
+        child.call(end_with, signal.SIGSTOP)  # a suspended child is resumed
         link.symlink_to("\udcff")
         assert child.call(target_of, link=link) == Path("\udcff")
         for _ in range(2):

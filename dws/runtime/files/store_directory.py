@@ -26,6 +26,8 @@ RESERVE_NAME: Final = "reserve"
 OUT_OF_SPACE: Final = (errno.ENOSPC, errno.EDQUOT)
 #: The size of LMDB's lock file for 126 readers.
 _LMDB_LOCK_BYTES: Final = 8192
+#: LMDB uses the whole file, so this allows about 500 readers: each thread of each HTTP worker may be one.
+_MEMORY_LOCK_BYTES: Final = 32768
 _SHARED_MEMORY: Final = Path("/dev/shm")
 #: A map leaves a file this much room to grow. Several such maps fit into an address space of 39 bits.
 _MAP_ROOM_BYTES: Final = 64 << 30
@@ -194,7 +196,7 @@ def _move_lock_to_memory(path: Path) -> None:
     target = _SHARED_MEMORY / f"{_lock_prefix(path)}{os.urandom(8).hex()}"
     try:
         target.touch(0o600, exist_ok=False)
-        allocate(target, _LMDB_LOCK_BYTES)
+        allocate(target, _MEMORY_LOCK_BYTES)
         link.unlink(missing_ok=True)
         link.symlink_to(target)
         if lock.exists() and not lock.is_symlink():
