@@ -12,7 +12,8 @@ from typing import Final
 import lmdb
 
 from dws.catalog.disk.archive import Archive
-from dws.catalog.disk.findings import damage_in, record_finding
+from dws.catalog.disk.catalog_file import UNREADABLE
+from dws.catalog.disk.findings import damage_at, record_finding
 from dws.catalog.disk.shared_catalog_store import (
     COPY_NAME,
     REPLACED_NAME,
@@ -65,7 +66,8 @@ def last_ran_alone(data: Path) -> bool:
         with closing(IsolatedProcess()) as child:
             return not child.call(_follows_log, data / FIRST)
     except (DwsError, lmdb.Error) as error:
-        if not (reason := damage_in(error)):
+        # A guess could let the older catalogs of the other balancers replace an intact one.
+        if (reason := damage_at(data / FIRST, error)) in ("", UNREADABLE):
             raise
         record_finding(data / FIRST, reason)
         # The other balancers' catalogs, if there are any, can repair this one.

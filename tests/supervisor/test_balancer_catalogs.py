@@ -1,10 +1,15 @@
 """Which of several balancers' catalogs goes on, and what becomes of the others."""
 
+import os
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
 
 from dws.catalog.disk.catalog_store import LmdbCatalogStore
 from dws.catalog.disk.shared_catalog_store import SharedLmdbCatalogStore
+from dws.runtime.isolation import ChildCrashed
 from dws.stores.interface import LogEntry, LogStep, Position
 from dws.supervisor.balancer_catalogs import adopt_newest, last_ran_alone, retire_other_catalogs
 
@@ -54,3 +59,14 @@ def test_retiring_catalogs_resets_all_balancers_except_the_first(tmp_path: Path)
         retire_other_catalogs(tmp_path)
     assert [start(tmp_path / name) for name in ("balancer", "balancer-2", "balancer-10")] == [4, 1, 1]
     retire_other_catalogs(tmp_path)
+
+
+def test_read_error_does_not_make_an_older_catalog_the_newest(tmp_path: Path, monkeypatch) -> None:
+    start(tmp_path / "balancer", 2)
+    start(tmp_path / "balancer-2")
+    child = Mock(**{"call.side_effect": ChildCrashed("its reader crashed with SIGBUS")})
+    monkeypatch.setattr("dws.supervisor.balancer_catalogs.IsolatedProcess", lambda: child)
+    with pytest.raises(ChildCrashed):
+        last_ran_alone(tmp_path)
+    os.truncate(tmp_path / "balancer/catalog.mdb", 8192)
+    assert not last_ran_alone(tmp_path)

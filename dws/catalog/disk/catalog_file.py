@@ -42,6 +42,7 @@ MAP_BYTES: Final = 64 * GIB
 DATABASES: Final = 8
 ROWS: Final = b"rows"
 OUTDATED: Final = "the catalog's file lacks its latest changes"
+UNREADABLE: Final = "the disk cannot read a block of the catalog"
 _PRELOAD_MAX_BYTES: Final = 512 * MIB
 
 
@@ -100,7 +101,7 @@ def preload(environment: lmdb.Environment) -> None:
             except OSError as error:
                 if error.errno != errno.EIO:
                     raise
-                raise DamagedCatalog("the disk cannot read a block of the catalog") from error
+                raise DamagedCatalog(UNREADABLE) from error
 
 
 def remove_file(file: Path) -> None:

@@ -37,9 +37,11 @@ def read_checked(path: Path, key: bytes, after: int, offset: int = 0) -> Iterato
     The first record is at `offset`, and must have the number `after` + 1. A missing file has no records.
     Raises OSError.
     """
-    if not path.exists():
+    try:
+        file = path.open("rb")
+    except FileNotFoundError:  # since Python 3.14, `exists` also returns False after a read error
         return
-    with path.open("rb") as file:
+    with file:
         file.seek(offset)
         for number in count(after + 1):
             head = file.read(_HEAD_BYTES)

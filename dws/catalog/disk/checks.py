@@ -32,8 +32,8 @@ def is_small(environment: lmdb.Environment) -> bool:
     return used_bytes(environment) <= _SMALL_BYTES
 
 
-def check_at_start(directory: Path) -> None:
-    """Check a small catalog in full, and the header of a large one. There need not be a catalog yet."""
+def check_at_start(directory: Path, *, is_full: bool = False) -> None:
+    """Check the catalog, if there is one. Without `is_full`, only the header of a large one is checked."""
     file = directory / CATALOG_NAME
     if file.exists() and file.stat().st_size:
         with open_for_reading(file) as environment:
@@ -41,7 +41,7 @@ def check_at_start(directory: Path) -> None:
                 with environment.begin(db=environment.open_db(ROWS, create=False)) as txn:
                     rows = LmdbRows(txn)
                     rows.verify_header()
-                    if is_small(environment):
+                    if is_full or is_small(environment):
                         preload(environment)
                         deque(rows.verified(), 0)
         if found is not None:

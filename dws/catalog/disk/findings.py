@@ -1,7 +1,7 @@
 """Recognizes a damaged catalog, and remembers it until the catalog is replaced.
 
 A process that meets the damage leaves the reason in a file. If LMDB crashes the process, Python writes a
-traceback to the same file.
+traceback to the same file. The reason UNREADABLE proves no damage, because the disk's errors may pass.
 """
 
 import faulthandler
@@ -14,9 +14,10 @@ from typing import Final
 import lmdb
 
 from dws.catalog.disk import freshness
+from dws.catalog.disk.catalog_file import UNREADABLE, open_for_reading
 from dws.catalog.tables import DamagedCatalog
 from dws.runtime.files.atomic_files import overwrite
-from dws.runtime.files.store_directory import if_space
+from dws.runtime.files.store_directory import CATALOG_NAME, if_space
 from dws.runtime.isolation import ChildCrashed
 
 FINDINGS_NAME: Final = "catalog.faults"
@@ -25,6 +26,8 @@ _FINDING: Final = re.compile(r"^damaged: (.+)", re.MULTILINE)
 _CRASH: Final = re.compile(
     r'^Current thread .*\n  File ".*dws/(catalog/disk|nodes/catalog|runtime/files|stores)/', re.MULTILINE
 )
+#: The kernel sends this signal if it cannot read a block of a mapped file.
+_BUS_ERROR: Final = "Bus error"
 _DAMAGE: Final = (
     DamagedCatalog, ChildCrashed, lmdb.BadTxnError, lmdb.BadValsizeError, lmdb.BadRslotError,
     lmdb.CorruptedError, lmdb.CursorFullError, lmdb.IncompatibleError, lmdb.InvalidError,
@@ -34,10 +37,21 @@ _DAMAGE: Final = (
 
 
 def damage_in(error: BaseException | None) -> str:
-    """Return the damage that has led to an error, or "" for a cause such as a full or failing disk."""
+    """Return the damage that has led to an error, UNREADABLE, or "" for a cause such as a full disk."""
     while error is not None and not (isinstance(error, _DAMAGE) or _is_wrong_version(error)):
         error = error.__cause__ or error.__context__
+    if isinstance(error, ChildCrashed) and "SIGBUS" in str(error):
+        return UNREADABLE
     return "" if error is None else str(error)
+
+
+def damage_at(directory: Path, error: BaseException) -> str:
+    """Like `damage_in`, but tell a truncated catalog from an unreadable one. The catalog must be closed."""
+    if (reason := damage_in(error)) == UNREADABLE:
+        with open_for_reading(file := directory / CATALOG_NAME) as environment:
+            if file.stat().st_size <= environment.info()["last_pgno"] * environment.stat()["psize"]:
+                return f"{CATALOG_NAME} is truncated"
+    return reason
 
 
 def _is_wrong_version(error: BaseException) -> bool:
@@ -47,19 +61,23 @@ def _is_wrong_version(error: BaseException) -> bool:
 
 
 def record_finding(directory: Path, reason: str) -> None:
-    """Remember that the catalog is damaged, and keep the host's gateway from serving it."""
-    freshness.revoke(directory)
+    """Remember a reason from `damage_in`, and keep the host's gateway from serving a damaged catalog."""
+    if reason != UNREADABLE:
+        freshness.revoke(directory)
     with if_space(), (directory / FINDINGS_NAME).open("a", encoding="utf-8") as file:
         file.write(f"\ndamaged: {reason}\n")
 
 
 def finding(directory: Path) -> str:
-    """Return why the catalog is known to be damaged, or ""."""
+    """Return why the catalog is known to be damaged, or else UNREADABLE, or ""."""
     file = directory / FINDINGS_NAME
     text = file.read_text("utf-8", "replace") if file.exists() else ""
-    if found := _FINDING.search(text):
-        return found[1]
-    return "the balancer crashed while it used the file" if _CRASH.search(text) else ""
+    reasons = _FINDING.findall(text) + [
+        UNREADABLE if crash.startswith(_BUS_ERROR) else "the balancer crashed while it used the file"
+        for crash in text.split("Fatal Python error: ")
+        if _CRASH.search(crash)
+    ]
+    return min(reasons, key=lambda it: it == UNREADABLE, default="")
 
 
 def clear_findings(directory: Path) -> None:
@@ -81,4 +99,4 @@ def recording_findings(directory: Path) -> Iterator[None]:
             if not (reason := damage_in(error)):
                 raise
             record_finding(directory, reason)
-            raise DamagedCatalog(f"{directory}: {reason}. The next start repairs the catalog") from error
+            raise DamagedCatalog(f"{directory}: {reason}. The next start checks the catalog") from error

@@ -15,6 +15,7 @@ import lmdb
 
 from dws.catalog.disk import freshness
 from dws.catalog.disk.archive import catalog_exists
+from dws.catalog.disk.catalog_file import UNREADABLE
 from dws.catalog.disk.copy_store import CopyStore
 from dws.catalog.disk.findings import damage_in
 from dws.catalog.disk.shared_catalog_store import REPLACED_NAME, discard_catalog, install_copy
@@ -93,6 +94,7 @@ class CatalogCopy:
                 self._reason = str(error)
                 if damage := damage_in(error):
                     self._damage, pause_s = damage, _RETRY_S
+                if damage and damage != UNREADABLE:
                     freshness.revoke(self._path)
                 is_unusable = damage or isinstance(error, lmdb.Error | Refused)
                 if is_unusable and not is_out_of_space(error, self._path):

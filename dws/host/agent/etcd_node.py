@@ -21,6 +21,7 @@ from dws.supervisor.node_group import ETCD
 
 #: With less free space, a member that has crashed is not restarted, because each attempt tears its log.
 _RESTART_FREE_BYTES: Final = 16 << 20
+_READ_BYTES: Final = 1 << 20
 
 
 class EtcdNode(RelayedNode):
@@ -112,6 +113,14 @@ class SeatMonitor:
             return SeatState()
         if not crash.is_damage:
             return SeatState(failure=crash.text)
+        try:
+            # etcd maps its database, so a read error crashes it in the same way as damage does.
+            with (data / "member/member/snap/db").open("rb") as file:
+                while file.read(_READ_BYTES):
+                    pass
+        except OSError as error:
+            node.crashes = 0
+            return SeatState(failure=f"its database cannot be read ({error.strerror}); it is being restarted")
         if obstacle := self._obstacle(seat.id, node.crashes):
             return SeatState(failure=f"{crash.text}; {obstacle}")
         return SeatState(seat.id, failure=f"{crash.text}; a majority of the other members will replace it")

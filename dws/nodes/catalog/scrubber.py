@@ -6,13 +6,16 @@ The scan runs in a child process. In a thread, it would compete with the event l
 import logging
 import time
 from concurrent.futures import Future, wait
+from math import inf
 from pathlib import Path
 from typing import Final
 
 import lmdb
 
+from dws.catalog.disk.catalog_file import UNREADABLE
 from dws.catalog.disk.checks import archive_problem, check_catalog
 from dws.catalog.disk.findings import damage_in
+from dws.catalog.tables import DamagedCatalog
 from dws.errors import DwsError
 from dws.nodes.catalog.archive_upkeep import ArchiveUpkeep
 from dws.runtime.background import in_background
@@ -24,6 +27,8 @@ _log = logging.getLogger("dws.balancer")
 
 #: The child is kept this long for another check.
 _IDLE_S: Final = 5.0
+#: After read errors for this long, the catalog is replaced like a damaged one.
+_UNREADABLE_S: Final = 600.0
 
 
 class CatalogScrubber:
@@ -36,6 +41,7 @@ class CatalogScrubber:
         self._child: IsolatedProcess | None = None
         self._running: Future[float] | None = None
         self._began_at = self._ended_at = 0.0
+        self._unreadable_at = inf
 
     def poll(self, now: float) -> bool:
         """Return True when a requested check has passed. Raises an error that `damage_in` recognizes."""
@@ -44,9 +50,15 @@ class CatalogScrubber:
                 self._begin_if_due(now)
             elif self._running.done():
                 done, self._running, self._ended_at = self._running, None, now
-                return self.schedule.ended(now, done.result(), has_passed=True)
+                took_s, self._unreadable_at = done.result(), inf
+                return self.schedule.ended(now, took_s, has_passed=True)
         except (DwsError, OSError, lmdb.Error) as error:
-            if damage_in(error):
+            # A truncated file also causes SIGBUS, so a crash is not waited out.
+            if isinstance(error, DamagedCatalog) and str(error) == UNREADABLE:
+                self._unreadable_at = min(self._unreadable_at, now)
+                if now >= self._unreadable_at + _UNREADABLE_S:
+                    raise
+            elif damage_in(error):
                 raise
             _log.warning("cannot finish the check of the catalog, which will be repeated: %s", error)
             self.close()

@@ -4,23 +4,28 @@ import errno
 import os
 import random
 import shutil
+import time
 from contextlib import closing
 
 import pytest
 
 from dws.catalog.disk import archive as archive_module
+from dws.catalog.disk import freshness
 from dws.catalog.disk.archive import Archive
 from dws.catalog.disk.catalog_rebuild import write_rebuilt
 from dws.catalog.disk.catalog_store import LmdbCatalogStore
 from dws.catalog.disk.checks import all_rows, archive_problem, renew_snapshot
-from dws.catalog.disk.findings import FINDINGS_NAME, finding, record_finding
+from dws.catalog.disk.findings import FINDINGS_NAME, damage_in, finding, record_finding
 from dws.catalog.disk.shared_catalog_store import SharedLmdbCatalogStore
 from dws.catalog.disk.snapshot import write_catalog
 from dws.catalog.tables import DamagedCatalog
 from dws.errors import Refused
+from dws.nodes.catalog import archive_upkeep
 from dws.nodes.catalog.archive_upkeep import ArchiveUpkeep
 from dws.nodes.catalog.self_repair import repair_if_damaged
+from dws.runtime.isolation import ChildCrashed
 from dws.stores.interface import LogEntry, LogStep, Position
+from dws.stores.repairs import recorded_repairs
 from tests.catalog.disk.decisions import batch_id, decision, loaded, record
 
 
@@ -162,6 +167,49 @@ def test_full_disk_ends_the_archive_but_not_the_writes(killed, monkeypatch):
         assert loaded(store).keys() == {"/middle", "/latest"}
 
 
+def test_missing_archive_is_reported_and_is_made_as_soon_as_it_fits(tmp_path, monkeypatch):
+    with closing(LmdbCatalogStore(tmp_path)) as store:
+        upkeep = ArchiveUpkeep(store)
+        with monkeypatch.context() as full:
+            full.setattr(archive_upkeep, "free_disk_bytes", lambda path: 0)
+            upkeep.maintain_now()
+            assert upkeep.counters() == {"missing": 1} and not upkeep.needs_snapshot(time.monotonic())
+        assert upkeep.needs_snapshot(time.monotonic())
+        upkeep.maintain_now()
+        assert not upkeep.counters() and not archive_problem(tmp_path)
+
+
+def crash(directory, signal_text, module="dws/catalog/disk/lmdb_rows.py"):
+    traceback = f'Current thread 0x01 (most recent call first):\n  File "/lib/{module}", line 1 in get\n'
+    with (directory / FINDINGS_NAME).open("a") as file:
+        file.write(f"Fatal Python error: {signal_text}\n\n{traceback}")
+
+
+def test_intact_catalog_is_kept_after_read_errors(killed):
+    freshness.confirm(killed)
+    crash(killed, "Bus error")
+    record_finding(killed, damage_in(ChildCrashed("its reader crashed with SIGBUS")))
+    inode = (killed / "catalog.mdb").stat().st_ino
+    with closing(start(killed)) as store:
+        assert len(loaded(store)) == 3
+    assert (killed / "catalog.mdb").stat().st_ino == inode and freshness.confirmed_at(killed)
+    assert not finding(killed) and not recorded_repairs(killed)
+
+
+def test_read_errors_do_not_hide_proven_damage(tmp_path):
+    for signal_text in ("Bus error", "Segmentation fault", "Bus error"):
+        crash(tmp_path, signal_text)
+    assert "crashed" in finding(tmp_path)
+
+
+def test_catalog_that_crashes_its_reader_because_it_is_truncated_is_repaired(killed, caplog):
+    os.truncate(killed / "catalog.mdb", 8192)
+    crash(killed, "Bus error")
+    with closing(start(killed)) as store:
+        assert len(loaded(store)) == 3
+    assert "is truncated" in caplog.text
+
+
 def test_rebuild_deletes_the_archive_but_no_stray_file(killed):
     (stray := killed / "archive/decisions-0.bak").touch()
     write_rebuilt(killed, b"c" * 16, 1, [], [])
@@ -180,8 +228,7 @@ def test_archive_ends_with_the_first_entry_of_a_shared_log(killed):
     ("module", "counts"), [("dws/catalog/disk/lmdb_rows.py", True), ("zmq/sugar/poll.py", False)]
 )
 def test_only_a_crash_in_the_storage_code_is_a_finding(tmp_path, module, counts):
-    traceback = f'Current thread 0x01 (most recent call first):\n  File "/lib/{module}", line 1 in get\n'
-    (tmp_path / FINDINGS_NAME).write_text(f"Fatal Python error: Aborted\n\n{traceback}")
+    crash(tmp_path, "Aborted", module)
     assert bool(finding(tmp_path)) is counts
 
 

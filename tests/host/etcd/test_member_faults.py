@@ -1,10 +1,19 @@
 """The rules for etcd's versions and crashes."""
 
+import errno
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+
 import pytest
 
+from dws.host.agent.etcd_node import SeatMonitor
+from dws.host.directory import HostDirectory
+from dws.host.etcd import seats
 from dws.host.etcd.crashes import ROOM_BYTES, Replacements, crash_in
 from dws.host.etcd.versions import version_problem
 from dws.host.roster import Host, Roster, Seat
+from tests.stores.interruptions import failing
 
 
 @pytest.mark.parametrize(
@@ -65,3 +74,19 @@ def test_replacement_needs_a_second_crash_and_free_space_and_is_not_repeated_soo
     assert not replacements.obstacle("first", 3, ROOM_BYTES, 10.0)
     assert replacements.obstacle("second", 2, ROOM_BYTES, 60.0)
     assert not replacements.obstacle("second", 2, ROOM_BYTES, 4000.0)
+
+
+def test_member_is_not_replaced_while_its_database_cannot_be_read(tmp_path, monkeypatch):
+    directory, host = HostDirectory(tmp_path), Host(id="a", name="a", address="a", seat=Seat("a"))
+    data = seats.seat_directory(directory, host.seat)
+    (database := data / "member/member/snap/db").parent.mkdir(parents=True)
+    database.touch()
+    monkeypatch.setattr("dws.host.agent.etcd_node.free_disk_bytes", lambda path: ROOM_BYTES)
+    crash = crash_in("fatal error: fault")
+    node = SimpleNamespace(data=data, crash=crash, crashes=9, is_running=lambda: True)
+    check = partial(SeatMonitor(directory).check, Roster(id="r", hosts=(host,)), host, node)
+    with failing(Path, "open", errno.EIO):
+        assert not check().lost_seat
+    assert not check().lost_seat, "the crashes during the errors do not count"
+    node.crashes = 2
+    assert check().lost_seat == "a"

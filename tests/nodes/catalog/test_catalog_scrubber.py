@@ -1,11 +1,14 @@
 """When a catalog is checked, and what the check finds beside a running store."""
 
 import time
+from concurrent.futures import Future
 from contextlib import closing
+from unittest.mock import Mock
 
 import pytest
 
 from dws.catalog.disk.archive import Archive
+from dws.catalog.disk.catalog_file import UNREADABLE
 from dws.catalog.disk.catalog_store import LmdbCatalogStore
 from dws.catalog.disk.checks import archive_problem
 from dws.catalog.tables import DamagedCatalog
@@ -66,3 +69,21 @@ def test_scrubber_renews_a_damaged_archive_and_keeps_it_if_the_catalog_is_damage
         with pytest.raises(DamagedCatalog):
             check()
         assert not archive_problem(tmp_path)
+
+
+def test_read_errors_count_as_damage_only_after_ten_minutes(tmp_path, monkeypatch):
+    def unreadable(*_):
+        (future := Future()).set_exception(DamagedCatalog(UNREADABLE))
+        return future
+
+    def check(now):
+        schedule.request()
+        return scrubber.poll(now) or scrubber.poll(now)
+
+    monkeypatch.setattr("dws.nodes.catalog.scrubber.in_background", unreadable)
+    monkeypatch.setattr("dws.nodes.catalog.scrubber.IsolatedProcess", Mock)
+    schedule = CheckSchedule(Config(), 0, is_checked=True)
+    with closing(scrubber := CatalogScrubber(tmp_path, schedule)):
+        assert not check(0) and not check(120)
+        with pytest.raises(DamagedCatalog):
+            check(600)
