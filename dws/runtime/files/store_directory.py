@@ -54,6 +54,10 @@ def sync_file(descriptor: int, path: Path) -> None:
         else:
             os.fsync(descriptor)
     except OSError as error:
+        if sys.platform == "linux":
+            # The cache keeps what was not written, and marks it as clean. Recovery would take it for durable.
+            with suppress(OSError):
+                os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
         raise SyncFailed(f"cannot sync {path}: {error}") from error
 
 
