@@ -1,10 +1,13 @@
 """`dws serve`: run one node in the foreground until it is stopped."""
 
+import errno
 import logging
 import os
 import socket
 import sys
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -19,7 +22,7 @@ from dws.cli.nodes.unused_variables import warn_of_unused
 from dws.cli.option_groups import NODE_GROUPS, grouped
 from dws.cli.session import Decorator, Session, pass_session, stacked
 from dws.cli.tenancy.group_options import group_option, hash_by_option
-from dws.errors import ConfigError
+from dws.errors import ConfigError, DwsError
 from dws.protocol.addresses import host_error, is_loopback, is_wildcard
 from dws.protocol.limits import PROXY_TIMEOUT_S
 from dws.protocol.names import normalize_prefix
@@ -39,6 +42,18 @@ _lifeline_option = click.option("--lifeline", metavar="FD", type=int, hidden=Tru
 _child_options = stacked(
     click.argument("settings"), click.option("--log-level", default="info"), _lifeline_option
 )
+
+
+@contextmanager
+def _naming_failed_disk(data: Path) -> Iterator[None]:
+    """Explain an I/O error. LMDB has no class for one, so it would be reported as a bug in dws."""
+    try:
+        yield
+    except Exception as error:
+        if isinstance(error, DwsError) or os.strerror(errno.EIO) not in str(error):
+            raise
+        text = f"the disk of {data} has failed a read or a write ({error})"
+        raise DwsError(f"{text}; if this continues, look for the cause in the kernel's log") from error
 
 
 def _response_timeout(text: str) -> float:
@@ -121,7 +136,8 @@ def balancer(
 
     name = values["name"] or socket.gethostname()
     own = {"name": name, "rebuild": rebuild, "record": record, "directives": directives}
-    return run(build(BalancerSettings, values, **own))
+    with _naming_failed_disk(values["data"]):
+        return run(build(BalancerSettings, values, **own))
 
 
 @serve.command(
@@ -156,7 +172,8 @@ def webserver(session: Session, /, lifeline: int | None, pairs: tuple[str, ...])
     # By default, malloc gives each disk-reading thread its own heap, and each heap retains freed memory.
     limit_heaps(2)
     http = build(HttpSettings, values, port=values["http_port"])
-    return run(build(WebServerSettings, values, http=http, record=record))
+    with _naming_failed_disk(values["data"]):
+        return run(build(WebServerSettings, values, http=http, record=record))
 
 
 @serve.command(
