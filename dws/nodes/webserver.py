@@ -356,6 +356,7 @@ class _DiskThreads:
             cpu_share, written.age(now), read.age(now), written.wait(now), read_wait_s,
             self._write_error or self._read_error, self._store.is_disk_full, self._store.inodes,
             self._store.inodes_free, self._samples.poll(time.time()), self._store.refused_bytes,
+            quarantined=self._store.quarantine.counters["pages"],
         )  # fmt: skip
 
     def close(self) -> None:

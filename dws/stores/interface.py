@@ -122,6 +122,13 @@ class SetAside(Struct):
     pages: list[Damaged]
 
 
+class TakeBack(Struct):
+    """A store operation that does a short part of a pass through the quarantine, and stores the pages that
+    are whole again. `records` has the catalog's records for the pages that the previous result listed."""
+
+    records: list[Record]
+
+
 class KeepCursor(Struct):
     """A store operation that saves how far the background corruption scan has got. It is not reported to the
     balancer as a change."""
@@ -140,7 +147,7 @@ class EraseStep(Struct):
 
 PageStoreOp = (
     StoreBatch | DropRecords | Remember | WriteStaged | LinkStaged | DiscardStaged | SetAside | KeepCursor
-    | EraseStep
+    | EraseStep | TakeBack
 )  # fmt: skip
 
 
@@ -151,6 +158,7 @@ class OpResult(Struct):
     code: str = ""
     text: str = ""
     wiped: Wiped | None = None
+    quarantined: list[Dropped] | None = None  # set by TakeBack, unless its pass has ended
 
 
 class StoreUsage(NamedTuple):

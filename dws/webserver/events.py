@@ -30,6 +30,7 @@ class ProcessMetrics(Struct):
     inodes_free: int = 0
     growth_bytes_s: float = 0.0
     refused_bytes: int = 0
+    quarantined: int = 0
 
 
 class PeerAsked(Struct):

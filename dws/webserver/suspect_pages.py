@@ -11,6 +11,7 @@ if another server verifies its own copy. Until then the page stays in the store,
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
+from math import inf
 from typing import Any, Final
 
 from msgspec import Struct
@@ -18,9 +19,19 @@ from msgspec import Struct
 from dws.errors import DwsError
 from dws.protocol.effects import Effects, Log, Purpose
 from dws.protocol.limits import CHUNK_BYTES, MIB
-from dws.protocol.messages import Locate, Verified, Verify
+from dws.protocol.messages import Locate, Record, Verified, Verify
 from dws.protocol.names import format_version
-from dws.stores.interface import NOT_THERE, UNREADABLE, WRONG, Damaged, OpResult, PageStore, Part, SetAside
+from dws.stores.interface import (
+    NOT_THERE,
+    UNREADABLE,
+    WRONG,
+    Damaged,
+    OpResult,
+    PageStore,
+    Part,
+    SetAside,
+    TakeBack,
+)
 from dws.webserver.assembling import located_in, look_up
 from dws.webserver.effects import AskPeer, Write
 from dws.webserver.readback import Job, Key, Pieces, parts_of
@@ -40,6 +51,9 @@ _VERIFY_S: Final = 5.0
 _VERIFY_BYTES_S: Final = 4 * MIB
 #: The retry delay after a page could not be quarantined because the disk is full.
 _FULL_S: Final = 60.0
+#: The pause between two passes through the quarantine doubles within these limits.
+_PASS_FIRST_S: Final = 2.0
+_PASS_MAX_S: Final = 86_400.0
 
 LOOKING, RESTING, QUEUED, ASKING, GOING = "looking", "resting", "queued", "asking", "going"
 
@@ -76,6 +90,12 @@ class PageSetAside(Purpose, frozen=True):
 
     key: Key
     reason: str
+
+
+class TakingBack(Purpose, frozen=True):
+    """The I/O label for a step of a pass through the quarantine, and for its lookup of `pages` pages."""
+
+    pages: int = 0
 
 
 class _Suspect(Struct):
@@ -141,7 +161,7 @@ class SuspectPages:
                 self._step(key, suspect, "rested")
                 suspect.again_at = 0.0
             if suspect.state == LOOKING and suspect.again_at <= now:
-                suspect.again_at = float("inf")
+                suspect.again_at = inf
                 jobs.append(Job(SuspectCheck(key), Pieces(suspect.parts)))
         return jobs
 
@@ -251,6 +271,50 @@ class SuspectPages:
 
     def check(self) -> None:
         assert len(self._all) <= SUSPECTS_MAX
+
+
+class QuarantinePasses:
+    """Has the store take back the quarantined pages that are whole: at the start, and then with backoff.
+
+    The records come from the catalog, so a version that was removed or overwritten does not come back.
+    """
+
+    def __init__(self, leader: Callable[[], int]) -> None:
+        self._leader = leader
+        self._pages = 0
+        self._pause_s = _PASS_FIRST_S
+        self._ended_at = -inf  # infinity during a pass
+
+    def poll(self, pages: int, now: float) -> Effects:
+        """Begin a pass if one is due. `pages` is the number of pages in quarantine."""
+        if pages > self._pages:
+            self._pause_s = _PASS_FIRST_S
+        self._pages = pages
+        if not pages or now < self._ended_at + self._pause_s:
+            return []
+        self._ended_at, self._pause_s = inf, min(2 * self._pause_s, _PASS_MAX_S)
+        return _take_back([])
+
+    def written(self, result: OpResult, now: float) -> Effects:
+        if pages := result.quarantined:
+            names, versions = [it.name for it in pages], [it.version for it in pages]
+            locate = Locate(names, with_records=True, versions=versions)
+            return [look_up(locate, TakingBack(len(pages)), self._leader())]
+        if pages is None:
+            self._ended_at = now
+            return []
+        return _take_back([])
+
+    def located(self, tag: TakingBack, reply: Any) -> Effects:
+        try:
+            return _take_back(located_in(reply, tag.pages).records)
+        except DwsError:
+            self._pause_s = _PASS_FIRST_S
+            return _take_back([])
+
+
+def _take_back(records: list[Record]) -> Effects:
+    return [Write("drop", TakeBack(records), TakingBack(), 0)]
 
 
 def _singly(part: Part) -> list[tuple[Part, int]]:

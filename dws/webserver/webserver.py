@@ -87,7 +87,7 @@ from dws.webserver.registration import (
 )
 from dws.webserver.span_reading import SpanQuestion
 from dws.webserver.staging import BatchCommit, PartWrite, Uploads
-from dws.webserver.suspect_pages import OtherCopy, PageSetAside
+from dws.webserver.suspect_pages import OtherCopy, PageSetAside, QuarantinePasses, TakingBack
 from patterns.jobs import Gate
 
 
@@ -141,6 +141,7 @@ class WebServer:
         self._registration = Registration(name, store, endpoints, now, balancers)
         self._copies = CopyJobs(store, config, self._uploads.new_handle, lambda: self._registration.leader)
         self._integrity = Integrity(store, config, self.counters, now, lambda: self._registration.leader)
+        self._passes = QuarantinePasses(lambda: self._registration.leader)
         self._assemblies = Assemblies(
             store, self._uploads, config, endpoints.place, lambda: self._registration.leader,
             self._copies.lines,
@@ -384,6 +385,8 @@ class WebServer:
                 return self._begin_epoch(welcome, now) if is_new_epoch else []
             case PageSetAside():
                 return self._integrity.suspects.written(tag, result, now)
+            case TakingBack():
+                return self._passes.written(result, now)
             case SmallWrite():
                 self._integrity.written(tag, result)
                 return []
@@ -421,6 +424,8 @@ class WebServer:
                 return self._assemblies.located(event.tag, reply, now)
             case OtherCopy():
                 return self._integrity.suspects.located(event.tag, reply)
+            case TakingBack():
+                return self._passes.located(event.tag, reply)
             case FailureReport():
                 return []
         assert_never(event.tag)
@@ -443,7 +448,7 @@ class WebServer:
             self._beat_at = max(self._beat_at + self._beat_s, now)
             self.book.turn(now)
             effects.append(Publish(self._beat(event.figures, event.wall, now)))
-            effects += self._uploads.expire(now)
+            effects += self._uploads.expire(now) + self._passes.poll(event.figures.quarantined, now)
         effects += self._assemblies.poll(now)
         return effects + self._integrity.poll(self.book.waiting, now, self.book.served)
 

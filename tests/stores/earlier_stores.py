@@ -19,6 +19,7 @@ A change of format adds a file, with the same pages, and keeps the others.
 | host-0.7.0 | 0.7.0 | a stopped `host` named one, with PAGES in /files, and every kind of record |
 | backups-0.7.0 | 0.7.0 | `format-1` to `format-4`, of that host; the third lacks LOST_GUARD |
 | page-5-half-migrated | 0.7.0 | `from-2` and `from-3`: a `web-1` of these formats, stopped amid its rewrite |
+| page-5-quarantined | 0.7.0 | a `webserver` that has set six whole pages aside after read errors |
 
 The secrets in these files are public. The cluster keys of host-0.7.0 are made of the byte 0x42.
 """
@@ -48,6 +49,7 @@ FRAGMENTED = "/joined", 2, b"a" * 1_100_000 + b"b" * 10 + b"c" * 300_000
 WHOLE_HOST = EARLIER / "host-0.7.0.tar.xz"
 BACKUPS_OF_HOST = EARLIER / "backups-0.7.0.tar.xz"
 LOST_GUARD = "/files/guarded/_headers"
+QUARANTINED = EARLIER / "page-5-quarantined.tar.xz"
 HALF_MIGRATED = EARLIER / "page-5-half-migrated.tar.xz"
 
 PAGES = {

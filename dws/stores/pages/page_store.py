@@ -42,6 +42,7 @@ from dws.runtime.files.store_directory import (
 )
 from dws.stores.interface import (
     GOOD,
+    Blob,
     DiscardStaged,
     DropRecords,
     EraseStep,
@@ -55,6 +56,7 @@ from dws.stores.interface import (
     SetAside,
     StoreBatch,
     StoreUsage,
+    TakeBack,
     WriteStaged,
 )
 from dws.stores.pages.compaction import Compactor
@@ -68,7 +70,7 @@ from dws.stores.pages.page_log import split_tombstones
 from dws.stores.pages.page_reader import RESOURCE_ERRORS, PageReader
 from dws.stores.pages.page_tables import IndexDamaged, open_tables, page_key_of, record_key, verified
 from dws.stores.pages.page_transaction import FreeSpace, PageTransaction, StoreParts, full
-from dws.stores.pages.quarantine import Quarantine
+from dws.stores.pages.quarantine import Quarantine, Retrieval
 from dws.stores.pages.recovery import RecoveredState, resume, write_checkpoint
 from dws.stores.pages.segments import SEGMENT_BYTES, Segments, unpack_extent
 from dws.stores.pages.staged_files import Gap, StagedFiles
@@ -163,7 +165,7 @@ class OpGroup:
 
     def must_commit_before(self, op: PageStoreOp) -> bool:
         """Return True if this group must commit before `op` runs, because both may use the same files."""
-        if isinstance(op, LinkStaged | EraseStep):
+        if isinstance(op, LinkStaged | EraseStep | TakeBack):
             return bool(self.ops)
         if isinstance(op, WriteStaged):
             return op.handle in self._handles
@@ -267,6 +269,7 @@ class LmdbPageStore(PageReader):
             self._eraser = Eraser(
                 path, segments, self.quarantine, self._has_small_page, self._rewrite, self._reconcile_files
             )
+            self._retrieval = Retrieval(self.quarantine, segments, self.record, self._store_again)
             self._carry(b"")
             if is_checked:
                 self._reconcile_files()
@@ -420,6 +423,8 @@ class LmdbPageStore(PageReader):
                 results[index] = self._link(op)
             elif isinstance(op, EraseStep):
                 results[index] = self._eraser.step(op)
+            elif isinstance(op, TakeBack):
+                results[index] = OpResult(quarantined=self._retrieval.step(op.records))
             else:
                 group.add(index, op)
         self._commit_group(group, results)
@@ -612,6 +617,15 @@ class LmdbPageStore(PageReader):
         """Stage a large page of another store through hard links. Writer thread only. Raises OSError."""
         for each in slices:
             self._staged.share(handle, each)
+
+    def _store_again(self, blob: Blob, files: Iterable[FileSlice]) -> bool:
+        with suppress(OSError):  # the page is then rejected as incomplete
+            self.stage_files(blob.staged, files)
+        batch = StoreBatch([blob], self.identity.incarnation, self.identity.start_epoch)
+        result, _ = self._commit([batch, DiscardStaged([blob.staged])])
+        if result.code:
+            _log.warning("cannot take back %s from the quarantine now: %s", blob.record.name, result.text)
+        return not result.code
 
     def _link(self, op: LinkStaged) -> OpResult:
         record = self.record(op.part.name, op.part.version)

@@ -4,31 +4,50 @@
     quarantine/<key, 32 hex>-<version, 16 hex>.page    the damaged content, if any was left: a file, or a
                                                        directory of fragments
 
-The store never serves these files. They are for operators: if no other server had the page, this is the
-only copy left.
+The store never serves these files. If no other server had the page, this is the only copy left. A page that
+turns out to be whole is taken back, if the catalog still has its version.
 """
 
 import json
+import logging
 import os
 import time
 from collections import Counter, OrderedDict
-from collections.abc import Sequence
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 import msgspec
+from blake3 import blake3
 
+from dws.primitives.grouping import grouped
+from dws.protocol.limits import CHUNK_BYTES, INLINE_MAX_BYTES
 from dws.protocol.messages import Dropped, MalformedMessage, Record
 from dws.protocol.names import format_version
-from dws.runtime.files.store_directory import make_directory, sync_directory, sync_file
-from dws.stores.interface import Damaged
+from dws.runtime.files.checked_files import content_of
+from dws.runtime.files.store_directory import if_space, make_directory, sync_directory, sync_file
+from dws.stores.interface import Blob, Damaged
+from dws.stores.pages.disk_reads import DirectReadCheck, DiskReads
 from dws.stores.pages.page_files import FILE_NAME, file_name
-from dws.stores.pages.page_layout import delete, files_of
-from dws.stores.pages.page_tables import record_key
+from dws.stores.pages.page_layout import FileSlice, delete, files_of, has_size, slices_of
+from dws.stores.pages.page_log import UNREADABLE_FRAME, pages_in
+from dws.stores.pages.page_tables import has_digest, inline_key, record_key
+from dws.stores.pages.segments import Segments, unpack_extent
+
+_log = logging.getLogger("dws.store")
 
 #: The limit on quarantined pages, regardless of their size. Beyond it, the oldest are deleted.
 PAGES_MAX: Final = 10_000
+#: Up to release 0.7.0, read errors alone put a page here, with these words in its reason.
+_UNPROVEN: Final = b" cannot be read; "
+#: How many pages, or frames, one step of taking back examines. Uploads wait while it runs.
+_STEP_ENTRIES: Final = 100
+#: The staged file of a page that is being taken back. Uploads never count this far.
+_HANDLE: Final = 1 << 62
+
+#: The steps of taking back. Each may list pages, and the next one then gets their records from the catalog.
+Steps = Generator[list[Dropped], list[Record], None]
 
 
 class _Details(msgspec.Struct):
@@ -39,7 +58,8 @@ class Quarantine:
     """A directory of damaged pages. Only `counters` may be read outside the writer thread."""
 
     def __init__(self, directory: Path, bytes_max: int) -> None:
-        """Open the directory. Above `bytes_max` the oldest pages are deleted, but never the newest one."""
+        """Open the directory. Above `bytes_max` the oldest pages are deleted, but never the newest one, or
+        one that may be the last intact copy."""
         self.directory = directory
         self._bytes_max = bytes_max
         self.counters = Counter(pages=0, bytes=0, evicted=0)
@@ -98,6 +118,17 @@ class Quarantine:
         if pages:
             sync_directory(self.directory)
 
+    def pages(self) -> Iterator[tuple[tuple[str, int], Path | None]]:
+        """Yield the pages that may be whole, each with the path of its content, if that was copied here."""
+        for stem, size in list(self._sizes.items()):
+            if (size or self._is_unproven(stem)) and (page := self._page_of(stem)):
+                yield (page.name, page.version), self.directory / f"{stem}.page" if size else None
+
+    def _is_unproven(self, stem: str) -> bool:
+        """Return True unless the page is known to be corrupt, or to be intact on another server."""
+        details = content_of(self.directory / f"{stem}.json")
+        return details == b"" or _UNPROVEN in (details or b"")
+
     def _page_of(self, stem: str) -> Dropped | None:
         try:
             details = msgspec.json.decode((self.directory / f"{stem}.json").read_bytes(), type=_Details)
@@ -118,14 +149,106 @@ class Quarantine:
         self.counters["pages"] = len(self._sizes)
 
     def _evict(self) -> None:
-        while len(self._sizes) > 1 and (
-            self.counters["bytes"] > self._bytes_max or len(self._sizes) > PAGES_MAX
-        ):
-            self._delete(next(iter(self._sizes)))
-            self.counters["evicted"] += 1
+        for stem in list(self._sizes)[:-1]:
+            if self.counters["bytes"] <= self._bytes_max and len(self._sizes) <= PAGES_MAX:
+                break
+            if not self._is_unproven(stem):
+                self._delete(stem)
+                self.counters["evicted"] += 1
 
 
-def _stem_of(page: Dropped) -> str:
+class Retrieval:
+    """Returns the quarantined pages that are whole to the store, in short steps. Writer thread only.
+
+    Args:
+        is_stored: Returns a true value if the store has the page with this name and version.
+        store: Adds a page to the store, given the files of a large one. Returns False if it is rejected.
+    """
+
+    def __init__(
+        self, quarantine: Quarantine, segments: Segments, is_stored: Callable[[str, int], object],
+        store: Callable[[Blob, Iterable[FileSlice]], bool],
+    ) -> None:  # fmt: skip
+        self._quarantine = quarantine
+        self._segments = segments
+        self._is_stored = is_stored
+        self._store = store
+        self._direct_check = DirectReadCheck()
+        self._steps: Steps | None = None
+
+    def step(self, records: list[Record]) -> list[Dropped] | None:
+        """Return the pages whose records the next step needs, or None at the end of a pass."""
+        try:
+            if self._steps:
+                return self._steps.send(records)
+            self._steps = self._pass()
+            return next(self._steps)
+        except StopIteration:
+            self._steps = None
+            return None
+
+    def _pass(self) -> Steps:
+        uncopied: dict[bytes, Record] = {}
+        for group in grouped(self._quarantine.pages(), _STEP_ENTRIES):
+            paths = {page: path for page, path in group if not self._is_stored(*page)}
+            for record in (yield [Dropped(*page) for page in paths]):
+                if path := paths.get(page := (record.name, record.version)):
+                    yield from self._read(record, path)
+                elif page in paths and record.size <= INLINE_MAX_BYTES:
+                    uncopied[inline_key(record_key(*page))] = record
+        yield from self._search_segments(uncopied)
+
+    def _read(self, record: Record, path: Path) -> Steps:
+        digests, data = bytearray(), b""
+        try:
+            for start in range(0, record.size, CHUNK_BYTES):
+                yield []
+                with DiskReads(self._direct_check) as disk:
+                    pieces = slices_of(path, start, min(record.size, start + CHUNK_BYTES))
+                    data = b"".join(bytes(disk.read(it.path, it.start, it.size)) for it in pieces)
+                digests += blake3(data).digest()
+            if not has_size(path, record.size, 0, record.size):
+                return
+        except OSError as error:
+            _log.warning("cannot read %s, which will be tried again: %s", path, error)
+            return
+        listed = bytes(digests) if record.size > CHUNK_BYTES else b""
+        if blake3(listed).digest() == record.list_digest if listed else digests == record.digest:
+            is_small = record.size <= INLINE_MAX_BYTES
+            blob = Blob(record, data if is_small else None, _HANDLE, listed)
+            self._take(blob, () if is_small else slices_of(path, 0, record.size))
+
+    def _search_segments(self, records: dict[bytes, Record]) -> Steps:
+        """Find small pages that could not be copied to the quarantine. Their segments may still exist."""
+        unread: list[int] = []
+        for key, data in self._small_pages(records, unread):
+            if key in records and has_digest(data, records[key]):
+                self._take(Blob(records.pop(key), data, _HANDLE), ())
+            yield []
+        for record in () if unread else records.values():  # a new reason ends the search for good
+            gone = Damaged(record.name, record.version, 0, "it was unreadable, and its content is gone")
+            with if_space():
+                self._quarantine.keep(_stem_of(gone), record, gone, None)
+            yield []
+
+    def _small_pages(self, keys: Collection[bytes], unread: list[int]) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the keys and contents of these pages, with empty pairs for pauses. Note failed segments."""
+        for segment in list(self._segments.sizes) if keys else ():
+            try:
+                for frames in grouped(self._segments.frames(segment), _STEP_ENTRIES):
+                    yield b"", b""
+                    for page in (it for frame in frames for it in pages_in(frame) if it.key in keys):
+                        yield page.key, self._segments.read(*unpack_extent(page.extent))
+            except UNREADABLE_FRAME:
+                unread.append(segment)
+
+    def _take(self, blob: Blob, files: Iterable[FileSlice]) -> None:
+        if self._store(blob, files):
+            self._quarantine.erase([Dropped(blob.record.name, blob.record.version)])
+            _log.warning("%s is whole, and was taken back from the quarantine", blob.record.name)
+
+
+def _stem_of(page: Dropped | Damaged) -> str:
     return file_name(record_key(page.name, page.version))
 
 

@@ -3,16 +3,21 @@
 import errno
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 
 import pytest
+from blake3 import blake3
+from msgspec.structs import replace
 
 from dws.protocol.limits import INLINE_MAX_BYTES
-from dws.stores.interface import Damaged, SetAside
+from dws.protocol.messages import Record
+from dws.stores.interface import Damaged, SetAside, TakeBack
 from dws.stores.pages import segments
+from dws.stores.pages.page_store import LmdbPageStore
 from dws.stores.repairs import recorded_repairs
+from tests.stores.earlier_stores import QUARANTINED, unpack
 from tests.stores.interruptions import failing
-from tests.stores.pages.samples import content, dropping, put, verify
+from tests.stores.pages.samples import QUOTA, content, digests_of, dropping, put, record_of, spoil, verify
 
 SMALL, LARGE = 3000, INLINE_MAX_BYTES + 1
 
@@ -68,3 +73,71 @@ def test_compaction_keeps_an_unreadable_segment_and_resumes_when_it_is_readable(
     rest(store)
     assert not (store.path / "segments/00000000").exists()
     assert store.get("/1", 1) == content("/1", 1, SMALL)
+
+
+# Taking pages back from the quarantine
+
+WHOLE = {"/small": 3000, "/large": 300_000, "/chunks": 2_500_000}
+
+
+def repeated(name: str) -> bytes:
+    return (name.encode() * WHOLE[name])[: WHOLE[name]]
+
+
+def catalog_record(name: str) -> Record:
+    data = repeated(name)
+    list_digest = blake3(digests).digest() if (digests := digests_of(data)) else b""
+    return replace(record_of(name, 1, len(data)), digest=blake3(data).digest(), list_digest=list_digest)
+
+
+def take_back(store, catalog: list[Record]) -> None:
+    """Run one pass through the quarantine. Like the balancer, answer with any version of a listed name."""
+    records = []
+    while (pages := store.commit([TakeBack(records)])[0].quarantined) is not None:
+        records = [it for it in catalog if it.name in {page.name for page in pages}]
+
+
+@pytest.fixture
+def set_aside_by_last_release(tmp_path) -> Iterator[LmdbPageStore]:
+    unpack(QUARANTINED, tmp_path)
+    with closing(LmdbPageStore(tmp_path / "webserver", quota_bytes=QUOTA, set_aside_bytes=0)) as store:
+        yield store
+
+
+def test_whole_pages_come_back_from_the_quarantine_if_the_catalog_has_them(set_aside_by_last_release) -> None:
+    store = set_aside_by_last_release
+    catalog = [*map(catalog_record, WHOLE), record_of("/overwritten", 2, 10)]
+    number = store.number
+    with read_errors():
+        take_back(store, catalog)
+    assert store.number == number
+    take_back(store, catalog)
+    added = [record for change in store.changes(number, 100) for record in change.added]
+    assert sorted(added, key=catalog.index) == catalog[:3]
+    assert all(verify(store, name, 1) and store.read(name, 1, 0, 1 << 22) == repeated(name) for name in WHOLE)
+    assert store.quarantine.counters["pages"] == 3
+
+
+def test_page_that_does_not_fit_stays_in_the_quarantine_until_it_does(set_aside_by_last_release) -> None:
+    store, catalog = set_aside_by_last_release, list(map(catalog_record, WHOLE))
+    with failing(os, "pwritev", errno.ENOSPC):
+        take_back(store, catalog)
+    assert store.usage().pages == 1
+    take_back(store, catalog)
+    assert all(verify(store, name, 1) for name in WHOLE)
+
+
+def test_full_quarantine_keeps_pages_that_were_only_unreadable(set_aside_by_last_release) -> None:
+    store = set_aside_by_last_release
+    put(store, "/corrupt", 1, SMALL)
+    spoil(store, "/corrupt")
+    store.commit([SetAside([Damaged("/corrupt", 1, 0, "")])])
+    take_back(store, [*map(catalog_record, WHOLE), record_of("/corrupt", 1, SMALL)])
+    assert all(verify(store, name, 1) for name in WHOLE)
+    assert store.record("/corrupt", 1) is None
+
+
+def test_segments_are_searched_only_once_for_a_page_that_is_gone(set_aside_by_last_release) -> None:
+    store, catalog = set_aside_by_last_release, [record_of("/removed-small", 1, 3000)]
+    take_back(store, catalog)
+    assert "/removed-small" not in {page.name for page in store.commit([TakeBack([])])[0].quarantined}
