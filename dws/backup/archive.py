@@ -36,7 +36,7 @@ from dws.client.download import Page
 from dws.errors import ConfigError, DwsError, IntegrityError
 from dws.protocol.limits import MIB
 from dws.runtime.files.atomic_files import write_atomic
-from dws.runtime.files.checked_files import evict_from_cache
+from dws.runtime.files.checked_files import evict_from_cache, exists
 from dws.runtime.files.store_directory import make_private
 from dws.runtime.spill import difference
 from patterns.zeromq.portable import lock_file, sync_path
@@ -80,7 +80,7 @@ class Archive(BackupReader):
         """Return the backup names, oldest first. Raises ConfigError if this is not a backup directory."""
         if not self._manifests.is_dir():
             raise ConfigError(f"{self.directory} is not a backup directory; create one with `dws backup`")
-        return sorted(path.stem for path in self._manifests.glob("[0-9]*.jsonl"))
+        return sorted(path.stem for path in self._manifests.iterdir() if path.match("[0-9]*.jsonl"))
 
     def versions(self, backup: str) -> Iterator[BackupEntry]:
         decode = msgspec.json.Decoder(BackupEntry).decode
@@ -115,10 +115,10 @@ class Archive(BackupReader):
             yield from (entry for entry in self.versions(backup) if not self.has(entry.digest))
 
     def baseline(self) -> str:
-        return self._baseline.read_text("ascii", "replace").strip() if self._baseline.exists() else ""
+        return self._baseline.read_text("ascii", "replace").strip() if exists(self._baseline) else ""
 
     def dispute(self) -> Dispute | None:
-        if not self._dispute.exists():
+        if not exists(self._dispute):
             return None
         with self._dispute.open("rb") as file:
             return _decoded(msgspec.json.Decoder(Dispute).decode, file.readline(), file)

@@ -23,7 +23,7 @@ from dws.host.roster import DISKS_OFFSET
 from dws.protocol.addresses import PORT_MAX
 from dws.protocol.capacity import is_emptied
 from dws.protocol.messages import ServerStatus
-from dws.runtime.files.checked_files import SourceFile
+from dws.runtime.files.checked_files import SourceFile, exists
 from dws.runtime.files.mounts import refuse_unmounted
 from dws.runtime.files.store_directory import (
     ASIDE_NAME,
@@ -220,7 +220,7 @@ class Disks:
         """Make sure that the disk's web server may start. Raises Refused or OSError otherwise."""
         path = self._path(entry)
         label, has_store = load_document(path / _LABEL_NAME, _Label), _has_store(path)
-        if label != entry.label and not (path / _LABEL_NAME).exists():
+        if label != entry.label and not exists(path / _LABEL_NAME):
             label = None  # the operator has deleted another web server's label, and only its copy is left
         if entry.is_adopted and has_store:
             save_document(path / _LABEL_NAME, label := entry.label)
@@ -307,7 +307,7 @@ def label_file(disk: Path) -> SourceFile:
 
 def _has_store(path: Path) -> bool:
     """Return True if the directory has a store, even a damaged one, which its web server would repair."""
-    return any((path / name).exists() for name in (STORE_NAME, SEGMENTS_NAME, ASIDE_NAME))
+    return any(exists(path / name) for name in (STORE_NAME, SEGMENTS_NAME, ASIDE_NAME))
 
 
 def _has_label(path: Path, label: _Label) -> bool:

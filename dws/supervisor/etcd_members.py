@@ -20,6 +20,7 @@ from msgspec import Struct
 from dws.errors import ConfigError, Refused
 from dws.runtime.endpoints import announce
 from dws.runtime.files.atomic_files import write_atomic
+from dws.runtime.files.checked_files import entries_of, exists
 from dws.supervisor.options import fault_of_port
 from patterns.address import Address
 from patterns.zeromq.resolver import addresses_of
@@ -159,7 +160,7 @@ def serve_arguments(member: EtcdMember, cluster: str) -> list[str]:
 def has_data(data: Path) -> bool:
     """Return True if the member that runs in `data` has its Raft log and its database."""
     state = data / "member" / "member"
-    return any(state.glob("wal/*.wal")) and (state / "snap" / "db").exists()
+    return any(it.suffix == ".wal" for it in entries_of(state / "wal")) and exists(state / "snap" / "db")
 
 
 def run(

@@ -45,6 +45,10 @@ class _File:
         except (sqlite3.DatabaseError, ValueError, _Damaged) as error:
             self._database.close()
             if isinstance(error, _Damaged) or getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_CORRUPT:
+                # SQLite reports a failed read as corruption. Reading the file raises the real error.
+                with open(path, "rb") as file:
+                    while file.read(1 << 20):
+                        pass
                 raise ValueError(
                     f"{path} is damaged, or was restored beside a newer {path}-wal. "
                     "Move both files away, and then restore your copy."

@@ -1,5 +1,7 @@
 """A directory of backups: what it names, what it refuses, what it deletes."""
 
+import errno
+import os
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -8,6 +10,7 @@ from blake3 import blake3
 
 from dws.backup.archive import Archive, BackupEntry, BackupFooter, WritableArchive, writable
 from dws.errors import ConfigError, DwsError, IntegrityError
+from tests.stores.interruptions import failing
 
 
 def entry(name: str, data: bytes) -> BackupEntry:
@@ -119,3 +122,13 @@ def test_archive_refuses_an_unrelated_directory_or_a_second_writer(tmp_path: Pat
         pass
     with pytest.raises(ConfigError, match="is not a backup directory"):
         Archive(tmp_path / "mine").backups()
+
+
+def test_failed_listing_is_not_taken_for_an_archive_without_backups(archive: WritableArchive) -> None:
+    back_up(archive, ("/a", b"a"))
+    with (
+        failing(os, "scandir", errno.EACCES),
+        failing(os, "listdir", errno.EACCES),
+        pytest.raises(PermissionError),
+    ):
+        archive.backups()

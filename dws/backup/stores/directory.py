@@ -16,7 +16,7 @@ from dws.backup.stores.interface import (
 )
 from dws.errors import IntegrityError
 from dws.runtime.files.atomic_files import write_atomic
-from dws.runtime.files.checked_files import evict_from_cache
+from dws.runtime.files.checked_files import evict_from_cache, exists
 from dws.runtime.files.store_directory import SyncFailed, sync_directory
 
 
@@ -28,8 +28,9 @@ class DirectoryStore:
         self.location = str(directory)
 
     def list(self, folder: str = "") -> Iterator[StoredObject]:
-        if not (self._directory / folder).is_dir():
-            return
+        with self._reporting("list", folder):
+            if not exists(self._directory / folder):
+                return
         with self._reporting("list", folder), os.scandir(self._directory / folder) as files:
             for file in files:
                 if file.is_dir(follow_symlinks=False):

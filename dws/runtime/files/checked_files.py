@@ -91,7 +91,9 @@ class SourceFile(NamedTuple):
         return self.path.with_name(f"{self.path.name}.copy")
 
     def exists(self) -> bool:
-        return os.path.exists(self.path) or os.path.exists(self.copy)
+        with suppress(PermissionError):
+            return exists(self.path) or exists(self.copy)
+        return False
 
     def read(self) -> bytes | None:
         """Return the content, or None if neither file exists. Raise Refused if neither is intact."""
@@ -152,14 +154,19 @@ class SourceFile(NamedTuple):
         if content and (body := self.edited(self.path, content, copy if copy and saved else b"")):
             return body, False
         if saved is None and (content, copy) != (None, None):
+            for file in filter(exists, (self.path, self.copy)):
+                file.read_bytes()  # a read error is raised as such, because it may pass
             raise Refused(f"{self.path} is damaged, and has no intact second copy. {self.remedy}")
         return saved, True
 
     def _restore(self, content: bytes) -> str:
         found = content_of(self.path)
-        fault = "missing" if found is None else "damaged"
+        is_unread = found == b"" and self.path.stat().st_size > 0
+        fault = "missing" if found is None else "unreadable" if is_unread else "damaged"
         text = f"{self.path.name} was {fault}, and was restored from {self.copy.name}"
         with if_space():
+            if is_unread:  # it may hold an operator's edit
+                self.path.replace(self.copy.with_suffix(".damaged"))
             write_atomic(self.path, content, like=self.copy)
             if found:  # keep the rejected content, which may be an operator's edit
                 write_atomic(kept := self.copy.with_suffix(".damaged"), found, like=self.copy)
@@ -176,6 +183,20 @@ class SourceFile(NamedTuple):
         finally:
             if content_of(self.copy) != content:
                 self.remove_copy()
+
+
+def exists(path: Path) -> bool:
+    """Return False only if the path is known to be absent. From Python 3.14, `Path.exists` hides errors."""
+    with suppress(FileNotFoundError, NotADirectoryError):
+        return bool(path.stat())
+    return False
+
+
+def entries_of(directory: Path) -> list[Path]:
+    """Return a directory's sorted entries, or none if it is absent. Unlike `glob`, this raises errors."""
+    with suppress(FileNotFoundError, NotADirectoryError):
+        return sorted(directory.iterdir())
+    return []
 
 
 def content_of(path: Path) -> bytes | None:

@@ -15,6 +15,7 @@ from dws.errors import BadRequest
 from dws.protocol.erasure import covers
 from dws.protocol.limits import INLINE_MAX_BYTES
 from dws.protocol.messages import MalformedMessage, Wiped, encode
+from dws.runtime.files.checked_files import entries_of
 from dws.runtime.files.store_directory import ASIDE_NAME, sync_directory
 from dws.stores.interface import EraseStep, OpResult
 from dws.stores.pages.page_log import UNREADABLE_FRAME, PageLocation, pages_in
@@ -122,6 +123,6 @@ class Eraser:
         if older := [each for each in self._segments.sizes if each < segment]:
             return Wiped(encode(_Searching(max(older))), remains=list(remains))
         sync_directory(self._segments.directory)
-        if any(self._aside.glob("[0-9]*/")):
+        if any(each.name[0].isdecimal() for each in entries_of(self._aside)):
             remains += (f"{self._aside} holds damaged stores; delete them once `dws doctor` is healthy",)
         return Wiped(b"", remains=list(remains))

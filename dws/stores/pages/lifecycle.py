@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import IO, Any, Final
 
 from dws.runtime.files.atomic_files import overwrite, retire, write_atomic
+from dws.runtime.files.checked_files import entries_of, exists
 from dws.runtime.files.mounts import refuse_unmounted
 from dws.runtime.files.store_directory import (
     ASIDE_NAME,
@@ -74,7 +75,7 @@ class StoreLifecycle:
         self._faults_file: IO[bytes] | None = None
         self._earlier_crash: float | None = None
         self._began = 0.0
-        if not (path / STORE_NAME).exists():
+        if not exists(path / STORE_NAME):
             refuse_unmounted(path)
         make_directory(path)
         self.lock = DirectoryLock(path)
@@ -91,7 +92,7 @@ class StoreLifecycle:
         last = self._previous_run()
         died_at = self._previous_crash() if last is not None else None
         self.rebuilt = self._known_damage(last or {}, died_at)
-        if not self.rebuilt and (self.path / STORE_NAME).exists():
+        if not self.rebuilt and exists(self.path / STORE_NAME):
             has_failed = died_at is not None or (last or {}).get("failed")
             result = (walk if has_failed or brief_walk is None else brief_walk)(self.path)
             self.rebuilt, self.lost, self.needs_full_check = result.fault, result.damaged, result.is_partial
@@ -139,10 +140,11 @@ class StoreLifecycle:
 
     def _known_damage(self, last: dict[str, object], died_at: float | None) -> str:
         """Return why the index must be rebuilt without a check, or an empty string."""
-        if (self.path / DAMAGED_INDEX).exists():
+        if exists(self.path / DAMAGED_INDEX):
             return "an earlier rebuild was interrupted"
-        if not (self.path / STORE_NAME).exists():
-            has_files = any(FILE_NAME.fullmatch(each.name) for each in (self.path / "pages").glob("*/*"))
+        if not exists(self.path / STORE_NAME):
+            files = (file for bucket in entries_of(self.path / "pages") for file in entries_of(bucket))
+            has_files = any(FILE_NAME.fullmatch(file.name) for file in files)
             return "the file is missing" if has_files or sizes_in(self.path / SEGMENTS_NAME) else ""
         # A run killed just after recording a crash leaves that crash's log behind. Count it only once.
         if died_at is not None and _earlier_crash(last) not in (None, died_at):
@@ -190,7 +192,7 @@ class StoreLifecycle:
         """Move files back from `aside/` if an earlier release was killed while it moved the store there."""
         for name in ("pages", "quarantine", SEGMENTS_NAME, STORE_NAME):
             for moved in (self.path / ASIDE_NAME).glob(f"[0-9]*.part/{name}"):
-                if not (self.path / name).exists():
+                if not exists(self.path / name):
                     moved.rename(self.path / name)
 
 

@@ -23,6 +23,7 @@ from dws.errors import Refused
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import INLINE_MAX_BYTES, MANIFEST_BUCKETS
 from dws.runtime.files.atomic_files import write_atomic
+from dws.runtime.files.checked_files import entries_of, exists
 from dws.runtime.files.store_directory import (
     ASIDE_NAME,
     RESERVE_NAME,
@@ -37,7 +38,14 @@ from dws.stores.pages.page_files import PageFiles
 from dws.stores.pages.page_store import LmdbPageStore
 from dws.stores.pages.page_tables import open_tables
 from dws.stores.pages.recovery import resume, write_checkpoint
-from dws.stores.pages.segment_scan import StoredPage, identity_in, page_count_in, read_content, readable_pages
+from dws.stores.pages.segment_scan import (
+    StoredPage,
+    identity_in,
+    page_count_in,
+    read_content,
+    readable_pages,
+    skipped,
+)
 from dws.stores.pages.segments import Segments, sizes_in
 from dws.stores.preallocation import is_out_of_space
 from dws.stores.repairs import report_repair
@@ -55,7 +63,7 @@ def rebuild_index(path: Path, reason: str) -> None:
     """Replace the index of the store at `path`. The caller must hold the directory's lock."""
     _log.warning("%s: rebuilding the index from the segments: %s", path, reason)
     index, old = path / STORE_NAME, path / DAMAGED_INDEX
-    if not old.exists():
+    if not exists(old):
         index.touch()
         index.rename(old)
     index.unlink(missing_ok=True)
@@ -117,8 +125,8 @@ def take_back(store: LmdbPageStore) -> None:
 
     Only the catalog makes a page visible, so the balancer deletes the pages that were removed meanwhile.
     """
-    for old in sorted(each.parent for each in (store.path / ASIDE_NAME).glob("*/pages/")):
-        if old.name.isdecimal() and not (old / _TAKEN_BACK).exists():
+    for old in entries_of(store.path / ASIDE_NAME):
+        if old.name.isdecimal() and exists(old / "pages") and not exists(old / _TAKEN_BACK):
             try:
                 _take_back(store, old)
             except (OSError, Refused) as error:
@@ -127,6 +135,7 @@ def take_back(store: LmdbPageStore) -> None:
 
 
 def _take_back(store: LmdbPageStore, old: Path) -> None:
+    read_errors = skipped.total()
     theirs = (found := identity_in(old / STORE_NAME)) or store.identity
     if not store.identity.cluster:
         start = theirs.start_epoch, theirs.start_nonce
@@ -145,7 +154,8 @@ def _take_back(store: LmdbPageStore, old: Path) -> None:
         [result] = store.commit([StoreBatch(blobs, store.identity.incarnation, store.identity.start_epoch)])
         if result.code:
             raise Refused(result.text)
-    write_atomic(old / _TAKEN_BACK, "")
+    if skipped.total() == read_errors:  # otherwise the next start tries again
+        write_atomic(old / _TAKEN_BACK, "")
     gone = f"this server's copies of the pages that were hit ({lost:,})" if lost > 0 else ""
     report_repair(
         store.path,

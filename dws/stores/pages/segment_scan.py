@@ -5,6 +5,7 @@ import logging
 import mmap
 import os
 import struct
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from itertools import groupby
@@ -47,6 +48,9 @@ _IN_INDEX: Final = struct.Struct(">Q")
 
 _Value = TypeVar("_Value")
 
+skipped: Final = Counter[str]()
+"""Counts the "read errors" in this process. A scan during which it grows may have missed intact pages."""
+
 
 class StoredPage(NamedTuple):
     """A page's record, and the extent of a small page or the chunk digests of a large one."""
@@ -79,6 +83,7 @@ def _if_readable(path: Path) -> Iterator[None]:
         yield
     except OSError as error:
         if error.errno == errno.EIO:
+            skipped["read errors"] += 1
             _log.warning("a part of %s cannot be read: %s", path, error)
         elif error.errno != errno.ENOENT:
             raise

@@ -29,6 +29,7 @@ import logging
 import os
 import random
 import re
+import stat
 import struct
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
@@ -40,7 +41,7 @@ from typing import BinaryIO, Final, NamedTuple
 from blake3 import blake3
 
 from dws.protocol.limits import KIB, MIB
-from dws.runtime.files.checked_files import content_of, evict_from_cache
+from dws.runtime.files.checked_files import content_of, entries_of, evict_from_cache, exists
 from dws.runtime.files.store_directory import (
     SyncFailed,
     allocate,
@@ -208,10 +209,10 @@ def _segment_path(directory: Path, segment: int) -> Path:
 def sizes_in(directory: Path) -> dict[int, int]:
     """Return the size in bytes of each segment file in the directory, by file number."""
     sizes = {}
-    for path in directory.iterdir() if directory.exists() else ():
-        if _NAME.fullmatch(path.name) and path.is_file():
-            with suppress(FileNotFoundError):  # a running server has compacted the segment
-                sizes[int(path.name, 16)] = path.stat().st_size
+    for path in entries_of(directory):
+        with suppress(FileNotFoundError):  # a running server has compacted the segment
+            if _NAME.fullmatch(path.name) and stat.S_ISREG((status := path.stat()).st_mode):
+                sizes[int(path.name, 16)] = status.st_size
     return sizes
 
 
@@ -358,7 +359,7 @@ class Segments(SegmentReader):
             # Avoid fstat: it makes Linux update the mtime on the next write, which slows the fsync.
             is_short = os.lseek(self._descriptor, 0, os.SEEK_END) < self.end.offset
             # `access` also returns False after a read error, which `exists` raises.
-            if is_short or not (os.access(self._path, os.F_OK) or self._path.exists()):
+            if is_short or not (os.access(self._path, os.F_OK) or exists(self._path)):
                 self.damaged.add(self.end.segment)
                 self._close_segment()
                 rotate = True
@@ -376,7 +377,7 @@ class Segments(SegmentReader):
 
     def _begin_segment(self) -> None:
         segment = self.end.segment + 1
-        while self.path(segment).exists():
+        while exists(self.path(segment)):
             segment += 1
         self.end = FramePosition(segment, 0, self.end.number)
 

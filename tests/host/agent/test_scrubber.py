@@ -22,6 +22,7 @@ from dws.nodes.directives_watcher import read_directives
 from dws.protocol.config import Config
 from dws.runtime.files.checked_files import JSON, SourceFile
 from dws.stores.repairs import recorded_repairs, report_repair
+from tests.stores.interruptions import failing
 from tests.support.launcher.launch import HostCluster
 from tests.support.waiting import until
 
@@ -215,3 +216,33 @@ def test_host_restores_its_files_and_doctor_reports_that(hosts: HostCluster) -> 
         assert client.get("/page") == b"kept"
     until(lambda: "healthy:" in host.command("doctor", check=False).stdout, "a healthy cluster")
     assert "was restored from" in host.command("doctor").stdout
+
+
+def unreadable(*files: Path):
+    """Fail the reads of these files, as long as they keep their inodes."""
+    inodes, read_bytes = {file.stat().st_ino for file in files}, Path.read_bytes
+
+    def read(path: Path) -> bytes:
+        if path.stat().st_ino in inodes:
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+        return read_bytes(path)
+
+    return patch.object(Path, "read_bytes", read)
+
+
+def test_read_errors_on_both_copies_are_not_reported_as_damage(directory: HostDirectory) -> None:
+    file = SourceFile(directory.roster_file)
+    with unreadable(file.path, file.copy), pytest.raises(OSError, match="Input/output"):
+        file.scrub()
+    with failing(Path, "stat", errno.EIO), pytest.raises(OSError, match="Input/output"):
+        file.exists()
+    assert not scrub(directory)
+
+
+def test_unreadable_file_is_kept_when_its_copy_replaces_it(directory: HostDirectory) -> None:
+    file = SourceFile(directory.roster_file)
+    file.path.write_text("an edit")
+    with unreadable(file.path):
+        assert "was unreadable" in file.scrub()
+    assert file.path.read_bytes() == file.copy.read_bytes()
+    assert file.copy.with_suffix(".damaged").read_text() == "an edit"

@@ -1,5 +1,6 @@
 """After one fault in any of its files, a page store loses only the pages whose content was hit."""
 
+import errno
 import os
 import random
 import shutil
@@ -260,6 +261,14 @@ def test_released_store_ends_up_described_by_its_segments(
         assert pages and settle(store).items() >= pages.items()
         assert not store._segment_log.outdated
     assert described(path).items() >= pages.items()
+
+
+def test_store_in_aside_is_read_again_after_read_errors(path: Path, pages: Pages, tmp_path: Path) -> None:
+    os.renames(path.rename(tmp_path / "old"), path / "aside/1")
+    with closing(LmdbPageStore(path, quota_bytes=QUOTA)) as store, failing(os, "pread", errno.EIO):
+        rebuild.take_back(store)
+    with started(path) as store:
+        assert settle(store).items() >= pages.items()
 
 
 def test_stored_sample_of_format_5_opens_and_describes_its_pages(tmp_path: Path) -> None:
