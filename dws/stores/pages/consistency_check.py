@@ -16,6 +16,7 @@ The check can also run beside the web server. It then skips the replay, and writ
 
 import errno
 import os
+import signal
 import struct
 import time
 from collections import Counter
@@ -34,6 +35,7 @@ from dws.errors import DwsError, Refused
 from dws.protocol.limits import CHUNK_BYTES, INLINE_MAX_BYTES, MANIFEST_BUCKETS, MIB
 from dws.protocol.messages import Record, decode_change
 from dws.protocol.names import MASK_64, record_hash
+from dws.runtime.files.checked_files import exists
 from dws.runtime.files.installation_lock import installation_lock
 from dws.runtime.files.store_directory import (
     RESERVE_NAME,
@@ -45,6 +47,7 @@ from dws.runtime.files.store_directory import (
 from dws.runtime.isolation import ChildCrashed, IsolatedProcess, report_progress
 from dws.runtime.scheduling import give_way
 from dws.stores.interface import GOOD, UNREADABLE, WRONG, Part
+from dws.stores.pages.disk_reads import DirectReadCheck, DiskReads
 from dws.stores.pages.page_files import PageFiles
 from dws.stores.pages.page_index import occupied_bytes
 from dws.stores.pages.page_layout import has_size
@@ -101,13 +104,32 @@ class CheckResult(Struct):
 
 
 class CheckFailed(DwsError):
-    """The consistency check was killed or timed out, so the state of the store is unknown."""
+    """The consistency check was killed, timed out or could not read, so the store's state is unknown."""
 
 
 def walk(path: Path, within_s: float, *, is_in_use: bool = False) -> CheckResult:
     """Run a consistency check (like fsck) of the page store at `path`, in a child process. The caller must
     hold the directory's lock, and pass `is_in_use` if it has the store open. Raises CheckFailed, or Refused
-    if the store's format is unknown."""
+    if the store's format is unknown.
+
+    A failed read, which LMDB meets as SIGBUS, counts against the index only if it recurs while the segments
+    can be read. The index then has a bad sector or is truncated, and the segments can replace it.
+    """
+    for _ in range(2):
+        result = _walk_once(path, within_s, is_in_use=is_in_use)
+        if not result.fault.endswith((signal.SIGBUS.name, os.strerror(errno.EIO))):
+            break
+        segments = SegmentReader(path / SEGMENTS_NAME)
+        try:
+            with DiskReads(DirectReadCheck()) as disk:
+                for segment in sorted(sizes_in(segments.directory))[-1:]:
+                    disk.read(segments.path(segment), 0, 1)
+        except OSError as error:
+            raise CheckFailed(f"{path}: the consistency check cannot read the disk: {error}") from error
+    return result
+
+
+def _walk_once(path: Path, within_s: float, *, is_in_use: bool) -> CheckResult:
     try:
         with closing(IsolatedProcess()) as child:
             result = child.call(_look_in_child, path, within_s, is_in_use=is_in_use)
@@ -151,21 +173,21 @@ def look(
         if is_out_of_space(error, path) and not isinstance(error, lmdb.MapFullError):
             return CheckResult(refused=f"{path}: the disk is too full to update the index; free some space")
         return CheckResult(str(error) or type(error).__name__)
-    except OSError as error:
-        # Only EIO indicates a damaged store. Other errors, such as ENOMEM, are unrelated to it.
-        if error.errno != errno.EIO:
-            raise
-        return CheckResult(f"disk read error: {error}")
 
 
 def _check_headers(index: Path) -> None:
     """Raise IndexDamaged for damage to LMDB's headers that LMDB would report as a lack of resources."""
-    if not index.exists():
+    if not exists(index):
         raise IndexDamaged("the file is missing")
     with index.open("rb") as file:
         block_bytes = 0
         for _ in range(2):
-            header = os.pread(file.fileno(), _LMDB_HEADER.size, block_bytes)
+            try:
+                header = os.pread(file.fileno(), _LMDB_HEADER.size, block_bytes)
+            except OSError as error:
+                if error.errno != errno.EIO:
+                    raise
+                raise IndexDamaged(f"its header cannot be read: {error.strerror}") from error
             block_bytes, flags, last_block = _LMDB_HEADER.unpack(header.ljust(_LMDB_HEADER.size, b"\0"))
             # LMDB does not write blocks that are freed at once, so the file may be somewhat shorter.
             if not block_bytes or flags & ~_LMDB_FLAGS or last_block * block_bytes > 2 * index.stat().st_size:

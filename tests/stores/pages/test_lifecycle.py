@@ -310,13 +310,23 @@ def test_fault_log_records_sigsegv_and_sigbus_but_not_sigkill(
 
 
 @pytest.mark.parametrize("number", [errno.EIO, errno.ENOMEM])
-def test_check_reports_eio_as_a_store_fault_but_raises_enomem(path: Path, number: int) -> None:
-    with failing(consistency_check._Checker, "walk", number):
-        if number == errno.EIO:
-            assert "disk read error" in look(path, 5.0).fault
-        else:
-            with pytest.raises(OSError, match=os.strerror(number)):
-                look(path, 5.0)
+def test_check_does_not_blame_the_index_for_an_error_in_a_segment(path: Path, number: int) -> None:
+    with failing(consistency_check, "resume", number), pytest.raises(OSError, match=os.strerror(number)):
+        look(path, 5.0)
+
+
+def test_index_is_blamed_for_failed_reads_only_if_they_recur_and_segments_are_readable(
+    path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with failing(os, "pread", errno.EIO):
+        unreadable = look(path, 5.0)
+    crashed = CheckResult("its reader crashed with SIGBUS")
+    results = [unreadable, crashed, CheckResult(), crashed, unreadable]
+    monkeypatch.setattr(consistency_check, "_walk_once", lambda *_, **__: results.pop(0))
+    with failing(os, "preadv", errno.EIO), pytest.raises(consistency_check.CheckFailed, match="cannot read"):
+        walk(path, 5.0)
+    assert not walk(path, 5.0).fault
+    assert walk(path, 5.0).fault == "its header cannot be read: Input/output error"
 
 
 # Checking while the server runs
