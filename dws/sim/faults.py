@@ -28,6 +28,7 @@ from dws.sim.environment.options import (
     OLD_CATALOG,
     PAIR,
     PAUSE,
+    READ_ERRORS,
     ROT,
     SLOW,
 )
@@ -47,6 +48,7 @@ _PAUSE_S: Final = (0.1, 1.0, 3.0, 8.0)
 _CUT_S: Final = (0.2, 1.0, 4.0, 10.0)
 _WRONG_CLOCK_S: Final = (0.3, 2.0, 6.0, 60.0)
 _DISK_FAULT_S: Final = (0.5, 2.0, 5.0)
+_READ_ERRORS_S: Final = (1.0, 12.0, 20.0)
 #: The mean time between extra faults that target caching gateways, in addition to the faults for all nodes.
 _GATEWAY_FAULT_S: Final = 3.0
 _SLOW_FACTOR: Final = 50.0
@@ -82,6 +84,7 @@ class Faults:
             SLOW: self._slow,
             FSYNC: self._fsync,
             ROT: self._rot,
+            READ_ERRORS: self._read_errors,
             LOSE_DISK: self._lose_disk,
             OLD_CATALOG: self._old_catalog,
             CATALOG_ROT: self._catalog_rot,
@@ -353,6 +356,17 @@ class Faults:
         name, version = self._rng.choice(candidates)
         self._note(f"{name} (version {version}) is corrupted on the disk of {server.name}")
         server.disk.rot(name, version)
+        return True
+
+    def _read_errors(self) -> bool:
+        """Fail the reads of some or all pages. The errors may outlast the other faults."""
+        world, rng = self._world, self._rng
+        for_s, share = rng.choice(_READ_ERRORS_S), rng.choice([0.5, 1.0])
+        for server in rng.sample(world.servers, rng.randint(1, len(world.servers))):
+            self._note(f"reads fail on the disk of {server.name} for {for_s:g} s")
+            pages = {key for key in server.disk.held if rng.random() < share}
+            server.disk.unreadable |= pages
+            world.at(for_s, server.disk.unreadable.difference_update, pages)
         return True
 
     def _catalog_rot(self) -> bool:

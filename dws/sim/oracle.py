@@ -51,6 +51,7 @@ from dws.sim.environment.observer import (
     ClientCall,
     SimObserver,
 )
+from dws.sim.environment.options import READ_ERRORS
 from dws.sim.metadata_checks import MetadataChecks
 from dws.sim.processes.balancer_node import SimBalancerNode
 from dws.sim.processes.peer_node import PeerNode
@@ -58,7 +59,7 @@ from dws.sim.processes.server_node import ServerNode
 from dws.sim.rules import require
 from dws.sim.version_checks import VersionChecks
 from dws.sim.world import World
-from dws.stores.interface import Decision, DropRecords, OpResult, PageStoreOp, StoreBatch
+from dws.stores.interface import Decision, DropRecords, OpResult, PageStoreOp, SetAside, StoreBatch
 from patterns.jobs import HEADER, HEADER_BYTES
 from patterns.sim.network import Way
 
@@ -259,6 +260,8 @@ class Oracle(SimObserver):
             self._versions.rebuilt()
 
     def pending(self) -> str:
+        if any(server.disk.unreadable for server in self._world.servers):
+            return "reads still fail on a disk"
         return "" if self._versions is None else self._versions.pending()
 
     def _check_decision(self, decision: Decision, call: ClientCall) -> None:
@@ -369,6 +372,8 @@ class Oracle(SimObserver):
         """Return the minimum number of uncorrupted replicas that every visible page must have at all times.
         """
         faults = self._world.faults
+        if READ_ERRORS in faults.counts:  # a server may give up any unreadable copy but the last
+            return 1 - faults.lost_disks
         return self._world.options.copies - faults.lost_disks - (faults.rotting is not None)
 
     def server_committed(self, server: ServerNode, ops: list[PageStoreOp], results: list[OpResult]) -> None:
@@ -381,6 +386,10 @@ class Oracle(SimObserver):
             elif isinstance(op, DropRecords) and result.change is not None:
                 for each in result.change.dropped:
                     self._check_drop(server, each.name, each.version)
+            elif isinstance(op, SetAside) and result.change is not None:
+                for key in {(it.name, it.version) for it in result.change.dropped} & server.disk.unreadable:
+                    is_safe = not self._world.is_stored(*key) or self._world.good_copies(key) > 0
+                    require(is_safe, "last-copy", f"{server.server_name} gave up {key} after read errors")
 
     def _check_stored(self, server: ServerNode, record: Record) -> None:
         key = record.name, record.version

@@ -96,6 +96,13 @@ PLANTED = {
         options={"faults": ("catalog-rot",), "fault_s": 1.0, "seconds": 8.0, "late_s": 0.0},
         first_seed=6,
     ),
+    "last-copy/read-errors": Planted(
+        description="A page that cannot be read is given up, although no other copy was verified.",
+        module="dws/webserver/suspect_pages.py",
+        old="isinstance(reply, Verified) and bool(reply.good)",
+        new="True",
+        options={"faults": ("read-errors",), "fault_s": 1.0, "seconds": 4.0, "think_s": 0.4},
+    ),
     "drop-open": Planted(
         description="The pages of an open batch are collected as garbage.",
         module="dws/balancer/replication/garbage.py",

@@ -1,4 +1,4 @@
-"""Simulated disks for web servers and balancers. They can fill up, slow down, corrupt data and crash.
+"""Simulated disks for web servers and balancers. They can fill up, slow down, fail reads, rot and crash.
 
 A commit is `write` followed by `sync`, and none of it is readable until `sync` returns. After a crash in
 between, a web server's disk keeps the first few operations, each one complete, and a balancer's disk keeps
@@ -18,7 +18,7 @@ from dws.balancer.core.effects import Rebuilt
 from dws.catalog.rebuild_state import state_after
 from dws.catalog.tables import MemoryRows
 from dws.errors import Full, Stale
-from dws.protocol.limits import CHUNK_BYTES, INLINE_MAX_BYTES, MANIFEST_BUCKETS
+from dws.protocol.limits import CHUNK_BYTES, INLINE_MAX_BYTES, LOCATE_MAX_NAMES, MANIFEST_BUCKETS
 from dws.protocol.messages import Change, Dropped, Record, Wiped
 from dws.protocol.names import bucket_of, page_key, record_hash
 from dws.stores.interface import (
@@ -48,6 +48,7 @@ from dws.stores.interface import (
     StoreBatch,
     StoredRevision,
     StoreUsage,
+    TakeBack,
     WriteStaged,
 )
 
@@ -77,7 +78,8 @@ class PageDisk:
         self.unreadable: set[tuple[str, int]] = set()
         """Pages whose reads fail at the moment."""
         self.aside: dict[tuple[str, int], DiskPage] = {}
-        """Pages that were found corrupt and quarantined. They are no longer served."""
+        """The quarantined pages. They are no longer served."""
+        self._is_taking_back = False
         self._cursor = b""
         self.log: list[Change] = []
         self.staged: dict[int, bytearray | bytes] = {}
@@ -209,6 +211,8 @@ class PageDisk:
                 return OpResult(wiped=Wiped(b""))
             case SetAside():
                 return self._set_aside(op)
+            case TakeBack():
+                return self._take_back(op)
         if (op.incarnation, op.epoch) != (self.identity.incarnation, self.identity.start_epoch):
             text = "stale write: this server (incarnation) or the balancer (epoch) has restarted since"
             return OpResult(code="stale", text=text)
@@ -274,9 +278,23 @@ class PageDisk:
             key = (page.name, page.version)
             verdict = self._check(Part(page.name, page.version, page.chunk, 1))
             if verdict == WRONG or (verdict == UNREADABLE and page.is_intact_elsewhere):
-                self.aside[key] = self.held[key]
+                # A small page is copied to the quarantine, which is impossible if it is unreadable.
+                is_kept = verdict == WRONG or self.held[key].record.size > INLINE_MAX_BYTES
+                self.aside[key] = self.held[key] if is_kept else replace(self.held[key], data=b"")
                 gone.append(Dropped(page.name, page.version))
         return self._change([], gone)
+
+    def _take_back(self, op: TakeBack) -> OpResult:
+        self._is_taking_back = not self._is_taking_back
+        keys = self.aside.keys() - self.held.keys() - self.unreadable
+        if self._is_taking_back:
+            return OpResult(quarantined=[Dropped(*key) for key in sorted(keys)[:LOCATE_MAX_NAMES]])
+        whole = [
+            key
+            for it in op.records
+            if (key := (it.name, it.version)) in keys and blake3(self.aside[key].data).digest() == it.digest
+        ]
+        return self._change([self.aside.pop(key) for key in whole], [])
 
     def _change(self, added: list[DiskPage], dropped: list[Dropped]) -> OpResult:
         if not added and not dropped:
@@ -293,6 +311,7 @@ class PageDisk:
     def _hold(self, held: DiskPage) -> None:
         record = held.record
         self.held[record.name, record.version] = held
+        self.unreadable.discard((record.name, record.version))
         self._bytes += record.size
         key = page_key(record.name)
         bucket = bucket_of(record.version)
@@ -303,7 +322,6 @@ class PageDisk:
     def _release(self, name: str, version: int) -> None:
         held = self.held.pop((name, version))
         self.rotten.discard((name, version))
-        self.unreadable.discard((name, version))
         self._bytes -= held.record.size
         key = page_key(name)
         bucket = bucket_of(version)

@@ -16,7 +16,7 @@ CRASH, PAUSE, ABANDON = "crash", "pause", "abandon"
 BREAK, CUT, CUT_ONE_WAY = "break", "cut", "cut-one-way"
 FULL, CATALOG_FULL, SLOW, FSYNC = "full", "catalog-full", "slow", "fsync"
 ROT, LOSE_DISK, OLD_CATALOG = "rot", "lose-disk", "old-catalog"
-CATALOG_ROT = "catalog-rot"
+CATALOG_ROT, READ_ERRORS = "catalog-rot", "read-errors"
 ETCD, PAIR, CLOCK = "etcd", "pair", "clock"
 
 #: Fault name → description for the help text.
@@ -32,6 +32,7 @@ FAULTS: Final = {
     SLOW: "fsync on a web server temporarily takes fifty times as long",
     FSYNC: "an fsync fails, which makes the node exit",
     ROT: "one byte of a stored page is corrupted on disk",
+    READ_ERRORS: "reads of stored pages fail for up to 20 s, on one web server or on several at once",
     LOSE_DISK: "a web server is killed and restarts with an empty disk, as a new server",
     OLD_CATALOG: "the balancer restarts on an outdated catalog backup, then on the current catalog;"
     " with several balancers, one keeps the backup",
@@ -45,7 +46,7 @@ ALL_FAULTS: Final = FAULTS | HISTORY_FAULTS
 #: A cluster is only guaranteed to survive one of these faults at a time, so a seed selects at most one.
 _DAMAGE: Final = (ROT, LOSE_DISK, OLD_CATALOG)
 
-_COMMON: Final = [fault for fault in FAULTS if fault not in (*_DAMAGE, ETCD, PAIR, CATALOG_ROT)]
+_COMMON: Final = [fault for fault in FAULTS if fault not in (*_DAMAGE, ETCD, PAIR, CATALOG_ROT, READ_ERRORS)]
 
 #: This fraction of seeds has high-latency or low-bandwidth hosts. `--far` and `--line` override the values.
 _SLOW_LINKS_SHARE: Final = 0.25
@@ -53,6 +54,7 @@ _FAR_S: Final = (0.0, 0.02, 0.15)
 _LINK_BYTES_S: Final = (64e3, 1e6, 20e6, 100e6)
 _PAIR_SHARE: Final = 0.15
 _CATALOG_ROT_SHARE: Final = 0.15
+_READ_ERRORS_SHARE: Final = 0.3
 _HOT_SHARE: Final = 0.25
 _APPS_SHARE: Final = 0.1
 _HOLDERS_SHARE: Final = 0.2
@@ -243,6 +245,8 @@ def drawn(seed: int, **overrides: Any) -> Options:
         values["faults"] += (PAIR,)
     if OLD_CATALOG not in damage and Random(f"catalog rot {seed}").random() < _CATALOG_ROT_SHARE:
         values["faults"] += (CATALOG_ROT,)
+    if not damage and Random(f"read errors {seed}").random() < _READ_ERRORS_SHARE:
+        values["faults"] += (READ_ERRORS,)
     if overrides.get("history"):
         history = Random(f"history faults {seed}")
         values["faults"] += (CLOCK, CLOCK) if history.random() < _CLOCK_SHARE else ()

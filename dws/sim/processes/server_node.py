@@ -46,7 +46,6 @@ from patterns.request_reply import NO_REALM
 from patterns.sim.network import PULL, Frames, Socket
 
 _JOBS_PORT, _PAGES_PORT = 30_000, 10_000
-_FIGURES = ProcessMetrics()
 
 
 def _transfer_key(tag: object) -> object:
@@ -131,7 +130,8 @@ class ServerNode(Node):
         if self.now >= self.machine.wake_at():
             # In the other runs, the balancer has to notice a wrong clock by itself.
             is_witness = self.world.has_wall_clock and self.world.seed % 3 == 0
-            self.handle(Tick(_FIGURES, true_time(self.now) if is_witness else 0.0))
+            figures = ProcessMetrics(quarantined=len(self.disk.aside))
+            self.handle(Tick(figures, true_time(self.now) if is_witness else 0.0))
 
     def handle(self, event: Any) -> None:
         perform = self._perform_by
