@@ -11,9 +11,11 @@ from msgspec import Struct
 
 from dws.protocol.etcd_states import is_nearly_full
 
-_GAIN_MIN_BYTES: Final = 64 << 20
+_GAIN_MIN_BYTES: Final = 16 << 20
 #: Under a steady load, a database soon grows back to its former size.
 _ROUTINE_EVERY_S: Final = 3600.0
+#: A database with less data than the minimum gain is copied in a moment, so it need not wait that long.
+_SMALL_EVERY_S: Final = 300.0
 _URGENT_EVERY_S: Final = 60.0
 
 
@@ -36,4 +38,5 @@ def should_defragment(
     if is_nearly_full(own.size_bytes, quota_bytes):
         return since_last_s >= _URGENT_EVERY_S
     next_id = min((each.member_id for each in healthy if each.is_fragmented), default=None)
-    return next_id == own.member_id and len(healthy) == members and since_last_s >= _ROUTINE_EVERY_S
+    every_s = _SMALL_EVERY_S if own.used_bytes < _GAIN_MIN_BYTES else _ROUTINE_EVERY_S
+    return next_id == own.member_id and len(healthy) == members and since_last_s >= every_s
