@@ -72,6 +72,7 @@ class Host(Struct, frozen=True, kw_only=True):
         can_vote: True if etcd is installed.
         etcd_version: The version of the installed etcd, or "" if it is unknown.
         is_forced_out: True if the operator accepts that its removal may lose pages.
+        accepts_fewer_copies: True if its removal may leave pages with fewer copies than their own number.
     """
 
     id: str
@@ -87,6 +88,7 @@ class Host(Struct, frozen=True, kw_only=True):
     etcd_version: str = ""
     state: HostState = HostState.JOINING
     is_forced_out: bool = False
+    accepts_fewer_copies: bool = False
     runs_balancer: bool = False
     seat: Seat | None = None
 
@@ -168,6 +170,12 @@ class Roster(Struct, frozen=True, kw_only=True):
     def balancers(self) -> list[str]:
         """The balancers' endpoints."""
         return [host.balancer.endpoint for host in self.hosts if host.runs_balancer]
+
+    @property
+    def last_voter(self) -> Host | None:
+        """The only host that still takes part in etcd, if there is only one. It must leave etcd next."""
+        voters = [host for host in self.hosts if host.seat or host.runs_balancer]
+        return voters[0] if self.uses_etcd and len(voters) == 1 else None
 
     @property
     def successor(self) -> Host | None:

@@ -198,8 +198,9 @@ class _Incarnation:
         name = self._settings.name or socket.gethostname()
         me = FollowerStatus(os.urandom(16), name, endpoint, store.position.number)
         self._election = LeaderElection(
-            me, store.position, head.cluster, head.epoch, self.is_new, random.Random(), lease_clock()
-        )
+            me, store.position, head.cluster, head.epoch, self.is_new, random.Random(), lease_clock(),
+            is_last=bool(self._settings.directed and self._settings.directed.is_last),
+        )  # fmt: skip
         self._election.comparison = self._standby.comparison
         self._etcd = Etcd.parse(self._settings.peers)
         self._log = SharedLog(

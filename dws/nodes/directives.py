@@ -10,6 +10,7 @@ class Directives(Struct, frozen=True):
         last_known_hosts: The names of the hosts that serve from their own catalog while no balancer answers.
         has_catalog_copies: True if some host runs no balancer, and so follows the leader's catalog.
         successor: The endpoint of the balancer that takes over from this single one, if there is one.
+        is_last: True if this balancer is about to leave etcd, so that no other may lead any more.
     """
 
     copies: int
@@ -17,3 +18,4 @@ class Directives(Struct, frozen=True):
     last_known_hosts: tuple[str, ...] = ()
     has_catalog_copies: bool = False
     successor: str = ""
+    is_last: bool = False

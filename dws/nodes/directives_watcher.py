@@ -1,7 +1,7 @@
 """Applies the file of `dws serve balancer --directives` to the running balancer.
 
 The number of copies and the list of etcd members change without a pause. For any other change of the peers,
-the balancer reopens its catalog. An invalid file is logged and changes nothing.
+and to reserve the log, the balancer reopens its catalog. An invalid file is logged and changes nothing.
 """
 
 import logging
@@ -73,6 +73,9 @@ class DirectivesWatcher:
             self._error = str(error)
             return
         self._error = ""
+        if directives.is_last and not (settings.directed and settings.directed.is_last):
+            _log.info("reopening the catalog, to reserve the log in etcd for this balancer")
+            self._node.stop()
         self._node.direct(directives)
         if config.copies != settings.config.copies:
             settings.config = config

@@ -618,6 +618,7 @@ class Versions(_Message, tag="versions"):
         exact: True if `prefix` is the name of the only page to list.
         version: With `exact`, return only this version. 0 returns all.
         version_id: With `exact`, return only the version with this S3 id.
+        only_folders: With `delimiter`, leave out the pages beside the folders.
     """
 
     prefix: Annotated[str, Meta(max_length=NAME_MAX_BYTES)]
@@ -630,6 +631,7 @@ class Versions(_Message, tag="versions"):
     exact: bool = False
     version: VersionOrNull = 0
     version_id: Annotated[str, Meta(max_length=VERSION_ID_MAX)] = ""
+    only_folders: bool = False
 
 
 class PageVersion(_Message):
@@ -911,6 +913,7 @@ class BalancerStatus(_Message):
     heard_age_s: float = 0.0
     dws_version: Text = ""  # empty if unknown
     is_preparing: bool = False  # it is running, and counts as away until its catalog is ready
+    is_last: bool = False  # it is about to leave etcd, and no other balancer can take over from it
 
 
 class EtcdMemberStatus(_Message):
@@ -1027,6 +1030,15 @@ class LossStatus(_Message):
     names: Annotated[list[Name], Meta(max_length=LOST_NAMES_MAX)] = []  # some of `pages`
 
 
+class OwnCopies(_Message):
+    """The pages, kept versions and running uploads that were put with this number of copies."""
+
+    copies: Count
+    pages: Count = 0
+    size_bytes: Count = 0
+    names: list[Name] = []  # a few examples
+
+
 class ClusterStatus(_Message, tag="cluster"):
     cluster: OptionalId
     epoch: Epoch
@@ -1073,6 +1085,7 @@ class ClusterStatus(_Message, tag="cluster"):
     run_id: Text = ""  # differs between two copies of a catalog in the same epoch
     lost: LossStatus | None = None  # None until every web server has reported its pages
     space: SpaceUse | None = None
+    own_copies: list[OwnCopies] = []
 
     @property
     def unavailable_pages(self) -> int:
@@ -1087,6 +1100,7 @@ class Drain(_Message, tag="drain"):
 
     server: Name
     number: ServerNo = 0
+    fewer_copies: bool = False  # drain even if some pages have more copies than servers remain
 
 
 class Pause(_Message, tag="pause"):

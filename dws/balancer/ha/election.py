@@ -9,6 +9,8 @@ Guarantees:
   - A new leader has the whole log: the takeover transaction also appends a log entry, and succeeds only if
     the candidate has applied the last entry.
   - Safety does not rest on the lease alone: each log entry is written only if its writer is still the leader.
+  - Once the *last balancer*, which is about to leave etcd, has taken over, no other balancer ever leads. The
+    takeover reserves the log, so that no delayed renewal of an earlier term can undo the reservation.
   - The leader keeps its lease if etcd responds within ANSWERS_S - ALIVE_EVERY_S, because renewals overlap.
 
 Clocks must drift by less than LEASE_S - ANSWERS_S per LEASE_S, and must keep running while a host sleeps.
@@ -41,6 +43,7 @@ from dws.balancer.ha.log import (
     FollowerStatus,
     Leader,
     LogIdentity,
+    ReservedIdentity,
     decode_follower_status,
     decode_leader,
     decode_log_identity,
@@ -179,7 +182,8 @@ class LeaderElection:
     """The leader election state machine of one balancer, from its start until it must restart.
 
     `me` identifies this balancer. `position` (in the etcd log), `cluster` and `epoch` (the number of leader
-    starts so far) come from the local catalog, and `is_new` is True if that catalog is empty.
+    starts so far) come from the local catalog, and `is_new` is True if that catalog is empty. `is_last`
+    is True for the last balancer.
     """
 
     def __init__(
@@ -192,6 +196,7 @@ class LeaderElection:
         rng: Random,
         now: float,
         pace: LogSettings = _PACE,
+        is_last: bool = False,
     ) -> None:
         self.state = FOLLOWING
         self.leader: Leader | None = None
@@ -211,6 +216,7 @@ class LeaderElection:
         self._cluster = cluster
         self._epoch = epoch
         self._is_new = is_new
+        self._is_last = is_last
         self._rng = rng
         self._began_at = now
         self._identity: LogIdentity | None = None
@@ -325,7 +331,7 @@ class LeaderElection:
         renewed_at = self._serves_until - ANSWERS_S
         if now - renewed_at >= QUIET_LATE_S:
             self._disturbed(now)
-        return now >= self._quiet_at
+        return now >= self._quiet_at and not self._is_last
 
     def _disturbed(self, now: float) -> None:
         """Have quiet mode ended, by this leader's next renewal or by this follower's challenge."""
@@ -455,13 +461,13 @@ class LeaderElection:
     def acknowledge(self, steps: Sequence[LogStep]) -> list[LogStep]:
         """Return those of these entries that the leader may now report as durable, each once and in order.
 
-        Call this when the entries are in etcd, and again after `entries_applied`. A leader without followers
-        waits for its own catalog, because it may be restarted without etcd.
+        Call this when the entries are in etcd, and again after `entries_applied`. The last balancer, and any
+        leader without followers, waits for its own catalog, because it may be restarted without etcd.
         """
         durable = []
         for step in steps if self.state == LEADING else ():
             number = step.position.number
-            is_durable = self._followers.known() or number <= self._position.number
+            is_durable = (self._followers.known() and not self._is_last) or number <= self._position.number
             if is_durable and number == self._acknowledged + 1:
                 self._acknowledged = number
                 durable.append(step)
@@ -501,7 +507,8 @@ class LeaderElection:
 
     def status(self, now: float) -> list[BalancerStatus]:
         """Return the status of all balancers, as the leader sees them."""
-        own = BalancerStatus(self._me.name, self._me.endpoint, self.state, dws_version=__version__)
+        me = self._me
+        own = BalancerStatus(me.name, me.endpoint, self.state, dws_version=__version__, is_last=self._is_last)
         return [own, *self._followers.status(self._position.number, now)][:BALANCERS_MAX]
 
     def endpoints(self) -> list[str]:
@@ -552,6 +559,9 @@ class LeaderElection:
         self._log_seen_at = now
         self._error = ""
         identity = decode_log_identity(cluster[0].value)
+        reserved = ReservedIdentity(identity.cluster, identity.log)
+        if self._is_last and cluster[0].value == encode(reserved):
+            identity = reserved  # to the other balancers, this value is a quiet mode that never ends
         self._observe_leader(leader, alive, cluster[0].value != encode(identity), now)
         if now < self._heard_at + LEASE_S:
             self._poll_at = min(self._poll_at, self._heard_at + LEASE_S)
@@ -584,8 +594,8 @@ class LeaderElection:
         own = self._propose(now)
         first = self._position.number + 1
         then = (
-            Put(CLUSTER, encode(self._identity)), Put(LEADER, own.leader_value), Put(ALIVE, b""),
-            Put(key_of(first), own.start), Put(END, end_at(first)),
+            Put(LEADER, own.leader_value), *self._put_alive(b""), Put(key_of(first), own.start),
+            Put(END, end_at(first)),
         )  # fmt: skip
         return self._claim(Transaction((Unchanged(CLUSTER, 0),), then), now)
 
@@ -684,7 +694,7 @@ class LeaderElection:
             Has(END, end_at(number)),
         )  # fmt: skip
         then = (
-            Put(LEADER, own.leader_value), Put(ALIVE, b""), Put(key_of(number + 1), own.start),
+            Put(LEADER, own.leader_value), *self._put_alive(b""), Put(key_of(number + 1), own.start),
             Put(END, end_at(number + 1)),
         )  # fmt: skip
         return self._claim(Transaction(conditions, then), now)
@@ -733,7 +743,9 @@ class LeaderElection:
     def _put_alive(self, value: bytes, is_quiet: bool = False) -> tuple[Put, Put]:
         """Return the steps that write `alive`, which restarts the followers' wait, and set the mode."""
         assert self._identity is not None
-        return Put(ALIVE, value), Put(CLUSTER, encode(in_mode(self._identity, is_quiet)))
+        reserved = ReservedIdentity(self._identity.cluster, self._identity.log)
+        identity = reserved if self._is_last else in_mode(self._identity, is_quiet)
+        return Put(ALIVE, value), Put(CLUSTER, encode(identity))
 
     def _step_down_reason(self, now: float) -> str:
         """Return the reason why this leader should step down, or "" if there is none."""

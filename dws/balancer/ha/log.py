@@ -2,7 +2,7 @@
 
 | key | value |
 | --- | --- |
-| `cluster` | LogIdentity: the ids of the cluster and of this log; QuietIdentity in quiet mode |
+| `cluster` | LogIdentity: the ids of the cluster and of this log; or QuietIdentity, or ReservedIdentity |
 | `leader` | Leader: the current leader; changes at each takeover |
 | `alive` | rewritten at each written renewal; CHALLENGED after a challenge, GONE after a resignation |
 | `end` | the number of the last entry, as 16 hexadecimal digits |
@@ -57,6 +57,12 @@ class QuietIdentity(LogIdentity, array_like=True, frozen=True):
     """
 
     is_quiet: bool = True
+
+
+class ReservedIdentity(LogIdentity, array_like=True, frozen=True):
+    """The value of `cluster` once the last balancer leads. It fails the others' takeovers and challenges."""
+
+    mode: str = "reserved"
 
 
 class Leader(Struct, array_like=True, frozen=True):
@@ -114,7 +120,7 @@ def unsealed(value: bytes) -> LogEntry | None:
 
 def in_mode(identity: LogIdentity, is_quiet: bool) -> LogIdentity:
     """Return the value of the key `cluster` in quiet mode or outside it."""
-    return (QuietIdentity if is_quiet else LogIdentity)(identity.cluster, identity.log)
+    return QuietIdentity(identity.cluster, identity.log) if is_quiet else identity
 
 
 def end_at(number: int) -> bytes:

@@ -319,10 +319,6 @@ class Agent:
         host = _own_entry(self._directory, roster)
         if host.agent != self._host.agent:
             self._listen(host)
-        if self.roster.uses_etcd and not roster.uses_etcd:
-            # The new files make the balancer release its lease and run alone. If etcd were still running,
-            # a removed host that missed its removal could take the lease and become a second leader.
-            self.nodes.stop_etcd()
         in_effect = self._rollout.in_effect(roster)
         self._are_files_current = False
         write_node_files(self._directory, self._options, in_effect, host)

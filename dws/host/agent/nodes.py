@@ -74,7 +74,8 @@ def write_node_files(directory: HostDirectory, options: HostOptions, roster: Ros
         peers = seats.peers_of(directory, roster) if roster.uses_etcd else roster.external_peers or NO_PEERS
         successor = it.balancer.endpoint if (it := roster.successor) and it.id != host.id else ""
         has_copies = bool(roster.succession) or not all(each.runs_balancer for each in roster.hosts)
-        directives = Directives(roster.copies, peers, last_known_hosts(roster), has_copies, successor)
+        hosts, is_last = last_known_hosts(roster), roster.last_voter is not None
+        directives = Directives(roster.copies, peers, hosts, has_copies, successor, is_last)
         file = directory.directives_file
         update(file, JSON.with_checksum(file, msgspec.json.encode(directives)))
     return changed
@@ -231,11 +232,6 @@ class HostNodes:
                 _log.error("the %s cannot run: %s", each.role, each.problem)
         with self._starting.attempt():
             self._group.watch()
-
-    def stop_etcd(self) -> None:
-        """Stop the etcd member, if there is one, and wait until it has exited."""
-        self._wanted = {identity: each for identity, each in self._wanted.items() if each.role != ETCD}
-        self._remove_unwanted()
 
     def _remove_unwanted(self) -> None:
         """Stop the unwanted nodes. A working front end serves until its successor does."""

@@ -33,11 +33,13 @@ def plan_votes(seen: Observation) -> Steps:
     roster, wanted = seen.roster, _wanted_voters(seen)
     if roster.external_peers:
         yield from _plan_balancers(seen, wanted)
+    elif roster.last_voter:
+        yield _leave_etcd(seen, roster.last_voter)
     elif roster.uses_etcd:
         yield from _plan_balancers(seen, wanted)
         yield from _plan_members(seen, wanted)
         if gives_up_etcd(roster):
-            yield from _leave_etcd(seen)
+            yield Wait("all hosts but one to give up their vote")
     elif not needs_succession(roster):
         yield from _build_etcd(seen, wanted)
     elif roster.etcd_id:
@@ -52,14 +54,14 @@ def gives_up_etcd(roster: Roster) -> bool:
     return roster.uses_etcd and staying_count < VOTERS
 
 
-def _leave_etcd(seen: Observation) -> Steps:
-    """Let the leader continue alone, once no other balancer or etcd member is left that could replace it."""
-    voters = [host for host in seen.roster.hosts if host.seat or host.runs_balancer]
-    balancers = [each.endpoint for each in seen.status.balancers]
-    if balancers == [host.balancer.endpoint for host in voters] and len(voters) == len(seen.members) == 1:
-        yield Save(f"{voters[0].name} continues without etcd", without_etcd(seen.roster))
-    else:
-        yield Wait("all hosts but one to give up their vote")
+def _leave_etcd(seen: Observation, host: Host) -> Save | Wait:
+    """Let the last voter continue alone, once no balancer that has missed its removal can replace it.
+
+    Its reservation of the log is final. Hosts that have joined meanwhile therefore get a new etcd.
+    """
+    if any(each.is_last for each in seen.status.balancers):
+        return Save(f"{host.name} continues without etcd", without_etcd(seen.roster))
+    return Wait(f"the balancer on {host.name} to reserve the log in etcd")
 
 
 def _wanted_voters(seen: Observation) -> list[Host]:

@@ -31,6 +31,8 @@ class PeerNode(SimBalancerNode):
     def __init__(self, world: NodeEnvironment, name: str, disk: SharedCatalogDisk) -> None:
         super().__init__(world, name)
         self.disk = disk
+        self.is_last = False
+        """If True, this balancer reserves the log after its next start, in order to leave etcd."""
         self._perform_log: dict[type[Any], Callable[[Any], None]] = {
             Transact: self._do_transact,
             Compact: lambda effect: None,
@@ -65,7 +67,7 @@ class PeerNode(SimBalancerNode):
         rng = Random(world.rng_nodes.getrandbits(63))
         me = FollowerStatus(rng.randbytes(16), self.name, self.clients_endpoint, disk.position.number)
         self.election = LeaderElection(
-            me, disk.position, head.cluster, head.epoch, not head.epoch, rng, self.now, PACE
+            me, disk.position, head.cluster, head.epoch, not head.epoch, rng, self.now, PACE, self.is_last
         )
         self.election.comparison = self.machine.comparison
         self.front.log_refusal = lambda: self.election.refusal(self.now)

@@ -94,8 +94,10 @@ class Cluster:
     def save(self, roster):
         if self.roster.uses_etcd and not roster.uses_etcd:
             [last] = [host.name for host in roster.hosts if host.runs_balancer]
-            assert self.voters == self.balancers == {last}, "another balancer could still lead through etcd"
-            self.balancers = set()
+            assert self.rosters[last].last_voter, "another balancer could still lead through etcd"
+            self.balancers, self.former_balancers = set(), {}
+        else:
+            assert roster.last_voter or not self.roster.last_voter, "the reservation of the log is final"
         self.roster = replace(roster, generation=self.roster.generation + 1)
         if roster.etcd_id != self.etcd_id:
             self.etcd_id, self.learners, self.voters, self.started = roster.etcd_id, set(), set(), {}
@@ -171,6 +173,7 @@ class Cluster:
                 name,
                 self.roster.named(name).balancer.endpoint,
                 FOLLOWING if self.runs(name, "balancer") else AWAY,
+                is_last=self.rosters[name].last_voter is not None,
             )
             for name in sorted(self.balancers)
         ]
@@ -179,7 +182,7 @@ class Cluster:
             refused=[RefusedServer(name, 1, Stale.code, "", 0.0) for name in self.rolled_back],
             servers=list(self.servers.values()), balancers=balancers, front_ends=[], epoch=1,
             unavailable_pages=self.pages_without_copy, repair=SimpleNamespace(text="", missing_bytes=0),
-            copies=self.roster.copies, bytes_visible=0, kept_bytes=0,
+            copies=self.roster.copies, bytes_visible=0, kept_bytes=0, own_copies=[],
         )  # fmt: skip
         reports = {
             name: HostReport(
@@ -302,6 +305,20 @@ def test_cluster_that_shrinks_and_grows_is_like_one_that_was_founded_at_each_siz
         assert (cluster.settle(), roles(cluster)) == ([], roles(Cluster().grow(size - 1)))
     for size in (2, 3):
         assert roles(cluster.grow(1)) == roles(Cluster().grow(size - 1))
+
+
+def test_last_voter_leaves_etcd_only_after_its_reservation_and_even_if_a_host_has_joined():
+    cluster = Cluster().grow(2)
+    first_etcd = cluster.roster.etcd_id
+    cluster.remove("h3")
+    while not cluster.roster.last_voter:
+        for host in cluster.roster.hosts:
+            cluster.run_agent(host)
+        cluster.coordinate()
+    cluster.join()
+    assert "the balancer on h1 to reserve the log in etcd" in [it.text for it in plan(cluster.observe())]
+    assert (cluster.settle(), cluster.voters) == ([], {"h1", "h2", "h4"})
+    assert cluster.roster.etcd_id != first_etcd
 
 
 def test_only_balancer_moves_after_the_pages():
