@@ -225,9 +225,11 @@ class Balancer:
         self.rebalancer = Rebalancer(
             self.catalog, self.members, self.loads, self.partitions, self.repair, self.surplus, now
         )
+        self.report = StatusReporter(self, head, config, now)
         self.maintenance = Maintenance(
             self.catalog, self.members, replicas, self.decisions, placement,
             self.batches.open_batches, lambda server, now: self._changed([server], now), self._forgotten,
+            self.report.status,
         )  # fmt: skip
         self.validator = ReportValidator(self.catalog, self.batches, self.loads, self.counters)
         self.health = Health(config, now)
@@ -246,7 +248,6 @@ class Balancer:
             partial(self.lookup.set_private, config.private),
         )  # fmt: skip
         self.listings = Listings(self.catalog)
-        self.report = StatusReporter(self, head, config, now)
         self._next_tick = now
         self._logged_states: dict[int, str] = {}  # server → last logged state
         for server in self.members.by_number.values():

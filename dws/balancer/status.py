@@ -1,8 +1,9 @@
 """Builds the replies to the read-only requests `stat`, `why` and `status`."""
 
 from collections import Counter
-from collections.abc import Callable, Mapping
-from typing import Protocol
+from collections.abc import Callable, Iterable, Mapping
+from itertools import islice
+from typing import Final, Protocol
 
 from dws import __version__
 from dws.balancer.core.clock import Clock
@@ -29,6 +30,7 @@ from dws.balancer.requests.losses import Losses
 from dws.balancer.requests.placement import Placement
 from dws.balancer.requests.space_use import SpaceReporter
 from dws.catalog.catalog import Catalog
+from dws.catalog.entries import name_in
 from dws.primitives.versions import old_peer_refusal
 from dws.protocol.config import Config
 from dws.protocol.limits import REFUSED_MAX
@@ -43,6 +45,7 @@ from dws.protocol.messages import (
     FrontEndStatus,
     Holder,
     NodeStatsAre,
+    OwnCopies,
     PageStat,
     RefusedServer,
     RepairStatus,
@@ -52,6 +55,8 @@ from dws.protocol.messages import (
     Why,
 )
 from dws.stores.interface import CatalogHead
+
+_EXAMPLES: Final = 3
 
 
 class BalancerComponents(Protocol):
@@ -179,7 +184,25 @@ class StatusReporter:
             run_id=f"{self._head.nonce:016x}"[-8:],
             lost=parts.losses.status(),
             space=self._space.report(parts.loads, parts.members.copies),
+            own_copies=self._own_copies(),
         )  # fmt: skip
+
+    def _own_copies(self) -> list[OwnCopies]:
+        groups, found = self._parts.catalog.groups, dict[int, OwnCopies]()
+
+        def add(copies: int, pages: int, size_bytes: int, keys: Iterable[str]) -> None:
+            own = found.setdefault(copies, OwnCopies(copies))
+            own.pages += pages
+            own.size_bytes += size_bytes
+            own.names = sorted({*own.names, *map(name_in, islice(keys, _EXAMPLES - len(own.names)))})
+
+        for key, group in groups.items():
+            if key.copies > 0 and key.holders:
+                add(key.copies, group.pages, group.size_bytes, (it.key for it in groups.members(key)))
+        for batch in self._parts.batches.open_batches:
+            if batch.copies_asked and batch.pages:
+                add(batch.copies_asked, len(batch.pages), batch.size_bytes, batch.pages)
+        return list(found.values())
 
     def _refused(self, now: float) -> list[RefusedServer]:
         """Return the rejected web servers, and the running front ends that are too old."""

@@ -135,6 +135,35 @@ def lacks_space_for(copies: int, servers: Iterable[ServerStatus], status: Cluste
     return capacity.is_full or capacity.shortfall_bytes(data_bytes_of(status)) > 0
 
 
+def drain_obstacle(
+    status: ClusterStatus, staying: list[ServerStatus], copies: int, *, fewer_copies: bool
+) -> str:
+    """Return why the `staying` servers could never take over all pages, with a remedy, or "" if they can.
+
+    `copies` is the cluster's number of copies. With `fewer_copies`, a page that has its own number needs at
+    most one copy on each of these servers.
+    """
+    count = len(Capacity.of(staying, copies).spaces)
+    if count < copies:
+        return ""  # the callers have refused this, unless a server is only syncing
+    if (unmet := [it for it in status.own_copies if it.copies > count]) and not fewer_copies:
+        names = ", ".join(name for it in unmet for name in it.names)
+        return (
+            f"some files or their older versions ({sum(it.pages for it in unmet):,}, such as {names}) were"
+            f" stored with up to {max(it.copies for it in unmet)} copies, but only {count} of the live web"
+            " servers would remain. First add a host, or accept fewer copies of them with --fewer-copies"
+        )
+    needs = [(min(it.copies, count), it.size_bytes) for it in status.own_copies]
+    extra_bytes = sum((own - copies) * size_bytes for own, size_bytes in needs) // copies
+    needs.append((copies, data_bytes_of(status) + max(0, extra_bytes)))
+    if short_bytes := max(Capacity.of(staying, own).shortfall_bytes(size_bytes) for own, size_bytes in needs):
+        return (
+            f"the other web servers lack the space for {short_bytes:,} bytes of pages, if uploads are to"
+            " continue. First add a disk or a host, or remove pages and purge their history"
+        )
+    return ""
+
+
 def is_emptied(server: ServerStatus) -> bool:
     """Return True if a draining server has no pages left that the cluster needs.
 

@@ -620,13 +620,14 @@ class ClientCalls(ClientState):
             raise refusal
         return status
 
-    async def drain(self, server: str, number: int = 0) -> messages.Maintained:
+    async def drain(self, server: str, number: int = 0, *, fewer_copies: bool = False) -> messages.Maintained:
         """Start moving all pages off a web server. If `server` names an app, stop routing requests to it.
 
         `number` selects among servers with the same name. `status` reports how much is left to move. Raises
-        Refused or TooFewServers if the server cannot be drained.
+        Refused or TooFewServers if the other servers cannot take over its pages. With `fewer_copies`, a page
+        that was put with more copies than servers remain gets one copy on each.
         """
-        return await self._maintain(Drain(server, number))
+        return await self._maintain(Drain(server, number, fewer_copies))
 
     async def pause(self, server: str, number: int = 0, *, for_s: float = 600.0) -> messages.Maintained:
         """Announce `for_s` seconds of downtime of a web server, during which its copies are not replaced.

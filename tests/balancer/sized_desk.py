@@ -34,13 +34,13 @@ class SizedDesk(Desk):
         made = stored(Bucket("/", created_at=self.now + self.wall_offset_s, history_s=86_400))
         assert not self._write(replace(page(made.name, b""), packed_extra=made.packed_extra), made)
 
-    def upload(self, name, size_bytes, known=True):
+    def upload(self, name, size_bytes, known=True, copies=0):
         """Store a page where the balancer says. Return the text of the refusal, or ""."""
         data = next(self.numbers).to_bytes(size_bytes, "big")
-        return self._write(page(name, data, known=known), record(name, 0, data))
+        return self._write(page(name, data, known=known), replace(record(name, 0, data), copies=copies))
 
     def _write(self, put, made):
-        answer = self.reserve(number := next(self.numbers), put, copies=0)
+        answer = self.reserve(number := next(self.numbers), put, copies=made.copies)
         if not isinstance(answer, Error):
             self.store_on(self.figure(answer.primary.number), replace(made, version=answer.version))
             self.work(0.2)

@@ -114,9 +114,12 @@ def test_single_host_moves_to_a_new_server_under_load(hosts):
     old.command("proxy", "add", "app.test", f"unix:{hosts.directory}/app.sock")
     assert "dws proxy set app.test --on new" in old.command("host", "remove", "old", check=False).stderr
     old.command("proxy", "rm", "app.test")
+    with old.client() as client:
+        client.put({"/docs/twice": b"twice"}, copies=2)
+    assert "such as /docs/twice" in old.command("host", "remove", "old", check=False).stderr
 
     with closing(Load(new)) as load:
-        assert "old is removed" in old.command("host", "remove", "old").stdout
+        assert "old is removed" in old.command("host", "remove", "old", "--fewer-copies").stdout
         load.wait_for_a_write()
     print(f"the longest wait was {load.longest_s:.1f} s")
     assert old.process.wait(120) == exits.REMOVED

@@ -17,8 +17,19 @@ from dws.balancer.requests.batch import Batch
 from dws.balancer.requests.placement import Placement
 from dws.catalog.catalog import Catalog
 from dws.errors import DwsError, Refused, TooFewServers
+from dws.protocol.capacity import drain_obstacle
 from dws.protocol.effects import Answer, Effects, Log
-from dws.protocol.messages import DEAD, DRAINING, Drain, Error, Forget, Maintained, Pause, Resume
+from dws.protocol.messages import (
+    DEAD,
+    DRAINING,
+    ClusterStatus,
+    Drain,
+    Error,
+    Forget,
+    Maintained,
+    Pause,
+    Resume,
+)
 from dws.stores.interface import Decision, KnownServer
 
 Request = Drain | Pause | Resume | Forget
@@ -42,6 +53,7 @@ class Maintenance:
         open_batches: Collection[Batch],
         changed: Callable[[Server, float], Effects],
         forgotten: Callable[[int], None],
+        status: Callable[[float], ClusterStatus],
     ) -> None:
         self._catalog = catalog
         self._members = members
@@ -51,13 +63,14 @@ class Maintenance:
         self._open_batches = open_batches
         self._changed = changed
         self._on_forgotten = forgotten
+        self._status = status
         self._last_decision = 0
 
     def asked(self, token: int, request: Request, now: float) -> Effects:
         server = self._members.named(request.server, request.number)
         if isinstance(server, DwsError):
             return [Answer(token, Error.of(server))]
-        refusal = self._refusal(server, request)
+        refusal = self._refusal(server, request, now)
         if refusal is not None:
             return [Answer(token, Error.of(refusal))]
         if isinstance(request, Forget):
@@ -102,7 +115,7 @@ class Maintenance:
         self._last_decision, effects = self._decisions.submit(decision, done)
         return effects
 
-    def _refusal(self, server: Server, request: Request) -> DwsError | None:
+    def _refusal(self, server: Server, request: Request, now: float) -> DwsError | None:
         if isinstance(request, Drain) and not server.draining:
             others = [
                 each
@@ -114,6 +127,11 @@ class Maintenance:
                     f"{self._members.copies} copies need {self._members.copies} live servers, but only"
                     f" {len(others)} would remain without {server.name}; start another server first"
                 )
+            status = self._status(now)
+            staying = [it for it in status.servers if it.number != server.number]
+            text = drain_obstacle(status, staying, status.copies, fewer_copies=request.fewer_copies)
+            if text and server.live:
+                return Refused(f"cannot drain {server.name}: {text}")
         if isinstance(request, Forget):
             return self._refusal_to_forget(server, request)
         return None

@@ -87,11 +87,15 @@ class ReplicaCounts:
                 yield key
 
     def on_server(self, number: int) -> tuple[int, int]:
-        """Return (pages, bytes) that would be under-replicated without this server."""
+        """Return (pages, bytes) that would be under-replicated without this server.
+
+        A page needs no more copies than servers remain, because a drain would otherwise never end.
+        """
         pages = size_bytes = 0
+        most = max(self._members.copies, sum(not it.draining for it in self._members.by_id.values()))
         for (copies, holders), group in self._catalog.groups.items():
             others = [each for each in holders if each != number]
-            if number in holders and self.found(others) < self.wanted(copies):
+            if number in holders and self.found(others) < min(self.wanted(copies), most):
                 pages += group.pages
                 size_bytes += group.size_bytes
         return pages, size_bytes

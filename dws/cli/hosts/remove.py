@@ -1,6 +1,7 @@
 """`dws host remove`: drain a live host, or forget a dead one."""
 
 import time
+from collections import deque
 from typing import Final
 
 import click
@@ -8,6 +9,7 @@ from msgspec.structs import replace
 
 from dws.cli import output
 from dws.cli.hosts.connection import host_command, open_roster
+from dws.cli.nodes.maintenance import fewer_copies_option
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session
 from dws.errors import NotConfigured, Refused, TimedOut, TryAgain, Unavailable, Unreachable
@@ -36,10 +38,13 @@ Examples:
 )
 @click.argument("name")
 @click.option("--force", is_flag=True, help="Remove a dead host even if it may have the last copy of a page.")
+@fewer_copies_option
 @click.option("--no-wait", is_flag=True, help="Return as soon as the removal has started.")
 @click.option("--cancel", is_flag=True, help="Cancel a removal that has not finished.")
 @host_command
-def remove(session: Session, /, name: str, force: bool, no_wait: bool, cancel: bool) -> None:
+def remove(
+    session: Session, /, name: str, force: bool, fewer_copies: bool, no_wait: bool, cancel: bool
+) -> None:
     """Remove a live or dead host from the cluster.
 
     A live host keeps serving until other hosts have taken over its pages. It then stops, and keeps its files.
@@ -50,15 +55,15 @@ def remove(session: Session, /, name: str, force: bool, no_wait: bool, cancel: b
 
     Ctrl-C stops waiting, but the removal continues. Run the command again to keep waiting.
     """
-    if cancel and (force or no_wait):
-        raise click.UsageError("--cancel cannot be combined with --force or --no-wait")
+    if cancel and (force or fewer_copies or no_wait):
+        raise click.UsageError("--cancel cannot be combined with --force, --fewer-copies or --no-wait")
     with open_roster(session) as store:
         host = _named(_read(store), name)
         if cancel:
             _cancel(store, name)
             state = "staying"
         else:
-            _begin(store, name, force)
+            _begin(store, name, force, fewer_copies)
             if not no_wait:
                 _wait(store, host)
                 output.say(f"{host.name} still has the cluster's key file and pages; erase its disks")
@@ -82,7 +87,7 @@ def _named(roster: Roster, name: str) -> Host:
     return host
 
 
-def _begin(store: RosterStore, name: str, force: bool) -> None:
+def _begin(store: RosterStore, name: str, force: bool, fewer_copies: bool) -> None:
     is_silent = False
 
     def edit(roster: Roster) -> Roster:
@@ -90,7 +95,7 @@ def _begin(store: RosterStore, name: str, force: bool) -> None:
         reports = fetch_reports(roster.hosts, store.keys, REPORT_TIMEOUT_S)
         is_silent = _named(roster, name).id not in reports
         seen = Observation(roster, store.client.status(), reports)
-        leaving = begin_removal(seen, _named(roster, name), force=force)
+        leaving = begin_removal(seen, _named(roster, name), force=force, fewer_copies=fewer_copies)
         if stranded and not is_silent:
             raise Refused(f"cannot remove {name}: {stranded}")
         return leaving
@@ -120,7 +125,7 @@ def _count_staying(roster: Roster) -> int:
 def _cancel(store: RosterStore, name: str) -> None:
     def edit(roster: Roster) -> Roster:
         host = _named(roster, name)
-        kept = replace(host, state=HostState.ACTIVE, is_forced_out=False)
+        kept = replace(host, state=HostState.ACTIVE, is_forced_out=False, accepts_fewer_copies=False)
         return roster.with_host(kept) if host.state.is_leaving else roster
 
     host = _named(store.change(edit), name)
@@ -131,11 +136,13 @@ def _cancel(store: RosterStore, name: str) -> None:
 
 def _wait(store: RosterStore, host: Host) -> None:
     """Show the progress until the removal has finished. Raise DwsError if it stalls."""
-    last, changed_at = "", time.monotonic()
+    # A removal that lacks space names the same few pages in turn, which is no progress.
+    recent, changed_at = deque[str](maxlen=int(_STALLED_S / _POLL_S)), time.monotonic()
     with ProgressBar(f"remove {host.name}") as bar:
         while (progress := _progress(store, host)) is not None:
-            if progress != last:
-                last, changed_at = progress, time.monotonic()
+            if progress not in recent:
+                recent.append(progress)
+                changed_at = time.monotonic()
             elif time.monotonic() - changed_at > _STALLED_S:
                 text = f"the removal of {host.name} is still {progress}. It continues in the background"
                 if (roster := store.known) and roster.host(host.id) and not roster.succession:

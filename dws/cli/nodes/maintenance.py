@@ -24,11 +24,18 @@ _POLL_INTERVAL_S: Final = 0.5
 _PAUSE_MAX_S: Final = 86_400
 #: After the balancer starts, all running apps register with it within this time.
 _APPS_HEARD_S: Final = 5.0
+#: A drain stops waiting if the other servers lack space for this long. Garbage is deleted sooner.
+_NO_SPACE_S: Final = 120.0
 
 _number_option = click.option(
     "--number", type=click.IntRange(1, 65_535), default=None, metavar="N",
     help="Server number, if several servers have the same name. See `dws status --json`.",
 )  # fmt: skip
+
+
+fewer_copies_option = click.option(
+    "--fewer-copies", is_flag=True, help="Accept fewer copies of files that have more than servers remain."
+)
 
 
 @click.group(
@@ -56,19 +63,20 @@ Examples:
 )
 @click.argument("name")
 @click.option("--no-wait", is_flag=True, help="Return as soon as the drain has started.")
+@fewer_copies_option
 @_number_option
 @client_command
-def drain(session: Session, /, name: str, no_wait: bool, number: int | None) -> int:
+def drain(session: Session, /, name: str, no_wait: bool, fewer_copies: bool, number: int | None) -> int:
     """Drain a web server or app, and wait until it is safe to stop.
 
     A draining server keeps serving its pages while they are copied to other servers, and gets no new pages. A
     draining app gets no new requests, and is safe to stop once it has finished the current ones.
 
     Ctrl-C stops waiting, but the drain continues. Run the command again to keep waiting, or `dws node resume`
-    to cancel the drain. The exit code is 1 if the server or app dies before the drain is complete.
+    to cancel the drain. The exit code is 1 if the server or app dies, or the other servers run out of space.
     """
     with session.client() as client:
-        target = client.drain(name, number or 0)
+        target = client.drain(name, number or 0, fewer_copies=fewer_copies)
         if no_wait:
             text = f"{target.name} is draining; run `dws status` to see the progress"
             session.print_result(to_plain(target), text)
@@ -91,6 +99,7 @@ class _Drain:
         self._target = target
         self._bar = bar
         self._to_move_max = 0
+        self._copied_count, self._copied_at = 0, time.monotonic()
 
     def wait(self, status: Callable[[], ClusterStatus]) -> int:
         while True:
@@ -113,6 +122,10 @@ class _Drain:
         if server.state == DEAD:
             raise Refused(_death_message(server))
         if not is_emptied(server):
+            if reply.repair.copied != self._copied_count:
+                self._copied_count, self._copied_at = reply.repair.copied, time.monotonic()
+            elif reply.repair.lacks_space and time.monotonic() - self._copied_at > _NO_SPACE_S:
+                raise Refused(f"{reply.repair.text}. {server.name} keeps draining once you add or free space")
             return False
         self._end(
             f"{server.name} is safe to stop: all its pages are on other servers. To remove it permanently,"

@@ -8,15 +8,16 @@ from dws.errors import Refused
 from dws.host.coordinator.steps import DrainServer, ForgetGateway, ForgetNode, Observation, Save, Steps, Wait
 from dws.host.coordinator.succession import needs_succession
 from dws.host.roster import Host, HostState, Roster
-from dws.protocol.capacity import Capacity, data_bytes_of, is_emptied
+from dws.protocol.capacity import drain_obstacle, is_emptied
 from dws.protocol.limits import REBUILD_EPOCH_STEP
 from dws.protocol.messages import ALIVE, DEAD, JOINING, ServerStatus
 from dws.tenancy.records.proxies import Proxy
 
 
-def begin_removal(seen: Observation, host: Host, *, force: bool) -> Roster:
+def begin_removal(seen: Observation, host: Host, *, force: bool, fewer_copies: bool = False) -> Roster:
     """Return the roster in which `host` is leaving. Raise Refused if the cluster cannot do without it."""
     state = host.state if host.state.is_leaving else HostState.LEAVING
+    host = replace(host, accepts_fewer_copies=fewer_copies or host.accepts_fewer_copies)
     roster = seen.roster.with_host(replace(host, state=state, is_forced_out=force))
     if not roster.wanted_copies:
         owners = {name: it.id for it in roster.hosts for name in it.servers}
@@ -80,13 +81,10 @@ def _needed_for_pages(seen: Observation, roster: Roster, host: Host, force: bool
             " First add a host, lower the setting `copies`, or bring back or remove those that are down"
         )
     # A dead host's copies are gone already, so keeping that host would save no space.
-    if states - {DEAD} and host.id in seen.reports and not host.state.is_leaving:
-        capacity = Capacity.of(staying_servers(seen, roster), roster.copies)
-        if short_bytes := capacity.shortfall_bytes(data_bytes_of(seen.status)):
-            return (
-                f"the other hosts lack the space for {short_bytes:,} bytes of pages, if uploads are to"
-                " continue. First add a disk or a host, or remove pages and purge their history"
-            )
+    if host.id in seen.reports and any(it.state != DEAD and not it.draining for it in seen.servers_of(host)):
+        staying, fewer_copies = staying_servers(seen, roster), host.accepts_fewer_copies
+        if text := drain_obstacle(seen.status, staying, roster.copies, fewer_copies=fewer_copies):
+            return text
     return "" if force else _may_have_last_copies(seen, host, states)
 
 
@@ -131,7 +129,7 @@ def _empty(seen: Observation, host: Host, server: ServerStatus) -> Steps:
     elif not server.draining and _may_want_more_copies(seen):
         yield Wait("the balancer to apply the number of copies")
     elif not server.draining:
-        yield DrainServer(f"draining {server.name}", server)
+        yield DrainServer(f"draining {server.name}", server, host.accepts_fewer_copies)
     elif not is_emptied(server):
         reason = f": {seen.status.repair.text}" if seen.status.repair.text else ""
         yield Wait(f"the pages of {server.name} to move ({server.to_move:,} left{reason})")

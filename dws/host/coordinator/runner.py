@@ -159,7 +159,7 @@ class Coordinator:
             case steps.RemoveMember():
                 self._etcd(roster).remove(step.member.id)
             case steps.DrainServer():
-                client.drain(step.server.name, step.server.number)
+                client.drain(step.server.name, step.server.number, fewer_copies=step.fewer_copies)
             case steps.ForgetNode():
                 client.forget(step.name, step.number, force=step.force)
             case steps.ForgetGateway():

@@ -83,6 +83,7 @@ class RemoveMember(_Step, frozen=True):
 
 class DrainServer(_Step, frozen=True):
     server: ServerStatus
+    fewer_copies: bool
 
 
 class ForgetNode(_Step, frozen=True):

@@ -9,11 +9,11 @@ from msgspec.structs import replace
 from dws.errors import Refused
 from dws.host.coordinator.plan import plan
 from dws.host.coordinator.removal import begin_removal
-from dws.host.coordinator.steps import Observation, Save
+from dws.host.coordinator.steps import DrainServer, Observation, Save
 from dws.host.overview.survival import repair_shortage, survival
 from dws.protocol.capacity import Capacity, Space
 from dws.protocol.messages import Drain, Rebalance, Status
-from tests.balancer.desk import HASTY
+from tests.balancer.desk import HASTY, page
 from tests.balancer.sized_desk import SizedDesk
 from tests.host.overview.test_overview import cluster
 from tests.support.seeds import seeds
@@ -149,3 +149,47 @@ def test_live_host_is_removed_only_if_its_pages_fit_on_the_others():
         remove(crowded := filled("abcd", 68))
     crowded.die(crowded.figures["d0"])
     remove(crowded)
+
+
+@pytest.mark.parametrize("state", ["current", "kept", "uploading"])
+def test_page_with_more_copies_than_servers_remain_stops_a_removal_and_a_drain_unless_accepted(state):
+    desk = filled("abc", 1)
+    desk.keep_history()
+    if state == "uploading":
+        desk.reserve(1_000, page("/files/a", b"a"), copies=3)
+    else:
+        assert not desk.upload("/files/a", PAGE, copies=3)
+    if state == "kept":
+        assert not desk.upload("/files/a", PAGE)
+    seen, reason = observation(desk), "such as /files/a) were stored with up to 3 copies, but only 2"
+    with pytest.raises(Refused, match="--fewer-copies") as refusal:
+        begin_removal(seen, seen.roster.named("c"), force=True)
+    assert reason in str(refusal.value) and reason in desk.commit(Drain("c0")).text
+    assert not desk.status_of("c0").draining
+
+    roster = begin_removal(seen, seen.roster.named("c"), force=False, fewer_copies=True)
+    [step] = (it for it in plan(replace(seen, roster=roster)) if isinstance(it, DrainServer))
+    assert desk.commit(Drain("c0", fewer_copies=step.fewer_copies)).draining
+    desk.work(3)
+    assert not desk.status_of("c0").to_move
+
+
+def test_page_keeps_its_own_copies_through_a_drain_if_enough_servers_remain():
+    desk = filled("abc", 0)
+    assert not desk.upload("/a", PAGE, copies=3)
+    desk.add("d0", DISK)
+    assert desk.commit(Drain("c0")).to_move == 1
+    desk.work(3)
+    assert not desk.status_of("c0").to_move and {"a0", "b0", "d0"} <= set(desk.holders("/a"))
+
+
+@pytest.mark.parametrize(("copies", "pages", "size_bytes"), [(0, 60, 0), (3, 20, DISK // 3)])
+def test_drain_is_refused_if_the_copies_do_not_fit_on_the_other_servers(copies, pages, size_bytes):
+    desk = filled("abc", 0)
+    assert not any(desk.upload(f"/{number}", PAGE, copies=copies) for number in range(pages))
+    desk.add("d0", size_bytes)
+    assert "lack the space" in desk.commit(Drain("c0")).text and not desk.status_of("c0").draining
+    desk.add("e0", DISK)
+    desk.commit(Drain("c0"))
+    desk.work(3)
+    assert desk.status_of("c0").draining and not desk.status_of("c0").to_move
