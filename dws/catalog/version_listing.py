@@ -13,6 +13,7 @@ from dws.catalog.layout import HISTORY, LISTED
 from dws.catalog.version_ids import find_by_id, find_by_number, is_named, shown_former_id
 from dws.protocol.messages import PageVersion, Revision, VersionList, Versions, View
 from dws.protocol.names import RESERVED_PREFIX
+from dws.tenancy.config import top_folder
 
 #: The most names that one request examines, and the most versions per step. Lookups wait for that long.
 _EXAMINED_MAX: Final = 4_000
@@ -107,10 +108,18 @@ class _Lister:
         if page.name.startswith(RESERVED_PREFIX) and self._request.view is not View.LOST:
             return RESERVED_PREFIX
         if not (folder := self._folder_of(page.name)):
-            yield from self.add_page(page, 0)
+            if self._request.only_folders:
+                reply.after, reply.after_version = page.name, 0
+            else:
+                yield from self.add_page(page, 0)
         elif folder != self._request.after:
-            selected, _ = yield from self._select(page, 0, 1)
-            if not selected:
+            if self._request.view is View.ALL and folder == f"/{top_folder(folder)}/":
+                # The counters spare a search through the folder's delete markers.
+                kept_count = self._catalog.tenants.usage_of(top_folder(folder)).kept_versions
+                if not (kept_count or any(self._catalog.current.scan(folder))):
+                    reply.after, reply.after_version = folder, 0
+                    return folder
+            elif not (yield from self._select(page, 0, 1))[0]:
                 reply.after, reply.after_version = page.name, 0
                 return ""
             if not self._is_full():

@@ -39,7 +39,7 @@ from dws.tenancy.preview_hosts import check_preview_domain
 from dws.tenancy.proxy_domains import check_may_get_folder, check_no_upstream
 from dws.tenancy.records import ROOT, AccessKey, Bucket, Domain, LifecycleRule, LockSettings, Setting
 from dws.tenancy.records.access_keys import AUTHOR_PREFIX
-from dws.tenancy.redirects import redirects_of
+from dws.tenancy.redirects import redirects_by_folder
 from dws.tenancy.space import space_document, space_of
 
 _QUOTA_MAX_BYTES: Final = (1 << 63) - 1
@@ -294,7 +294,7 @@ class ConfigCalls(ClientCalls):
 
     async def _top_folders(self, settings: dict[str, Bucket]) -> list[str]:
         if any(history_of(settings, name).keeps_versions for name in settings):
-            request = Versions("/", View.ALL, LIST_MAX_ENTRIES, delimiter="/")
+            request = Versions("/", View.ALL, LIST_MAX_ENTRIES, delimiter="/", only_folders=True)
             return [folder async for reply in versions_of(self, request) for folder in reply.folders]
         return [folder async for reply in pages_of(self, "/", delimiter="/") for folder in reply.folders]
 
@@ -530,12 +530,16 @@ async def bucket_infos(
     client: ClientCalls, names: list[str], settings: dict[str, Bucket]
 ) -> list[BucketInfo]:
     """Return these top-level folders with their usage and domains, whether or not they exist."""
-    usage = await client.internal.usage_of(names)
     config = ClusterConfig(await client.internal.records(records.DOMAINS), await client.private_prefixes())
-    config.buckets, folders = settings, [ROOT if name == ROOT else f"/{name}/" for name in names]
-    redirects: dict[str, list[Domain]] = {}
-    for redirect in redirects_of(config):
-        redirects.setdefault(top_folder(redirect.folder) or ROOT, []).append(redirect.domain)
+    config.buckets = settings
+    return await bucket_infos_in(client, names, config)
+
+
+async def bucket_infos_in(client: ClientCalls, names: list[str], config: ClusterConfig) -> list[BucketInfo]:
+    """Return the same as `bucket_infos`, for a caller that has the configuration already."""
+    usage, settings = await client.internal.usage_of(names), config.buckets
+    folders = [ROOT if name == ROOT else f"/{name}/" for name in names]
+    redirects = redirects_by_folder(config)
     return [
         BucketInfo(
             name, visibility(config, folder).is_open, quota_of(settings, name),
@@ -543,7 +547,8 @@ async def bucket_infos(
             config.domains_by_folder.get(top_folder(folder), []), settings.get(name),
             history_of(settings, name), used.kept_bytes - used.inherited_bytes,
             used.kept_versions - used.inherited_versions, tuple(published_at(config, folder)),
-            used.inherited_bytes, used.inherited_versions, tuple(redirects.get(name, ())),
+            used.inherited_bytes, used.inherited_versions,
+            tuple(it.domain for it in redirects.get(top_folder(folder), ())),
             space_of(name, used, history_of(settings, name).keeps_versions),
         )
         for name, folder, used in zip(names, folders, usage, strict=True)

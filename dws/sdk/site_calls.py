@@ -90,10 +90,13 @@ class SiteCalls(ClientCalls):
     async def sites(self, prefix: str = "/") -> SiteListing:
         """Return the sites at or below `prefix`, with their domains, active releases, sizes and traffic."""
         prefix = f"{checked_site(prefix)}/"
+        pages = [it for kind in (DOMAINS, PROXIES, BUCKETS) for it in await self.internal.records(kind)]
+        return await self._sites_in(prefix, ClusterConfig(pages))
+
+    async def _sites_in(self, prefix: str, config: ClusterConfig) -> SiteListing:
         warnings: list[str] = []
         hosts: dict[str, list[str]] = {}
         redirects: dict[str, list[str]] = {}
-        config = ClusterConfig(await self.internal.records(DOMAINS) + await self.internal.records(PROXIES))
         for redirect in redirects_of(config):
             redirects.setdefault(redirect.serving.prefix, []).append(redirect.domain.host)
         for domain in config.domains.values():
@@ -101,7 +104,7 @@ class SiteCalls(ClientCalls):
                 hosts.setdefault(domain.prefix, []).append(domain.host)
         requests: Counter[str] = Counter()
         sent_bytes: Counter[str] = Counter()
-        for site, count, sent in (await self._traffic(prefix, warnings)).totals:
+        for site, count, sent in (await self._traffic(config, prefix, warnings)).totals:
             requests[site] += count
             sent_bytes[site] += sent
 
@@ -135,22 +138,23 @@ class SiteCalls(ClientCalls):
         hosts = {it for it in config.proxies if (config.domains[it].prefix or "/").startswith(prefix)}
         if not hosts:
             return []
-        infos = proxy_infos(config, await self.status(), (await self._traffic(DOMAIN_SCOPES, [])).totals)
+        totals = (await self._traffic(config, DOMAIN_SCOPES, [])).totals
+        infos = proxy_infos(config, await self.status(), totals)
         return [it for it in infos if it.proxy.host in hosts]
 
     async def site_traffic(self, site: str) -> TrafficReport:
         """Return the requests for a site and the bytes sent, by day and in intervals of five minutes."""
         warnings: list[str] = []
-        rows = (await self._traffic(f"{checked_site(site)}/", warnings)).rows
+        prefix, config = f"{checked_site(site)}/", ClusterConfig(await self.internal.records(BUCKETS))
+        rows = (await self._traffic(config, prefix, warnings)).rows
         now = time.time()
         return TrafficReport(
             by_period(rows, now, DAY_S, DAYS), by_period(rows, now, INTERVAL_S, INTERVALS), warnings
         )
 
-    async def _traffic(self, prefix: str, warnings: list[str]) -> Traffic:
+    async def _traffic(self, config: ClusterConfig, prefix: str, warnings: list[str]) -> Traffic:
         """Return the concatenated shares of the web servers in the traffic at or below `prefix`."""
-        buckets = ClusterConfig(await self.internal.records(BUCKETS)).buckets
-        query = traffic_query(prefix, {name: bucket.grants_since for name, bucket in buckets.items()})
+        query = traffic_query(prefix, {name: it.grants_since for name, it in config.buckets.items()})
         traffic = Traffic([], [])
         servers = (await self.status()).servers
         await self.internal.learn_servers()
@@ -212,6 +216,11 @@ class SiteCalls(ClientCalls):
         folders = [top_folder(site) for site in domains if site not in sizes and site.count("/") == 2]
         usage = await self.internal.usage_of(folders)
         return sizes | {f"/{folder}/": used.size_bytes for folder, used in zip(folders, usage, strict=True)}
+
+
+async def sites_in(client: SiteCalls, prefix: str, config: ClusterConfig) -> SiteListing:
+    """Return the same as `sites`, for a caller that has the configuration already."""
+    return await client._sites_in(f"{checked_site(prefix)}/", config)
 
 
 def _active(state: SiteState | None) -> Release | None:

@@ -1,6 +1,6 @@
 """The rules that select a host's certificate and determine its state, for gateways, commands and metrics."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from enum import StrEnum
 from typing import Final
 
@@ -79,21 +79,21 @@ def usable_certificates(config: ClusterConfig, public_key: str) -> dict[str, Hos
 
 
 def certificate_infos(
-    config: ClusterConfig, orders: Mapping[str, Order], public_key: str, now: float
-) -> list[CertificateInfo]:
-    """Return the state of every domain, and of every other name that has a certificate or an order.
+    config: ClusterConfig, orders: Mapping[str, Order], public_key: str, now: float,
+    hosts: Iterable[str] | None = None,
+) -> list[CertificateInfo]:  # fmt: skip
+    """Return the state of `hosts`, or of every domain and every other name with a certificate or an order.
 
     A preview domain needs no certificate of its own, so it is listed only if it has one.
     """
     usable = usable_certificates(config, public_key)
     others = (host for host, order in orders.items() if order.account and not order.for_domain)
-    for_previews = {host for host, domain in config.domains.items() if domain.is_for_previews}
     infos = []
-    for host in sorted({*config.domains, *config.certificates, *others}):
-        order = orders.get(host, Order(host)).redated(now)
+    for host in sorted({*config.domains, *config.certificates, *others} if hosts is None else hosts):
+        order, domain = orders.get(host, Order(host)).redated(now), config.domains.get(host)
         if (certificate := certificate_for(usable, host)) is not None:
             infos.append(_with_certificate(host, certificate, order, now))
-        elif host in config.certificates or host not in for_previews:
+        elif host in config.certificates or not (domain and domain.is_for_previews):
             infos.append(_without_certificate(order, certificate_for(config.certificates, host)))
     return infos
 

@@ -1,11 +1,12 @@
 """Follows redirecting domains to the sites at which their visitors arrive."""
 
 from collections.abc import Collection, Iterable
+from functools import lru_cache
 from posixpath import normpath
 from typing import Final, NamedTuple
 from urllib.parse import unquote, urlsplit
 
-from dws.tenancy.config import ClusterConfig
+from dws.tenancy.config import ClusterConfig, top_folder
 from dws.tenancy.records import Domain
 
 #: Browsers give up after this many redirects.
@@ -21,10 +22,20 @@ class Redirect(NamedTuple):
     hops: int
 
 
+@lru_cache(1)
 def redirects_of(config: ClusterConfig) -> list[Redirect]:
     """Return the redirects that end in this cluster, the shortest chains first."""
     found = (_followed(config, it) for it in config.domains.values() if it.redirect_to)
     return sorted(filter(None, found), key=lambda it: (it.hops, it.domain.host))
+
+
+@lru_cache(1)
+def redirects_by_folder(config: ClusterConfig) -> dict[str, list[Redirect]]:
+    """Return the redirects by the top-level folder to which they lead. That of `/` is ""."""
+    found: dict[str, list[Redirect]] = {}
+    for redirect in redirects_of(config):
+        found.setdefault(top_folder(redirect.folder), []).append(redirect)
+    return found
 
 
 def redirecting_to(redirects: Iterable[Redirect], folder: str, hosts: Collection[str]) -> list[Domain]:

@@ -47,6 +47,20 @@ def test_a_start_and_a_listing_read_few_rows_whatever_the_names(shape, is_releas
             assert rows.reads < 3 * REPLY_ROWS_MAX, request
 
 
+@pytest.mark.parametrize("has_kept_version", [False, True])
+def test_list_of_top_level_folders_reads_no_delete_markers_and_no_history_of_files(has_kept_version):
+    marker, old = Revision(2, is_marker=True), Revision(0, until=1.0)
+    entries = [StoredRevision(f"/{folder}/{number:03}", marker) for folder in "ab" for number in range(300)]
+    entries += [StoredRevision("/log", replace(old, version=it), record("/log", it)) for it in range(1, 300)]
+    if has_kept_version:
+        entries.append(StoredRevision("/a/last", replace(old, version=1), record("/a/last", 1)))
+    rows = WatchedRows(Catalog([*entries, record("/b/last", 3)]))
+    request = Versions("/", View.ALL, LIMIT, delimiter="/", only_folders=True)
+    reply = Listings(rows.open()).asked_versions(1, request, 0.0, 0.0)[0].message
+    assert (reply.folders, reply.versions, reply.more) == (["/a/"] * has_kept_version + ["/b/"], [], False)
+    assert rows.reads < REPLY_ROWS_MAX
+
+
 class LongHistory(BucketDesk):
     """A page with `count` noncurrent versions of the age `age_s`. A short history is on a slow disk."""
 

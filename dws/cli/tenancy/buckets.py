@@ -1,6 +1,8 @@
 """The `dws bucket` commands, which create, show, change and remove buckets."""
 
-from typing import TYPE_CHECKING, Final
+from collections import defaultdict
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final, TypeVar
 
 import click
 from msgspec.structs import asdict, replace
@@ -16,6 +18,7 @@ from dws.errors import NotConfigured
 from dws.primitives.units import is_off
 from dws.protocol.names import checked_site
 from dws.tenancy.bucket_history import HistoryChange
+from dws.tenancy.config import top_folder
 from dws.tenancy.history import purge_command
 from dws.tenancy.records import ROOT, Bucket
 from dws.tenancy.space import breakdown_text, remedy_of, sizes_of
@@ -26,6 +29,8 @@ if TYPE_CHECKING:
     from dws.sdk.config_calls import BucketInfo
     from dws.tenancy.passwords import PasswordInfo
     from dws.tenancy.records import AccessKey
+
+_Item = TypeVar("_Item")
 
 _SITE_TEXTS: Final = {
     True: "yes: passwords in _headers apply everywhere, and other rules on its domains",
@@ -190,6 +195,8 @@ def ls(session: Session, /) -> None:
     """
     with session.client() as client:
         buckets, keys, passwords = client.buckets(), _valid_keys(client), client.passwords()
+    keys_of = _by_bucket(keys, lambda it: Principal.of_key(FrontEnd.S3, it).folders(Action.READ))
+    passwords_of = _by_bucket(passwords, lambda it: [it.prefix])
     rows = (
         (
             f"{it.name} (removed)" if _is_removed(it) else it.name,
@@ -200,7 +207,7 @@ def ls(session: Session, /) -> None:
             output.bytes_text(it.kept_bytes + it.inherited_bytes),
             *_file_and_release_cells(it),
             output.bytes_text(it.space.upload_bytes),
-            _readers_text(it, keys, passwords),
+            _readers_text(it, keys_of(it.name), passwords_of(it.name)),
         )
         for it in buckets
     )
@@ -208,7 +215,7 @@ def ls(session: Session, /) -> None:
         "BUCKET", ">SIZE", ">OBJECTS", ">QUOTA", ">HISTORY", ">KEPT", ">FILES", ">RELEASES", ">UPLOADS",
         "READABLE BY",
     )  # fmt: skip
-    documents = (_document(each, keys) for each in buckets)
+    documents = (_document(each, keys_of(each.name)) for each in buckets)
     empty = "there are no buckets; create one with `dws bucket create NAME`"
     session.print_list(documents, headings, rows, empty)
     largest = max((it.space for it in buckets), key=lambda it: max(sizes_of(it).values()), default=None)
@@ -416,6 +423,15 @@ def _print_settings(session: Session, client: "Client", name: str, shows_site: b
 
 def _valid_keys(client: "Client") -> "list[AccessKey]":
     return [info.key for info in client.access_keys() if info.is_valid]
+
+
+def _by_bucket(items: list[_Item], folders_of: Callable[[_Item], list[str]]) -> Callable[[str], list[_Item]]:
+    """Return a function that finds the items for a folder in a bucket or for `/`, in their given order."""
+    indexes = defaultdict[str, set[int]](set)
+    for index, item in enumerate(items):
+        for folder in folders_of(item):
+            indexes[top_folder(folder)].add(index)
+    return lambda name: [items[index] for index in sorted(indexes[name] | indexes[""])]
 
 
 def _has_grant(key: "AccessKey", info: "BucketInfo", *actions: Action) -> bool:

@@ -2,27 +2,24 @@
 
 from functools import lru_cache
 from math import inf
-from typing import Annotated, Final, Literal
+from typing import Annotated, Literal
 
 from msgspec import Meta
 
 from dws.access.password_settings import setting_for
 from dws.access.principal import Action
 from dws.access.visibility import is_listable, patterns_in, published_at, visibility
-from dws.errors import NotConfigured
-from dws.sdk.config_calls import BucketInfo
-from dws.tenancy.config import DEFAULTS, top_folder
+from dws.protocol.names import folders_above
+from dws.sdk.config_calls import BucketInfo, bucket_infos_in
+from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
 from dws.tenancy.history import HistoryPolicy, folder_of, history_of
 from dws.tenancy.passwords import is_folder_prefix
 from dws.tenancy.records import ENABLED, ROOT
 from dws.tenancy.records.views import selected
-from dws.tenancy.redirects import redirecting_to, redirects_of
+from dws.tenancy.redirects import redirecting_to, redirects_by_folder, redirects_of
 from dws.web.console.api.call import Call, Document
 from dws.web.console.api.removals import may_delete
 from dws.web.console.requests.parameters import Parameters
-
-#: A list of buckets would otherwise follow every redirect once for each bucket.
-_redirects_of: Final = lru_cache(maxsize=1)(redirects_of)
 
 
 class _Settings(Parameters):
@@ -74,25 +71,30 @@ def folder_document(call: Call, folder: str) -> Document:
     bucket = folder_of(folder)
     policy, settings = history_of(config.buckets, bucket), config.buckets.get(bucket, DEFAULTS)
     inner = (name for it in settings.listable_prefixes if (name := f"/{bucket}/{it}").startswith(folder))
-    hosts = published_at(config, folder)
+    hosts, by_folder = published_at(config, folder), redirects_by_folder(config)
+    nearby = (it for top in dict.fromkeys([top_folder(folder), ""]) for it in by_folder.get(top, ()))
+    redirects = redirects_of(config) if folder == ROOT and hosts else nearby
     return {
         "path": folder,
         "may_write": call.caller.may(Action.WRITE, folder),
         "may_delete_files": call.caller.may(Action.DELETE, folder),
         "public": visibility(config, folder).is_open,
         "published_at": hosts,
-        "redirects": [it.host for it in redirecting_to(_redirects_of(config), folder, hosts)],
+        "redirects": [it.host for it in redirecting_to(redirects, folder, hosts)],
         "public_prefixes": [it for it in settings.public_prefixes if f"/{bucket}/{it}".startswith(folder)],
         "public_patterns": patterns_in(config, folder) if folder.endswith("/") else [],
         "listable": any(is_listable(config, name) for name in (folder, *inner)),
         "password_for": password_for(call, folder),
-        "has_inner_passwords": any(
-            it != folder and it.startswith(folder) and not previews and is_folder_prefix(it)
-            for it, previews in config.passwords
-        ),
+        "has_inner_passwords": folder in _folders_above_passwords(config),
         "history_s": _period(policy),
         "is_versioned": policy.versioning == ENABLED,
     }
+
+
+@lru_cache(1)
+def _folders_above_passwords(config: ClusterConfig) -> set[str]:
+    prefixes = (it for it, previews in config.passwords if not previews and is_folder_prefix(it))
+    return {folder for prefix in prefixes for folder in folders_above(prefix[:-1])}
 
 
 def password_for(call: Call, name: str) -> str | None:
@@ -103,12 +105,11 @@ def password_for(call: Call, name: str) -> str | None:
 
 async def _granted_document(call: Call, folder: str) -> Document:
     """Describe a folder that a grant names. Only a grant for a whole bucket reveals the bucket's size."""
-    if folder != f"/{top_folder(folder)}/":
+    name, config = top_folder(folder), call.caller.config
+    if folder != f"/{name}/" or not (config.bucket(name) or await call.client.internal.is_folder(name)):
         return folder_document(call, folder)
-    try:
-        return await _bucket_document(call, await call.client.bucket(folder))
-    except NotConfigured:
-        return folder_document(call, folder)
+    [info] = await bucket_infos_in(call.client, [name], config)
+    return await _bucket_document(call, info)
 
 
 async def _bucket_document(call: Call, info: BucketInfo) -> Document:

@@ -1,5 +1,6 @@
 """The API for sites: their domains, releases and traffic."""
 
+import time
 from collections.abc import Sequence
 from typing import Final
 from urllib.parse import quote, urlsplit
@@ -15,8 +16,14 @@ from dws.protocol.names import SITE_DEPTH_MAX
 from dws.protocol.releases import PREVIEW
 from dws.protocol.traffic import INTERVAL_S
 from dws.sdk.inputs.file_scan import names_text
-from dws.sdk.site_calls import SiteInfo
-from dws.tenancy.certificates import CertificateInfo, CertificateState, certificate_document
+from dws.sdk.site_calls import SiteInfo, sites_in
+from dws.tenancy.certificates import (
+    CertificateInfo,
+    CertificateState,
+    certificate_document,
+    certificate_infos,
+)
+from dws.tenancy.orders import ORDERS, orders_of
 from dws.tenancy.records import Domain, view_of
 from dws.tenancy.records.restrictions import Right
 from dws.tenancy.records.views import selected
@@ -62,13 +69,16 @@ async def list_sites(call: Call) -> Document:
     for folder in caller.folders(Action.READ, Action.DEPLOY):
         if folder[:-1].count("/") > SITE_DEPTH_MAX or not caller.has_right(Right.LIST, folder):
             continue
-        listing = await call.client.sites(folder)
+        listing = await sites_in(call.client, folder, caller.config)
         found += listing.sites
         # Other warnings name servers, or sites outside the folder.
         warnings += (it for it in listing.warnings if caller.may(Action.ADMINISTER) or it.startswith(folder))
+    hosts = {host for it in found for host in it.domains + it.redirects}
+    orders = orders_of(it.record for it in await call.client.stat(ORDERS + host for host in hosts) if it)
+    public_key = (await call.client.internal.cluster_public_key() or b"").decode()
     problems = {
         it.host: {"host": unicode_host(it.host), "state": it.state, "reason": it.reason}
-        for it in await call.client.certificates()
+        for it in certificate_infos(caller.config, orders, public_key, time.time(), hosts)
         if it.state in _PROBLEMS
     }
     sites = [

@@ -12,7 +12,7 @@ from dws.errors import Conflict, Refused
 from dws.protocol.messages import View
 from dws.sdk.paging import pages_of
 from dws.tenancy.bucket_history import HistoryChange
-from dws.tenancy.config import ClusterConfig
+from dws.tenancy.config import ClusterConfig, top_folder
 from dws.tenancy.records import BY_ADMIN, BY_KEY, Bucket, LockSettings
 from dws.tenancy.records.restrictions import Right
 from dws.tenancy.validation import is_bucket
@@ -41,13 +41,7 @@ async def list_buckets(storage: Storage, request: S3Request) -> None:
     permissions, query = request.permissions, request.query
     prefix, after = query.get("prefix", ""), parse_token(query.get("continuation-token", ""))
     limit = parse_count("max-buckets", query["max-buckets"], _BUCKETS_MAX) if "max-buckets" in query else None
-    top_level = pages_of(storage.client, "/", delimiter="/")
-    # A folder that was never written through S3 has no marker page, so its creation time is unknown.
-    created = {folder[1:-1]: 0.0 async for listing in top_level for folder in listing.folders}
-    created |= {
-        each.name: each.created_at for each in permissions.config.buckets.values() if not each.removed_at
-    }
-    created |= {each.name.removeprefix(BUCKETS): each.modified async for each in storage.client.list(BUCKETS)}
+    created = await _creation_times(storage, permissions.config, permissions.principal.folders(Action.READ))
     names = sorted(it for it in created if it > after and it.startswith(prefix) and is_bucket(it))
     # A gateway without a region accepts any region, so its buckets count as being in each of them.
     is_in_region = not storage.region or query.get("bucket-region", storage.region) == storage.region
@@ -60,6 +54,23 @@ async def list_buckets(storage: Storage, request: S3Request) -> None:
     token = token_after(listed[-1]) if len(listed) < len(names) else None
     tail = fields(ContinuationToken=token, Prefix=query.get("prefix"))
     respond_xml(request, "ListAllMyBucketsResult", OWNER, element("Buckets", *entries), tail)
+
+
+async def _creation_times(storage: Storage, config: ClusterConfig, granted: list[str]) -> dict[str, float]:
+    """Return the creation times of at least those buckets that the granted prefixes reach."""
+    client = storage.client
+    if granted and all("/" in prefix[1:] for prefix in granted):
+        names = set(filter(is_bucket, map(top_folder, granted)))
+        folders = [name for name in names if await storage.has_pages(name)]
+        markers = [it.record for it in await client.stat(BUCKETS + name for name in names) if it]
+    else:
+        names, top_level = set(config.buckets), pages_of(client, "/", delimiter="/")
+        folders = [folder[1:-1] async for listing in top_level for folder in listing.folders]
+        markers = [marker async for marker in client.list(BUCKETS)]
+    # A folder that was never written through S3 has no marker page, so its creation time is unknown.
+    created = dict.fromkeys(folders, 0.0)
+    created |= {it.name: it.created_at for it in filter(None, map(config.bucket, names))}
+    return created | {it.name.removeprefix(BUCKETS): it.modified for it in markers}
 
 
 async def create_bucket(storage: Storage, request: S3Request) -> None:
