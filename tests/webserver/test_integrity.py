@@ -25,7 +25,7 @@ from dws.stores.interface import GOOD, NOT_THERE, UNREADABLE, WRONG, KeepCursor,
 from dws.webserver.effects import AskPeer, Inspect, Report, Write
 from dws.webserver.integrity import Integrity, SmallRead, SmallWrite
 from dws.webserver.readback import GROUP_BYTES, RECORD_BYTES, Job, Pieces, Readback, Scrubber, parts_of
-from dws.webserver.suspect_pages import AGAIN_S, SUSPECTS_MAX, TRANSITIONS, PageSetAside
+from dws.webserver.suspect_pages import AGAIN_S, SUSPECTS_MAX, TRANSITIONS, PageSetAside, QuarantinePasses
 from tests.stores.pages.samples import digests_of
 
 VERSION = 7
@@ -486,6 +486,28 @@ def test_scrubber_finds_and_quarantines_corrupt_pages() -> None:
     bench.wait(5.0)
     assert bench.set_aside == 2
     assert {name for name, _ in bench.disk.held} == {"/good"}
+
+
+def test_passes_through_the_quarantine_back_off_until_it_grows() -> None:
+    passes, began = QuarantinePasses(lambda: 0), []
+    assert not passes.poll(0, 0.0)
+    for now in range(100):
+        if passes.poll(1 + (now >= 90), now):
+            assert not passes.poll(1 + (now >= 90), now + 1e6), "one pass at a time"
+            began += [now, *passes.written(OpResult(), now)]
+    assert began == [0, 4, 12, 28, 60, 90, 94]
+
+
+@pytest.mark.parametrize("is_answered", [True, False])
+def test_pass_through_the_quarantine_uses_only_the_records_of_the_catalog(is_answered: bool) -> None:
+    passes, record = QuarantinePasses(lambda: 0), large_record(5)
+    passes.poll(1, 0.0)
+    [lookup] = passes.written(OpResult(quarantined=[Dropped("/large", VERSION)]), 0.0)
+    reply = Located(1, 1, None, [(VERSION, 5, bytes(32), b"", [])], records=[record])
+    [write] = passes.located(lookup.tag, reply if is_answered else None)
+    assert write.op.records == [record] * is_answered
+    passes.written(OpResult(), 0.0)
+    assert bool(passes.poll(1, 2.0)) != is_answered
 
 
 # Verify

@@ -172,6 +172,8 @@ def look(
             return CheckResult(refused=f"cannot check {path}: {error}")
         if is_out_of_space(error, path) and not isinstance(error, lmdb.MapFullError):
             return CheckResult(refused=f"{path}: the disk is too full to update the index; free some space")
+        if isinstance(error, lmdb.Error) and os.strerror(errno.EIO) in str(error):  # a write has failed
+            return CheckResult(refused=f"cannot update the index in {path}: {error}")
         return CheckResult(str(error) or type(error).__name__)
 
 

@@ -25,7 +25,7 @@ from dws.primitives.grouping import grouped
 from dws.protocol.limits import CHUNK_BYTES, INLINE_MAX_BYTES
 from dws.protocol.messages import Dropped, MalformedMessage, Record
 from dws.protocol.names import format_version
-from dws.runtime.files.checked_files import content_of
+from dws.runtime.files.checked_files import content_of, exists
 from dws.runtime.files.store_directory import if_space, make_directory, sync_directory, sync_file
 from dws.stores.interface import Blob, Damaged
 from dws.stores.pages.disk_reads import DirectReadCheck, DiskReads
@@ -70,8 +70,7 @@ class Quarantine:
         for entry in os.scandir(directory):
             if entry.name.endswith(".json") and FILE_NAME.fullmatch(entry.name.removesuffix(".json")):
                 page = directory / (entry.name.removesuffix(".json") + ".page")
-                size = _size_of(page) if page.exists() else 0
-                found.append((entry.stat().st_mtime_ns, entry.name.removesuffix(".json"), size))
+                found.append((entry.stat().st_mtime_ns, page.stem, _size_of(page)))
         for _, stem, size in sorted(found):
             self._note(stem, size)
 
@@ -79,17 +78,14 @@ class Quarantine:
         """Durably quarantine a page's remaining content, given as bytes or as a path to move. Raises OSError
         (including ENOSPC) or SyncFailed."""
         target = self.directory / f"{stem}.page"
-        size = 0
         if isinstance(bytes_left, Path):
             # If the page's files are gone, only the reason is recorded.
             with suppress(FileNotFoundError):
                 bytes_left.stat()
                 delete(target)
                 bytes_left.rename(target)
-                size = _size_of(target)
         elif bytes_left is not None:
             _write(target, bytes_left)
-            size = len(bytes_left)
         details = {
             "name": record.name,
             "version": format_version(record.version),
@@ -101,7 +97,7 @@ class Quarantine:
         }
         _write(self.directory / f"{stem}.json", json.dumps(details, indent=2).encode() + b"\n")
         sync_directory(self.directory)
-        self._note(stem, size)
+        self._note(stem, _size_of(target))  # an interrupted call may have moved the content
         self._evict()
 
     def entries(self, after: str, limit: int) -> dict[str, Dropped | None]:
@@ -253,7 +249,7 @@ def _stem_of(page: Dropped | Damaged) -> str:
 
 
 def _size_of(page: Path) -> int:
-    return sum(file.stat().st_size for file in files_of(page))
+    return sum(file.stat().st_size for file in files_of(page)) if exists(page) else 0
 
 
 def _write(path: Path, data: bytes) -> None:

@@ -15,6 +15,7 @@ from itertools import count
 from pathlib import Path
 from textwrap import dedent
 from unittest.mock import Mock
+from unittest.mock import patch
 
 import lmdb
 import pytest
@@ -313,6 +314,13 @@ def test_fault_log_records_sigsegv_and_sigbus_but_not_sigkill(
 def test_check_does_not_blame_the_index_for_an_error_in_a_segment(path: Path, number: int) -> None:
     with failing(consistency_check, "resume", number), pytest.raises(OSError, match=os.strerror(number)):
         look(path, 5.0)
+
+
+def test_check_does_not_blame_the_index_for_a_failed_write(path: Path) -> None:
+    failure = lmdb.Error(f"mdb_txn_commit: {os.strerror(errno.EIO)}")
+    with patch.object(consistency_check, "write_checkpoint", side_effect=failure):
+        result = look(path, 5.0)
+    assert not result.fault and "cannot update the index" in result.refused
 
 
 def test_index_is_blamed_for_failed_reads_only_if_they_recur_and_segments_are_readable(

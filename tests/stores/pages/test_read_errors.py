@@ -137,6 +137,16 @@ def test_full_quarantine_keeps_pages_that_were_only_unreadable(set_aside_by_last
     assert store.record("/corrupt", 1) is None
 
 
+def test_page_comes_back_after_an_interrupted_move_to_the_quarantine(store) -> None:
+    put(store, "/p", 1, LARGE)
+    move = SetAside([Damaged("/p", 1, 0, "", True)])
+    with read_errors(), failing(os, "write", errno.ENOSPC):
+        assert store.commit([move])[0].code == "full"
+    assert store.commit([move])[0].change
+    take_back(store, [record_of("/p", 1, LARGE)])
+    assert verify(store, "/p", 1)
+
+
 def test_segments_are_searched_only_once_for_a_page_that_is_gone(set_aside_by_last_release) -> None:
     store, catalog = set_aside_by_last_release, [record_of("/removed-small", 1, 3000)]
     take_back(store, catalog)
