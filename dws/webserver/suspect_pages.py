@@ -252,7 +252,7 @@ class SuspectPages:
             return [Log("error", f"{_title(key)} is damaged and cannot be quarantined: {result.text}")]
         if result.change is None and suspect.unread:
             self._step(key, suspect, "kept")
-            text = f"{_title(key)} cannot be read, and is kept because no other server has verified a copy"
+            text = f"{_title(key)} cannot be read; it stays in the store, and is checked again"
             return [Log("error", text)] if suspect.unread == _UNREAD_MAX else []
         self._step(key, suspect, "settled")
         if result.change is None:

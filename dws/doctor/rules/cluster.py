@@ -440,7 +440,7 @@ def _server_health(server: ServerStatus, *, is_alone: bool) -> Iterator[Finding]
             yield notice("damaged-earlier", server.name, f"{text}, but none in the last hour", step)
     if server.unreadable and server.state != DEAD:
         text = f"cannot read stored files ({server.unreadable:,}), and keeps trying"
-        step = "check the disk; if the errors stay, upload or restore the files that the server's log names"
+        step = "check the disk; if the errors stay, remove and upload again the files that the log names"
         yield problem("unreadable", server.name, text, step)
     if server.note and server.state in (ALIVE, DRAINING):
         yield notice("note", server.name, server.note, "see the balancer's log for details")

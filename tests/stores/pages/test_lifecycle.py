@@ -14,8 +14,7 @@ from collections.abc import Callable
 from itertools import count
 from pathlib import Path
 from textwrap import dedent
-from unittest.mock import Mock
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import lmdb
 import pytest
