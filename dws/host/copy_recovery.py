@@ -13,7 +13,9 @@ from typing import Final
 import lmdb
 
 from dws.catalog.disk import freshness
+from dws.catalog.disk.catalog_file import UNREADABLE
 from dws.catalog.disk.copy_store import CopyStore, promote_checked
+from dws.catalog.disk.findings import damage_at
 from dws.catalog.disk.shared_catalog_store import install_copy
 from dws.catalog.tables import DamagedCatalog
 from dws.errors import Refused
@@ -62,6 +64,8 @@ def promote_copy(directory: HostDirectory) -> bool:
             child.call(promote_checked, path)
     except (lmdb.Error, DamagedCatalog, ChildCrashed) as error:
         remedy = "move that directory away, and start this host once with --rebuild"
+        if damage_at(path, error) in ("", UNREADABLE):
+            remedy = f"start this host again when its disk works. Only if the errors do not end, {remedy}"
         raise Refused(f"cannot recover from the catalog in {path}: {error}; {remedy}") from error
     give_copy_to_balancer(directory)
     cancel_promotion(directory)

@@ -9,6 +9,7 @@ from typing import Final
 
 from dws.access.exposure import controls_access
 from dws.catalog.disk.catalog_reader import CatalogReader, change_times
+from dws.catalog.disk.findings import finding
 from dws.catalog.disk.freshness import NEVER, confirmed_at
 from dws.client.lookup import LocatedPage
 from dws.errors import Unavailable
@@ -73,6 +74,9 @@ class HostState:
                 await asyncio.sleep(wait_s)
             else:
                 self._stamp, self._loaded_at = None, time.monotonic()
+                # A block that cannot be read would crash this process too.
+                if reason := finding(folder):
+                    raise Unavailable(reason)
                 self._load(CatalogReader(folder))
                 self._stamp = stamp
         self.age_s = now - confirmed
