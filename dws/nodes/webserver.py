@@ -198,12 +198,15 @@ class SpaceSamples:
         if is_due(self._samples, wall):
             self._samples = with_sample(self._samples, Sample(wall, self._free_bytes()))
             self._growth_bytes_s = growth_bytes_s(self._samples)
-            try:
-                # No fsync, because this runs in the serving loop.
-                self._file.write_bytes(msgspec.json.encode(self._samples))
-            except OSError as error:
-                _log.warning("cannot save the samples of free space in %s: %s", self._file, error)
+            # The serving loop must not wait for a frozen volume. Samples are an hour apart.
+            Thread(target=self._save, name="dws-samples").start()
         return self._growth_bytes_s
+
+    def _save(self) -> None:
+        try:
+            self._file.write_bytes(msgspec.json.encode(self._samples))
+        except OSError as error:
+            _log.warning("cannot save the samples of free space in %s: %s", self._file, error)
 
 
 class WebServerSettings(Struct):

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 from dws.runtime import log_format
 from dws.runtime.log_format import log_to
-from tests.support.waiting import WITHIN_S, join_log_writers
+from tests.support.waiting import WITHIN_S, join_threads
 
 
 def test_page_name_cannot_add_a_log_entry_or_control_the_terminal(monkeypatch):
@@ -16,7 +16,7 @@ def test_page_name_cannot_add_a_log_entry_or_control_the_terminal(monkeypatch):
     name = "/a\r\nERROR \x1b[2J\x9b"
     logging.getLogger("dws.store").error("lost %s:\n  details", name, exc_info=ValueError("/a\x1b"))
     logging.getLogger("shop").error("two\nlines")
-    join_log_writers()
+    join_threads("dws-log")
     assert [line.rpartition("Z ERROR ")[2] for line in log.getvalue().splitlines()] == [
         r"dws.store: lost /a\r\nERROR \x1b[2J\x9b:", "  details", r"ValueError: /a\x1b", "shop: two", "lines",
     ]  # fmt: skip
@@ -50,5 +50,5 @@ def test_log_that_hangs_delays_nobody_and_then_gets_its_newest_lines(monkeypatch
         writer.write(line)
     assert not written
     is_thawed.set()
-    join_log_writers()
+    join_threads("dws-log")
     assert written == ["a", "c", "d"]

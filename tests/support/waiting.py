@@ -27,9 +27,9 @@ def _cpu_s() -> float:
     return time.thread_time() + os.times().children_user
 
 
-def join_log_writers() -> None:
-    """Wait until the lines of `log_to` and `print_line` are written."""
-    until(lambda: all(it.name != "dws-log" for it in threading.enumerate()), "the log to be written")
+def join_threads(name: str) -> None:
+    """Wait until the threads with this name have ended."""
+    until(lambda: all(it.name != name for it in threading.enumerate()), f"the threads {name} to end")
 
 
 def suspend(pid: int) -> None:

@@ -1,5 +1,6 @@
 """The forecast of free space follows lasting growth, ignores single uploads, and survives restarts."""
 
+import os
 from collections.abc import Callable
 from pathlib import Path
 
@@ -7,6 +8,7 @@ import pytest
 
 from dws.nodes.webserver import SpaceSamples
 from dws.webserver.space_trend import Sample, growth_bytes_s, with_sample
+from tests.support.waiting import join_threads
 
 
 def hourly_rates(used: Callable[[int], int]) -> list[int]:
@@ -34,7 +36,17 @@ def test_only_lasting_growth_counts(used: Callable[[int], int], rate: int) -> No
 
 def test_samples_survive_restarts_a_damaged_file_and_a_clock_that_is_set_back(tmp_path: Path) -> None:
     def restart_at(hour: int) -> float:
-        return SpaceSamples(tmp_path, lambda: 3600 * (20 - hour)).poll(3600 * hour)
+        rate = SpaceSamples(tmp_path, lambda: 3600 * (20 - hour)).poll(3600 * hour)
+        join_threads("dws-samples")
+        return rate
 
     (tmp_path / "free-space.json").write_text("[[1")
     assert [restart_at(hour) for hour in (1000, *range(7), 6)] == [0] * 7 + [1, 1]
+
+
+def test_sample_does_not_wait_for_its_write(tmp_path: Path) -> None:
+    samples = SpaceSamples(tmp_path, lambda: 7)
+    os.mkfifo(file := tmp_path / "free-space.json")
+    samples.poll(3600)
+    assert b"7" in file.read_bytes()
+    join_threads("dws-samples")

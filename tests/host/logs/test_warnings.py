@@ -6,7 +6,7 @@ from dws.host.logs.collector import LogCollector
 from dws.host.logs.warnings import HostWarnings
 from dws.logs.query import Query
 from dws.runtime.log_format import log_to
-from tests.support.waiting import join_log_writers
+from tests.support.waiting import join_threads
 
 
 def test_warnings_of_the_nodes_and_of_the_agent_are_kept_without_secrets(monkeypatch):
@@ -18,7 +18,7 @@ def test_warnings_of_the_nodes_and_of_the_agent_are_kept_without_secrets(monkeyp
     node_log.info("started")
     node_log.warning("cannot reach http://bob:secret@example.org/")
     node_log.error("a write failed", exc_info=(OSError, error := raised(), error.__traceback__))
-    join_log_writers()
+    join_threads("dws-log")
     for line in [*printed.getvalue().splitlines(), "Stray: line", "dws: error: the port is in use"]:
         warnings.note_line("webserver", line)
     with warnings.installed():
