@@ -23,7 +23,7 @@ import signal
 import sys
 import threading
 from collections.abc import Callable, Generator, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 from itertools import groupby
 from pathlib import Path
@@ -423,3 +423,14 @@ def seed() -> int:
     """Return the seed for a test's randomness. `make fuzz` runs the test with other seeds."""
     print(f"DWS_TEST_SEED={SEED}")
     return SEED
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _delete_lock_files(tmp_path_factory):
+    """Delete the lock files that killed nodes have left in shared memory."""
+    yield
+    for alias in Path("/dev/shm").glob("dws-*"):
+        with suppress(OSError):  # it is no link, or its store has just been closed
+            if alias.readlink().is_relative_to(tmp_path_factory.getbasetemp()):
+                alias.with_name(f"{alias.name}-lock").unlink(missing_ok=True)
+                alias.unlink()

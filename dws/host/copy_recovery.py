@@ -23,6 +23,7 @@ from dws.host.directory import HostDirectory
 from dws.primitives.stored_times import is_misdated
 from dws.protocol.limits import MIB
 from dws.runtime.files.atomic_files import write_atomic
+from dws.runtime.files.checked_files import exists
 from dws.runtime.files.store_directory import CATALOG_NAME, sync_directory
 from dws.runtime.isolation import ChildCrashed, IsolatedProcess
 
@@ -57,7 +58,7 @@ def give_copy_to_balancer(directory: HostDirectory) -> None:
 def promote_copy(directory: HostDirectory) -> bool:
     """Install the copy as the balancer's catalog if that was requested, and return True if it was."""
     path = directory.catalog_copy
-    if not (path / _REQUEST_NAME).exists():
+    if not exists(path / _REQUEST_NAME):
         return False
     try:
         with closing(IsolatedProcess()) as child:

@@ -22,6 +22,7 @@ from dws.catalog.disk.shared_catalog_store import (
 )
 from dws.errors import DwsError
 from dws.protocol.limits import MIB
+from dws.runtime.files.checked_files import exists
 from dws.runtime.files.store_directory import CATALOG_NAME
 from dws.runtime.isolation import IsolatedProcess
 from dws.supervisor.options import balancer_name
@@ -76,7 +77,7 @@ def last_ran_alone(data: Path) -> bool:
 
 def _has_archive(data: Path) -> bool:
     """Return True if the first balancer has an archive, which it keeps only while it runs alone."""
-    return Archive(data / FIRST).snapshot.exists()
+    return exists(Archive(data / FIRST).snapshot)
 
 
 def _follows_log(directory: Path) -> bool:

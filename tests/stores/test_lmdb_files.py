@@ -9,11 +9,17 @@ from contextlib import closing, contextmanager
 import lmdb
 import pytest
 
-from dws.catalog.disk.catalog_file import open_for_reading
+from dws.catalog.disk.catalog_reader import CatalogReader
 from dws.catalog.disk.catalog_store import LmdbCatalogStore
-from dws.errors import ConfigError, Unavailable
+from dws.errors import ConfigError
 from dws.runtime.files import store_directory
-from dws.runtime.files.store_directory import CATALOG_NAME, STORE_NAME, lock_file_of, open_read_only
+from dws.runtime.files.store_directory import (
+    CATALOG_NAME,
+    STORE_NAME,
+    lock_file_of,
+    open_read_only,
+    path_beside_lock,
+)
 from dws.stores.pages.consistency_check import look
 from dws.stores.pages.page_reader import SharedPageReader
 from dws.stores.pages.page_store import LmdbPageStore
@@ -23,13 +29,6 @@ KILLED_READER = """
 import lmdb, os, sys
 txn = lmdb.open(sys.argv[1], subdir=False, readonly=True).begin()
 os.kill(os.getpid(), 9)
-"""
-WRITER = """
-import lmdb, sys
-with lmdb.open(sys.argv[1], subdir=False) as environment:
-    for number in range(int(sys.argv[2])):
-        with environment.begin(write=True) as txn:
-            txn.put(b"key", bytes([number]))
 """
 
 
@@ -104,15 +103,15 @@ def test_deleted_lock_file_stops_the_writer_and_is_not_created_by_a_reader(tmp_p
             store.check_readers()
 
 
-def test_reader_without_a_lock_notices_when_its_blocks_may_have_been_reused(tmp_path):
-    def commit(count):
-        subprocess.run([sys.executable, "-c", WRITER, tmp_path / "file", str(count)], check=True)
-
-    lmdb.open(str(tmp_path / "file"), subdir=False).close()
-    with open_for_reading(tmp_path / "file"):
-        commit(1)
-    with pytest.raises(Unavailable, match="too quickly"), open_for_reading(tmp_path / "file"):
-        commit(2)
+def test_reader_shares_the_lock_of_its_own_catalog_only(tmp_path):
+    file = tmp_path / "live" / CATALOG_NAME
+    with closing(LmdbCatalogStore(file.parent)):
+        alias = path_beside_lock(file)
+        assert alias.samefile(file) and lock_file_of(alias) == lock_file_of(file).readlink()
+        shutil.copytree(file.parent, tmp_path / "copy", symlinks=True)
+        assert path_beside_lock(tmp_path / "copy" / CATALOG_NAME) is None
+    assert path_beside_lock(file) == file and not alias.is_symlink()
+    assert CatalogReader(tmp_path / "copy").head.epoch == 1
 
 
 def test_index_that_had_a_map_of_1_tib_opens_with_39_bits_of_address_space(tmp_path):

@@ -21,6 +21,7 @@ from msgspec.structs import replace
 from dws.catalog.disk.checked_records import checked_record, read_checked, write_at
 from dws.errors import IntegrityError
 from dws.protocol.messages import encode
+from dws.runtime.files.checked_files import exists
 from dws.runtime.files.store_directory import CATALOG_NAME, make_directory, sync_directory, sync_file
 
 ARCHIVE_NAME: Final = "archive"
@@ -85,7 +86,7 @@ class Archive:
 
     def discard(self) -> None:
         """Durably delete the archive. This must precede any change of the catalog that the log lacks."""
-        if self.path.exists():
+        if exists(self.path):
             logs = map(self.log_file, self.log_numbers())
             for file in (self.end_file, self.new_snapshot, self.snapshot, *logs):
                 file.unlink(missing_ok=True)
@@ -132,4 +133,4 @@ class ArchiveWriter:
 
 def catalog_exists(path: Path) -> bool:
     """Return True if the directory has a catalog, or an archive from which it can be restored."""
-    return (path / CATALOG_NAME).exists() or Archive(path).snapshot.exists()
+    return exists(path / CATALOG_NAME) or exists(Archive(path).snapshot)

@@ -17,7 +17,6 @@ from msgspec import Struct
 
 from dws.catalog.disk.lmdb_rows import LmdbRows
 from dws.catalog.tables import Changes, DamagedCatalog
-from dws.errors import Unavailable
 from dws.protocol.limits import GIB, MIB
 from dws.protocol.messages import encode
 from dws.runtime.files.store_directory import (
@@ -71,25 +70,14 @@ def open_file(file: Path, map_bytes: int) -> lmdb.Environment:
     return open_environment(file, map_bytes=map_bytes, databases=DATABASES, readahead=False)
 
 
-@contextmanager
-def open_for_reading(file: Path, *, is_in_use: bool = False) -> Iterator[lmdb.Environment]:
-    """Open a file that another process may be writing.
-
-    Without `is_in_use`, the reader writes nothing and never waits, but the writer does not know of it. The
-    block then raises Unavailable at its end, if the writer may have reused the blocks that were read.
-    """
+def open_for_reading(file: Path, *, is_in_use: bool = False) -> lmdb.Environment:
+    """Open a file read-only. Pass `is_in_use` if another process may be writing it."""
     try:
-        environment = open_read_only(file, is_in_use=is_in_use)
+        return open_read_only(file, is_in_use=is_in_use)
     except lmdb.MemoryError as error:
         if resource.getrlimit(resource.RLIMIT_AS)[0] != resource.RLIM_INFINITY:
             raise
         raise DamagedCatalog(f"the header of {file.name} has an impossible size") from error
-    with environment:
-        began_id = environment.info()["last_txnid"]
-        yield environment
-        # LMDB keeps the blocks of the last two commits, also while it writes the next one.
-        if not is_in_use and environment.info()["last_txnid"] > began_id + 1:
-            raise Unavailable(f"{file} changes too quickly to be read")
 
 
 def preload(environment: lmdb.Environment) -> None:

@@ -26,7 +26,7 @@ from dws.catalog.tables import MemoryRows, Overlay, Rows, Tables
 from dws.errors import Refused, Unavailable
 from dws.protocol.messages import Record
 from dws.runtime.files.installation_lock import installation_lock
-from dws.runtime.files.store_directory import CATALOG_NAME
+from dws.runtime.files.store_directory import CATALOG_NAME, path_beside_lock
 from dws.stores.interface import Decision
 
 _ATTEMPTS: Final = 5
@@ -101,12 +101,17 @@ class CatalogReader:
             entries = ((name, newer[name] if name in newer else pages.get(name)) for name in names)
             return [(entry.record(name), entry.restored_at) for name, entry in entries if entry]
 
+    def _open(self) -> lmdb.Environment:
+        # The installation lock keeps a writer from starting while this reader has no lock of LMDB's.
+        shared = path_beside_lock(file := self._directory / CATALOG_NAME)
+        return open_for_reading(shared or file, is_in_use=shared is not None)
+
     @contextmanager
     def _reading(self) -> Iterator[LmdbRows | EarlierCatalog]:
         try:
             with (
                 installation_lock(self._directory, is_reader=True, waits=False),
-                open_for_reading(self._directory / CATALOG_NAME) as environment,
+                self._open() as environment,
             ):
                 if stored_format(environment) == FORMAT:
                     with environment.begin(db=environment.open_db(ROWS, create=False)) as txn:

@@ -38,6 +38,7 @@ from dws.errors import Full, Refused, Stale
 from dws.protocol.limits import KIB, MIB
 from dws.protocol.messages import encode
 from dws.runtime.files.atomic_files import retire
+from dws.runtime.files.checked_files import exists
 from dws.runtime.files.installation_lock import installation_lock
 from dws.runtime.files.store_directory import (
     CATALOG_NAME,
@@ -89,7 +90,7 @@ class Archiving:
     def resume(self, position: ArchivePosition | None) -> None:
         """Continue at the position in the catalog's header, or delete an archive that is not its own."""
         end = self._archive.end()
-        if position is not None and (end.key == position.key if end else self._archive.snapshot.exists()):
+        if position is not None and (end.key == position.key if end else exists(self._archive.snapshot)):
             self._open(position)
         else:
             self._archive.discard()
@@ -202,7 +203,8 @@ class LmdbCatalogStore:
             refuse_foreign(path, STORE_NAME, "web server")
             clear_rebuilding(path)
             migrate(path, map_bytes)
-            self.file = CatalogFile(path / CATALOG_NAME, map_bytes)
+            with installation_lock(path):  # no reader may still use the previous lock file
+                self.file = CatalogFile(path / CATALOG_NAME, map_bytes)
             undo.callback(self.file.close)
             self._preallocation = Preallocation(
                 self.file.environment, _PREALLOCATION_MIN_BYTES, _PREALLOCATION_MAX_BYTES

@@ -16,6 +16,8 @@ from typing import BinaryIO, Final
 
 from blake3 import blake3
 
+from dws.runtime.files.checked_files import exists
+
 _DIGEST_BYTES: Final = 16
 _HEAD_BYTES: Final = _DIGEST_BYTES + 4
 _PIECE_BYTES: Final = 1 << 20
@@ -37,11 +39,9 @@ def read_checked(path: Path, key: bytes, after: int, offset: int = 0) -> Iterato
     The first record is at `offset`, and must have the number `after` + 1. A missing file has no records.
     Raises OSError.
     """
-    try:
-        file = path.open("rb")
-    except FileNotFoundError:  # since Python 3.14, `exists` also returns False after a read error
+    if not exists(path):
         return
-    with file:
+    with path.open("rb") as file:
         file.seek(offset)
         for number in count(after + 1):
             head = file.read(_HEAD_BYTES)

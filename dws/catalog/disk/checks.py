@@ -19,7 +19,7 @@ from dws.catalog.layout import HEADER
 from dws.catalog.tables import DamagedCatalog, MemoryRows, Overlay
 from dws.errors import Full, IntegrityError
 from dws.protocol.limits import MIB
-from dws.runtime.files.checked_files import evict_from_cache
+from dws.runtime.files.checked_files import evict_from_cache, exists
 from dws.runtime.files.installation_lock import installation_lock
 from dws.runtime.files.store_directory import CATALOG_NAME, free_disk_bytes
 from dws.stores.preallocation import used_bytes
@@ -35,7 +35,7 @@ def is_small(environment: lmdb.Environment) -> bool:
 def check_at_start(directory: Path, *, is_full: bool = False) -> None:
     """Check the catalog, if there is one. Without `is_full`, only the header of a large one is checked."""
     file = directory / CATALOG_NAME
-    if file.exists() and file.stat().st_size:
+    if exists(file) and file.stat().st_size:
         with open_for_reading(file) as environment:
             if (found := stored_format(environment)) == FORMAT:
                 with environment.begin(db=environment.open_db(ROWS, create=False)) as txn:
@@ -46,14 +46,14 @@ def check_at_start(directory: Path, *, is_full: bool = False) -> None:
                         deque(rows.verified(), 0)
         if found is not None:
             return
-    if Archive(directory).snapshot.exists():
+    if exists(Archive(directory).snapshot):
         raise DamagedCatalog(f"{CATALOG_NAME} is missing or empty")
 
 
 @contextmanager
 def all_rows(directory: Path, *, is_in_use: bool = False) -> Iterator[tuple[lmdb.Environment, LmdbRows]]:
     """Open a catalog for a full scan. This process must not have it open already."""
-    if not (file := directory / CATALOG_NAME).exists() or not file.stat().st_size:
+    if not exists(file := directory / CATALOG_NAME) or not file.stat().st_size:
         raise DamagedCatalog(f"{CATALOG_NAME} is missing or empty")
     with open_for_reading(file, is_in_use=is_in_use) as environment:
         if stored_format(environment) != FORMAT:

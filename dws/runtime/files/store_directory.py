@@ -197,8 +197,9 @@ def _move_lock_to_memory(path: Path) -> None:
     that would stop the whole process for as long as writes to the volume hang.
     """
     lock, link = lock_file_of(path), lock_file_of(path.with_suffix(".new"))
-    target = _SHARED_MEMORY / f"{_lock_prefix(path)}{os.urandom(8).hex()}"
+    target = lock_file_of(alias := _SHARED_MEMORY / f"{_lock_prefix(path)}{os.urandom(8).hex()}")
     try:
+        alias.symlink_to(path.absolute())
         target.touch(0o600, exist_ok=False)
         allocate(target, _MEMORY_LOCK_BYTES)
         link.unlink(missing_ok=True)
@@ -228,7 +229,7 @@ def _spare_lock_of(path: Path) -> Path:
 
 def _delete_unused_locks(path: Path) -> None:
     for file in _SHARED_MEMORY.glob(f"{_lock_prefix(path)}*"):
-        if file.name != lock_file_of(path).resolve().name:
+        if not lock_file_of(path).resolve().name.startswith(file.name):
             with suppress(PermissionError):  # any local user can create files there
                 file.unlink()
 
@@ -237,6 +238,16 @@ def _lock_prefix(path: Path) -> str:
     """Identify a store by its directory's inode, so that a copy never deletes the original's lock file."""
     status = path.parent.stat()
     return f"dws-{status.st_dev:x}-{status.st_ino:x}-"
+
+
+def path_beside_lock(path: Path) -> Path | None:
+    """Return a name of an LMDB file in the directory of its real lock file, or None if no writer has that.
+
+    LMDB opens the lock file with O_CREAT. Through the link on a frozen volume, older kernels would block.
+    """
+    lock = lock_file_of(path).resolve()
+    alias = lock.with_name(lock.name.removesuffix("-lock"))
+    return alias if lock.exists() and alias.exists() and alias.samefile(path) else None
 
 
 def _require_lock_file(path: Path) -> None:
