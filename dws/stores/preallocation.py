@@ -30,7 +30,7 @@ class Preallocation:
 
     def __init__(self, environment: lmdb.Environment, min_bytes: int, max_bytes: int) -> None:
         self.path = Path(environment.path())
-        self._min_bytes = min_bytes
+        self.min_bytes = min_bytes
         self._max_bytes = max_bytes
         self.is_short = False
         """True if the disk could not give the last `refill` all that it wanted."""
@@ -56,10 +56,10 @@ class Preallocation:
             it["psize"] * (it["branch_pages"] + it["leaf_pages"] + it["overflow_pages"]) for it in stats
         )
         self.reusable_bytes = data_bytes - self.live_bytes
-        wanted_bytes = data_bytes + min(self._min_bytes + _FACTOR * data_bytes, self._max_bytes)
+        wanted_bytes = data_bytes + min(self.min_bytes + _FACTOR * data_bytes, self._max_bytes)
         if self.file_bytes < wanted_bytes:
             affordable_bytes = self.file_bytes + free_disk_bytes(self.path) - _LEFT_FREE_BYTES
-            size_bytes = max(data_bytes + self._min_bytes, min(wanted_bytes + _STEP_BYTES, affordable_bytes))
+            size_bytes = max(data_bytes + self.min_bytes, min(wanted_bytes + _STEP_BYTES, affordable_bytes))
             try:
                 allocate(self.path, size_bytes)
             except OSError as error:
@@ -77,7 +77,7 @@ class Preallocation:
 
         If necessary, the file gives up its own preallocation. Its free blocks must be able to replace that.
         """
-        size_bytes, data_bytes = self.live_bytes + self._min_bytes, used_bytes(self.environment)
+        size_bytes, data_bytes = self.live_bytes + self.min_bytes, used_bytes(self.environment)
         if (missing_bytes := size_bytes + _STEP_BYTES - free_disk_bytes(self.path)) > 0:
             if self.file_bytes - missing_bytes < data_bytes:
                 return 0

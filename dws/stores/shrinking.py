@@ -19,7 +19,7 @@ from dws.errors import DwsError
 from dws.protocol.limits import MIB
 from dws.runtime.files.installation_lock import installation_lock
 from dws.runtime.files.store_directory import SyncFailed, allocate, lock_file_of, sync_directory
-from dws.stores.preallocation import Preallocation
+from dws.stores.preallocation import Preallocation, used_bytes
 
 _log = logging.getLogger("dws.stores")
 
@@ -174,6 +174,9 @@ class Shrinker:
 
     def _install(self, copy: _Copy) -> None:
         space, before_bytes = self._space, self._space.file_bytes
+        # Rows may have been deleted since the copy's space was allocated.
+        needed_bytes = used_bytes(copy.target) + space.min_bytes
+        os.truncate(self._path, min(needed_bytes, self._path.stat().st_size))
         copy.target.close()
         self._copy, self._replaced = None, space.environment
         try:

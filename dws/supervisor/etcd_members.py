@@ -39,6 +39,8 @@ _FLAGS: Final = (
     *("--heartbeat-interval", "100", "--election-timeout", "500", "--pre-vote"),
     # etcd keeps log entries in memory until the next snapshot, and some have hundreds of kilobytes.
     *("--snapshot-count", "1000", "--quota-backend-bytes", str(QUOTA_BYTES)),
+    # etcd never deletes a file of its log that it needs, but would keep five of them, with 61 MiB each.
+    *("--max-wals", "1"),
     # A write is durable once it is in etcd's own log, so its database can be committed less often.
     *("--backend-batch-interval", "1s"),
     *("--logger", "zap", "--log-outputs", "stderr", "--log-level", "warn"),

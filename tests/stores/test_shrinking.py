@@ -61,7 +61,7 @@ class BareFile:
         self.path, self.now, self.rows, self.replacements = directory / "file", 0.0, {}, 0
         environment = open_file(self.path)
         rows_in(environment)
-        self.space = Preallocation(environment, 64 * KIB, MIB)
+        self.space = Preallocation(environment, 64 * KIB, 64 * KIB)
         self.shrinker = shrinking.Shrinker(self.space, open_file, self._adopt, lambda: self.now)
         self.write({(name, b"%03d" % number): bytes(3000) for name in NAMES for number in range(150)})
         self.write({row: None for row in self.rows if int(row[1]) % 15})
@@ -106,6 +106,15 @@ def test_copy_has_every_write_that_is_made_between_its_steps(file, seed):
         file.step()
     assert (file.replacements, rows_in(file.space.environment)) == (1, file.rows)
     assert file.path.stat().st_size < before_bytes / 2
+
+
+def test_copy_gives_back_the_space_of_rows_that_were_deleted_before_it_reached_them(file):
+    file.write({(b"second", b"large"): bytes(300 * KIB)})
+    file.step(2)
+    file.write({(b"second", b"large"): None})
+    file.step(30)
+    assert file.replacements == 1
+    assert file.path.stat().st_size < used_bytes(file.space.environment) + 100 * KIB
 
 
 def test_crash_at_any_step_leaves_a_file_with_all_rows(file, tmp_path, monkeypatch):
