@@ -96,9 +96,10 @@ STUCK_S: Final = 10.0
 class LogSettings(Struct, frozen=True):
     """Settings for creating and trimming the log of catalog changes that balancers share in etcd.
 
-    At least `kept_least` entries are kept for balancers that restart. Up to `kept_bytes` are kept for a
-    lagging follower; one that lags further must copy the catalog. A balancer with an empty catalog waits
-    `found_after_s` before it creates the log, in case a balancer with pages is about to create it.
+    The last `kept_least` entries are kept for balancers that restart, but only `applied_bytes` of those
+    that every follower has. Up to `kept_bytes` are kept for a lagging follower; one that lags further must
+    copy the catalog. A balancer with an empty catalog waits `found_after_s` before it creates the log, in
+    case a balancer with pages is about to create it.
 
     Quiet mode begins `quiet_after_s` after the last disturbance. That must be well above AWAY_S, so that all
     balancers know by then which of them are running.
@@ -109,6 +110,7 @@ class LogSettings(Struct, frozen=True):
     trim_every_s: float = 10.0
     found_after_s: float = 2.0
     quiet_after_s: float = 15.0
+    applied_bytes: int = 4 * MIB
 
 
 _PACE: Final = LogSettings()
@@ -826,6 +828,9 @@ class LeaderElection:
         there = [other.number for other in self._followers.heard_within(AWAY_S, now)]
         least, number = min([self._position.number, *there]), self._position.number
         keep = max(self._oldest, min(least, number - pace.kept_least), self._sizes.oldest(pace.kept_bytes))
+        if applied := [other.number for other in self._followers.known()]:
+            large = self._sizes.newest_beyond(pace.applied_bytes, pace.kept_least)
+            keep = max(keep, min(least, *applied, large))
         gone = self._followers.trim(now)
         old = (Delete(key_of(self._oldest), key_of(keep)),) if keep > self._oldest else ()
         self._oldest = keep

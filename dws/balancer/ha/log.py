@@ -15,6 +15,7 @@ would not be enough: after the log is trimmed, a long-delayed request would pass
 
 from collections import deque
 from collections.abc import Iterable
+from itertools import islice
 from typing import Final
 from zlib import crc32
 
@@ -169,3 +170,10 @@ class EntrySizes:
             forgotten, size_bytes = self._sizes.popleft()
             self._bytes -= size_bytes
         return forgotten + 1 if forgotten else 0
+
+    def newest_beyond(self, size_bytes: int, count: int) -> int:
+        """Return the newest of the last `count` entries with which the log reaches this size, or 0."""
+        for number, entry_bytes in islice(reversed(self._sizes), count):
+            if (size_bytes := size_bytes - entry_bytes) <= 0:
+                return number
+        return 0

@@ -342,6 +342,19 @@ def test_log_trimming_keeps_a_bounded_backlog_for_absent_followers(others_away: 
     assert (lab["b"].left is not None and lab["b"].left.copy) == others_away
 
 
+@pytest.mark.parametrize("is_follower_up", [True, False])
+def test_large_entries_are_trimmed_once_every_follower_has_them(is_follower_up: bool) -> None:
+    pace = LogSettings(applied_bytes=1_000, trim_every_s=0.5, found_after_s=0.0)
+    lab = Lab("a", "b", pace=pace).led_by("a")
+    lab.run(2.0)
+    lab["b"].is_up = is_follower_up
+    for number in range(1, 21):
+        lab["a"].decide(number)
+        lab.run(0.1)
+    lab.run(20.0)
+    assert (len(entries(lab)) < 10) == is_follower_up
+
+
 def test_leader_with_a_hung_disk_steps_down() -> None:
     lab = Lab("a", "b").led_by("a")
     lab["a"].disk_hangs = True
