@@ -252,6 +252,7 @@ class StatusReporter:
             incarnation=server.incarnation,
             pages=parts.catalog.inventories[server.number].count,
             bytes_stored=beat.bytes_stored if beat else 0,
+            metadata_bytes=beat.metadata_bytes if beat else 0,
             bytes_free=max(0, parts.loads.bytes_free(server.number)),
             visits=beat.visits if beat else 0,
             visits_last_period=beat.visits_last if beat else 0,

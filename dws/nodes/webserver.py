@@ -50,7 +50,7 @@ from dws.runtime.endpoints import (
     withdraw,
 )
 from dws.runtime.files.atomic_files import write_atomic
-from dws.runtime.files.store_directory import ReadOnly, SyncFailed
+from dws.runtime.files.store_directory import RESERVE_NAME, STORE_NAME, ReadOnly, SyncFailed
 from dws.runtime.heap import HeapTrimmer
 from dws.runtime.local_socket import bind_local, remove_sockets
 from dws.stores.interface import GOOD, UNREADABLE, OpResult
@@ -109,6 +109,7 @@ if TYPE_CHECKING:
 
 _log = logging.getLogger("dws.webserver")
 
+_METADATA_EVERY_S: Final = 5.0
 #: The maximum number of messages handled per loop iteration, which limits how long other work waits.
 _ROUND_PAGES = 128
 _ROUND_JOBS = 16
@@ -209,6 +210,33 @@ class SpaceSamples:
             _log.warning("cannot save the samples of free space in %s: %s", self._file, error)
 
 
+class MetadataSize:
+    """The disk space of a store's index and reserve. A host's first store adds the catalog and etcd."""
+
+    def __init__(self, store: Path) -> None:
+        self._patterns = [(store, f"{STORE_NAME}*"), (store, RESERVE_NAME)]
+        if store.name == "webserver":
+            self._patterns += [(store.parent / it, "**/*") for it in ("balancer", "catalog-copy", "etcd")]
+        self._bytes, self._due_at = 0, 0.0
+        self._measure()
+        self._thread = Thread()
+
+    def size_bytes(self, now: float) -> int:
+        """Return the last result. A thread measures, because listing a directory may wait for the disk."""
+        if now >= self._due_at and not self._thread.is_alive():
+            self._due_at = now + _METADATA_EVERY_S
+            self._thread = Thread(target=self._measure, name="dws-metadata", daemon=True)
+            self._thread.start()
+        return self._bytes
+
+    def _measure(self) -> None:
+        try:
+            files = (file for folder, pattern in self._patterns for file in folder.glob(pattern))
+            self._bytes = sum(512 * file.lstat().st_blocks for file in files)
+        except OSError as error:
+            _log.debug("cannot measure the metadata now: %s", error)
+
+
 class WebServerSettings(Struct):
     name: str
     data: Path
@@ -300,6 +328,7 @@ class _DiskThreads:
         self._store = store
         self._is_scrubbing = config.scrub_bytes_s > 0
         self._scrub_frames_at = 0.0
+        self._metadata = MetadataSize(store.path)
         self._samples = SpaceSamples(store.path, lambda: store.usage().bytes_free)
         self._pending_writes, self._pending_reads = PendingIo(), PendingIo()
         # The error with which the disk fails all writes or all reads. The respective thread sets it.
@@ -360,6 +389,7 @@ class _DiskThreads:
             self._write_error or self._read_error, self._store.is_disk_full, self._store.inodes,
             self._store.inodes_free, self._samples.poll(time.time()), self._store.refused_bytes,
             quarantined=self._store.quarantine.counters["pages"],
+            metadata_bytes=self._metadata.size_bytes(now),
         )  # fmt: skip
 
     def close(self) -> None:

@@ -758,6 +758,7 @@ class SpaceUse(_Message):
         folder: The top-level folder in which to free the largest part, or "" if none is known.
         keeps_versions: True if files that are removed there stay in the history.
         obsolete_bytes: An estimate of the removed data that the cluster's disks have yet to delete.
+        metadata_bytes: The space of dws's own files on all disks together, or 0 for a folder.
     """
 
     file_bytes: Count = 0
@@ -767,6 +768,7 @@ class SpaceUse(_Message):
     folder: Text = ""
     keeps_versions: bool = False
     obsolete_bytes: Count = 0
+    metadata_bytes: Count = 0
 
 
 class UsageIs(_Message, tag="usage-is"):
@@ -816,6 +818,7 @@ class ServerStatus(_Message):
     full_in_s: float = -1.0  # when the server will be full at its recent growth; -1: it is not filling
     damaged_age_s: Annotated[float, Meta(ge=0)] = 0.0  # as in Beat
     unreadable: Count = 0  # as in Beat
+    metadata_bytes: Count = 0  # as in Beat
 
 
 class RefusedServer(_Message):
@@ -2031,6 +2034,7 @@ class Beat(_Message, tag="beat", kw_only=True):
     refused_bytes: Count = 0  # the size of an upload that the store recently refused for lack of space
     damaged_age_s: Annotated[float, Meta(ge=0)] = 0.0  # time since `damaged` last rose
     unreadable: Count = 0  # pages that fail every read, and have no verified copy elsewhere
+    metadata_bytes: Count = 0  # the disk space of the index, and of the catalog and etcd beside it
 
 
 # -- front end → balancer, heartbeats -----------------------------------------------------

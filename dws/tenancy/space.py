@@ -55,7 +55,8 @@ def largest_part(use: SpaceUse) -> SpacePart | None:
 def breakdown_text(use: SpaceUse) -> str:
     sizes = sizes_of(use)
     parts = (SpacePart.FILES, SpacePart.HISTORY, SpacePart.RELEASES, SpacePart.UPLOADS)
-    return ", ".join(f"{part} {bytes_text(sizes[part])}" for part in parts)
+    metadata = f", dws's metadata {bytes_text(use.metadata_bytes)}" if use.metadata_bytes else ""
+    return ", ".join(f"{part} {bytes_text(sizes[part])}" for part in parts) + metadata
 
 
 def remedy_of(use: SpaceUse, *, is_for_disks: bool = False) -> str:
@@ -124,9 +125,11 @@ def full_disks_advice(own: SpaceUse, cluster: SpaceUse) -> str:
     """
     if _awaits_deletion(cluster):
         return f"To make room, {_WAIT}"
-    if (part := largest_part(cluster)) is None:
-        return f"To make room, {_MORE_SPACE}"
     has = f"The bucket {own.folder!r} has {breakdown_text(own)}. " if largest_part(own) else ""
+    if cluster.metadata_bytes > _WORTHWHILE_SHARE * max(sizes_of(cluster).values()):
+        has += f"dws's metadata takes {bytes_text(cluster.metadata_bytes)}, and shrinks after a purge. "
+    if (part := largest_part(cluster)) is None:
+        return f"{has}To make room, {_MORE_SPACE}"
     if 2 * sizes_of(own)[part] >= sizes_of(cluster)[part]:
         remedy = _remedy(part, own.folder, own.keeps_versions, is_for_disks=True)
     else:
@@ -142,4 +145,5 @@ def space_document(use: SpaceUse, *, is_for_disks: bool = False) -> dict[str, ob
         "file_bytes": use.file_bytes, "kept_bytes": use.kept_bytes,
         "release_bytes": use.release_bytes, "upload_bytes": use.upload_bytes, "text": breakdown_text(use),
         "remedy": remedy_of(use, is_for_disks=is_for_disks) or None,
+        **({"metadata_bytes": use.metadata_bytes} if is_for_disks else {}),
     }  # fmt: skip

@@ -31,6 +31,7 @@ class ProcessMetrics(Struct):
     growth_bytes_s: float = 0.0
     refused_bytes: int = 0
     quarantined: int = 0
+    metadata_bytes: int = 0
 
 
 class PeerAsked(Struct):

@@ -472,7 +472,7 @@ class WebServer:
             inodes=metrics.inodes, inodes_free=metrics.inodes_free, growth_bytes_s=metrics.growth_bytes_s,
             refused_bytes=metrics.refused_bytes, damaged_age_s=self._integrity.suspects.set_aside_age_s(now),
             http_lag_s=self._http_lag.lag_s(now), uploads=self._uploads.staging.receiving(now),
-            unreadable=len(self._integrity.suspects.unreadable()),
+            unreadable=len(self._integrity.suspects.unreadable()), metadata_bytes=metrics.metadata_bytes,
         )  # fmt: skip
 
     def check(self) -> None:

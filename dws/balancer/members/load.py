@@ -21,7 +21,7 @@ from dws.protocol.messages import Beat, ReadLoads
 _METRIC_MAX = 1 << 60
 #: Heartbeat metrics that never decrease until a server restarts, and metrics that only have an upper limit.
 _RISING = ("number", "served", "failed", "bytes_sent", "damaged")
-_BOUNDED = ("waiting", "bytes_stored", "bytes_free", "pages", "visits", "visits_last")
+_BOUNDED = ("waiting", "bytes_stored", "bytes_free", "metadata_bytes", "pages", "visits", "visits_last")
 #: Weight of a new response time in its moving average.
 _RTT_NEW = 0.3
 #: The assumed service time per page and round-trip time until they have been measured.

@@ -27,10 +27,11 @@ def _counted_space(catalog: Catalog) -> SpaceUse:
 
 def measured_space(catalog: Catalog, loads: LoadTracker, copies: int) -> SpaceUse:
     """Return the cluster's space, with what the disks store beyond the catalog, but without a folder."""
-    use = _counted_space(catalog)
+    beats = [it.beat for it in loads.servers.values() if it.beat]
+    use = replace(_counted_space(catalog), metadata_bytes=sum(it.metadata_bytes for it in beats))
     if not any(it.strays for it in catalog.inventories.values()):
         return use
-    stored_bytes = sum(it.beat.bytes_stored for it in loads.servers.values() if it.beat)
+    stored_bytes = sum(it.bytes_stored for it in beats)
     wanted_bytes = sum(group.size_bytes * len(key.holders) for key, group in catalog.groups.items())
     return replace(use, obsolete_bytes=max(0, stored_bytes - wanted_bytes) // copies)
 

@@ -346,8 +346,8 @@ def _servers(servers: list[ServerStatus]) -> str:
     return _table_with_places(
         [server.place for server in servers],
         (
-            "server", "state", ">pages", ">stored", ">free", ">visits", ">served", ">failed", ">waiting",
-            ">rtt", ">load", ">upload", ">cpu", ">beat",
+            "server", "state", ">pages", ">stored", ">metadata", ">free", ">visits", ">served", ">failed",
+            ">waiting", ">rtt", ">load", ">upload", ">cpu", ">beat",
         ),
         (
             (
@@ -355,6 +355,7 @@ def _servers(servers: list[ServerStatus]) -> str:
                 server.state,
                 f"{server.pages:,}",
                 output.bytes_text(server.bytes_stored),
+                output.bytes_text(server.metadata_bytes),
                 output.bytes_text(server.bytes_free),
                 f"{server.visits:,}",
                 f"{server.served:,}",

@@ -21,6 +21,7 @@ from dws.sdk.client import Client, calls_of
 from dws.sdk.transport.thread_runner import complete
 from dws.tenancy.space import breakdown_text, remedy_of
 
+_SPACE_HEADINGS: Final = (">used", ">metadata", ">free")
 _SITES_LISTED: Final = 5
 _PROBLEMS_LISTED: Final = 10
 #: The pause between two inspections of `--watch`, unless a node changes its state.
@@ -94,19 +95,19 @@ def _hosts_table(status: ClusterStatus, hosts: list[HostEntry] | None) -> str:
     """Format a row for each host. If the hosts were not checked, as with a client key, list their disks."""
     if not hosts:
         rows = [(it.name, it.state, it.dws_version or "-", *_space_cells([it])) for it in status.servers]
-        return output.table(("disk", "state", "version", ">used", ">free"), sorted(rows))
+        return output.table(("disk", "state", "version", *_SPACE_HEADINGS), sorted(rows))
     rows = []
     for host in hosts:
         names = {disk.name for disk in host.disks}
         space = _space_cells(it for it in status.servers if it.name in names)
         rows.append((host.name, host.health, host.version or "-", *space))
-    return output.table(("host", "state", "version", ">used", ">free"), rows)
+    return output.table(("host", "state", "version", *_SPACE_HEADINGS), rows)
 
 
-def _space_cells(servers: Iterable[ServerStatus]) -> tuple[str, str]:
-    spaces = [Space.of(it) for it in servers if it.state not in (DEAD, JOINING)]
-    used_bytes, free_bytes = sum(it.stored_bytes for it in spaces), sum(it.free_bytes for it in spaces)
-    return (output.bytes_text(used_bytes), output.bytes_text(free_bytes)) if spaces else ("-", "-")
+def _space_cells(servers: Iterable[ServerStatus]) -> list[str]:
+    known = (it for it in servers if it.state not in (DEAD, JOINING))
+    sizes = [(it.bytes_stored, it.metadata_bytes, Space.of(it).free_bytes) for it in known]
+    return [output.bytes_text(sum(it)) for it in zip(*sizes, strict=True)] or ["-"] * len(_SPACE_HEADINGS)
 
 
 def _contents_lines(status: ClusterStatus, sites: Sites | str) -> Iterator[str]:
@@ -129,8 +130,10 @@ def _contents_lines(status: ClusterStatus, sites: Sites | str) -> Iterator[str]:
 
 def space_lines(status: ClusterStatus) -> Iterator[str]:
     """Yield the lines that say what takes the space, unless nothing does."""
-    if status.space and (remedy := remedy_of(status.space, is_for_disks=True)):
+    remedy = remedy_of(status.space, is_for_disks=True) if status.space else ""
+    if status.space and (remedy or status.space.metadata_bytes):
         yield f"used by   {breakdown_text(status.space)}"
+    if remedy:
         yield f"to free   {remedy}"
 
 

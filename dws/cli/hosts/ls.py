@@ -43,7 +43,7 @@ def ls(session: Session, /) -> int:
         notes.append(f"Waiting for {listing.waiting_for}.")
     if listing.advice:
         notes.append(listing.advice)
-    headings = ("NAME", "ADDRESS", "VERSION", "ROLES", ">DISKS", ">USED", ">FREE", "HEALTH")
+    headings = ("NAME", "ADDRESS", "VERSION", "ROLES", ">DISKS", ">USED", ">METADATA", ">FREE", "HEALTH")
     table = output.table(headings, map(_row, listing.hosts))
     session.print_result(document, "\n".join((table, "", *map(output.printable, (*notes, listing.survives)))))
     return exits.OK if listing.has_leader else exits.UNREACHABLE
@@ -61,8 +61,8 @@ def _row(entry: HostEntry) -> list[str]:
     roles = ",".join(f"{role}*" if role == "balancer" and entry.is_leader else role for role in entry.roles)
     return [
         entry.name, entry.address, entry.version or "-", roles or "-", str(len(entry.disks)),
-        _total([it.bytes_stored for it in entry.disks]), _total([it.bytes_free for it in entry.disks]),
-        entry.health,
+        _total([it.bytes_stored for it in entry.disks]), _total([it.metadata_bytes for it in entry.disks]),
+        _total([it.bytes_free for it in entry.disks]), entry.health,
     ]  # fmt: skip
 
 

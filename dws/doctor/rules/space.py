@@ -76,8 +76,9 @@ def _filled_by_others(server: ServerStatus, probe: ServerProbe) -> Iterator[Find
 def _full_disk_remedy(server: ServerStatus, free: str) -> str:
     return (
         f"free disk space until `df` shows 100 MiB; uploads then resume by themselves. Pages take"
-        f" {server.bytes_stored:,} bytes there. If other files take the rest (see `du -x`), stop the program"
-        f" that writes them and delete them. Otherwise {free}; or enlarge the disk, or add another one"
+        f" {server.bytes_stored:,} bytes there, and dws's metadata {server.metadata_bytes:,}. If other files"
+        " take the rest (see `du -x`), stop the program that writes them and delete them. Otherwise"
+        f" {free}; or enlarge the disk, or add another one"
     )
 
 

@@ -17,6 +17,7 @@ class DiskEntry(Struct):
     state: str | None
     bytes_stored: int | None = None
     bytes_free: int | None = None
+    metadata_bytes: int | None = None
 
 
 class HostEntry(Struct):
@@ -69,5 +70,6 @@ def _disk(name: str, host: Host, seen: Snapshot) -> DiskEntry:
     path = next((it.path for it in seen.nodes_of(host) if (it.role, it.name) == ("webserver", name)), None)
     server = seen.server(name)
     if server and server.state not in (DEAD, JOINING):
-        return DiskEntry(name, path, server.state, server.bytes_stored, server.bytes_free)
+        sizes = server.bytes_stored, server.bytes_free, server.metadata_bytes
+        return DiskEntry(name, path, server.state, *sizes)
     return DiskEntry(name, path, server.state if server else None)

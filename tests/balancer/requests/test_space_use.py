@@ -2,6 +2,7 @@
 
 import pytest
 
+from dws.cli.diagnostics.overview import space_lines
 from dws.doctor.rules.cluster import Observations, examine
 from dws.protocol.messages import SpaceUse, Status
 from dws.tenancy.records import Bucket
@@ -57,6 +58,18 @@ def test_error_has_neither_the_name_nor_the_size_of_another_bucket(part: str) ->
     cluster.fill()
     text = cluster.reserve(99, page("/blog/a")).text
     assert "`dws status` names the bucket" in text and "shop" not in text and "00" not in text
+
+
+def test_status_error_and_doctor_name_the_metadata_that_fills_an_empty_cluster() -> None:
+    cluster = filled(servers=2)
+    cluster.fill()
+    for figure in cluster.figures.values():
+        cluster.beat(figure, metadata_bytes=200 << 20, disk_full=True)
+    error, seen = cluster.reserve(99, page("/shop/small")), cluster.get(Status())
+    full = next(it for it in examine(Observations(seen, seen)) if it.code == "disk-full")
+    assert "metadata takes 400" in error.text and "metadata 209,715,200" in full.next
+    assert all("dws's metadata 400" in text for text in (full.text, *space_lines(seen)))
+    assert len(list(space_lines(seen))) == 1
 
 
 def test_nothing_more_is_to_be_removed_while_the_disks_delete_the_largest_part() -> None:

@@ -275,6 +275,7 @@ class DashboardModel:
                 "rate": round(recent[server.number] / span_s, 2),
                 "share": round(longer[server.number] / total, 4) if total else None,
                 "stored": server.bytes_stored,
+                "metadata": server.metadata_bytes,
                 "free": server.bytes_free,
                 "pages": server.pages,
                 "waiting": server.waiting,

@@ -75,6 +75,7 @@ _CLUSTER_GAUGES: Final = (
 _SERVER_GAUGES: Final = (
     ("dws_server_pages", "Number of page records stored on the server.", "pages"),
     ("dws_server_stored_bytes", "Bytes stored on the server.", "bytes_stored"),
+    ("dws_server_metadata_bytes", "Disk space of dws's metadata beside the server.", "metadata_bytes"),
     ("dws_server_free_bytes", "Space available for uploads on the server.", "bytes_free"),
     ("dws_server_full_in_seconds", "Time until the server is full, if it is filling.", "full_in_s"),
     ("dws_server_inodes", "Inodes of the server's file system; 0 if unknown or unlimited.", "inodes"),

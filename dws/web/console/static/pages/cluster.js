@@ -40,7 +40,7 @@ const overview = ({files, size_bytes, free_bytes, sites, space}) => details([
   ["Files", `${files.toLocaleString("en")} (${bytes(size_bytes)})`],
   ["Sites", sites.length.toLocaleString("en")],
   ["Space left", bytes(free_bytes)],
-  space?.remedy && ["Used by", space.text],
+  space && ["Used by", space.text],
   space?.remedy && ["To free space", space.remedy],
 ]);
 

@@ -55,7 +55,8 @@ export const showServer = (parts, server, heaviest) => {
   write(parts.rate, count(server.rate));
   write(parts.cpu, percent(server.cpu));
   const room = server.stored + server.free;
-  write(parts.space, room ? `${bytes(server.stored)} of ${bytes(room)}` : "–");
+  const metadata = server.metadata ? `, and ${bytes(server.metadata)} of metadata` : "";
+  write(parts.space, room ? `${bytes(server.stored)} of ${bytes(room)}${metadata}` : "–");
   parts.spaceFill.style.width = room && server.stored ? Math.max(1.5, 100 * server.stored / room) + "%" : "0";
   write(parts.records, count(server.pages));
 };
