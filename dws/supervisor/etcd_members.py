@@ -20,7 +20,8 @@ from msgspec import Struct
 from dws.errors import ConfigError, Refused
 from dws.runtime.endpoints import announce
 from dws.runtime.files.atomic_files import write_atomic
-from dws.runtime.files.checked_files import entries_of, exists
+from dws.runtime.files.checked_files import entries_of, evict_from_cache, exists
+from dws.runtime.files.store_directory import sync_file
 from dws.supervisor.options import fault_of_port
 from patterns.address import Address
 from patterns.zeromq.resolver import addresses_of
@@ -197,9 +198,22 @@ def run(
         *("--initial-cluster-state", "existing" if joins else "new"),
         *(_tls_flags(tls) if tls else ()),
     ]
+    _forget_dropped_writes(data / "member" / "member" / "wal")
     announce(data, "etcd", member.name, client)
     # etcd inherits the lifeline pipe to the parent process.
     os.execvpe(_BINARY, arguments, _environment())
+
+
+def _forget_dropped_writes(log: Path) -> None:
+    """Make etcd read its log from the disk, because the page cache keeps what a failed fsync has dropped.
+
+    etcd would continue its log after such an entry, and lose everything behind that gap at the next reboot.
+    """
+    for path in entries_of(log):
+        if path.suffix == ".wal":
+            with path.open("rb") as file:
+                sync_file(file.fileno(), path)
+            evict_from_cache(path)
 
 
 def _ip_address(host: str) -> str:

@@ -1,17 +1,21 @@
 """A fault that passes costs no file, and needs no command. See passing.py for how to repeat a round."""
 
-from contextlib import ExitStack, closing
+import subprocess
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
 import pytest
 
 from dws.runtime.files.store_directory import SyncFailed, allocate, sync_file
+from dws.supervisor.etcd_members import EtcdMember, serve_arguments
 from tests.cluster.damage.checks import Checks
 from tests.cluster.damage.passing import VolumeStage, draw, parse, play_on_one_cluster
 from tests.cluster.damage.volumes import Volume, missing_requirements
 from tests.support.launcher.commands import finish, spawn_dws
 from tests.support.launcher.hosts import Host
-from tests.support.waiting import WITHIN_S
+from tests.support.ports import free_ports
+from tests.support.waiting import WITHIN_S, until
 
 pytestmark = [
     pytest.mark.slow,
@@ -23,7 +27,9 @@ pytestmark = [
     ("hosts", "faults"), [(1, "reads frozen reader writes"), (2, "syncs"), (3, "full")], ids=str
 )
 def test_hosts_recover_from_a_passing_fault(tmp_path: Path, hosts: int, faults: str) -> None:
-    options = parse([str(tmp_path), f"--hosts={hosts}", "--host=1", "--seconds=2", "--flaps=0"])
+    options = parse(
+        [str(tmp_path), f"--hosts={hosts}", "--host=1", "--seconds=2", "--flaps=0", "--writers=3"]
+    )
     draws = [draw(number, options)._replace(fault=it) for number, it in enumerate(faults.split(), 1)]
     assert play_on_one_cluster(options, draws) == 0
 
@@ -66,6 +72,37 @@ def test_data_that_a_failed_sync_has_dropped_is_not_read_from_the_cache(tmp_path
         replayed = path.read_bytes()
         volume.remount()
         assert replayed == path.read_bytes() == bytes(8192)
+
+
+def test_etcd_member_does_not_build_on_a_log_entry_that_a_failed_sync_has_dropped(tmp_path: Path) -> None:
+    """After the next reboot, the gap in its log would cost the member all later entries."""
+    with ExitStack() as stack:
+        volume = Volume(host := Host(tmp_path / "host", "127.0.0.1"), "xfs", stack)
+        port, peer_port = free_ports(2)
+        arguments = serve_arguments(EtcdMember("one", port, peer_port), f"one=http://127.0.0.1:{peer_port}")
+
+        def put(key: str, value: str = "") -> bool:
+            command = ["etcdctl", f"--endpoints=127.0.0.1:{port}", "--command-timeout=2s", "put", key, value]
+            return not subprocess.run(command, capture_output=True, check=False).returncode
+
+        @contextmanager
+        def member() -> Iterator[None]:
+            with spawn_dws("serve", *arguments, "--data", host.directory.path / "etcd") as process:
+                try:
+                    until(lambda: process.poll() or put("started"), "etcd accepts writes")
+                    assert not process.poll(), process.stderr.read()[-2000:]
+                    yield
+                finally:
+                    process.kill()
+
+        with member(), volume.fault("syncs"):
+            assert not put("dropped", "x" * 50_000)
+        with member():
+            assert put("acknowledged", "durable")
+        volume.remount()
+        with member():
+            command = ["etcdctl", f"--endpoints=127.0.0.1:{port}", "get", "acknowledged"]
+            assert b"durable" in subprocess.check_output(command)
 
 
 @pytest.mark.parametrize("role", ["balancer", "webserver"])

@@ -22,7 +22,7 @@ from tests.support.waiting import until
 FILE_SYSTEMS = {
     "reads": "ext4", "writes": "ext4", "syncs": "xfs", "frozen": "ext4", "full": "ext4", "reader": "ext4",
 }  # fmt: skip
-_PROGRAMS = ("nbdkit", "nbdfuse", "losetup", "fsfreeze", "mkfs.ext4", "mkfs.xfs", "cc", "etcd")
+_PROGRAMS = ("nbdkit", "nbdfuse", "losetup", "fsfreeze", "mkfs.ext4", "mkfs.xfs", "cc", "etcd", "etcdctl")
 #: The LMDB files, by the directory of the node that writes them.
 _LMDB_FILES = {"balancer": "catalog.mdb", "webserver": "store.mdb"}
 _READER = """
