@@ -43,11 +43,13 @@ class Draw(NamedTuple):
     fault: str
     duration_s: float
     flaps: bool
+    writers: int
 
     def __str__(self) -> str:
         return (
             f"--first {self.number} --hosts {self.hosts} --host {' '.join(map(str, self.targets))} "
-            f"--fault {self.fault} --seconds {self.duration_s:g} --flaps {self.flaps:d}"
+            f"--fault {self.fault} --seconds {self.duration_s:g} --flaps {self.flaps:d} "
+            f"--writers {self.writers}"
         )
 
 
@@ -57,7 +59,7 @@ def draw(number: int, options: argparse.Namespace) -> Draw:
     everyone = list(range(1, hosts + 1))
     targets = options.host or rng.choice([everyone, [1], [rng.choice(everyone)]])
     fault, duration_s, flaps = map(rng.choice, (options.fault, options.seconds, options.flaps))
-    return Draw(number, hosts, targets, fault, duration_s, bool(flaps))
+    return Draw(number, hosts, targets, fault, duration_s, bool(flaps), rng.choice(options.writers))
 
 
 class VolumeStage(Stage):
@@ -106,7 +108,7 @@ class Round:
 
     def _play(self) -> None:
         self._stage.contents.change(self._rng)
-        with self._traffic.running():
+        with self._traffic.running(self._draw.writers):
             self._step = f"during the fault that began at {time.strftime('%T')}"
             self._inject()
         self._step = f"after the fault, at {time.strftime('%T')}"
@@ -182,6 +184,8 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--fault", nargs="+", choices=FILE_SYSTEMS, default=list(FILE_SYSTEMS))
     parser.add_argument("--seconds", type=float, nargs="+", default=_DURATIONS_S)
     parser.add_argument("--flaps", type=int, nargs="+", choices=(0, 1), default=(0, 0, 1))
+    # A write that fails stops the web server, so only rounds without writers show what a running one does.
+    parser.add_argument("--writers", type=int, nargs="+", default=(0, 3, 3, 3))
     parser.add_argument("--patience", type=float, default=3 * WITHIN_S, help="seconds that a repair may take")
     options = parser.parse_args(arguments)
     if missing := missing_requirements():

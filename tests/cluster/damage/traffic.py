@@ -15,7 +15,6 @@ from tests.cluster.damage.contents import BUSY_BUCKET, Contents, Version
 from tests.support.launcher.hosts import HostCluster
 from tests.support.waiting import WITHIN_S
 
-_WRITERS = 3
 _FILES_PER_WRITER = 12
 _PAUSE_S = 0.4
 _TIMEOUT_S = 3.0
@@ -32,10 +31,10 @@ class Traffic:
         self.counts: Counter[str] = Counter()
 
     @contextmanager
-    def running(self) -> Iterator[None]:
+    def running(self, writers: int) -> Iterator[None]:
         steady = [it for it in self._contents.parts if it.name not in self._contents.outcomes]
         tasks = [partial(self._read, steady), self._visit]
-        for _ in range(_WRITERS):
+        for _ in range(writers):
             names = [self._contents.new_name(BUSY_BUCKET) for _ in range(_FILES_PER_WRITER // 2)]
             for name in names:
                 self._contents.write_at_risk(self._cluster.admin, name, False, WITHIN_S)
