@@ -103,8 +103,8 @@ test-lowest: $(STAMPS)/lowest ## run a short end-to-end test with the lowest ver
 
 # The tests run in a copy, so that they import the installed wheel instead of the checkout.
 test-newest: wheel ## run the same test with the wheel on the newest supported Python, or on NEWEST_PYTHON
-	@$(NEWEST_PYTHON) -m venv --clear --without-pip $(NEWEST)
-	@$(BIN)/python -m pip --python $(NEWEST) install -q --disable-pip-version-check $(PINNED) \
+	@$(NEWEST_PYTHON) -m venv --clear $(NEWEST)
+	@$(NEWEST)/bin/python $(INSTALL) $(PINNED) \
 	    "$$(ls -t dist/dws_cluster-*.whl | head -n 1)[reload,fsspec]" pytest pytest-timeout boto3 aiosmtpd
 	@cp -r tests pyproject.toml $(NEWEST)
 	@cd $(NEWEST) && $(call pytest,.) tests/releases/test_installation.py
