@@ -2,11 +2,14 @@
 
 from itertools import count
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
-from dws.errors import Refused
+from dws.cli.hosts import remove
+from dws.cli.nodes import maintenance
+from dws.errors import Refused, TimedOut
 from dws.host.coordinator.plan import plan
 from dws.host.coordinator.removal import begin_removal
 from dws.host.coordinator.steps import DrainServer, Observation, Save
@@ -137,18 +140,18 @@ def test_second_host_raises_the_copies_only_if_they_fit(size_bytes, fits):
 
 
 def test_live_host_is_removed_only_if_its_pages_fit_on_the_others():
-    def remove(desk):
+    def begin(desk):
         seen = observation(desk)
         begin_removal(seen, seen.roster.named("d"), force=False)
 
-    remove(roomy := filled("abcd", 58))
+    begin(roomy := filled("abcd", 58))
     roomy.commit(Drain("d0"))
     roomy.work(3)
     assert not roomy.status_of("d0").to_move
     with pytest.raises(Refused, match="lack the space"):
-        remove(crowded := filled("abcd", 68))
+        begin(crowded := filled("abcd", 68))
     crowded.die(crowded.figures["d0"])
-    remove(crowded)
+    begin(crowded)
 
 
 @pytest.mark.parametrize("state", ["current", "kept", "uploading"])
@@ -193,3 +196,35 @@ def test_drain_is_refused_if_the_copies_do_not_fit_on_the_other_servers(copies, 
     desk.commit(Drain("c0"))
     desk.work(3)
     assert desk.status_of("c0").draining and not desk.status_of("c0").to_move
+
+
+def test_page_that_is_stored_after_a_removal_has_begun_keeps_its_copies():
+    desk = filled("abc", 1)
+    seen = observation(desk)
+    roster = begin_removal(seen, seen.roster.named("c"), force=False)
+    assert not desk.upload("/late", PAGE, copies=3)
+    assert "such as /late" in desk.commit(Drain("c0")).text
+    with pytest.raises(Refused, match="such as /late"):
+        begin_removal(replace(observation(desk), roster=roster), roster.named("c"), force=False)
+    desk.commit(Drain("c0", fewer_copies=True))
+    assert "3 copies need 3 live servers" in desk.upload("/later", PAGE, copies=3)
+
+
+def test_commands_stop_waiting_for_a_page_that_fits_on_no_server(monkeypatch):
+    desk = filled("ab", 0)
+    assert not desk.upload("/large", DISK // 2)
+    for name in ("c0", "d0"):
+        desk.add(name, DISK // 3)
+    target = desk.commit(Drain("b0"))
+    desk.work(3)
+    clock = SimpleNamespace(monotonic=count(step=10).__next__, sleep=lambda pause_s: None)
+    for module in (maintenance, remove):
+        monkeypatch.setattr(module, "time", clock)
+    replies = iter([desk.get(Status())] * 100)
+    with pytest.raises(Refused, match="no server can accept a copy of /large"):
+        maintenance._Drain(SimpleNamespace(json=True), target, None).wait(replies.__next__)
+
+    reasons = iter(["waiting for space for /a", "waiting for space for /b"] * 50)
+    monkeypatch.setattr(remove, "_progress", lambda store, host: next(reasons))
+    with pytest.raises(TimedOut, match="still waiting for space"):
+        remove._wait(SimpleNamespace(known=None), observation(desk).roster.named("b"))
