@@ -91,7 +91,7 @@ PLANTED = {
     "last-copy/catalog": Planted(
         description="A version whose catalog records have vanished is deleted without a check.",
         module="dws/balancer/replication/garbage.py",
-        old=" and self.checks.has_passed(self.check_for(number, stray))",
+        old=" and self._checks.has_passed(self.check_for(number, stray))",
         new="",
         options={"faults": ("catalog-rot",), "fault_s": 1.0, "seconds": 8.0, "late_s": 0.0},
         first_seed=6,

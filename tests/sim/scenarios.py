@@ -279,7 +279,7 @@ def surplus(world: World) -> None:
 def _is_under_drop(world: World, server: ServerNode, key: tuple[str, int]) -> bool:
     """Whether an order to drop it may still be carried out there: no copy would be ordered to that server."""
     machine = world.balancer.machine
-    if not isinstance(machine, Balancer):
+    if not isinstance(machine, Balancer) or len(server.writer):  # a repeated order may wait for the disk
         return True
     known = machine.members.by_id.get(server.disk.identity.server)
     return known is None or key in machine.catalog.inventories[known.number].disowned

@@ -294,7 +294,7 @@ class PageDisk:
             for it in op.records
             if (key := (it.name, it.version)) in keys and blake3(self.aside[key].data).digest() == it.digest
         ]
-        return self._change([self.aside.pop(key) for key in whole], [])
+        return self._change([self.aside.pop(key) for key in dict.fromkeys(whole)], [])
 
     def _change(self, added: list[DiskPage], dropped: list[Dropped]) -> OpResult:
         if not added and not dropped:

@@ -58,8 +58,8 @@ class Quarantine:
     """A directory of damaged pages. Only `counters` may be read outside the writer thread."""
 
     def __init__(self, directory: Path, bytes_max: int) -> None:
-        """Open the directory. Above `bytes_max` the oldest pages are deleted, but never the newest one, or
-        one that may be the last intact copy."""
+        """Open the directory. Above `bytes_max` the oldest pages are deleted, except for the newest one and
+        those that may be the last intact copy."""
         self.directory = directory
         self._bytes_max = bytes_max
         self.counters = Counter(pages=0, bytes=0, evicted=0)
@@ -188,9 +188,12 @@ class Retrieval:
         for group in grouped(self._quarantine.pages(), _STEP_ENTRIES):
             paths = {page: path for page, path in group if not self._is_stored(*page)}
             for record in (yield [Dropped(*page) for page in paths]):
-                if path := paths.get(page := (record.name, record.version)):
+                # The catalog replies with the current version of a page if the listed one is gone.
+                if (page := (record.name, record.version)) not in paths:
+                    continue
+                if path := paths.pop(page):
                     yield from self._read(record, path)
-                elif page in paths and record.size <= INLINE_MAX_BYTES:
+                elif record.size <= INLINE_MAX_BYTES:
                     uncopied[inline_key(record_key(*page))] = record
         yield from self._search_segments(uncopied)
 
@@ -209,7 +212,7 @@ class Retrieval:
             _log.warning("cannot read %s, which will be tried again: %s", path, error)
             return
         listed = bytes(digests) if record.size > CHUNK_BYTES else b""
-        if blake3(listed).digest() == record.list_digest if listed else digests == record.digest:
+        if (blake3(listed).digest() == record.list_digest) if listed else (digests == record.digest):
             is_small = record.size <= INLINE_MAX_BYTES
             blob = Blob(record, data if is_small else None, _HANDLE, listed)
             self._take(blob, () if is_small else slices_of(path, 0, record.size))
