@@ -18,6 +18,8 @@ def check_works(host: Host) -> None:
     assert host.run("dws get /hello.txt -o -") == "hello\n"
     assert host.run("readlink /var/lib/dws; stat -c %U /mnt/large/dws/roster.json") == "/mnt/large/dws\ndws\n"
     host.run("dws doctor")
+    # The unit's sandbox must leave shared memory writable.
+    assert host.run("readlink /var/lib/dws/balancer/catalog.mdb-lock").startswith("/dev/shm/")
     assert "mnt-large.mount" in host.run("systemctl show --property=After dws")
     # The services of apps keep their directories below the link.
     host.run("systemd-run --wait --uid=dws --property=StateDirectory=dws/app/shop true")
