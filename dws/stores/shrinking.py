@@ -9,7 +9,7 @@ import logging
 import os
 import time
 from collections.abc import Callable, Iterable
-from contextlib import ExitStack
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -35,8 +35,6 @@ _STEP_S: Final = 0.025
 _PAUSE_S: Final = 0.025
 #: The interval between the end of a copy and the next one.
 _REST_S: Final = 60.0
-#: A complete copy waits this long for a check of the file to end.
-_READERS_WAIT_S: Final = 600.0
 
 #: The name of a database, and the key of one of its rows.
 RowKey = tuple[bytes, bytes]
@@ -75,9 +73,7 @@ class _Copy:
         original, copy = self._databases[name]
         rows, end = source.cursor(original), target.cursor(copy)
         last = self._reached[1] if self._reached[0] == name else b""
-        for key, value in rows if (rows.set_range(last) if last else rows.first()) else ():
-            if key == last:
-                continue
+        for key, value in rows if rows.set_range(last + b"\0") else ():
             if not end.put(key, value, append=True):
                 raise lmdb.CorruptedError("its rows are out of order")
             self._reached = name, key
@@ -109,7 +105,7 @@ class Shrinker:
         self._copy: _Copy | None = None
         self._replaced: lmdb.Environment | None = None
         self._seen_bytes = -_GAIN_MIN_BYTES
-        self._due_at = self._rested_at = self._gives_up_at = 0.0
+        self._due_at = self._rested_at = 0.0
         self.close()
 
     def note(self, changed: Iterable[RowKey]) -> None:
@@ -131,7 +127,13 @@ class Shrinker:
         if self._copy is None and self._space.reusable_bytes < max(_GAIN_MIN_BYTES, self._space.live_bytes):
             return None
         try:
-            self._work(now)
+            if self._copy is None:
+                self._begin_if_due(now)
+            elif self._copy.advance(time.monotonic() + _STEP_S):
+                # While a check has the file open, later steps keep the copy current.
+                with suppress(BlockingIOError), installation_lock(self._path.parent, waits=False):
+                    self._install(self._copy)
+                    self._rested_at = now + _REST_S
         except SyncFailed:
             raise
         except (DwsError, OSError, lmdb.Error) as error:
@@ -143,34 +145,21 @@ class Shrinker:
         return wait_s
 
     def close(self) -> None:
-        """Delete an unfinished copy."""
+        """Delete an unfinished copy. If the disk refuses that, the next start does it."""
         if self._copy is not None:
             self._copy.target.close()
         self._copy = self._replaced = None
-        self._path.unlink(missing_ok=True)
-        lock_file_of(self._path).unlink(missing_ok=True)
+        for file in (self._path, lock_file_of(self._path)):
+            with suppress(OSError):
+                file.unlink()
 
-    def _work(self, now: float) -> None:
-        if self._copy is None:
-            before_bytes, self._seen_bytes = self._seen_bytes, self._space.live_bytes
-            change = abs(self._seen_bytes - before_bytes) / max(_GAIN_MIN_BYTES, self._seen_bytes)
-            is_due = change <= _SETTLED_SHARE and now >= self._rested_at
-            if is_due and (size_bytes := self._space.make_room()):
-                self._copy = _Copy(self._space, self._open_file(self._path))
-                allocate(self._path, size_bytes)
-                self._gives_up_at = now + _READERS_WAIT_S
-        elif not self._copy.advance(time.monotonic() + _STEP_S):
-            self._gives_up_at = now + _READERS_WAIT_S
-        else:
-            with ExitStack() as stack:
-                try:
-                    stack.enter_context(installation_lock(self._path.parent, waits=False))
-                except BlockingIOError:
-                    if now < self._gives_up_at:
-                        return
-                    raise
-                self._install(self._copy)
-            self._rested_at = now + _REST_S
+    def _begin_if_due(self, now: float) -> None:
+        before_bytes, self._seen_bytes = self._seen_bytes, self._space.live_bytes
+        change = abs(self._seen_bytes - before_bytes) / max(_GAIN_MIN_BYTES, self._seen_bytes)
+        if change <= _SETTLED_SHARE and now >= self._rested_at and (size_bytes := self._space.make_room()):
+            self._path.unlink(missing_ok=True)
+            self._copy = _Copy(self._space, self._open_file(self._path))
+            allocate(self._path, size_bytes)
 
     def _install(self, copy: _Copy) -> None:
         space, before_bytes = self._space, self._space.file_bytes

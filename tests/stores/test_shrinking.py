@@ -149,12 +149,10 @@ def test_file_is_not_copied_while_its_data_changes_size_or_fills_half_of_it(file
 def test_file_is_not_replaced_while_another_process_checks_it(file):
     with installation_lock(file.path.parent, is_reader=True):
         file.step(30)
-        assert file.is_copying
-        file.now += shrinking._READERS_WAIT_S
-        file.step()
-        assert (file.replacements, file.is_copying) == (0, False)
-    file.step(60)
-    assert file.replacements == 1
+        file.write({(b"first", b"000"): b"late"})
+        assert (file.replacements, file.is_copying) == (0, True)
+    file.step()
+    assert (file.replacements, rows_in(file.space.environment)) == (1, file.rows)
 
 
 def test_failed_copy_is_deleted_and_made_again_later(file):
