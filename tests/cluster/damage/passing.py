@@ -126,7 +126,7 @@ class Round:
         while (left_s := ends_at - time.monotonic()) > 0:
             with ExitStack() as faults:
                 for volume in self._volumes:
-                    volume.cool_content()
+                    volume.cool_content(keeps_tail=self._rng.random() < 0.75)
                     faults.enter_context(volume.fault(self._draw.fault))
                 time.sleep(self._rng.random() if flaps else left_s)
                 if self._draw.fault == "frozen" and not flaps:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import psutil
 
-from tests.cluster.damage.faults import BLOCK_BYTES, files_in
+from tests.cluster.damage.faults import BLOCK_BYTES, blocks_in_use, files_in
 from tests.support.launcher.hosts import Host
 from tests.support.waiting import until
 
@@ -25,6 +25,7 @@ FILE_SYSTEMS = {
 _PROGRAMS = ("nbdkit", "nbdfuse", "losetup", "fsfreeze", "mkfs.ext4", "mkfs.xfs", "cc", "etcd", "etcdctl")
 #: The LMDB files, by the directory of the node that writes them.
 _LMDB_FILES = {"balancer": "catalog.mdb", "webserver": "store.mdb"}
+_TAIL_BYTES = 1 << 20
 _READER = """
 import lmdb, os, sys
 environment = lmdb.open(sys.argv[1], subdir=False, readonly=True, max_dbs=8)
@@ -117,12 +118,19 @@ class Volume:
         _unmount(self._root)
         _run(*self._mount)
 
-    def cool_content(self) -> None:
-        """Evict the content from memory. The index and the catalog stay, because processes map them."""
+    def cool_content(self, *, keeps_tail: bool) -> None:
+        """Evict the content from memory. The index and the catalog stay, because processes map them.
+
+        With `keeps_tail`, the web server can append to a segment without reading its last block first.
+        """
         for folder in ("segments", "pages"):
             for file in files_in(self._host.directory.webserver / folder):
                 with suppress(FileNotFoundError), file.open("rb") as opened:
+                    tail = max(dict(blocks_in_use(file)), default=0)
                     os.posix_fadvise(opened.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+                    if keeps_tail and folder == "segments":
+                        os.posix_fadvise(opened.fileno(), 0, 0, os.POSIX_FADV_RANDOM)
+                        os.pread(opened.fileno(), _TAIL_BYTES, tail)
 
     def dead_readers(self) -> list[int]:
         found = [pid for _, file in self._lmdb_files() for pid in _readers_of(file, "closes")]
