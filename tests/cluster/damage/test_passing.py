@@ -24,7 +24,7 @@ pytestmark = [
 
 
 @pytest.mark.parametrize(
-    ("hosts", "faults"), [(1, "reads frozen reader writes"), (2, "syncs"), (3, "full")], ids=str
+    ("hosts", "faults"), [(1, "reads full reader writes"), (1, "syncs"), (3, "frozen")], ids=str
 )
 def test_hosts_recover_from_a_passing_fault(tmp_path: Path, hosts: int, faults: str) -> None:
     options = parse(
