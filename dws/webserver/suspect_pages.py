@@ -68,7 +68,6 @@ TRANSITIONS: Final[dict[tuple[str, str], str | None]] = {
     (ASKING, "answered"): GOING,
     (RESTING, "rested"): LOOKING,
     (GOING, "settled"): None,
-    (GOING, "refused"): RESTING,
     (GOING, "kept"): RESTING,
 }
 
@@ -136,8 +135,7 @@ class SuspectPages:
         range (`part`) and its result code (`verdict`): that counts as the first check of that range."""
         if key in self._all or verdict == NOT_THERE:
             return []
-        record = self._store.record(*key)
-        if record is None:
+        if (record := self._store.record(*key)) is None:
             return []
         if len(self._all) >= SUSPECTS_MAX:
             self._counters["doubts passed over"] += 1
@@ -159,15 +157,12 @@ class SuspectPages:
         for key, suspect in self._all.items():
             if suspect.state == RESTING and suspect.again_at <= now:
                 self._step(key, suspect, "rested")
-                suspect.again_at = 0.0
             if suspect.state == LOOKING and suspect.again_at <= now:
                 suspect.again_at = inf
                 jobs.append(Job(SuspectCheck(key), Pieces(suspect.parts)))
         return jobs
 
     def wake_at(self) -> float | None:
-        if not self._all:
-            return None
         waiting = [each.again_at for each in self._all.values() if each.state in (LOOKING, RESTING)]
         return min(waiting, default=None)
 
@@ -212,9 +207,8 @@ class SuspectPages:
             located = located_in(reply, 1)
             holders = page[4] if (page := located.pages[0]) else []
             own, suspect = self._store.identity.incarnation, self._all[tag.key]
-            if others := [
-                it for it in located.servers or () if it.number in holders and it.incarnation != own
-            ]:
+            others = [it for it in located.servers or () if it.number in holders and it.incarnation != own]
+            if others:
                 other = others[suspect.unread % len(others)]
                 timeout_s = _VERIFY_S + suspect.size_bytes / _VERIFY_BYTES_S
                 return [AskPeer(other.endpoint, Verify(other.incarnation, [tag.key]), tag, timeout_s)]
@@ -231,14 +225,10 @@ class SuspectPages:
         """Record a failed check. Return True if another check is needed to confirm the damage."""
         suspect.wrong = suspect.wrong + 1 if verdict == WRONG else 0
         suspect.unread = suspect.unread + 1 if verdict == UNREADABLE else 0
-        event = (
-            "certain" if suspect.wrong >= 2 else "unreadable" if suspect.unread >= _UNREAD_MAX else "in doubt"
-        )
-        suspect.state = TRANSITIONS[suspect.state, event] or RESTING
-        doublings = min(max(0, suspect.unread - 1), _UNREAD_MAX)
-        suspect.again_at = now + (
-            _LASTING_AGAIN_S if suspect.unread > _UNREAD_LASTING else AGAIN_S * 2**doublings
-        )
+        event = "unreadable" if suspect.unread >= _UNREAD_MAX else "in doubt"
+        suspect.state = TRANSITIONS[suspect.state, "certain" if suspect.wrong >= 2 else event] or RESTING
+        backoff_s = AGAIN_S * 2 ** min(max(0, suspect.unread - 1), _UNREAD_MAX)
+        suspect.again_at = now + (_LASTING_AGAIN_S if suspect.unread > _UNREAD_LASTING else backoff_s)
         return suspect.state == RESTING
 
     def written(self, page: PageSetAside, result: OpResult, now: float) -> Effects:
@@ -247,7 +237,7 @@ class SuspectPages:
         suspect = self._all[key]
         if result.code:
             self._counters[f"not set aside: {result.code}"] += 1
-            self._step(key, suspect, "refused")
+            self._step(key, suspect, "kept")
             suspect.again_at = now + _FULL_S
             return [Log("error", f"{_title(key)} is damaged and cannot be quarantined: {result.text}")]
         if result.change is None and suspect.unread:

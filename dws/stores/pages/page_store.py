@@ -70,7 +70,7 @@ from dws.stores.pages.page_log import split_tombstones
 from dws.stores.pages.page_reader import RESOURCE_ERRORS, PageReader
 from dws.stores.pages.page_tables import IndexDamaged, open_tables, page_key_of, record_key, verified
 from dws.stores.pages.page_transaction import FreeSpace, PageTransaction, StoreParts, full
-from dws.stores.pages.quarantine import Quarantine, Retrieval
+from dws.stores.pages.quarantine import Quarantine, Steps
 from dws.stores.pages.recovery import RecoveredState, resume, write_checkpoint
 from dws.stores.pages.segments import SEGMENT_BYTES, Segments, unpack_extent
 from dws.stores.pages.staged_files import Gap, StagedFiles
@@ -269,7 +269,7 @@ class LmdbPageStore(PageReader):
             self._eraser = Eraser(
                 path, segments, self.quarantine, self._has_small_page, self._rewrite, self._reconcile_files
             )
-            self._retrieval = Retrieval(self.quarantine, segments, self.record, self._store_again)
+            self._taking_back: Steps[None] | None = None
             self._carry(b"")
             if is_checked:
                 self._reconcile_files()
@@ -424,7 +424,7 @@ class LmdbPageStore(PageReader):
             elif isinstance(op, EraseStep):
                 results[index] = self._eraser.step(op)
             elif isinstance(op, TakeBack):
-                results[index] = OpResult(quarantined=self._retrieval.step(op.records))
+                results[index] = self._take_back(op)
             else:
                 group.add(index, op)
         self._commit_group(group, results)
@@ -617,6 +617,15 @@ class LmdbPageStore(PageReader):
         """Stage a large page of another store through hard links. Writer thread only. Raises OSError."""
         for each in slices:
             self._staged.share(handle, each)
+
+    def _take_back(self, op: TakeBack) -> OpResult:
+        with suppress(StopIteration):
+            if self._taking_back:
+                return OpResult(quarantined=self._taking_back.send(op.records))
+            self._taking_back = self.quarantine.take_back(self._segment_log, self.record, self._store_again)
+            return OpResult(quarantined=next(self._taking_back))
+        self._taking_back = None
+        return OpResult()
 
     def _store_again(self, blob: Blob, files: Iterable[FileSlice]) -> bool:
         with suppress(OSError):  # the page is then rejected as incomplete

@@ -13,10 +13,10 @@ import logging
 import os
 import time
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 import msgspec
 from blake3 import blake3
@@ -46,8 +46,11 @@ _STEP_ENTRIES: Final = 100
 #: The staged file of a page that is being taken back. Uploads never count this far.
 _HANDLE: Final = 1 << 62
 
+_Result = TypeVar("_Result")
 #: The steps of taking back. Each may list pages, and the next one then gets their records from the catalog.
-Steps = Generator[list[Dropped], list[Record], None]
+Steps = Generator[list[Dropped], list[Record], _Result]
+#: Adds a page to the store, given the files of a large one. Returns False if the page is rejected.
+Store = Callable[[Blob, Iterable[FileSlice]], bool]
 
 
 class _Details(msgspec.Struct):
@@ -114,11 +117,49 @@ class Quarantine:
         if pages:
             sync_directory(self.directory)
 
-    def pages(self) -> Iterator[tuple[tuple[str, int], Path | None]]:
-        """Yield the pages that may be whole, each with the path of its content, if that was copied here."""
-        for stem, size in list(self._sizes.items()):
-            if (size or self._is_unproven(stem)) and (page := self._page_of(stem)):
-                yield (page.name, page.version), self.directory / f"{stem}.page" if size else None
+    def take_back(self, segments: Segments, held: Callable[[str, int], object], store: Store) -> Steps[None]:
+        """Give the pages that are whole to `store`, except those that it already holds."""
+        uncopied: dict[bytes, Record] = {}
+        direct_check = DirectReadCheck()
+        for stems in grouped(list(self._sizes), _STEP_ENTRIES):
+            pages = (self._page_of(it) for it in stems if self._sizes.get(it) or self._is_unproven(it))
+            asked = [it for it in pages if it and not held(it.name, it.version)]
+            # The catalog replies with the current version of a page if the listed one is gone.
+            records = {_stem_of(it): it for it in (yield asked) if Dropped(it.name, it.version) in asked}
+            for stem, record in records.items():
+                if not self._sizes.get(stem):
+                    uncopied[inline_key(record_key(record.name, record.version))] = record
+                elif blob := (yield from _whole_file(record, self.directory / f"{stem}.page", direct_check)):
+                    self._hand_over(blob, store)
+        yield from self._search(segments, uncopied, store)
+
+    def _search(self, segments: Segments, records: dict[bytes, Record], store: Store) -> Steps[None]:
+        """Find small pages that could not be copied here. Their segments may still exist."""
+        is_complete = True
+        for segment in list(segments.sizes) if records else ():
+            found = []
+            try:
+                for frames in grouped(segments.frames(segment), _STEP_ENTRIES):
+                    pages = [it for frame in frames for it in pages_in(frame) if it.key in records]
+                    found += [(it.key, segments.read(*unpack_extent(it.extent))) for it in pages]
+                    yield []
+            except UNREADABLE_FRAME:
+                is_complete = False
+            for key, data in found:
+                if key in records and has_digest(data, records[key]):
+                    self._hand_over(Blob(records.pop(key), data, _HANDLE), store)
+                    yield []
+        for record in records.values() if is_complete else ():  # a new reason ends the search for good
+            gone = Damaged(record.name, record.version, 0, "it was unreadable, and its content is gone")
+            with if_space():
+                self.keep(_stem_of(record), record, gone, None)
+            yield []
+
+    def _hand_over(self, blob: Blob, store: Store) -> None:
+        record, stem = blob.record, _stem_of(blob.record)
+        if store(blob, () if blob.data else slices_of(self.directory / f"{stem}.page", 0, record.size)):
+            self.erase([Dropped(record.name, record.version)])
+            _log.warning("%s is whole, and was taken back from the quarantine", record.name)
 
     def _is_unproven(self, stem: str) -> bool:
         """Return True unless the page is known to be corrupt, or to be intact on another server."""
@@ -153,101 +194,27 @@ class Quarantine:
                 self.counters["evicted"] += 1
 
 
-class Retrieval:
-    """Returns the quarantined pages that are whole to the store, in short steps. Writer thread only.
-
-    Args:
-        is_stored: Returns a true value if the store has the page with this name and version.
-        store: Adds a page to the store, given the files of a large one. Returns False if it is rejected.
-    """
-
-    def __init__(
-        self, quarantine: Quarantine, segments: Segments, is_stored: Callable[[str, int], object],
-        store: Callable[[Blob, Iterable[FileSlice]], bool],
-    ) -> None:  # fmt: skip
-        self._quarantine = quarantine
-        self._segments = segments
-        self._is_stored = is_stored
-        self._store = store
-        self._direct_check = DirectReadCheck()
-        self._steps: Steps | None = None
-
-    def step(self, records: list[Record]) -> list[Dropped] | None:
-        """Return the pages whose records the next step needs, or None at the end of a pass."""
-        try:
-            if self._steps:
-                return self._steps.send(records)
-            self._steps = self._pass()
-            return next(self._steps)
-        except StopIteration:
-            self._steps = None
-            return None
-
-    def _pass(self) -> Steps:
-        uncopied: dict[bytes, Record] = {}
-        for group in grouped(self._quarantine.pages(), _STEP_ENTRIES):
-            paths = {page: path for page, path in group if not self._is_stored(*page)}
-            for record in (yield [Dropped(*page) for page in paths]):
-                # The catalog replies with the current version of a page if the listed one is gone.
-                if (page := (record.name, record.version)) not in paths:
-                    continue
-                if path := paths.pop(page):
-                    yield from self._read(record, path)
-                elif record.size <= INLINE_MAX_BYTES:
-                    uncopied[inline_key(record_key(*page))] = record
-        yield from self._search_segments(uncopied)
-
-    def _read(self, record: Record, path: Path) -> Steps:
-        digests, data = bytearray(), b""
-        try:
-            for start in range(0, record.size, CHUNK_BYTES):
-                yield []
-                with DiskReads(self._direct_check) as disk:
-                    pieces = slices_of(path, start, min(record.size, start + CHUNK_BYTES))
-                    data = b"".join(bytes(disk.read(it.path, it.start, it.size)) for it in pieces)
-                digests += blake3(data).digest()
-            if not has_size(path, record.size, 0, record.size):
-                return
-        except OSError as error:
-            _log.warning("cannot read %s, which will be tried again: %s", path, error)
-            return
-        listed = bytes(digests) if record.size > CHUNK_BYTES else b""
-        if (blake3(listed).digest() == record.list_digest) if listed else (digests == record.digest):
-            is_small = record.size <= INLINE_MAX_BYTES
-            blob = Blob(record, data if is_small else None, _HANDLE, listed)
-            self._take(blob, () if is_small else slices_of(path, 0, record.size))
-
-    def _search_segments(self, records: dict[bytes, Record]) -> Steps:
-        """Find small pages that could not be copied to the quarantine. Their segments may still exist."""
-        unread: list[int] = []
-        for key, data in self._small_pages(records, unread):
-            if key in records and has_digest(data, records[key]):
-                self._take(Blob(records.pop(key), data, _HANDLE), ())
+def _whole_file(record: Record, path: Path, direct_check: DirectReadCheck) -> Steps[Blob | None]:
+    """Read a page from the disk. Return it if it is whole, with its content if it is small."""
+    digests, data = bytearray(), b""
+    try:
+        for start in range(0, record.size, CHUNK_BYTES):
             yield []
-        for record in () if unread else records.values():  # a new reason ends the search for good
-            gone = Damaged(record.name, record.version, 0, "it was unreadable, and its content is gone")
-            with if_space():
-                self._quarantine.keep(_stem_of(gone), record, gone, None)
-            yield []
-
-    def _small_pages(self, keys: Collection[bytes], unread: list[int]) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the keys and contents of these pages, with empty pairs for pauses. Note failed segments."""
-        for segment in list(self._segments.sizes) if keys else ():
-            try:
-                for frames in grouped(self._segments.frames(segment), _STEP_ENTRIES):
-                    yield b"", b""
-                    for page in (it for frame in frames for it in pages_in(frame) if it.key in keys):
-                        yield page.key, self._segments.read(*unpack_extent(page.extent))
-            except UNREADABLE_FRAME:
-                unread.append(segment)
-
-    def _take(self, blob: Blob, files: Iterable[FileSlice]) -> None:
-        if self._store(blob, files):
-            self._quarantine.erase([Dropped(blob.record.name, blob.record.version)])
-            _log.warning("%s is whole, and was taken back from the quarantine", blob.record.name)
+            with DiskReads(direct_check) as disk:
+                pieces = slices_of(path, start, min(record.size, start + CHUNK_BYTES))
+                data = b"".join(bytes(disk.read(it.path, it.start, it.size)) for it in pieces)
+            digests += blake3(data).digest()
+        is_whole = has_size(path, record.size, 0, record.size)
+    except OSError as error:
+        _log.warning("cannot read %s, which will be tried again: %s", path, error)
+        return None
+    listed = bytes(digests) if record.size > CHUNK_BYTES else b""
+    is_whole &= (blake3(listed).digest() == record.list_digest) if listed else (digests == record.digest)
+    content = data if record.size <= INLINE_MAX_BYTES else None
+    return Blob(record, content, _HANDLE, listed) if is_whole else None
 
 
-def _stem_of(page: Dropped | Damaged) -> str:
+def _stem_of(page: Dropped | Record) -> str:
     return file_name(record_key(page.name, page.version))
 
 
