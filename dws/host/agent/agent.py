@@ -389,7 +389,6 @@ class Agent:
     def _scrub(self, disks: list[Path]) -> None:
         self._scrub_at = time.monotonic() + _SCRUB_S
         self._scrubber.scrub(disks)
-        self._scrubber.release_damaged_mutexes(disks)
         if self._are_files_current:
             with self._rewriting.attempt():
                 for name in write_node_files(self._directory, self._options, self.roster, self._host):

@@ -14,8 +14,6 @@ from dws.host.disks import label_file
 from dws.host.report import RepairReport
 from dws.primitives.stored_times import credible
 from dws.runtime.files.checked_files import SourceFile, evict_from_cache
-from dws.runtime.files.store_directory import CATALOG_NAME, STORE_NAME
-from dws.stores.lmdb_mutexes import MutexWatch
 from dws.stores.repairs import recorded_repairs, report_repair
 
 #: How often the files are read from the disk instead of the page cache.
@@ -31,7 +29,6 @@ class Scrubber:
         self._directory = directory
         self._failures = defaultdict[Path, FailureLog](lambda: FailureLog("check a file of this host"))
         self._evict_at = 0.0
-        self._mutexes = MutexWatch()
 
     def scrub(self, disks: Sequence[Path] = ()) -> None:
         """Repair each file from its second copy. Add a checksum and a copy to files of older releases."""
@@ -52,15 +49,6 @@ class Scrubber:
                             " installed a newer key file, install it again"
                         )
                     report_repair(file.path.parent, repaired)
-
-    def release_damaged_mutexes(self, disks: Sequence[Path]) -> None:
-        """Repair LMDB's lock files of the catalogs, and of the page stores in these directories."""
-        catalogs = (it / CATALOG_NAME for it in (self._directory.balancer, self._directory.catalog_copy))
-        for store in (*catalogs, *(it / STORE_NAME for it in disks)):
-            lock_file = store.with_name(f"{store.name}-lock")
-            with self._failures[lock_file].attempt():
-                if self._mutexes.release_damaged(lock_file):
-                    report_repair(store.parent, f"a mutex in {lock_file.name} was damaged, and was released")
 
     def repairs(self, nodes: Sequence[Path]) -> tuple[RepairReport, ...]:
         """Return the recent repairs of the host and of the nodes with these directories, newest first."""

@@ -241,7 +241,7 @@ def _lock_prefix(path: Path) -> str:
 
 
 def path_beside_lock(path: Path) -> Path | None:
-    """Return a name of an LMDB file in the directory of its real lock file, or None if no writer has that.
+    """Return a name of an LMDB file in the directory of its real lock file, or None if there is none.
 
     LMDB opens the lock file with O_CREAT. Through the link on a frozen volume, older kernels would block.
     """

@@ -37,7 +37,8 @@ class Damage(NamedTuple):
 
 def files_in(directory: Path) -> list[Path]:
     found = (Path(folder, name) for folder, _, names in os.walk(directory) for name in names)
-    return sorted(filter(Path.is_file, found))
+    # The lock file of an open store is a link into memory, which no disk can damage.
+    return sorted(it for it in found if it.is_file() and not it.is_symlink())
 
 
 def kind_of(file: Path, directory: Path) -> str:
