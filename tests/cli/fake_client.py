@@ -189,7 +189,7 @@ class FakeClient:
             bytes(16), 3, 12, "least-load", 2, 10, 4096, [0, 0, 10, 0], 0, 0, 5.0, 99, [server], {}
         )
 
-    def drain(self, server: str, number: int = 0) -> Maintained:
+    def drain(self, server: str, number: int = 0, *, fewer_copies: bool = False) -> Maintained:
         return self._maintained(server, number, True)
 
     def pause(self, server: str, number: int = 0, *, for_s: float = 600.0) -> Maintained:
