@@ -10,12 +10,12 @@ from typing import Final, NamedTuple
 from dws.access.basic_auth import PASSWORD_FILES
 from dws.access.principal import Action, FrontEnd, Principal
 from dws.access.visibility import Visibility, is_listable, is_public_marker, stored_visibility, visibility
-from dws.protocol.names import RESERVED_PREFIX
+from dws.protocol.names import RESERVED_PREFIX, is_below
 from dws.protocol.releases import DEPLOY, Release
 from dws.protocol.urls import HEADERS, is_netlify_toml, uncompressed
 from dws.tenancy.config import DEFAULTS, ClusterConfig, is_in_site, top_folder
 from dws.tenancy.history import folder_of
-from dws.tenancy.records import Bucket
+from dws.tenancy.records import ROOT, Bucket
 from dws.tenancy.records.restrictions import BASIC_RIGHTS, Right
 
 _READS: Final = (Action.READ, Action.LIST)
@@ -39,6 +39,7 @@ class Reason(Enum):
     NOT_NAMED_KEY = auto()
     NOT_ADMIN = auto()
     UNKNOWN_RECORD = auto()
+    UNCONFIRMED = auto()
 
 
 class Denial(NamedTuple):
@@ -82,6 +83,8 @@ def decide_grant(
     """Like `decide`, but ignore a key's restrictions. Use it only for requests about a bucket itself."""
     if action is Action.DELETE:
         action = Action.WRITE
+    if config.unconfirmed and principal.grant and (denial := _check_confirmed(name, config)):
+        return denial
     if config.withheld and action is not Action.ADMINISTER:
         # Only the list of buckets and the listings over HTTP check each of their entries.
         shows_all = action is Action.LIST and principal.front_end is not FrontEnd.HTTP and "/" in name[1:]
@@ -183,6 +186,14 @@ def _check_withheld(name: str, config: ClusterConfig, *, with_contents: bool) ->
     if config.withheld_by(name) or (with_contents and any(it.startswith(name) for it in config.withheld)):
         text = f"{name} has a setting that this node cannot read; upgrade dws on it, and run `dws doctor`"
         return Denial(Reason.UNKNOWN_RECORD, text)
+    return None
+
+
+def _check_confirmed(name: str, config: ClusterConfig) -> Denial | None:
+    """Deny a name in a folder that a recovery has closed. The recovery may have missed a key's revocation."""
+    if any(it == ROOT or is_below(name.removeprefix(DEPLOY), it) for it in config.unconfirmed):
+        text = f"{name} is closed after a recovery, until an admin runs `dws bucket confirm` on a host"
+        return Denial(Reason.UNCONFIRMED, text)
     return None
 
 

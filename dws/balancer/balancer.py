@@ -94,6 +94,7 @@ from dws.protocol.messages import (
     Change,
     ChangesAre,
     ClaimVersions,
+    ConfirmFolder,
     CopyFailed,
     Drain,
     Erase,
@@ -239,14 +240,13 @@ class Balancer:
             self.leases.shown,
         )  # fmt: skip
         self.locate = self.lookup.locate
-        self.closure = Closure(self.catalog, head.rebuild_state)
+        self.closure = Closure(self.catalog, head.rebuild_state, config.private)
         self.batches.needs_new_version = self.closure.needs_new_version
-        if self.closure.is_closed:
-            self.lookup.set_private(["/"])
+        if self.closure.reason:
+            self.lookup.set_private(self.closure.private)
         self.late = LateServers(
-            self.catalog, self.members, self.decisions, self.closure, self.maintenance.account_for,
-            partial(self.lookup.set_private, config.private),
-        )  # fmt: skip
+            self.catalog, self.members, self.decisions, self.closure, self.maintenance.account_for
+        )
         self.listings = Listings(self.catalog)
         self._next_tick = now
         self._logged_states: dict[int, str] = {}  # server → last logged state
@@ -269,9 +269,10 @@ class Balancer:
     def handle(self, event: Event, now: float) -> Effects:
         effects = self._handlers[type(event)](event, now)
         effects += self.dispatcher.poll(now)
-        for effect in effects if self.closure.state else ():
-            if isinstance(effect, Persist):
-                self.closure.note(effect.decision)
+        for effect in tuple(effects) if self.closure.state else ():
+            if isinstance(effect, Persist) and self.closure.note(effect.decision):
+                self.lookup.set_private(self.closure.private)
+                effects += self.leases.states_changed()
         return effects
 
     def wake_at(self) -> float:
@@ -283,9 +284,8 @@ class Balancer:
 
     def _client_asked(self, event: ClientAsked, now: float) -> Effects:
         token, message = event.token, event.message
-        if self.members.behind is not None and not isinstance(message, Status | NodeStats):
-            return [Answer(token, self.members.behind)]
-        if refusal := self.closure.refusal(message):
+        behind = None if isinstance(message, Status | NodeStats) else self.members.behind
+        if refusal := behind or self.closure.refusal(message):
             return [Answer(token, refusal)]
         match message:
             case Reserve():
@@ -320,6 +320,8 @@ class Balancer:
                 return self.rebalancer.asked(token, message, now)
             case Erase():
                 return self.erasures.asked(token, message, now)
+            case ConfirmFolder():
+                return self._confirm(token, message.prefix)
             case ClaimVersions():
                 return [
                     Answer(token, self.claims.asked(message, now) or Pong("balancer", 0, self._head.epoch))
@@ -327,6 +329,12 @@ class Balancer:
             case Ping():
                 return [Answer(token, Pong("balancer", 0, self._head.epoch, 0, self.decisions.handed))]
         raise AssertionError(f"no handler for {type(message).__name__}")
+
+    def _confirm(self, token: int, prefix: str) -> Effects:
+        if isinstance(decision := self.closure.confirmation(prefix), Error):
+            return [Answer(token, decision)]
+        reply = Pong("balancer", 0, self._head.epoch)
+        return self.decisions.submit(decision, lambda number, now: [Answer(token, reply)])[1]
 
     def _list(self, token: int, message: List | Versions, now: float) -> Effects:
         if isinstance(message, List):
@@ -571,8 +579,10 @@ class Balancer:
         if event.wall and self.clock.is_checked and not self.closure.is_closed:
             writes = self.batches.uncommitted
             effects += self.timekeeping.tick(now) + self.expiry.tick(writes, now)
-            effects += self.purging.tick(now) + self.lifecycle.tick(writes, now)
-            effects += self.ended_uploads.tick(now) + self.old_releases.tick(now) + self.removals.tick(now)
+            if not self.closure.unconfirmed:
+                effects += self.purging.tick(now) + self.lifecycle.tick(writes, now)
+                effects += self.old_releases.tick(now)
+            effects += self.ended_uploads.tick(now) + self.removals.tick(now)
         effects += self.erasures.tick(self.decisions.durable, now)
         if event.may_be_deposed:
             self.claims.renew_all(now)

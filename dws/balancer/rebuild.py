@@ -5,8 +5,7 @@ records are used only once its whole manifest was read, because a partial manife
 batch. A server that stops responding is skipped after a timeout, and merged when it returns (recovery/).
 At least one server must be read.
 
-The rebuild warns of what it cannot recover. Removed pages may reappear, a failed or superseded write that was
-not yet garbage collected may become visible, and expiry times are lost (dws/protocol/temporary_pages.py).
+Those versions may include removed pages and failed writes, so all folders start closed (recovery/closure.py).
 """
 
 from collections import Counter
@@ -21,8 +20,8 @@ from msgspec.structs import replace
 from dws.balancer.core.clock import Clock
 from dws.balancer.core.effects import Ask, Connect, Rebuilt
 from dws.balancer.core.events import Answered, Beaten, ClientAsked, Event, ServerAsked, Tick, Unanswered
-from dws.balancer.history.rebuilding import disables_rules, rebuilt_pages, rebuilt_record
-from dws.balancer.recovery.closure import CLOSED, stamp_of
+from dws.balancer.history.rebuilding import disables_rules, rebuilt_pages
+from dws.balancer.recovery.closure import CLOSED, stamp_of, unconfirmed_text
 from dws.balancer.recovery.found_versions import FoundVersions, MemorySorter, RowSorter
 from dws.catalog.rebuild_state import DECISION_STEP
 from dws.catalog.tenants import Settings
@@ -32,10 +31,9 @@ from dws.protocol.effects import Answer, Effects, Log, Purpose
 from dws.protocol.limits import MANIFEST_BUCKETS, MANIFEST_MAX_RECORDS, REBUILD_EPOCH_STEP, TIME_MAX
 from dws.protocol.messages import Error, Hello, Locate, Manifest, ManifestPage
 from dws.protocol.names import make_version
-from dws.protocol.namespace import SYSTEM, kind_of
 from dws.protocol.places import full_place
 from dws.stores.interface import CatalogEntry, KnownServer, RebuildState
-from dws.tenancy.records import protects_pages
+from dws.tenancy.records import ROOT, protects_pages
 
 _TICK_S: Final = 0.1
 _TIMEOUT_S: Final = 5.0
@@ -50,21 +48,10 @@ _NOT_RECOVERED: Final = (
     " by earlier releases of dws may also have lost their --copies. `dws restore DIR --overwrite` sets both"
     " from a backup"
 )
-_HISTORY_LOST: Final = (
-    "buckets with history keep their old versions, but a rebuild cannot recover their times, removals, undos"
-    " or locks: every page that was removed within the history period is back, in its newest version, and"
-    " `dws history` lists the other versions. A default retention starts again in governance mode."
-    " `dws restore DIR --overwrite` sets locks from a backup"
-)
 _RULES_DISABLED: Final = (
     "lifecycle rules that filter by tag or keep the newest versions are now disabled, because a rebuild can"
     " bring back removed tags and deleted versions: check the objects, then enable the rules with an S3"
     " client. `dws bucket show` lists them"
-)
-_CHECK_CONFIG: Final = (
-    "buckets, access keys and domains are pages too, so a failed change may have taken effect, or a change"
-    " that only unread servers hold is missing until they return: check `dws bucket ls`,"
-    " `dws access-key ls` and `dws domain ls`"
 )
 
 
@@ -260,10 +247,9 @@ class Rebuild:
         return effects + self._finish(self._clock.wall(now) if event.wall else float(TIME_MAX))
 
     def _finish(self, wall: float) -> Effects:
-        pages, has_system_pages, protecting = 0, False, []
+        pages, protecting = 0, []
         for record, is_highest in self._found.versions(self._complete):
             pages += is_highest
-            has_system_pages |= kind_of(record.name) in SYSTEM
             if is_highest and protects_pages(record.name):
                 protecting.append(record)
         hellos = [source.hello for source in self._sources.values()]
@@ -275,12 +261,10 @@ class Rebuild:
             lambda: rebuilt_pages(self._found.versions(self._complete), settings, wall),
             remembered if is_closed else b"", wall,
         )  # fmt: skip
-        effects = self._summary(pages, has_system_pages)
+        effects = self._summary(pages)
         if any(map(disables_rules, protecting)):
             effects.append(Log("warning", _RULES_DISABLED))
-        if is_closed or any(rebuilt_record(it, wall) != it for it in protecting) or any(result.history):
-            effects.append(Log("warning", _HISTORY_LOST))
-        return [*effects, Log("error", CLOSED), result] if is_closed else [*effects, result]
+        return [*effects, Log("error", CLOSED if is_closed else unconfirmed_text([ROOT])), result]
 
     def _check_source(self, source: _Source, now: float) -> Effects:
         effects: Effects = []
@@ -327,19 +311,15 @@ class Rebuild:
     def _never_connected(self) -> list[str]:
         return [known.name for key, known in self._expected.items() if key not in self._sources]
 
-    def _summary(self, pages: int, has_system_pages: bool) -> Effects:
+    def _summary(self, pages: int) -> Effects:
         absent = [*self._skipped(), *self._never_connected()]
         effects: Effects = [
             Log("info", f"rebuilt from {len(self._read())} servers: {pages} pages"),
-            Log("warning", "pages that were removed may have reappeared: remove them again with `dws rm`"),
-            Log("warning", "a failed or superseded upload may have become visible: put such pages again"),
             Log("warning", _NOT_RECOVERED),
         ]
         if absent:
             text = f"servers not read: {', '.join(absent)}; their data is kept, and added when they return"
             effects.append(Log("warning", text))
-        if has_system_pages:
-            effects.append(Log("warning", _CHECK_CONFIG))
         return effects
 
     def _result(
@@ -361,7 +341,7 @@ class Rebuild:
             [(hello.start_epoch, hello.start_nonce) for hello in hellos if hello.cluster],
             list(servers.values()),
             entries,
-            RebuildState(wall, make_version(epoch, 0), awaited_stamp),
+            RebuildState(wall, make_version(epoch, 0), awaited_stamp, unconfirmed=(ROOT,)),
         )
 
 

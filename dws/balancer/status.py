@@ -15,7 +15,7 @@ from dws.balancer.members.membership import Members
 from dws.balancer.members.partitions import Partitions
 from dws.balancer.members.rejected_hellos import RejectedHellos
 from dws.balancer.members.server import Server
-from dws.balancer.recovery.closure import CLOSED, Closure
+from dws.balancer.recovery.closure import Closure
 from dws.balancer.replication.garbage import GarbageCollector
 from dws.balancer.replication.hot_pages import HotPageTracker
 from dws.balancer.replication.maintenance import Maintenance
@@ -172,7 +172,7 @@ class StatusReporter:
             parts.apps(now), parts.partitions.status(now), parts.separation.status(now), parts.hot.status(),
             __version__, parts.catalog.totals.kept_versions, parts.catalog.totals.kept_bytes,
             parts.catalog.totals.files, parts.catalog.totals.file_bytes,
-            closed=CLOSED if parts.closure.is_closed else "",
+            closed=parts.closure.reason,
             refused_bytes=parts.placement.refused_bytes(now),
             clock=parts.clock.warning(now),
             front_ends=parts.front_ends(now),

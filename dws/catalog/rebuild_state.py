@@ -23,13 +23,16 @@ def tombstone(name: str, version: int = 0) -> int:
 
 
 def affects_state(decision: Decision) -> bool:
-    return decision.reopens or bool(decision.removes) or any(change.purged for change in decision.history)
+    deletes = bool(decision.removes) or any(change.purged for change in decision.history)
+    return deletes or decision.reopens or decision.unconfirmed is not None
 
 
 def state_after(state: RebuildState, decision: Decision) -> RebuildState:
     """Return the state after a catalog update."""
     if decision.reopens:
         state = replace(state, awaited_stamp=b"")
+    if decision.unconfirmed is not None:
+        state = replace(state, unconfirmed=tuple(decision.unconfirmed))
     if state.tombstones is None or not affects_state(decision):
         return state
     added = {tombstone(name) for name in decision.removes if not is_temporary(name)}

@@ -16,6 +16,7 @@ from dws.balancer.requests.catalog_room import NO_ROOM, Write, has_room
 from dws.catalog.disk.catalog_rebuild import write_rebuilt
 from dws.catalog.disk.catalog_store import LmdbCatalogStore
 from dws.catalog.disk.checks import is_small
+from dws.catalog.disk.copy_store import close_if_requested
 from dws.catalog.disk.findings import damage_in, recording_findings
 from dws.catalog.disk.sorter import DiskSorter
 from dws.errors import DwsError, Full
@@ -153,6 +154,7 @@ def _run_once(settings: BalancerSettings) -> bool:
             settings.rebuild = False
             release_closed_node()
         repair_if_damaged(settings.data)
+        close_if_requested(settings.data)
         store = LmdbCatalogStore(settings.data, leaves_peers=settings.peers == NO_PEERS)
         with closing(store):
             return _serve(settings, store, host)

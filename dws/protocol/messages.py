@@ -1161,6 +1161,12 @@ class Rebalancing(_Message, tag="rebalancing"):
     status: RebalanceStatus
 
 
+class ConfirmFolder(_Message, tag="confirm-folder"):
+    """A request to open a top-level folder, or with `/` all of them, after a recovery of the catalog."""
+
+    prefix: Name
+
+
 class ClaimVersions(_Message, tag="claim-versions"):
     """A request to keep versions on the web servers after their removal. It expires unless it is repeated."""
 
@@ -2064,7 +2070,7 @@ class FrontEndBeat(_Message, tag="front-end-beat"):
 ClientRequest = (
     Locate | Reserve | Await | Abort | Remove | List | Stat | Why | Status | NodeStats | Ping
     | Drain | Resume | Forget | Pause | Rebalance | Apps | Relay | Hold | Usage | Revise | Versions | Erase
-    | ForgetFrontEnd | ClaimVersions | ReadSnapshot
+    | ForgetFrontEnd | ClaimVersions | ReadSnapshot | ConfirmFolder
 )  # fmt: skip
 BalancerReply = (
     Located | Reserved | Outcome | Listing | Stated | Because | ClusterStatus | NodeStatsAre | Maintained

@@ -17,6 +17,7 @@ from dws.protocol.messages import (
     Changes,
     ClaimVersions,
     Commit,
+    ConfirmFolder,
     Copy,
     CopyFailed,
     Digests,
@@ -82,7 +83,7 @@ TAKES: Final[dict[type[Any], str]] = {
     Relay: READ,  # the leader checks the wrapped request separately
     Reserve: WRITE, Await: WRITE, Abort: WRITE, Remove: WRITE, Revise: WRITE,
     Drain: ADMIN, Pause: ADMIN, Resume: ADMIN, Forget: ADMIN, Rebalance: ADMIN, Erase: ADMIN,
-    ForgetFrontEnd: ADMIN,
+    ForgetFrontEnd: ADMIN, ConfirmFolder: ADMIN,
     Hello: NODE, Stored: NODE, CopyFailed: NODE, ReadCatalog: NODE, Follow: NODE, Beat: NODE,
     AppHello: NODE, AppBeat: NODE, FrontEndBeat: NODE, Relayed: NODE,
     Hold: NODE,  # a lease holder can delay writes

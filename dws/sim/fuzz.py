@@ -16,6 +16,7 @@ from dws.balancer.balancer import Balancer
 from dws.balancer.rebuild import Rebuild
 from dws.catalog.catalog import Catalog
 from dws.catalog.entries import name_in
+from dws.protocol.messages import ConfirmFolder, Resume
 from dws.protocol.names import epoch_of
 from dws.sim.environment.observer import DONE, BrokenInvariant, SimObserver
 from dws.sim.environment.options import Options
@@ -146,6 +147,7 @@ def settle(world: World) -> None:
     began = calm_since = world.now
     while why := unrest(world):
         resume_drained(world)
+        _confirm_folders(world)
         if _awaits_clock(world, why):
             calm_since = world.now
         if world.now - calm_since > world.options.calm_s:
@@ -189,6 +191,8 @@ def unrest(world: World) -> str:
     balancer = world.balancer.machine
     if not isinstance(balancer, Balancer):
         return "the catalog is being rebuilt"
+    if balancer.closure.reason:
+        return balancer.closure.reason
     if any(len(service.replier) for service in world.balancer.services):
         return "the balancer has requests that it has not replied to"
     if world.options.history and balancer.decisions.handed > balancer.decisions.durable:
@@ -260,7 +264,13 @@ def resume_drained(world: World) -> None:
     if isinstance(machine, Balancer) and not world.workload.open:
         for server in machine.members.by_id.values():
             if server.draining:
-                world.workload.resume_drained(server.name, server.number)
+                world.workload.ask(Resume(server.name, server.number))
+
+
+def _confirm_folders(world: World) -> None:
+    machine = world.balancer.machine
+    if isinstance(machine, Balancer) and machine.closure.unconfirmed and not world.workload.open:
+        world.workload.ask(ConfirmFolder("/"))
 
 
 def check_final_state(world: World) -> None:

@@ -292,12 +292,12 @@ class Workload:
         ])  # fmt: skip
         return Request(client.directory, self._world.clock.now + _ASK_S, message)
 
-    def resume_drained(self, server: str, number: int) -> None:
-        """Cancel a server's drain, because no server may be draining in a converged cluster."""
+    def ask(self, message: object) -> None:
+        """Send an operator's request, without which the cluster would not converge."""
         client = self._world.clients[0]
         call = self._new(client, ASK, [])
         deadline = self._world.clock.now + _ASK_S
-        self._run(client, call, Request(client.directory, deadline, Resume(server, number)))
+        self._run(client, call, Request(client.directory, deadline, message))
 
     def _think(self, client: ClientNode) -> None:
         """Schedule the next call of a simulated program whose concurrent callers share one client. Most calls

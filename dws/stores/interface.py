@@ -338,6 +338,7 @@ class Decision(Struct):
     reopens: bool = False  # ends the wait for `RebuildState.awaited_stamp`
     time: SavedTime | None = None  # replaces the time in the catalog's header
     timers: dict[int, float] = {}  # an expiry time in `puts` from a doubted clock → the time to live
+    unconfirmed: list[str] | None = None  # replaces `RebuildState.unconfirmed`
 
     def page_changes(self) -> Iterator[tuple[str, PageChange]]:
         """Yield each change of a page's history, with the page's name."""
@@ -410,6 +411,7 @@ class RebuildState(Struct, frozen=True):
         awaited_stamp: The stamp of the bucket records if the rebuild lacked some of them, or else empty.
         tombstones: The hashes of what has been deleted since the rebuild, or None if that was too much.
         copy: Set if the rebuild started from a host's copy of the catalog.
+        unconfirmed: The folders that stay closed until an admin confirms them. `/` stands for all.
     """
 
     at: float
@@ -417,6 +419,7 @@ class RebuildState(Struct, frozen=True):
     awaited_stamp: bytes = b""
     tombstones: frozenset[int] | None = frozenset()
     copy: CopyOrigin | None = None
+    unconfirmed: tuple[str, ...] = ()
 
 
 class CatalogHead(Struct):

@@ -2,13 +2,14 @@
 
 from collections.abc import Iterable, Iterator, Mapping
 from functools import cached_property
+from itertools import dropwhile
 from typing import Final, TypeVar
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.protocol.messages import Record
-from dws.protocol.names import is_below
+from dws.protocol.names import RESERVED_PREFIX, is_below
 from dws.tenancy.records import (
     ROOT,
     AccessKey,
@@ -26,6 +27,8 @@ from dws.tenancy.records import (
 from dws.tenancy.records.registry import removal_time, required_prefixes
 
 DEFAULTS: Final = Bucket(ROOT)
+#: In the balancer's list of private prefixes, those after this one are closed to credentials too.
+UNCONFIRMED: Final = f"{RESERVED_PREFIX}unconfirmed/"
 
 _Setting = TypeVar("_Setting", bound=Setting)
 
@@ -80,6 +83,8 @@ class ClusterConfig:
 
     def __init__(self, records: Iterable[Record] = (), private: Iterable[str] = ()) -> None:
         self.private = tuple(private)
+        self.unconfirmed = tuple(dropwhile(lambda it: it != UNCONFIRMED, self.private))[1:]
+        """The folders that nobody has confirmed since a recovery of the catalog."""
         self.checksum = 0
         self.records: dict[str, Setting] = {}
         """The readable records by page name, including those that mark a removal."""

@@ -9,6 +9,7 @@ import pytest
 from dws.catalog.disk.freshness import confirmed_at
 from tests.support.launcher.hosts import Host
 from tests.support.waiting import until
+from tests.web.sites.client import ask
 
 pytestmark = pytest.mark.slow
 
@@ -44,7 +45,10 @@ def test_recovery_from_a_lagging_copy_keeps_removals_and_newer_writes(hosts):
     assert not json.loads(recovery.stdout)["needs_rebuild"]
     # Scripts for earlier releases pass --rebuild.
     second.start("--rebuild")
+    # The copy has missed the removal of this file.
+    assert ask(f"{second.url}/late").status == 401
     with second.client() as client:
+        assert client.get("/late") == b"old" and "dws bucket confirm" in client.status().closed
         assert client.stat(["/docs/removed", "/removed"]) == [None, None]
         assert client.get("/docs/replaced") == client.get("/docs/added") == b"new"
         pages = [event.page for event in client.history("/docs/replaced")]

@@ -315,6 +315,7 @@ SAMPLES: list[tuple[str, Any, bytes | None]] = [
         None,
     ),
     (REPLY, Maintained(1, "web-1", "draining", True, 2, 131072, 90.0), None),
+    (REQUEST, messages.ConfirmFolder("/shop/"), None),
     (REQUEST, Rebalance(True), None),
     (REPLY, Rebalancing(SPREAD), None),
     (REQUEST, Ping(), None),

@@ -90,6 +90,7 @@ def test_operations_docs_install_rebuild_and_operate_a_three_host_cluster(hosts:
 
     rebuild(balancer)
     until(lambda: has_live(others[0], 2), "both web servers follow the new catalog")
+    balancer.run("dws bucket confirm /")
     assert others[0].fetched(site).strip() == page
     assert state(balancer, "dws-balancer") == STEADY
 

@@ -38,6 +38,7 @@ class Head:
     horizon: Horizon
     is_replica: bool
     servers: frozenset[bytes]
+    is_unconfirmed: bool
 
 
 def read_catalog(file: Path, directory: Path, add: Callable[[Record], None]) -> Head:
@@ -100,5 +101,7 @@ def _items(file: Path, directory: Path) -> Iterator[Record | Head | None]:
         yield from (None for _ in source.verified())
     decision = max([fields.decision, *(it.number for it in journaled)])
     is_replica = bool(fields.horizon or fields.position)
-    servers = frozenset(it.server for it in header.head().servers)
-    yield Head(fields.cluster, decision, Horizon(newest, sorted(uncommitted)), is_replica, servers)
+    head, horizon = header.head(), Horizon(newest, sorted(uncommitted))
+    is_unconfirmed = bool(head.rebuild_state and head.rebuild_state.unconfirmed)
+    servers = frozenset(it.server for it in head.servers)
+    yield Head(fields.cluster, decision, horizon, is_replica, servers, is_unconfirmed)

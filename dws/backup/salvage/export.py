@@ -29,6 +29,7 @@ from dws.protocol.releases import (
 
 _WRITTEN: Final = """CREATE TABLE IF NOT EXISTS saved.written (
     digest, name, size, modified, PRIMARY KEY (digest, name)) WITHOUT ROWID"""
+#: The files of earlier runs that a newer catalog has replaced or removed.
 _OUTDATED: Final = f"""SELECT name, x'', size, digest, modified FROM written AS it
     WHERE name NOT GLOB '/{OWN}/*'
     AND NOT EXISTS (SELECT 1 FROM plan WHERE name = it.name AND digest = it.digest)"""
@@ -54,16 +55,12 @@ class _Export:
         self._execute("CREATE TABLE plan (name, key, size, digest, modified)")
         database.executemany("INSERT INTO plan VALUES (?, ?, ?, ?, ?)", self._wanted())
         self._execute("CREATE INDEX planned_names ON plan (name)")
-        self._move_outdated()
+        for file in starmap(File, self._execute(_OUTDATED)):
+            if name := folder.move_outdated(file):
+                self._execute("REPLACE INTO written VALUES (?, ?, 0, 0)", (file.digest, name))
         # Even if this run is killed, the next one must know which files it may have written.
         self._execute("INSERT OR IGNORE INTO written SELECT digest, name, size, modified FROM plan")
         database.commit()
-
-    def _move_outdated(self) -> None:
-        """Move the files of earlier runs out of the way, if a newer catalog has replaced or removed them."""
-        for file in starmap(File, self._execute(_OUTDATED)):
-            if name := self._folder.move_outdated(file):
-                self._execute("REPLACE INTO written VALUES (?, ?, 0, 0)", (file.digest, name))
 
     def write(self) -> None:
         folder = self._folder

@@ -76,7 +76,9 @@ class Inventory:
                 "uncertain", "there is no usable catalog, so each file has the highest version found."
                 " Removed files, undone changes and failed uploads may appear, and losses go unnoticed",
             )  # fmt: skip
-        elif any(it.cluster == head.cluster and it.decision > head.decision for it in self._identities):
+        elif head.is_unconfirmed or any(
+            it.cluster == head.cluster and it.decision > head.decision for it in self._identities
+        ):
             folder.note("uncertain", "the catalog lacks the latest changes, so removed files may appear")
         elif head.is_replica and not head.servers <= self._servers:
             folder.note("uncertain", "the catalog is only a copy, and another host may have a newer one")

@@ -1,21 +1,30 @@
-"""Keeps a cluster closed while its rebuilt catalog lacks the current record of a bucket or a site password.
+"""Keeps closed what a rebuilt or recovered catalog may have opened, unlocked or revived.
 
+The disks have no trace of a removal, an undo or a lock. Every folder is therefore *unconfirmed* until an
+admin has checked it: the gateways do not serve it, and none of its versions can be deleted.
+
+The whole cluster is also read-only while the catalog lacks the current record of a bucket or a site password.
 The *stamp* of these records is the sum of their versions, so every change raises it. A web server stores
 the stamp when it registers, even if it cannot get the records. A rebuild that finds a lower sum than a server
 remembers has missed a record. It cannot tell whose, so every folder may be private or locked.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from itertools import islice
 from typing import Final
 
 from dws.catalog.catalog import Catalog
+from dws.catalog.layout import FOLDERS
 from dws.catalog.rebuild_state import state_after
+from dws.catalog.tables import scan
 from dws.errors import Refused
 from dws.protocol.extras import is_extra, unpack_extra
-from dws.protocol.messages import Erase, Error, PutPage, Remove, Reserve, Revise
+from dws.protocol.limits import PRIVATE_MAX
+from dws.protocol.messages import Action, ConfirmFolder, Erase, Error, PutPage, Remove, Reserve, Revise
 from dws.protocol.namespace import SYSTEM, kind_of
 from dws.stores.interface import Decision, RebuildState
-from dws.tenancy.config import DEFAULTS
+from dws.tenancy.config import DEFAULTS, UNCONFIRMED
+from dws.tenancy.history import folder_of
 from dws.tenancy.records import ROOT, bucket_in, bucket_named_by, bucket_page
 
 CLOSED: Final = (
@@ -25,7 +34,8 @@ CLOSED: Final = (
     " `dws password set`. Then decide for all other folders with `dws bucket set / --private` or `--public`"
 )
 _STAMP_BYTES: Final = 16
-_WRITES: Final = (Reserve, Remove, Revise, Erase)
+_WRITES: Final = (Reserve, Remove, Revise, Erase, ConfirmFolder)
+_DELETIONS: Final = (Action.DELETE, Action.PURGE)
 
 
 def stamp_of(versions: Iterable[int]) -> bytes:
@@ -33,11 +43,22 @@ def stamp_of(versions: Iterable[int]) -> bytes:
     return total.to_bytes(_STAMP_BYTES) if (total := sum(versions)) else b""
 
 
+def unconfirmed_text(prefixes: Sequence[str]) -> str:
+    """Return why these folders are closed, and then the remedy."""
+    names = "all" if ROOT in prefixes else f"{', '.join(prefixes):.300}"
+    return (
+        f"folders are closed ({names}), because a recovery of the catalog may have brought back removed files"
+        " and revoked keys, or lost locks and passwords. Check each folder on a host, and open it with"
+        " `dws bucket confirm NAME`, or open all with `dws bucket confirm /`"
+    )
+
+
 class Closure:
     """Knows whether the cluster is closed, and what it refuses. `state` is None unless it was rebuilt."""
 
-    def __init__(self, catalog: Catalog, state: RebuildState | None) -> None:
+    def __init__(self, catalog: Catalog, state: RebuildState | None, private_setting: Sequence[str]) -> None:
         self._catalog = catalog
+        self._private_setting = private_setting
         self.state = state
         self._stamp: tuple[int, bytes] | None = None
         """The configuration's checksum, and the stamp that was computed for it."""
@@ -45,6 +66,24 @@ class Closure:
     @property
     def is_closed(self) -> bool:
         return self.state is not None and bool(self.state.awaited_stamp)
+
+    @property
+    def unconfirmed(self) -> tuple[str, ...]:
+        """The prefixes of the unconfirmed folders, or `/` if the gateways cannot be told them one by one."""
+        prefixes = self.state.unconfirmed if self.state else ()
+        return prefixes if self._can_list(prefixes) else (ROOT,)
+
+    @property
+    def reason(self) -> str:
+        """Why anything is closed, or ""."""
+        return CLOSED if self.is_closed else unconfirmed_text(self.unconfirmed) if self.unconfirmed else ""
+
+    @property
+    def private(self) -> list[str]:
+        """The prefixes that no gateway may serve without a credential."""
+        if self.is_closed or ROOT in self.unconfirmed:
+            return [UNCONFIRMED, ROOT]
+        return [*self._private_setting, *([UNCONFIRMED, *self.unconfirmed] if self.unconfirmed else ())]
 
     @property
     def is_waived(self) -> bool:
@@ -57,10 +96,39 @@ class Closure:
         """Return True if a page must be stored even if it is unchanged, because that opens the cluster."""
         return self.is_closed and name == bucket_page(ROOT)
 
-    def note(self, decision: Decision) -> None:
-        """Take account of a catalog update that is being written."""
+    def note(self, decision: Decision) -> bool:
+        """Take account of a catalog update that is being written. Return True if `private` may change."""
         if self.state is not None:
             self.state = state_after(self.state, decision)
+        return decision.reopens or decision.unconfirmed is not None
+
+    def close_folders(self, adoption: Decision) -> None:
+        """Make an update close the folders to which it adds versions from before the recovery."""
+        names = (it.name for it in (*adoption.puts, *adoption.adopted) if kind_of(it.name).has_history)
+        if prefixes := {_prefix_of(folder_of(name)) for name in names}:
+            closed = sorted(prefixes.union(self.unconfirmed))
+            adoption.unconfirmed = closed if self._can_list(closed) else [ROOT]
+
+    def confirmation(self, prefix: str) -> Decision | Error:
+        """Return the update that opens a top-level folder, or with `/` all folders."""
+        closed = self._all_folders() if ROOT in self.unconfirmed else self.unconfirmed
+        remaining = [it for it in closed if prefix not in (it, ROOT)]
+        if not self._can_list(remaining):
+            text = "this cluster has top-level files, or too many folders to open them one by one"
+            return Error(Refused.code, f"{text}; check all folders, and run `dws bucket confirm /`")
+        return Decision(0, bytes(16), 0, [], [], 0.0, unconfirmed=remaining)
+
+    def _all_folders(self) -> tuple[str, ...]:
+        """Return the prefixes of the buckets and of the folders with content, or more than can be listed."""
+        tenants = self._catalog.tenants
+        tenants.folders.flush()
+        stored = (key[1:].decode() for key, _ in islice(scan(self._catalog.tables, FOLDERS), PRIVATE_MAX + 1))
+        buckets = (it.name for it in tenants.buckets.values() if it.name != ROOT and not it.removed_at)
+        return tuple(sorted(map(_prefix_of, {*stored, *buckets})))
+
+    def _can_list(self, prefixes: Sequence[str]) -> bool:
+        room = max(0, PRIVATE_MAX - len(self._private_setting) - 1)
+        return ROOT not in prefixes and len(prefixes) <= room
 
     def stamp(self) -> bytes:
         """Return the stamp for the web servers to store."""
@@ -75,12 +143,20 @@ class Closure:
         return self._stamp[1]
 
     def refusal(self, request: object) -> Error | None:
-        """Return an error if the cluster is closed, and the request changes more than its configuration."""
-        if self.state is None or not self.is_closed or not isinstance(request, _WRITES):
+        """Return an error if a request changes something that is closed."""
+        if self.state is None or not isinstance(request, _WRITES):
             return None
+        if not self.is_closed:
+            steps, closed = request.steps if isinstance(request, Revise) else (), self.unconfirmed
+            may_be_locked = any(it.action in _DELETIONS and it.name.startswith(closed) for it in steps)
+            return Error(Refused.code, f"cannot delete a version: {self.reason}") if may_be_locked else None
         if isinstance(request, Reserve) and all(_is_allowed(page, self.state) for page in request.pages):
             return None
         return Error(Refused.code, CLOSED)
+
+
+def _prefix_of(folder: str) -> str:
+    return ROOT if folder == ROOT else f"/{folder}/"
 
 
 def _is_allowed(page: PutPage, state: RebuildState) -> bool:

@@ -59,19 +59,17 @@ class LateServers:
 
     Args:
         account_for: Saves that the catalog lacks none of a server's versions.
-        reopened: Called when a closed cluster opens.
     """
 
     def __init__(
         self, catalog: Catalog, members: Members, decisions: CommitQueue, closure: Closure,
-        account_for: Callable[[Server], Effects], reopened: Callable[[], None],
+        account_for: Callable[[Server], Effects],
     ) -> None:  # fmt: skip
         self._catalog = catalog
         self._members = members
         self._decisions = decisions
         self._closure = closure
         self._account_for = account_for
-        self._reopened = reopened
         self._merged: dict[int, int] = {}
         """Server number → the incarnation that was last merged."""
         self._steps: _Steps | None = None
@@ -232,14 +230,10 @@ class LateServers:
             raise _Interrupted("some of the pages were being written")
         if self._closure.is_closed:
             yield from self._commit(Decision(0, bytes(16), 0, [], [], 0.0, reopens=True))
-            self._reopened()
-            yield [Log("info", "the cluster is open again: each bucket's own settings apply")]
-        if self._added and self._state.copy is not None:
-            text = f"added {self._added:,} versions that this host's copy of the catalog lacked"
-            yield [Log("warning", f"{text}; repeat any removal or undo that the copy missed too")]
-        elif self._added:
-            text = f"added {self._added:,} versions that the rebuild had missed"
-            yield [Log("warning", f"{text}; pages that were removed before the rebuild may have reappeared")]
+            yield [Log("info", "the cluster no longer waits for missing settings")]
+        if self._added:
+            text = f"added {self._added:,} versions that the recovered catalog lacked"
+            yield [Log("warning", "; ".join(filter(None, (text, self._closure.reason))))]
         if not self._is_complete:
             text = "some versions that the rebuild missed stay on the disks, but out of the catalog"
             yield [Log("warning", f"{text}; to add them, rebuild again with all web servers running")]
@@ -265,6 +259,7 @@ class LateServers:
         if decision.puts or decision.removes or decision.history or decision.reopens:
             self._added += len(decision.puts) + len(decision.adopted)
             self._resume_at = inf
+            self._closure.close_folders(decision)
             yield self._decisions.submit(decision, persisted)[1]
         elif self._catalog.is_slow() or self._catalog.tables.size_bytes > OVERLAY_BYTES:
             yield []

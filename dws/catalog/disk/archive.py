@@ -26,7 +26,7 @@ from dws.runtime.files.store_directory import CATALOG_NAME, make_directory, sync
 
 ARCHIVE_NAME: Final = "archive"
 #: The warning for operators who have lost both the catalog and its archive.
-REBUILD_COST: Final = "A rebuild can bring removed files back, and cannot restore history and locks exactly"
+REBUILD_COST: Final = "A rebuild loses removals and locks, so all folders stay closed until you confirm them"
 _LOG_NAME: Final = re.compile(r"decisions-([0-9]+)")
 _END_KEY: Final = b"end"
 

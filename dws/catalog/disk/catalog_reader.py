@@ -6,6 +6,7 @@ The files are opened for each read, so a reader keeps neither a replaced catalog
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from functools import reduce
 from pathlib import Path
 from typing import Final
 
@@ -22,6 +23,7 @@ from dws.catalog.disk.replay import JOURNAL_NAME, journaled_groups, replayed
 from dws.catalog.footprint import decision_footprint
 from dws.catalog.layout import PAGES
 from dws.catalog.placement_groups import DiskPlacementGroups
+from dws.catalog.rebuild_state import state_after
 from dws.catalog.tables import MemoryRows, Overlay, Rows, Tables
 from dws.errors import Refused, Unavailable
 from dws.protocol.messages import Record
@@ -76,6 +78,8 @@ class CatalogReader:
             journaled = [
                 it for group in journaled_groups(self._directory, header.fields) for it in group.decisions
             ]
+            if state := self.head.rebuild_state:
+                self.head.rebuild_state = reduce(state_after, journaled, state)
             self.decision = max([self.head.decision, *(it.number for it in journaled)])
             rows = (
                 excerpt(source, source.setting_names(), journaled)

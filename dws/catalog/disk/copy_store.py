@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from contextlib import closing
 from functools import cache
 from pathlib import Path
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
@@ -14,7 +15,12 @@ from dws.catalog.rebuild_state import DECISION_STEP
 from dws.protocol.limits import REBUILD_EPOCH_STEP
 from dws.protocol.messages import Horizon
 from dws.protocol.names import make_version
+from dws.runtime.files.store_directory import sync_directory
 from dws.stores.interface import CatalogHead, CopyOrigin, LogEntry, RebuildState
+from dws.tenancy.records import ROOT
+
+#: This file makes a balancer start with closed folders, because it may lack the changes of lost balancers.
+CLOSURE_REQUEST: Final = "close-folders"
 
 
 class CopyStore(SharedLmdbCatalogStore):
@@ -37,7 +43,7 @@ class CopyStore(SharedLmdbCatalogStore):
         """
         head = self.head
         epoch, origin = head.epoch + REBUILD_EPOCH_STEP, self._origin()
-        state = RebuildState(self._wall_clock(), make_version(epoch, 0), copy=origin)
+        state = RebuildState(self._wall_clock(), make_version(epoch, 0), copy=origin, unconfirmed=(ROOT,))
         if origin.unread and head.rebuild_state is not None:
             state = replace(state, tombstones=head.rebuild_state.tombstones)
         with self._writing([]) as header:
@@ -55,6 +61,12 @@ class CopyStore(SharedLmdbCatalogStore):
             for server in head.servers:
                 header.put_server(replace(server, is_accounted_for=False))
 
+    def close_folders(self) -> None:
+        """Mark all folders as unconfirmed. Close the store afterwards."""
+        state = self.head.rebuild_state or RebuildState(self._wall_clock(), 0, tombstones=None)
+        with self._writing([]) as header:
+            header.put_rebuild_state(replace(state, unconfirmed=(ROOT,)))
+
     def _origin(self) -> CopyOrigin:
         head, horizon = self.head, self._horizon()
         # The saved horizon may be older than the last applied writes. The batch table lists those writes.
@@ -66,6 +78,14 @@ class CopyStore(SharedLmdbCatalogStore):
     def _horizon(self) -> Horizon:
         with self._reading() as header:
             return header.fields.horizon or Horizon(0, [])
+
+
+def close_if_requested(path: Path) -> None:
+    if (request := path / CLOSURE_REQUEST).exists():
+        with closing(CopyStore(path)) as store:
+            store.close_folders()
+        request.unlink()
+        sync_directory(path)
 
 
 # A host's agent calls the following functions in a child process, which keeps the store open until it ends.

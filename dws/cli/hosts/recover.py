@@ -9,6 +9,7 @@ import click
 
 from dws.auth.keys import ClusterKeys, admin_key
 from dws.catalog.disk import freshness
+from dws.catalog.disk.copy_store import CLOSURE_REQUEST
 from dws.cli import exits, output
 from dws.cli.hosts.connection import host_command, host_directory
 from dws.cli.prompts import confirm, preview, require_terminal, yes_option
@@ -21,6 +22,7 @@ from dws.host.etcd.seats import own_entry
 from dws.host.link.client import fetch_reports, newest_roster
 from dws.host.roster import Roster
 from dws.protocol.names import ROSTER_PAGE
+from dws.runtime.files.atomic_files import write_atomic
 from dws.runtime.files.store_directory import CATALOG_NAME
 from dws.sdk.client import connect
 from dws.supervisor.node_group import lock_directory
@@ -62,13 +64,18 @@ def recover(session: Session, /, yes: bool) -> int:
         lost = [it.name for it in roster.hosts if it.id not in up]
         if not yes and not _is_confirmed(session, host.name, lost):
             return exits.FAILED
+        may_lag = bool(roster.external_peers) or len(roster.balancers) > 1
         if uses_copy := prefers_copy(directory, has_catalog):
             request_promotion(directory)
+        elif has_catalog and may_lag:
+            write_atomic(directory.balancer / CLOSURE_REQUEST, "")
         directory.save_roster(recovered(roster, host))
     if roster.external_peers:
         output.warn("the cluster leaves your etcd and starts its own; remove `peers` from its settings")
     has_catalog |= uses_copy
     lines = [f"{host.name} is now the only balancer.", *(_about_copy(directory) if uses_copy else ())]
+    if may_lag or uses_copy or not has_catalog:
+        lines.append("Its folders will be closed. Repeat any lost change, and then run: dws bucket confirm /")
     text = "\n".join([*lines, *_next_steps(directory, lost, has_catalog)])
     session.print_result({"name": host.name, "lost": lost, "needs_rebuild": not has_catalog}, text)
     return exits.OK
@@ -79,7 +86,6 @@ def _about_copy(directory: HostDirectory) -> Iterator[str]:
     if confirmed_at := freshness.confirmed_at(directory.catalog_copy):
         moment = datetime.fromtimestamp(confirmed_at, UTC)
         yield f"The copy was current at {moment:%F %T} UTC."
-        yield "Repeat any later removal, undo, password or other change of access: those pages may be public."
 
 
 def _next_steps(directory: HostDirectory, lost: list[str], has_catalog: bool) -> Iterator[str]:

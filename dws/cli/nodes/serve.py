@@ -120,7 +120,7 @@ def balancer(
 
     It uses three consecutive ports: for clients, for web servers and for heartbeats. Its data directory holds
     the catalog. If the catalog is lost or replaced with an old copy, the web servers refuse the balancer
-    until it is started with --rebuild. Removed pages may then reappear.
+    until it is started with --rebuild. Its folders then wait for `dws bucket confirm`.
     """
     if directives and session.flags.keys() & {"config.copies", "serve.peers"}:
         raise click.UsageError("--directives sets the copies and the peers: leave out --copies and --peers")

@@ -1,5 +1,6 @@
 """The `dws bucket` commands, which create, show, change and remove buckets."""
 
+import time
 from collections import defaultdict
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, TypeVar
@@ -304,6 +305,30 @@ def rm(session: Session, /, name: str, recursive: bool, dry_run: bool, yes: bool
         if holders := _keys_granted(client, settings_of(removed)):
             output.say(f"these access keys no longer have access there: {holders}")
     return exits.OK
+
+
+@bucket.command(epilog="\b\nExamples:\n  dws bucket confirm shop\n  dws bucket confirm /\n")
+@click.argument("name")
+@client_command
+def confirm(session: Session, /, name: str) -> None:
+    """Open a top-level folder after a recovery, or all of them with /.
+
+    After a rebuild or `dws host recover`, a folder may have removed files again, and may lack locks,
+    passwords and the revocation of keys. This command accepts its files, and the domains and access keys
+    that reach it, including admin keys. Run it on a host.
+    """
+    from dws.protocol.messages import ConfirmFolder  # imported late, so that `--help` stays quick
+    from dws.sdk.audited import log_if_possible
+    from dws.tenancy.audit import AuditEntry
+
+    with session.client() as client:
+        info = client.bucket(name)
+        client.internal.run(lambda calls: calls.internal.call(ConfirmFolder(_folder(info))))
+        entry = AuditEntry(time.time(), "", "bucket confirm", info.name)
+        client.internal.run(log_if_possible, entry, output.warn)
+        output.say(output.printable(f"{_folder(info)} is open"))
+        if others := client.status().closed:
+            output.warn(others)
 
 
 @bucket.command(epilog="\b\nExamples:\n  dws bucket reopen shop && dws undo /shop/ --to 1h\n")

@@ -54,7 +54,7 @@ def _present_failure(seen: Snapshot, status: ClusterStatus) -> str:
     if status.log:
         return "its balancer cannot use etcd"
     if status.closed:
-        return "its rebuilt catalog keeps all pages private and read-only (see `dws doctor`)"
+        return "its recovered catalog keeps folders closed (see `dws doctor`)"
     if lost := status.unavailable_pages + (status.lost.pages if status.lost else 0):
         return f"{_pages_have(lost)} no live copy"
     if _lacks_gateway(seen, ()):

@@ -10,13 +10,25 @@ from dws.balancer.recovery.closure import CLOSED, stamp_of
 from dws.catalog import rebuild_state
 from dws.catalog.consistency import check_catalog
 from dws.protocol.extras import pack_extra
-from dws.protocol.messages import COMPLIANCE, Locate, Record, Status
+from dws.protocol.limits import PRIVATE_MAX
+from dws.protocol.messages import (
+    COMPLIANCE,
+    Action,
+    ConfirmFolder,
+    Locate,
+    Record,
+    Revise,
+    Status,
+    Step,
+)
 from dws.sim.environment.disks import CatalogDisk
+from dws.tenancy.config import UNCONFIRMED, ClusterConfig
 from dws.tenancy.records import (
     ENABLED,
     AccessKey,
     Bucket,
     Identity,
+    LifecycleRule,
     Lineage,
     LockSettings,
     Setting,
@@ -24,7 +36,7 @@ from dws.tenancy.records import (
     extra_of,
     page_of,
 )
-from tests.balancer.desk import HASTY, Desk, page
+from tests.balancer.desk import HASTY, Desk, batch_id, page
 from tests.balancer.test_rebuild import CLUSTER, Site, record
 
 
@@ -60,20 +72,33 @@ def settle(desk: Desk) -> None:
     check_catalog(desk.balancer.catalog)
 
 
+def confirm(desk: Desk, prefix: str = "/"):
+    return desk.commit(ConfirmFolder(prefix))
+
+
+def closed(desk: Desk) -> tuple[str, ...]:
+    """Return the folders that a gateway takes for unconfirmed. A restart must not change them."""
+    private = desk.get(Locate([NEW.name])).private_only
+    assert restarted(desk).closure.private == private
+    return ClusterConfig((), private).unconfirmed
+
+
 def restarted(desk: Desk) -> Balancer:
     return Desk(config=CONFIG, store=desk.store.backup()).balancer
 
 
 def test_cluster_is_closed_until_the_missing_bucket_record_arrives() -> None:
     desk = rebuilt(OLD, NEW, remembers=VAULT)
-    assert desk.get(Locate([NEW.name])).private_only == ["/"]
+    assert desk.get(Locate([NEW.name])).private_only == [UNCONFIRMED, "/"]
     assert desk.get(Status()).closed == desk.reserve(1, page(NEW.name)).text == CLOSED
     assert desk.answers[desk.remove(2, NEW.name)].text == CLOSED
     assert desk.hello(desk.figures["early"]).buckets_stamp == stamp_of([VAULT.version])
     arrive(desk, "unrelated", record("/other", 9))
     assert restarted(desk).closure.is_closed
 
+    assert confirm(desk).text == CLOSED
     arrive(desk, "late", VAULT)
+    confirm(desk)
     assert desk.get(Locate([NEW.name])).private_only == []
     assert (OLD.name, OLD.version) in desk.figures["early"].held
     for balancer in (desk.balancer, restarted(desk)):
@@ -84,8 +109,8 @@ def test_cluster_is_closed_until_the_missing_bucket_record_arrives() -> None:
 
 
 def test_outdated_bucket_record_closes_the_cluster_too() -> None:
-    assert rebuilt(VAULT, remembers=stored(LOCKED, 5)).get(Status()).closed
-    assert not rebuilt(VAULT, remembers=VAULT).get(Status()).closed
+    assert rebuilt(VAULT, remembers=stored(LOCKED, 5)).get(Status()).closed == CLOSED
+    assert rebuilt(VAULT, remembers=VAULT).get(Status()).closed != CLOSED
 
 
 def test_late_server_brings_newer_records_but_never_older_ones() -> None:
@@ -126,8 +151,60 @@ def test_pages_of_a_removed_bucket_do_not_reappear_in_its_successor(is_late: boo
 
 def test_cluster_is_closed_until_a_missing_password_arrives():
     password = stored(SitePassword("/vault/", "ann"), 1)
-    assert not rebuilt(password, remembers=password).get(Status()).closed
+    assert rebuilt(password, remembers=password).get(Status()).closed != CLOSED
     desk = rebuilt(NEW, remembers=password)
-    assert desk.get(Status()).closed
+    assert desk.get(Status()).closed == CLOSED
     arrive(desk, "late", password)
+    confirm(desk)
     assert not desk.get(Status()).closed and desk.balancer.closure.stamp() == stamp_of([password.version])
+
+
+def test_rebuilt_folders_stay_closed_until_each_is_confirmed():
+    desk = rebuilt(VAULT, record("/www/index.html", 2), record("/blog/index.html", 3))
+    assert closed(desk) == ("/",)
+    for prefix, remaining in [("/www/", ("/blog/", "/vault/")), ("/www/", ("/blog/", "/vault/")), ("/", ())]:
+        confirm(desk, prefix)
+        assert closed(desk) == remaining and bool(desk.get(Status()).closed) == bool(remaining)
+
+
+@pytest.mark.parametrize("names", [["/top"], [f"/{it}/a" for it in range(PRIVATE_MAX + 5)]])
+def test_folders_that_gateways_cannot_be_told_one_by_one_open_only_together(names):
+    desk = rebuilt(NEW, *(record(name, counter) for counter, name in enumerate(names, 10)))
+    assert "dws bucket confirm /" in confirm(desk, "/vault/").text and closed(desk) == ("/",)
+    confirm(desk)
+    assert not closed(desk)
+
+
+def test_late_server_closes_only_the_folders_to_which_it_adds_files():
+    desk = rebuilt(VAULT, NEW, known := record("/www/index.html", 4))
+    confirm(desk)
+    arrive(desk, "twin", VAULT, known)
+    assert not closed(desk)
+    arrive(desk, "late", known, OLD, record("/blog/removed", 5))
+    assert closed(desk) == ("/blog/", "/vault/")
+
+
+@pytest.mark.parametrize("action", [Action.DELETE, Action.PURGE])
+def test_version_that_may_have_had_a_lock_cannot_be_deleted_until_its_folder_is_confirmed(action):
+    desk = rebuilt(stored(replace(LOCKED, object_lock=LockSettings()), 1), OLD, NEW)
+
+    def delete():
+        steps = [Step(action, OLD.name, OLD.version)]
+        return desk.commit(Revise(batch_id(1), desk.epoch, steps, 5.0, desk.balancer.decisions.handed))
+
+    assert "dws bucket confirm" in delete().text
+    confirm(desk, "/vault/")
+    delete()
+    assert not desk.balancer.catalog.key_of(OLD.name, OLD.version)
+
+
+def test_lifecycle_rule_deletes_nothing_until_its_folder_is_confirmed():
+    rule = LifecycleRule("old", expire_at=1)
+    desk = rebuilt(stored(Bucket("vault", lifecycle=(rule,)), 1), NEW)
+    desk.wait(3)
+    settle(desk)
+    assert desk.balancer.catalog.visible(NEW.name)
+    confirm(desk)
+    desk.wait(3)
+    settle(desk)
+    assert not desk.balancer.catalog.visible(NEW.name)

@@ -92,8 +92,10 @@ def test_configuration_survives_restart_key_rotation_rebuild_and_restore(
     check()
 
     rebuild_catalog(running)
+    running.wait_logged("balancer", "dws bucket confirm")
+    running.wait_alive()
+    running.command("bucket", "confirm", "/")
     check()
-    assert "check `dws bucket ls`" in running.log("balancer")
     running.close()
 
     for key_file, unusable in ((keys, []), (new_keys(tmp_path / "other-keys"), ["valid"])):

@@ -113,7 +113,8 @@ def test_admin_opens_a_cluster_whose_bucket_record_is_lost_for_good(cluster: Mak
         client.set_bucket("vault", public=False, history_s=1000)
         assert client.status().closed
         client.set_bucket("/", public=True)
-        running.wait_logged("balancer", "the cluster is open again")
+        running.wait_logged("balancer", "no longer waits for missing settings")
+    running.command("bucket", "confirm", "/")
     running.kill("balancer")
     running.start("balancer")
     running.wait_alive("web-2")

@@ -122,6 +122,7 @@ def first_host_lost(stage: Stage) -> Iterator[None]:
     stage.members.remove(first)
     stage.switch_on(second)
     second.wait_for_log("\nup: ")
+    second.command("bucket", "confirm", "/")
     second.command("host", "remove", name_of(first), "--timeout", "2m")
     stage.add_host()
 

@@ -5,6 +5,7 @@ from copy import deepcopy
 from pathlib import Path
 
 import dws
+from dws.balancer.recovery.closure import CLOSED
 from dws.cli import exits
 from tests.pairs.backups.running import RunningBackup
 from tests.pairs.bulk.in_sequence import kill_and_continue
@@ -104,7 +105,7 @@ def kill_balancer(step: Step) -> None:
 def rebuild(step: Step) -> None:
     """Rebuild the catalog, perhaps before all web servers are up.
 
-    A rebuild forgets removals and undos, so a path may get any content that its customer has stored there.
+    A rebuild forgets removals and undos, so a confirmed path may have any content that was stored there.
     """
     cluster, buckets = step.cluster, step.model.buckets.values()
 
@@ -125,7 +126,14 @@ def rebuild(step: Step) -> None:
     cluster.rebuild()
     nothing_is_exposed(cluster, step.model)
     cluster.bring_disks_back()
-    until(lambda: before <= versions() and not cluster.admin.status().closed, "all versions to be back")
+    until(lambda: before <= versions() and cluster.admin.status().closed != CLOSED, "all versions to be back")
+
+    def stays_open() -> bool:
+        cluster.command("bucket", "confirm", "/")
+        # A late server's files close their folders again, and are garbage until they are added.
+        return not ((status := cluster.admin.status()).garbage or status.closed)
+
+    until(stays_open, "all folders to be open")
 
 
 @operation(2.5, no_backup_runs)

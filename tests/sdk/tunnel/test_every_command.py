@@ -29,7 +29,7 @@ THROUGH_TUNNEL = {
         "password set /shop ann", "put site --to /shop", "rebalance", "releases /blog", "restore {backup}",
         "sites", "stat /shop/a", "status", "trace get /shop/a", "trace put site/index.html", "why /shop/a",
         "proxy ls", "bucket uploads", "bucket abort-uploads shop", "bucket prune-releases blog --yes",
-        "logs",
+        "logs", "bucket confirm shop",
     ],
     exits.NOT_FOUND: [
         "access-key revoke none", "alert rm none", "alert test none", "app-group rm /none east",

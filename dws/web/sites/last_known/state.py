@@ -104,7 +104,7 @@ class HostState:
         from dws.host.shared_settings import PRIVATE, with_settings
 
         roster, rebuild = self._directory.roster(), catalog.head.rebuild_state
-        if roster is None or (rebuild and rebuild.awaited_stamp):
+        if roster is None or (rebuild and (rebuild.awaited_stamp or rebuild.unconfirmed)):
             raise Unavailable("this host does not have the current settings of the cluster")
         roster = with_settings(roster, self._directory.requested_changes())
         self._max_age_s = roster.last_known_s

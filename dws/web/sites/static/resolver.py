@@ -111,7 +111,7 @@ class Resolver:
         config, name = self._link.watch.config, key.root + key.path
         target = app or html_reply(404, builtin_pages.not_on_domain(key.path), _NO_PROXY)
         route = Route(target, site=f"{key.root}/")
-        if config.withheld and config.withheld_by(name):
+        if ROOT in config.unconfirmed or (config.withheld and config.withheld_by(name)):
             route.names = (name,)
         if config.passwords:
             names = filter(None, (name, stricter_spelling(config, key.root, key.path, name)))
