@@ -131,7 +131,7 @@ SAVE_EVERY_S: Final = 30
 
 
 class TrafficFile:
-    """Loads `history` from the file, and saves its changes in a thread, so that requests never wait.
+    """Loads the traffic history from its file, and saves it in a thread, so that requests never wait.
 
     The history is only statistics, so a damaged file or a full disk is logged and does not stop the server.
     """
@@ -181,7 +181,7 @@ class TrafficFile:
 
 
 class SpaceSamples:
-    """The samples serve only a forecast, so an I/O error is logged and does not stop the server."""
+    """The stored samples of free space. They serve only a forecast, so an I/O error is only logged."""
 
     def __init__(self, directory: Path, free_bytes: Callable[[], int]) -> None:
         self._file = directory / "free-space.json"

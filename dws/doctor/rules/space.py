@@ -136,7 +136,7 @@ def _freeing_remedy(status: ClusterStatus) -> str:
 
 
 def _stores_text(status: ClusterStatus) -> str:
-    """Return the end of a finding's text."""
+    """Return a clause that says what takes the cluster's space."""
     return f"; the cluster has {breakdown_text(status.space)}" if status.space else ""
 
 

@@ -78,16 +78,16 @@ _FOUNDING_S: Final = 10.0
 
 Watch = Callable[[RosterStore, Roster, Host], float]
 
-_POLL_S: Final = 1.0
+_FORMING_POLL_S: Final = 1.0
 #: Some clusters never become highly available, such as one that keeps a single copy.
-_WAIT_MAX_S: Final = 120.0
+_FORMING_S: Final = 120.0
 
 #: Measuring the memory reads several files, so it is done only this often.
-_EVERY_S: Final = 5.0
+_MEMORY_EVERY_S: Final = 5.0
 
 
 class MemoryMonitor:
-    """Also counts the kernel's kills of processes that the agent does not watch, such as HTTP workers."""
+    """Measures the host's memory, and counts the kernel's kills, also of processes such as HTTP workers."""
 
     def __init__(self) -> None:
         self._total = cgroups.out_of_memory_kills()
@@ -101,7 +101,7 @@ class MemoryMonitor:
             self._kills.add(now, total - self._total)
             self._total = total
         if now >= self._measure_at:
-            self._pool, self._measure_at = cgroups.scarcest_memory(), now + _EVERY_S
+            self._pool, self._measure_at = cgroups.scarcest_memory(), now + _MEMORY_EVERY_S
         if (pool := self._pool) is None:
             return None
         return MemoryReport(pool.total_bytes, pool.available_bytes, pool.is_cgroup, self._kills.count(now))
@@ -116,7 +116,7 @@ class Formation:
 
     def __init__(self, saved: Roster, *, is_awaited: bool) -> None:
         self._saved = saved
-        self._deadline = time.monotonic() + _WAIT_MAX_S
+        self._deadline = time.monotonic() + _FORMING_S
         self.is_done = not is_awaited
 
     def step(self, store: RosterStore) -> float | None:
@@ -126,8 +126,8 @@ class Formation:
         verdict = survival(observe(store, self._saved))
         if not verdict.survives_any_host:
             if time.monotonic() < self._deadline:
-                return _POLL_S
-            _log.warning("the cluster is not highly available after %g s. %s", _WAIT_MAX_S, verdict.sentence)
+                return _FORMING_POLL_S
+            _log.warning("the cluster is not highly available after %g s. %s", _FORMING_S, verdict.sentence)
         self.is_done = True
         return None
 

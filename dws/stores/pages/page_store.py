@@ -125,7 +125,7 @@ class _Refusal(NamedTuple):
 
 
 class RefusedWrites:
-    """The writer thread records the results, and any thread may call `size_bytes`."""
+    """The last write that found no space. The writer thread records it, and any thread may ask for it."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock

@@ -150,10 +150,11 @@ def check_after_crash(path: Path, acknowledged: list[int]) -> list[int]:
     assert os.listdir(path / "staging") == []
     assert store.summary()[1] == brute_sums(records)
     assert store.usage()[:2] == (len(records), sum(record.size for record in records))
-    log = store.changes(max(0, store.number - 500), 1000)
-    assert log is not None and [change.number for change in log] == list(
-        range(max(0, store.number - 500) + 1, store.number + 1)
-    )
+    # A reply has a size limit, so a fast writer's log takes several.
+    numbers = [first := max(0, store.number - 500)]
+    while log := store.changes(numbers[-1], 1000):
+        numbers += [change.number for change in log]
+    assert numbers == list(range(first, store.number + 1))
     store.close()
     return sorted(by_version)
 
