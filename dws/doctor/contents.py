@@ -34,14 +34,14 @@ class Contents(Struct):
     size_bytes: int
     free_bytes: int
     sites: list[str]
-    space: dict[str, object] | None = None
+    space: dict[str, object]
 
 
 def contents_of(status: ClusterStatus, sites: Sites) -> Contents:
     return Contents(
-        (status.files or 0) + sites.files, (status.file_bytes or 0) + sites.size_bytes,
+        status.files + sites.files, status.file_bytes + sites.size_bytes,
         Capacity.of(status.servers, status.copies).free_bytes, sites.names,
-        space_document(status.space, is_for_disks=True) if status.space else None,
+        space_document(status.space, is_for_disks=True),
     )  # fmt: skip
 
 

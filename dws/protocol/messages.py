@@ -1073,21 +1073,21 @@ class ClusterStatus(_Message, tag="cluster"):
     kept_versions: Count = 0
     kept_bytes: Count = 0
     # The users' files among `pages` and `bytes_visible`. The rest are internal records.
-    files: Count | None = None
-    file_bytes: Count | None = None
+    files: Count = 0
+    file_bytes: Count = 0
     closed: Text = ""  # why a rebuilt catalog keeps all pages private and read-only, with the remedy
     clock: Text = ""  # the current problem with the nodes' clocks, if any
     front_ends: Annotated[list[FrontEndStatus], Meta(max_length=FRONT_ENDS_MAX)] = []
     refused_bytes: Count = 0  # the size of a recently refused upload for which there is still no space
     etcd: list[EtcdMemberStatus] = []  # empty without etcd
-    backup_jobs_sent: Count | None = None  # Copy jobs since the balancer started
+    backup_jobs_sent: Count = 0  # Copy jobs since the balancer started
     app_groups: Annotated[list[AppGroupStatus], Meta(max_length=APPS_MAX)] = []
     # The top-level folders whose uploads are being refused because their history fills the disks.
     refused_folders: Annotated[list[Name], Meta(max_length=REFUSED_MAX)] = []
     default_history: Text = ""  # the balancer's setting of this name
     run_id: Text = ""  # differs between two copies of a catalog in the same epoch
     lost: LossStatus | None = None  # None until every web server has reported its pages
-    space: SpaceUse | None = None
+    space: SpaceUse = msgspec.field(default_factory=SpaceUse)
     own_copies: list[OwnCopies] = []
 
     @property

@@ -104,7 +104,7 @@ def _report(session: Session, client: "Client", inspector: Inspector | None) -> 
     relay, backups, bulk = client.relay, survey_backups(client, status), survey_bulk_changes(client, status)
     relay = session.gateway if relay == GATEWAYS_BALANCER else relay
     added = {"relay": relay, "backup": to_plain(backups.health), "bulk_changes": bulk.documents}
-    space = {"space": status.space and space_document(status.space, is_for_disks=True)}
+    space = {"space": space_document(status.space, is_for_disks=True)}
     if inspector and session.cluster_has_keys and _is_known_to_run_on_hosts(client, status):
         lines = [f"backup    {backups.text or 'unknown'}", *_activity_text(status, bulk.findings)]
         text = overview_text(status, inspector.latest(client, status), lines)
@@ -138,7 +138,7 @@ def status_text(
 ) -> str:  # fmt: skip
     """Format `dws status --details`. `relay` is the balancer that forwarded the request, if any."""
     states = [server.state for server in status.servers]
-    apps, jobs = summarize_apps(status.apps), status.backup_jobs_sent
+    apps = summarize_apps(status.apps)
     summary = ", ".join(f"{states.count(state)} {state}" for state in dict.fromkeys(states)) or "none known"
     return "\n".join(
         (
@@ -148,7 +148,7 @@ def status_text(
             *map(output.printable, space_lines(status)),
             f"work      policy {status.policy}, {status.lookups:,} lookups,"
             f" {status.open_batches:,} uploads open, {status.garbage:,} obsolete copies to delete",
-            *([] if jobs is None else [f"jobs      {output.counted(jobs, 'backup job')} sent (PUSH/PULL)"]),
+            f"jobs      {output.counted(status.backup_jobs_sent, 'backup job')} sent (PUSH/PULL)",
             f"servers   {summary}",
             *(f"version   {line}" for line in _versions_text(status)),
             *([f"backup    {output.printable(backup_text)}"] if backup_text else []),
@@ -190,19 +190,18 @@ def _contents_text(status: ClusterStatus) -> list[str]:
         if count
     )
     if not status.kept_versions:
-        return [f"{pages}: {copies}" if copies else pages, *_files_text(status)]
+        return [f"{pages}: {copies}" if copies else pages, _files_line(status)]
     kept = f"{output.counted(status.kept_versions, 'kept version')}, {output.bytes_text(status.kept_bytes)}"
     copies = f"copies    of pages and kept versions: {copies}"
-    return [pages, *_files_text(status), f"history   {kept}", copies]
+    return [pages, _files_line(status), f"history   {kept}", copies]
 
 
-def _files_text(status: ClusterStatus) -> Iterator[str]:
-    """Yield a line that divides the pages into files and internal records."""
-    if status.files is not None and status.file_bytes is not None:
-        files = f"{output.counted(status.files, 'uploaded file')}, {output.bytes_text(status.file_bytes)}"
-        records = output.counted(status.pages - status.files, "internal record")
-        size = output.bytes_text(status.bytes_visible - status.file_bytes)
-        yield f"of these  {files}; {records}, {size}, including deployed sites"
+def _files_line(status: ClusterStatus) -> str:
+    """Return a line that divides the pages into files and internal records."""
+    files = f"{output.counted(status.files, 'uploaded file')}, {output.bytes_text(status.file_bytes)}"
+    records = output.counted(status.pages - status.files, "internal record")
+    size = output.bytes_text(status.bytes_visible - status.file_bytes)
+    return f"of these  {files}; {records}, {size}, including deployed sites"
 
 
 def _versions_text(status: ClusterStatus) -> Iterator[str]:

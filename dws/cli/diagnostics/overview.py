@@ -122,16 +122,14 @@ def _contents_lines(status: ClusterStatus, sites: Sites | str) -> Iterator[str]:
         yield f"files     {files}"
         yield f"sites     {', '.join(contents.sites[:_SITES_LISTED]) or 'none'}{more}"
     copies = output.counted(status.copies, "copy")
-    shows_history = status.kept_bytes and not status.space
-    history = f"; history keeps {output.bytes_text(status.kept_bytes)}" if shows_history else ""
-    yield f"space     {output.bytes_text(contents.free_bytes)} left for files, with {copies} of each{history}"
+    yield f"space     {output.bytes_text(contents.free_bytes)} left for files, with {copies} of each"
     yield from space_lines(status)
 
 
 def space_lines(status: ClusterStatus) -> Iterator[str]:
     """Yield the lines that say what takes the space, unless nothing does."""
-    remedy = remedy_of(status.space, is_for_disks=True) if status.space else ""
-    if status.space and (remedy or status.space.metadata_bytes):
+    remedy = remedy_of(status.space, is_for_disks=True)
+    if remedy or status.space.metadata_bytes:
         yield f"used by   {breakdown_text(status.space)}"
     if remedy:
         yield f"to free   {remedy}"

@@ -108,7 +108,7 @@ def login_command(gateway: Values) -> None:
 def next_step(status: ClusterStatus) -> str:
     if status.repair.missing or (status.copies > 1 and status.page_copies[1]):
         return "watch the cluster make the missing copies: dws status --watch"
-    if status.pages if status.files is None else status.files:
+    if status.files:
         return "check the cluster: dws doctor"
     return "point your domain at this host, and run: dws deploy DIR --to /www --domain www.example.org"
 

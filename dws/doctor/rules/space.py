@@ -130,14 +130,14 @@ def more_space_remedy(status: ClusterStatus) -> str:
 
 
 def _freeing_remedy(status: ClusterStatus) -> str:
-    if status.space and (remedy := remedy_of(status.space, is_for_disks=True)):
+    if remedy := remedy_of(status.space, is_for_disks=True):
         return remedy
     return "purge history" if _has_much_history(status) else "remove what `dws bucket ls` shows"
 
 
 def _stores_text(status: ClusterStatus) -> str:
     """Return a clause that says what takes the cluster's space."""
-    return f"; the cluster has {breakdown_text(status.space)}" if status.space else ""
+    return f"; the cluster has {breakdown_text(status.space)}"
 
 
 def _has_much_history(status: ClusterStatus) -> bool:

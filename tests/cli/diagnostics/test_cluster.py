@@ -36,9 +36,8 @@ def test_status_shows_repair_and_drain_progress() -> None:
     assert "safe to stop" not in status_text(told) and "not know its pages yet" in status_text(told)
 
 
-def test_status_shows_files_and_internal_records_if_the_balancer_counts_them() -> None:
+def test_status_shows_files_and_internal_records() -> None:
     status = FakeClient().status()
-    assert "internal" not in status_text(status)
     status.pages, status.bytes_visible, status.files, status.file_bytes = 19, 30, 4, 20
     assert "4 uploaded files, 20 B; 15 internal records, 10 B" in status_text(status)
 

@@ -391,7 +391,7 @@ def test_doctor_reports_a_nearly_reached_file_limit_and_clock_skew() -> None:
 def test_doctor_reports_the_bytes_left_on_full_servers() -> None:
     full = [server(number, bytes_free=35, bytes_stored=2 << 20) for number in (1, 2, 3)]
     findings = {each.code: each.text for each in examine(Observations(status(*full), status(*full)))}
-    assert findings["no-room"] == "at most 35 more bytes fit on 2 web servers: larger puts fail"
+    assert findings["no-room"].startswith("at most 35 more bytes fit on 2 web servers: larger puts fail; ")
     assert "35 bytes are left for uploads" in findings["disk-full"]
 
 

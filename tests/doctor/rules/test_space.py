@@ -27,7 +27,7 @@ def test_lack_of_space_is_blamed_on_history_if_there_is_some(
 def test_uploads_skip_a_full_server_only_if_another_takes_them(servers: int, effect: str) -> None:
     seen = status(*[server(1, bytes_free=1, bytes_stored=99), server(2)][:servers], copies=1)
     [finding] = [it for it in examine(Observations(seen, seen)) if it.code == "disk-full"]
-    assert finding.text.endswith(f"larger uploads {effect}")
+    assert f"larger uploads {effect}; the cluster has " in finding.text
 
 
 def test_history_finding_names_the_largest_buckets_and_never_suggests_purging_all() -> None:

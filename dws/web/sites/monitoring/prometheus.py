@@ -266,9 +266,8 @@ def _cluster_metrics(status: ClusterStatus) -> Iterator[Metric]:
     open_orders = status.counters.get("orders open", 0)
     yield GaugeMetricFamily("dws_open_orders", "Replica copies and deletions in progress.", open_orders)
     yield CounterMetricFamily("dws_looked_up_names", "Page names looked up at the balancer.", status.lookups)
-    if status.backup_jobs_sent is not None:
-        text = "Jobs sent over PUSH/PULL that tell a web server to copy pages from another."
-        yield CounterMetricFamily("dws_backup_jobs_sent", text, status.backup_jobs_sent)
+    text = "Jobs sent over PUSH/PULL that tell a web server to copy pages from another."
+    yield CounterMetricFamily("dws_backup_jobs_sent", text, status.backup_jobs_sent)
 
 
 def _placement_metrics(status: ClusterStatus) -> Iterator[Metric]:

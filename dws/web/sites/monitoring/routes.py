@@ -230,8 +230,7 @@ class MonitoringRoutes:
         status.apps = [each for each in status.apps if not self._is_private(each.prefix)]
         status.app_groups = [each for each in status.app_groups if not self._is_private(each.prefix)]
         status.hot = [each for each in status.hot if not self._is_private(each.name)]
-        if status.space:
-            status.space.folder = ""  # it may be a private bucket
+        status.space.folder = ""  # it may be a private bucket
         return status
 
     async def _query_servers(self, servers: Iterable[ServerStatus], top: int) -> list[NodeStatsAre]:

@@ -40,8 +40,8 @@ const overview = ({files, size_bytes, free_bytes, sites, space}) => details([
   ["Files", `${files.toLocaleString("en")} (${bytes(size_bytes)})`],
   ["Sites", sites.length.toLocaleString("en")],
   ["Space left", bytes(free_bytes)],
-  space && ["Used by", space.text],
-  space?.remedy && ["To free space", space.remedy],
+  ["Used by", space.text],
+  space.remedy && ["To free space", space.remedy],
 ]);
 
 const BACKUP_TONES = {ok: "good", failed: "bad", overdue: "bad"};
