@@ -525,7 +525,8 @@ class Balancer:
         return warnings + self.batches.stored(number, records, now)
 
     def _forgotten(self, number: int) -> None:
-        """Cancel the pending delete jobs of a web server that was removed from the cluster."""
+        """Drop the figures and the pending delete jobs of a web server that was removed from the cluster."""
+        self.loads.servers[number].beat = None
         self.surplus.restarted(number)
         self.garbage.reported(number)
 

@@ -818,7 +818,7 @@ class ServerStatus(_Message):
     full_in_s: float = -1.0  # when the server will be full at its recent growth; -1: it is not filling
     damaged_age_s: Annotated[float, Meta(ge=0)] = 0.0  # as in Beat
     unreadable: Count = 0  # as in Beat
-    metadata_bytes: Count = 0  # as in Beat
+    metadata_bytes: Count = 0  # as in Beat; 0 if unknown
 
 
 class RefusedServer(_Message):

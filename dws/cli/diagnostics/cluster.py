@@ -354,7 +354,7 @@ def _servers(servers: list[ServerStatus]) -> str:
                 server.state,
                 f"{server.pages:,}",
                 output.bytes_text(server.bytes_stored),
-                output.bytes_text(server.metadata_bytes),
+                output.bytes_text(server.metadata_bytes) if server.metadata_bytes else "-",
                 output.bytes_text(server.bytes_free),
                 f"{server.visits:,}",
                 f"{server.served:,}",

@@ -70,6 +70,6 @@ def _disk(name: str, host: Host, seen: Snapshot) -> DiskEntry:
     path = next((it.path for it in seen.nodes_of(host) if (it.role, it.name) == ("webserver", name)), None)
     server = seen.server(name)
     if server and server.state not in (DEAD, JOINING):
-        sizes = server.bytes_stored, server.bytes_free, server.metadata_bytes
+        sizes = server.bytes_stored, server.bytes_free, server.metadata_bytes or None
         return DiskEntry(name, path, server.state, *sizes)
     return DiskEntry(name, path, server.state if server else None)

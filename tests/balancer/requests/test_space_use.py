@@ -4,7 +4,7 @@ import pytest
 
 from dws.cli.diagnostics.overview import space_lines
 from dws.doctor.rules.cluster import Observations, examine
-from dws.protocol.messages import SpaceUse, Status
+from dws.protocol.messages import Forget, SpaceUse, Status
 from dws.tenancy.records import Bucket
 from dws.tenancy.space import breakdown_text, remedy_of
 from tests.balancer.desk import page, record
@@ -70,6 +70,15 @@ def test_status_error_and_doctor_name_the_metadata_that_fills_an_empty_cluster()
     assert "metadata takes 400" in error.text and "metadata 209,715,200" in full.next
     assert all("dws's metadata 400" in text for text in (full.text, *space_lines(seen)))
     assert len(list(space_lines(seen))) == 1
+
+
+def test_metadata_of_a_removed_server_is_no_longer_counted() -> None:
+    cluster = filled(servers=3)
+    cluster.beat(cluster.figures["web-3"], metadata_bytes=100)
+    cluster.die(cluster.figures["web-3"])
+    assert cluster.get(Status()).space.metadata_bytes == 100
+    cluster.commit(Forget("web-3", force=True))
+    assert cluster.get(Status()).space.metadata_bytes == 0
 
 
 def test_nothing_more_is_to_be_removed_while_the_disks_delete_the_largest_part() -> None:
