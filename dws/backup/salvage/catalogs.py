@@ -22,7 +22,8 @@ from dws.errors import IntegrityError
 from dws.protocol.limits import MIB
 from dws.protocol.messages import Horizon, Record
 from dws.runtime.isolation import ChildExited, IsolatedProcess
-from dws.stores.interface import CatalogEntry
+from dws.stores.interface import CatalogEntry, StoredRevision
+from dws.stores.pages.page_tables import inline_key, record_key
 
 #: The CPU time without progress that ends the child. A slow disk does not count towards it.
 _SPIN_S: Final = 10.0
@@ -39,10 +40,14 @@ class Head:
     is_replica: bool
     servers: frozenset[bytes]
     is_unconfirmed: bool
+    is_recovered: bool
 
 
-def read_catalog(file: Path, directory: Path, add: Callable[[Record], None]) -> Head:
-    """Call `add` for each current page, after the journal in `directory`. Raises IntegrityError."""
+def read_catalog(file: Path, directory: Path, add: Callable[[Record | bytes], None]) -> Head:
+    """Call `add` for each current page, after the journal in `directory`. Raises IntegrityError.
+
+    If the catalog was ever recovered, `add` also gets the key of each version in its history.
+    """
     if not file.is_file():
         raise IntegrityError("the file is missing")
     file.open("rb").close()  # A lack of permission must not pass for damage.
@@ -59,7 +64,7 @@ def read_catalog(file: Path, directory: Path, add: Callable[[Record], None]) -> 
     raise IntegrityError("its rows never end")
 
 
-def _next_items(file: Path, directory: Path, spin_s: float) -> list[Record | Head]:
+def _next_items(file: Path, directory: Path, spin_s: float) -> list[Record | bytes | Head]:
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     signal.setitimer(signal.ITIMER_PROF, spin_s)
     try:
@@ -71,8 +76,8 @@ def _next_items(file: Path, directory: Path, spin_s: float) -> list[Record | Hea
 
 
 @cache
-def _items(file: Path, directory: Path) -> Iterator[Record | Head | None]:
-    """Yield the current pages and then the head. None only shows that the reader makes progress."""
+def _items(file: Path, directory: Path) -> Iterator[Record | bytes | Head | None]:
+    """Yield the items for `add` and then the head. None only shows that the reader makes progress."""
     environment = lmdb.open(str(file), map_size=0, subdir=False, readonly=True, lock=False, max_dbs=DATABASES)
     source = (
         LmdbRows(environment.begin(db=environment.open_db(ROWS, create=False)))
@@ -91,17 +96,21 @@ def _items(file: Path, directory: Path) -> Iterator[Record | Head | None]:
             (it for it in source.entries() if not (isinstance(it, Record) and it.name in changed)),
         )
         outcomes = (it for _, it in source.outcomes())
-    horizon = fields.horizon or Horizon(0, [])
+    head, horizon = header.head(), fields.horizon or Horizon(0, [])
     newest, uncommitted = horizon.newest, set(horizon.uncommitted)
-    for each in chain((it if isinstance(it, Record) else it.revision for it in entries), outcomes, journaled):
-        newest = max(newest, each.version)
-        uncommitted.discard(each.version)
+    for each in chain(entries, outcomes, journaled):
+        version = each.revision.version if isinstance(each, StoredRevision) else each.version
+        newest = max(newest, version)
+        uncommitted.discard(version)
+        if isinstance(each, StoredRevision) and head.rebuild_state:
+            yield inline_key(record_key(each.name, version))
         yield each if isinstance(each, Record) else None
     if isinstance(source, LmdbRows):
         yield from (None for _ in source.verified())
     decision = max([fields.decision, *(it.number for it in journaled)])
     is_replica = bool(fields.horizon or fields.position)
-    head, horizon = header.head(), Horizon(newest, sorted(uncommitted))
+    horizon = Horizon(newest, sorted(uncommitted))
     is_unconfirmed = bool(head.rebuild_state and head.rebuild_state.unconfirmed)
     servers = frozenset(it.server for it in head.servers)
-    yield Head(fields.cluster, decision, horizon, is_replica, servers, is_unconfirmed)
+    is_recovered = head.rebuild_state is not None
+    yield Head(fields.cluster, decision, horizon, is_replica, servers, is_unconfirmed, is_recovered)

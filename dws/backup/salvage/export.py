@@ -29,7 +29,7 @@ from dws.protocol.releases import (
 
 _WRITTEN: Final = """CREATE TABLE IF NOT EXISTS saved.written (
     digest, name, size, modified, PRIMARY KEY (digest, name)) WITHOUT ROWID"""
-#: The files of earlier runs that a newer catalog has replaced or removed.
+#: The files of earlier runs that are not current in a newer catalog.
 _OUTDATED: Final = f"""SELECT name, x'', size, digest, modified FROM written AS it
     WHERE name NOT GLOB '/{OWN}/*'
     AND NOT EXISTS (SELECT 1 FROM plan WHERE name = it.name AND digest = it.digest)"""
@@ -56,7 +56,9 @@ class _Export:
         database.executemany("INSERT INTO plan VALUES (?, ?, ?, ?, ?)", self._wanted())
         self._execute("CREATE INDEX planned_names ON plan (name)")
         for file in starmap(File, self._execute(_OUTDATED)):
-            if name := folder.move_outdated(file):
+            query = f"SELECT 1 FROM plan WHERE name = '/{OWN}/unconfirmed' || ? AND digest = ?"
+            is_unconfirmed = any(self._execute(query, (file.name, file.digest)))
+            if name := folder.move_aside(file, "unconfirmed" if is_unconfirmed else "outdated"):
                 self._execute("REPLACE INTO written VALUES (?, ?, 0, 0)", (file.digest, name))
         # Even if this run is killed, the next one must know which files it may have written.
         self._execute("INSERT OR IGNORE INTO written SELECT digest, name, size, modified FROM plan")

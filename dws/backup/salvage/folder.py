@@ -79,21 +79,22 @@ class Folder:
             break
         return path
 
-    def move_outdated(self, file: File) -> str:
+    def move_aside(self, file: File, kind: str) -> str:
         """Move a file that an earlier run has saved, unless it was edited. Return its new name, or ""."""
         try:
             path = self._path_of(file.name)
         except ValueError:
             return ""  # It was saved under a substitute.
-        outdated = file._replace(name=f"/{OWN}/outdated{file.name}")
+        moved = file._replace(name=f"/{OWN}/{kind}{file.name}")
         is_unedited = os.path.isfile(path) and _holds(path, file)
-        if not (is_unedited and self.save(outdated, self.saved_copies(file.name))):
+        if not (is_unedited and self.save(moved, self.saved_copies(file.name))):
             return ""
         path.unlink()
         with suppress(OSError):  # The folder has other files.
             os.removedirs(path.parent)
-        self.note("outdated", f"{file.name} was replaced or removed, so it goes to {OWN}/outdated")
-        return outdated.name
+        if kind == "outdated":  # The inventory reports the unconfirmed uploads.
+            self.note(kind, f"{file.name} is not current in the newest catalog, so it goes to {OWN}/{kind}")
+        return moved.name
 
     def saved_copies(self, name: str) -> Iterator[Iterator[bytes]]:
         """Yield the unverified content that an earlier run has saved under a name, if there is any."""

@@ -42,12 +42,15 @@ _SCHEMA: Final = """
     CREATE TABLE IF NOT EXISTS saved.pages (
         origin, name, key, size, digest, modified, PRIMARY KEY (origin, name)) WITHOUT ROWID;
     CREATE TABLE IF NOT EXISTS saved.sources (value);
+    CREATE TABLE IF NOT EXISTS saved.history (key PRIMARY KEY) WITHOUT ROWID;
     CREATE TABLE places (key, store, extent, PRIMARY KEY (key, store, extent)) WITHOUT ROWID;
     CREATE TABLE unnamed (key PRIMARY KEY, size)"""
 _ADD: Final = """INSERT INTO pages VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT (origin, name) DO UPDATE
     SET (key, size, digest, modified) = (excluded.key, excluded.size, excluded.digest, excluded.modified)
     WHERE excluded.key > key"""
 _FILES: Final = "SELECT name, key, size, digest, modified FROM pages WHERE origin = ?"
+_KNOWN: Final = """SELECT 1 FROM pages WHERE origin = :origin AND name = :name AND key >= :key
+    UNION SELECT 1 FROM history WHERE key = :key"""
 
 _Sources = tuple[Head | None, set[Identity], set[bytes]]
 
@@ -143,9 +146,12 @@ class Inventory:
     def _has_content(self, origin: int) -> bool:
         return any(any(self.copies(File(*row))) for row in self._execute(_FILES, (origin,)))
 
-    def _add(self, origin: int, record: Record) -> None:
-        key = inline_key(record_key(record.name, record.version))
-        self._execute(_ADD, (origin, record.name, key, record.size, record.digest, record.modified))
+    def _add(self, origin: int, entry: Record | bytes) -> None:
+        if isinstance(entry, Record):
+            key = inline_key(record_key(entry.name, entry.version))
+            self._execute(_ADD, (origin, entry.name, key, entry.size, entry.digest, entry.modified))
+        else:
+            self._execute("REPLACE INTO history VALUES (?)", (entry,))
         self._folder.reporter.advance()
 
     def files(self) -> Iterator[File]:
@@ -159,16 +165,21 @@ class Inventory:
         return self._head is None and self.find(name) is None
 
     def unlisted(self) -> Iterator[File]:
-        """Yield the uploads that are newer than the catalog, or without a catalog, the nameless content."""
-        if self._head is None:
+        """Yield the uploads that the catalog may have missed, or without a catalog, the nameless content."""
+        if (head := self._head) is None:
             yield from self._unnamed()
             return
         for file in starmap(File, self._execute(_FILES, (_STORES,))):
-            is_newer = self._head.horizon.is_undecided(int.from_bytes(file.key[:8]))
-            if is_newer and kind_of(file.name, file.size) in (Kind.FILE, Kind.RELEASE):
+            is_missed = head.horizon.is_undecided(int.from_bytes(file.key[:8]))
+            if head.is_recovered and not is_missed:
+                # Its later writes have higher versions than those that only a lost host knew of.
+                is_missed = not any(self._execute(_KNOWN, {"origin": _NEWEST, **file._asdict()}))
+            if is_missed and kind_of(file.name, file.size) in (Kind.FILE, Kind.RELEASE):
                 self._folder.note("unconfirmed", f"an upload of {file.name} goes to {OWN}/unconfirmed")
                 yield file._replace(name=f"/{OWN}/unconfirmed{file.name}")
-        if self._folder.counts["unconfirmed"] and (self._head.is_replica or not self._identities):
+        if self._folder.counts["unconfirmed"] and (
+            head.is_replica or head.is_recovered or not self._identities
+        ):
             self._folder.note("uncertain", "the unconfirmed uploads may have succeeded")
 
     def _unnamed(self) -> Iterator[File]:

@@ -15,6 +15,7 @@ from dws.backup.salvage import catalogs
 from dws.catalog.disk import freshness
 from dws.catalog.disk.catalog_reader import CatalogReader
 from dws.catalog.disk.catalog_store import LmdbCatalogStore
+from dws.catalog.disk.copy_store import CopyStore
 from dws.cli import exits
 from dws.protocol import releases
 from dws.stores.interface import Blob, Remember
@@ -202,6 +203,33 @@ def test_newer_catalog_confirms_an_upload_that_only_the_first_host_has(data, out
     (tmp_path / "saved").rename(data / "balancer")
     assert salvage(data, out)["unconfirmed"]
     assert salvage(current, out)["complete"] and files_in(out) == {"/old": b"old", "/new": b"new"}
+
+
+@pytest.mark.parametrize("order", [("lost", "recovered"), ("recovered", "lost")])
+def test_upload_that_a_recovered_catalog_missed_is_saved_in_either_order(order, tmp_path, out):
+    write(lost := tmp_path / "lost", {"/old": b"old", "/replaced": b"first"})
+    shutil.copytree(lost, recovered := tmp_path / "recovered")
+    write(lost, {"/missed": b"missed", "/old": b"missed too"})
+    with closing(CopyStore(recovered / "balancer")) as catalog:
+        catalog.promote()
+        catalog.commit([replace(decision(catalog.decision + 1), unconfirmed=[])], catalog.head.epoch)
+    write(recovered, {"/replaced": b"second"}, elsewhere=["/replaced"])
+    write(recovered, {"/replaced": b"third"})
+    salvage(tmp_path / order[0], out)
+    summary = salvage(tmp_path / order[1], out)
+    assert files_in(out) == {"/old": b"old", "/replaced": b"third"}
+    assert files_in(out / "_dws/unconfirmed") == {"/missed": b"missed", "/old": b"missed too"}
+    assert summary["unconfirmed"] == 2 and not summary["complete"] and not summary["missing"]
+    assert files_in(out / "_dws/outdated").keys() <= {"/replaced"}
+
+
+def test_recovered_catalog_revives_no_version_in_its_history(data, out):
+    earlier.unpack(earlier.WITH_HISTORY, data)
+    with closing(CopyStore(data / "balancer")) as catalog:
+        catalog.promote()
+    salvage(data, out)
+    # This file had no history, and its bytes were not collected yet, so it looks like a missed upload.
+    assert files_in(out / "_dws/unconfirmed").keys() == {earlier.REMOVED}
 
 
 def test_folder_of_another_cluster_is_refused(data, out, tmp_path):
