@@ -1,7 +1,7 @@
 """Keeps closed what a rebuilt or recovered catalog may have opened, unlocked or revived.
 
 The disks have no trace of a removal, an undo or a lock. Every folder is therefore *unconfirmed* until an
-admin has checked it: the gateways do not serve it, and none of its versions can be deleted.
+admin has checked it: the gateways do not serve it, and only an admin's purge deletes its versions.
 
 The whole cluster is also read-only while the catalog lacks the current record of a bucket or a site password.
 The *stamp* of these records is the sum of their versions, so every change raises it. A web server stores
@@ -35,7 +35,6 @@ CLOSED: Final = (
 )
 _STAMP_BYTES: Final = 16
 _WRITES: Final = (Reserve, Remove, Revise, Erase, ConfirmFolder)
-_DELETIONS: Final = (Action.DELETE, Action.PURGE)
 
 
 def stamp_of(versions: Iterable[int]) -> bytes:
@@ -147,12 +146,20 @@ class Closure:
         if self.state is None or not isinstance(request, _WRITES):
             return None
         if not self.is_closed:
-            steps, closed = request.steps if isinstance(request, Revise) else (), self.unconfirmed
-            may_be_locked = any(it.action in _DELETIONS and it.name.startswith(closed) for it in steps)
-            return Error(Refused.code, f"cannot delete a version: {self.reason}") if may_be_locked else None
+            return self._deletion_refusal(request) if isinstance(request, Revise) else None
         if isinstance(request, Reserve) and all(_is_allowed(page, self.state) for page in request.pages):
             return None
         return Error(Refused.code, CLOSED)
+
+    def _deletion_refusal(self, request: Revise) -> Error | None:
+        for step in (it for it in request.steps if it.name.startswith(self.unconfirmed)):
+            if step.action is Action.DELETE:
+                return Error(Refused.code, f"cannot delete a version: {self.reason}")
+            # Only admins may purge, and they must be able to do so before a folder opens.
+            has_locks = self._catalog.tenants.policy_of_page(step.name).object_lock is not None
+            if step.action is Action.PURGE and has_locks and not request.bypass_governance:
+                return Error(Refused.code, f"cannot purge without --bypass-governance: {self.reason}")
+        return None
 
 
 def _prefix_of(folder: str) -> str:

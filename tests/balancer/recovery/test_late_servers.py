@@ -198,6 +198,15 @@ def test_version_that_may_have_had_a_lock_cannot_be_deleted_until_its_folder_is_
     assert not desk.balancer.catalog.key_of(OLD.name, OLD.version)
 
 
+@pytest.mark.parametrize("object_lock", [None, LockSettings()])
+def test_admin_purges_in_a_closed_folder_but_must_bypass_the_locks_that_it_may_have_had(object_lock):
+    desk = rebuilt(stored(replace(LOCKED, object_lock=object_lock), 1), OLD, NEW)
+    steps, decision = [Step(Action.PURGE, OLD.name, OLD.version)], desk.balancer.decisions.handed
+    assert desk.balancer.catalog.key_of(OLD.name, OLD.version)
+    desk.commit(Revise(batch_id(1), desk.epoch, steps, 5.0, decision, bypass_governance=bool(object_lock)))
+    assert not desk.balancer.catalog.key_of(OLD.name, OLD.version) and closed(desk) == ("/",)
+
+
 def test_lifecycle_rule_deletes_nothing_until_its_folder_is_confirmed():
     rule = LifecycleRule("old", expire_at=1)
     desk = rebuilt(stored(Bucket("vault", lifecycle=(rule,)), 1), NEW)
