@@ -83,7 +83,7 @@ def decide_grant(
     """Like `decide`, but ignore a key's restrictions. Use it only for requests about a bucket itself."""
     if action is Action.DELETE:
         action = Action.WRITE
-    if config.unconfirmed and principal.grant and (denial := _check_confirmed(name, config)):
+    if config.unconfirmed and principal.grant and (denial := check_confirmed(name, config)):
         return denial
     if config.withheld and action is not Action.ADMINISTER:
         # Only the list of buckets and the listings over HTTP check each of their entries.
@@ -189,7 +189,7 @@ def _check_withheld(name: str, config: ClusterConfig, *, with_contents: bool) ->
     return None
 
 
-def _check_confirmed(name: str, config: ClusterConfig) -> Denial | None:
+def check_confirmed(name: str, config: ClusterConfig) -> Denial | None:
     """Deny a name in a folder that a recovery has closed. The recovery may have missed a key's revocation."""
     if any(it == ROOT or is_below(name.removeprefix(DEPLOY), it) for it in config.unconfirmed):
         text = f"{name} is closed after a recovery, until an admin runs `dws bucket confirm` on a host"

@@ -46,7 +46,7 @@ def test_recovery_from_a_lagging_copy_keeps_removals_and_newer_writes(hosts):
     # Scripts for earlier releases pass --rebuild.
     second.start("--rebuild")
     # The copy has missed the removal of this file.
-    assert ask(f"{second.url}/late").status == 401
+    assert ask(f"{second.url}/late").status == 503
     with second.client() as client:
         assert client.get("/late") == b"old" and "dws bucket confirm" in client.status().closed
         assert client.stat(["/docs/removed", "/removed"]) == [None, None]

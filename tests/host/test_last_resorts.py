@@ -30,6 +30,8 @@ def test_rebuilt_host_serves_and_unlocks_nothing_until_an_admin_confirms_the_fol
         admin = client.create_access_key("admin", admin=True).token
         client.remove(["/www/customers.csv"])
     host.command("domain", "add", "www.test", "--to", "/www", "--yes")
+    host.command("domain", "add", "members.test", "--to", "/www/members", "--yes")
+    host.command("password", "set", "/www/members", "ann", input="password")
     host.command("proxy", "add", "app.test", f"unix:{hosts.directory}/app.sock")
     host.stop()
     shutil.rmtree(host.directory.balancer)
@@ -44,19 +46,25 @@ def test_rebuilt_host_serves_and_unlocks_nothing_until_an_admin_confirms_the_fol
             ask(f"{host.url}/www/index.html", token=admin).status,
         ]
 
-    assert statuses() == [401, 401, 401, 403, 403]
+    assert statuses() == [503] * 5
+    for fields in ({}, {"Authorization": "Basic YW5uOnBhc3N3b3Jk"}):
+        for name in ("www.test", "app.test", "members.test"):
+            _, headers, text = ask(f"{host.url}/", Host=name, **fields)
+            assert b"closed after a recovery" in text and "www-authenticate" not in headers
+            assert headers["cache-control"] == "no-store"
     assert "dws bucket confirm" in host.command("doctor", check=False).stdout
     with host.client() as client, pytest.raises(dws.Refused, match="dws bucket confirm"):
         client.revise([Step(Action.DELETE, "/vault/a", held)])
 
     host.command("rm", "/www/customers.csv")
+    host.command("history", "/www/customers.csv", "--purge", "--erase", "--yes")
     keys = [host.command("keys", "show", role).stdout.strip() for role in CLIENT_ROLES]
     balancer = host.directory.balancers_url
     variables = ({"DWS_BALANCER": balancer, "DWS_KEY": key, "DWS_KEYS": None} for key in keys)
     codes = [str(host.command("bucket", "confirm", "www", env=it, check=False).exit_code) for it in variables]
     assert_table("recovery_commands.txt", [["command", *CLIENT_ROLES], ["dws bucket confirm NAME", *codes]])
     # No app listens behind the proxy.
-    until(lambda: statuses() == [200, 404, 503, 403, 200], "only the site to be open")
+    until(lambda: statuses() == [200, 404, 503, 503, 200], "only the site to be open")
     host.command("bucket", "confirm", "/")
     until(lambda: statuses() == [200, 404, 503, 200, 200], "all folders to be open")
     assert "bucket confirm" in host.command("audit").stdout
@@ -106,9 +114,9 @@ def test_standby_that_missed_a_removal_recovers_with_closed_folders(hosts):
     second.kill()
 
     recovery = third.command("host", "recover", "--yes", "--data", third.directory.path)
-    assert "dws bucket confirm" in recovery.stdout
+    assert recovery.stdout.index("Start it") < recovery.stdout.index("dws bucket confirm")
     third.start()
-    assert ask(f"{third.url}/www/removed").status == 401
+    assert ask(f"{third.url}/www/removed").status == 503
     third.command("bucket", "confirm", "/")
     third.stop()
     with third.start().client() as client:

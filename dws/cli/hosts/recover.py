@@ -74,9 +74,7 @@ def recover(session: Session, /, yes: bool) -> int:
         output.warn("the cluster leaves your etcd and starts its own; remove `peers` from its settings")
     has_catalog |= uses_copy
     lines = [f"{host.name} is now the only balancer.", *(_about_copy(directory) if uses_copy else ())]
-    if may_lag or uses_copy or not has_catalog:
-        lines.append("Its folders will be closed. Repeat any lost change, and then run: dws bucket confirm /")
-    text = "\n".join([*lines, *_next_steps(directory, lost, has_catalog)])
+    text = "\n".join([*lines, *_next_steps(directory, lost, has_catalog, may_lag or uses_copy)])
     session.print_result({"name": host.name, "lost": lost, "needs_rebuild": not has_catalog}, text)
     return exits.OK
 
@@ -88,12 +86,14 @@ def _about_copy(directory: HostDirectory) -> Iterator[str]:
         yield f"The copy was current at {moment:%F %T} UTC."
 
 
-def _next_steps(directory: HostDirectory, lost: list[str], has_catalog: bool) -> Iterator[str]:
+def _next_steps(directory: HostDirectory, lost: list[str], has_catalog: bool, may_lag: bool) -> Iterator[str]:
     if has_catalog:
         yield "Start it."
     else:
         yield "It has no catalog. Start all other hosts that still have their disks, and then run this once"
         yield f"as the directory's owner: dws host run --data {shlex.quote(str(directory.path))} --rebuild"
+    if may_lag or not has_catalog:
+        yield "Its folders will be closed. Repeat any lost change, and then run: dws bucket confirm /"
     for name in lost:
         yield f"If {name} will not return, remove it afterwards: dws host remove {name}"
     if lost:

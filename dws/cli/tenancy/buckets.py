@@ -315,7 +315,8 @@ def confirm(session: Session, /, name: str) -> None:
 
     After a rebuild or `dws host recover`, a folder may have removed files again, and may lack locks,
     passwords and the revocation of keys. This command accepts its files, and the domains and access keys
-    that reach it, including admin keys. Run it on a host.
+    that reach it. Run it on a host. The first confirmation also accepts all admin keys, which then reach
+    even closed folders through the console and `--gateway`.
     """
     from dws.protocol.messages import ConfirmFolder  # imported late, so that `--help` stays quick
     from dws.sdk.audited import log_if_possible

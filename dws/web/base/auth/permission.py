@@ -7,10 +7,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dws.access.policy import decide, decide_index
+from dws.access.policy import check_confirmed, decide, decide_index
 from dws.access.principal import Action, FrontEnd, Principal
 from dws.access.visibility import visibility
 from dws.auth.keyring import Keyring
+from dws.primitives.printable import printable
 from dws.protocol.names import RESERVED_PREFIX
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import TOKEN_PREFIX, AccessKey
@@ -78,6 +79,9 @@ class Permission:
         config, actions = self.config(), {}
         for index, name in enumerate(names):
             if name in actions or not visibility(config, name, host).is_open:
+                if config.unconfirmed and (denial := check_confirmed(name, config)):
+                    # No credential helps, and search engines keep a page that is only unavailable.
+                    raise HttpError(503, printable(denial.text))
                 actions[name] = Action.READ if index else Action.LIST
         if actions:
             sender = self._check(request, actions, writes=False)
