@@ -124,7 +124,7 @@ def test_single_host_moves_to_a_new_server_under_load(hosts):
     print(f"the longest wait was {load.longest_s:.1f} s")
     assert old.process.wait(120) == exits.REMOVED
     with new.client() as client:
-        assert client.get("/docs/twice") == b"twice" and client.status().repair.missing == 1
+        assert client.get("/docs/twice") == b"twice" and client.status().repair.missing == 0
         client.remove(["/docs/twice"])
     check_as_founded(new)
     check_pages(new, load.written)

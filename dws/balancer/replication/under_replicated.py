@@ -61,6 +61,10 @@ class ReplicaCounts:
     def wanted(self, copies: int) -> int:
         return copies if copies > 0 else self._members.copies
 
+    def _attainable(self) -> int:
+        """Return the most replicas that a page needs: one for each server that stays, even if it is down."""
+        return max(self._members.copies, sum(not it.draining for it in self._members.by_id.values()))
+
     def found(self, holders: Iterable[int]) -> int:
         """Count the replicas on `holders`, ignoring servers that are offline, draining or long unhealthy."""
         return sum(number in self.counting for number in holders)
@@ -74,25 +78,24 @@ class ReplicaCounts:
 
     def missing(self) -> Iterator[GroupKey]:
         """Yield the groups of pages that have too few replicas, but at least one on a live server."""
+        most = self._attainable()
         for key in self._catalog.groups:
             copies, holders = key
-            if self.found(holders) < self.wanted(copies) and self.live(holders):
+            if self.found(holders) < min(self.wanted(copies), most) and self.live(holders):
                 yield key
 
     def _to_copy(self) -> Iterator[GroupKey]:
         """Yield the page groups to repair now: too few replicas, even if recently lost servers come back."""
+        most = self._attainable()
         for key in self.missing():
             copies, holders = key
-            if self.found(holders) + len(self.awaited.intersection(holders)) < self.wanted(copies):
+            if self.found(holders) + len(self.awaited.intersection(holders)) < min(self.wanted(copies), most):
                 yield key
 
     def on_server(self, number: int) -> tuple[int, int]:
-        """Return (pages, bytes) that would be under-replicated without this server.
-
-        A page needs no more copies than servers remain, because a drain would otherwise never end.
-        """
+        """Return (pages, bytes) that would be under-replicated without this server."""
         pages = size_bytes = 0
-        most = max(self._members.copies, sum(not it.draining for it in self._members.by_id.values()))
+        most = self._attainable()
         for (copies, holders), group in self._catalog.groups.items():
             others = [each for each in holders if each != number]
             if number in holders and self.found(others) < min(self.wanted(copies), most):

@@ -15,7 +15,7 @@ from dws.host.coordinator.removal import begin_removal
 from dws.host.coordinator.steps import DrainServer, Observation, Save
 from dws.host.overview.survival import repair_shortage, survival
 from dws.protocol.capacity import Capacity, Space
-from dws.protocol.messages import Drain, Rebalance, Status
+from dws.protocol.messages import Drain, Forget, Rebalance, Status
 from tests.balancer.desk import HASTY, page
 from tests.balancer.sized_desk import SizedDesk
 from tests.host.overview.test_overview import cluster
@@ -175,6 +175,21 @@ def test_page_with_more_copies_than_servers_remain_stops_a_removal_and_a_drain_u
     assert desk.commit(Drain("c0", fewer_copies=step.fewer_copies)).draining
     desk.work(3)
     assert not desk.status_of("c0").to_move
+
+
+def test_page_needs_no_more_copies_than_the_cluster_has_servers():
+    desk = filled("abc", 0)
+    assert not desk.upload("/a", PAGE, copies=3)
+    desk.commit(Drain("c0", fewer_copies=True))
+    desk.die(desk.figures["c0"])
+    desk.commit(Forget("c0"))
+    desk.work(3)
+    assert (desk.get(Status()).repair.missing, sorted(desk.holders("/a"))) == (0, ["a0", "b0"])
+    desk.add("d0", DISK)
+    desk.work(3)
+    assert sorted(desk.holders("/a")) == ["a0", "b0", "d0"]
+    desk.die(desk.figures["d0"])
+    assert desk.get(Status()).repair.missing == 1
 
 
 def test_page_keeps_its_own_copies_through_a_drain_if_enough_servers_remain():
