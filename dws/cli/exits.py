@@ -55,7 +55,7 @@ _HINTS: Final[dict[type[BaseException], str]] = {
     errors.GatewayUnreachable: "once it responds, run `dws releases` to see which release is active",
     errors.OutcomeUnknown: "it is safe to run the same command again",
     errors.TooFewServers: "run `dws status` to see which servers are alive",
-    errors.Unavailable: "run `dws status` to see which servers are alive, and `dws lost ls` for lost files",
+    errors.Unavailable: "run `dws doctor` to find failed servers and disks, and `dws lost ls` for lost files",
 }
 
 

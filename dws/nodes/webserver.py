@@ -373,11 +373,9 @@ class _DiskThreads:
         for inspect, verdicts in self._checker.results():
             now = time.monotonic()
             self._pending_reads.completed(now, good=any(verdict != UNREADABLE for verdict in verdicts))
-            if inspect.parts:
-                yield Inspected(inspect.tag, verdicts)
-            else:
+            if not inspect.parts:
                 self._pending_reads.failing(now, verdicts == [UNREADABLE])
-                yield Inspected(inspect.tag, [])
+            yield Inspected(inspect.tag, verdicts)
 
     def figures(self, cpu_share: float, now: float) -> ProcessMetrics:
         written, read = self._pending_writes, self._pending_reads

@@ -7,7 +7,7 @@ Any thread may call a page store's read methods, which never wait for an fsync. 
 """
 
 from collections.abc import Iterable, Iterator, Sequence
-from typing import NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from msgspec import Struct, field
 from msgspec.structs import replace
@@ -102,6 +102,10 @@ class DiscardStaged(Struct):
     handles: list[int]
 
 
+#: These words in a reason mark a page that may be the last intact copy. Release 0.7.0 used them too.
+UNPROVEN: Final = "cannot be read"
+
+
 class Damaged(Struct):
     """A page that failed verification, with the index of the bad chunk and the reason."""
 
@@ -109,14 +113,14 @@ class Damaged(Struct):
     version: int
     chunk: int
     reason: str
-    is_intact_elsewhere: bool = False  # another server has just verified its copy
+    even_if_unreadable: bool = False
 
 
 class SetAside(Struct):
     """A store operation that atomically removes damaged pages and moves their content to quarantine.
 
     Each bad chunk is verified once more first. A page that passes this check stays in the store. So does a
-    page that cannot be read, unless it is intact elsewhere.
+    page that cannot be read, unless it has `even_if_unreadable`.
     """
 
     pages: list[Damaged]

@@ -154,6 +154,7 @@ class Integrity:
             case ScrubRead():
                 return self._scrubbed(verdicts, now)
             case SmallRead():
+                self.suspects.is_disk_readable = UNREADABLE not in verdicts
                 self._probes.discard(tag)
                 return []
         assert_never(tag)

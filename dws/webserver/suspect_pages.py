@@ -6,6 +6,8 @@ because it may be the last copy.
 
 A read error says nothing about the content. After _UNREAD_MAX of them in a row, the page is quarantined only
 if another server verifies its own copy. Until then the page stays in the store, and is checked with backoff.
+If the errors last while the disk works otherwise, a large page is quarantined all the same, so that the
+catalog reports its loss and it can be stored again. That only renames its file, which is never evicted.
 """
 
 from collections import Counter
@@ -18,11 +20,12 @@ from msgspec import Struct
 
 from dws.errors import DwsError
 from dws.protocol.effects import Effects, Log, Purpose
-from dws.protocol.limits import CHUNK_BYTES, MIB
+from dws.protocol.limits import CHUNK_BYTES, INLINE_MAX_BYTES, MIB
 from dws.protocol.messages import Locate, Record, Verified, Verify
 from dws.protocol.names import format_version
 from dws.stores.interface import (
     NOT_THERE,
+    UNPROVEN,
     UNREADABLE,
     WRONG,
     Damaged,
@@ -111,6 +114,8 @@ class SuspectPages:
     def __init__(self, store: PageStore, counters: Counter[str], leader: Callable[[], int]) -> None:
         self.set_aside = 0
         """The number of pages quarantined since the process started."""
+        self.is_disk_readable = True
+        """Whether the last probe of the disk could read it."""
         self._set_aside_at = 0.0
         self._store = store
         self._counters = counters
@@ -184,11 +189,11 @@ class SuspectPages:
             return []
         return self._ask() if suspect.state == QUEUED else [self._set_aside(key, "does not match its digest")]
 
-    def _set_aside(self, key: Key, what: str, *, is_intact_elsewhere: bool = False) -> Write:
+    def _set_aside(self, key: Key, what: str, *, even_if_unreadable: bool = False) -> Write:
         suspect = self._all[key]
         chunk = suspect.parts[0][0].chunk
         reason = f"chunk {chunk} {what}; {suspect.why}"
-        op = SetAside([Damaged(*key, chunk, reason, is_intact_elsewhere)])
+        op = SetAside([Damaged(*key, chunk, reason, even_if_unreadable)])
         return Write("drop", op, PageSetAside(key, reason), 0)
 
     def _ask(self) -> Effects:
@@ -216,10 +221,15 @@ class SuspectPages:
 
     def verified(self, tag: OtherCopy, reply: Any) -> Effects:
         """Handle another server's check of its copy, or None if there was no such check."""
-        self._step(tag.key, self._all[tag.key], "answered")
+        suspect = self._all[tag.key]
+        self._step(tag.key, suspect, "answered")
         # The write is needed in either case, because the store may have a second copy in its index.
         is_intact = isinstance(reply, Verified) and bool(reply.good)
-        return [self._set_aside(tag.key, "is unreadable", is_intact_elsewhere=is_intact), *self._ask()]
+        is_lasting = self.is_disk_readable and suspect.unread > _UNREAD_LASTING + 1  # after one rare check
+        # A small page would have to be copied out of its segment, which is impossible.
+        may_go = is_intact or (is_lasting and suspect.size_bytes > INLINE_MAX_BYTES)
+        what = "is unreadable" if is_intact else UNPROVEN
+        return [self._set_aside(tag.key, what, even_if_unreadable=may_go), *self._ask()]
 
     def _needs_recheck(self, suspect: _Suspect, verdict: int, now: float) -> bool:
         """Record a failed check. Return True if another check is needed to confirm the damage."""

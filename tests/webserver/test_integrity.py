@@ -21,7 +21,17 @@ from dws.protocol.limits import CHUNK_BYTES, MIB, VERIFY_MAX_BYTES
 from dws.protocol.messages import Dropped, Error, Located, Record, ServerRef, Verified, Verify
 from dws.protocol.names import page_key
 from dws.sim.environment.disks import DiskPage, PageDisk
-from dws.stores.interface import GOOD, NOT_THERE, UNREADABLE, WRONG, KeepCursor, OpResult, Part, SetAside
+from dws.stores.interface import (
+    GOOD,
+    NOT_THERE,
+    UNPROVEN,
+    UNREADABLE,
+    WRONG,
+    KeepCursor,
+    OpResult,
+    Part,
+    SetAside,
+)
 from dws.webserver.effects import AskPeer, Inspect, Report, Write
 from dws.webserver.integrity import Integrity, SmallRead, SmallWrite
 from dws.webserver.readback import GROUP_BYTES, RECORD_BYTES, Job, Pieces, Readback, Scrubber, parts_of
@@ -262,6 +272,7 @@ class Bench:
         self.verdicts: dict[str, int] = {}
         self.reads: list[Part] = []
         self.probe_reads = 0
+        self.probe_verdict = GOOD
         self.answers: dict[int, Any] = {}
         self.log: list[str] = []
         self.writes: list[Write] = []
@@ -275,7 +286,7 @@ class Bench:
                     self.probe_reads += not parts
                     found = self.disk.check(parts)
                     told = [self.verdicts.get(part.name, v) for part, v in zip(parts, found, strict=True)]
-                    self.do(self.integrity.inspected(tag, told, self.now))
+                    self.do(self.integrity.inspected(tag, told or [self.probe_verdict], self.now))
                 case Write(_, op, tag):
                     self.writes.append(effect)
                     result = self.result or self.disk.commit([op])[0]
@@ -397,6 +408,19 @@ def test_unreadable_page_stays_while_no_other_copy_is_verified(bench: Bench, oth
     bench.disk.unreadable.clear()
     bench.wait(601.0)
     assert (bench.set_aside, len(bench.integrity.suspects)) == (0, 0)
+
+
+@pytest.mark.parametrize(("probe_verdict", "moved"), [(GOOD, 1), (UNREADABLE, 0)])
+def test_large_page_that_stays_unreadable_is_quarantined_if_the_disk_works(probe_verdict, moved) -> None:
+    bench = Bench(disk_with(large=3 * MIB), disk_check_s=100.0)
+    bench.probe_verdict = probe_verdict
+    bench.disk.unreadable.add(("/large", VERSION))
+    bench.doubt("/large")
+    bench.wait(600.0)
+    assert bench.set_aside == 0
+    bench.wait(300.0)
+    assert (bench.set_aside, len(bench.disk.aside)) == (moved, moved)
+    assert (UNPROVEN in bench.log[-1] and "quarantined" in bench.log[-1]) == bool(moved)
 
 
 def test_server_does_not_vouch_for_a_page_that_it_may_give_up(bench: Bench) -> None:

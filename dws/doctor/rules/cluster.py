@@ -440,7 +440,11 @@ def _server_health(server: ServerStatus, *, is_alone: bool) -> Iterator[Finding]
             yield notice("damaged-earlier", server.name, f"{text}, but none in the last hour", step)
     if server.unreadable and server.state != DEAD:
         text = f"cannot read stored files ({server.unreadable:,}), and keeps trying"
-        step = "check the disk; if the errors stay, remove and upload again the files that the log names"
+        step = (
+            "check the disk; if only some files fail, `dws lost ls` lists the large ones after 15 minutes;"
+            " for each other file that the log names, run `dws rm NAME` and `dws history NAME --purge`,"
+            " and then upload or restore it"
+        )
         yield problem("unreadable", server.name, text, step)
     if server.note and server.state in (ALIVE, DRAINING):
         yield notice("note", server.name, server.note, "see the balancer's log for details")

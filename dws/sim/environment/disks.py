@@ -277,7 +277,7 @@ class PageDisk:
         for page in op.pages:
             key = (page.name, page.version)
             verdict = self._check(Part(page.name, page.version, page.chunk, 1))
-            if verdict == WRONG or (verdict == UNREADABLE and page.is_intact_elsewhere):
+            if verdict == WRONG or (verdict == UNREADABLE and page.even_if_unreadable):
                 # A small page is copied to the quarantine, which is impossible if it is unreadable.
                 is_kept = verdict == WRONG or self.held[key].record.size > INLINE_MAX_BYTES
                 self.aside[key] = self.held[key] if is_kept else replace(self.held[key], data=b"")

@@ -36,7 +36,7 @@ from dws.stores.pages.page_files import PageFiles
 from dws.stores.pages.page_index import OWN_MARK, Edits, needs_second_copy
 from dws.stores.pages.page_log import FrameMetadata, encode_entry
 from dws.stores.pages.page_tables import encode_identity, inline_key, record_key
-from dws.stores.pages.quarantine import Quarantine
+from dws.stores.pages.quarantine import Quarantine, is_movable
 from dws.stores.pages.segments import Segments, unpack_extent
 from dws.stores.pages.staged_files import StagedFiles
 from dws.stores.repairs import report_repair
@@ -228,7 +228,7 @@ class PageTransaction:
                     self._parts.files.remove(key)
                     write_atomic(self._parts.files.path(key), copy)
                 self._restored[key] = record.name
-            elif found == WRONG or page.is_intact_elsewhere:
+            elif found == WRONG or (page.even_if_unreadable and is_movable(self._parts.files.path(key))):
                 self._quarantine(key, record, page)
                 self._delete(key)
                 gone.append(Dropped(page.name, page.version))

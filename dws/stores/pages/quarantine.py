@@ -27,7 +27,7 @@ from dws.protocol.messages import Dropped, MalformedMessage, Record
 from dws.protocol.names import format_version
 from dws.runtime.files.checked_files import content_of, exists
 from dws.runtime.files.store_directory import if_space, make_directory, sync_directory, sync_file
-from dws.stores.interface import Blob, Damaged
+from dws.stores.interface import UNPROVEN, Blob, Damaged
 from dws.stores.pages.disk_reads import DirectReadCheck, DiskReads
 from dws.stores.pages.page_files import FILE_NAME, file_name
 from dws.stores.pages.page_layout import FileSlice, delete, files_of, has_size, slices_of
@@ -39,8 +39,6 @@ _log = logging.getLogger("dws.store")
 
 #: The limit on quarantined pages, regardless of their size. Beyond it, the oldest are deleted.
 PAGES_MAX: Final = 10_000
-#: Up to release 0.7.0, read errors alone put a page here, with these words in its reason.
-_UNPROVEN: Final = b" cannot be read; "
 #: How many pages, or frames, one step of taking back examines. Uploads wait while it runs.
 _STEP_ENTRIES: Final = 100
 #: The staged file of a page that is being taken back. Uploads never count this far.
@@ -80,8 +78,10 @@ class Quarantine:
     def keep(self, stem: str, record: Record, page: Damaged, bytes_left: bytes | Path | None) -> None:
         """Durably quarantine a page's remaining content, given as bytes or as a path to move. Raises OSError
         (including ENOSPC) or SyncFailed."""
-        target = self.directory / f"{stem}.page"
+        target, reason = self.directory / f"{stem}.page", page.reason
         if isinstance(bytes_left, Path):
+            if exists(target) and not exists(bytes_left):  # an interrupted call has moved the content
+                reason = f"the moved file {UNPROVEN}; {reason}"
             # If the page's files are gone, only the reason is recorded.
             with suppress(FileNotFoundError):
                 bytes_left.stat()
@@ -92,7 +92,7 @@ class Quarantine:
         details = {
             "name": record.name,
             "version": format_version(record.version),
-            "reason": page.reason,
+            "reason": reason,
             "chunk": page.chunk,
             "size": record.size,
             "digest": record.digest.hex(),
@@ -100,7 +100,7 @@ class Quarantine:
         }
         _write(self.directory / f"{stem}.json", json.dumps(details, indent=2).encode() + b"\n")
         sync_directory(self.directory)
-        self._note(stem, _size_of(target))  # an interrupted call may have moved the content
+        self._note(stem, _size_of(target))
         self._evict()
 
     def entries(self, after: str, limit: int) -> dict[str, Dropped | None]:
@@ -164,7 +164,7 @@ class Quarantine:
     def _is_unproven(self, stem: str) -> bool:
         """Return True unless the page is known to be corrupt, or to be intact on another server."""
         details = content_of(self.directory / f"{stem}.json")
-        return details == b"" or _UNPROVEN in (details or b"")
+        return details == b"" or f" {UNPROVEN}; ".encode() in (details or b"")
 
     def _page_of(self, stem: str) -> Dropped | None:
         try:
@@ -192,6 +192,15 @@ class Quarantine:
             if not self._is_unproven(stem):
                 self._delete(stem)
                 self.counters["evicted"] += 1
+
+
+def is_movable(page: Path) -> bool:
+    """Return False if the disk cannot read the inodes of a page's files, which `keep` needs."""
+    try:
+        _size_of(page)
+    except OSError:
+        return False
+    return True
 
 
 def _whole_file(record: Record, path: Path, direct_check: DirectReadCheck) -> Steps[Blob | None]:

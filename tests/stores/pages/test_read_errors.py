@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from dws.protocol.limits import INLINE_MAX_BYTES
 from dws.protocol.messages import Record
-from dws.stores.interface import Damaged, SetAside, TakeBack
-from dws.stores.pages import segments
+from dws.stores.interface import UNPROVEN, Damaged, SetAside, TakeBack
+from dws.stores.pages import quarantine, segments
 from dws.stores.pages.page_store import LmdbPageStore
 from dws.stores.repairs import recorded_repairs
 from tests.stores.earlier_stores import QUARANTINED, unpack
@@ -35,7 +35,7 @@ def rest(store) -> None:
 
 
 @pytest.mark.parametrize("size", [SMALL, LARGE])
-def test_unreadable_page_leaves_the_store_only_if_it_is_intact_elsewhere(store, size) -> None:
+def test_unreadable_page_leaves_the_store_only_if_the_operation_says_so(store, size) -> None:
     for name in ("/only", "/replicated"):
         put(store, name, 1, size)
     with read_errors():
@@ -144,6 +144,31 @@ def test_page_comes_back_after_an_interrupted_move_to_the_quarantine(store) -> N
         assert store.commit([move])[0].code == "full"
     assert store.commit([move])[0].change
     take_back(store, [record_of("/p", 1, LARGE)])
+    assert verify(store, "/p", 1)
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_last_copy_that_was_unreadable_is_never_evicted_and_comes_back(opener, is_interrupted) -> None:
+    store = opener(set_aside_bytes=0)
+    for name in ("/p", "/corrupt"):
+        put(store, name, 1, LARGE)
+    move = SetAside([Damaged("/p", 1, 0, f"chunk 0 {UNPROVEN}; a reader said so", True)])
+    if is_interrupted:
+        with read_errors(), failing(os, "write", errno.ENOSPC):
+            assert store.commit([move])[0].code == "full"
+        move = SetAside([Damaged("/p", 1, 0, "chunk 0 does not match its digest")])
+    with read_errors():
+        assert store.commit([move])[0].change
+    spoil(store, "/corrupt")
+    assert store.commit([SetAside([Damaged("/corrupt", 1, 0, "")])])[0].change
+    take_back(store, [record_of("/p", 1, LARGE)])
+    assert verify(store, "/p", 1)
+
+
+def test_page_whose_inode_is_unreadable_stays_in_the_store(store) -> None:
+    put(store, "/p", 1, LARGE)
+    with read_errors(), failing(quarantine, "files_of", errno.EIO):
+        assert store.commit([SetAside([Damaged("/p", 1, 0, "", True)])])[0].change is None
     assert verify(store, "/p", 1)
 
 
