@@ -25,10 +25,7 @@ def test_versions_survive_a_rebuild_and_a_later_purge_reaches_the_disks(cluster)
     with pytest.raises(Refused, match="reaches back to"):
         client.undo("/shop/", before)
     client.remove(["/shop/a"])
-    with pytest.raises(Refused, match="dws bucket confirm"):
-        client.purge("/shop/a")
-    running.command("bucket", "confirm", "shop")
-    assert len(client.purge("/shop/a").purged) == 2
+    assert client.status().closed and len(client.purge("/shop/a").purged) == 2
     assert client.status().garbage == 4
 
     running.stop("balancer")
