@@ -157,5 +157,6 @@ def recover_from_lost_etcd_data(hosts: list[Host]) -> None:
 
     newest = max(hosts, key=applied_entries)
     newest.run(PAGE.commands("Recover from a lost majority")[0].replace(" recover ", " recover --yes "))
+    until(lambda: newest.attempt("dws bucket confirm /").returncode == 0, "the folders are confirmed")
     wait_until_redundant(newest)
     assert {host.run("dws get /page -o -") for host in hosts} == {"text\n"}
