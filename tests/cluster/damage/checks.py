@@ -30,6 +30,15 @@ def expect(holds: object, problem: str) -> None:
         raise NotYetError(problem)
 
 
+def _versions(client: dws.Client, prefix: str) -> list:
+    """Return all versions. A busy balancer may need several replies for a few of them."""
+    found = (reply := client.version_listing(prefix)).versions
+    while reply.more:
+        reply = client.version_listing(prefix, after=reply.after, after_version=reply.after_version)
+        found += reply.versions
+    return found
+
+
 class Checks:
     """The checks of one round. What must never happen is an `assert`, and what may take time an `expect`.
 
@@ -126,7 +135,7 @@ class Checks:
         listed = {
             (Version(it.name, it.version), it.revision.is_current)
             for bucket in BUCKETS
-            for it in client.version_listing(f"/{bucket}/").versions
+            for it in _versions(client, f"/{bucket}/")
             if it.record and "/_dws-" not in it.name
         }
         known = [it for it in self._contents.parts if it.name.split("/")[1] in BUCKETS]
