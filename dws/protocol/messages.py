@@ -2038,7 +2038,7 @@ class Beat(_Message, tag="beat", kw_only=True):
     inodes_free: Count = 0
     growth_bytes_s: Annotated[float, Meta(ge=0)] = 0.0  # the lasting rate at which free space shrinks
     refused_bytes: Count = 0  # the size of an upload that the store recently refused for lack of space
-    damaged_age_s: Annotated[float, Meta(ge=0)] = 0.0  # time since `damaged` last rose
+    damaged_age_s: Annotated[float, Meta(ge=0)] = 0.0  # since `damaged` last rose for damage
     unreadable: Count = 0  # pages that fail every read, and have no verified copy elsewhere
     metadata_bytes: Count = 0  # the disk space of the index, and of the catalog and etcd beside it
 

@@ -52,6 +52,8 @@ _ASKING_MAX: Final = 4
 #: The time limit for another server's check: a fixed time, plus that of reading the page at a low rate.
 _VERIFY_S: Final = 5.0
 _VERIFY_BYTES_S: Final = 4 * MIB
+#: The least age that a server reports if it has never found damage.
+_LONG_AGO_S: Final = 86_400.0
 #: The retry delay after a page could not be quarantined because the disk is full.
 _FULL_S: Final = 60.0
 #: The pause between two passes through the quarantine doubles within these limits.
@@ -116,7 +118,7 @@ class SuspectPages:
         """The number of pages quarantined since the process started."""
         self.is_disk_readable = True
         """Whether the last probe of the disk could read it."""
-        self._set_aside_at = 0.0
+        self._set_aside_at = -_LONG_AGO_S
         self._store = store
         self._counters = counters
         self._leader = leader
@@ -126,7 +128,7 @@ class SuspectPages:
         return len(self._all)
 
     def set_aside_age_s(self, now: float) -> float:
-        """Return the time since a page was last quarantined, or 0 if none was."""
+        """Return the time since a damaged page was last quarantined, or 0 if no page was quarantined."""
         return max(0.0, now - self._set_aside_at) if self.set_aside else 0.0
 
     def unreadable(self) -> list[Key]:
@@ -259,6 +261,9 @@ class SuspectPages:
             self._counters["doubts without reason"] += 1
             return []
         self.set_aside += 1
+        if suspect.unread and UNPROVEN not in page.reason:
+            # The errors may have passed, and nothing is lost, so this is no reason for an alert.
+            return [Log("warning", f"{_title(key)} is copied again from another server: {page.reason}")]
         self._set_aside_at = now
         return [Log("error", f"{_title(key)} is damaged and was quarantined: {page.reason}")]
 

@@ -394,6 +394,8 @@ def test_unreadable_page_is_quarantined_once_another_server_has_verified_its_cop
     bench.wait(30.0)
     assert [type(write.op) for write in bench.writes] == [SetAside]
     assert (len(bench.reads), bench.set_aside) == (5, 1)
+    # Doctor reports damage of the last hour as a problem, and a read error is no damage.
+    assert bench.integrity.suspects.set_aside_age_s(bench.now) > 3600
 
 
 @pytest.mark.parametrize("other_copy", [None, Verified([], []), Verified([], [0])])

@@ -429,7 +429,7 @@ def _draining(server: ServerStatus, status: ClusterStatus) -> Finding:
 
 def _server_health(server: ServerStatus, *, is_alone: bool) -> Iterator[Finding]:
     if server.damaged and server.state != DEAD:  # the last report of a dead server never ages
-        text = f"has quarantined damaged copies since it started ({server.damaged:,})"
+        text = f"has quarantined damaged or unreadable copies since it started ({server.damaged:,})"
         step = "replace the disk" if is_alone else f"dws node drain {shlex.quote(server.name)}"
         step = f"check the disk, and if more appear: {step}"
         outcome = "`dws lost ls` lists any lost files" if is_alone else "they are repaired from other copies"
@@ -437,7 +437,7 @@ def _server_health(server: ServerStatus, *, is_alone: bool) -> Iterator[Finding]
         if server.damaged_age_s < _DAMAGED_S:
             yield problem("damaged", server.name, text, f"{outcome}; {step}")
         else:
-            yield notice("damaged-earlier", server.name, f"{text}, but none in the last hour", step)
+            yield notice("damaged-earlier", server.name, f"{text}, but no damage in the last hour", step)
     if server.unreadable and server.state != DEAD:
         text = f"cannot read stored files ({server.unreadable:,}), and keeps trying"
         step = (
