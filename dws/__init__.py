@@ -16,6 +16,8 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
+    from dws.access.hazards import Hazard as Hazard
+    from dws.access.hazards import Unsafe as Unsafe
     from dws.bulk.record import BulkChange as BulkChange
     from dws.bulk.undo.plan import UndoChange as UndoChange
     from dws.bulk.undo.plan import UndoKind as UndoKind
@@ -73,6 +75,7 @@ __version__ = "0.8.0"
 
 #: The public names of each module. The classes of `dws.errors` are public too.
 _EXPORTS = {
+    "dws.access.hazards": "Hazard Unsafe",
     "dws.bulk.record": "BulkChange",
     "dws.bulk.undo.plan": "UndoChange UndoKind",
     "dws.bulk.undo.survey": "UndoResult",

@@ -15,6 +15,11 @@ class ErrorReason(StrEnum):
     OLD_NODE = "old-node"
     OLD_CLIENT = "old-client"
     NO_LIVE_COPY = "no-live-copy"
+    EXPOSURE = "exposure"
+    SECRET = "secret"
+    OUTAGE = "outage"
+    LOSS = "loss"
+    NO_EFFECT = "no-effect"
 
 
 class DwsError(Exception):

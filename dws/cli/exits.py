@@ -1,6 +1,7 @@
 """Exit codes and error messages for `dws` and run_cluster.py, and their mapping from exceptions."""
 
 import os
+import shlex
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -9,6 +10,7 @@ from typing import Final
 import click
 
 from dws import errors
+from dws.access.hazards import ALLOW_SECRET, NAMED_MAX, Hazard, Unsafe, describe
 from dws.cli import windows
 from dws.primitives.printable import printable_message
 from dws.protocol.addresses import EXAMPLE, FILE
@@ -23,6 +25,7 @@ UNREACHABLE: Final = 4
 CONFLICT: Final = 5
 NOT_ALLOWED: Final = 6
 REMOVED: Final = 7
+UNSAFE: Final = 8
 INTERRUPTED: Final = 130
 
 MEANINGS: Final = {
@@ -34,6 +37,7 @@ MEANINGS: Final = {
     CONFLICT: "precondition failed, or checksum mismatch",
     NOT_ALLOWED: "the key is missing, invalid, or lacks permission",
     REMOVED: "this host was removed from its cluster",
+    UNSAFE: "refused, because the change would expose, destroy or miss something; nothing was changed",
     INTERRUPTED: "interrupted",
 }
 
@@ -93,6 +97,8 @@ def line_of(error: BaseException) -> str:
     if isinstance(error, OSError) and error.strerror:
         where = f"{os.fspath(error.filename)!s}: " if error.filename is not None else ""
         return where + error.strerror
+    if isinstance(error, Unsafe):
+        return f"nothing was changed, because {describe(error.hazards, _as_flags)}"
     hint = next((_HINTS[kind] for kind in type(error).__mro__ if kind in _HINTS), "")
     text = str(error) or type(error).__name__
     if type(error) is errors.NotFound and error.address:
@@ -105,6 +111,13 @@ def line_of(error: BaseException) -> str:
         elif EXAMPLE in error.address:
             hint = f"sign in to a remote cluster with `dws login URL`, or {hint}"
     return f"{text}{' ' if text.endswith('?') else '; '}{hint}" if hint else text
+
+
+def _as_flags(hazard: Hazard) -> str:
+    flag = f"--{hazard.option.replace('_', '-')}"
+    if hazard.option != ALLOW_SECRET:
+        return flag
+    return " ".join(f"{flag} {shlex.quote(it)}" for it in hazard.names[:NAMED_MAX])
 
 
 def guarded(run: Callable[[], int | None], program: str = "dws") -> int:

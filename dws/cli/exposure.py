@@ -4,9 +4,7 @@ Secrets are recognized by their usual file names, and only such files are opened
 not a secret scanner.
 """
 
-import errno
 import re
-import sys
 from collections.abc import Iterable, Sequence
 from pathlib import PurePath
 from typing import Final
@@ -17,7 +15,6 @@ from dws.doctor.rules.findings import Finding
 from dws.doctor.rules.sites import Sites
 from dws.protocol.limits import KIB
 from dws.sdk.inputs.file_scan import PlannedFile, hidden_among, names_text
-from patterns.zeromq.portable import is_foreground_job
 
 _SECRET_NAME: Final = re.compile(r"\.env(rc|[._-].*)?|.*\.(env|p12|pfx)", re.DOTALL)
 _SAMPLE_NAME: Final = re.compile(r"\b(example|sample|template|dist)\b")
@@ -51,7 +48,7 @@ def review(
         f"likely secrets, which anybody can read unless their pages are private: {_listed(secrets)};"
         f" use dws {command} --exclude NAME to skip one, and {_UNDO_HINTS[command]}"
     )
-    if may_ask and is_interactive():
+    if may_ask and prompts.is_interactive():
         return prompts.confirm("store them anyway?", "nothing was stored")
     return True
 
@@ -59,7 +56,7 @@ def review(
 def confirm_warnings(warnings: Sequence[str], *, may_ask: bool) -> bool:
     """Print warnings, and return False if there are any and an interactive user chooses to stop."""
     output.warn_of_each(warnings)
-    return not (warnings and may_ask and is_interactive()) or prompts.ask("continue anyway?")
+    return not (warnings and may_ask and prompts.is_interactive()) or prompts.ask("continue anyway?")
 
 
 def finding_line(finding: Finding) -> str:
@@ -73,19 +70,6 @@ def warn_of_kept(names: Iterable[str], to: str) -> None:
     """Warn that `put --delete --no-hidden` does not remove the dotfiles that are already in the cluster."""
     if hidden := hidden_among(names, to):
         output.warn(f"previously stored hidden pages are kept: {_listed(hidden)}; remove them with dws rm -r")
-
-
-def is_interactive() -> bool:
-    """Return True if a user can answer a prompt: no stream is redirected, and this is a foreground job.
-
-    Scripts inherit the terminal too, so checking only that stdin is a terminal would make them hang.
-    """
-    if not all(stream and stream.isatty() for stream in (sys.stdin, sys.stdout, sys.stderr)):
-        return False
-    try:
-        return is_foreground_job(sys.stdin.fileno())
-    except OSError as error:
-        return error.errno == errno.ENOTTY  # not the controlling terminal, so a read cannot suspend the job
 
 
 def _is_secret(page: PlannedFile) -> bool:

@@ -1,20 +1,42 @@
 """The options, previews and questions of the commands that ask before they change something."""
 
+import errno
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from typing import TypeVar
 
 import click
 
+from dws.access.hazards import Consent, Unsafe, describe
 from dws.cli import output
 from dws.cli.session import Session
+from patterns.zeromq.portable import is_foreground_job
+
+_Result = TypeVar("_Result")
 
 yes_option = click.option("-y", "--yes", is_flag=True, help="Do not prompt for confirmation.")
+allow_public_option = click.option(
+    "--allow-public", is_flag=True, help="Go on even if more people can then read protected content."
+)
 dry_run_option = click.option("--dry-run", is_flag=True, help="Show what would be done, and change nothing.")
 
 
 def has_terminal() -> bool:
     """Return True if stdin is a terminal, so that the user can be prompted."""
     return sys.stdin.isatty()
+
+
+def is_interactive() -> bool:
+    """Return True if a user can answer a prompt: no stream is redirected, and this is a foreground job.
+
+    Scripts inherit the terminal too, so checking only that stdin is a terminal would make them hang.
+    """
+    if not all(stream and stream.isatty() for stream in (sys.stdin, sys.stdout, sys.stderr)):
+        return False
+    try:
+        return is_foreground_job(sys.stdin.fileno())
+    except OSError as error:
+        return error.errno == errno.ENOTTY  # not the controlling terminal, so a read cannot suspend the job
 
 
 def require_terminal(what: str) -> None:
@@ -36,6 +58,22 @@ def confirm(question: str, if_declined: str = "nothing was changed") -> bool:
         return True
     output.say(if_declined)
     return False
+
+
+def with_consent(change: Callable[[Consent], _Result], consent: Consent, *, may_ask: bool = True) -> _Result:
+    """Make a change. If it is refused as unsafe, ask an interactive user, and repeat it on a yes."""
+    while True:
+        try:
+            return change(consent)
+        except Unsafe as error:
+            wider = consent.including(error.hazards)
+            can_be_accepted = wider != consent and all(it.option for it in error.hazards)
+            if not (may_ask and can_be_accepted and is_interactive()):
+                raise
+            output.warn_of_each(describe([it]) for it in error.hazards)
+            if not ask("continue anyway?"):
+                raise
+            consent = wider
 
 
 def preview(session: Session, lines: Iterable[str], *, asks: bool) -> None:

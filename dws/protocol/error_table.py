@@ -16,6 +16,9 @@ class ErrorReport(NamedTuple):
     exit_code: int
 
 
+_HAZARDS: Final = (
+    ErrorReason.EXPOSURE, ErrorReason.SECRET, ErrorReason.OUTAGE, ErrorReason.LOSS, ErrorReason.NO_EFFECT,
+)  # fmt: skip
 _TABLE: Final[dict[type[DwsError] | str, ErrorReport]] = {
     DwsError:               ErrorReport(503, "ServiceUnavailable", 1),
     errors.BadName:         ErrorReport(400, "InvalidArgument", 2),
@@ -39,6 +42,7 @@ _TABLE: Final[dict[type[DwsError] | str, ErrorReport]] = {
     errors.Full:            ErrorReport(507, "InsufficientStorage", 1),
     # Ceph's code, with the status 403. Some S3 clients retry every 5xx status, and a retry would not help.
     ErrorReason.QUOTA:      ErrorReport(507, "QuotaExceeded", 1),
+    **dict.fromkeys(_HAZARDS, ErrorReport(409, "AccessDenied", 8)),
 }  # fmt: skip
 
 #: Whatever made a visitor's read fail, the visitor can only retry, and no cache may store the failure.

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from dws.cli import exposure
+from dws.cli import prompts
 from tests.cli.fake_client import FakeClient, Run, tree
 
 
@@ -87,7 +87,7 @@ def test_interactive_put_prompts_before_storing_secrets(
     run: Run, client: FakeClient, monkeypatch: pytest.MonkeyPatch,
     flags: str, typed: bytes, code: int, stored: int,
 ) -> None:  # fmt: skip
-    monkeypatch.setattr(exposure, "is_interactive", lambda: True)
+    monkeypatch.setattr(prompts, "is_interactive", lambda: True)
     tree(Path(), ".env")
     result = run("put", ".", *flags.split(), stdin=typed)
     assert (result.exit_code, len(client.pages)) == (code, stored)
@@ -100,4 +100,4 @@ def test_session_is_not_interactive_if_any_stream_is_redirected(redirected: str 
     with open(outer, "rb"), open(inner, "rb") as terminal, pytest.MonkeyPatch.context() as patch:
         for stream in ("stdin", "stdout", "stderr"):
             patch.setattr(f"sys.{stream}", io.StringIO() if stream == redirected else terminal)
-        assert exposure.is_interactive() == (redirected is None)
+        assert prompts.is_interactive() == (redirected is None)

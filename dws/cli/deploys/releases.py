@@ -208,7 +208,7 @@ def _confirmation(
         except click.Abort:
             return False  # so that the deploy deletes its files and releases its lock
 
-    return confirm if not (yes or session.json) and exposure.is_interactive() else None
+    return confirm if not (yes or session.json) and prompts.is_interactive() else None
 
 
 def _domains_after_deploy(site: Site) -> tuple[list[Domain], list[Domain]]:
@@ -457,7 +457,7 @@ def rollback(
     with _site(session, prefix) as site:
         change = site.rollback(number, grace_s=grace_s, keep_passwords=not old_passwords)
         _report_activation(session, site.prefix, change)
-        may_ask = grace_s is None and not session.json and exposure.is_interactive()
+        may_ask = grace_s is None and not session.json and prompts.is_interactive()
         if change.lingering and may_ask and prompts.ask("withdraw them now?"):
             site.withdraw()
             grace_s = 0

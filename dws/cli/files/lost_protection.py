@@ -4,7 +4,7 @@ from collections.abc import Iterable, Mapping
 
 from dws.bulk.review import publication_warning
 from dws.bulk.undo.publication import check_unpublished
-from dws.cli import exposure, output, prompts, released
+from dws.cli import output, prompts, released
 from dws.cli.session import Session
 from dws.deploy.ordinary_pages import OrdinaryPages
 from dws.errors import DwsError, IntegrityError, NotFound, Refused, Unavailable
@@ -30,7 +30,7 @@ def review(
         return True
     if warning:
         output.warn(output.printable(warning))
-    return prompts.confirm("continue anyway?") if warning and may_ask and exposure.is_interactive() else True
+    return prompts.confirm("continue anyway?") if warning and may_ask and prompts.is_interactive() else True
 
 
 def check_hidden_files(client: Client, releases_folder: str) -> None:

@@ -67,7 +67,7 @@ def names_file(session: Session, paths: Sequence[str], to: str, *, may_ask: bool
     if reading in (Reading.FILE, Reading.FOLDER):
         return reading is Reading.FILE
     remedy = f"use --as {shell_word(to)} to name the file, or --to {shell_word(to + '/')} for a folder"
-    if may_ask and exposure.is_interactive():
+    if may_ask and prompts.is_interactive():
         _require(f"replace {to} with {paths[0]}?" if has_file else f"store {paths[0]} as {to}?", remedy)
         return True
     if reading is Reading.UNRELATED_FILE:
@@ -83,7 +83,7 @@ def keeps_folders(paths: Sequence[str], to: str, *, may_ask: bool) -> bool:
         return False
     remedy = "add --with-folders to keep the directories' names, or write DIR/. for only the contents"
     prefix = to.rstrip("/") + "/"
-    if may_ask and exposure.is_interactive():
+    if may_ask and prompts.is_interactive():
         others = ", and the other directories likewise" * (len(folders) > 1)
         _require(f"store {folders[0]} as {prefix}{folder_name(folders[0])}/{others}?", remedy)
         return True

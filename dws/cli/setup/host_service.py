@@ -13,9 +13,9 @@ from dws.auth.keys import ClusterKeys, admin_key
 from dws.backup.recovery.completion import complete
 from dws.backup.recovery.plan import RecoveryPlan, RecoveryRequest
 from dws.cli import output
-from dws.cli.exposure import is_interactive
 from dws.cli.hosts.from_backup import pending_recovery, report_recovered
 from dws.cli.progress import ProgressBar
+from dws.cli.prompts import is_interactive
 from dws.cli.setup import host_files, packaged_etcd, report, system
 from dws.cli.setup.host_plan import HostPlan, make_host_plan, this_host
 from dws.cli.setup.services import Front, wait_for_web_servers

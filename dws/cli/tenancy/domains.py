@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 import click
 
 from dws.access.visibility import stored_visibility
-from dws.cli import exits, exposure, output, prompts, windows
+from dws.cli import exits, output, prompts, windows
 from dws.cli.history_text import command_text
 from dws.cli.session import Session, client_command, client_options, pass_session
 from dws.cli.tenancy.certificates import explain_certificates
@@ -112,7 +112,7 @@ def review_publication(
         output.warn(f"{text}: {output.printable(found.examples)}" if found.examples else text)
         for lingering in found.lingering:
             note_lingering(session, *lingering)
-        return yes or session.json or not exposure.is_interactive() or prompts.confirm(question)
+        return yes or session.json or not prompts.is_interactive() or prompts.confirm(question)
     if found.files:
         output.say(text)
     return True

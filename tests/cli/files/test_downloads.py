@@ -205,7 +205,7 @@ def test_get_names_a_missing_folder_and_what_it_replaced_before_a_failure(run, c
 def test_get_asks_before_it_replaces_a_read_only_file_and_refuses_a_local_name(run, client, monkeypatch):
     client.add("/a")
     tree(Path(), "a")
-    monkeypatch.setattr("dws.cli.exposure.is_interactive", lambda: True)
+    monkeypatch.setattr("dws.cli.prompts.is_interactive", lambda: True)
     assert "for a local target" in run("get", "/a", str(Path("copy").absolute())).stderr
     monkeypatch.setattr("os.access", lambda *_: False)  # root may write to any file
     assert "a is read-only" in run("get", "/a", stdin=b"n").stderr

@@ -39,7 +39,7 @@ def test_put_does_what_is_meant_or_asks_or_warns(
     tree(Path(), "prices.csv", "new.csv", "LICENSE", "site/css/a.css", "site/index.html")
     for name in stored.split():
         client.add(name)
-    monkeypatch.setattr("dws.cli.exposure.is_interactive", lambda: bool(answer))
+    monkeypatch.setattr("dws.cli.prompts.is_interactive", lambda: bool(answer))
     result = run("put", *arguments.split(), stdin=answer.encode())
     expected = {"": in_script, "y": if_agreed, "n": ""}[answer] if if_agreed else in_script
     assert [name for put in client.puts for name in put["pages"]] == expected.split()

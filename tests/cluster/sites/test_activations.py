@@ -11,7 +11,7 @@ from tempfile import mkdtemp
 import pytest
 
 import dws
-from dws.cli import exposure
+from dws.cli import prompts
 from dws.deploy.store import ReleaseStore
 from dws.errors import OutcomeUnknown, Refused
 from tests.cluster.actions import Shell, write_tree
@@ -139,7 +139,7 @@ def test_undo_and_restore_do_not_end_the_password_of_the_live_release(shop: Shop
 def test_terminal_is_asked_through_a_gateway(shop: Shop, monkeypatch: pytest.MonkeyPatch):
     shop.deploy("one", locked("new"))
     run, ci, answers = Shell(shop.cluster), job(shop.cluster, shop.name), [True, False]
-    monkeypatch.setattr(exposure, "is_interactive", lambda: True)
+    monkeypatch.setattr(prompts, "is_interactive", lambda: True)
     monkeypatch.setattr("click.confirm", lambda *_, **__: answers.pop())
     for code, page in ((1, 401), (0, "two")):
         told = run(f"deploy {shop.tree('two')} --to {shop.prefix}", code, **ci).stderr
@@ -222,7 +222,7 @@ def test_command_that_ends_a_stored_password_asks_or_warns(shop: Shop, way: str,
         "standard input": ["put", "-", "--to", file],
     }[way]
     if way != "standard input":
-        monkeypatch.setattr(exposure, "is_interactive", lambda: True)
+        monkeypatch.setattr(prompts, "is_interactive", lambda: True)
         monkeypatch.setattr("dws.cli.prompts.has_terminal", lambda: True)
         assert "continue anyway?" in command(*arguments, input="n\n", check=False).stderr
         assert shop.visit() == 401
@@ -268,7 +268,7 @@ def test_rollback_names_a_mistaken_file_and_offers_to_withdraw_it(shop, monkeypa
     run, ci = Shell(shop.cluster), job(shop.cluster, shop.name)
     run(f"{first} {shop.tree('one', {'logo.png': b'1'})} --to {shop.prefix}")
     shop.deploy("two", {"logo.png": b"2", "dump.sql": b"dump", "new.html": b""})
-    monkeypatch.setattr(exposure, "is_interactive", lambda: is_terminal)
+    monkeypatch.setattr(prompts, "is_interactive", lambda: is_terminal)
     told = run(f"rollback {shop.prefix}", stdin="y\n", **ci).stderr
     [command] = re.findall(r"downloadable.*: /dump\.sql; .* run `(.*)`", told)
     if not is_terminal:
@@ -306,7 +306,7 @@ def test_deploy_excludes_a_local_path_and_asks_about_an_unmatched_pattern(shop: 
     shop.tree("one", {"drafts/a": b"a"}).rename("site")
     shutil.make_archive("build", "zip", base_dir="site")
     Path("netlify.toml").write_text('[build]\npublish = "site"\n')
-    monkeypatch.setattr(exposure, "is_interactive", lambda: True)
+    monkeypatch.setattr(prompts, "is_interactive", lambda: True)
     run, line = Shell(shop.cluster), f"deploy {source} --to {shop.prefix} --no-hidden --exclude"
     assert "'draft' matches nothing" in run(f"{line} draft", 1, stdin="n\n").stderr
     assert shop.visit() == 404
@@ -346,7 +346,7 @@ def test_publishing_a_private_site_names_the_files_of_replaced_releases(shop: Sh
     shop.deploy("one", {"dump.sql": b"dump"})
     shop.deploy("two")
     run, line = Shell(shop.cluster), line.format(shop.name)
-    monkeypatch.setattr(exposure, "is_interactive", lambda: True)
+    monkeypatch.setattr(prompts, "is_interactive", lambda: True)
     [command] = re.findall(r"/dump\.sql; .* run `(.*)`", run(line, 1, stdin="n\n").stderr)
     run(command)
     assert "dump" not in run(line, stdin="y\n").stderr

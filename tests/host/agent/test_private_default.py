@@ -9,7 +9,7 @@ import pytest
 import requests
 
 import dws
-from dws.cli import exits, exposure
+from dws.cli import exits, prompts
 from dws.cli.files import open_folders
 from dws.cli.setup import host_service
 from dws.deploy import domain_files
@@ -120,7 +120,7 @@ def test_domain_counts_the_files_that_it_publishes_and_asks_at_a_terminal(
     admin.put(dict.fromkeys(["/firm/db.sql", "/firm/www/hidden", "/firm/team/a"], b"a"))
     admin.set_password("/firm/team", "ann", "a long secret")
     with monkeypatch.context() as terminal:
-        terminal.setattr(exposure, "is_interactive", lambda: True)
+        terminal.setattr(prompts, "is_interactive", lambda: True)
         terminal.setattr(domain_files, "_COUNT_MAX_S", 0.0)
         assert "an unknown number of files" in add("firm.test", "/firm")
         terminal.setattr(domain_files, "_COUNT_MAX_S", 600.0)

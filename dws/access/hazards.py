@@ -1,0 +1,95 @@
+"""What a change could do that its author did not intend, and the one decision whether it may go on.
+
+A review returns hazards, and changes nothing. `require_accepted` raises unless the caller has accepted each
+of them. The command line, Python, the HTTP routes and the console only present that result.
+"""
+
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import Final, NamedTuple
+
+from dws.errors import ErrorReason, Refused
+
+ALLOW_PUBLIC: Final = "allow_public"
+#: This option takes paths, and accepts only the hazards of those files.
+ALLOW_SECRET: Final = "allow_secret"
+NAMED_MAX: Final = 3
+_DESCRIBED_MAX: Final = 5
+
+
+class Hazard(NamedTuple):
+    """One harm that a change would do.
+
+    Attributes:
+        reason: The kind of harm: EXPOSURE, SECRET, OUTAGE, LOSS or NO_EFFECT.
+        text: What would happen, such as "this would publish private keys".
+        names: The files, folders or domains that it concerns.
+        remedy: How to make the change without the harm.
+        option: The option that accepts the harm, as Python spells it, or "" if none does.
+    """
+
+    reason: ErrorReason
+    text: str
+    names: Sequence[str] = ()
+    remedy: str = ""
+    option: str = ""
+
+
+class Consent(NamedTuple):
+    """The options that a caller has given, and the paths that it gave to ALLOW_SECRET."""
+
+    options: frozenset[str] = frozenset()
+    secrets: frozenset[str] = frozenset()
+
+    @classmethod
+    def of(cls, allow_secret: Iterable[str] = (), **options: bool) -> "Consent":
+        return cls(frozenset(name for name, is_given in options.items() if is_given), frozenset(allow_secret))
+
+    def including(self, hazards: Collection[Hazard]) -> "Consent":
+        """Return this consent together with that to some hazards, after a person has agreed to them."""
+        secrets = (name for it in hazards if it.option == ALLOW_SECRET for name in it.names)
+        return Consent(self.options.union(it.option for it in hazards), self.secrets.union(secrets))
+
+
+class Unsafe(Refused):
+    """A change was refused because it would expose, destroy or miss something. Nothing was changed.
+
+    `hazards` lists what the change would do, and `reason` is that of the first one.
+    """
+
+    def __init__(self, hazards: Sequence[Hazard]) -> None:
+        super().__init__(describe(hazards, _as_argument), reason=hazards[0].reason)
+        self.hazards = hazards
+
+
+def unaccepted(hazards: Iterable[Hazard], consent: Consent) -> list[Hazard]:
+    """Return the hazards, or the parts of them, that a consent does not cover."""
+    left = []
+    for hazard in hazards:
+        if hazard.option == ALLOW_SECRET:
+            if names := [it for it in hazard.names if it not in consent.secrets]:
+                left.append(hazard._replace(names=names))
+        elif not hazard.option or hazard.option not in consent.options:
+            left.append(hazard)
+    return left
+
+
+def require_accepted(hazards: Iterable[Hazard], consent: Consent) -> None:
+    """Raise Unsafe unless a consent covers every hazard."""
+    if left := unaccepted(hazards, consent):
+        raise Unsafe(left)
+
+
+def describe(hazards: Sequence[Hazard], spell: Callable[[Hazard], str] | None = None) -> str:
+    """Return a message about hazards. `spell` writes a hazard's option as the caller would give it."""
+    sentences = []
+    for hazard in hazards[:_DESCRIBED_MAX]:
+        more = len(hazard.names) - NAMED_MAX
+        names = ", ".join(hazard.names[:NAMED_MAX]) + (f" and {more:,} more" if more > 0 else "")
+        ways = (hazard.remedy, f"pass {spell(hazard)}" if spell and hazard.option else "")
+        start = f"{hazard.text}: {names}" if names else hazard.text
+        sentences.append("; ".join(filter(None, (start, ", or ".join(filter(None, ways))))))
+    return ". Also, ".join(sentences)
+
+
+def _as_argument(hazard: Hazard) -> str:
+    return f"{hazard.option}={list(hazard.names[:NAMED_MAX]) if hazard.option == ALLOW_SECRET else True}"
