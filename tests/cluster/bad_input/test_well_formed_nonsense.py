@@ -197,6 +197,9 @@ def test_cluster_survives_random_well_formed_messages_on_all_sockets(
                 decode_any_reply(line.socket.recv_multipart()[0][request_reply.HEADER_BYTES :])
         if number % 1000 == 0:
             assert all(another.is_running(name) for name in another.nodes)
-    # What was reported in web-1's name, its heartbeats prove wrong.
-    until(lambda: all(len(another.holders(name)) == 2 for name in PAGES), "the picture is right again")
-    another.check_all_stored(PAGES)
+    # Any later heartbeat of web-1 can disprove what was reported in its name. It then joins again, and is no
+    # live holder for a moment.
+    wanted = {name: {"web-1": content, "web-2": content} for name, content in PAGES.items()}
+    until(lambda: another.copies(PAGES) == wanted, "both web servers deliver every page")
+    with another.client() as client:
+        assert client.get_many(list(PAGES)) == PAGES
