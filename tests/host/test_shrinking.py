@@ -57,7 +57,8 @@ def check_as_founded(first: Host, *others: Host) -> None:
 
     def listed() -> tuple:
         listing = json.loads(first.command("host", "ls", "--json", check=False).stdout)
-        hosts = [(it["roles"], it["health"]) for it in listing["hosts"]]
+        print([(it["name"], it["roles"], it["problems"]) for it in listing["hosts"]], listing["waiting_for"])
+        hosts = sorted((it["roles"], it["health"]) for it in listing["hosts"])
         return hosts, listing["copies"], listing["waiting_for"]
 
     def stores(host: Host) -> list[str]:
@@ -87,18 +88,22 @@ def test_three_hosts_shrink_to_two_under_load_and_the_second_recovers_from_the_l
     print(f"the longest wait was {load.longest_s:.1f} s")
     assert "a is removed" in removal.stdout and "not highly available" in removal.stderr
     assert first.process.wait(120) == exits.REMOVED
-    check_as_founded(second, third)
+    # The balancer stays on b, unless the coordinator finds b slow to answer.
+    second.wait_for_roster(lambda it: not it.uses_etcd, "the end of etcd")
+    [name] = (it.name for it in second.directory.roster().hosts if it.runs_balancer)
+    leader, follower = (second, third) if name == "b" else (third, second)
+    check_as_founded(leader, follower)
 
-    second.kill()
-    recover = ("host", "recover", "--yes", "--data", str(third.directory.path))
-    assert "stop this host first" in third.command(*recover, check=False).stderr
-    third.stop()
-    assert "dws host remove b" in third.command(*recover).stdout
-    third.start()
-    assert "falls to 1" in third.command("host", "remove", "b").stderr
-    check_pages(third, load.written)
+    leader.kill()
+    recover = ("host", "recover", "--yes", "--data", str(follower.directory.path))
+    assert "stop this host first" in follower.command(*recover, check=False).stderr
+    follower.stop()
+    assert f"dws host remove {name}" in follower.command(*recover).stdout
+    follower.start()
+    assert "falls to 1" in follower.command("host", "remove", name).stderr
+    check_pages(follower, load.written)
 
-    assert second.start(wait=False).process.wait(120) == exits.REMOVED
+    assert leader.start(wait=False).process.wait(120) == exits.REMOVED
 
 
 def test_single_host_moves_to_a_new_server_under_load(hosts):
