@@ -5,7 +5,6 @@ catalog over by themselves, because the roster cannot be written in between. For
 cancel a succession.
 """
 
-
 from msgspec.structs import replace
 
 from dws.host.coordinator.steps import Observation, Save, Steps, Wait
@@ -40,9 +39,11 @@ def _begin(seen: Observation, host: Host) -> Steps:
     if not all(map(is_emptied, seen.servers_of(host))):
         return
     active = (it for it in roster.hosts if it.state is HostState.ACTIVE and it.id in seen.reports)
-    successor = next((it for it in active if not seen.reports[it.id].copy_problem), None)
+    current = (it for it in active if not seen.reports[it.id].copy_problem)
+    successor = next(filter(seen.may_lead, current), None)
     if successor is None:
-        yield Wait(f"a host with a current copy of the catalog to replace the balancer on {host.name}")
+        wanted = "an upgraded host" if seen.status.closed else "a host"
+        yield Wait(f"{wanted} with a current copy of the catalog to replace the balancer on {host.name}")
     else:
         begun = roster.with_host(replace(successor, runs_balancer=True))
         succession = Succession(successor.id, roster.generation + 1)
