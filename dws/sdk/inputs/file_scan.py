@@ -45,6 +45,10 @@ class PlannedFile(NamedTuple):
         is_temporary = self.path.name.isdecimal() and not self.name.endswith(f"/{self.path.name}")
         return self.name if is_temporary else str(self.path)
 
+    def head(self, size_bytes: int) -> bytes:
+        with open(self.path, "rb", buffering=0) as file:
+            return file.read(size_bytes)
+
 
 def hidden_among(names: Iterable[str], to: str = "") -> list[str]:
     """Return the dotfiles and outermost dot-directories in `names`, looking only below the folder `to`."""
