@@ -261,10 +261,11 @@ def test_the_http_gateway_sends_the_stored_headers(cluster: Cluster, s3: Api) ->
 
 def test_precompressed_variant_is_served_only_in_a_site(cluster: Cluster, s3: Api) -> None:
     s3.put("a.txt", b"mine")
-    s3.put("a.txt.gz", gzip.compress(b"other"))
-    for is_site, content in ((False, b"mine"), (True, b"other")):
+    s3.put("a.txt.gz", gzip.compress(b"mine"))
+    for is_site, encoding in ((False, None), (True, "gzip")):
         cluster.admin.set_bucket(s3.bucket, public=True, is_site=is_site)
-        assert visit(cluster, f"{s3.bucket}/a.txt", headers={"accept-encoding": "gzip"}).content == content
+        response = visit(cluster, f"{s3.bucket}/a.txt", headers={"accept-encoding": "gzip"})
+        assert (response.content, response.headers.get("content-encoding")) == (b"mine", encoding)
 
 
 def test_private_page_overrides_its_stored_cache_control_header(cluster: Cluster, s3: Api) -> None:

@@ -51,7 +51,7 @@ SITE = {
     "/old/index.htm": b"<title>old</title>",
     "/game.js.gz": gzip.compress(b"game = 'runs'"),
     "/app.js": b"app = 'plain'",
-    "/app.js.br": brotli.compress(b"app = 'sibling'"),
+    "/app.js.br": brotli.compress(b"app = 'plain'"),
     "/admin/index.html": INSIDE,
     "/files/open.txt": b"0123456789",
     "/files/plan.html": INSIDE,
@@ -134,7 +134,7 @@ def test_uploaded_site_with_header_and_redirect_rules_works_in_a_browser(cluster
     for path, title in {"/about": "about", "/about.html": "about", "/old": "old", "/": "home"}.items():
         driver.get(cluster.gateway + path)
         assert driver.title == title
-    assert driver.execute_script("return [game, app]") == ["runs", "sibling"]
+    assert driver.execute_script("return [game, app]") == ["runs", "plain"]
     assert "home" in fetched("/assets/late.js", "it.text()")
     cluster.admin.put({"/assets/late.js": b"there again"})
     assert fetched("/assets/late.js", "it.text()") == "there again"
@@ -217,14 +217,16 @@ def test_precompressed_file_is_served_if_accepted_and_not_outdated(cluster, size
 @pytest.mark.parametrize("size", [1_000, TEXT_MAX + 1])
 def test_a_replaced_or_removed_precompressed_file_is_not_served(cluster, size):
     body = b"a" * size
-    wrong, right = gzip.compress(b"wrong build"), gzip.compress(body, mtime=1)
-    urls = [f"{front}/a.js" for front in deploy(cluster, {"/a.js": body, "/a.js.gz": wrong})]
+    old, right = gzip.compress(body, mtime=2), gzip.compress(body, 0, mtime=1)
+    urls = [f"{front}/a.js" for front in deploy(cluster, {"/a.js": body, "/a.js.gz": old})]
     # Several times, so that each level of caching has the response.
     [tag] = {follow(url, Accept_Encoding="gzip").headers["etag"] for url in urls * 4}
     cluster.admin.put({"/a.js.gz": right})
     for url in urls * 4:
         assert follow(url, Accept_Encoding="gzip").body == right
         assert follow(url, Accept_Encoding="gzip", If_None_Match=tag).status == 200
+    cluster.admin.put({"/a.js.gz": (wrong := gzip.compress(b"b" * size, 0))})
+    assert wrong not in [follow(url, Accept_Encoding="gzip").body for url in urls]
     cluster.admin.remove(["/a.js.gz"])
     assert right not in [follow(url, Accept_Encoding="gzip").body for url in urls]
 

@@ -55,7 +55,7 @@ def test_delete_checks_the_current_version_and_refreshes_the_cache(cluster: Clus
 
 
 def test_a_reload_gets_a_replaced_precompressed_file(cluster: Cluster) -> None:
-    old, new = gzip.compress(b"old"), gzip.compress(b"new")
+    old, new = gzip.compress(b"c", mtime=1), gzip.compress(b"c", mtime=2)
     cluster.admin.put({"/c.js": b"c", "/c.js.gz": old})
     assert [ask(f"{cluster.gateway}/c.js", Accept_Encoding="gzip")[2] for _ in range(3)] == [old] * 3
     cluster.admin.put({"/c.js.gz": new})

@@ -18,7 +18,7 @@ from dws.sdk.transport.lookup_batcher import LookupBatcher
 from dws.sdk.transport.page_fetcher import PageFetcher
 from dws.tenancy.history import folder_of
 from dws.web.base.content.conditional import is_utf8, with_charset
-from dws.web.base.content.encodings import compress
+from dws.web.base.content.encodings import DecodedHash, compress
 from dws.web.base.content.local_segments import LocalSegments
 from dws.web.base.content.local_store import LocalStore
 from dws.web.base.transfers.download import Download
@@ -31,6 +31,8 @@ from dws.web.base.transfers.resources import REQUEST_BYTES, Transfers
 PAGE_MAX: Final = 256 * KIB
 #: The size limit for compressing a page, which must be in memory for that.
 TEXT_MAX: Final = 8 * MIB
+#: The size limit for using a precompressed file, whose first visitor waits until it has been verified.
+_VERIFIED_MAX: Final = 256 * MIB
 #: A fetch into the cache may use an old list of replicas: it looks the page up itself if the copy has moved.
 _REPLICAS_AGE_S: Final = 60.0
 
@@ -54,11 +56,13 @@ class Bodies:
         self._bodies: LoadingSection[tuple[bytes, str], bytes] = LoadingSection(cache, is_content=True)
         self._is_utf8: Section[tuple[bytes, str], bool] = Section(cache)
         self._image_types: Section[bytes, str] = Section(cache)
+        self._verified: LoadingSection[tuple[bytes, str, bytes], bool] = LoadingSection(cache)
 
     def with_lookups(self, lookups: LookupBatcher) -> Self:
         """Return a source with the same cache, which finds replicas through `lookups`."""
         other = copy(self)
         other._lookups, other._bodies = lookups, self._bodies.with_own_loads()
+        other._verified = self._verified.with_own_loads()
         return other
 
     def cached(self, page: LocatedPage, compression: str) -> bytes | None:
@@ -147,6 +151,23 @@ class Bodies:
             known = is_utf8(start, len(start) == page.size, content_type)
             self._is_utf8.put(key, known, len(content_type))
         return known
+
+    async def decodes_to(self, packed: LocatedPage, encoding: str, page: LocatedPage) -> bool:
+        """Return True if a precompressed file has exactly the content of a page."""
+
+        async def verify() -> tuple[bool, int]:
+            decoded, owner = DecodedHash(encoding, page.size), folder_of(page.name)
+            if packed.size <= PAGE_MAX:
+                is_valid = await in_thread(owner, decoded.feed, (await self.load(packed, ""))[0])
+            else:
+                with await self.open(packed, 0, packed.size) as download:
+                    async for piece in download.pieces(CHUNK_BYTES):
+                        if not (is_valid := await in_thread(owner, decoded.feed, piece)):
+                            break
+            return is_valid and decoded.hash.digest() == page.digest, len(page.digest)
+
+        key = packed.digest, encoding, page.digest
+        return max(page.size, packed.size) <= _VERIFIED_MAX and await self._verified.load(key, verify)
 
     async def _start_of(self, page: LocatedPage, size_bytes: int) -> bytes:
         if page.size <= PAGE_MAX or (page.digest, "") in self._bodies:

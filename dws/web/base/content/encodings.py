@@ -1,11 +1,13 @@
-"""Content encoding: Accept-Encoding negotiation, compressible types and compression, as pure functions."""
+"""Content encoding: Accept-Encoding negotiation, compressible types, compression and its reverse."""
 
 import gzip
+import zlib
 from functools import lru_cache
-from typing import Final
+from typing import IO, Final, cast
 
 import brotli
 import zstandard
+from blake3 import blake3
 from werkzeug.datastructures import Accept
 from werkzeug.http import parse_accept_header
 
@@ -19,6 +21,10 @@ ENCODINGS: Final = ("br", "zstd", "gzip")
 _FIELD_MAX: Final = 1_000
 #: Below this size, compression saves less than its headers cost, and the page fits in one packet anyway.
 _SIZE_MIN: Final = 256
+#: The output of one step of decompression. A few bytes of input can expand to gigabytes.
+_STEP_BYTES: Final = 256 * 1024
+#: The largest zstd window that browsers support (RFC 9659).
+_ZSTD_WINDOW_BYTES: Final = 8 * 1024 * 1024
 
 # Compressing 1 MiB takes 20 to 100 ms. The next levels take up to twice as long and save only a few percent.
 # High zstd levels also need a larger window than browsers support (RFC 9659).
@@ -81,3 +87,43 @@ def compress(body: bytes, encoding: str) -> bytes:
     if encoding == "gzip":
         return gzip.compress(body, _GZIP_LEVEL, mtime=0)
     raise ValueError(f"unsupported encoding: {encoding!r}")
+
+
+class DecodedHash:
+    """The hash of the content of a compressed stream, which may expand to at most `max_bytes`."""
+
+    def __init__(self, encoding: str, max_bytes: int) -> None:
+        self.hash = blake3()
+        self._left_bytes = max_bytes
+        self._encoding = encoding
+        if encoding == "br":
+            self._brotli = brotli.Decompressor()
+        elif encoding == "zstd":
+            decompressor = zstandard.ZstdDecompressor(max_window_size=_ZSTD_WINDOW_BYTES)
+            self._zstd = decompressor.stream_writer(cast(IO[bytes], self), _STEP_BYTES)
+        else:
+            self._gzip = zlib.decompressobj(16 + zlib.MAX_WBITS)
+
+    def feed(self, piece: bytes) -> bool:
+        """Decompress the next piece, and return False if the stream is invalid or too long. Use a thread."""
+        try:
+            if self._encoding == "br":
+                while self.write(self._brotli.process(piece, output_buffer_limit=_STEP_BYTES)):
+                    piece = b""
+            elif self._encoding == "zstd":
+                self._zstd.write(piece)
+            else:
+                while self.write(self._gzip.decompress(piece, _STEP_BYTES)):
+                    piece = self._gzip.unconsumed_tail
+                # Some clients decode a second gzip member, and others ignore it.
+                return not self._gzip.unused_data
+        except (OverflowError, brotli.error, zstandard.ZstdError, zlib.error):
+            return False
+        return True
+
+    def write(self, content: bytes) -> int:
+        self._left_bytes -= len(content)
+        if self._left_bytes < 0:
+            raise OverflowError("the content is too long")
+        self.hash.update(content)
+        return len(content)

@@ -1,6 +1,7 @@
 """Selecting the representation of a page for a client, and building its response headers (RFC 9110).
 
-The selection depends only on metadata, so that a 304 needs neither the body nor its compressed size.
+A 304 needs neither the page's body nor its compressed size. A precompressed file is read once, because its
+name and its age do not prove that it has the page's content.
 """
 
 from time import time
@@ -15,7 +16,6 @@ from dws.access.visibility import visibility
 from dws.client.download import replaced
 from dws.client.lookup import LocatedPage
 from dws.deploy.hashed_assets import overrides_lifetime
-from dws.primitives.stored_times import credible
 from dws.protocol.messages import Record
 from dws.protocol.urls import SUFFIXES, page_name_error, uncompressed
 from dws.sdk.inputs.content_types import bare_type, content_type
@@ -76,10 +76,12 @@ class VariantSelector:
         may_compress = representation.varies and record.size <= TEXT_MAX
         if encodings and "content-encoding" not in own and is_compressible(kind):
             files = await self._precompressed(key, route, target, record, may_compress)
-            if encoding := next((each for each in encodings if each in files), ""):
-                source, encoded = files[encoding], representation_of(record, encoding)
-                representation = as_precompressed(encoded, source.record)
-            elif may_compress:
+            for encoding in filter(files.__contains__, encodings):
+                if await self._link.bodies.decodes_to(files[encoding], encoding, target.page):
+                    source, encoded = files[encoding], representation_of(record, encoding)
+                    representation = as_precompressed(encoded, source.record)
+                    break
+            if may_compress and source is target.page:
                 compression = encodings[0]
                 representation = representation_of(record, compression)
         representation = as_restored(representation, max(target.page.restored_at, source.restored_at))
@@ -98,8 +100,8 @@ class VariantSelector:
     ) -> dict[str, LocatedPage]:
         """Return a page's precompressed files, such as `app.js.br`, by encoding.
 
-        Files that are older than the page, or that have different access rules, are ignored. So are the
-        stored files of a bucket that is not a site, where one user's upload must not replace another's.
+        Files with different access rules are ignored, and so are the stored files of a bucket that is not a
+        site. The caller must verify their content.
         """
         blobs = target.released.precompressed if target.released else None
         own = target.name
@@ -117,14 +119,11 @@ class VariantSelector:
             page = pages.get(name)
             if page is None or not page.holders or (may_compress and page.size > max(record.size, PAGE_MAX)):
                 continue
-            its = page.record
-            is_newer = its.modified == record.modified or credible(its.modified, time()) > record.modified
-            is_current = blobs is not None or its.version >= record.version or is_newer
             readers = {
                 (visibility(config, it, key.host).is_open, protection_of(config, it, target.auth))
                 for it in (own, name)
             }
-            if is_current and len(readers) == 1:
+            if len(readers) == 1:
                 files[encoding] = page
         return files
 

@@ -6,10 +6,17 @@ import random
 import brotli
 import pytest
 import zstandard
+from blake3 import blake3
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dws.web.base.content.encodings import ENCODINGS, accepted_encodings, compress, is_compressible
+from dws.web.base.content.encodings import (
+    ENCODINGS,
+    DecodedHash,
+    accepted_encodings,
+    compress,
+    is_compressible,
+)
 
 DECODERS = {"br": brotli.decompress, "zstd": zstandard.decompress, "gzip": gzip.decompress}
 
@@ -101,3 +108,20 @@ def test_compression_round_trips_and_shrinks_text(encoding: str, seed: int) -> N
 def test_compress_raises_for_an_unsupported_encoding() -> None:
     with pytest.raises(ValueError, match="deflate"):
         compress(b"", "deflate")
+
+
+@pytest.mark.parametrize("encoding", ENCODINGS)
+@pytest.mark.parametrize("piece_bytes", [1_000, 1_000_000])
+def test_decoded_hash_covers_the_whole_content_within_its_limit(encoding, piece_bytes, seed):
+    content = random.Random(seed).randbytes(5_000) + bytes(1_500_000) + b"end"
+    packed = compress(content, encoding)
+    pieces = [packed[at : at + piece_bytes] for at in range(0, len(packed), piece_bytes)]
+    decoded = DecodedHash(encoding, len(content))
+    assert all(map(decoded.feed, pieces)) and decoded.hash.digest() == blake3(content).digest()
+    assert not all(map(DecodedHash(encoding, len(content) - 1).feed, pieces))
+
+
+@pytest.mark.parametrize("encoding", ENCODINGS)
+def test_decoded_hash_rejects_invalid_data_and_appended_content(encoding):
+    assert not DecodedHash(encoding, 100).feed(b"\xff not compressed")
+    assert not DecodedHash(encoding, 1).feed(compress(b"a", encoding) + compress(b"b", encoding))

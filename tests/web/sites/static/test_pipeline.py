@@ -276,11 +276,11 @@ def test_a_precompressed_file_is_served_as_soon_as_it_is_uploaded(play: Any) -> 
     async def story(bench: Bench) -> None:
         await bench.client.put({"/late.js": TEXT})
         get = bench.gateway()
-        for content in (TEXT, b"first", b"second"):
-            if content != TEXT:
-                await bench.client.put({"/late.js.gz": gzip.compress(content)})
+        assert gzip.decompress((await get("/late.js", "Accept-Encoding: gzip")).body) == TEXT
+        for made_at in (1, 2):
+            await bench.client.put({"/late.js.gz": (packed := gzip.compress(TEXT, mtime=made_at))})
             for _ in range(5):
-                assert gzip.decompress((await get("/late.js", "Accept-Encoding: gzip")).body) == content
+                assert (await get("/late.js", "Accept-Encoding: gzip")).body == packed
 
     play(story)
 
