@@ -263,18 +263,13 @@ def test_renamed_folder_and_app_do_not_lose_their_rule_silently(shop: Shop, rule
 
 
 @pytest.mark.parametrize("first", ["deploy", "put"])
-@pytest.mark.parametrize("is_terminal", [False, True])
-def test_rollback_names_a_mistaken_file_and_offers_to_withdraw_it(shop, monkeypatch, first, is_terminal):
-    run, ci = Shell(shop.cluster), job(shop.cluster, shop.name)
+def test_mistaken_file_is_gone_after_a_rollback(shop, first):
+    run = Shell(shop.cluster)
     run(f"{first} {shop.tree('one', {'logo.png': b'1'})} --to {shop.prefix}")
-    shop.deploy("two", {"logo.png": b"2", "dump.sql": b"dump", "new.html": b""})
-    monkeypatch.setattr(prompts, "is_interactive", lambda: is_terminal)
-    told = run(f"rollback {shop.prefix}", stdin="y\n", **ci).stderr
-    [command] = re.findall(r"downloadable.*: /dump\.sql; .* run `(.*)`", told)
-    if not is_terminal:
-        assert shop.visit("/dump.sql") == "dump"
-        assert "dump" not in run(command, **ci).stderr
-    assert (shop.visit(), shop.visit("/dump.sql")) == ("one", 404)
+    shop.deploy("two", {"logo.png": b"2", "customers.csv": b"ann"})
+    assert shop.visit("/customers.csv") == "ann"
+    run(f"rollback {shop.prefix}", **job(shop.cluster, shop.name))
+    assert (shop.visit(), shop.visit("/customers.csv")) == ("one", 404)
 
 
 @pytest.mark.parametrize("first", ["deploy", "put"])

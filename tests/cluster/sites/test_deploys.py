@@ -331,12 +331,11 @@ def test_deploy_reports_removed_releases_and_files_hidden_by_a_nested_site(dws: 
 
 
 @both_transports_in_release
-def test_rollback_with_zero_grace_stops_serving_the_newer_releases_file(dws: Shell) -> None:
+def test_rollback_stops_serving_the_newer_releases_file(dws: Shell) -> None:
     for name in ("a.txt", "leak.txt"):
         write(Path("site"), **{name: b"1"})
         dws("deploy site --to /leak")
     dws("rollback /leak")
-    assert "release 2 serves it until" in dws("why /leak/leak.txt").stderr
-    dws("rollback /leak 1 --grace 0")
     dws("why /leak/leak.txt", 3)
+    assert "no longer served" in dws("rollback /leak 1 --grace 0").stderr
     assert "a grace period of 3 d" in dws("releases /leak").stderr

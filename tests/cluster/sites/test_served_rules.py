@@ -192,7 +192,7 @@ def test_forced_rule_withdraws_the_files_of_a_replaced_release(cluster: Cluster)
             404,
             404,
         ]
-        assert site.ask("/b.js", **fields).body == b"old"
+        assert site.ask("/b.js", Referer="http://h/", **fields).body == b"old"
     assert site.ask("/alias.js", **pinned).body == b"old"
 
 

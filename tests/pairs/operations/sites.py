@@ -100,10 +100,8 @@ def rollback(step: Step) -> None:
     with step.may_fail(Refused, when=not step.cluster.accepts_uploads):
         change = site_of(step).rollback(releases[to_step])
         step.bucket.expect(RELEASE_PAGE, Content(step.bucket.customer, RELEASE_PAGE, to_step))
-        if change.lingering and step.flip("withdraw"):
+        if step.flip("withdraw"):
             assert site_of(step).withdraw().shown == change.shown
-            for path in change.lingering:
-                assert answer_to(lambda it=path: visit(step.cluster, step.bucket, it[1:])).status != 200
     assert not had_password or is_refused(step, MEMBERS_PAGE), "the rollback has removed the password"
 
 

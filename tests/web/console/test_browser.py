@@ -7,7 +7,6 @@ import math
 import os
 import re
 import time
-from functools import partial
 from urllib.parse import quote, urlsplit
 from urllib.request import Request, urlopen
 
@@ -325,12 +324,7 @@ def test_user_can_deploy_preview_and_roll_back_a_site(signed_in, cluster, client
     console.click("Roll back to release 1")
     console.sees("Release 1 is live")
     assert visit() == b"one" and console.command()[:4] == ["dws", "rollback", bucket, "1"]
-    console.sees(f"stay downloadable during the site's grace period: /{NASTY}")
-    lingering = partial(fetch, f"{cluster.gateway}/{quote(NASTY)}", headers={"Host": host})
-    assert lingering().status == 200
-    console.click("Withdraw the removed files")
-    console.sees("no longer served")
-    assert (lingering().status, visit()) == (404, b"one")
+    assert fetch(f"{cluster.gateway}/{quote(NASTY)}", headers={"Host": host}).status == 404
 
     console.settled()
     deploy("three", {"index.html": b"three"}, is_preview=True)

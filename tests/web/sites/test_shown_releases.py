@@ -8,6 +8,7 @@ from tempfile import mkdtemp
 from urllib.parse import urlsplit
 
 import pytest
+import zstandard
 from blake3 import blake3
 
 import dws
@@ -31,6 +32,7 @@ pytestmark = pytest.mark.slow
 
 HASHED = "/assets/index-B0nP39Vb.js"
 FOR_GOOD = "max-age=31536000, immutable"
+SCRIPT = {"sec_fetch_dest": "script"}
 LOCKED = b"/*\n  Basic-Auth: a:b\n"
 
 
@@ -82,11 +84,32 @@ def test_assets_match_their_page_across_a_deploy_and_a_rollback(site: Site) -> N
     assert site.get("/a.js", if_none_match=one.headers["etag"]).body == b"two"
     pinned = site.get("/a.js", cookie=page.cookie)
     assert (pinned.body, pinned.headers["cache-control"]) == (b"one", "private, no-cache")
-    assert (site.get("/old.js").body, site.get("/old.html").status) == (b"old", 404)
+    assert (site.get("/old.js", **SCRIPT).body, site.get("/old.html", **SCRIPT).status) == (b"old", 404)
     again = site.get("/", cookie=page.cookie, if_none_match=page.headers["etag"])
     assert (again.status, site.get("/a.js", cookie=again.cookie).body) == (304, b"two")
     site.show(1)
     assert site.get("/a.js", if_modified_since="Fri, 01 Jan 2100 00:00:00 GMT").body == b"one"
+
+
+def test_removed_image_is_served_only_to_a_browser_that_had_its_release(site: Site) -> None:
+    site.deploy({"/index.html": b"one", "/a.png": b"old"})
+    first = site.get("/").cookie
+    site.deploy({"/index.html": b"two"})
+    jar = "; ".join(it.partition(";")[0] for it in site.get("/", cookie=first).headers.get_all("set-cookie"))
+    for cookie in (first, jar):
+        image = site.get("/a.png", cookie=cookie, sec_fetch_dest="image")
+        assert (image.body, image.headers["cache-control"]) == (b"old", "private, no-cache")
+    for cookie in ("", site.get("/").cookie):
+        assert site.get("/a.png", cookie=cookie, sec_fetch_dest="image", referer="http://h/").status == 404
+
+
+def test_stale_archive_is_served_only_under_its_own_name(site: Site) -> None:
+    stale, current = gzip.compress(b"2026"), zstandard.compress(b"2027")
+    site.deploy({"/a.csv": b"2027", "/a.csv.gz": stale, "/a.csv.br": b"invalid", "/a.csv.zst": current})
+    assert site.get("/a.csv", accept_encoding="br, gzip").body == b"2027"
+    assert site.get("/a.csv", accept_encoding="br, zstd").body == current
+    archive = site.get("/a.csv.gz", accept_encoding="gzip")
+    assert (archive.body, archive.headers["content-encoding"]) == (stale, None)
 
 
 def test_release_applies_its_own_rules_and_static_site_conventions(site: Site) -> None:
@@ -113,7 +136,7 @@ def test_old_release_cookie_does_not_bypass_a_password(site: Site) -> None:
     site.deploy({"/index.html": b"", "/a.js": b"open", "/d/b.js": b"closed", "/d/_headers": LOCKED})
     cookie = site.get("/").cookie
     site.deploy({"/index.html": b""})
-    assert (site.get("/a.js").status, site.get("/d/b.js").status) == (200, 401)
+    assert (site.get("/a.js", **SCRIPT).status, site.get("/d/b.js", **SCRIPT).status) == (200, 401)
     site.deploy({"/index.html": b"", "/_headers": LOCKED})
     assert (site.get("/").status, site.get("/a.js", cookie=cookie).status) == (401, 401)
     assert site.get("/a.js", cookie=cookie, authorization="Basic YTpi").body == b"open"

@@ -3,6 +3,9 @@
 A browser that opens an HTML page gets the active release and a cookie that identifies it. For a grace period
 after the next deploy, that cookie selects the same release for the page's scripts and images. Previewing an
 inactive release requires its secret, and no release's cookie can be guessed.
+
+The cookie is the only proof that a browser has had a release, because other headers can be forged. Without
+it, a replaced release supplies only scripts, styles and fonts, and one that was rolled back supplies nothing.
 """
 
 import re
@@ -13,8 +16,10 @@ from typing import Final
 from blake3 import blake3
 from msgspec import Struct
 
+from dws.deploy.hashed_assets import is_hashed_asset
 from dws.primitives.stored_times import credible
 from dws.protocol.releases import Release, SiteState
+from dws.protocol.urls import uncompressed
 from dws.sdk.inputs.file_scan import hidden_among
 from dws.web.server.request_fields import KnownFields
 
@@ -22,11 +27,15 @@ _COOKIE: Final = "dws-release-"
 #: The pattern starts with the literal prefix, which is several times faster to search for than a separator.
 _COOKIES: Final = re.compile(rf"{_COOKIE}(?<![^;\s]{_COOKIE})\w{{8}}=[\w-]{{1,64}}".encode())
 _COOKIES_MAX: Final = 16
+#: A browser keeps the cookies of up to this many replaced releases of a site, for its other tabs.
+_EARLIER_COOKIES: Final = 3
 _HASH_BYTES: Final = 8
 #: Browsers encode other characters differently, and match a cookie's path against their own encoding.
 _COOKIE_PATH: Final = re.compile(r"[\w/.~-]+", re.ASCII)
 _FRAMES: Final = (b"iframe", b"frame", b"embed", b"object")
 _HTML: Final = (".html", ".htm")
+_CODE: Final = (".js", ".mjs", ".css", ".wasm", ".woff", ".woff2", ".ttf", ".otf", ".eot")
+_IMAGES: Final = (".png", ".jpg", ".jpeg", ".gif", ".svg", ".webp", ".avif", ".ico")
 #: A page served just before a site's first deploy set no cookie. It may keep loading assets for this long.
 _LOADING_S: Final = 5.0
 
@@ -113,14 +122,32 @@ def releases_for(visitor: Visitor, path: str, site: str, state: SiteState, now: 
     # A hidden file that a deploy has left out is more likely a secret than an asset.
     if is_navigation(visitor, path) or hidden_among([path], site):
         return [active]
+    name, lineage = uncompressed(path), _lineage(state)
+    is_code, is_asset = name.lower().endswith(_CODE), name.lower().endswith(_CODE + _IMAGES)
+    if not is_asset:
+        earlier = [each for each in earlier if each.number in lineage]
     if cookie:
         own = [each for each in earlier if each is opened or _short_hash(each.secret) == cookie]
-    elif visitor.navigates is False and now < credible(active.shown_at, now) + _LOADING_S:
-        own = [each for each in earlier[:1] if not each.manifest]
+    elif is_asset and visitor.navigates is False and now < credible(active.shown_at, now) + _LOADING_S:
+        own = [each for each in earlier[:1] if not each.manifest and each.number in lineage]
     else:
         own = []
-    # Another tab may have updated the cookie, so assets fall back to earlier releases. HTML pages do not.
-    return [*own, active, *(() if path.endswith(_HTML) else earlier)]
+    if path.endswith(_HTML):
+        return [*own, active]
+    # Another tab may have updated the cookie, and a page from another origin has none.
+    visited = {each.decode().partition("=")[2] for each in visitor.cookies}
+    shared = lineage if is_code and (visitor.navigates is False or is_hashed_asset(name)) else ()
+    return [*own, active, *(it for it in earlier if it.number in shared or _short_hash(it.secret) in visited)]
+
+
+def _lineage(state: SiteState) -> set[int]:
+    """Return the numbers of the active release and its predecessors. A rollback has undone the others."""
+    previous, number = {each.number: each.previous for each in state.releases}, state.shown
+    lineage = set()
+    while number in previous:
+        lineage.add(number)
+        number = previous.pop(number)
+    return lineage
 
 
 def choice_expiry(state: SiteState, now: float) -> float:
@@ -140,6 +167,16 @@ def cookie_for(visitor: Visitor, path: str, site: str, root: str, release: Relea
     return set_cookie(site, root, cookie_value, visitor.is_https) if is_needed else ""
 
 
+def earlier_cookie(visitor: Visitor, path: str, site: str, root: str, state: SiteState) -> str:
+    """Return the Set-Cookie value that keeps the cookie which a navigation replaces, or "" if none is due."""
+    value = _cookie_of(visitor, site)
+    for release in state.releases if value and is_navigation(visitor, path) else ():
+        if release.grace_until and _short_hash(release.secret) == value:
+            cookie = set_cookie(site, root, value, visitor.is_https, f"#{release.number % _EARLIER_COOKIES}")
+            return f"{cookie}; Max-Age={state.grace_s:.0f}"
+    return ""
+
+
 def cookie_removal(visitor: Visitor, path: str, site: str, root: str, release: Release) -> str:
     """Return the Set-Cookie value that unpins a browser from another release, or "" if it is not pinned."""
     is_outdated = _cookie_of(visitor, site) and cookie_for(visitor, path, site, root, release)
@@ -151,13 +188,13 @@ def pins_visitors(state: SiteState, now: float) -> bool:
     return bool(state.grace_s or state.in_grace(now))
 
 
-def set_cookie(site: str, root: str, value: str, is_https: bool = False) -> str:
+def set_cookie(site: str, root: str, value: str, is_https: bool = False, slot: str = "") -> str:
     """Return a Set-Cookie value that pins a browser to a release of `site` (empty `value`: unpin)."""
     # `root` is the page name prefix that the requested host maps to, so URLs do not contain it.
     folder = site[len(root) :]
     path = folder if _COOKIE_PATH.fullmatch(folder) else "/"
     attributes = ("; Secure" if is_https else "") + ("" if value else "; Max-Age=0")
-    return f"{_cookie_name(site)}={value}; Path={path}; HttpOnly; SameSite=Lax{attributes}"
+    return f"{_cookie_name(site + slot)}={value}; Path={path}; HttpOnly; SameSite=Lax{attributes}"
 
 
 def _cookie_of(visitor: Visitor, site: str) -> str:

@@ -31,6 +31,7 @@ from dws.web.base.content.release_affinity import (
     choice_expiry,
     cookie_for,
     cookie_removal,
+    earlier_cookie,
     has_preview_cookie,
     pins_visitors,
     releases_for,
@@ -206,7 +207,8 @@ class SiteView:
         # A page may load assets from the sites that enclose its own.
         pinning = [it for it in above if pins_visitors(it.state, time.time())]
         visits = [(self._visitor, self._name, it.site, self._root, it.release) for it in pinning]
-        cookies = tuple(filter(None, starmap(cookie_for, visits)))
+        kept = (earlier_cookie(self._visitor, self._name, it.site, self._root, it.state) for it in pinning)
+        cookies = tuple(filter(None, chain(starmap(cookie_for, visits), kept)))
         removals = tuple(filter(None, starmap(cookie_removal, visits)))
         has_previews = any(not release.shown_at for it in above for release in it.state.releases)
         precompressed = None

@@ -3,7 +3,14 @@
 import pytest
 
 from dws.protocol.releases import Release, SiteState
-from dws.web.base.content.release_affinity import Visitor, cookie_for, releases_for, set_cookie, visitor_of
+from dws.web.base.content.release_affinity import (
+    Visitor,
+    cookie_for,
+    earlier_cookie,
+    releases_for,
+    set_cookie,
+    visitor_of,
+)
 from dws.web.server.request_fields import known_fields
 
 PAGE, PART = {"accept": "text/html,*/*"}, {"referer": "http://h/"}
@@ -33,7 +40,7 @@ OF_2 = with_cookie(cookie_for(visitor_of(known_fields(PAGE)), "/", "/s", "", STA
         (PAGE | OF_2, "/a.pdf", 31, [3]),
         (OF_2, "/about", 31, [3]),
         (OF_2 | {"sec-fetch-dest": "serviceworker"}, "/sw.js", 31, [3]),
-        (OF_2, "/a.js", 31, [2, 3, 1]),
+        (OF_2, "/a.js", 31, [2, 3]),
         (PART | OF_2, "/data", 125, [2, 3]),
         (PART | OF_2, "/a.js", 130, [3]),
         (PAGE | OF_2 | {"sec-fetch-dest": "iframe"}, "/a.html", 31, [2, 3]),
@@ -52,6 +59,54 @@ def test_release_order_depends_on_request_type_cookie_and_grace_period(
     assert list(dict.fromkeys(each.number for each in releases)) == expected
 
 
+FORGED = PART | {"sec-fetch-dest": "image", "accept": "image/*"}
+HASHED = "/assets/index-B0nP39Vb"
+
+
+@pytest.mark.parametrize(
+    ("fields", "path", "after_deploy", "after_rollback"),
+    [
+        ({}, "/customers.csv", False, False),
+        ({}, "/config.js", False, False),
+        ({}, f"{HASHED}.js", True, False),
+        (PART, "/plain.css", True, False),
+        (PART, "/game.wasm.br", True, False),
+        (FORGED, "/customers.csv", False, False),
+        (FORGED, "/pay.pdf", False, False),
+        (FORGED, "/passport.JPG", False, False),
+        (FORGED, f"{HASHED}.png", False, False),
+        (FORGED | with_cookie(set_cookie("/s", "", "2")), "/a.png", False, False),
+        (PART | OF_2, "/plain.js", True, True),
+        (PART | OF_2, "/photo.JPG", True, True),
+        (PART | OF_2, "/customers.csv", True, False),
+        (PAGE | OF_2, "/a.png", False, False),
+    ],
+)
+def test_replaced_release_serves_only_what_an_open_page_needs(fields, path, after_deploy, after_rollback):
+    rolled_back = state_after(2).rolled_back(None, 30)
+    states = STATE, rolled_back, rolled_back.showing(3, 40)
+    found = (releases_for(visitor_of(known_fields(fields)), path, "/s", it, 50) for it in states)
+    is_served = [any(release.number == 2 for release in it) for it in found]
+    assert is_served == [after_deploy, after_rollback, after_rollback]
+
+
+def test_tab_keeps_its_images_after_another_tab_has_opened_the_new_release():
+    returning = visitor_of(known_fields(PAGE | OF_2))
+    cookies = (
+        cookie_for(returning, "/", "/s", "", STATE.current),
+        earlier_cookie(returning, "/", "/s", "", STATE),
+    )
+    jar = {"cookie": "; ".join(it.partition(";")[0] for it in cookies)}
+    releases = releases_for(visitor_of(known_fields(PART | jar)), "/a.png", "/s", STATE, 50)
+    assert [it.number for it in releases] == [3, 2]
+    assert not earlier_cookie(visitor_of(known_fields(PAGE | jar)), "/", "/s", "", STATE)
+
+
+def test_first_deploy_leaves_no_moment_in_which_a_removed_document_is_served():
+    releases = releases_for(visitor_of(known_fields(FORGED)), "/customers.csv", "/s", state_after(2), 21)
+    assert [it.number for it in releases] == [2]
+
+
 @pytest.mark.parametrize(("fields", "now", "expected"), [(PART, 21, 1), (PART, 26, 2), ({}, 21, 2)])
 def test_assets_come_from_the_old_pages_briefly_after_the_first_deploy(
     fields: dict[str, str], now: float, expected: int
@@ -68,9 +123,9 @@ def test_release_cookie_path_covers_the_sites_urls(site: str, root: str, path: s
 
 
 @pytest.mark.parametrize(
-    ("path", "numbers"), [("/s/.env", [2]), ("/s/.git/config", [2]), ("/s/.well-known/a.json", [2, 1])]
+    ("path", "numbers"), [("/s/.env.js", [2]), ("/s/.git/a.css", [2]), ("/s/.well-known/a.js", [2, 1])]
 )
 def test_hidden_files_have_no_grace_period(path: str, numbers: list[int]) -> None:
     state = state_after(2)
-    releases = releases_for(Visitor(None, ()), path, "/s", state, state.current.shown_at)
+    releases = releases_for(Visitor(False, ()), path, "/s", state, state.current.shown_at + 10)
     assert [release.number for release in releases] == numbers
