@@ -4,7 +4,9 @@ import os
 import time
 from typing import Final
 
-from dws.errors import BadRequest, NotConfigured
+from dws.access.hazards import ALLOW_PUBLIC, Hazard, Unsafe
+from dws.access.password_settings import setting_for
+from dws.errors import BadRequest, ErrorReason, NotConfigured
 from dws.primitives.grouping import grouped
 from dws.protocol.names import CONFIG_PREFIX
 from dws.sdk.audited import RecordWrite, write_records
@@ -56,11 +58,13 @@ class PasswordCalls(ClientCalls):
         return passwords.password_infos(ClusterConfig(await self.internal.records(CONFIG_PREFIX)))
 
     async def remove_password(
-        self, prefix: str, user: str | None = None, *, previews: bool = False, by: str = ""
-    ) -> list[PasswordInfo]:
+        self, prefix: str, user: str | None = None, *, previews: bool = False, by: str = "",
+        allow_public: bool = False,
+    ) -> list[PasswordInfo]:  # fmt: skip
         """Remove the password of `user`, or by default of all users, and return the removed entries.
 
-        A prefix is no longer protected once its last user is removed. Raises NotFound.
+        A prefix is no longer protected once its last user is removed, so naming that user raises Unsafe
+        unless `allow_public` is set. Raises NotFound.
         """
         check_target(prefix)
         user = None if user is None else passwords.checked_user(user)
@@ -74,6 +78,11 @@ class PasswordCalls(ClientCalls):
         if not (removed := [it for it in in_scope if user in (None, it.user)]):
             advice = "see `dws password ls`, and pass --previews for one that protects only previews"
             raise NotConfigured(f"no such password: {shown} ({entry.detail}); {advice}")
+        if user and not allow_public and len(config.passwords.pop((prefix, previews)).users) == 1:
+            outer = setting_for(config, prefix, previews)
+            need = f"only a password of {passwords.shown_prefix(outer.prefix)}" if outer else "no password"
+            text = f"without its last user, visitors of {shown} would need {need}"
+            raise Unsafe([Hazard(ErrorReason.EXPOSURE, text, (), "add another user first", ALLOW_PUBLIC)])
         marks = (SitePassword(prefix, it.user, it.previews, removed_at=entry.at) for it in removed)
         writes = [RecordWrite.of(it, pages[page_of(it)].version) for it in marks]
         for batch in grouped(writes, _BATCH_RECORDS):

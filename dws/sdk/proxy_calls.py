@@ -6,12 +6,14 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from dws.access.hazards import Consent, require_accepted
 from dws.errors import BadRequest, NotConfigured, Refused
 from dws.protocol.limits import PROXY_TIMEOUT_S
 from dws.protocol.messages import ABSENT, FORBIDDEN, Record
 from dws.protocol.names import CONFIG_PREFIX, ROSTER_PAGE
 from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.config_calls import check_unreserved
+from dws.sdk.publication import proxy_removal_hazards
 from dws.sdk.site_calls import SiteCalls
 from dws.tenancy import proxies
 from dws.tenancy.audit import AuditEntry
@@ -190,12 +192,16 @@ class ProxyCalls(SiteCalls):
             raise Refused(f"{reason}. The proxy was not changed")
         return info
 
-    async def remove_proxy(self, name: str, *, by: str = "") -> Proxy:
-        """Remove and return a proxy. A domain without a folder ends with its last one. Raises NotFound."""
+    async def remove_proxy(self, name: str, *, by: str = "", allow_public: bool = False) -> Proxy:
+        """Remove and return a proxy. A domain without a folder ends with its last one. Raises NotFound.
+
+        Raises Unsafe if the domain would then serve private files at that path, unless `allow_public` is set.
+        """
         stored, (host, path) = await self._stored(), proxies.checked_name(name)
         # A client before 0.7.0 removes a domain without its proxies, which are then not in force.
         records = (it for it in stored.config.in_use(Proxy) if (it.host, it.path) == (host, path))
         proxy = next(records, None) or stored.existing(name)
+        require_accepted(await proxy_removal_hazards(self, proxy), Consent.of(allow_public=allow_public))
         await write_records(self, stored.removal(proxy, time.time()), _entry("proxy rm", proxy, by))
         return proxy
 

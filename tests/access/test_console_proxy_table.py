@@ -19,7 +19,7 @@ def request_rows(cluster, address):
         "POST proxies": proxy | {"upstreams": [address]}, "GET proxies": {},
         "PATCH proxies": proxy | {"compress": False}, "GET sites": {},
         "POST passwords": scope | {"user": "ann", "password": "one"}, "GET passwords": scope,
-        "DELETE passwords": scope | {"user": "ann"}, "DELETE proxies": proxy,
+        "DELETE passwords": scope | {"user": "ann", "allow_public": "true"}, "DELETE proxies": proxy,
     }  # fmt: skip
     yield ["request", "none", *ACCESS_KEYS]
     for request, parameters in requests.items():

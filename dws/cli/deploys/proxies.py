@@ -6,8 +6,9 @@ from typing import TYPE_CHECKING, Final, TypedDict, Unpack
 
 import click
 
+from dws.access.hazards import ALLOW_PUBLIC, Consent
 from dws.access.password_settings import setting_for
-from dws.cli import output, times
+from dws.cli import output, prompts, times
 from dws.cli.local_path import LocalPath
 from dws.cli.option_groups import grouped
 from dws.cli.session import Session, client_command, connection_options, json_option, pass_session, stacked
@@ -211,11 +212,15 @@ def ls(session: Session, /) -> None:
 
 @proxy.command(epilog="\b\nExamples:\n  dws proxy rm git.example.org\n")
 @click.argument("name")
+@prompts.allow_public_option
 @client_command
-def rm(session: Session, /, name: str) -> None:
+def rm(session: Session, /, name: str, allow_public: bool) -> None:
     """Remove a proxy. A domain that serves no folder is removed with its last proxy."""
     with session.client() as client:
-        removed = client.remove_proxy(name)
+        removed = prompts.with_consent(
+            lambda it: client.remove_proxy(name, allow_public=ALLOW_PUBLIC in it.options),
+            Consent.of(allow_public=allow_public), may_ask=not session.json,
+        )  # fmt: skip
         config = client.internal.config()
     domain = config.domains.get(removed.host)
     if session.json:
@@ -266,7 +271,7 @@ def _report(info: ProxyInfo) -> None:
 
 def _report_surroundings(client: "Client", config: ClusterConfig, added: Proxy) -> None:
     """Say which password applies to a new proxy, and which stored files it hides."""
-    from dws.deploy.domain_files import served_names
+    from dws.sdk.publication import served_names
 
     if (domain := config.domains.get(added.host)) is None:
         return

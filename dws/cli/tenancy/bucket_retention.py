@@ -9,11 +9,12 @@ import click
 from msgspec import Struct
 from msgspec.structs import replace
 
+from dws.access.hazards import Hazard, Unsafe
 from dws.cli import output, prompts
 from dws.cli.moments import moment_text
 from dws.cli.session import stacked
 from dws.cli.times import retention_seconds
-from dws.errors import BadRequest, Refused
+from dws.errors import BadRequest, ErrorReason, Refused
 from dws.primitives.units import is_off, period_text, years_in
 from dws.protocol.messages import COMPLIANCE, LOCK_MODES
 from dws.tenancy import bucket_history
@@ -161,8 +162,10 @@ def _changed_rules(flags: RetentionFlags, bucket: Bucket) -> list[LifecycleRule]
         else:
             rules[own] = replace(rules[own], **added)
     rules = [rule for rule in rules if _actions(rule)]
-    if not (added or flags.clear_lifecycle) and rules and tuple(rules) == bucket.lifecycle:
-        output.warn("no lifecycle rule changed; to change the rule of a prefix, name it with --prefix")
+    if not (added or flags.clear_lifecycle) and tuple(rules) == bucket.lifecycle:
+        if meant := [it.prefix or '""' for it in rules if _without_actions(it, flags) != it]:
+            text = "no lifecycle rule would change, and those of these prefixes would keep deleting"
+            raise Unsafe([Hazard(ErrorReason.NO_EFFECT, text, meant, "name one with --prefix")])
     return rules
 
 

@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from dws.access.hazards import ALLOW_PUBLIC, Consent
 from dws.access.password_settings import setting_for
 from dws.access.replaced_pages import public_prefixes
 from dws.cli import output, prompts, windows
@@ -92,7 +93,7 @@ def _read_password(user: str) -> str:
 def _has_content(client: "Client", config: ClusterConfig, info: PasswordInfo) -> bool:
     """Return False if a password covers no file and no app, as after a typo in its prefix."""
     # Imported late, so that `--help` does not load the client.
-    from dws.deploy.domain_files import served_names
+    from dws.sdk.publication import served_names
 
     prefix, apps = info.prefix, [it.prefix for it in client.status().apps]
     if client.listing(prefix, limit=1).records or any(prefix.startswith(it) for it in apps):
@@ -124,30 +125,32 @@ def ls(session: Session, /) -> None:
 @_prefix_argument
 @click.argument("user", required=False)
 @click.option("--previews", is_flag=True, help="Remove a password that was set with --previews.")
+@prompts.allow_public_option
 @prompts.yes_option
 @client_command
-def rm(session: Session, /, prefix: str, user: str | None, previews: bool, yes: bool) -> None:
+def rm(
+    session: Session, /, prefix: str, user: str | None, previews: bool, allow_public: bool, yes: bool
+) -> None:
     """Remove one user of a prefix, or all of them.
 
-    Removing the last user ends the protection, so that needs confirmation.
+    Without USER, the command ends the protection, after confirmation. Removing the last user would end it
+    too, so that needs --allow-public.
     """
     check_target(prefix)
     user = None if user is None else checked_user(user)
     with session.client() as client:
         config = client.internal.config()
         stored = resolved_prefix(config, prefix, is_removal=True)
-        setting = config.passwords.pop((stored, previews), None)
-        if setting and (user is None or set(setting.users) == {user}):
-            outer = setting_for(config, stored, previews)
-            need = "no password, unless a file sets one" if is_folder_prefix(stored) else "no password"
-            need = f"only a password of {shown_prefix(outer.prefix)}" if outer else need
-            text = f"without its last user, visitors of {shown_prefix(stored)} need {need}"
-            output.warn(output.printable(text))
-            if not yes:
-                prompts.require_terminal("removing the last user")
-                if not prompts.confirm("End this protection?"):
-                    return
-        removed = client.remove_password(prefix, user, previews=previews)
+        if not (user or yes) and (stored, previews) in config.passwords:
+            prompts.require_terminal("removing all users")
+            if not prompts.confirm(f"End the protection of {shown_prefix(stored)}?"):
+                return
+        removed = prompts.with_consent(
+            lambda it: client.remove_password(
+                prefix, user, previews=previews, allow_public=ALLOW_PUBLIC in it.options
+            ),
+            Consent.of(allow_public=allow_public), may_ask=not session.json,
+        )  # fmt: skip
     if session.json:
         output.emit_json_list(map(default_view, removed))
     for info in removed:

@@ -174,6 +174,8 @@ def test_lifecycle_flags_change_only_their_own_rule(sh: Shell, real: dws.Client)
     assert rules() == (from_s3, logs, LifecycleRule(noncurrent_s=60))
     assert "/cycle/logs/…: expire pages after 1 day, abort" in sh("bucket show cycle").stdout
     sh("bucket set cycle --expire-noncurrent off")
+    assert "keep deleting: tmp/, logs/; name one" in sh("bucket set cycle --expire off", 8).stderr
+    sh("bucket set cycle --expire-noncurrent off")
     sh("bucket set cycle --prefix tmp --clear-lifecycle", 1)
     sh("bucket set cycle --prefix tmp/ --clear-lifecycle")
     assert rules() == (logs,)

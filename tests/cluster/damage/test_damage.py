@@ -11,7 +11,6 @@ from tests.cluster.damage.contents import Version
 from tests.cluster.damage.copies import copies_hit, copies_in
 from tests.cluster.damage.drill import new_stage, parse, play
 from tests.cluster.damage.faults import BLOCK_BYTES, draw_file, inject
-from tests.cluster.troubles.visitors import USER
 from tests.support.waiting import WITHIN_S
 
 #: The rounds for each number of hosts.
@@ -53,7 +52,7 @@ def test_drill_notices_each_broken_guarantee(tmp_path: Path) -> None:
             "healthy copies were deleted": large.touch,
             "a revoked key works": lambda: contents.revoked.append(contents.valid_key),
             "wrong bytes": lambda: contents.parts[kept].append(b"!"),
-            "served to an anonymous visitor": lambda: stage.admin.remove_password("/staff/", USER),
+            "served to an anonymous visitor": lambda: stage.admin.remove_password("/staff/"),
             "acknowledged versions are not listed": lambda: contents.parts.update(
                 {kept._replace(number=1): []}
             ),

@@ -55,7 +55,7 @@ def test_password_covers_every_address_until_it_is_removed(host, tmp_path):
     assert (statuses("ann:grün: 1"), statuses("ann:changed")) == ({401}, {200})
     listed = json.loads(host.command("password", "ls", "--json").stdout)
     assert [it["user"] for it in listed if it["prefix"] == f"/{bucket}/"] == ["ann"]
-    assert "--yes" in host.command("password", "rm", bucket, "ann", check=False).stderr
+    assert "--yes" in host.command("password", "rm", bucket, check=False).stderr
     assert statuses() == {401}
     (tmp_path / "_headers").unlink()
     site.deploy(tmp_path)

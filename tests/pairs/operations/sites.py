@@ -121,7 +121,7 @@ def set_and_remove_password(step: Step) -> None:
     area = step.pick("area", AREAS)
     step.cluster.admin.set_password(step.bucket.folder + area, "guest", "welcome")
     assert is_refused(step, area + RELEASE_PAGE), "the password has no effect"
-    step.cluster.admin.remove_password(step.bucket.folder + area, "guest")
+    step.cluster.admin.remove_password(step.bucket.folder + area, "guest", allow_public=True)
 
 
 @operation(2, bucket_exists, accepts_uploads, lambda step: RELEASE_PAGE in step.bucket.files)

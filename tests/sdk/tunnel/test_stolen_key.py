@@ -50,7 +50,7 @@ def test_the_printed_commands_reverse_what_a_thief_did(shared_cluster, family):
     cluster.admin.set_password(f"/{bucket}/", "bob", "secret")
     before = time.time()
     with connect(cluster, family[-1]) as thief, Webhook() as webhook:
-        thief.remove_password(f"/{bucket}/", "bob")
+        thief.remove_password(f"/{bucket}/", "bob", allow_public=True)
         thief.set_bucket(bucket, public=True)
         thief.add_proxy(f"{host}/api", [webhook.url.rsplit("/", 1)[0]])
         thief.internal.run(add_receiver, webhook.url, is_heartbeat=False, digest=bucket)

@@ -16,6 +16,10 @@ class _User(Folder, kw_only=True):
     previews: bool = False
 
 
+class _Removal(_User):
+    allow_public: bool = False
+
+
 class _NewPassword(_User):
     password: str
 
@@ -49,9 +53,11 @@ async def set_password(call: Call) -> Document:
 
 
 async def remove_password(call: Call) -> Document:
-    old, by = call.query(_User), call.caller.author
+    old, by = call.query(_Removal), call.caller.author
     _check_change(call.caller, old.path)
-    [info] = await call.client.remove_password(old.path, old.user, previews=old.previews, by=by)
+    [info] = await call.client.remove_password(
+        old.path, old.user, previews=old.previews, by=by, allow_public=old.allow_public
+    )
     return _document(info)
 
 

@@ -21,6 +21,10 @@ class _Name(Parameters):
     name: str
 
 
+class _Removal(_Name):
+    allow_public: bool = False
+
+
 class _Options(_Name):
     on: tuple[str, ...] = ()
     request_headers: dict[str, str | None] = field(default_factory=dict)
@@ -84,7 +88,8 @@ async def set_proxy(call: Call) -> Document:
 
 async def remove_proxy(call: Call) -> Document:
     call.caller.check(Action.ADMINISTER)
-    return {"name": (await call.client.remove_proxy(call.query(_Name).name, by=call.caller.author)).name}
+    old = call.query(_Removal)
+    return {"name": (await call.client.remove_proxy(**asdict(old), by=call.caller.author)).name}
 
 
 def _outcome(info: ProxyInfo) -> Document:

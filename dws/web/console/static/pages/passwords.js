@@ -50,16 +50,16 @@ function setDialog(path, passwords, {isSite, isProxy, isPrivate}) {
 }
 
 function removeDialog(removed, passwords) {
-  const {path, user, previews} = removed, line = () => dws("password", "rm", path, user, previews && "--previews");
-  const isLast = !passwords.some(each => each !== removed && (each.path === "/" || path.startsWith(each.path)) && (previews || !each.previews));
+  const {path, user, previews} = removed, line = () => dws("password", "rm", path, user, previews && "--previews", isLast && "--allow-public");
+  const isLast = !passwords.some(each => each !== removed && each.path === path && each.previews === previews);
   openDialog(`Remove the password of ${user}?`, {
     body: [
       el("p", {class: "text"}, `This password will no longer open ${scopeOf(removed)}.`),
-      isLast && message("warn", "It is the last one. Whatever is public or has a domain there will be open to anyone, unless a _headers file protects it."),
+      isLast && message("warn", "It is the last one. Whatever is public or has a domain there will be open to anyone, unless another password or a _headers file protects it."),
     ],
     line, submit: "Remove", isDestructive: true,
     run: async () => {
-      await remove("passwords", {path, user, previews});
+      await remove("passwords", {path, user, previews, allow_public: isLast});
       refresh();
       notify(`Removed the password of ${user} for ${scopeOf(removed)}.`, {line: line()});
     },

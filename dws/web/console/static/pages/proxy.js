@@ -2,6 +2,7 @@
 
 import {get, patch, remove} from "../api.js";
 import {dws, flagsFor} from "../commands.js";
+import {consent} from "../consent.js";
 import {bytes, many} from "../dashboard/format.js";
 import {openDialog} from "../dialog.js";
 import {BUTTONS, emptyState, loader, table} from "../lists.js";
@@ -91,14 +92,16 @@ const domainCard = (session, {host, site, certificate, requests, sent_bytes: sen
 
 function removeDialog({name, host, site}, proxies) {
   const line = () => dws("proxy", "rm", name), isLast = proxies.filter(each => each.host === host).length === 1;
+  const asking = consent("allow_public");
   openDialog(`Remove the proxy ${name}?`, {
     body: [
       el("p", {class: "text"}, "Visitors will no longer reach its upstreams. ", !site && isLast && `The domain ${host} is removed with it.`),
       site && message("warn", text(`Any files that the site ${site} has at this path will be served again.`)),
+      asking.box,
     ],
     line, submit: "Remove", isDestructive: true,
     run: async () => {
-      await remove("proxies", {name});
+      await asking.run(answer => remove("proxies", {name, ...answer}));
       navigate(hrefOf("proxies"));
       notify(`Removed the proxy ${name}.`, {line: line()});
     },
