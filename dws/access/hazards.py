@@ -5,15 +5,22 @@ of them. The command line, Python, the HTTP routes and the console only present 
 """
 
 from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 from dws.errors import ErrorReason, Refused
 
 ALLOW_PUBLIC: Final = "allow_public"
+#: This option accepts a loss or an outage.
+ALLOW_LOSSES: Final = "allow_losses"
 #: This option takes paths, and accepts only the hazards of those files.
 ALLOW_SECRET: Final = "allow_secret"
 NAMED_MAX: Final = 3
 _DESCRIBED_MAX: Final = 5
+_SENT_NAMES_MAX: Final = 10_000
+
+#: Receives a sentence for each hazard, and returns True if a person accepts them all.
+Confirm = Callable[[list[str]], bool]
+_Result = TypeVar("_Result")
 
 
 class Hazard(NamedTuple):
@@ -32,6 +39,9 @@ class Hazard(NamedTuple):
     names: Sequence[str] = ()
     remedy: str = ""
     option: str = ""
+
+    def document(self) -> dict[str, object]:
+        return self._asdict() | {"names": self.names[:_SENT_NAMES_MAX]}
 
 
 class Consent(NamedTuple):
@@ -60,6 +70,16 @@ class Unsafe(Refused):
         super().__init__(describe(hazards, _as_argument), reason=hazards[0].reason)
         self.hazards = hazards
 
+    def document(self) -> dict[str, object]:
+        """Return the JSON body of an HTTP response.
+
+        :meta private:
+        """
+        return {
+            "error": str(self), "reason": self.reason, "option": self.hazards[0].option or None,
+            "hazards": [it.document() for it in self.hazards],
+        }  # fmt: skip
+
 
 def unaccepted(hazards: Iterable[Hazard], consent: Consent) -> list[Hazard]:
     """Return the hazards, or the parts of them, that a consent does not cover."""
@@ -77,6 +97,19 @@ def require_accepted(hazards: Iterable[Hazard], consent: Consent) -> None:
     """Raise Unsafe unless a consent covers every hazard."""
     if left := unaccepted(hazards, consent):
         raise Unsafe(left)
+
+
+def confirming(change: Callable[[Consent], _Result], consent: Consent, confirm: Confirm | None) -> _Result:
+    """Make a change. If it raises Unsafe and `confirm` accepts the hazards, repeat it with that consent."""
+    while True:
+        try:
+            return change(consent)
+        except Unsafe as error:
+            wider = consent.including(error.hazards)
+            can_be_accepted = wider != consent and all(it.option for it in error.hazards)
+            if not (confirm and can_be_accepted and confirm([describe([it]) for it in error.hazards])):
+                raise
+            consent = wider
 
 
 def describe(hazards: Sequence[Hazard], spell: Callable[[Hazard], str] | None = None) -> str:

@@ -4,19 +4,29 @@ Only `dws.access.site_rules` decides what a file means, so callers verify a resu
 """
 
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from itertools import groupby
 from typing import Final, NamedTuple
 from urllib.parse import unquote
 
-from dws.access.exposure import Guards, guarded_prefix
+from dws.access.basic_auth import DEPTH_MAX
+from dws.access.exposure import Guards, guarded_prefix, is_headers_file, is_password_file
+from dws.access.hazards import ALLOW_PUBLIC, Hazard, describe
 from dws.access.rule_sections import joined_sections, split_sections
+from dws.errors import ErrorReason
 from dws.primitives.pasted import decode_text
 from dws.protocol.names import folders_above
 from dws.protocol.urls import is_rules_file
 
 _PASSWORD: Final = re.compile(r"[\s!]*basic-auth\s*(:|$)", re.IGNORECASE)
 _NOT_A_PATH: Final = re.compile(r"\s*([#!]|[^\s/:]+\s*:|$)")
+_PASSWORD_FILE: Final = re.compile(r"/(_headers(\.txt)?|netlify\.toml|\.htaccess)\Z", re.IGNORECASE)
+_APACHE_LOGIN: Final = re.compile(rb"(?im)^[ \t]*require[ \t]+(valid-user|user|group)\b")
+_APACHE_DENIAL: Final = re.compile(
+    rb"(?im)^[ \t]*(require[ \t]+(all[ \t]+denied|ip|host|local)|deny[ \t]+from[ \t]+all)\b"
+)
+#: Boilerplate denies backup files in such sections, which says nothing about the rest of the folder.
+_APACHE_SECTION: Final = re.compile(rb"(?is)<(files|if\s|limit).*?(</\1|</if>|\Z)")
 
 
 class _Line(NamedTuple):
@@ -37,15 +47,60 @@ def sample_paths(data: bytes) -> set[str]:
     return {line.sample for line in _lines(decode_text(data))} - {""}
 
 
-def missed_folders(files: Mapping[str, bytes], names: Iterable[str]) -> list[str]:
-    """Return a warning for each Basic-Auth rule that names a folder but does not match its files.
+def may_set_passwords(name: str) -> bool:
+    """Return True for a file that `ineffective_passwords` reads."""
+    return _PASSWORD_FILE.search(name, max(name.rfind("/"), 0)) is not None
 
-    Such a rule lacks its `*`, differs in letter case, or starts with the site's prefix in the cluster.
+
+def restricts_access(name: str, data: bytes) -> bool:
+    """Return True for an `.htaccess` file with which Apache would keep visitors out of a folder."""
+    return name.lower().endswith("/.htaccess") and bool(
+        _APACHE_LOGIN.search(data) or _APACHE_DENIAL.search(_APACHE_SECTION.sub(b"", data))
+    )
+
+
+def ineffective_passwords(files: Mapping[str, bytes], names: Collection[str]) -> list[Hazard]:
+    """Return a hazard for each password that would not protect the files that it is meant for.
+
+    Each names the one folder that stays open, so that a caller can drop those with a password setting.
 
     Args:
-        files: The content of the `_headers` files among the pages `names`.
+        files: The content of the files that `may_set_passwords`, by page name.
+        names: The pages that are published.
     """
-    guards, meant, warnings = Guards(files), {}, []
+    guards = Guards({name: data for name, data in files.items() if is_password_file(name)})
+    hazards = list(_missed_folders(guards, {it: files[it] for it in filter(is_headers_file, files)}, names))
+    for name, data in files.items():
+        folder = name[: name.rindex("/") + 1]
+        if restricts_access(name, data):
+            inside = (it for it in names if it.startswith(folder) and it != name and not is_rules_file(it))
+            if not all(map(guards.rule_for, inside)):
+                remedy = "first protect it with `dws password set` or in _headers"
+                hazards.append(_left_open(folder, f"dws does not apply {name}", remedy))
+        elif "/_headers" in name.lower() and sample_paths(data):
+            if not is_headers_file(name):
+                hazards.append(_left_open(folder, f"{name} is misnamed", "rename that file to _headers"))
+            elif folder.count("/") > DEPTH_MAX + 1:
+                cause = f"_headers has no effect more than {DEPTH_MAX} folders deep"
+                hazards.append(_left_open(folder, cause, "move its rules to a parent folder"))
+    return hazards
+
+
+def _left_open(folder: str, cause: str, remedy: str) -> Hazard:
+    text = f"{cause}, so this folder would have no password"
+    return Hazard(ErrorReason.NO_EFFECT, text, [folder], remedy, ALLOW_PUBLIC)
+
+
+def missed_folders(files: Mapping[str, bytes], names: Iterable[str]) -> list[str]:
+    return [describe([it]) for it in _missed_folders(Guards(files), files, names)]
+
+
+def _missed_folders(guards: Guards, files: Mapping[str, bytes], names: Iterable[str]) -> Iterator[Hazard]:
+    """Find the Basic-Auth rules that name a folder but do not match its files.
+
+    Such a rule lacks its `*`, differs in letter case, or starts with the site's prefix in the cluster.
+    """
+    meant = {}
     for file, data in files.items():
         site = guarded_prefix(file)[:-1]
         for sample in sorted(it for it in sample_paths(data) if guards.rule_for(site + it)):
@@ -58,11 +113,8 @@ def missed_folders(files: Mapping[str, bytes], names: Iterable[str]) -> list[str
         # If the folder has its password, this file is exempt on purpose.
         if folder and not (is_rules_file(name) or guards.rule_for(name) or guards.rule_for(f"{folder}*")):
             site, sample = meant.pop(folder.lower())
-            warnings.append(
-                f"the password for {sample} does not cover {name.removeprefix(site)}; to protect that file"
-                f" too, write the rule's path as {folder.removeprefix(site)}*"
-            )
-    return warnings
+            cause = f"the password for {sample} does not cover {name.removeprefix(site)}"
+            yield _left_open(folder, cause, f"write the rule's path as {folder.removeprefix(site)}*")
 
 
 def with_passwords_of(

@@ -7,7 +7,7 @@ from typing import TypeVar
 
 import click
 
-from dws.access.hazards import Consent, Unsafe, describe
+from dws.access.hazards import Confirm, Consent, confirming
 from dws.cli import output
 from dws.cli.session import Session
 from patterns.zeromq.portable import is_foreground_job
@@ -18,6 +18,13 @@ yes_option = click.option("-y", "--yes", is_flag=True, help="Do not prompt for c
 allow_public_option = click.option(
     "--allow-public", is_flag=True, help="Go on even if more people can then read protected content."
 )
+allow_losses_option = click.option(
+    "--allow-losses", is_flag=True, help="Go on even if that replaces edits, or takes pages off a site."
+)
+allow_secret_option = click.option(
+    "--allow-secret", metavar="PATH", multiple=True,
+    help="Publish this file, although it looks like a secret. Repeatable.",
+)  # fmt: skip
 dry_run_option = click.option("--dry-run", is_flag=True, help="Show what would be done, and change nothing.")
 
 
@@ -62,18 +69,21 @@ def confirm(question: str, if_declined: str = "nothing was changed") -> bool:
 
 def with_consent(change: Callable[[Consent], _Result], consent: Consent, *, may_ask: bool = True) -> _Result:
     """Make a change. If it is refused as unsafe, ask an interactive user, and repeat it on a yes."""
-    while True:
+    return confirming(change, consent, confirmation(may_ask=may_ask))
+
+
+def confirmation(*, may_ask: bool, before_asking: Callable[[], None] = lambda: None) -> Confirm | None:
+    """Return a function that asks the user about hazards, or None in a script."""
+
+    def confirm(sentences: list[str]) -> bool:
+        before_asking()
+        output.warn_of_each(sentences)
         try:
-            return change(consent)
-        except Unsafe as error:
-            wider = consent.including(error.hazards)
-            can_be_accepted = wider != consent and all(it.option for it in error.hazards)
-            if not (may_ask and can_be_accepted and is_interactive()):
-                raise
-            output.warn_of_each(describe([it]) for it in error.hazards)
-            if not ask("continue anyway?"):
-                raise
-            consent = wider
+            return ask("continue anyway?")
+        except click.Abort:
+            return False  # so that the change cleans up, as after any refusal
+
+    return confirm if may_ask and is_interactive() else None
 
 
 def preview(session: Session, lines: Iterable[str], *, asks: bool) -> None:

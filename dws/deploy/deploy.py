@@ -16,12 +16,15 @@ from typing import Final, Protocol
 from blake3 import blake3
 from msgspec.structs import replace
 
-from dws.access.exposure import is_headers_file, is_password_file
-from dws.access.password_lines import missed_folders
+from dws.access.exposure import is_password_file
+from dws.access.hazards import ALLOW_PUBLIC, Confirm, Consent, Hazard, Unsafe, confirming
+from dws.access.password_lines import restricts_access
+from dws.access.secret_files import HEAD_BYTES
 from dws.access.site_rules import FILE_MAX_BYTES
 from dws.client.batching.spreading import SplitBudget
 from dws.client.results import Progress
 from dws.deploy.project import read_rules
+from dws.deploy.review import file_hazards, head_bytes
 from dws.deploy.rule_files import RULE_PATHS, RuleChanges, check_text, rule_changes, with_old_section
 from dws.deploy.store import (
     STORE_MAX_BYTES,
@@ -42,6 +45,7 @@ from dws.deploy.store import (
 from dws.errors import (
     Conflict,
     DwsError,
+    ErrorReason,
     Full,
     NeverStored,
     OutcomeUnknown,
@@ -69,11 +73,6 @@ _BATCH_MIN_BYTES: Final = 256 * KIB
 _BATCH_S: Final = 3.0
 #: The manifest, its parts and the files take one round each, and again if a stalled deploy deleted them.
 _ROUNDS_MAX: Final = 6
-#: The `_headers` files whose paths are checked for mistakes. They are all in memory at once.
-_CHECKED_HEADERS_MAX: Final = 16
-
-#: Receives sentences about what an activation would take from a site, and returns True to go ahead.
-Confirm = Callable[[list[str]], bool]
 
 
 class Link(Protocol):
@@ -112,15 +111,18 @@ def take(link: Link, step: Step) -> StepResult:
     return _retried(partial(link.take, step), link)
 
 
-def activate(link: Link, step: PublishRelease | Show, confirm: Confirm | None) -> StepResult:
-    """Send a request that may activate a release. Raises Refused if `confirm` declines its losses."""
-    first = take(link, replace(step, asks=confirm is not None))
-    if not (confirm and first.questions):
-        return first
-    if not confirm(first.questions):
-        raise Refused("nothing was changed, because the release was not confirmed")
-    result = take(link, step)
-    return replace(result, warnings=[it for it in result.warnings if it not in first.questions])
+def activate(link: Link, step: PublishRelease | Show | DryRun, confirm: Confirm | None) -> StepResult:
+    """Send a request that may activate a release. Raises Unsafe unless its hazards are accepted."""
+    change = step.publish if isinstance(step, DryRun) else step
+
+    def send(consent: Consent) -> StepResult:
+        sent = replace(change, consent=consent, asks=ALLOW_PUBLIC not in consent.options)
+        result = take(link, replace(step, publish=sent) if isinstance(step, DryRun) else sent)
+        if result.questions:
+            raise Unsafe([Hazard(ErrorReason.EXPOSURE, it, option=ALLOW_PUBLIC) for it in result.questions])
+        return result
+
+    return confirming(send, change.consent or Consent(), confirm)
 
 
 def rehearse(link: Link, contents: "Contents", step: PublishRelease) -> StepResult:
@@ -129,11 +131,11 @@ def rehearse(link: Link, contents: "Contents", step: PublishRelease) -> StepResu
     if not isinstance(link, ClientLink) and (size_bytes := sum(map(len, blobs.values()))) > STORE_MAX_BYTES:
         size = f"{size_bytes:,} bytes (limit: {STORE_MAX_BYTES:,})"
         raise OverBound(f"the site's file list is too large for a dry run at a gateway: {size}; {remedy}")
-    return take(link, DryRun(step, blobs))
+    return activate(link, DryRun(step, blobs), None)
 
 
 class Contents:
-    """The files and manifest of a release to deploy. The constructor reads every file once to hash it.
+    """The files and manifest of a release. The constructor reads every file once, to hash and review it.
 
     It also translates `netlify.toml`, and raises BadRequest if that file's protection cannot be applied.
 
@@ -152,25 +154,31 @@ class Contents:
         check_count(len(new))
         files = dict(kept or {})
         written, left_out, self.warnings = _rule_changes(new, files, read)
-        for path, planned in new.items():
-            check_path(site, path)
-            if path not in written and path not in left_out:
-                files[path] = File(digest_of(planned.path), planned.size)
-                self.sources[files[path].digest] = planned
         for path in left_out:
             files.pop(path, None)
         files |= {path: File(blake3(data).digest(), len(data)) for path, data in written.items()}
+
+        def add_files() -> Iterator[tuple[str, bytes]]:
+            """Add the new files to the release, and yield what the review reads."""
+            for path, file in files.items():
+                if is_password_file(path) and (path in written or path not in new):
+                    yield path, written[path] if path in written else _read_kept(file, read)
+            for path, planned in new.items():
+                check_path(site, path)
+                if path not in written and path not in left_out:
+                    head = planned.head(head_bytes(path))
+                    if not restricts_access(path, head):
+                        digest = blake3(head).digest() if len(head) < HEAD_BYTES else digest_of(planned.path)
+                        files[path], self.sources[digest] = File(digest, planned.size), planned
+                    yield path, head
+
+        self.hazards = file_hazards(site, add_files(), files)
         check_count(len(files))
         if len(files) > ANY_CASE_MAX_FILES and any(it != it.lower() for it in files if it.endswith(".html")):
             self.warnings.append(
                 "pages with capitals in their paths do not answer at Netlify's lower-case URLs in a site of"
                 f" more than {ANY_CASE_MAX_FILES:,} files; add redirects for them if you have such links"
             )
-        headers = {
-            site + path: written[path] if path in written else read_rules(new[path].path)
-            for path in sorted(filter(is_headers_file, {*new, *written}), key=len)[:_CHECKED_HEADERS_MAX]
-        }
-        self.warnings += missed_folders(headers, (site + path for path in files))
         self.files = files
         self.manifest, blobs = pack_manifest(files)
         self.manifest_blobs = blobs | {files[path].digest: data for path, data in written.items()}
@@ -191,25 +199,29 @@ class Contents:
         return [each for each in digests if each in self.sources or each in self.manifest_blobs]
 
 
+def _read_kept(file: File, read: Callable[[File], bytes] | None) -> bytes:
+    assert read is not None
+    # The content of a rule file that is too large is never used.
+    return read(file) if file.size <= FILE_MAX_BYTES else b" " * (FILE_MAX_BYTES + 1)
+
+
 def _rule_changes(
     new: Mapping[str, PlannedFile], kept: Mapping[str, File], read: Callable[[File], bytes] | None
 ) -> RuleChanges:
     """Return the changes to a release's rule files. One that replaces a kept one inherits its section."""
 
-    def read_kept(path: str) -> bytes:
-        assert read is not None
-        # The content of a file that is too large is never used.
-        return read(kept[path]) if kept[path].size <= FILE_MAX_BYTES else b" " * (FILE_MAX_BYTES + 1)
-
     def content(path: str) -> bytes:
-        return written.get(path) or (read_rules(new[path].path) if path in new else read_kept(path))
+        if path in written:
+            return written[path]
+        return read_rules(new[path].path) if path in new else _read_kept(kept[path], read)
 
     for path in filter(is_rules_file, new):
         check_text(path, read_rules(new[path].path), path[1:])
     written: dict[str, bytes] = {}
     for path in RULE_PATHS:
-        if path in new and path in kept and (data := with_old_section(path, read_kept(path), content(path))):
-            written[path] = data
+        if path in new and path in kept:
+            if data := with_old_section(path, _read_kept(kept[path], read), content(path)):
+                written[path] = data
     advice = "to remove them, delete only the lines between the two comments"
     notes = [f"{path[1:]} keeps its rules from netlify.toml; {advice}" for path in written]
     changes = rule_changes(new.keys() | kept.keys(), content)

@@ -80,7 +80,7 @@ def edited_contents(
     # The files that the release has were filtered when they were added.
     replacing = [file for file in plan if file.name.removeprefix(site) in kept]
     added = [file for file in plan if file.name.removeprefix(site) not in kept]
-    added, hidden = filter_files(site, added, warnings.append, include_hidden=include_hidden)
+    added, hidden = filter_files(site, added, include_hidden=include_hidden)
     if hidden:
         warnings.append(f"left out hidden files: {names_text(hidden)}")
     if not (kept or added):

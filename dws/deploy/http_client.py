@@ -3,7 +3,7 @@
 Redirects are not followed, so the token reaches only that gateway. The token never appears in an error.
 """
 
-from contextlib import closing
+from contextlib import closing, suppress
 from http.client import HTTPException, HTTPResponse
 from io import BytesIO
 from pathlib import Path
@@ -13,6 +13,7 @@ from urllib.parse import quote
 
 import msgspec
 
+from dws.access.hazards import Hazard, Unsafe
 from dws.auth.sending import token_to_send
 from dws.deploy.store import Step, StepResult
 from dws.errors import ConfigError, DwsError, GatewayUnreachable, NotAllowed, Unreachable, from_code
@@ -28,6 +29,8 @@ REASON_FIELD: Final = "dws-error-reason"
 _SILENCE_MAX_S: Final = 120.0
 _UNAVAILABLE: Final = (502, 503, 504)
 _RESPONSE_MAX_BYTES: Final = 16 * MIB
+#: A client that accepts this type gets the hazards of a refused change, instead of a line of text.
+JSON_TYPE: Final = "application/json"
 
 
 class GatewayLink:
@@ -48,7 +51,8 @@ class GatewayLink:
 
     def take(self, step: Step) -> StepResult:
         body = msgspec.msgpack.encode(step)
-        return self._request("POST", "", BytesIO(body), self._headers | {"content-length": str(len(body))})
+        headers = {"content-length": str(len(body)), "accept": f"application/vnd.msgpack, {JSON_TYPE}"}
+        return self._request("POST", "", BytesIO(body), self._headers | headers)
 
     def store_large(self, digest: bytes, path: Path) -> None:
         with path.open("rb") as file:
@@ -92,6 +96,9 @@ class GatewayLink:
         text = "".join(filter(str.isprintable, body[:500].decode(errors="replace")))
         status = response.status
         if code := response.getheader(ERROR_FIELD):
+            if response.getheader("content-type") == JSON_TYPE:
+                with suppress(msgspec.DecodeError):  # a truncated refusal is still a refusal
+                    return Unsafe([Hazard(**it) for it in msgspec.json.decode(body)["hazards"]])
             return from_code(code, text, response.getheader(REASON_FIELD, ""))
         if status in (401, 403):
             why = text if self._headers or status == 403 else "a token is required"

@@ -10,8 +10,9 @@ from pathlib import Path
 from typing import Final
 
 from dws.access.netlify_toml import NetlifyToml
+from dws.access.password_lines import restricts_access
 from dws.access.site_rules import FILE_MAX_BYTES
-from dws.deploy.file_filter import unwanted_patterns, warn_of_server_code
+from dws.deploy.file_filter import unwanted_patterns
 from dws.deploy.rule_files import RULE_PATHS, section_of, unapplied
 from dws.errors import BadRequest, DwsError
 from dws.protocol.urls import NETLIFY_TOML
@@ -47,13 +48,19 @@ def local_site(
     excluded = IgnorePatterns(exclude, directory / folder)
     if hidden := [path for path in left_out if not excluded.names(path)]:
         tell(hidden_files_notice(hidden))
-    warn_of_server_code([file.name.removeprefix(site) for file in plan], tell)
     project = config.parent if config else directory.resolve().parent
     beside = [str(project / it) for it in ("vercel.json", _EDGE_FUNCTIONS) if (project / it).exists()]
     _warn_of_foreign_files([*(str(file.path) for file in plan), *left_out, *beside], tell)
     if not plan:
         raise DwsError(f"{directory} has no files to deploy; nothing was changed. Did the build fail?")
+    plan += apache_guards(PlannedFile(f"{site}/{it}", directory / folder / it, 0) for it in hidden)
     return _with_config(site, plan, config) if config else plan
+
+
+def apache_guards(hidden: Iterable[PlannedFile]) -> list[PlannedFile]:
+    """Return the `.htaccess` files that restrict access. A deploy reviews them, and never stores them."""
+    found = (it for it in hidden if it.name.lower().endswith("/.htaccess") and it.path.is_file())
+    return sorted(it for it in found if restricts_access(it.name, read_rules(it.path)))
 
 
 def hidden_files_notice(names: Sequence[str]) -> str:
@@ -152,6 +159,6 @@ def _warn_of_foreign_files(paths: Iterable[str], tell: _Tell) -> None:
     endings = tuple(f"/{name}" for name in _FOREIGN_FILES)
     if found := sorted({it for it in paths if f"/{it}".replace("\\", "/").lower().endswith(endings)}):
         tell(
-            f"dws does not apply {names_text(found)}: any folder that is protected there is open to all"
-            " visitors, and redirects and headers are lost. Write those rules in _headers and _redirects"
+            f"dws does not apply {names_text(found)}; write any passwords, redirects and headers from there"
+            " in _headers and _redirects"
         )

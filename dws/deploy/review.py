@@ -1,25 +1,36 @@
-"""Finds what the activation of a release would take from a site: passwords, edits and files."""
+"""The review of a deploy, an edit, an activation or a rollback, which returns its hazards.
 
-from collections.abc import Collection, Iterable, Mapping
+`file_hazards` looks at the content of new files, where it is cheap to read: before their upload.
+`review_activation` compares a release with the live site, in the step that would activate it.
+"""
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import islice
 from typing import Final
 
 from msgspec import Struct
 
 from dws.access.exposure import Guards, is_password_file
-from dws.access.site_rules import Rules
+from dws.access.hazards import ALLOW_LOSSES, ALLOW_PUBLIC, Hazard, describe
+from dws.access.password_lines import ineffective_passwords, may_set_passwords
+from dws.access.password_settings import setting_for
+from dws.access.secret_files import HEAD_BYTES, secret_hazards
+from dws.access.site_rules import FILE_MAX_BYTES, Rules
 from dws.deploy.changes import Changes
 from dws.deploy.hashed_assets import is_hashed_asset
 from dws.deploy.versions import UNREADABLE, SiteVersions
+from dws.errors import ErrorReason
 from dws.protocol.names import folders_above
 from dws.protocol.releases import GRACE_COMPARED_MAX, Release, SiteState
 from dws.protocol.urls import is_rules_file, uncompressed
-from dws.sdk.inputs.file_scan import hidden_among, names_text
+from dws.sdk.inputs.file_scan import hidden_among
 from dws.sdk.inputs.name_order import unusual_first
 
 #: Every gateway reads the site's release list, so the edited paths in it must stay short.
 _EDITED_MAX_CHARS: Final = 500
 _LINGERING_MAX: Final = 1_000
+#: The most files of a release that are read from the cluster for a review. Unusual ones come first.
+_READ_FILES_MAX: Final = 100
 
 
 class Review(Struct):
@@ -28,6 +39,7 @@ class Review(Struct):
     Attributes:
         live: The number of the active release, or 0.
         changed: The paths that are added, replaced or removed. It is empty for a site without a release.
+        added: Those of them that the live release lacks.
         replaced_edits: Those of them that were edited since the last deploy.
         lingering: Removed files that a grace period keeps available, except the assets that it is meant for.
         unblocked: The public paths that lose a rule such as `/drafts/* /404.html 404!`.
@@ -37,11 +49,14 @@ class Review(Struct):
         paths: All paths of the new release. Only `Site.review` fills this in.
         hidden_site: The outer site whose files a first release hides, or "".
         hidden_domains: The domains of inner folders whose ordinary pages a first release hides.
+        lost_front_page: True if the release has no index page, although visitors get one.
         summary: Lines that name the first of the `changed` paths.
+        file_hazards: The hazards in the content of the new files, if that was read.
     """
 
     live: int
     changed: Collection[str] = ()
+    added: Collection[str] = ()
     replaced_edits: list[str] = []
     lingering: list[str] = []
     lost: list[str] = []
@@ -54,41 +69,106 @@ class Review(Struct):
     paths: Collection[str] = ()
     hidden_site: str = ""
     hidden_domains: list[str] = []
+    lost_front_page: bool = False
     summary: list[str] = []
+    file_hazards: list[Hazard] = []
 
     @property
     def needs_consent(self) -> bool:
-        hides = self.hidden_site or self.hidden_domains
-        return bool(self.exposes or self.unblocked or self.replaced_edits or self.incomplete or hides)
+        return bool(self.hazards)
 
     @property
-    def warnings(self) -> list[str]:
-        live, warnings = f"release {self.live}" if self.live else "the site", []
-        if self.incomplete:
-            warnings.append(f"cannot compare the passwords with those of {live}: {self.incomplete}")
-        if self.lost:
-            result = ", so anyone can read that content" if self.exposes else ""
-            warnings.append(
-                f"this release lacks the password that {live} has for {names_text(self.lost)}{result}"
-            )
-        if self.unblocked:
-            warnings.append(unblocked_warning(self.live, self.unblocked))
-        if self.replaced_edits:
-            warnings.append(
-                "this release replaces edits that were made since the last deploy:"
-                f" {names_text(self.replaced_edits)}; to keep them, copy them from {live} to your files"
-            )
-        if self.hidden_site:
-            warnings.append(
-                f"this release starts a site of its own, which hides the files that {self.hidden_site} has in"
-                " this folder; to change those, deploy that whole site instead"
-            )
-        if self.hidden_domains:
-            warnings.append(
-                f"this release also replaces the files of {names_text(self.hidden_domains)}, because it"
-                " covers their folders"
-            )
-        return warnings
+    def hazards(self) -> list[Hazard]:
+        live = f"release {self.live}" if self.live else "the site"
+        exposure, outage = ErrorReason.EXPOSURE, ErrorReason.OUTAGE
+        found = (
+            self.incomplete and Hazard(
+                exposure, f"the passwords cannot be compared with those of {live}: {self.incomplete}", (),
+                "first protect the whole site with `dws password set`", ALLOW_PUBLIC,
+            ),
+            self.exposes and Hazard(
+                exposure, f"this release lacks the password that {live} has, so anyone can read", self.lost,
+                "restore the Basic-Auth rule, use `dws password set`", ALLOW_PUBLIC,
+            ),
+            self.unblocked and Hazard(
+                exposure, f"this release publishes content that the rules of {live} block", self.unblocked,
+                "restore the rule in _redirects", ALLOW_PUBLIC,
+            ),
+            self.replaced_edits and Hazard(
+                ErrorReason.LOSS, "this release replaces edits that were made since the last deploy",
+                self.replaced_edits, f"copy them from {live} to your files", ALLOW_LOSSES,
+            ),
+            self.hidden_site and Hazard(
+                outage, "this release hides the files that an outer site has in this folder",
+                [self.hidden_site], "deploy that whole site instead", ALLOW_LOSSES,
+            ),
+            self.hidden_domains and Hazard(
+                outage, "this release also replaces the files of other domains", self.hidden_domains,
+                "deploy to a folder that does not contain theirs", ALLOW_LOSSES,
+            ),
+            self.lost_front_page and Hazard(
+                outage, "this release has no index.html, so the site would lose its front page", (),
+                "check that it is made from the right directory", ALLOW_LOSSES,
+            ),
+        )  # fmt: skip
+        return self.file_hazards + [it for it in found if isinstance(it, Hazard)]
+
+    def notices(self, *, is_preview: bool = False) -> list[str]:
+        """Return the differences that do no harm yet."""
+        if is_preview:
+            return [f"activating this preview will need consent, as {describe([it])}" for it in self.hazards]
+        lost = Hazard(ErrorReason.EXPOSURE, "this release lacks the password of private files", self.lost)
+        return [describe([lost])] if self.lost and not self.exposes else []
+
+
+def file_hazards(site: str, heads: Iterable[tuple[str, bytes]], paths: Collection[str]) -> list[Hazard]:
+    """Return the secrets and the faulty passwords among the new files of a release.
+
+    Args:
+        heads: The path and the first `head_bytes` of each new file, and of the other password files.
+        paths: All paths of the release.
+    """
+    rule_files: dict[str, bytes] = {}
+
+    def other_files() -> Iterator[tuple[str, bytes]]:
+        for path, head in heads:
+            if may_set_passwords(path):
+                rule_files[site + path] = head
+            if path in paths and not is_rules_file(path):
+                yield path[1:], head[:HEAD_BYTES]
+
+    hazards = secret_hazards(other_files())
+    if rule_files:
+        hazards += ineffective_passwords(rule_files, [site + it for it in paths])
+    return hazards
+
+
+def head_bytes(path: str) -> int:
+    return FILE_MAX_BYTES + 1 if may_set_passwords(path) else HEAD_BYTES
+
+
+async def stored_file_hazards(
+    versions: SiteVersions, manifest: bytes, new: Collection[str] | None
+) -> list[Hazard]:
+    """Return the `file_hazards` of a stored release. `new` has the paths to read, or is None for all."""
+    if not manifest or (new is not None and not new):
+        return []
+    files = await versions.blobs.files(manifest)
+    paths = unusual_first(files if new is None else (it for it in new if it in files))
+    chosen = [it for it in sorted(paths, key=may_set_passwords, reverse=True) if files[it].size]
+    heads = [(it, await versions.head(files[it], head_bytes(it))) for it in chosen[:_READ_FILES_MAX]]
+    hazards = file_hazards(versions.site, heads, files)
+    return without_protected(hazards, await versions.protected(open_folders(hazards)))
+
+
+def open_folders(hazards: Iterable[Hazard]) -> list[str]:
+    """Return the folders whose password would have no effect."""
+    return [it.names[0] for it in hazards if it.reason == ErrorReason.NO_EFFECT]
+
+
+def without_protected(hazards: Iterable[Hazard], protected: Collection[str]) -> list[Hazard]:
+    """Drop the hazards of folders that have a password setting, which overrides their files."""
+    return [it for it in hazards if it.reason != ErrorReason.NO_EFFECT or it.names[0] not in protected]
 
 
 async def review_activation(
@@ -98,6 +178,8 @@ async def review_activation(
     """Compare a site with a release. `old_paths` has its renames by new path, if they are known."""
     review, old = Review(live.number if live else 0), live.manifest if live else b""
     try:
+        if manifest and old_paths is None and not await versions.has_front_page(manifest):
+            review.lost_front_page = await versions.has_front_page(old)
         if live is None and not is_preview:
             review.hidden_site = await versions.outer_site_with_files()
         if manifest and not old and not is_preview:
@@ -106,7 +188,7 @@ async def review_activation(
             added = set[str]()
             written, removed = await versions.blobs.difference(old, manifest, added.add)
             review.summary = Changes(sorted(added), sorted(written.keys() - added), sorted(removed)).summary()
-            review.changed = written.keys() | removed.keys()
+            review.changed, review.added = written.keys() | removed.keys(), added
             review.lingering = await _lingering_among(versions, removed, manifest)
             if live.edited and old_paths is None and not is_preview:
                 review.replaced_edits = edits_among(review.changed, live.edited)
@@ -128,8 +210,9 @@ async def review_activation(
             review.unprotected, review.exposes = sorted(found.unprotected), bool(found.exposed)
             review.changes_password = found.changes_password
     except UNREADABLE as error:
-        # A damaged release must not prevent the deploy that replaces it.
-        review.incomplete = str(error)
+        # A damaged release can be replaced, with consent or behind a password setting.
+        if not setting_for(await versions.config(), f"{versions.site}/"):
+            review.incomplete = str(error)
     return review
 
 
@@ -147,10 +230,6 @@ async def _lingering_among(versions: SiteVersions, removed: Iterable[str], manif
         return candidates
     rules = Rules.parse(redirects=await versions.blobs.rule_file(manifest, "/_redirects"))
     return [it for it in candidates if rules.forced_target(it, "") is None]
-
-
-def unblocked_warning(live: int, paths: list[str]) -> str:
-    return f"this release publishes content that the rules of release {live} block: {names_text(paths)}"
 
 
 def edit_record(paths: Iterable[str]) -> tuple[str, ...]:

@@ -6,7 +6,6 @@ them. A rollback to ordinary pages writes them into the stored `_headers` pages 
 
 import secrets
 import time
-from collections.abc import Callable
 from typing import NamedTuple
 
 from blake3 import blake3
@@ -14,15 +13,12 @@ from msgspec.structs import replace
 
 from dws.access.comparison import PasswordFiles
 from dws.access.password_settings import setting_for
-from dws.deploy.hashed_assets import is_hashed_asset
-from dws.deploy.review import Review, review_activation, unblocked_warning
+from dws.deploy.review import review_activation
 from dws.deploy.versions import SiteVersions
-from dws.errors import DwsError, Refused
+from dws.errors import Refused
 from dws.protocol.messages import ABSENT
 from dws.protocol.releases import File, Release, SiteState, blob_name, pack_manifest
-from dws.protocol.urls import is_rules_file
 from dws.sdk.inputs.file_scan import names_text
-from dws.sdk.inputs.name_order import unusual_first
 
 
 class Switch(NamedTuple):
@@ -37,7 +33,6 @@ class Switch(NamedTuple):
 async def plan_rollback(versions: SiteVersions, state: SiteState, target: Release) -> Switch:
     """Return how to roll back to a release. Raises Refused if that cannot keep the passwords."""
     site, live, plain = versions.site, state.current, Switch(target, [], {}, {})
-    # Without passwords, no file is read, so that a damaged release cannot delay a rollback.
     if live is None or live is target or live.is_open:
         return plain
     if live.copy_of == target.number:
@@ -50,7 +45,8 @@ async def plan_rollback(versions: SiteVersions, state: SiteState, target: Releas
     if not review.changes_password:
         return plain
     written = (await versions.compare(live.manifest, target.manifest)).with_live_passwords()
-    if (await versions.compare(live.manifest, target.manifest, written=written)).changes_password:
+    await versions.assume(target.manifest, written)
+    if (await versions.compare(live.manifest, target.manifest)).changes_password:
         raise passwords_not_kept(
             site, target, "the Basic-Auth rules are invalid, or overlap with the old ones"
         )
@@ -62,34 +58,6 @@ async def plan_rollback(versions: SiteVersions, state: SiteState, target: Releas
     conditions = {name: versions.page_versions.get(name, ABSENT) for name in written}
     notice = f"kept the live passwords by writing them to {names_text(sorted(written))}"
     return Switch(target, [notice], written, conditions)
-
-
-async def republication_warnings(
-    versions: SiteVersions, replaced: Release, manifest: bytes,
-    on_summary: Callable[[list[str]], None] = lambda lines: None,
-) -> list[str]:  # fmt: skip
-    """Return what a rollback has published again: paths that were removed, blocked, or given a password.
-
-    They were public in the old release. This runs after the rollback, which it must neither delay nor fail.
-    """
-    try:
-        review = await review_activation(versions, replaced, manifest)
-        removed = await versions.missing_from(replaced.manifest, manifest)
-    except DwsError as error:
-        review, removed = Review(replaced.number, incomplete=str(error)), []
-    on_summary(review.summary)
-    returned = unusual_first(it for it in removed if not (is_hashed_asset(it) or is_rules_file(it)))
-    warnings = [f"these files are part of the site again: {names_text(returned)}"] if returned else []
-    if review.unblocked:
-        warnings.append(unblocked_warning(replaced.number, review.unblocked))
-    if review.exposes:
-        warnings.append(
-            f"anyone can read {names_text(review.unprotected)} again, which release {replaced.number} had"
-            " behind a password under another name; use `dws password set` to protect them"
-        )
-    if review.incomplete:
-        warnings.append(f"cannot check what the rollback has published again: {review.incomplete}")
-    return warnings
 
 
 def passwords_not_kept(site: str, target: Release, reason: str) -> Refused:

@@ -6,7 +6,7 @@ import shlex
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final, Literal, Self
@@ -15,12 +15,12 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from dws.access.hazards import Confirm, Consent, Hazard, confirming, require_accepted
 from dws.client.results import Progress
 from dws.deploy.changes import Changes
 from dws.deploy.deploy import (
     CLEANUP_FAILED,
     ClientLink,
-    Confirm,
     Contents,
     Deploy,
     DeployLock,
@@ -32,11 +32,10 @@ from dws.deploy.deploy import (
 )
 from dws.deploy.domains import check_no_private_pages, is_site_public, prepare_domains
 from dws.deploy.edits import edited_contents, rearranged
-from dws.deploy.file_filter import warn_of_server_code
 from dws.deploy.preview_links import at_gateway
 from dws.deploy.project import local_site
 from dws.deploy.release_files import ReleaseFile, download_files, list_files
-from dws.deploy.review import Review
+from dws.deploy.review import Review, open_folders, without_protected
 from dws.deploy.store import (
     BY_MAX_CHARS,
     Look,
@@ -175,8 +174,11 @@ class Site:
         preview: bool | str = False, keep: int | None = None, grace_s: float | None = None,
         on_progress: Callable[[Progress], None] = lambda progress: None, include_hidden: bool = False,
         confirm: Confirm | None = None, dry_run: bool = False,
+        allow_public: bool = False, allow_losses: bool = False, allow_secret: Sequence[str] = (),
     ) -> DeployResult:  # fmt: skip
-        """Publish a directory as a new release. Raises Full if it does not fit in the bucket's quota.
+        """Publish a directory as a new release.
+
+        Raises Unsafe if that has a hazard that is not accepted, and Full if it exceeds the bucket's quota.
 
         Args:
             source: A directory, a zip file, or the result of `scan` or `scanning`.
@@ -187,20 +189,24 @@ class Site:
             keep: The number of releases to keep from now on.
             grace_s: How long the files of a replaced release are served from now on.
             include_hidden: As in `scan`. It does not apply to a list of files.
-            confirm: Is called with the warnings before a release publishes protected pages or replaces edits.
-                If it returns False, Refused is raised and nothing changes.
+            confirm: Is called with a sentence for each hazard, and returns True to accept them.
             dry_run: Store nothing, and return the expected result. The quota is not checked.
+            allow_public: Accept that protected files become readable.
+            allow_losses: Accept that the release replaces edits, hides another site or lacks a front page.
+            allow_secret: The paths in the site of files to publish although they look like secrets.
         """
         client = self._client("adding a domain") if domains else None
         if not isinstance(source, list):
             with self.scanning(source, include_hidden=include_hidden) as plan:
                 return self.deploy(
                     plan, message=message, domains=domains, preview=preview, keep=keep, grace_s=grace_s,
-                    on_progress=on_progress, confirm=confirm, dry_run=dry_run,
+                    on_progress=on_progress, confirm=confirm, dry_run=dry_run, allow_public=allow_public,
+                    allow_losses=allow_losses, allow_secret=allow_secret,
                 )  # fmt: skip
         if include_hidden:
             raise ConfigError("include_hidden does not apply to a list of files; pass it to `scan` instead")
         contents = Contents(self.prefix, source)
+        consent = self._accept_files(contents, _consent(allow_public, allow_losses, allow_secret), confirm)
         # A new domain must not serve the files of releases that were private.
         ends_grace = client is not None and not is_site_public(client, self.prefix)
         if client is not None and preview and not take(self._link(), Look()).state.hides_pages:
@@ -209,7 +215,7 @@ class Site:
         fields = (secret, self._by, contents.manifest, bool(preview), keep, grace_s, ends_grace)
         name = checked_preview_name(preview) if isinstance(preview, str) else ""
         step = PublishLabeled(*fields, message, name) if message or name else PublishRelease(*fields)
-        _validate(step)
+        _validate(step := replace(step, consent=consent))
         if client is not None and prepare_domains(client, self.prefix, domains, dry_run=dry_run):
             created = "would create" if dry_run else "created"
             self._notify(f"{created} a private bucket for {self.prefix}/; `dws bucket set` gives it a quota")
@@ -217,7 +223,7 @@ class Site:
             before, reply = take(self._link(), Look()).state, rehearse(self._link(), contents, step)
             for warning in contents.warnings + reply.warnings:
                 self._notify(warning)
-            result = self._result(step, before, reply, gets_domain=bool(domains))
+            result = self._result(step, before, reply)
             return replace(result, release=replace(result.release, preview_path=""))
         result = self._publish(contents, step, on_progress, confirm, gets_domain=bool(domains))
         if client is not None:
@@ -229,12 +235,14 @@ class Site:
         contents = Contents(self.prefix, plan)
         calls = calls_of(self._client("reviewing a deploy"))
         store = ReleaseStore(calls, self.prefix, contents.reviewed_blobs())
-        return replace(complete(store.review(contents.manifest)), paths=contents.files.keys())
+        review = complete(store.review(contents.manifest))
+        return replace(review, paths=contents.files.keys(), file_hazards=self._file_hazards(contents))
 
     def edit(
         self, changes: Mapping[str, bytes | Path] | None = None, *, remove: Sequence[str] = (),
         rename: Mapping[str, str] | None = None, message: str = "", based_on: int | None = None,
         include_hidden: bool = False, confirm: Confirm | None = None,
+        allow_public: bool = False, allow_losses: bool = False, allow_secret: Sequence[str] = (),
     ) -> DeployResult:  # fmt: skip
         """Publish a copy of the active release in which some files are removed, renamed, replaced or added.
 
@@ -246,7 +254,7 @@ class Site:
             remove: The paths to remove first. A folder's path ends with a slash.
             rename: The new path of each file or folder. A file is never replaced by a rename.
             include_hidden: Also add files whose names start with a dot.
-            confirm: As in `deploy`.
+            confirm: As in `deploy`, like the `allow_` arguments.
             based_on: The release in which the changes were made; by default, the one that is active now.
                 If another one is active when the edit commits, Refused is raised and nothing changes.
         """
@@ -258,14 +266,15 @@ class Site:
         paths = rearranged(self.prefix, files, remove, rename or {}, include_hidden=include_hidden)
         base = [replace(files[old], path=new) for new, old in paths.items()]
         old_paths = {new: old for new, old in paths.items() if new != old}
-        warn_of_server_code(list(old_paths), self._notify)
         with TemporaryDirectory(prefix="dws-edit-") as directory:
             contents = edited_contents(
                 client, self.prefix, base, changes or {}, Path(directory), include_hidden=include_hidden
             )
+            consent = _consent(allow_public, allow_losses, allow_secret)
             step = PublishEdit(
                 secrets.token_hex(16), self._by, contents.manifest, ends_grace=bool(remove or old_paths),
                 message=message, based_on=state.shown, old_paths=old_paths,
+                consent=self._accept_files(contents, consent, confirm),
             )  # fmt: skip
             return self._publish(contents, step, lambda progress: None, confirm)
 
@@ -330,24 +339,33 @@ class Site:
         """Return the domains that redirect to the site, directly or through others."""
         return take(self._link(), Look(with_redirects=True)).redirects
 
-    def release(self, number: int, *, confirm: Confirm | None = None) -> Activation:
-        """Activate a preview or any kept release, with its own passwords. See `deploy` for `confirm`."""
-        return self._activate(self.state(), Show(number, by=self._by), confirm)
+    def release(
+        self, number: int, *, confirm: Confirm | None = None,
+        allow_public: bool = False, allow_losses: bool = False, allow_secret: Sequence[str] = (),
+    ) -> Activation:  # fmt: skip
+        """Activate a preview or any kept release, with its own passwords. See `deploy` for the options."""
+        consent = _consent(allow_public, allow_losses, allow_secret)
+        return self._activate(self.state(), Show(number, by=self._by, consent=consent), confirm)
 
     def rollback(
-        self, number: int | None = None, *, grace_s: float | None = None, keep_passwords: bool = True
-    ) -> Activation:
+        self, number: int | None = None, *, grace_s: float | None = None, keep_passwords: bool = True,
+        confirm: Confirm | None = None,
+        allow_public: bool = False, allow_losses: bool = False, allow_secret: Sequence[str] = (),
+    ) -> Activation:  # fmt: skip
         """Activate an earlier release, by default the one that the active release replaced.
 
         Args:
             grace_s: Limits how much longer the files of replaced releases are served.
             keep_passwords: If the release lacks the passwords of the live `_headers` files, activate a copy
                 of it that has them. Refused is raised if that is not possible.
+            confirm: As in `deploy`, like the `allow_` arguments.
         """
         before = self.state()
         # Resolve the number once, so that a retried request does not roll back further.
         number = before.rolled_back(None, time.time()).shown if number is None else number
-        return self._activate(before, Show(number, True, grace_s, self._by, keep_passwords))
+        step = Show(number, True, grace_s, self._by, keep_passwords)
+        consent = _consent(allow_public, allow_losses, allow_secret)
+        return self._activate(before, replace(step, consent=consent), confirm)
 
     def withdraw(self) -> Activation:
         """Stop serving the files of all replaced releases, by ending their grace period."""
@@ -401,23 +419,30 @@ class Site:
                     self._notify(warning)
         return [replace(it, preview_url=urls.get(it.number, "")) for it in infos]
 
+    def _file_hazards(self, contents: Contents) -> list[Hazard]:
+        folders = open_folders(contents.hazards)
+        protected = take(self._link(), Look(protected_among=folders)).protected if folders else []
+        return without_protected(contents.hazards, protected)
+
+    def _accept_files(self, contents: Contents, consent: Consent, confirm: Confirm | None) -> Consent:
+        """Raise Unsafe unless the hazards in new files are accepted. Return the consent with the answers."""
+        hazards = self._file_hazards(contents)
+        confirming(partial(require_accepted, hazards), consent, confirm)
+        return consent.including(hazards)
+
     def _publish(
         self, contents: Contents, step: PublishRelease, on_progress: Callable[[Progress], None],
         confirm: Confirm | None, *, gets_domain: bool = False,
     ) -> DeployResult:  # fmt: skip
         run = Deploy(self._link(contents.manifest_blobs), contents, self._notify, on_progress, confirm)
         before, _ = run.run(step)
-        result = self._result(step, before, run.published, gets_domain=gets_domain)
+        result = self._result(step, before, run.published)
         if not before.hides_pages or (gets_domain and step.ends_grace):  # all files are new to visitors
             files = f"files: {names_text(unusual_first(contents.files))}"
             result = replace(result, summary=(*result.summary, files))
         return replace(result, sent_files=run.sent_files, sent_bytes=run.sent_bytes)
 
-    def _result(
-        self, step: PublishRelease, before: SiteState, reply: StepResult, *, gets_domain: bool
-    ) -> DeployResult:
-        if reply.open_folder and not gets_domain:
-            self._notify(reply.open_folder)
+    def _result(self, step: PublishRelease, before: SiteState, reply: StepResult) -> DeployResult:
         after, new = reply.state, reply.state.with_secret(step.secret)
         return DeployResult(
             self._describe(after, new or after.kept_release(after.shown)), new is not None, 0, 0,
@@ -443,7 +468,7 @@ class Site:
                 raise Refused(f"{self.prefix}/ has no preview named {release[:80]!r}")
         return state.kept_release(state.shown if release is None else int(release))
 
-    def _activate(self, before: SiteState, step: Show, confirm: Confirm | None = None) -> Activation:
+    def _activate(self, before: SiteState, step: Show, confirm: Confirm | None) -> Activation:
         _validate(step)
         release = before.kept_release(step.number)
         result = activate(self._link(), step, confirm)
@@ -494,6 +519,11 @@ class Site:
             advice = "connect to the balancer instead (-b, or dws.connect in Python)"
             raise ConfigError(f"{purpose} is not possible through a gateway; {advice}")
         return self._connection
+
+
+def _consent(allow_public: bool, allow_losses: bool, allow_secret: Sequence[str]) -> Consent:
+    paths = (it.removeprefix("./").removeprefix("/") for it in allow_secret)
+    return Consent.of(paths, allow_public=allow_public, allow_losses=allow_losses)
 
 
 def _validate(step: PublishRelease | Show) -> None:

@@ -20,15 +20,16 @@ from blake3 import blake3
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
+from dws.access.hazards import ALLOW_PUBLIC, Consent, require_accepted
 from dws.access.netlify_toml import NetlifyToml
 from dws.deploy.blobs import ReleaseBlobs
 from dws.deploy.changes import Changes
 from dws.deploy.ordinary_pages import OrdinaryPages
 from dws.deploy.preview_links import preview_links
-from dws.deploy.review import Review, edit_record, lingering_files, review_activation
-from dws.deploy.rollback import Switch, passwords_not_kept, plan_rollback, republication_warnings
+from dws.deploy.review import Review, edit_record, lingering_files, review_activation, stored_file_hazards
+from dws.deploy.rollback import Switch, passwords_not_kept, plan_rollback
 from dws.deploy.rule_files import RULE_PATHS, check_passwords_kept, lost_section_warnings
-from dws.deploy.versions import SiteVersions
+from dws.deploy.versions import UNREADABLE, SiteVersions
 from dws.errors import (
     BadName,
     BadRequest,
@@ -63,7 +64,6 @@ from dws.sdk.all_calls import AllCalls
 from dws.sdk.audited import put_audited
 from dws.sdk.calls import IsWanted
 from dws.sdk.inputs.file_scan import names_text
-from dws.sdk.inputs.open_folders import open_folders, warning_for
 from dws.sdk.inputs.sources import SizedStream
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.config import ClusterConfig, quota_of
@@ -141,8 +141,13 @@ class _Step(Struct, frozen=True, tag=True):
 
 
 class _Activating(_Step, frozen=True, kw_only=True):
-    """A step that can activate a release. With `asks`, it changes nothing if that needs consent."""
+    """A step that can activate a release. It raises Unsafe unless `consent` covers its hazards.
 
+    A client of 0.7.0 sends no consent, and has not reviewed its files. A gateway of 0.7.0 ignores it, but
+    with `asks` it replies with `questions` instead of making a harmful change.
+    """
+
+    consent: Consent | None = None
     asks: bool = False
 
 
@@ -152,6 +157,7 @@ class Look(_Step, frozen=True):
     with_domains: bool = False
     with_preview_urls: bool = False
     with_redirects: bool = False
+    protected_among: list[str] = []  # folders, of which the reply has those with a password setting
 
 
 class TakeTurn(_Step, frozen=True):
@@ -280,11 +286,10 @@ class StepResult(Struct, frozen=True):
     that were stored without a deploy, so an `Adopt` request can try to copy the missing files from them.
     `lost_front_page` is True if a new release has no index page, although visitors got one until then.
     `warnings` are other messages for the user about a new or activated release.
-    `questions` has the reasons why a step that `asks` has changed nothing. `lingering` has the first removed
+    `questions` comes only from a gateway of 0.7.0; see `_Activating`. `lingering` has the first removed
     files that stay available for the grace period. `reviews` is True in the reply to `Look`, which clients
     of 0.7.0 check, and in the reply to `Show` if `lingering` is known.
-    `open_folder` is the warning for a new site that is public only by default. `summary` names the first
-    files that differ from the replaced release.
+    `summary` names the first files that differ from the replaced release.
     """
 
     state: SiteState = SiteState()
@@ -299,7 +304,7 @@ class StepResult(Struct, frozen=True):
     questions: list[str] = []
     lingering: list[str] = []
     reviews: bool = False
-    open_folder: str = ""
+    protected: list[str] = []
     changes: Changes | None = None
     summary: list[str] = []
 
@@ -398,7 +403,8 @@ class ReleaseStore:
         redirects = await self._redirects() if step.with_redirects else []
         state, _ = await self._state()
         if not step.with_preview_urls:
-            return StepResult(state, domains=domains, redirects=redirects)
+            protected = await self._versions().protected(step.protected_among)
+            return StepResult(state, domains=domains, redirects=redirects, protected=protected)
         urls, warnings = await preview_links(self._client, self._site, state)
         return StepResult(state, domains=domains, warnings=warnings, preview_urls=urls, redirects=redirects)
 
@@ -447,7 +453,6 @@ class ReleaseStore:
         if isinstance(step, PublishLabeled):
             new = replace(new, message=step.message, preview_name=step.preview_name)
         earlier = None if before.shown else await self._pages.as_release(now)
-        lost_front_page = not await self._has_front_page(new) and await self._has_front_page(before.current)
         warnings = await self._asset_warnings(step.manifest, before)
         warnings += await self._check_translated(step.manifest)
         warnings += await self._check_lost_rules(step.manifest, before.current)
@@ -456,11 +461,14 @@ class ReleaseStore:
             self._versions(), before.current, step.manifest, is_preview=step.is_preview, old_paths=old_paths
         )
         # With `ends_grace`, a deploy is about to give a private site its first domain.
-        needs_consent = review.needs_consent or (review.lost and step.ends_grace)
-        if step.asks and needs_consent and not (step.is_preview or before.with_secret(step.secret)):
-            return StepResult(questions=review.warnings)
+        review.exposes |= bool(review.lost) and step.ends_grace and old_paths is None
+        hazards = [] if step.is_preview else review.hazards
+        if step.consent is None and fence is not None:
+            unread = review.changed if before.hides_pages and not review.incomplete else None
+            hazards += await stored_file_hazards(self._versions(), step.manifest, unread)
+        if not before.with_secret(step.secret):  # A repeated step finds the release that it has made itself.
+            require_accepted(hazards, step.consent or Consent())
         new = replace(new, is_open=review.is_open)
-        open_folder = "" if before.releases or earlier else await self._open_folder_warning()
         if isinstance(step, PublishEdit) and before.current:
             new = replace(new, edited=edit_record([*before.current.edited, *review.changed]))
 
@@ -490,15 +498,10 @@ class ReleaseStore:
             await self._claim.end()
         has_grace = any(it.number == before.shown for it in state.in_grace(now))
         return StepResult(
-            state, lost_front_page=lost_front_page, warnings=warnings + review.warnings,
-            lingering=review.lingering if has_grace else [], open_folder=open_folder, summary=review.summary,
+            state, lost_front_page=review.lost_front_page, summary=review.summary,
+            warnings=warnings + review.notices(is_preview=step.is_preview),
+            lingering=review.lingering if has_grace else [],
         )  # fmt: skip
-
-    async def _open_folder_warning(self) -> str:
-        """Return a warning if anyone can read a new site, although nobody has decided that."""
-        if not await self._client.internal.cluster_public_key() or await self._domains():
-            return ""
-        return warning_for(open_folders(await self._client.internal.config(), [f"{self._site}/"]))
 
     def _check_reviewed(self, reviewed: SiteState, state: SiteState) -> None:
         """Raise TryAgain if another release became active after the comparison."""
@@ -552,16 +555,6 @@ class ReleaseStore:
         except (NotFound, Unavailable, IntegrityError) as error:
             _log.debug("no cleanup of %a/ while a file list is incomplete: %s", self._site, error)
 
-    async def _has_front_page(self, release: Release | None) -> bool:
-        """Return True if a release has an index page at its root. None stands for the ordinary pages."""
-        paths = [f"/{name}" for name in releases.FRONT_PAGES]
-        if release is None or not release.manifest:
-            return any(await self._client.stat([self._site + path for path in paths]))
-        try:
-            return await self._blobs.has_any(release.manifest, paths)
-        except (NotFound, Unavailable, IntegrityError):
-            return False  # a damaged release must not prevent the deploy that replaces it
-
     async def _domains(self) -> list[Domain]:
         """Return the domains that serve the site, the best one for links first.
 
@@ -608,13 +601,12 @@ class ReleaseStore:
                 revealed = await self._pages.publication_warnings(before.replaced_version)
         show = SiteState.rolled_back if step.is_rollback else SiteState.showing
         show(before, step.number, time.time())  # refuses a rollback to a preview before any file is read
+        versions, switch = self._versions(), Switch(release, [], {}, {})
         if step.is_rollback and step.keeps_passwords:
-            switch, summary = await plan_rollback(self._versions(), before, release), list[str]()
-        else:
-            review = await review_activation(self._versions(), before.current, release.manifest)
-            if step.asks and review.needs_consent:
-                return StepResult(questions=review.warnings)
-            switch, summary = Switch(release, review.warnings, {}, {}), review.summary
+            switch = await plan_rollback(versions, before, release)
+        review = Review(before.shown)
+        if switch.release is not before.current:
+            review = await _review_switch(versions, before, release, step)
         now = time.time()
 
         def shown(state: SiteState) -> SiteState:
@@ -639,9 +631,7 @@ class ReleaseStore:
             if not switch.pages:
                 raise
             raise passwords_not_kept(self._site, release, str(error)) from error
-        warnings, live, manifest = revealed + switch.notices, before.current, switch.release.manifest
-        if step.is_rollback and step.keeps_passwords and live and live.manifest and manifest:
-            warnings += await republication_warnings(self._versions(), live, manifest, summary.extend)
+        warnings, summary = revealed + switch.notices + review.notices(), review.summary
         try:
             lingering = await lingering_files(self._versions(), state, now)
         except DwsError as error:
@@ -710,6 +700,25 @@ class ReleaseStore:
 
     def _busy(self) -> TryAgain:
         return TryAgain(f"another deploy is changing the releases of {self._site}/; retry later")
+
+
+async def _review_switch(versions: SiteVersions, state: SiteState, release: Release, step: Show) -> Review:
+    """Review the activation of a stored release. Raises Unsafe unless the step accepts its hazards."""
+    live, consent = state.current, step.consent or Consent()
+    review = await review_activation(versions, live, release.manifest)
+    if step.is_rollback:
+        # Undoing later changes is the purpose of a rollback, and a damaged open site must not prevent it.
+        review.replaced_edits, review.lost_front_page = [], False
+        review.incomplete = "" if live and live.is_open else review.incomplete
+        if not step.keeps_passwords:
+            consent = consent._replace(options=consent.options | {ALLOW_PUBLIC})
+    try:
+        added = review.added if state.hides_pages else None
+        review.file_hazards = await stored_file_hazards(versions, release.manifest, added)
+    except UNREADABLE as error:
+        review.incomplete = str(error)
+    require_accepted(review.hazards, consent)
+    return review
 
 
 def _check_base(step: PublishRelease, state: SiteState) -> None:

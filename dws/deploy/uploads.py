@@ -5,7 +5,7 @@ from pathlib import Path
 
 from dws.access.netlify_toml import NetlifyToml
 from dws.deploy.file_filter import Selection, filter_files, without
-from dws.deploy.project import config_above, hidden_files_notice, read_rules, uploaded_site
+from dws.deploy.project import apache_guards, config_above, hidden_files_notice, read_rules, uploaded_site
 from dws.deploy.rule_files import RULE_PATHS, section_of, unapplied
 from dws.deploy.zip_files import ZipLimits, unpack
 from dws.errors import BadRequest
@@ -25,11 +25,11 @@ def select_files(
     unwanted = IgnorePatterns(exclude, folder, use)
     # The patterns apply both to a whole project and to the folder that it publishes.
     wanted = without(unwanted, site, uploaded_site(site, without(unwanted, site, files), tell))
-    plan, hidden = filter_files(site, wanted, tell, include_hidden=include_hidden, exclude=unwanted.lines)
+    plan, hidden = filter_files(site, wanted, include_hidden=include_hidden, exclude=unwanted.lines)
     if not plan:
         reason = f"left out hidden files: {names_text(hidden)}" if hidden else "all of them are excluded"
         raise BadRequest(f"there are no files to deploy: {reason}")
-    return Selection(plan, hidden)
+    return Selection(plan + apache_guards(set(wanted).difference(plan)), hidden)
 
 
 def zipped_site(

@@ -12,14 +12,15 @@ from dws.access.basic_auth import password_files_for, states_above
 from dws.access.blocking_rules import BlockingChange
 from dws.access.comparison import Comparison, PasswordFiles, is_unprotected
 from dws.access.exposure import Guards, is_password_file
-from dws.access.site_rules import FILE_MAX_BYTES
+from dws.access.password_settings import setting_for
+from dws.access.site_rules import FILE_MAX_BYTES, Rules
 from dws.deploy.blobs import ReleaseBlobs
 from dws.errors import IntegrityError, NotFound, OverBound, Unavailable
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import LOCATE_MAX_NAMES, MIB
 from dws.protocol.names import site_of
 from dws.protocol.namespace import FILES
-from dws.protocol.releases import read_state, state_name
+from dws.protocol.releases import FRONT_PAGES, File, blob_name, read_state, state_name
 from dws.sdk.all_calls import AllCalls
 from dws.sdk.paging import pages_of
 from dws.tenancy.config import ClusterConfig, is_in_site
@@ -48,11 +49,10 @@ class SiteVersions:
         return self._config
 
     async def compare(
-        self, old: bytes, new: bytes, *, written: PasswordFiles | None = None,
-        old_paths: Mapping[str, str] | None = None, is_preview: bool = False,
-    ) -> Comparison:  # fmt: skip
-        """Compare two versions. `written` replaces files of the new one, and `old_paths` has its renames."""
-        before, after = await self.password_files(old), {**await self.password_files(new), **(written or {})}
+        self, old: bytes, new: bytes, *, old_paths: Mapping[str, str] | None = None, is_preview: bool = False
+    ) -> Comparison:
+        """Compare two versions. `old_paths` has the renames in the new one."""
+        before, after = await self.password_files(old), await self.password_files(new)
         config, outer = await self.config(), await self._outer_files()
         comparison = Comparison(config, self.site, outer, before, after, is_preview=is_preview)
         async for path in self._paths(new):
@@ -97,6 +97,28 @@ class SiteVersions:
                         )
             self._headers[manifest] = files
         return self._headers[manifest]
+
+    async def assume(self, manifest: bytes, written: PasswordFiles) -> None:
+        """Let later comparisons see a version with the password files that a rollback will write."""
+        self._headers[manifest] = {**await self.password_files(manifest), **written}
+
+    async def has_front_page(self, manifest: bytes) -> bool:
+        """Return True if a release, or else the ordinary pages, have an index page or a redirect for `/`."""
+        paths = [f"/{name}" for name in FRONT_PAGES]
+        if not manifest:
+            return any(await self._client.stat([self.site + path for path in paths]))
+        if await self.blobs.has_any(manifest, paths):
+            return True
+        rules = Rules.parse(redirects=await self.blobs.rule_file(manifest, "/_redirects"))
+        return rules.target("/", "", page_exists=False) is not None
+
+    async def head(self, file: File, size_bytes: int) -> bytes:
+        return await self._client.get(blob_name(self.site, file.digest), end=size_bytes)
+
+    async def protected(self, folders: list[str]) -> list[str]:
+        """Return those of some folders in this site that have a password setting."""
+        inside = (it for it in folders if it.startswith(f"{self.site}/"))
+        return [it for it in inside if setting_for(await self.config(), it)]
 
     async def applies_stored(self, name: str) -> bool:
         """Return True if an ordinary `_headers` page takes effect while this site has no active release."""

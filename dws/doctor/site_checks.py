@@ -62,6 +62,16 @@ def check_files(plan: Iterable[PlannedFile], sites: Sites, *, is_deploy: bool = 
             yield from rule_file_findings(file.name, file.origin, data, sites, is_deploy)
 
 
+def deploy_warnings(plan: Iterable[PlannedFile], site: str) -> list[str]:
+    """Return the problems in a deploy's rule files, except the misplaced passwords that its review finds."""
+    found = check_files(plan, local_sites({"": site}), is_deploy=True)
+    return [
+        f"{it.where}: {it.text}" + ("" if it.code == "rules-unusable" else f"; {it.next}")
+        for it in found
+        if it.code != "password-misplaced"
+    ]
+
+
 def unserved_hosts(plan: Iterable[PlannedFile], site: str, domains: Iterable[Domain]) -> list[str]:
     """Return the host names that a site's redirect rules are limited to, but that do not serve it."""
     hosts, own = set[str](), {it.host for it in domains}

@@ -2,15 +2,15 @@
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from functools import partial, wraps
+from functools import wraps
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 from urllib.parse import urlsplit
 
 import click
 from msgspec.structs import asdict
 
-from dws.cli import exits, exposure, output, prompts, released, times, windows
+from dws.cli import exits, output, prompts, released, times, windows
 from dws.cli.deploys.certificate_wait import wait_for_certificates
 from dws.cli.deploys.site_urls import SiteUrls
 from dws.cli.files.uploads import tree_options
@@ -21,7 +21,6 @@ from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.cli.tenancy.domains import review_domain
 from dws.deploy.changes import Changes
-from dws.deploy.deploy import Confirm
 from dws.deploy.release_files import ReleaseFile
 from dws.deploy.site import GATEWAY_TIMEOUT_S, Activation, DeployResult, ReleaseInfo, Site
 from dws.doctor import site_checks
@@ -48,6 +47,11 @@ def _deploy_command(command: Callable[..., object]) -> Callable[..., object]:
     return client_command(run)
 
 
+def _consent_options(command: Callable[..., object]) -> Callable[..., object]:
+    """Add the flags that accept hazards. The command passes them on to `Site` as keyword arguments."""
+    return prompts.allow_public_option(prompts.allow_losses_option(prompts.allow_secret_option(command)))
+
+
 def _grace_seconds(text: str) -> float:
     seconds = times.seconds_up_to(GRACE_MAX_S, "365d", least_s=0)(text)
     return seconds and times.keep_seconds(text)  # a unit is required, except for 0
@@ -56,7 +60,11 @@ def _grace_seconds(text: str) -> float:
 @click.command(
     cls=grouped(
         "--to --domain --preview --message --dry-run",
-        {"Files": "--exclude --follow-links --no-hidden --include-hidden", **CLIENT_GROUPS},
+        {
+            "Files": "--exclude --follow-links --no-hidden --include-hidden",
+            "Hazards": "--allow-public --allow-losses --allow-secret",
+            **CLIENT_GROUPS,
+        },
     ),
     epilog="""\b
 Examples:
@@ -98,20 +106,21 @@ Examples:
 @tree_options
 @click.option("--include-hidden", is_flag=True, help="Also publish names that start with a dot, like .env.")
 @prompts.dry_run_option
+@_consent_options
 @prompts.yes_option
 @_deploy_command
 def deploy(
     session: Session, /, source: Path, to: str, preview: bool, keep: int | None, grace_s: float | None,
     follow_links: bool, exclude: tuple[str, ...], no_hidden: bool, yes: bool, preview_name: str | None,
-    message: str, domains: tuple[str, ...], include_hidden: bool, dry_run: bool,
+    message: str, domains: tuple[str, ...], include_hidden: bool, dry_run: bool, **accepted: Any,
 ) -> int:  # fmt: skip
     """Deploy a directory or zip as a new release of a site.
 
     Only new content is uploaded. Visitors see the old release until the new one is completely stored, even if
     the deploy is interrupted. Deploys to the same site run one at a time. Files are selected and checked as
-    in `dws put`, but names that start with a dot are left out, except .well-known. At a terminal, you are
-    asked before a deploy removes a password or replaces edits from the console. If everything in a zip is in
-    one folder, that folder is the site.
+    in `dws put`, but names that start with a dot are left out, except .well-known. If everything in a zip is
+    in one folder, that folder is the site. A deploy that would publish a secret, drop a password, replace
+    edits or take pages off a site is refused. At a terminal, you are asked instead.
 
     Pages previously stored under SITE with `dws put` stay in place, and the public ones become its first
     release. Visitors do not see later puts into the site while a deployed release is active.
@@ -127,12 +136,10 @@ def deploy(
         prefix = site.prefix
         scanning = site.scanning(
             source, follow_links=follow_links, exclude=exclude, include_hidden=include_hidden,
-            confirm=partial(exposure.confirm_warnings, may_ask=may_ask),
+            confirm=prompts.confirmation(may_ask=may_ask),
         )  # fmt: skip
         plan = click.get_current_context().with_resource(scanning)
-        sites = site_checks.local_sites(session.settings.get("sites") | {"": prefix})
-        if not exposure.review(plan, prefix, sites, may_ask=may_ask, command="deploy"):
-            return exits.FAILED
+        output.warn_of_each(site_checks.deploy_warnings(plan, prefix))
         is_preview = preview or preview_name is not None
         if not _review_domains(session, prefix, domains, yes=not may_ask, is_preview=is_preview):
             return exits.FAILED
@@ -140,7 +147,8 @@ def deploy(
             result = site.deploy(
                 plan, message=message, domains=domains, keep=keep, grace_s=grace_s, on_progress=bar,
                 preview=preview if preview_name is None else preview_name,
-                confirm=_confirmation(session, yes, bar.close), dry_run=dry_run,
+                confirm=prompts.confirmation(may_ask=may_ask, before_asking=bar.close), dry_run=dry_run,
+                **accepted,
             )  # fmt: skip
         if result.changes is not None:
             _report_dry_run(session, prefix, result, result.changes, domains)
@@ -193,22 +201,6 @@ def _review_domains(
             review_domain(session, client, it, f"{site}/", yes=yes, is_deploying=not is_preview)
             for it in hosts
         )
-
-
-def _confirmation(
-    session: Session, yes: bool, before_asking: Callable[[], None] = lambda: None
-) -> Confirm | None:
-    """Return a function that asks the user about a release's losses, or None in a script."""
-
-    def confirm(warnings: list[str]) -> bool:
-        before_asking()
-        output.warn_of_each(warnings)
-        try:
-            return prompts.ask("activate it anyway?")
-        except click.Abort:
-            return False  # so that the deploy deletes its files and releases its lock
-
-    return confirm if not (yes or session.json) and prompts.is_interactive() else None
 
 
 def _domains_after_deploy(site: Site) -> tuple[list[Domain], list[Domain]]:
@@ -286,8 +278,6 @@ def _report_dry_run(
     if gone := _removed_releases(result):
         lines.append(f"would remove old releases: {gone}")
     _say_each(lines)
-    if result.lost_front_page:
-        output.warn("the release has no index.html, although the site has one. Is this the right directory?")
 
 
 def _removed_releases(result: DeployResult) -> str:
@@ -297,12 +287,6 @@ def _removed_releases(result: DeployResult) -> str:
 
 def _report_side_effects(session: Session, site: str, result: DeployResult, message: str) -> None:
     before, state, made = result.before, result.after, result.release
-    if result.lost_front_page:
-        undo = f" To undo, run `{command_text(session, 'rollback', f'{site}/', '--grace', '0')}`"
-        output.warn(
-            f"release {made.number} has no index.html, although the site had one, so it has no front page."
-            f" Is this the right directory?{undo if state.kept_release(made.number).previous else ''}"
-        )
     if result.lingering:
         released.note_lingering(session, site, made.number, result.lingering, state.grace_s)
     if message and not result.is_new:
@@ -401,9 +385,10 @@ def _report_removal(session: Session, site: str, number: int) -> None:
 
 @click.command(epilog="\b\nExamples:\n  dws release /blog 7\n  dws release 7\n")
 @click.argument("words", metavar="[SITE] N", nargs=-1, required=True)
+@_consent_options
 @prompts.yes_option
 @_deploy_command
-def release(session: Session, /, words: tuple[str, ...], yes: bool) -> None:
+def release(session: Session, /, words: tuple[str, ...], yes: bool, **accepted: Any) -> None:
     """Activate a preview or another release of a site.
 
     SITE is optional if only one site in the cluster has releases. A deploy key always requires it.
@@ -419,7 +404,8 @@ def release(session: Session, /, words: tuple[str, ...], yes: bool) -> None:
     if len(prefixes) != 1:
         raise click.UsageError(f"specify exactly one site, as in `dws release /blog {number}`")
     with _site(session, prefixes[0]) as site:
-        _report_activation(session, site.prefix, site.release(number, confirm=_confirmation(session, yes)))
+        confirm = prompts.confirmation(may_ask=not (yes or session.json))
+        _report_activation(session, site.prefix, site.release(number, confirm=confirm, **accepted))
 
 
 @click.command(
@@ -440,10 +426,12 @@ Examples:
     "--old-passwords", is_flag=True,
     help="Use only the passwords in the old release's files, even if that publishes protected pages.",
 )  # fmt: skip
+@_consent_options
 @_deploy_command
 def rollback(
-    session: Session, /, prefix: str, number: int | None, grace_s: float | None, old_passwords: bool
-) -> None:
+    session: Session, /, prefix: str, number: int | None, grace_s: float | None, old_passwords: bool,
+    **accepted: Any,
+) -> None:  # fmt: skip
     """Roll a site back to an earlier release.
 
     N defaults to the release that the current one replaced when it was published. A rollback does not wait
@@ -455,7 +443,10 @@ def rollback(
     withdraw them.
     """
     with _site(session, prefix) as site:
-        change = site.rollback(number, grace_s=grace_s, keep_passwords=not old_passwords)
+        change = site.rollback(
+            number, grace_s=grace_s, keep_passwords=not old_passwords,
+            confirm=prompts.confirmation(may_ask=not session.json), **accepted,
+        )  # fmt: skip
         _report_activation(session, site.prefix, change)
         may_ask = grace_s is None and not session.json and prompts.is_interactive()
         if change.lingering and may_ask and prompts.ask("withdraw them now?"):

@@ -5,6 +5,7 @@ import logging
 from pathlib import Path
 from typing import Final
 
+from dws.access.hazards import Unsafe
 from dws.bulk.review import WouldExpose
 from dws.doctor.background import Doctor
 from dws.errors import DwsError
@@ -16,7 +17,6 @@ from dws.web.base.log_reading import LogReading
 from dws.web.console.api.call import Call, Services
 from dws.web.console.api.routes import handler_for, operation_name
 from dws.web.console.requests.authentication import Authenticator
-from dws.web.console.requests.consent import OPTION, NeedsConsent
 from dws.web.console.requests.owners import owner_of
 from dws.web.console.requests.responses import INERT, ISOLATED, send_error, send_json
 from dws.web.console.services.downloads import Downloads
@@ -58,9 +58,7 @@ class Assets:
 
     def __init__(self) -> None:
         page = (
-            (_STATIC / "index.html")
-            .read_text("utf-8")
-            .replace("{{panels}}", dashboard_file("panels.html"))
+            (_STATIC / "index.html").read_text("utf-8").replace("{{panels}}", dashboard_file("panels.html"))
         )
         self._files = {"/": ("text/html", page.encode())}
         for prefix, directory in (("/static/", _STATIC), ("/static/dashboard/", DASHBOARD)):
@@ -127,10 +125,13 @@ class Console:
         try:
             await self._route(request, reader)
             return
-        except (NeedsConsent, WouldExpose) as error:
-            option = "allow_public" if isinstance(error, WouldExpose) else OPTION
+        except Unsafe as error:
             request.reason = str(error)
-            send_json(request, {"error": request.reason, "option": option}, report_of(error).http_status)
+            send_json(request, error.document(), report_of(error).http_status)
+            return
+        except WouldExpose as error:
+            request.reason = str(error)
+            send_json(request, {"error": request.reason, "option": "allow_public"}, 409)
             return
         except HttpError as error:
             failure = error

@@ -12,7 +12,8 @@ from typing import Final
 
 import msgspec
 
-from dws.deploy.http_client import ERROR_FIELD, REASON_FIELD
+from dws.access.hazards import Unsafe, describe
+from dws.deploy.http_client import ERROR_FIELD, JSON_TYPE, REASON_FIELD
 from dws.deploy.store import (
     STORE_MAX_BYTES,
     PublishRelease,
@@ -80,8 +81,15 @@ class DeployHandler:
             headers = [NO_STORE, ("content-type", "application/vnd.msgpack")]
             request.response_bytes(200, headers, msgspec.msgpack.encode(result))
             return
-        headers = [*TEXT_HEADERS, (ERROR_FIELD, failure.code), (REASON_FIELD, str(failure.reason))]
-        refuse(request, status, headers, str(failure))
+        fields = [(ERROR_FIELD, failure.code), (REASON_FIELD, str(failure.reason))]
+        if not isinstance(failure, Unsafe):
+            refuse(request, status, [*TEXT_HEADERS, *fields], str(failure))
+        elif JSON_TYPE in request.headers.get("accept", ""):
+            body = msgspec.json.encode(failure.document()).decode()
+            refuse(request, status, [NO_STORE, ("content-type", JSON_TYPE), *fields], body, str(failure))
+        else:
+            text = f"nothing was changed; to override this, upgrade your client: {describe(failure.hazards)}"
+            refuse(request, status, [*TEXT_HEADERS, *fields], text)
 
     async def _store_file(
         self, store: ReleaseStore, digest: str, reader: BodyReader, bucket: str
@@ -107,9 +115,7 @@ class DeployHandler:
                     raise BadRequest(f"the request body is not a valid `dws deploy` step: {error}") from None
                 del body  # the step has a copy
                 result = await store.take(step)
-        if isinstance(step, PublishRelease | Show | RemovePreview) and not (
-            result.lacking or result.questions
-        ):
+        if isinstance(step, PublishRelease | Show | RemovePreview) and not result.lacking:
             behind = await hosts_behind_warnings(self._client.internal.runner)
             return msgspec.structs.replace(result, warnings=result.warnings + behind)
         return result

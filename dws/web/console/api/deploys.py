@@ -11,7 +11,7 @@ from typing import Annotated, Final, Literal
 from msgspec import Meta
 
 from dws.access.principal import Action
-from dws.deploy.file_filter import Selection, filter_files
+from dws.deploy.file_filter import Selection
 from dws.deploy.release_files import ReleaseFile
 from dws.deploy.site import DeployResult, Site
 from dws.deploy.store import MESSAGE_MAX_CHARS, check_active
@@ -24,9 +24,8 @@ from dws.protocol.releases import FRONT_PAGES, read_state, state_name
 from dws.sdk.inputs.file_scan import PlannedFile, names_text
 from dws.web.base.transfers.fair_threads import in_thread
 from dws.web.console.api.call import Call, Document
-from dws.web.console.api.serving import check_no_inner_site, new_open_folders
-from dws.web.console.api.sites import SiteName, SiteRelease, outcome_document, release_document
-from dws.web.console.requests.consent import confirmation
+from dws.web.console.api.serving import check_no_inner_site
+from dws.web.console.api.sites import SiteChange, SiteRelease, outcome_document, release_document
 from dws.web.console.requests.owners import owner_of
 from dws.web.console.services.spool import (
     DEPLOY_MAX_BYTES,
@@ -61,7 +60,7 @@ async def review(call: Call, prefix: str, selection: Selection) -> Document:
         "changes_password": found.changes_password, "incomplete": incomplete or None,
         "hidden": [name.removeprefix(prefix) for name in selection.hidden[:_LISTED_PATHS]],
         "replaced_edits": _sample(found.replaced_edits), "needs_consent": found.needs_consent,
-        "unblocked": _sample(found.unblocked), "open_folders": await new_open_folders(call, [prefix]),
+        "unblocked": _sample(found.unblocked), "hazards": [it.document() for it in found.hazards],
     }  # fmt: skip
 
 
@@ -101,28 +100,25 @@ def _sample(paths: list[str]) -> Document:
     return {"count": len(paths), "paths": paths[:_LISTED_PATHS]}
 
 
-class _Deploy(SiteName):
+class _Deploy(SiteChange):
     message: _Message = ""
     preview: bool = False
     include_hidden: bool = False
     format: Literal["files", "zip"] = "files"
     dry_run: bool = False
-    allow_losses: bool = True
 
 
-class _Edit(SiteName):
+class _Edit(SiteChange):
     path: str
     based_on: Annotated[int, Meta(ge=1)]
     message: _Message = ""
-    allow_losses: bool = True
 
 
-class _Edits(SiteName):
+class _Edits(SiteChange):
     based_on: Annotated[int, Meta(ge=1)]
     message: _Message = ""
     include_hidden: bool = False
     dry_run: bool = False
-    allow_losses: bool = False
 
 
 async def deploy(call: Call) -> Document:
@@ -139,17 +135,16 @@ async def deploy(call: Call) -> Document:
         plan, hidden = selection = await call.in_thread(
             lambda: select_files(prefix[:-1], files, warnings.append, include_hidden=query.include_hidden)
         )
-        warnings += await call.in_thread(lambda: _rule_warnings(plan, prefix[:-1]))
+        warnings += await call.in_thread(lambda: site_checks.deploy_warnings(plan, prefix[:-1]))
         await _check_again(call, prefix)
         if query.dry_run:
             return await review(call, prefix, selection) | {"warnings": warnings}
         if hidden:
             advice = "to publish them, add include_hidden=true"
             warnings.append(f"left out hidden files: {names_text(hidden)}; {advice}")
-        confirm = confirmation(query.allow_losses)
         return await _publish(
             call, prefix, warnings,
-            lambda it: it.deploy(plan, message=query.message, preview=query.preview, confirm=confirm),
+            lambda it: it.deploy(plan, message=query.message, preview=query.preview, **query.accepted),
         )  # fmt: skip
 
 
@@ -162,14 +157,14 @@ async def edit_file(call: Call) -> Document:
         # The caller has named this one file, so it is meant even if it is hidden.
         return site.edit(
             {query.path: local}, message=query.message, based_on=query.based_on, include_hidden=True,
-            confirm=confirmation(query.allow_losses),
+            **query.accepted,
         )  # fmt: skip
 
     async with _spool(call) as (directory, wait_for_turn):
         local = await receive_file(call.reader, directory)
         await wait_for_turn()
         plan = [PlannedFile(prefix[:-1] + query.path, local, local.stat().st_size)]
-        warnings = await call.in_thread(lambda: _rule_warnings(plan, prefix[:-1]))
+        warnings = await call.in_thread(lambda: site_checks.deploy_warnings(plan, prefix[:-1]))
         await _check_again(call, prefix)
         return await _publish(call, prefix, warnings, edit)
 
@@ -183,13 +178,13 @@ async def edit_files(call: Call) -> Document:
         return site.edit(
             {file.name.removeprefix(site.prefix): file.path for file in plan}, remove=remove, rename=rename,
             message=query.message, based_on=query.based_on, include_hidden=query.include_hidden,
-            confirm=confirmation(query.allow_losses),
+            **query.accepted,
         )  # fmt: skip
 
     async with _spool(call) as (directory, wait_for_turn):
         plan, remove, rename = await receive_edit(call.reader, prefix[:-1], directory)
         await wait_for_turn()
-        warnings = await call.in_thread(lambda: _rule_warnings(plan, prefix[:-1]))
+        warnings = await call.in_thread(lambda: site_checks.deploy_warnings(plan, prefix[:-1]))
         await _check_again(call, prefix)
         names = [file.name for file in plan]
         await check_no_inner_site(call.client, prefix, names + [prefix[:-1] + it for it in rename.values()])
@@ -197,9 +192,6 @@ async def edit_files(call: Call) -> Document:
             return await _publish(call, prefix, warnings, edit)
         if remove or rename:
             raise BadRequest("`dry_run` applies only to `files`, not to `remove` or `rename`")
-        await call.in_thread(
-            lambda: filter_files(prefix[:-1], plan, warnings.append, include_hidden=query.include_hidden)
-        )
         found = await review_upload(call, prefix, query.based_on, names)
         return found | {"warnings": warnings}
 
@@ -239,18 +231,6 @@ async def _publish(
     call: Call, prefix: str, warnings: list[str], make_release: Callable[[Site], DeployResult]
 ) -> Document:
     (domains, result), notices = await call.on_site(prefix, lambda it: (it.domains(), make_release(it)))
-    if result.lost_front_page:
-        notices.append("the release has no index.html, although the site had one; is this the right folder?")
     document = release_document(call, result.release, domains, may_deploy=True)
     document |= outcome_document(warnings + notices, result.lingering)
     return document | {"site": prefix, "is_new": result.is_new}
-
-
-def _rule_warnings(plan: list[PlannedFile], site: str) -> list[str]:
-    """Return the problems in the deploy's `_headers` and `_redirects` files."""
-    sites = site_checks.local_sites({"": site})
-    return [
-        f"{file.name}: {it.text}"
-        for file in plan
-        for it in site_checks.check_files([file], sites, is_deploy=True)
-    ]

@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Sequence
-from typing import Final
+from typing import Any, Final
 from urllib.parse import quote, urlsplit
 
 from dws.access.principal import Action
@@ -33,7 +33,6 @@ from dws.web.console.api.buckets import password_for
 from dws.web.console.api.call import Call, Document
 from dws.web.console.api.removals import may_delete
 from dws.web.console.requests.caller import Caller
-from dws.web.console.requests.consent import confirmation
 from dws.web.console.requests.parameters import Parameters
 
 _LISTED_CHANGES: Final = 500
@@ -48,9 +47,24 @@ class SiteRelease(SiteName):
     release: int
 
 
-class _Activation(SiteRelease):
+class SiteChange(SiteName, kw_only=True):
+    """The parameters of a request that may activate a release."""
+
+    allow_public: bool = False
+    allow_losses: bool | None = None
+    allow_secret: tuple[str, ...] = ()
+
+    @property
+    def accepted(self) -> dict[str, Any]:
+        """The arguments for `Site`. In this API, `allow_losses` also accepts the loss of a password."""
+        losses = bool(self.allow_losses)
+        public = self.allow_public or losses
+        return {"allow_public": public, "allow_losses": losses, "allow_secret": self.allow_secret}
+
+
+class _Activation(SiteChange):
+    release: int
     old_passwords: bool = False
-    allow_losses: bool = True
 
 
 class _NewDomain(SiteName):
@@ -122,12 +136,12 @@ async def activate_release(call: Call) -> Document:
 
     def activate(site: Site) -> Activation:
         if site.state().kept_release(wanted.release).shown_at:
-            if wanted.old_passwords and not wanted.allow_losses:
+            if wanted.old_passwords and wanted.allow_losses is False:
                 raise BadRequest("`old_passwords` may lose passwords, so `allow_losses` cannot be false")
-            return site.rollback(wanted.release, keep_passwords=not wanted.old_passwords)
+            return site.rollback(wanted.release, keep_passwords=not wanted.old_passwords, **wanted.accepted)
         if wanted.old_passwords:
             raise BadRequest("`old_passwords` applies only to a rollback, not to a preview")
-        return site.release(wanted.release, confirm=confirmation(wanted.allow_losses))
+        return site.release(wanted.release, **wanted.accepted)
 
     change, notices = await call.on_site(prefix, activate)
     document = {"release": change.shown, "previous": change.previous or None}

@@ -24,7 +24,10 @@ class Parameters(Struct, forbid_unknown_fields=True):
 def query_of(request: Exchange, kind: type[_Struct]) -> _Struct:
     try:
         fields = parse_qsl(request.query_string, keep_blank_values=True, errors="strict")
-        return msgspec.convert(dict(fields), kind, strict=False)
+        query: dict[str, object] = dict(fields)
+        if "allow_secret" in query:  # the only parameter that can be repeated
+            query["allow_secret"] = [value for name, value in fields if name == "allow_secret"]
+        return msgspec.convert(query, kind, strict=False)
     except (UnicodeDecodeError, msgspec.ValidationError) as error:
         raise BadRequest(f"invalid query: {error}") from None
 
