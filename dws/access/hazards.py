@@ -6,6 +6,7 @@ of them. The command line, Python, the HTTP routes and the console only present 
 
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final, NamedTuple, TypeVar
+from urllib.parse import urlencode
 
 from dws.errors import ErrorReason, Refused
 
@@ -76,8 +77,8 @@ class Unsafe(Refused):
         :meta private:
         """
         return {
-            "error": str(self), "reason": self.reason, "option": self.hazards[0].option or None,
-            "hazards": [it.document() for it in self.hazards],
+            "error": describe(self.hazards, _as_parameters), "reason": self.reason,
+            "option": self.hazards[0].option or None, "hazards": [it.document() for it in self.hazards],
         }  # fmt: skip
 
 
@@ -122,6 +123,11 @@ def describe(hazards: Sequence[Hazard], spell: Callable[[Hazard], str] | None = 
         start = f"{hazard.text}: {names}" if names else hazard.text
         sentences.append("; ".join(filter(None, (start, ", or ".join(filter(None, ways))))))
     return ". Also, ".join(sentences)
+
+
+def _as_parameters(hazard: Hazard) -> str:
+    values = hazard.names[:NAMED_MAX] if hazard.option == ALLOW_SECRET else ["true"]
+    return urlencode({hazard.option: values}, doseq=True, safe="/")
 
 
 def _as_argument(hazard: Hazard) -> str:

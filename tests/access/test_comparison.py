@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from dws.access.blocking_rules import BlockingChange
 from dws.access.comparison import Comparison
 from dws.access.exposure import Guards
-from dws.access.password_lines import missed_folders
+from dws.access.password_lines import ineffective_passwords
 from dws.access.site_rules import Rules
 from dws.deploy.deploy import Contents
 from dws.deploy.edits import rearranged
@@ -102,11 +102,9 @@ def test_long_record_of_edits_is_shortened_and_still_covers_them():
     assert edit_record(f"/{number}" for number in range(500)) == ("/",)
 
 
-def test_filter_leaves_out_hidden_files_and_names_server_code():
-    paths = ["_worker.js", "netlify/functions/a.js", "a/Config.PHP", "php.html", "my_worker.js", ".git/a.php"]
-    files, told = [PlannedFile(f"/s/{it}", Path(), 0) for it in paths], []
-    assert filter_files("/s", files, told.append, include_hidden=False) == (files[:-1], ["/s/.git/"])
-    assert ": _worker.js, a/Config.PHP, netlify/functions/;" in told[0]
+def test_filter_leaves_out_hidden_files():
+    files = [PlannedFile(f"/s/{it}", Path(), 0) for it in ("a.html", ".well-known/a", ".git/a")]
+    assert filter_files("/s", files, include_hidden=False) == (files[:-1], ["/s/.git/"])
 
 
 @pytest.mark.parametrize(
@@ -152,8 +150,8 @@ def test_deploy_warns_if_lower_case_urls_will_not_work(tmp_path, monkeypatch, na
     ],
 )
 def test_password_that_misses_its_folder_gets_the_right_path_as_advice(data: bytes, advice: list[str]):
-    warnings = missed_folders({"/s/_headers": data}, [f"/s{path}" for path in ("/_headers", *PATHS)])
-    assert [it.split()[-1] for it in warnings] == advice
+    hazards = ineffective_passwords({"/s/_headers": data}, [f"/s{path}" for path in ("/_headers", *PATHS)])
+    assert [it.remedy.split()[-1] for it in hazards] == advice
 
 
 @pytest.mark.parametrize(

@@ -223,7 +223,7 @@ def test_rule_files_of_other_hosts_cause_a_warning(tmp_path: Path) -> None:
     )
     told = [scanned(tmp_path / "dist")[1].splitlines()[-1]]
     uploaded_site("", scan_tree(tmp_path), told.append)
-    for name in ("admin/.htaccess", "vercel.json", "edge-functions", "open to all"):
+    for name in ("admin/.htaccess", "vercel.json", "edge-functions", "does not apply"):
         assert [name in text for text in told] == [True, True]
 
 
@@ -231,10 +231,10 @@ def test_deploy_warns_of_a_removed_password_but_not_of_a_changed_one():
     def warnings(new: bytes) -> list[str]:
         old = b"/admin/*\n  Basic-Auth: ann:one\n"
         comparison = Comparison(ClusterConfig([]), "", {}, {"/_headers": old}, {"/_headers": new})
-        return Review(3, lost=sorted(comparison.lost)).warnings
+        return Review(3, lost=sorted(comparison.lost)).notices()
 
     [warning] = warnings(b"")
-    assert "release 3 has for /admin" in warning
+    assert "lacks the password of private files: /admin" in warning
     assert not warnings(b"/admin/*\n  Basic-Auth: ann:two\n")
 
 

@@ -67,7 +67,7 @@ def test_rollbacks_walk_back_to_ordinary_pages_with_the_live_password(shop: Shop
     for text in ("three", "two", "one"):
         assert "kept the live passwords" in run(f"rollback {shop.prefix}", **ci).stderr
         assert [shop.visit(password=it) for it in ("", "old", "new")] == [401, 401, text]
-    assert "lacks the password" in run(f"rollback {shop.prefix} 2 --old-passwords", **ci).stderr
+    run(f"rollback {shop.prefix} 2 --old-passwords", **ci)
     assert shop.visit() == "two"
 
 
@@ -113,7 +113,7 @@ def test_every_activation_asks_before_it_publishes_protected_pages(shop: Shop):
         lambda: site.edit(remove=["/_headers"], confirm=shop.decline),
         lambda: site.edit(rename={"/team/": "/staff/"}, confirm=shop.decline),
     ):
-        with pytest.raises(Refused, match="not confirmed"):
+        with pytest.raises(dws.Unsafe):
             activate()
         assert "anyone can read" in shop.told.pop() and site.state().shown == 1
 
@@ -141,9 +141,9 @@ def test_terminal_is_asked_through_a_gateway(shop: Shop, monkeypatch: pytest.Mon
     run, ci, answers = Shell(shop.cluster), job(shop.cluster, shop.name), [True, False]
     monkeypatch.setattr(prompts, "is_interactive", lambda: True)
     monkeypatch.setattr("click.confirm", lambda *_, **__: answers.pop())
-    for code, page in ((1, 401), (0, "two")):
+    for code, page in ((8, 401), (0, "two")):
         told = run(f"deploy {shop.tree('two')} --to {shop.prefix}", code, **ci).stderr
-        assert (told.count("lacks the password"), shop.visit()) == (1, page)
+        assert "warning: this release lacks the password" in told and shop.visit() == page
 
 
 def test_lost_password_needs_consent_only_without_other_protection(shop: Shop):
@@ -152,10 +152,10 @@ def test_lost_password_needs_consent_only_without_other_protection(shop: Shop):
     plan = inner.scan(shop.tree("open"))
     shop.deploy("outer", {"in/_headers": locked("new")["_headers"]})
     assert inner.review(plan).needs_consent
-    inner.deploy(shop.tree("inner", locked("new")))
+    inner.deploy(shop.tree("inner", locked("new")), allow_losses=True)
     shop.deploy("outer", locked("outer"))
     assert not inner.review(plan).needs_consent
-    shop.deploy("outer")
+    shop.deploy("outer", allow_public=True)
     assert inner.review(plan).needs_consent
     admin.set_bucket(shop.name, public=False)
     assert not inner.review(plan).needs_consent
@@ -170,7 +170,7 @@ def test_edit_withdraws_removed_and_renamed_files_at_once(shop: Shop):
     cookie = ask(f"{shop.cluster.gateway}{shop.prefix}/").headers["set-cookie"].partition(";")[0]
     shop.site.edit({"/index.html": b"two"})
     made = shop.site.edit({"/.env": b"key", "/a.php": b""}, remove=["/a.pdf"], rename={"/old/": "/new/"})
-    assert made.release.number == 3 and ".env" in str(shop.told) and "a.php" in str(shop.told)
+    assert made.release.number == 3 and ".env" in str(shop.told)
     assert [it.path for it in shop.site.files()] == ["/a.php", "/index.html", "/new/b.pdf"]
     for text in ("four", "five"):
         assert [shop.visit(it, cookie=cookie) for it in ("/a.pdf", "/old/b.pdf")] == [404, 404]
@@ -183,31 +183,24 @@ def test_deploy_names_the_edits_that_it_replaces_and_the_files_that_linger(shop:
     for path in ("/index.html", "/copied.html"):
         shop.site.edit({path: b"edited"})
     run = Shell(shop.cluster)
-    told = run(f"deploy {shop.tree('two', {'copied.html': b'edited'})} --to {shop.prefix}").stderr
-    assert "last deploy: /index.html;" in told and ": /pay.pdf;" in told
+    line = f"deploy {shop.tree('two', {'copied.html': b'edited'})} --to {shop.prefix}"
+    assert "last deploy: /index.html;" in run(line, 8).stderr
+    told = run(f"{line} --allow-losses").stderr
+    assert ": /pay.pdf;" in told
     assert shop.visit("/pay.pdf") == "pay"
     run(told.partition("run `dws ")[2].partition("`")[0])
     assert (shop.visit(), shop.visit("/pay.pdf")) == ("two", 404)
     assert shop.deploy("three", confirm=shop.decline).is_new
 
 
-def test_dropped_blocking_rule_needs_consent_and_a_rollback_names_it(shop: Shop):
+def test_dropped_blocking_rule_needs_consent_unless_a_password_replaces_it(shop: Shop):
     files = {"drafts/a": b"draft"}
     shop.deploy("one", files)
     shop.deploy("two", files | {"_redirects": b"/drafts/* /index.html 404!"})
-    with pytest.raises(Refused, match="not confirmed"):
+    with pytest.raises(dws.Unsafe):
         shop.deploy("three", files, confirm=shop.decline)
     assert "block: /drafts/a" in shop.told.pop() and shop.visit("/drafts/a") == 404
     assert not shop.site.review(shop.site.scan(shop.tree("three", files | locked("new")))).needs_consent
-    shop.site.rollback()
-    assert "block: /drafts/a" in shop.told.pop()
-
-
-def test_rollback_names_a_file_that_was_moved_behind_a_password(shop: Shop):
-    shop.deploy("one", {"pay.pdf": b"pay"})
-    shop.deploy("two", {"team/pay.pdf": b"pay"} | locked("new", "/team/*"))
-    shop.site.rollback()
-    assert "anyone can read /pay.pdf again" in shop.told[-1]
 
 
 @pytest.mark.parametrize("way", ["rm", "put", "put --delete", "standard input"])
@@ -247,14 +240,15 @@ def test_only_content_that_becomes_public_counts_as_losing_a_stored_password(sho
 @both_transports_in_release
 def test_upload_names_a_password_that_lacks_its_wildcard(shop: Shop, command: str):
     tree = shop.tree("one", {"team/a": b"a"} | locked("new", "/team"))
-    assert "path as /team/*" in shop.cluster.command(command, tree, "--to", shop.prefix).stderr
+    assert "path as /team/*" in shop.cluster.command(command, tree, "--to", shop.prefix, check=False).stderr
 
 
 @pytest.mark.parametrize("rules", [locked("new", "/team/*"), {"_redirects": b"/team/* /index.html 404!"}])
 @pytest.mark.parametrize("command", [["deploy"], ["put", "--delete"]])
 def test_renamed_folder_and_app_do_not_lose_their_rule_silently(shop: Shop, rules, command):
     def told(files: dict[str, bytes]) -> str:
-        return shop.cluster.command(*command, shop.tree("one", files), "--to", shop.prefix, "-y").stderr
+        words = (*command, shop.tree("one", files), "--to", shop.prefix, "-y")
+        return shop.cluster.command(*words, check=False).stderr
 
     told({"team/a": b"a"} | rules)
     assert re.search("(password|block).*/(staff|team)/a", told({"staff/a": b"a"} | rules))
@@ -279,10 +273,11 @@ def test_dry_run_lists_the_changes_and_warnings_and_stores_nothing(shop: Shop, f
     shop.cluster.command(first, shop.tree("one", {"same": b"", **locked("new")}), "--to", shop.prefix)
     stored = list(shop.cluster.admin.list(shop.prefix))
     line = f"deploy {shop.tree('two', {'same': b'', 'a.pdf': b'a'})} --to {shop.prefix} --keep 1 --dry-run"
-    result = run(line)
+    assert "lacks the password" in run(line, 8).stderr
+    result = run(f"{line} --allow-public")
     removed = ["remove  /_headers"] if is_admin or first == "deploy" else []
     assert result.stdout.splitlines() == ["add     /a.pdf", "change  /index.html", *removed]
-    assert "lacks the password" in result.stderr and ("also hide 1 file" in result.stderr) == (not removed)
+    assert ("also hide 1 file" in result.stderr) == (not removed)
     assert ("would remove old releases: 1" in result.stderr) == (first == "deploy")
     assert json.loads(run(f"{line} --preview-name next --json").stdout)["added"] == ["/a.pdf"]
     assert list(shop.cluster.admin.list(shop.prefix)) == stored
@@ -313,8 +308,7 @@ def test_deploy_excludes_a_local_path_and_asks_about_an_unmatched_pattern(shop: 
 def test_rollback_names_the_files_that_it_publishes_again(shop: Shop):
     shop.deploy("one", {"dump.sql": b"dump"})
     shop.deploy("two")
-    shop.site.rollback()
-    assert shop.told == ["these files are part of the site again: /dump.sql"]
+    assert shop.site.rollback().summary[0] == "added: /dump.sql"
 
 
 def test_deploy_asks_before_it_hides_a_folder_of_an_outer_site(shop: Shop):
@@ -365,8 +359,8 @@ def test_public_setting_names_only_the_files_that_it_opens(tmp_path):
 def test_switch_between_ordinary_pages_and_a_release_says_what_visitors_get(shop: Shop, line, count):
     shop.cluster.admin.put({f"{shop.prefix}/in/a": b"a"})
     shop.cluster.admin.add_domain(f"{shop.name}.test", to=f"{shop.prefix}/in")
-    shop.site.release(shop.deploy("two", preview=True).release.number)
-    assert f"replaces the files of {shop.name}.test" in shop.told[0] and "get the 1 file" in shop.told[1]
+    shop.site.release(shop.deploy("two", preview=True).release.number, allow_losses=True)
+    assert f"other domains: {shop.name}.test" in shop.told[0] and "get the 1 file" in shop.told[1]
     shop.site.withdraw()
     assert "serves them over S3" in shop.told[-1]
     shop.cluster.admin.put({f"{shop.prefix}/hidden": b"b"})
@@ -387,7 +381,7 @@ def test_undo_names_a_withdrawn_file_that_it_brings_back(shop: Shop):
 
 def test_removal_of_an_inner_site_names_the_site_that_takes_over(shop: Shop):
     shop.deploy("one", {"in/a": b"a"})
-    dws.Site(shop.cluster.admin, f"{shop.prefix}/in").deploy(shop.tree("inner"))
+    dws.Site(shop.cluster.admin, f"{shop.prefix}/in").deploy(shop.tree("inner"), allow_losses=True)
     told = Shell(shop.cluster)(f"rm -ry --releases {shop.prefix}/in/_dws-releases").stderr
     assert f"the files that the site {shop.prefix}/ has there" in told
 

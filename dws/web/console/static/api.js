@@ -9,11 +9,12 @@ const RETRY_FOR_MS = 60_000;
 const RETRY_DELAY_MS = 2000;
 
 export class ApiError extends Error {
-  // `option` names the parameter that would allow a refused request, if there is one.
-  constructor(status, text, option) {
+  // `option` names the parameter that would allow a refused request, if there is one. `hazards` lists what it would do.
+  constructor(status, text, option, hazards) {
     super(text[0].toUpperCase() + text.slice(1));
     this.status = status;
     this.option = option;
+    this.hazards = hazards;
   }
 }
 
@@ -42,20 +43,21 @@ const announceChange = () => dispatchEvent(new Event("dws-changed"));
 const unreachable = () => new ApiError(0, "the console did not respond; check the connection");
 
 export const urlOf = (route, query = {}) => {
-  const given = Object.entries(query).filter(([, value]) => value !== null && value !== undefined);
+  const given = Object.entries(query).flatMap(([name, values]) => [values].flat().map(value => [name, value]))
+    .filter(([, value]) => value !== null && value !== undefined);
   return `/api/${route}${given.length ? "?" + new URLSearchParams(given) : ""}`;
 };
 export const fileUrl = name => "/api/files" + name.split("/").map(encodeURIComponent).join("/");
 
 function failure(status, body) {
-  let text = `the console responded with status ${status}`, option;
+  let text = `the console responded with status ${status}`, option, hazards;
   try {
-    ({error: text = text, option} = JSON.parse(body));
+    ({error: text = text, option, hazards} = JSON.parse(body));
   } catch {
     // A reverse proxy's error page is not JSON, so the status is all that is known.
   }
   if (status === 401 && hasKey()) signOut(text);
-  return new ApiError(status, status === 503 ? `the cluster is busy or unreachable, so try again in a moment (${text})` : text, option);
+  return new ApiError(status, status === 503 ? `the cluster is busy or unreachable, so try again in a moment (${text})` : text, option, hazards);
 }
 
 // Return a successful Response, or throw an ApiError.

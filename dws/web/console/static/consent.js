@@ -1,22 +1,39 @@
-// Asks in a dialog before a change publishes protected files or replaces someone's edits.
+// Asks in a dialog whether a change may go on in spite of its hazards.
 
 import {checkbox, el, fill, input} from "./ui.js";
 
 const OPTION = "allow_losses";
+const NAMED_MAX = 10;
 
-export const needsConsent = (error, option = OPTION) => error.option === option;
+export const needsConsent = (error, option = OPTION) => error.hazards?.every(each => each.option) ?? error.option === option;
+
+export function hazardText({text, names, remedy}) {
+  const more = names.length > NAMED_MAX ? ` and ${(names.length - NAMED_MAX).toLocaleString("en")} more` : "";
+  const listed = names.length ? `: ${names.slice(0, NAMED_MAX).join(", ")}${more}` : "";
+  return `${text[0].toUpperCase()}${text.slice(1)}${listed}.${remedy && ` To avoid that, ${remedy}.`}`;
+}
 
 // `box` belongs in the dialog. `run` passes the user's answer to a request, and asks if the API refuses it.
 export function consent(option = OPTION) {
   const box = el("div", {class: "stack message warn", hidden: true}), agreed = input(option, {type: "checkbox", required: true});
+  let answer = {};
   const clear = () => {
     agreed.checked = false;
+    answer = {};
     fill(box).hidden = true;
   };
-  const ask = reason => fill(box, reason && el("p", {class: "text"}, `${reason}.`), checkbox("I have read the warning. Publish anyway.", agreed)).hidden = false;
-  const run = request => request({[option]: agreed.checked}).catch(error => {
+  // The answer covers only the hazards that were shown. Without a list of them, it is `option`.
+  const ask = (reason, hazards) => {
+    for (const each of hazards ?? [{option}]) {
+      answer[each.option] = each.option !== "allow_secret" || [...answer.allow_secret ?? [], ...each.names];
+    }
+    agreed.checked = false;
+    const texts = hazards?.map(hazardText) ?? [`${reason}.`];
+    fill(box, texts.map(each => el("p", {class: "text"}, each)), checkbox("I have read the warning. Publish anyway.", agreed)).hidden = false;
+  };
+  const run = request => request(agreed.checked ? answer : {}).catch(error => {
     if (!needsConsent(error, option)) throw error;
-    ask(error.message);
+    ask(error.message, error.hazards);
     throw new Error("Nothing was published yet.");
   });
   return {box, ask, clear, run, isGiven: () => agreed.checked};

@@ -65,20 +65,20 @@ export const withdrawButton = (site, lingering) => lingering.length > 0 && butto
   notify("The files of replaced releases are no longer served.", {line: siteCommand(site, "rollback", site, release, "--grace", "0"), more: warnings});
 });
 
-const publish = (site, release) => activate(site, release, {allow_losses: false}).catch(error => {
+const publish = (site, release, options = {}) => activate(site, release, options).catch(error => {
   if (!needsConsent(error)) throw error;
   const asking = consent();
-  asking.ask(error.message);
+  asking.ask(error.message, error.hazards);
   openDialog(`Publish release ${release.release}?`, {
-    body: asking.box, line: () => activateCommand(site, release), submit: "Publish", isDestructive: true,
-    run: () => asking.run(answer => activate(site, release, answer)),
+    body: asking.box, line: () => activateCommand(site, release, options), submit: "Publish", isDestructive: true,
+    run: () => asking.run(answer => activate(site, release, {...options, ...answer})),
   });
 });
 
 function rollBack(site, release) {
-  // This needs no confirmation, because it deletes nothing and keeps the passwords.
+  // This needs a confirmation only for a hazard, because it deletes nothing and keeps the passwords.
   if (release.by) {
-    return activate(site, release).catch(error => notify(error.message, {
+    return publish(site, release).catch(error => notify(error.message, {
       tone: "bad", offer: error.message.includes(OLD_PASSWORDS) && button("Use the old passwords", () => oldPasswordsDialog(site, release)),
     }));
   }
@@ -89,7 +89,7 @@ function rollBack(site, release) {
       el("p", {class: "text"}, `This publishes all files in ${site}, including any that were uploaded after the first deploy.`),
       checkbox("Keep the passwords of the live release", keeps, "Otherwise, pages that only its _headers files protect lose their password."),
     ],
-    line: () => activateCommand(site, release, options()), submit: "Roll back", isDestructive: true, run: () => activate(site, release, options()),
+    line: () => activateCommand(site, release, options()), submit: "Roll back", isDestructive: true, run: () => publish(site, release, options()),
   });
 }
 
@@ -100,7 +100,7 @@ function oldPasswordsDialog(site, release) {
       message("warn", `Pages that had no password in release ${release.release} lose the one that they have now, and earlier passwords work again.`),
       note("This concerns only passwords in the site's files. Those in the list of passwords stay."),
     ],
-    line: () => activateCommand(site, release, options), submit: "Roll back", isDestructive: true, run: () => activate(site, release, options),
+    line: () => activateCommand(site, release, options), submit: "Roll back", isDestructive: true, run: () => publish(site, release, options),
   });
 }
 

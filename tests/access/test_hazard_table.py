@@ -1,0 +1,262 @@
+"""Every hazard through every front end. It is refused with nothing changed, until its option accepts it.
+
+A row of `CASES` names the front ends that can make its change. A front end returns the `reason` of its
+refusal, or "" if it has made the change.
+"""
+
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+from tempfile import mkdtemp
+from typing import NamedTuple
+from urllib.parse import urlencode
+
+import msgspec
+import pytest
+
+import dws
+from dws.deploy.deploy import Contents, Deploy
+from dws.deploy.http_client import GatewayLink
+from dws.deploy.store import PublishRelease
+from tests.cluster.actions import write_tree
+from tests.support.launcher.launch import Cluster
+from tests.web.console.api_client import deploy_body, fetch
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+
+Files = dict[str, bytes]
+OPEN = {"index.html": b"home", "members/list.csv": b"members"}
+RULE = b"/members/*\n  Basic-Auth: ann:sesame\n"
+DATABASE = {"data/app.db": b"SQLite format 3\0"}
+PUBLIC, LOSSES, NAMED = {"allow_public": True}, {"allow_losses": True}, {"allow_secret": ["data/app.db"]}
+
+
+class Scene:
+    """A public bucket, and the site in it that a front end changes."""
+
+    def __init__(self, cluster: Cluster, directory: Path) -> None:
+        self.cluster, self.directory = cluster, directory
+        self.name = cluster.bucket(public=True, is_site=True)
+        self.prefix = f"/{self.name}/www"
+        self.site = dws.Site(cluster.admin, self.prefix)
+        self.token = cluster.admin.create_access_key(self.name, deploy=[self.prefix]).token
+
+    def tree(self, files: Files) -> Path:
+        return write_tree(mkdtemp(dir=self.directory), files)
+
+    def zip(self, files: Files) -> Path:
+        return Path(shutil.make_archive(str(tree := self.tree(files)), "zip", tree))
+
+    def deploy(self, files: Files, **options) -> int:
+        return self.site.deploy(self.tree(files), **options).release.number
+
+    def visit(self, path: str) -> bytes | int:
+        reply = fetch(f"{self.cluster.gateway}{self.prefix}/{path}")
+        return reply.body if reply.status == 200 else reply.status
+
+    def command(self, *words, accepted: dict, via_gateway: bool = False) -> str:
+        """Run a command with --yes where it has that flag, which must accept nothing."""
+        flags = [] if words[0] == "rollback" else ["--yes"]
+        for name, value in accepted.items():
+            flag = "--" + name.replace("_", "-")
+            flags += [flag] if value is True else [f"{flag}={it}" for it in value]
+        ci = {"DWS_KEYS": "", "DWS_GATEWAY": self.cluster.gateway, "DWS_TOKEN": self.token}
+        result = self.cluster.command(*words, *flags, env=ci if via_gateway else {}, check=False)
+        assert result.exit_code in (0, 8), result.output
+        return result.stderr if result.exit_code else ""
+
+    def console(self, method: str, route: str, body: bytes, **query) -> str:
+        url = f"{self.cluster.console}/api/{route}?{urlencode(query, doseq=True)}"
+        reply = fetch(url, method, body, {"Authorization": f"Bearer {self.token}"})
+        assert reply.status in (200, 409), reply.body
+        if reply.status == 200:
+            return ""
+        assert reply.json["hazards"][0]["reason"] == reply.json["reason"]
+        return reply.json["reason"]
+
+
+def reason_of(change: Callable[[], object]) -> str:
+    try:
+        change()
+    except dws.Unsafe as error:
+        assert error.hazards[0].reason == error.reason
+        return error.reason
+    return ""
+
+
+def command(scene, files, accepted):
+    return scene.command("deploy", scene.tree(files), "--to", scene.prefix, accepted=accepted)
+
+
+def command_with_zip_at_gateway(scene, files, accepted):
+    words = ("deploy", scene.zip(files), "--to", scene.prefix)
+    return scene.command(*words, accepted=accepted, via_gateway=True)
+
+
+def python(scene, files, accepted):
+    return reason_of(lambda: scene.deploy(files, **accepted))
+
+
+def python_at_gateway(scene, files, accepted):
+    site = dws.Site.via_gateway(scene.cluster.gateway, scene.prefix, scene.token)
+    return reason_of(lambda: site.deploy(scene.tree(files), **accepted))
+
+
+def python_with_preview(scene, files, accepted):
+    return reason_of(lambda: scene.site.release(scene.deploy(files, preview=True, **accepted), **accepted))
+
+
+def console(scene, files, accepted):
+    body = deploy_body({f"/{path}": data for path, data in files.items()})
+    return scene.console("POST", "deploys", body, site=scene.prefix, **accepted)
+
+
+def console_with_zip(scene, files, accepted):
+    body = scene.zip(files).read_bytes()
+    return scene.console("POST", "deploys", body, site=scene.prefix, format="zip", **accepted)
+
+
+def old_client(scene, files, accepted):
+    """Deploy like a client of 0.7.0, which reviews no file and sends no consent."""
+
+    class Link(GatewayLink):
+        def take(self, step):
+            is_publish = isinstance(step, PublishRelease)
+            return super().take(msgspec.structs.replace(step, consent=None) if is_publish else step)
+
+    contents = Contents(scene.prefix, scene.site.scan(scene.tree(files)))
+    run = Deploy(Link(scene.cluster.gateway, scene.prefix, scene.token, 30), contents, print, lambda _: None)
+    return reason_of(lambda: run.run(PublishRelease("0" * 32, "ci", contents.manifest)))
+
+
+def edit(scene, files, accepted):
+    changes = {f"/{path}": data for path, data in files.items()}
+    remove = [it.path for it in scene.site.files() if it.path not in changes]
+    return reason_of(lambda: scene.site.edit(changes, remove=remove, **accepted))
+
+
+def console_edit(scene, files, accepted):
+    body = deploy_body({"/_headers": b""} | {f"/{path}": data for path, data in files.items()})
+    based_on = scene.site.state().shown
+    return scene.console("POST", "site-edits", body, site=scene.prefix, based_on=based_on, **accepted)
+
+
+def rollback(scene, files, accepted):
+    return reason_of(lambda: scene.site.rollback(1, **accepted))
+
+
+def rollback_command(scene, files, accepted):
+    return scene.command("rollback", scene.prefix, "1", accepted=accepted, via_gateway=True)
+
+
+def console_rollback(scene, files, accepted):
+    return scene.console(
+        "PATCH", "site", msgspec.json.encode({"site": scene.prefix, "release": 1} | accepted)
+    )
+
+
+DEPLOYS = (
+    command, command_with_zip_at_gateway, python, python_at_gateway, python_with_preview, console,
+    console_with_zip,
+)  # fmt: skip
+ANY_CLIENT = (*DEPLOYS, old_client)
+EDITS = (edit, console_edit)
+ROLLBACKS = (rollback, rollback_command, console_rollback)
+
+
+def releases(*trees: Files, **options) -> Callable[[Scene], object]:
+    return lambda scene: [scene.deploy(it, **options) for it in trees]
+
+
+def edited(scene):
+    scene.deploy(OPEN)
+    scene.site.edit({"/index.html": b"edited"})
+
+
+def inside_a_site(scene):
+    dws.Site(scene.cluster.admin, f"/{scene.name}").deploy(scene.tree({"www/index.html": b"outer"}))
+
+
+def around_a_domain(scene):
+    scene.cluster.admin.put({f"{scene.prefix}/members/list.csv": b"inner"})
+    scene.cluster.admin.add_domain(f"{scene.name}.test", to=f"{scene.prefix}/members")
+
+
+def damaged(scene):
+    scene.deploy(OPEN | {"_headers": RULE})
+    scene.cluster.admin.remove([it.page for it in scene.site.files() if it.path == "/_headers"])
+
+
+class Case(NamedTuple):
+    """`files` is the site after the change, and `path` is one of them that visitors do not get before it.
+
+    `accepted` has the arguments that accept the hazard, or is None if none does.
+    """
+
+    reason: str
+    files: Files
+    accepted: dict | None
+    front_ends: tuple[Callable[[Scene, Files, dict], str], ...]
+    path: str = "members/list.csv"
+    prepare: Callable[[Scene], object] = releases({"index.html": b"before"})
+
+
+LOCKED, BLOCKED = OPEN | {"_headers": RULE}, OPEN | {"_redirects": b"/members/* / 404!"}
+MOVED = {"index.html": b"home", "staff/list.csv": b"members", "_headers": RULE.replace(b"members", b"staff")}
+CASES = {
+    "dropped password": Case("exposure", OPEN, PUBLIC, ANY_CLIENT + EDITS, prepare=releases(LOCKED)),
+    "dropped blocking rule": Case("exposure", OPEN, PUBLIC, (*ANY_CLIENT, edit), prepare=releases(BLOCKED)),
+    "failed comparison": Case("exposure", OPEN, PUBLIC, ANY_CLIENT, prepare=damaged),
+    "rule without *": Case("no-effect", OPEN | {"_headers": RULE.replace(b"*", b"")}, PUBLIC, ANY_CLIENT + EDITS),
+    "rule in other case": Case("no-effect", OPEN | {"_headers": RULE.replace(b"/m", b"/M")}, PUBLIC, ANY_CLIENT),
+    "_headers.txt": Case("no-effect", OPEN | {"_headers.txt": RULE}, PUBLIC, ANY_CLIENT + EDITS),
+    ".htaccess": Case("no-effect", OPEN | {"members/.htaccess": b"Require valid-user\n"}, PUBLIC, DEPLOYS),
+    "replaced edit": Case("loss", OPEN, LOSSES, ANY_CLIENT, "index.html", edited),
+    "hidden outer site": Case("outage", OPEN, LOSSES, ANY_CLIENT, "index.html", inside_a_site),
+    "hidden inner domain": Case("outage", OPEN, LOSSES, ANY_CLIENT, prepare=around_a_domain),
+    "lost front page": Case("outage", {"members/list.csv": b"members"}, LOSSES, ANY_CLIENT),
+    "database": Case("secret", OPEN | DATABASE, NAMED, ANY_CLIENT + EDITS, "data/app.db"),
+    "token of dws": Case("secret", OPEN | {"ci.txt": b"DWS_TOKEN=a1b2c3\n"}, None, ANY_CLIENT + EDITS, "ci.txt"),
+    "rollback past a blocking rule": Case("exposure", OPEN, PUBLIC, ROLLBACKS, prepare=releases(OPEN, BLOCKED)),
+    "rollback past a move behind a password": Case("exposure", OPEN, PUBLIC, ROLLBACKS, prepare=releases(OPEN, MOVED)),
+    "rollback to a database": Case(
+        "secret", DATABASE, NAMED, ROLLBACKS, "data/app.db", releases(OPEN | DATABASE, OPEN, grace_s=0, **NAMED)
+    ),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_hazard_stops_every_front_end_until_it_is_accepted(shared_cluster, tmp_path, is_release_run, name):
+    case, scene = CASES[name], Scene(shared_cluster, tmp_path)
+    case.prepare(scene)
+    before, wanted = scene.visit(case.path), case.files[case.path]
+    assert before != wanted
+    # The options for other hazards accept nothing. In the console, `allow_losses` includes `allow_public`.
+    others = {"allow_secret": ["other.db" if case.accepted else case.path]}
+    others |= {} if case.accepted == PUBLIC else PUBLIC
+    # An ordinary run lets the front ends take turns.
+    step = 1 if is_release_run else 3
+    turn = list(CASES).index(name)
+    for front_end in case.front_ends[turn % step :: step]:
+        refusal = front_end(scene, case.files, others)
+        if "command" in front_end.__name__:
+            flags = [f"pass --{it.replace('_', '-')}" for it in case.accepted or ()]
+            assert "nothing was changed" in refusal and all(it in refusal for it in flags), front_end
+        else:
+            assert refusal == case.reason, front_end
+        assert scene.visit(case.path) == before, front_end
+
+    able = [it for it in case.front_ends if case.accepted and it is not old_client]
+    for number, front_end in enumerate(able if is_release_run or not able else [able[turn % len(able)]]):
+        if number:
+            case.prepare(scene := Scene(shared_cluster, tmp_path))
+        assert front_end(scene, case.files, case.accepted) == "", front_end
+        assert scene.visit(case.path) == wanted, front_end
+
+
+@pytest.mark.parametrize("name", ["dropped password", "failed comparison", "rule without *", ".htaccess"])
+def test_password_setting_removes_the_hazard(shared_cluster, tmp_path, name):
+    CASES[name].prepare(scene := Scene(shared_cluster, tmp_path))
+    shared_cluster.admin.set_password(scene.prefix, "ann", "a setting")
+    assert python_at_gateway(scene, CASES[name].files, {}) == ""
+    assert scene.visit("members/list.csv") == 401
