@@ -88,7 +88,7 @@ class Review(Struct):
             ),
             self.exposes and Hazard(
                 exposure, f"this release lacks the password that {live} has, so anyone can read", self.lost,
-                "restore the Basic-Auth rule, use `dws password set`", ALLOW_PUBLIC,
+                "restore the Basic-Auth rule, or use `dws password set`", ALLOW_PUBLIC,
             ),
             self.unblocked and Hazard(
                 exposure, f"this release publishes content that the rules of {live} block", self.unblocked,

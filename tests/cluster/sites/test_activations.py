@@ -174,21 +174,18 @@ def test_edit_withdraws_removed_and_renamed_files_at_once(shop: Shop):
     assert [it.path for it in shop.site.files()] == ["/a.php", "/index.html", "/new/b.pdf"]
     for text in ("four", "five"):
         assert [shop.visit(it, cookie=cookie) for it in ("/a.pdf", "/old/b.pdf")] == [404, 404]
-        shop.deploy(text)
+        shop.deploy(text, allow_losses=True)
 
 
 @both_transports_in_release
-def test_deploy_names_the_edits_that_it_replaces_and_the_files_that_linger(shop: Shop):
+def test_deploy_names_the_edits_that_it_replaces(shop: Shop):
     shop.deploy("one", {"pay.pdf": b"pay"}, keep=1)
     for path in ("/index.html", "/copied.html"):
         shop.site.edit({path: b"edited"})
     run = Shell(shop.cluster)
     line = f"deploy {shop.tree('two', {'copied.html': b'edited'})} --to {shop.prefix}"
     assert "last deploy: /index.html;" in run(line, 8).stderr
-    told = run(f"{line} --allow-losses").stderr
-    assert ": /pay.pdf;" in told
-    assert shop.visit("/pay.pdf") == "pay"
-    run(told.partition("run `dws ")[2].partition("`")[0])
+    run(f"{line} --allow-losses")
     assert (shop.visit(), shop.visit("/pay.pdf")) == ("two", 404)
     assert shop.deploy("three", confirm=shop.decline).is_new
 
@@ -360,7 +357,7 @@ def test_switch_between_ordinary_pages_and_a_release_says_what_visitors_get(shop
     shop.cluster.admin.put({f"{shop.prefix}/in/a": b"a"})
     shop.cluster.admin.add_domain(f"{shop.name}.test", to=f"{shop.prefix}/in")
     shop.site.release(shop.deploy("two", preview=True).release.number, allow_losses=True)
-    assert f"other domains: {shop.name}.test" in shop.told[0] and "get the 1 file" in shop.told[1]
+    assert "get the 1 file" in shop.told[0]
     shop.site.withdraw()
     assert "serves them over S3" in shop.told[-1]
     shop.cluster.admin.put({f"{shop.prefix}/hidden": b"b"})

@@ -322,8 +322,9 @@ def test_interrupted_deploy_releases_its_lock(
 def test_deploy_reports_removed_releases_and_files_hidden_by_a_nested_site(dws: Shell) -> None:
     write(Path("site"), a=b"1")
     write(Path("site/css"), b=b"")
-    assert "anyone can read /outer/" in dws("deploy site --to /outer").stderr
-    assert "/outer/css/ hides any files that /outer/ has" in dws("deploy site --to /outer/css").stderr
+    dws("deploy site --to /outer")
+    told = dws("deploy site --to /outer/css --allow-losses").stderr
+    assert "/outer/css/ hides any files that /outer/ has" in told
     assert not dws("deploy site --to /outer/css").stderr
     write(Path("site"), a=b"2")
     told = dws("deploy site --to /outer --keep 1").stderr

@@ -60,11 +60,12 @@ def test_rules_survive_downloads_and_edits(
     assert "comes from netlify.toml" in run("deploy artifact --to /store", code=1).stderr
     assert statuses(get, url) == [401, 404, 404]
     write_tree("artifact", {"netlify.toml": b""})
-    assert "lacks the password" in run("deploy artifact --to /store").stderr
+    assert "lacks the password" in run("deploy artifact --to /store", code=8).stderr
+    run("deploy artifact --to /store --allow-public --allow-losses")
     assert statuses(get, url) == [200, 404, 404]
     opened = site.state().shown
     assert "password" not in run("rollback /store").stderr
-    assert "lacks the password" in run(f"release /store {opened}").stderr
+    assert "lacks the password" in run(f"release /store {opened}", code=8).stderr
 
 
 @both_transports_in_release
@@ -103,5 +104,6 @@ def test_stored_netlify_toml_protects_pages_and_is_never_served(
         assert f"{prefix}/netlify.toml" in report
         assert get(f"{shared_cluster.gateway}{prefix}/netlify.toml").status in (403, 404)
     client.remove(["/broken/netlify.toml"])
-    site.edit({"/index.html": b"new"})
+    # The stored file also guards the folder that it publishes, but its translation does not.
+    site.edit({"/index.html": b"new"}, allow_public=True)
     assert get(f"{shared_cluster.gateway}/earlier/admin/").status == 401

@@ -230,11 +230,14 @@ def test_a_full_bucket_answers_507_and_can_be_rolled_back(
 
 
 @both_transports
-def test_a_deploy_that_loses_the_front_page_warns(run: Shell, shared_cluster: Cluster) -> None:
+def test_a_deploy_that_loses_the_front_page_is_refused(run: Shell, shared_cluster: Cluster) -> None:
     write_tree("site", {"public/index.html": b""})
     ci = job(shared_cluster, "wrong")
     assert "front page" not in run("deploy site/public --to /wrong", **ci).stderr
-    assert "release 2 has no index.html" in run("deploy site --to /wrong", **ci).stderr
+    assert "has no index.html" in run("deploy site --to /wrong", 8, **ci).stderr
+    write_tree("moved", {"en/index.html": b"", "_redirects": b"/ /en/ 302"})
+    run("deploy moved --to /wrong", **ci)
+    run("deploy site --to /wrong --allow-losses", **ci)
     assert not run("deploy site --to /wrong", **ci).stderr
 
 
@@ -325,7 +328,7 @@ def test_release_made_from_existing_pages_serves_only_formerly_public_pages(
     client.add_domain(f"www.{name}.test", to=f"/{name}/www")
     client.put({f"/{name}/db.sql": b"private", f"/{name}/www/old.js": b"public"})
     site = dws.Site(client, f"/{name}")
-    state = site.deploy(write_tree("site", {"a.js": b"a"}), domains=[f"{name}.test"]).after
+    state = site.deploy(write_tree("site", {"a.js": b"a"}), domains=[f"{name}.test"], allow_losses=True).after
     if name == "old-state":
         state = msgspec.structs.replace(state, public_prefixes=msgspec.UNSET)
         client.put({state_name(site.prefix): pack_state(state)})
