@@ -207,8 +207,12 @@ CASES = {
     "dropped password": Case("exposure", OPEN, PUBLIC, ANY_CLIENT + EDITS, prepare=releases(LOCKED)),
     "dropped blocking rule": Case("exposure", OPEN, PUBLIC, (*ANY_CLIENT, edit), prepare=releases(BLOCKED)),
     "failed comparison": Case("exposure", OPEN, PUBLIC, ANY_CLIENT, prepare=damaged),
-    "rule without *": Case("no-effect", OPEN | {"_headers": RULE.replace(b"*", b"")}, PUBLIC, ANY_CLIENT + EDITS),
-    "rule in other case": Case("no-effect", OPEN | {"_headers": RULE.replace(b"/m", b"/M")}, PUBLIC, ANY_CLIENT),
+    "rule without *": Case(
+        "no-effect", OPEN | {"_headers": RULE.replace(b"*", b"")}, PUBLIC, ANY_CLIENT + EDITS
+    ),
+    "rule in other case": Case(
+        "no-effect", OPEN | {"_headers": RULE.replace(b"/m", b"/M")}, PUBLIC, ANY_CLIENT
+    ),
     "_headers.txt": Case("no-effect", OPEN | {"_headers.txt": RULE}, PUBLIC, ANY_CLIENT + EDITS),
     ".htaccess": Case("no-effect", OPEN | {"members/.htaccess": b"Require valid-user\n"}, PUBLIC, DEPLOYS),
     "replaced edit": Case("loss", OPEN, LOSSES, ANY_CLIENT, "index.html", edited),
@@ -216,13 +220,24 @@ CASES = {
     "hidden inner domain": Case("outage", OPEN, LOSSES, ANY_CLIENT, prepare=around_a_domain),
     "lost front page": Case("outage", {"members/list.csv": b"members"}, LOSSES, ANY_CLIENT),
     "database": Case("secret", OPEN | DATABASE, NAMED, ANY_CLIENT + EDITS, "data/app.db"),
-    "token of dws": Case("secret", OPEN | {"ci.txt": b"DWS_TOKEN=a1b2c3\n"}, None, ANY_CLIENT + EDITS, "ci.txt"),
-    "rollback past a blocking rule": Case("exposure", OPEN, PUBLIC, ROLLBACKS, prepare=releases(OPEN, BLOCKED)),
-    "rollback past a move behind a password": Case("exposure", OPEN, PUBLIC, ROLLBACKS, prepare=releases(OPEN, MOVED)),
-    "rollback to a database": Case(
-        "secret", DATABASE, NAMED, ROLLBACKS, "data/app.db", releases(OPEN | DATABASE, OPEN, grace_s=0, **NAMED)
+    "token of dws": Case(
+        "secret", OPEN | {"ci.txt": b"DWS_TOKEN=a1b2c3\n"}, None, ANY_CLIENT + EDITS, "ci.txt"
     ),
-}  # fmt: skip
+    "rollback past a blocking rule": Case(
+        "exposure", OPEN, PUBLIC, ROLLBACKS, prepare=releases(OPEN, BLOCKED)
+    ),
+    "rollback past a move behind a password": Case(
+        "exposure", OPEN, PUBLIC, ROLLBACKS, prepare=releases(OPEN, MOVED)
+    ),
+    "rollback to a database": Case(
+        "secret",
+        DATABASE,
+        NAMED,
+        ROLLBACKS,
+        "data/app.db",
+        releases(OPEN | DATABASE, OPEN, grace_s=0, **NAMED),
+    ),
+}
 
 
 @pytest.mark.parametrize("name", CASES)
