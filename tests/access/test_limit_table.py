@@ -16,7 +16,7 @@ from tests.importing.iam_files import SECRET, allow, policy, write_export
 from tests.support.launcher.cluster import new_name
 from tests.support.launcher.launch import launch
 from tests.web.console.api_client import Api, deploy_body, fetch
-from tests.web.s3.sender import Credentials, Sender, deletions_xml
+from tests.web.s3.sender import Credentials, Sender, deletions_xml, named_sender
 
 pytestmark = pytest.mark.slow
 
@@ -82,6 +82,8 @@ def s3_replies(cluster, name, bucket):
     yield "presigned DELETE", sender.unsigned(sender.presign(f"DELETE /{bucket}/presigned"))
     yield "presigned listing", sender.unsigned(sender.presign(f"GET /{bucket}"))
     yield "abort an upload", sender(f"DELETE {sender.start_upload(f'/{bucket}/large')}")
+    other = named_sender(cluster, objects=[f"/{bucket}/"])
+    yield "abort another key's upload", sender(f"DELETE {other.start_upload(f'/{bucket}/large')}")
     yield "tag", send("PUT /B/a?tagging", tags("new"))
     yield "tag for a rule", send("PUT /B/a?tagging", tags("old"))
     yield "keep the rules", send("PUT /B?lifecycle", send("GET /B?lifecycle").body)

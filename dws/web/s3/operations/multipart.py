@@ -25,6 +25,7 @@ from dws.protocol.s3.part_layout import layout_pairs
 from dws.protocol.temporary_pages import MULTIPART_KEEP_S, UPLOAD_ID, UPLOAD_KEY
 from dws.sdk.inputs.content_types import content_type
 from dws.tenancy.records import Bucket, LifecycleRule
+from dws.tenancy.records.restrictions import Right
 from dws.tenancy.state_rules import lock_refusal
 from dws.web.base.content.conditional import http_date
 from dws.web.s3.context.locks import check_lock, sent_lock
@@ -93,12 +94,18 @@ def _rule_for(settings: Bucket, key: str) -> LifecycleRule | None:
     return min(rules, key=lambda rule: rule.abort_s, default=None)
 
 
+def _sender_mark(request: S3Request) -> str:
+    """Return the end of the ids of this access key's uploads, which it may abort even with --no-delete."""
+    key = request.sender.key
+    return blake3(key.id.encode() if key else b"").hexdigest(4)
+
+
 async def create_upload(storage: Storage, request: S3Request) -> None:
     name, declared = name_of(request.bucket, request.key), declared_checksum(request.headers)
     sent = new_metadata(request).with_tags(sent_tags(request.headers))
     await storage.require_bucket(request.bucket, for_writing=True)
     # Uploads of one key are listed by id, so ids must sort by start time.
-    upload_id = f"{time.time_ns():016x}{secrets.token_hex(8)}"
+    upload_id = f"{time.time_ns():016x}{secrets.token_hex(4)}{_sender_mark(request)}"
     pairs = sent.pairs | declared | {UPLOAD_KEY: request.key}
     metadata = Metadata(sent.content_type or content_type(name), pairs)
     if (lock := sent_lock(request)) is not None:
@@ -141,6 +148,8 @@ async def copy_part(storage: Storage, request: S3Request) -> None:
 
 async def abort_upload(storage: Storage, request: S3Request) -> None:
     await _upload(storage, request)
+    if not request.query["uploadId"].endswith(_sender_mark(request)):
+        request.permissions.check_right(Right.DELETE, request.bucket, request.key)
     await _discard(storage, _path(request))
     request.respond(204)
 
