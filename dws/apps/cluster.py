@@ -90,7 +90,7 @@ def _default_destination(token: str | None, *_variables: str | None) -> Destinat
     if token:
         return Destination(environment.get("gateway"), token)
     is_signed_in = has_profiles()
-    if not (is_signed_in or environment.is_set("token") or environment.is_set("profile")):
+    if not (is_signed_in or any(map(environment.is_set, ("gateway", "token", "profile")))):
         return DIRECT
     # Programs otherwise ignore dws.toml, but a cluster that it names takes precedence over the default login.
     given = read_given(Settings.load() if is_signed_in else environment, {})

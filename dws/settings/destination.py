@@ -27,6 +27,7 @@ class Given(NamedTuple):
     """A command's flags, and its settings from the environment or dws.toml.
 
     `direct_flag` and `direct_setting` name an option that sets a balancer, a key or a data directory.
+    `is_gateway_variable` is True if DWS_GATEWAY is set, and no variable leads to a balancer.
     """
 
     profile_flag: str = ""
@@ -37,6 +38,7 @@ class Given(NamedTuple):
     direct_setting: str = ""
     token: str = ""
     is_deploy: bool = False
+    is_gateway_variable: bool = False
 
 
 class Destination(NamedTuple):
@@ -54,6 +56,7 @@ _USING_LOCAL: Final = "using the cluster that runs on this computer; for the rem
 
 def read_given(settings: Settings, flags: Mapping[str, object], *, is_deploy: bool = False) -> Given:
     chosen = {key: settings.get(key, flags[key]) for key in ("profile", "gateway") if key in flags}
+    is_variable = settings.has_variable("gateway") and not any(map(settings.has_variable, DIRECT_KEYS))
     given = Given(
         profile_flag=chosen.get("profile", ""),
         gateway_flag=chosen.get("gateway", ""),
@@ -62,9 +65,11 @@ def read_given(settings: Settings, flags: Mapping[str, object], *, is_deploy: bo
         profile=settings.get("profile", flags.get("profile")),
         token=settings.get("token"),
         is_deploy=is_deploy,
+        is_gateway_variable=is_variable,
     )
     # An invalid DWS_GATEWAY must not break the commands that do not use it.
-    is_direct = "balancer" in flags if is_deploy else given.direct_flag or given.direct_setting
+    is_configured = given.direct_setting and not is_variable
+    is_direct = "balancer" in flags if is_deploy else given.direct_flag or is_configured
     return given if chosen or is_direct else given._replace(gateway=settings.get("gateway"))
 
 
@@ -91,9 +96,11 @@ def choose(given: Given, saved: Callable[[], Profiles], local: Callable[[], Loca
     if deploys_to_gateway:
         return _gateway(given.gateway, given, saved)
     if given.direct_setting:
+        if given.is_gateway_variable and given.gateway and not is_on_this_computer(given.gateway):
+            raise _two_clusters(given, "dws.toml names a balancer, a key or a data directory")
         return DIRECT
     if given.gateway:
-        return _unless_local(_gateway(given.gateway, given, saved), local)
+        return _unless_local(_gateway(given.gateway, given, saved), given, local)
     return _default(given, saved(), local)
 
 
@@ -108,13 +115,22 @@ def _gateway(url: str, given: Given, saved: Callable[[], Profiles]) -> Destinati
     return Destination(url, given.token)
 
 
-def _unless_local(gateway: Destination, local: Callable[[], LocalCluster]) -> Destination:
+def _unless_local(gateway: Destination, given: Given, local: Callable[[], LocalCluster]) -> Destination:
     """Return the balancer of a local cluster without keys, beside which a gateway is only for deploys."""
     if is_on_this_computer(gateway.url):
         return gateway if gateway.token else DIRECT
     if local() is not LocalCluster.RUNNING:
         return gateway
+    if given.is_gateway_variable or given.token:
+        raise _two_clusters(given, f"a cluster also runs on this computer, at {EXAMPLE}")
     return Destination(notice=f"{_USING_LOCAL} --gateway {gateway.url}") if gateway.token else DIRECT
+
+
+def _two_clusters(given: Given, other: str) -> ConfigError:
+    return ConfigError(
+        f"the gateway is set to {given.gateway}, but {other}; pass --gateway {given.gateway} for the remote"
+        " cluster, or -b ENDPOINT for the other one"
+    )
 
 
 def _configured_profile(given: Given, profiles: Profiles) -> Destination:

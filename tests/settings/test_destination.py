@@ -5,7 +5,8 @@ import pytest
 from dws.auth.profiles import Login, Profiles
 from dws.cli.logins.commands import token_in
 from dws.errors import ConfigError
-from dws.settings.destination import Given, LocalCluster, choose, is_on_this_computer
+from dws.settings.destination import Given, LocalCluster, choose, is_on_this_computer, read_given
+from dws.settings.resolution import Settings
 
 PROD, TEST, OTHER, LOCAL = "https://prod.test", "https://test.test", "https://x.test", "http://127.0.0.1:8080"
 SAVED = Profiles({"prod": Login(PROD, "p"), "test": Login(TEST, "t")}, "prod")
@@ -34,7 +35,8 @@ BALANCER = ("", "")
         (Given(gateway="http://prod.test"), ABSENT, ("http://prod.test", "")),
         (Given(gateway=f"{PROD}:8443"), ABSENT, (f"{PROD}:8443", "")),
         (Given(gateway=PROD, token="env"), ABSENT, (PROD, "env")),
-        (Given(gateway=PROD, token="env"), RUNNING, BALANCER),
+        (Given(gateway=PROD), RUNNING, BALANCER),
+        (Given(gateway=LOCAL, is_gateway_variable=True, direct_setting="DWS_DATA"), ABSENT, BALANCER),
         (Given(gateway=OTHER), RUNNING, BALANCER),
         (Given(gateway=LOCAL), ABSENT, BALANCER),
         (Given(gateway=LOCAL, token="env"), RUNNING, (LOCAL, "env")),
@@ -56,6 +58,8 @@ def test_options_decide_the_url_and_the_token(given, local, expected):
         (Given(gateway_flag=PROD, direct_flag="--balancer"), SAVED, ABSENT, "only one"),
         (Given(profile="prod", gateway=OTHER, is_deploy=True), SAVED, ABSENT, "DWS_GATEWAY"),
         (Given(profile="prod", direct_setting="DWS_KEYS"), SAVED, ABSENT, "DWS_KEYS"),
+        (Given(gateway=PROD, token="env"), SAVED, RUNNING, f"--gateway {PROD}"),
+        (Given(gateway=OTHER, is_gateway_variable=True), SAVED, RUNNING, "also runs on this computer"),
         (Given(token="env"), SAVED, ABSENT, "another key"),
         (Given(profile="typo"), SAVED, ABSENT, "prod, test"),
         (Given(), SAVED, STOPPED, "dws-data"),
@@ -65,6 +69,12 @@ def test_options_decide_the_url_and_the_token(given, local, expected):
 def test_ambiguous_options_are_refused(given, saved, local, why):
     with pytest.raises(ConfigError, match=why):
         choose(given, lambda: saved, lambda: local)
+
+
+def test_balancer_in_the_file_does_not_take_a_command_from_dws_gateway():
+    given = read_given(Settings({"DWS_GATEWAY": OTHER}, {"balancer": "tcp://127.0.0.1:1"}), {})
+    with pytest.raises(ConfigError, match=f"--gateway {OTHER}"):
+        choose(given, pytest.fail, pytest.fail)
 
 
 def test_configured_balancer_decides_without_reading_the_logins():

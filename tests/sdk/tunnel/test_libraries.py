@@ -72,6 +72,15 @@ def test_settings_take_precedence_over_the_default_login(monkeypatch, tmp_path, 
     assert shared_client().balancer == address
 
 
+@pytest.mark.parametrize("token", ["", "t"])
+def test_local_cluster_does_not_take_a_program_from_dws_gateway(monkeypatch, token):
+    monkeypatch.setattr("dws.apps.cluster.find_local_cluster", lambda: LocalCluster.RUNNING)
+    monkeypatch.setenv("DWS_GATEWAY", "https://remote.invalid")
+    monkeypatch.setenv("DWS_TOKEN", token)
+    with pytest.raises(dws.ConfigError, match="also runs on this computer"):
+        shared_client()
+
+
 def test_program_stays_with_a_local_cluster_that_stops(monkeypatch):
     save_profiles(LOGINS)
     for state in (LocalCluster.RUNNING, LocalCluster.ABSENT):
