@@ -16,14 +16,17 @@ def entry_of(**texts: str) -> RequestEntry:
 @pytest.mark.parametrize(
     ("raw_path", "query", "path"),
     [
-        ("/a%20b/%C3%A4%FF", "x=1", "/a%20b/%C3%A4%FF?x=1"),
-        ("/a", "X-Amz-Signature=abc&b=1", "/a?X-Amz-Signature=REDACTED&b=1"),
-        ("/a", "AWSAccessKeyId=abc&Expires=1", "/a?AWSAccessKeyId=REDACTED&Expires=1"),
-        ("/share/a", "key=id&expires=1&signature=abc", "/share/a?key=REDACTED&expires=1&signature=REDACTED"),
+        ("/a%20b/%C3%A4%FF", "x=1", "/a%20b/%C3%A4%FF?x=REDACTED"),
+        ("/a", "X-Amz-Signature=abc&b=1", "/a?X-Amz-Signature=REDACTED&b=REDACTED"),
+        ("/a", "AWSAccessKeyId=abc&Expires=1", "/a?AWSAccessKeyId=REDACTED&Expires=REDACTED"),
+        ("/share/a", "key=id&signature=abc", "/share/a?key=REDACTED&signature=REDACTED"),
+        ("/a", "otp=1;2&5f2b7a90&YWJjZA==&uploads&acl=", "/a?otp=REDACTED&REDACTED&REDACTED&uploads&acl="),
+        ("/a;jsessionid=abc", "", "/a;jsessionid=REDACTED"),
+        ("/year=2026/a&b=c", "", "/year=2026/a&b=c"),
         ("/%64wskey%3Aid%3Aabc", "", "/REDACTED"),
-        ("/", "dws-preview=abc&b=1", "/?dws-preview=REDACTED&b=1"),
+        ("/", "dws-preview=abc&b=1", "/?dws-preview=REDACTED&b=REDACTED"),
         ("/s/%5Fdws-releases/preview/abc/a.html", "", "/s/_dws-releases/preview/REDACTED/a.html"),
-        ("/", "next=_dws-releases%2Fpreview%2Fabc", "/?next=_dws-releases%2Fpreview%2FREDACTED"),
+        ("/", "next=_dws-releases%2Fpreview%2Fabc", "/?next=REDACTED"),
     ],
 )
 def test_path_has_no_secret(raw_path: str, query: str, path: str) -> None:

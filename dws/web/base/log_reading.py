@@ -12,6 +12,7 @@ from dws.access.principal import Principal
 from dws.host.logs.reader import read_logs
 from dws.logs.entries import Entry, RequestEntry
 from dws.logs.reading import LogPage, LogRequest
+from dws.logs.redaction import without_app_path
 from dws.sdk.client import connect
 from dws.web.base.link import ClusterLink
 from dws.web.server.budget import Claim, SharedBudget
@@ -49,7 +50,7 @@ class LogReading:
             page = await asyncio.to_thread(read_logs, request, self._keys, link.host_directory, client)
         if folders is None:
             return page
-        requests = [it for it in page.entries if isinstance(it, RequestEntry)]
+        requests = [without_app_path(it) for it in page.entries if isinstance(it, RequestEntry)]
         visible = visible_key_names({it.key for it in requests}, folders, config)
         entries: list[Entry] = [it if it.key in visible else replace(it, key="") for it in requests]
         return replace(page, entries=entries, problems=dict.fromkeys(page.problems, _HOST_MISSING))

@@ -29,6 +29,7 @@ from dws.web.server.writer import ClientGone, ContentRange
 _log = logging.getLogger("dws.http.exchange")
 
 CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
+_ANY_ORIGIN_LINE: Final = b"\r\naccess-control-allow-origin: *\r\n"
 #: The size of one read for a handler that waits for a body, unless it asks for another.
 BODY_READ_BYTES: Final = 256 * KIB
 
@@ -109,6 +110,8 @@ class Exchange(Struct, eq=False):
         bucket: The request's bucket, for the logs. The application sets it before it responds.
         key: The name of the access key that the request names, even with a wrong secret. Likewise.
         reason: The sentence that tells the owner why the request was refused or failed. Likewise.
+        is_for_app: True if the URL belongs to an app or a proxy, even if dws refuses the request. Likewise.
+        is_origin_refused: True if the response must not allow every origin, as it otherwise would. Likewise.
     """
 
     connection: Channel
@@ -140,6 +143,8 @@ class Exchange(Struct, eq=False):
     bucket: str = ""
     key: str = ""
     reason: str = ""
+    is_for_app: bool = False
+    is_origin_refused: bool = False
 
     @property
     def headers(self) -> HeaderFields:
@@ -256,7 +261,10 @@ class Exchange(Struct, eq=False):
         if not size_bytes:
             body = b""
         self.status, self.sent_bytes, self.is_answered = status, len(body), is_complete
-        connection.start_response(self, head.lines, size_bytes, body)
+        lines = head.lines
+        if self.is_origin_refused and not self.is_forwarded:
+            lines = lines.replace(_ANY_ORIGIN_LINE, b"\r\n")
+        connection.start_response(self, lines, size_bytes, body)
         if service.access_log is not None:
             service.access_log.record(self, connection.host, status, size_bytes)
         if service.request_log is not None:

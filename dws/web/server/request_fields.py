@@ -50,6 +50,7 @@ class KnownFields(Struct, gc=False):
     cookie: bytes | None = None
     accept: bytes | None = None
     accept_encoding: bytes | None = None
+    origin: bytes | None = None
     referer: bytes | None = None
     sec_fetch_dest: bytes | None = None
     sec_purpose: bytes | None = None

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, ClassVar, Final
 
 from dws.auth.key_mismatch import KeyMismatchLog
 from dws.client.tunnel import PATH as TUNNEL
+from dws.protocol.addresses import is_loopback
 from dws.protocol.releases import DEPLOY
 from dws.protocol.urls import (
     HEALTH_PATHS,
@@ -29,6 +30,7 @@ from dws.protocol.urls import (
 )
 from dws.tenancy.records import AccessKey
 from dws.tenancy.validation import could_be_domain
+from dws.web.base.auth.csrf import is_from_local_page
 from dws.web.base.content import builtin_pages
 from dws.web.base.content.builtin_pages import PAGE_HEADERS
 from dws.web.base.content.reasons import refuse
@@ -79,6 +81,9 @@ class Application(FrontEndApp):
         self.link = link
         self.name = settings.name
         self.fallback: LastKnownFallback | None = None
+        # Only its address protects such a cluster, and a browser on this computer reaches that address.
+        has_public_url = any("://" in it for it in own_hosts)
+        self._is_local = link.keyring is None and is_loopback(settings.bind) and not has_public_url
         self.permission = link.permission(own_hosts)
         self.proxies = TrustedProxies(settings.access_log.proxies)
         self._uploads = UploadHandler(link.write_client, self.name, link.transfers, self.permission)
@@ -148,6 +153,8 @@ class Application(FrontEndApp):
 
         Return False for other requests.
         """
+        if self._is_local:
+            request.is_origin_refused = not is_from_local_page(request.known)
         path = normalize_path(request.path)
         if not ((request.method in READS and is_content(path)) or self._is_proxied(request, path)):
             return False

@@ -36,12 +36,13 @@ def test_timestamp_uses_the_apache_log_format() -> None:
     [
         ({}, '"GET / HTTP/1.1" 200 3'),
         ({"path": '/ä "\n?'}, "/%C3%A4%20%22%0A%3F HTTP"),
-        ({"query_string": "a=1&Access_T%6Fken=x&api_key=y"}, "?a=1&Access_T%6Fken=REDACTED&api_key=REDACTED"),
-        ({"query_string": "t=eyJhbG.eyJpc3.c2ln&author=ann"}, "?t=REDACTED&author=ann "),
-        ({"query_string": "a=1&t=dwskey:id:se/c&r@et"}, "?a=1&t=REDACTED HTTP"),
+        ({"query_string": "Access_T%6Fken=x&api_key=y"}, "?Access_T%6Fken=REDACTED&api_key=REDACTED"),
+        ({"query_string": "t=eyJhbG.eyJpc3.c2ln&author=ann"}, "?t=REDACTED&author=REDACTED "),
+        ({"query_string": "a=1&t=dwskey:id:se/c&r@et"}, "?a=REDACTED&t=REDACTED HTTP"),
         ({"query_string": "t=dwskey%3Aid%3Asecret"}, "?t=REDACTED HTTP"),
-        ({"query_string": "next=%2F%3Ft%3Ddwskey%253aid%253asecret"}, "%3DREDACTED HTTP"),
+        ({"query_string": "next=%2F%3Ft%3Ddwskey%253aid%253asecret"}, "?next=REDACTED HTTP"),
         ({"path": "/a/dwskey:id:secret"}, "/a/REDACTED HTTP"),
+        ({"path": "/s/_dws-releases/preview/abc/a.html"}, "/preview/REDACTED/a.html HTTP"),
         ({"path": "/dwskeys.html"}, "/dwskeys.html HTTP"),
     ],
 )
@@ -52,6 +53,11 @@ def test_request_line_is_logged_escaped_and_with_secrets_redacted(asked: dict[st
 def test_logged_headers_are_escaped_and_credentials_are_redacted() -> None:
     line = line_of({"referer": "https://ann:x@a.test/?token=y", "user-agent": '\xc3\xa4"\x1b\\'})
     assert line.endswith(' "https://REDACTED@a.test/?token=REDACTED" "\\xC3\\xA4\\x22\\x1B\\x5C"\n')
+
+
+@pytest.mark.parametrize("target", ["_dws-releases/preview/hidden/", "?dws-preview=hidden", "#otp=hidden"])
+def test_referer_has_no_secret(target: str) -> None:
+    assert "hidden" not in line_of({"referer": f"https://a.test/{target}"})
 
 
 def test_access_key_tokens_are_redacted_from_logged_headers() -> None:
@@ -86,7 +92,8 @@ def test_host_is_logged_as_the_first_field_if_enabled(host: str, scheme: str, st
 def json_line_of(fields: dict[str, str], **request: str) -> str:
     usual = dict.fromkeys(("raw_path", "query_string", "site", "bucket", "key", "reason"), "")
     lines: Any = []
-    scope = SimpleNamespace(**usual | {"method": "GET"} | request, headers=HeaderFields(fields))
+    forwarded = {"method": "GET", "is_forwarded": True}
+    scope = SimpleNamespace(**usual | forwarded | request, headers=HeaderFields(fields))
     JsonAccessLog(lines, parse_proxies("10.0.0.1")).record(scope, "10.0.0.1", 403, 3)
     return str(lines[0])
 

@@ -88,8 +88,9 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
 def test_small_page_supports_head_conditional_and_range_requests(site: Site) -> None:
     target = "/small"
     for _ in range(3):
-        status, headers, body = site.get(target)
+        status, headers, body = site.get(target, origin="http://localhost:5173")
         assert (status, body) == (200, SMALL)
+        assert "access-control-allow-origin" not in site.get(target, origin="https://other.test").headers
         assert headers["content-length"] == "4096"
         assert headers["accept-ranges"] == "bytes"
         assert headers["access-control-allow-origin"] == "*"

@@ -148,7 +148,7 @@ class Site:
         return self.ask(target, method)[0]
 
     def location(self, target: str, method: str = "GET", status: int = 302) -> str:
-        answered, headers, body = self.ask(target, method)
+        answered, headers, body = self.ask(target, method, origin="http://localhost:5173")
         assert (answered, body) == (status, "")
         assert headers["cache-control"] == "no-store"
         assert headers["access-control-allow-origin"] == "*"
@@ -397,8 +397,19 @@ def test_other_methods_are_405(site: Site, method: str) -> None:
     assert headers["allow"] == "GET, HEAD, PUT, DELETE, OPTIONS"
 
 
+@pytest.mark.parametrize(("fields", "is_allowed"), [
+    ({}, False), ({"origin": "https://other.test"}, False), ({"origin": "http://localhost.a.test"}, False),
+    ({"origin": "null"}, False), ({"origin": "null", "referer": "https://other.test/"}, False),
+    ({"origin": "http://["}, False), ({"origin": "http://127.0.0.1:5173"}, True),
+    ({"origin": "null", "referer": "http://localhost:5173/"}, True),
+])  # fmt: skip
+def test_only_local_pages_can_read_a_local_cluster_without_keys(site: Site, fields, is_allowed) -> None:
+    for target in ("/page", "/missing"):
+        assert ("access-control-allow-origin" in site.ask(target, **fields)[1]) == is_allowed
+
+
 def test_options_request_returns_204_with_cors_headers(site: Site) -> None:
-    status, headers, body = site.ask("/page", "OPTIONS")
+    status, headers, body = site.ask("/page", "OPTIONS", origin="http://localhost:5173")
     assert (status, body) == (204, "")
     assert headers["access-control-allow-origin"] == "*"
     assert headers["access-control-allow-methods"] == "GET, HEAD"

@@ -136,7 +136,7 @@ def test_every_server_serves_every_page(cluster: Cluster) -> None:
 
 
 def test_redirects_are_temporary_and_not_cacheable(cluster: Cluster) -> None:
-    status, headers, _ = ask(f"{cluster.gateway}/index.html")
+    status, headers, _ = ask(f"{cluster.gateway}/index.html", origin="http://localhost:5173")
     assert (status, headers["Cache-Control"], headers["Access-Control-Allow-Origin"]) == (
         302,
         "no-store",

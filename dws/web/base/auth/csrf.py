@@ -12,8 +12,10 @@ from ipaddress import ip_address
 from typing import Final
 from urllib.parse import urlsplit
 
+from dws.auth.sending import is_on_this_computer
 from dws.protocol.addresses import host_name, origin_of
 from dws.protocol.public_names import is_local_name
+from dws.web.server.request_fields import KnownFields, text_of
 
 #: Header values are truncated to this length in error messages.
 _VALUE_MAX_CHARS: Final = 100
@@ -52,6 +54,18 @@ def csrf_error(fields: Mapping[str, str], own_hosts: frozenset[str]) -> str | No
         f"browser write to the unknown host name {_printable(host)} was refused to prevent DNS rebinding."
         " To allow this name, start the gateway with --public-url or the web server with --advertise"
     )
+
+
+def is_from_local_page(fields: KnownFields) -> bool:
+    """Return True if a request comes from the script of a page that this computer serves."""
+    # After a redirect between two origins, only Referer still names the page.
+    source = fields.referer if fields.origin == b"null" else fields.origin
+    if source is None:
+        return False
+    try:
+        return is_on_this_computer(text_of(source))
+    except ValueError:
+        return False
 
 
 def is_dns_independent(host: str) -> bool:
