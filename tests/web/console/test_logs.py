@@ -12,7 +12,8 @@ from tests.web.console.api_client import NASTY, Api, fetch
 
 pytestmark = pytest.mark.slow
 
-MARKUP = "<img/src=x/onerror=alert(1)><b>bold</b>"
+#: The log keeps only the names in a query.
+MARKUP = "<script>alert(1)</script><b>bold</b><img/src=REDACTED"
 
 
 def wait_logged(api, text, **filters):
