@@ -130,6 +130,8 @@ class Story:
         with Supervisor(wanted, say=self._go_on) as cluster:
             self._introduce(cluster, time.monotonic() - began_s)
             with connect(cluster.endpoint) as client:
+                if options.keys:
+                    client.set_bucket("/", public=True)  # The simulated browsers have no token.
                 sources = self._store(client)
                 checks = [self._check_copies(client, sources)]
                 report = self._load(cluster.endpoint, client)

@@ -2,14 +2,20 @@
 
 from collections.abc import Mapping
 from enum import Enum
+from typing import Final
 
-from dws.access.password_settings import setting_for
 from dws.access.path_patterns import matches_wildcards
 from dws.access.public_access import PublicAccess
 from dws.protocol.names import is_below
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
 from dws.tenancy.preview_hosts import parse_preview_host
 from dws.tenancy.records import ROOT, Bucket, Domain
+
+#: What the owner of a cluster from 0.7.0 must do about the folders that have become private.
+CLOSED_REMEDY: Final = (
+    "domains keep working; for a site or an app without one, run `dws domain add` or `dws bucket set NAME"
+    " --public`, and give metrics scrapers a key from `dws access-key create NAME --read /_dws/`"
+)
 
 
 class Visibility(Enum):
@@ -18,7 +24,7 @@ class Visibility(Enum):
     CLOSED = "The balancer's `private` setting covers it, whatever its bucket and its domains say.", False
     PRIVATE = "Its bucket is private, or has no visibility of its own while `/` is private.", False
     PUBLISHED = "It is private, but is requested on a domain that serves it.", True
-    UNDECIDED = "Its folder has no visibility of its own, and `/` is not private.", True
+    INHERITED = "It has no visibility of its own, and `/` is public or the cluster has no keys.", True
     PUBLIC = "Its bucket was made public, or a bucket policy opens it.", True
 
     def __init__(self, description: str, is_open: bool) -> None:
@@ -52,7 +58,7 @@ def stored_visibility(buckets: Mapping[str, Bucket], name: str) -> Visibility:
         if matches_wildcards(pattern, key) and not pattern.endswith("/"):
             return Visibility.PUBLIC
     is_private = own.public is False or buckets.get(ROOT, DEFAULTS).public is False
-    return Visibility.PRIVATE if is_private else Visibility.UNDECIDED
+    return Visibility.PRIVATE if is_private else Visibility.INHERITED
 
 
 def is_public_marker(config: ClusterConfig, name: str) -> bool:
@@ -82,12 +88,6 @@ def patterns_in(config: ClusterConfig, folder: str) -> list[str]:
     return [it for it in opened_examples(config, folder) if it in patterns]
 
 
-def is_open_by_default(config: ClusterConfig, name: str) -> bool:
-    """Return True if anyone can read a page or folder, although nobody has made it public."""
-    is_undecided = visibility(config, name) is Visibility.UNDECIDED
-    return is_undecided and not (config.buckets.get(ROOT, DEFAULTS).public or setting_for(config, name))
-
-
 def is_listable(config: ClusterConfig, name: str) -> bool:
     """Return True if a bucket's policy or ACL lets anyone list the pages that start with `name` over S3."""
     folder, _, key = name[1:].partition("/")
@@ -108,7 +108,8 @@ def published_at(config: ClusterConfig, folder: str) -> list[str]:
 
 def _serves(domain: Domain, buckets: Mapping[str, Bucket], name: str) -> bool:
     if domain.prefix == ROOT:
-        # A domain for `/` must not publish the buckets of customers.
+        # A domain for `/` must not publish the buckets of customers, unless it did so before the upgrade.
         bucket = buckets.get(top_folder(name), DEFAULTS)
-        return bucket.public is None and not bucket.is_managed
+        was_served = max(domain.created_at, bucket.created_at) < buckets.get(ROOT, DEFAULTS).closed_at
+        return bucket.public is None and (was_served or not bucket.is_managed)
     return bool(domain.prefix) and is_below(name, domain.prefix)

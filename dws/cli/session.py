@@ -203,7 +203,6 @@ class Session:
             output.warn(f"{warning}; trying to connect anyway")
         options.setdefault("on_silence", self._report_silence)
         client = connect(self.address, **options)
-        client.internal.disable_upload_warnings()  # A command warns before its upload begins.
         _warn_of_hosts_behind(client)
         collector.resume()
         return client

@@ -12,12 +12,13 @@ from dws.doctor.rules.sites import may_be_meant_as_site, scripts_blocked
 from dws.doctor.rules.space import history_finding, is_filled_by_history
 from dws.errors import DwsError
 from dws.protocol.messages import ClusterStatus
-from dws.protocol.names import IGNORED_ACLS, S3_BUCKETS, folders_above
+from dws.protocol.names import IGNORED_ACLS, folders_above
 from dws.protocol.namespace import OBJECTS, RELEASES
 from dws.protocol.releases import state_name
 from dws.sdk.client import Client
 from dws.sdk.inputs.guessed_types import is_scriptable_guess
-from dws.tenancy.config import ClusterConfig, top_folder
+from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
+from dws.tenancy.records import ROOT
 
 #: Time limit for checking the domains, each of which costs a request or two.
 _DOMAINS_MAX_S: Final = 5.0
@@ -26,15 +27,12 @@ _DOMAINS_MAX_S: Final = 5.0
 def check_tenancy(client: Client, status: ClusterStatus, key: ClientKey | None) -> Iterator[Finding]:
     """Yield the findings for buckets, access keys and domains. A failed request yields only a notice."""
     try:
-        markers = [record.name for record in client.list(S3_BUCKETS)]
         config = client.internal.config()
-        s3_buckets = (name.removeprefix(S3_BUCKETS) for name in markers)
-        yield from rules.public_bucket_findings(config, s3_buckets)
         yield from rules.withheld_findings(config)
         if key is None:
             yield from rules.keyless_findings(config)
         else:
-            yield from rules.public_folder_findings(config, client.internal.undecided_folders(config))
+            yield from rules.root_findings(config.buckets.get(ROOT, DEFAULTS), time.time())
         yield from rules.ignored_acl_findings(config, client.list(IGNORED_ACLS), time.time())
         yield from rules.expiring_key_findings(config.keys.values(), time.time())
         yield from rules.foreign_key_findings(

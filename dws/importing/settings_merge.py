@@ -104,8 +104,8 @@ def deletes(rule: LifecycleRule, record: Record) -> bool:
 def exposure(config: ClusterConfig, bucket: Bucket, wanted: Bucket, *, has_keys: bool) -> str:
     """Return why objects would be more public in `bucket` than at the source, with a remedy, or ""."""
     name, access = bucket.name, access_in(wanted)
-    is_undecided = stored_visibility(config.buckets | {name: bucket}, f"/{name}/") is Visibility.UNDECIDED
-    if is_wider(bucket, wanted) or (is_undecided and not wanted.public):
+    is_inherited = stored_visibility(config.buckets | {name: bucket}, f"/{name}/") is Visibility.INHERITED
+    if is_wider(bucket, wanted) or (is_inherited and not wanted.public):
         return f"/{name}/ is more public in dws than at the source; run `dws bucket set {name} --private`"
     for domain in config.domains.values():
         if domain.prefix.startswith(f"/{name}/"):

@@ -54,7 +54,6 @@ def connect_async(
     )  # fmt: skip
     runner = LoopRunner(calls, key=own, rng=rng, on_silence=on_silence)
     client = AsyncClient(runner, timeout_s=timeout_s)
-    client._checks_uploads = bool(key or calls.balancers.bridge)
     _close_if_dropped(client, f"client of {balancer}", lambda: not runner.closed, runner.close)
     return client
 

@@ -11,12 +11,12 @@ import time
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
-from functools import cached_property, partial
+from functools import partial
 from itertools import filterfalse, islice
 from math import ceil
 from operator import itemgetter
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO, Final, TypeVar
+from typing import Any, BinaryIO, Final, TypeVar
 
 from dws.client.batching.coalescer import can_share
 from dws.client.batching.spreading import governs_others, parts_wanted
@@ -90,9 +90,6 @@ from dws.sdk.transfers import (
 )
 from dws.sdk.transport.dispatcher import Dispatcher
 
-if TYPE_CHECKING:
-    from dws.sdk.inputs.open_folders import FirstUploads
-
 #: 0 selects the cluster's configured number of copies.
 _DEFAULT_COPIES: Final = 0
 _UPLOAD_WINDOW: Final = 4
@@ -120,7 +117,6 @@ class ClientState:
         """The number of pages (or chunks of large pages) that each web server delivered to this client."""
         self._runner = runner
         self._directory = runner.directory
-        self._checks_uploads = False
 
     @property
     def leader(self) -> str:
@@ -134,12 +130,6 @@ class ClientState:
 
 
 class ClientCalls(ClientState):
-    @cached_property
-    def _first_uploads(self) -> "FirstUploads":
-        from dws.sdk.inputs.open_folders import FirstUploads
-
-        return FirstUploads()
-
     @property
     def internal(self) -> Internals:
         """The interface for the rest of dws.
@@ -322,7 +312,6 @@ class ClientCalls(ClientState):
         if not atomic and (on_progress or is_wanted):
             raise ConfigError("on_progress and is_wanted apply to one batch, so they need atomic=True")
         copies, keep_s = copies or _DEFAULT_COPIES, keep_s or 0.0
-        unchecked = self._first_uploads.begin(pages) if self._checks_uploads else []
         with ExitStack() as held, IsWantedGuard(is_wanted) as guard:
             items = await items_of(runner, pages, held, has_expiry=bool(keep_s))
             for item in items:
@@ -354,13 +343,7 @@ class ClientCalls(ClientState):
                 operation.is_wanted = guard or operation.is_wanted
                 await writer.run()
                 stored, size_bytes = operation.result, writer.progress.bytes_done
-        await self._warn_of_open_folders(unchecked, len(stored.new or ()) == len(items))
         return PutResult(stored.version, len(items), size_bytes, stored.skipped, stored.copies, stored.new)
-
-    async def _warn_of_open_folders(self, unchecked: list[str], are_all_new: bool) -> None:
-        if unchecked:
-            if warning := await self._first_uploads.warning(self, unchecked, are_all_new):
-                _log.warning("%s", warning)
 
     async def _parts_for(self, names: Iterable[str], copies: int, timeout_s: float) -> int:
         """Return the number of batches that spread these pages over the web servers."""
@@ -428,7 +411,6 @@ class ClientCalls(ClientState):
         result = UploadResult(0, 0, 0, 0, total.copies)
         conditions = {name: messages.ABSENT for name, _, _ in files} if if_absent else {}
         store = partial(self._store_files, conditions=conditions, copies=total.copies, timeout_s=timeout_s)
-        unchecked = self._first_uploads.begin(it[0] for it in files) if self._checks_uploads else []
 
         def on_stored(items: list[PutItem], stored: BatchResult) -> None:
             result.pages += len(items)
@@ -459,7 +441,6 @@ class ClientCalls(ClientState):
             await store(stage, parts=parts, keep_s=stage_keep_s, on_stored=on_stored, on_sent=on_sent)
         if keep_s:
             await store(headers, keep_s=min(keep_s + _HEADERS_EXTRA_KEEP_S, KEEP_MAX_S))
-        await self._warn_of_open_folders(unchecked, len(result.new) == len(files))
         return result
 
     async def _upload_stages(

@@ -146,7 +146,7 @@ def _all_calls() -> "type[AllCalls]":
 
 def _finish_imports() -> None:
     """Import the modules that calls import on first use, or wait for the threads that are doing so."""
-    for name in ("all_calls", "inputs.content_types", "inputs.open_folders", "inputs.target_file"):
+    for name in ("all_calls", "inputs.content_types", "inputs.target_file"):
         import_module(f"dws.sdk.{name}")
 
 
@@ -204,7 +204,6 @@ class Client(ClientState, ReconnectsAfterFork):
     ) -> None:
         self._timeout_s = timeout_s
         self._context, self._seed = context, seed
-        self._has_key = key is not None
         self._make_runner = partial(
             Runner, balancer, observer=observer, on_silence=on_silence, key=key, max_stale_s=max_stale_s,
             place=checked_place(place), token=token,
@@ -216,7 +215,6 @@ class Client(ClientState, ReconnectsAfterFork):
         # A forked process cannot use this context, and with this seed it would repeat its parent's batch ids.
         self._context, self._seed = None, None
         self._calls = ClientCalls(runner)
-        self._calls._checks_uploads = self._has_key or runner.balancers.bridge is not None
         ClientState.__init__(self, runner, timeout_s=self._timeout_s)
 
     def __enter__(self) -> "Client":
@@ -399,10 +397,6 @@ class BlockingInternals:
         """Call `hook` at the end of the client's `with` block, with its exception, before closing."""
         self._client._on_exit = hook
 
-    def disable_upload_warnings(self) -> None:
-        """Stop checking whether an upload has created a folder that anyone can read."""
-        _page_calls(self._client)._checks_uploads = False
-
     call = _blocking_internal(Internals.call)
     cluster_public_key = _blocking_internal(Internals.cluster_public_key)
     setting = _blocking_internal(Internals.setting)
@@ -410,7 +404,6 @@ class BlockingInternals:
     usage_of = _blocking_internal(Internals.usage_of)
     bucket_settings = _blocking_internal(Internals.bucket_settings)
     is_folder = _blocking_internal(Internals.is_folder)
-    undecided_folders = _blocking_internal(Internals.undecided_folders)
 
 
 def calls_of(client: Client) -> "AllCalls":

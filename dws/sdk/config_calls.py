@@ -241,8 +241,8 @@ class ConfigCalls(ClientCalls):
         """Remove a bucket that has no pages, S3 versions, unfinished uploads, domains or running apps.
 
         The folder of a private bucket stays private, with its quota, so that a late upload is never public.
-        It also keeps its history. The grants that access keys and tokens have for it end. `/` loses only its
-        visibility and its quota.
+        It also keeps its history. The grants that access keys and tokens have for it end. `/` only loses its
+        quota and returns to the default visibility.
 
         Args:
             by_owner: True if the S3 gateway acts for a credential of this very bucket. The grants then last
@@ -252,7 +252,8 @@ class ConfigCalls(ClientCalls):
         name, now = info.name, time.time()
         before, version = await self.internal.bucket_settings(name)
         if name == ROOT:
-            root = replace(before.get(ROOT) or Bucket(ROOT), public=None, quota_bytes=0)
+            public = False if await self.internal.cluster_public_key() else None
+            root = replace(before.get(ROOT) or Bucket(ROOT), public=public, quota_bytes=0)
             await self._change(root, version, by, audit.BUCKET_REMOVAL_ACTION, name)
             return info
         bucket = before.get(name) or Bucket(name)

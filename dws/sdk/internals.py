@@ -17,7 +17,7 @@ from dws.primitives.grouping import grouped
 from dws.protocol.limits import LIST_MAX_ENTRIES, LOCATE_MAX_NAMES
 from dws.protocol.messages import ABSENT, FolderUsage, List, Listing, PageStat, Record, Usage
 from dws.protocol.names import CONFIG_PREFIX, RESERVATIONS_PREFIX, S3_BUCKETS, reserved_app_prefix
-from dws.protocol.namespace import ALL_KINDS, FILES, RELEASES, Kinds
+from dws.protocol.namespace import ALL_KINDS, Kinds
 from dws.sdk.inputs.arguments import check_listing
 from dws.sdk.transport.dispatcher import Dispatcher
 from dws.sdk.transport.pager import Pager
@@ -151,20 +151,3 @@ class Internals:
 
     async def has_pages(self, name: str) -> bool:
         return bool((await self._client.listing(f"/{name}/", limit=1)).records)
-
-    async def undecided_folders(self, config: "ClusterConfig") -> list[str]:
-        """Return the first thousand or so top-level folders and files that are public only by default."""
-        from dws.access.visibility import Visibility, visibility
-        from dws.tenancy.history import folder_of
-        from dws.tenancy.records import ROOT
-
-        if visibility(config, ROOT) is not Visibility.UNDECIDED:
-            return []
-        found: list[str] = []
-        async for reply in self.pager(List("/", "", LIST_MAX_ENTRIES, "/"), FILES | RELEASES):
-            names = [ROOT if folder_of(it) == ROOT else it for it in reply.folders]
-            names += (it.name for it in reply.records)
-            found += (it for it in names if visibility(config, it) is Visibility.UNDECIDED)
-            if len(found) >= LIST_MAX_ENTRIES:
-                break
-        return found

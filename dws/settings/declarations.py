@@ -197,8 +197,8 @@ DECLARATIONS: Final = (
     Setting("serve.no_http", "DWS_NO_HTTP", "--no-http", parsers.parse_bool, False,
         "Run no gateway on this host.", (HOST,)),
     Setting("serve.private_by_default", "DWS_PRIVATE_BY_DEFAULT", "--private-by-default", parsers.parse_bool,
-        False, "Make every folder private until it is published, and keep 7 days of history. If that would"
-        " close anything in an existing cluster, the host logs a refusal and serves as before.", (HOST,)),
+        True, "Make / private, with 7 days of history, unless it has those settings. If false, it gets"
+        " neither. If / already has the opposite visibility, the host logs a refusal.", (HOST,)),
     Setting("serve.unset", "DWS_UNSET", "--unset NAME...", split_list, (),
         "Turn off a setting for the whole cluster: hostname, acme, acme_directory, acme_ca or https.",
         (HOST,)),

@@ -26,6 +26,7 @@ from dws.runtime.files.store_directory import CATALOG_NAME
 from dws.runtime.processes import STANDARD_OUTPUT, Backoff, NodeProcess, exit_text
 from dws.sdk.client import Client, connect
 from dws.sdk.inputs.file_scan import PlannedFile, scan_tree
+from dws.sdk.root_defaults import contradiction, store_root_defaults
 from dws.stores.etcd.address import NO_PEERS
 from dws.supervisor import balancer_catalogs, etcd_members
 from dws.supervisor.node_group import (
@@ -51,6 +52,7 @@ from dws.supervisor.options import (
     webservers_in,
 )
 from dws.supervisor.wanted import Situation, wanted_nodes
+from dws.tenancy.records import ROOT
 from patterns.address import Address
 from patterns.zeromq import interrupts
 
@@ -135,6 +137,8 @@ class Supervisor:
             self._renew_cluster_file()
             self._watcher = threading.Thread(target=self._watch, name="supervisor")
             self._watcher.start()
+            if self.keys:
+                self._store_root_defaults()
             if self.options.site is not None:
                 self._upload_site(self.options.site)
         except BaseException:
@@ -326,6 +330,15 @@ class Supervisor:
             return "no HTTP endpoint yet"
         return server.state
 
+    def _store_root_defaults(self) -> None:
+        """Make `/` private, or public if it is to hold the initial site, and turn its history on."""
+        try:
+            with self.client() as client:
+                client.internal.run(store_root_defaults, self.options.site is not None)
+        except DwsError as error:
+            # A cluster whose disks are full must start, so that files can be removed.
+            self._say(f"/ keeps no history until a later start can store its settings: {error}")
+
     def _upload_site(self, site: Path) -> None:
         """Upload the directory `site`, unless an earlier start did: that would overwrite later edits."""
         done_file = self.options.data / _SITES_FILE
@@ -343,6 +356,8 @@ class Supervisor:
         files = scan_tree(site)
         self.review_site(files)
         with self.client() as client:
+            if self.keys and (root := client.bucket(ROOT).settings) and not root.public:
+                raise Refused(contradiction("--site", root))
             result = client.upload_files(files, on_progress=lambda _: interrupts.check())
         write_atomic(done_file, json.dumps([*done, str(site.resolve())]) + "\n")
         self._say(

@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Iterator, Mapping
 from functools import cached_property
 from itertools import dropwhile
+from math import inf
 from typing import Final, TypeVar
 
 from msgspec import Struct
@@ -79,9 +80,12 @@ class ClusterConfig:
     Args:
         records: The pages below CONFIG_PREFIX.
         private: The prefixes of the balancer's `private` setting.
+        has_keys: If True, `/` is private unless its record says otherwise.
     """
 
-    def __init__(self, records: Iterable[Record] = (), private: Iterable[str] = ()) -> None:
+    def __init__(
+        self, records: Iterable[Record] = (), private: Iterable[str] = (), *, has_keys: bool = False
+    ) -> None:
         self.private = tuple(private)
         self.unconfirmed = tuple(dropwhile(lambda it: it != UNCONFIRMED, self.private))[1:]
         """The folders that nobody has confirmed since a recovery of the catalog."""
@@ -100,6 +104,8 @@ class ClusterConfig:
         self.buckets = {it.name: it for it in self._all(Bucket)}
         self.bucket_versions = {name: versions[bucket_page(name)] for name in self.buckets}
         """The versions of the pages that store `buckets`."""
+        if has_keys and (root := self.buckets.get(ROOT, DEFAULTS)).public is None:
+            self.buckets[ROOT] = replace(root, public=False, closed_at=inf)
         self.keys = {it.id: it for it in (*self._all(AccessKey), *self.in_use(AccessKey))}
         """The access keys by id. A revoked key is listed unless a valid one has taken over its id."""
         self.domains = {it.host: it for it in self.in_use(Domain)}

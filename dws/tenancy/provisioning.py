@@ -32,7 +32,7 @@ class Provisions(Struct, frozen=True):
 
     root: RootLogin | None = None
     buckets: tuple[str, ...] = ()
-    is_private_by_default: bool = False
+    is_private_by_default: bool | None = None
 
 
 class RootKeyPlan(Struct, frozen=True):

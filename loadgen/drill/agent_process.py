@@ -30,6 +30,9 @@ TIED: Final = (
     " tie(int(sys.argv[-1])); os.execvp(sys.argv[1], sys.argv[1:-2])",
 )  # fmt: skip
 
+#: Drills, benchmarks and tests read pages without a credential, and expect removed ones to free their space.
+OPEN = {"DWS_PRIVATE_BY_DEFAULT": "false"}
+
 
 class AgentProcess(NodeProcess):
     """One `dws host run` across its restarts. `variables` and `cgroups` apply to every start."""
@@ -48,7 +51,7 @@ class AgentProcess(NodeProcess):
         with self.log.open("ab") as log:
             self._log_from = log.tell()
             command = [*joining(self.cgroups), *TIED, *run]
-            return ChildProcess(command, variables=self.variables, stdout=log, stderr=log)
+            return ChildProcess(command, variables=OPEN | dict(self.variables), stdout=log, stderr=log)
 
     def output(self) -> str:
         """Return what the host has logged since its last start."""

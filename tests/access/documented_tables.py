@@ -43,7 +43,7 @@ ROWS = [
     ("Deploy, release and roll back a site", HTTP, Action.DEPLOY, "", PUBLIC),
     ("Set and remove site passwords in the console", CONSOLE, Action.CHANGE_PASSWORD, "", PUBLIC),
     ("Create a bucket; set versioning, lifecycle, CORS and tags", S3, Action.CONFIGURE, "", {}),
-    ("Make an undecided folder public", S3, Action.CHANGE_VISIBILITY, "", {}),
+    ("Make a folder public while `/` is public", S3, Action.CHANGE_VISIBILITY, "", {}),
     ("Make a private bucket public", S3, Action.CHANGE_VISIBILITY, "", PRIVATE),
     ("Make a bucket private over S3", S3, Action.MAKE_PRIVATE, "", PUBLIC),
     ("Delete an empty bucket", S3, Action.DELETE_BUCKET, "", {}),

@@ -108,7 +108,6 @@ REQUESTS = {
     "console POST /api/deploys?site=/BUCKET/www/": deploy_body({"/index.html": b"x"}).decode(),
     "console PUT /api/site-file?site=/BUCKET/www/&path=/a&based_on=9": "x",
     "console POST /api/site-edits?site=/BUCKET/www/&based_on=9": '{"remove": ["/a"]}\n',
-    "console POST /api/open-folders": '{"paths": ["/BUCKET/"]}',
     "console GET /api/domain-files?site=/BUCKET/&host=new.test": "",
     "console GET /api/passwords?path=/BUCKET/": "",
     # An empty password is refused after the access check, and before the slow hash.

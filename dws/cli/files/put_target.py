@@ -5,7 +5,7 @@ applies. If it may be meant, a user at a terminal is asked, and a script gets a 
 """
 
 import os
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from enum import Enum, auto
 from pathlib import Path
 from posixpath import basename, splitext
@@ -17,12 +17,14 @@ from dws.cli import exposure, output, prompts
 from dws.cli.files.mirror import PUT_TIMEOUT_S
 from dws.cli.files.name_hints import is_folder
 from dws.cli.session import Session
+from dws.doctor.rules.sites import may_be_meant_as_site, scripts_blocked
 from dws.errors import DwsError, Refused
 from dws.primitives.printable import shell_word
 from dws.protocol.names import check_name
 from dws.sdk.inputs.content_types import UNKNOWN_TYPE, content_type
 from dws.sdk.inputs.file_scan import folder_name, names_text
 from dws.sdk.inputs.local_names import composed
+from dws.tenancy.config import top_folder
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client
@@ -131,6 +133,19 @@ def warn_of_clash(client: "Client", target: str) -> None:
             output.warn_of_each([f"{name} is both a file and a folder; `dws mv` can rename either"])
     except DwsError as error:
         output.warn_of_each([f"could not check whether {name} is both a file and a folder: {error}"])
+
+
+def warn_of_sandbox(client: "Client", names: Iterable[str]) -> None:
+    """Warn if uploaded web pages seem to be meant as a site, but may run no scripts."""
+    if not (pages := [name for name in names if name.count("/") > 1 and content_type(name) == "text/html"]):
+        return
+    try:
+        config = client.internal.config()
+    except DwsError as error:
+        output.warn(f"could not check whether the uploaded web pages may run scripts: {error}")
+        return
+    for bucket in sorted({top_folder(name) for name in pages if may_be_meant_as_site(config, name)}):
+        output.warn(exposure.finding_line(scripts_blocked(bucket)))
 
 
 def _look_up(session: Session, name: str, dry_run: bool) -> tuple[bool, bool]:

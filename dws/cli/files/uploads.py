@@ -17,7 +17,7 @@ from dws.access.exposure import can_protect, is_headers_file
 from dws.access.password_lines import missed_folders
 from dws.access.site_rules import FILE_MAX_BYTES
 from dws.cli import exits, exposure, output, prompts, released, times, trees, windows
-from dws.cli.files import mirror, netlify_check, open_folders, put_target
+from dws.cli.files import mirror, netlify_check, put_target
 from dws.cli.files.undo_notes import UndoNote
 from dws.cli.files.written_files import WrittenFiles
 from dws.cli.local_path import PATH_TEXT
@@ -194,7 +194,7 @@ def put(
     if change is not None and not yes and not change.confirm():
         return exits.FAILED
     written = WrittenFiles()
-    with session.client() as client, open_folders.noted(session, client, (page.name for page in plan)):
+    with session.client() as client:
         upload = partial(_store, client, plan, condition, options, written)
         if change is None:
             info, note = upload(lambda: None), UndoNote()
@@ -250,7 +250,9 @@ def _store(
         [page] = plan
         options["modified"] = {page.name: page.path.stat().st_mtime}
         return _put_one(client, page.name, page.path, condition, options, written)
-    return _put_many(client, plan, options | {"if_absent": condition == ABSENT}, written, check)
+    info = _put_many(client, plan, options | {"if_absent": condition == ABSENT}, written, check)
+    put_target.warn_of_sandbox(client, (page.name for page in plan))
+    return info
 
 
 def _put_one(
@@ -262,6 +264,7 @@ def _put_one(
     with ProgressBar("put") as bar:
         result = client.put({name: source}, conditions=conditions, on_progress=bar, **options)
         released.warn_if_hidden(client, [name])
+    put_target.warn_of_sandbox(client, [name])
     written.add(name, is_replaced=result.new == [] and not result.skipped)
     # An unchanged page keeps its existing version.
     version = {} if result.skipped else {"version": format_version(result.version)}
@@ -330,7 +333,7 @@ def _put_stdin(
                 source.seek(0)
                 review(session, uploaded={name: source.read(FILE_MAX_BYTES + 1)}, may_ask=False)
             source.seek(0)
-        with session.client() as client, open_folders.noted(session, client, [name]):
+        with session.client() as client:
             info = _put_one(client, name, source, condition, options, written)
             put_target.warn_of_clash(client, name)
     _report(session, info, options.get("keep_s"), written)

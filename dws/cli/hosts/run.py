@@ -32,7 +32,6 @@ from dws.host.directory import HostDirectory
 from dws.host.etcd.seats import own_entry
 from dws.host.joining.discovery import discover
 from dws.host.joining.join import join
-from dws.host.private_default import founding_settings
 from dws.host.recovery_record import refuse_unfinished_recovery
 from dws.host.roster import DEFAULT_PORT, Roster
 from dws.protocol.public_names import LOCALHOST, public_names
@@ -104,11 +103,11 @@ class _LogReporter:
 
 
 @click.command(
-    cls=grouped("--data --hostname --acme --private-by-default --join --disk", NODE_GROUPS),
+    cls=grouped("--data --hostname --acme --join --disk", NODE_GROUPS),
     epilog="""\b
 Examples:
   dws host run --data /srv/dws               a new cluster, with its sites at http://127.0.0.1:8080
-  dws host run --data /srv/dws --private-by-default --acme admin@example.org --hostname dws.example.org
+  dws host run --data /srv/dws --acme admin@example.org --hostname dws.example.org
   dws host run --data /srv/dws --join INVITATION --disk /mnt/second/dws
   dws host run --data /srv/dws --from-backup s3://backups/dws
 """,
@@ -229,8 +228,7 @@ def _found_or_join(directory: HostDirectory, options: HostOptions, invitation: s
     if options.hosts:
         if joined := discover(directory, options.hosts, name=options.name, bind=options.bind, port=port):
             return joined
-    settings = founding_settings(options.provisions.is_private_by_default)
-    roster = found(directory, options.name, options.address, port, settings)
+    roster = found(directory, options.name, options.address, port)
     print_line(f"founded a new cluster, because {directory.path} was empty")
     if not options.provisions.root:
         print_line("to get a login for S3 and the console, set DWS_ROOT_USER and DWS_ROOT_PASSWORD")

@@ -16,7 +16,7 @@ _USER: Final = "serve.root_user"
 _PASSWORD: Final = "serve.root_password"
 
 
-def read_provisions(settings: Settings, is_private_by_default: bool = False) -> Provisions:
+def read_provisions(settings: Settings, is_private_by_default: bool | None = None) -> Provisions:
     """Return the root login and the buckets. Raises ConfigError."""
     return Provisions(_root_login(settings), settings.get("serve.buckets"), is_private_by_default)
 

@@ -99,7 +99,7 @@ def host_options(
         nodes=_nodes(session, pairs),
         config={name: text for name, text in config.items() if name in LOCAL_CONFIG},
         shared=_shared(session, config),
-        provisions=read_provisions(session.settings, bool(given(session, "serve.private_by_default"))),
+        provisions=read_provisions(session.settings, given(session, "serve.private_by_default")),
     )
 
 

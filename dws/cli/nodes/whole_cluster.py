@@ -107,7 +107,7 @@ Examples:
 @click.option("--no-http", is_flag=True, help="Start no gateway, and no HTTP endpoints on the web servers.")
 @click.option(
     "--site", metavar="DIR", type=LocalPath(exists=True, file_okay=False, path_type=Path),
-    help="Upload this directory on the first start.",
+    help="Upload this directory on the first start. With keys, this makes / public.",
 )  # fmt: skip
 @click.option(
     "--restart", type=click.Choice(["always", "never"]), default="always", show_default=True,

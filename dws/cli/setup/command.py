@@ -22,10 +22,10 @@ from dws.settings.resolution import SYSTEM_FILE
 
 
 @click.command(
-    cls=grouped("--hostname --acme --private-by-default --join --private-address --disk", NODE_GROUPS),
+    cls=grouped("--hostname --acme --join --private-address --disk", NODE_GROUPS),
     epilog="""\b
 Examples:
-  dws setup --private-by-default --acme you@example.org --hostname dws.example.org
+  dws setup --acme you@example.org --hostname dws.example.org
   dws setup                           a new cluster, for a reverse proxy on this host
   dws setup --join INVITATION         on a new host, after `dws host invite` on another
   dws setup --disk /mnt/second/dws    also store pages on another disk
@@ -44,8 +44,8 @@ Examples:
 )  # fmt: skip
 @click.option(
     "--private-by-default/--no-private-by-default", default=None,
-    help="Make every folder private until it is published, and keep 7 days of history.  [default: for a new"
-    " cluster, ask at a terminal, and otherwise no]",
+    help="Keep every folder of a new cluster private until it is published, with 7 days of history."
+    "  [default: yes]",
 )  # fmt: skip
 @click.option("--acme-directory", metavar="URL", help="The ACME directory.  [default: Let's Encrypt]")
 @click.option(

@@ -6,7 +6,6 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-import click
 from msgspec.structs import replace
 
 from dws.auth.keys import ClusterKeys, admin_key
@@ -15,7 +14,6 @@ from dws.backup.recovery.plan import RecoveryPlan, RecoveryRequest
 from dws.cli import output
 from dws.cli.hosts.from_backup import pending_recovery, report_recovered
 from dws.cli.progress import ProgressBar
-from dws.cli.prompts import is_interactive
 from dws.cli.setup import host_files, packaged_etcd, report, system
 from dws.cli.setup.host_plan import HostPlan, make_host_plan, this_host
 from dws.cli.setup.services import Front, wait_for_web_servers
@@ -30,13 +28,13 @@ from dws.host.overview.health import is_settled, problems_of, without_full_disks
 from dws.host.overview.observe import observe
 from dws.host.overview.snapshot import Snapshot
 from dws.host.overview.survival import survival
-from dws.host.private_default import apply_to_existing, founding_settings
 from dws.host.recovery_record import refuse_unfinished_recovery
 from dws.host.roster import DEFAULT_PORT, VOTERS, HostState, Roster
 from dws.host.roster_store import RosterStore
 from dws.host.shared_settings import PEERS
 from dws.installation.units import HOST, systemctl
-from dws.sdk.client import connect
+from dws.sdk.client import Client, connect
+from dws.sdk.root_defaults import contradiction, store_root_defaults
 from dws.supervisor.node_group import GATEWAY
 from dws.tenancy.records import ROOT
 
@@ -63,8 +61,8 @@ def set_up(options: Options, request: RecoveryRequest | None) -> None:
             "etcd is not installed, and high availability needs it on three hosts. To add it now or later,"
             " run: apt install etcd-server && dws setup"
         )
-    if not (saved or recovery or options.invitation):
-        options = options._replace(is_private_by_default=_wants_private(options, plan.host))
+    if {options.is_private_by_default, plan.host.provisions.is_private_by_default} == {True, False}:
+        raise Refused("--private-by-default or its opposite contradicts the setting in /etc/dws; remove one")
     system.install()
     roster = saved or _found_or_join(options, plan.host, recovery)
     if options.invitation:
@@ -82,8 +80,8 @@ def set_up(options: Options, request: RecoveryRequest | None) -> None:
     if not seen.roster.external_peers:
         packaged_etcd.disable_if_unused()
     with open_roster() as store:
-        if saved:
-            _apply_default(store, options.is_private_by_default)
+        if options.is_private_by_default is not None:
+            _apply_default(store.client, options.is_private_by_default, is_new=saved is None)
         if options.invitation:
             seen = _settled(store, seen)
         else:
@@ -92,24 +90,12 @@ def set_up(options: Options, request: RecoveryRequest | None) -> None:
         _report(store, seen, plan.host, options, may_restore)
 
 
-def _wants_private(options: Options, host: HostOptions) -> bool:
-    """Return True if a new cluster should be private by default. Without a flag, ask at a terminal."""
-    if host.provisions.is_private_by_default:
-        if options.is_private_by_default is False:
-            raise Refused("--no-private-by-default contradicts private_by_default in /etc/dws; remove one")
-        return True
-    if options.is_private_by_default is None and is_interactive():
-        question = "Keep every folder private until you publish it, with 7 days of history?"
-        return click.confirm(question, default=True, err=True)
-    return bool(options.is_private_by_default)
-
-
-def _apply_default(store: RosterStore, is_private: bool | None) -> None:
-    """Apply --private-by-default or its opposite to an existing cluster, or raise Refused."""
-    if is_private and (refusal := apply_to_existing(store.client)):
-        raise Refused(refusal)
-    if is_private is False and not store.client.bucket(ROOT).public:
-        raise Refused("--no-private-by-default does not open a private cluster; see `dws bucket set --help`")
+def _apply_default(client: Client, is_private: bool, *, is_new: bool) -> None:
+    """Apply --private-by-default or its opposite, or raise Refused. The host has stored the defaults."""
+    if is_new and not is_private:
+        client.set_bucket(ROOT, public=True, history_s=0)
+    elif (root := client.internal.run(store_root_defaults)).public is is_private:
+        raise Refused(contradiction(f"--{'' if is_private else 'no-'}private-by-default", root))
 
 
 def _found_or_join(options: Options, host: HostOptions, recovery: RecoveryPlan | None) -> Roster:
@@ -121,7 +107,7 @@ def _found_or_join(options: Options, host: HostOptions, recovery: RecoveryPlan |
         return recovery.found(name, address, port)
     if keys := host_files.provided_keys():
         host_files.adopt_keys(keys)
-    return found(DIRECTORY, name, address, port, founding_settings(bool(options.is_private_by_default)))
+    return found(DIRECTORY, name, address, port)
 
 
 def _start(plan: HostPlan, options: Options, roster: Roster) -> None:

@@ -10,7 +10,7 @@ from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from math import ceil
 from typing import Final
 
-from dws.access.visibility import is_open_by_default, stored_visibility, visibility
+from dws.access.visibility import CLOSED_REMEDY, stored_visibility, visibility
 from dws.doctor.rules.findings import Finding, notice, problem
 from dws.protocol.messages import ClusterStatus, Record, SpaceUse
 from dws.protocol.names import IGNORED_ACLS, reserved_app_prefix
@@ -20,13 +20,14 @@ from dws.tenancy.audit import time_text
 from dws.tenancy.certificates import CertificateInfo, CertificateState
 from dws.tenancy.config import ClusterConfig, quota_of
 from dws.tenancy.history import history_of
-from dws.tenancy.records import AccessKey
+from dws.tenancy.records import AccessKey, Bucket
 from dws.tenancy.space import breakdown_text, quota_remedy
 
 #: The quota that an older release's `dws restore` leaves on a bucket if it is interrupted.
 LIFTED_QUOTA_BYTES: Final = (1 << 63) - 2
 _QUOTA_PERCENT: Final = 90
 _EXPIRY_DAYS: Final = 7
+_CLOSED_DAYS: Final = 14
 _DAY_S: Final = 86_400
 _NAMES_MAX: Final = 20
 #: What each state of a certificate means, and the remedy if nothing more specific is known.
@@ -40,16 +41,14 @@ _CERTIFICATE_TEXTS: Final = {
 }
 
 
-def public_folder_findings(config: ClusterConfig, folders: Iterable[str]) -> Iterator[Finding]:
-    """Yield a finding for the top-level folders and files that are public by default, and have no domain."""
-    served = {domain.prefix for domain in config.domains.values()}
-    if names := [it for it in folders if it not in served and is_open_by_default(config, it)]:
-        text = f"anyone can read these folders and files, although nobody made them public: {_listed(names)}"
-        remedy = (
-            "run `dws bucket set NAME --public` for each folder that must stay open; then close the rest, and"
-            " all future ones, with `dws bucket set / --private`"
-        )
-        yield notice("folder-public", "cluster", text, remedy)
+def root_findings(root: Bucket, now: float) -> Iterator[Finding]:
+    """Yield a finding if `/`, in a cluster with keys, lacks its defaults or got them in a recent upgrade."""
+    if root.public is None:
+        text = "/ has no stored settings, so its folders keep no history, and gateways of 0.7.0 serve them"
+        yield notice("root-unset", "cluster", text, "run `dws bucket set / --private --history 7d`")
+    elif not root.public and now < root.closed_at + _CLOSED_DAYS * _DAY_S:
+        text = f"the folders that nobody made public became private at {time_text(root.closed_at)}"
+        yield notice("folders-closed", "cluster", text, CLOSED_REMEDY)
 
 
 def ignored_acl_findings(config: ClusterConfig, notes: Iterable[Record], now: float) -> Iterator[Finding]:
@@ -66,16 +65,6 @@ def ignored_acl_findings(config: ClusterConfig, notes: Iterable[Record], now: fl
                 " are meant for everyone, open only their prefix with a bucket policy"
             )
             yield notice("acl-ignored", bucket, text, remedy)
-
-
-def public_bucket_findings(config: ClusterConfig, s3_buckets: Iterable[str]) -> Iterator[Finding]:
-    """Yield a finding for the S3 buckets that are public by default."""
-    if names := [name for name in s3_buckets if is_open_by_default(config, f"/{name}/")]:
-        text = (
-            f"anyone can read these S3 buckets over HTTP, although nobody made them public: {_listed(names)}"
-        )
-        remedy = "for each, run `dws bucket set NAME --private` or `dws bucket set NAME --public`"
-        yield notice("bucket-public", "cluster", text, remedy)
 
 
 def withheld_findings(config: ClusterConfig) -> Iterator[Finding]:

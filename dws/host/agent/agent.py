@@ -46,7 +46,6 @@ from dws.host.logs.collector import LogCollector
 from dws.host.logs.warnings import HostWarnings
 from dws.host.overview.observe import observe
 from dws.host.overview.survival import survival
-from dws.host.private_default import finish_founding, is_pending
 from dws.host.recovery_record import unfinished_recovery
 from dws.host.report import HostReport, MemoryReport
 from dws.host.roster import VOTERS, Host, HostState, Roster
@@ -74,7 +73,6 @@ _SCRUB_S: Final = 3.0
 _REQUEST_TIMEOUT_S: Final = 5.0
 _AFTER_BUG_S: Final = 10.0
 #: Shorter failures are normal while a new cluster starts.
-_FOUNDING_S: Final = 10.0
 
 Watch = Callable[[RosterStore, Roster, Host], float]
 
@@ -171,7 +169,6 @@ class Agent:
         self._applying = FailureLog("apply the list of hosts")
         self._checking = FailureLog("check this host's directories")
         self._rewriting = FailureLog("check the files that the nodes read")
-        self._founding = FailureLog("make the new cluster private", _FOUNDING_S)
         self._adopted = saved
         #: False while the nodes' files may be newer than `self.roster`, so that `_scrub` leaves them alone.
         self._are_files_current = True
@@ -277,10 +274,6 @@ class Agent:
         # A restore never replaces a record, so new buckets would shadow those of the backup.
         if self._unfinished_recovery:
             return _TICK_S
-        if is_pending(self.roster):
-            with self._founding.attempt():
-                finish_founding(self._new_store())
-            return _TICK_S
         return self._provisioner.step(self._client)
 
     def _supervise(self, coordinator: Coordinator, on_up: Callable[[], None]) -> None:
@@ -309,7 +302,7 @@ class Agent:
     @property
     def _is_up(self) -> bool:
         is_active = self._feed.has_read and self._host.state is HostState.ACTIVE
-        has_content = self._is_provisioned and not (self._unfinished_recovery or is_pending(self.roster))
+        has_content = self._is_provisioned and not self._unfinished_recovery
         return is_active and has_content and self._formation.is_done and self.nodes.are_up
 
     def _adopt(self, roster: Roster) -> None:

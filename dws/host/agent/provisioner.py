@@ -1,4 +1,4 @@
-"""Applies the root key, the buckets and the default visibility of a host's settings, once per start.
+"""Applies the root key, the buckets and the defaults of `/` from a host's settings, once per start.
 
 Every write is conditional. If several hosts start together, one succeeds and the others find nothing to do.
 """
@@ -15,10 +15,10 @@ from msgspec.structs import replace
 from dws.errors import IntegrityError
 from dws.host.agent.output import FailureLog
 from dws.host.directory import HostDirectory, load_document, save_document
-from dws.host.private_default import apply_to_existing
 from dws.protocol.messages import ABSENT
 from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.client import Client
+from dws.sdk.root_defaults import contradiction, store_root_defaults
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.provisioning import AUTHOR, ROOT_KEY_NAME, Provisions, RootLogin, plan_root_key
@@ -30,6 +30,8 @@ _log = logging.getLogger("dws.host")
 _RETRY_S: Final = 0.5
 #: The time that a cluster may need to start. Failures are logged only if they last longer.
 _START_S: Final = 10.0
+#: How long a host without such settings delays its "up" for the defaults of `/`, which need disk space.
+_DEFAULTS_S: Final = 60.0
 
 
 class _Applied(Struct, frozen=True):
@@ -37,11 +39,11 @@ class _Applied(Struct, frozen=True):
 
     root_digest: str = ""
     buckets: tuple[str, ...] = ()
-    is_private_by_default: bool = False
+    is_public: bool = False
 
 
 class Provisioner:
-    """Brings the cluster in line with `wanted`. Call `step` until `is_done`."""
+    """Brings the cluster in line with `wanted`. Call `step` until it returns None."""
 
     def __init__(self, directory: HostDirectory, identity: KeyPair, wanted: Provisions) -> None:
         self._file = directory.provisioned_file
@@ -49,11 +51,17 @@ class Provisioner:
         self._wanted = wanted
         self._before = load_document(self._file, _Applied) or _Applied()
         root_digest = self._digest(wanted.root) if wanted.root else ""
-        self._after = _Applied(root_digest, wanted.buckets, wanted.is_private_by_default)
+        self._after = _Applied(root_digest, wanted.buckets, wanted.is_private_by_default is False)
         self._has_served = directory.gateway.exists()
         self._started_at = time.monotonic()
-        self._failures = FailureLog("apply DWS_ROOT_USER, DWS_BUCKETS or --private-by-default", _START_S)
-        self.is_done = self._before == self._after == _Applied()
+        self._failures = FailureLog("apply DWS_ROOT_USER, DWS_BUCKETS or the defaults of /", _START_S)
+        self._is_applied = False
+
+    @property
+    def is_done(self) -> bool:
+        """True if the host need not wait for this any longer."""
+        has_only_defaults = self._before == self._after == _Applied()
+        return self._is_applied or (has_only_defaults and time.monotonic() > self._started_at + _DEFAULTS_S)
 
     @property
     def delays_front_ends(self) -> bool:
@@ -68,13 +76,19 @@ class Provisioner:
 
     def step(self, client: Client) -> float | None:
         """Make one attempt. Return the pause before the next one, or None if nothing is left to do."""
-        if not self.is_done:
+        if not self._is_applied:
             with self._failures.attempt():
                 self._apply(client)
-                self.is_done = True
-        return None if self.is_done else _RETRY_S
+                self._is_applied = True
+        return None if self._is_applied else _RETRY_S
 
     def _apply(self, client: Client) -> None:
+        is_public = self._after.is_public
+        root = client.internal.run(store_root_defaults, is_public, not is_public)
+        if self._wanted.is_private_by_default is not None and root.public is (not is_public):
+            # Exiting would take the sites offline, and the remedy needs a running cluster.
+            flag = "DWS_PRIVATE_BY_DEFAULT=false" if is_public else "--private-by-default"
+            _log.error(contradiction(flag, root))
         if self._wanted.root:
             self._apply_root(client, self._wanted.root)
         elif self._before.root_digest:
@@ -87,9 +101,6 @@ class Provisioner:
             if config.bucket(name) is None:
                 client.create_bucket(name, public=False, by=AUTHOR)
                 _log.info("created the private bucket %s", name)
-        if self._wanted.is_private_by_default and (refusal := apply_to_existing(client)):
-            # Exiting would take the sites offline, and the remedy needs a running cluster.
-            _log.error(refusal)
         if self._after != self._before:
             save_document(self._file, self._after, keep_spare=True)
 

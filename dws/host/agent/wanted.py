@@ -16,7 +16,6 @@ from dws.host.agent.options import LOOPBACK, HostOptions
 from dws.host.directory import HostDirectory
 from dws.host.disks import DiskState
 from dws.host.etcd import seats
-from dws.host.private_default import is_pending
 from dws.host.roster import Host, HostState, Roster
 from dws.host.shared_settings import ACME_CA, config_pairs, gateway_values, is_read_by
 from dws.protocol.addresses import is_wildcard
@@ -71,18 +70,13 @@ class Situation(Struct, frozen=True, kw_only=True):
     delays_front_ends: bool = False
     unfinished_recovery: str = ""
 
-    @property
-    def why_not_serving(self) -> str:
-        """Why the front ends must wait, or ""."""
-        return "the new cluster is not private yet" if is_pending(self.roster) else self.unfinished_recovery
-
 
 def wanted_nodes(situation: Situation) -> list[WantedNode]:
     """Return the host's nodes, in the order in which they should start."""
     if situation.host.state is HostState.STOPPING:
         return []
     # Waiting front ends are listed with a problem, so that reports say why they do not run.
-    is_delayed = situation.delays_front_ends and not situation.why_not_serving
+    is_delayed = situation.delays_front_ends and not situation.unfinished_recovery
     front_ends = () if is_delayed else _front_ends(situation)
     return [*_etcd(situation), *_balancer(situation), *_webservers(situation), *front_ends]
 
@@ -140,8 +134,6 @@ def _balancer(situation: Situation) -> Iterator[WantedNode]:
 
 def _webservers(situation: Situation) -> Iterator[WantedNode]:
     given = situation.options.nodes[WEBSERVER]
-    if is_pending(situation.roster) and "http_port" in given:
-        given = given | {"http_port": -1}
     for number, state in enumerate(situation.disks):
         disk = state.disk
         ports: dict[str, object] = {"port": disk.port, "jobs_port": disk.jobs_port}
@@ -172,7 +164,7 @@ def _front_end(
         values.setdefault("advertise", situation.options.address or situation.host.name)
     data = situation.directory.path / role
     arguments = _arguments(situation, role, name, data, values)
-    problem = situation.why_not_serving
+    problem = situation.unfinished_recovery
     return WantedNode(role, name, data, arguments, problem, file_text, bool(problem), str(values["bind"]))
 
 

@@ -35,14 +35,15 @@ _UNCONFIRMED: Final = (Lookup((CONFIG_PREFIX,), {}, None),)
 class ConfigWatch:
     """The source of one process's ClusterConfig. Use it only on the event loop's thread."""
 
-    def __init__(self, calls: LeaderCalls, balancer: str, lookups: LookupBatcher) -> None:
-        self.config = ClusterConfig()
+    def __init__(self, calls: LeaderCalls, balancer: str, lookups: LookupBatcher, *, has_keys: bool) -> None:
+        self.config = ClusterConfig(has_keys=has_keys)
         """The last known configuration."""
         self.generation = 0
         """A number that increases whenever `config` changes. It is 0 until the balancer has been heard."""
         self.listeners: list[Callable[[ClusterConfig], None]] = []
         """The functions that get each new configuration before any request is served by it."""
         self._calls = calls
+        self._has_keys = has_keys
         self._lookups = lookups
         self._lease = LeaseKeeper(calls, balancer, only_config=True)
         self._confirmed = _UNCONFIRMED
@@ -141,7 +142,7 @@ class ConfigWatch:
     async def _read(self, number: int, may_skip: bool) -> None:
         pager = Pager(self._ask_listing, List(CONFIG_PREFIX, "", LIST_MAX_ENTRIES))
         records = [] if may_skip else [record async for record in pager.records()]
-        config = ClusterConfig(records, self._calls.directory.private)
+        config = ClusterConfig(records, self._calls.directory.private, has_keys=self._has_keys)
         if not self._is_known(config.checksum, config.private):
             for prefix, page in sorted(config.withheld.items() - self.config.withheld.items()):
                 _log.error("not serving %a, because this version of dws cannot read %a", prefix, page)

@@ -54,7 +54,7 @@ class ClusterLink:
         """A client for writes and the lookups that belong to them, which waits through a node's restart."""
         self.lookups = LookupBatcher(self.calls, self.balancer)
         self.lease = LeaseKeeper(self.calls, self.balancer)
-        self.watch = ConfigWatch(self.calls, self.balancer, self.lookups)
+        self.watch = ConfigWatch(self.calls, self.balancer, self.lookups, has_keys=keyring is not None)
         self.cache = Cache(settings.cache_bytes)
         self._local_files = LocalFiles(self.calls.data_directory)
         self.fetcher = PageFetcher(self.runner, self.cache)

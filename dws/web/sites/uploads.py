@@ -29,7 +29,6 @@ from dws.protocol.names import is_content_type, site_name_error
 from dws.protocol.urls import NOT_UTF8
 from dws.sdk.async_client import AsyncClient
 from dws.sdk.inputs.guessed_types import declaration
-from dws.sdk.inputs.open_folders import FirstUploads
 from dws.sdk.inputs.sources import HashedStream
 from dws.tenancy.history import folder_of
 from dws.web.base.auth.permission import Permission
@@ -74,7 +73,6 @@ class UploadHandler:
         self._permission = permission
         self._transfers = transfers
         self._name = name
-        self._first_uploads = FirstUploads()
 
     def ending(self) -> None:
         """Respond with 503 to the uploads that are still arriving. A process of dws does that by itself."""
@@ -152,7 +150,6 @@ class UploadHandler:
     async def _put(self, head: _UploadRequest, reader: BodyReader, request: Exchange) -> None:
         condition = await self._condition(head)
         digests: list[bytes] = []
-        unchecked = self._first_uploads.begin([head.name]) if self._permission.has_keys else []
         with closing(UploadBuffer(self._transfers, reader, folder_of(head.name))) as buffer:
             if isinstance(source := await buffer.source(head.length), bytes):
                 digests.append(blake3(source).digest())
@@ -161,14 +158,12 @@ class UploadHandler:
                 stream = HashedStream(source, head.length, digests.append)
                 copies, is_new = await self._store(head, stream, condition, request)
         headers = [NO_STORE, ("etag", f'"{digests[0].hex()}"'), ("content-location", head.url)]
-        warning = await self._first_uploads.warning(self._client, unchecked, is_new) if unchecked else ""
         if not is_new:
             request.response_empty(204, headers)
             return
         headers += [("location", head.url), TEXT, NOSNIFF]
         text = f"stored {head.name}: {counted(reader.received, 'byte')} on {counted(copies, 'server')}"
-        lines = [text, f"warning: {warning}"] if warning else [text]
-        request.response_str(201, headers, "".join(f"{escape_controls(line)}\n" for line in lines))
+        request.response_str(201, headers, f"{escape_controls(text)}\n")
 
     async def _store(
         self, head: _UploadRequest, body: bytes | HashedStream, condition: int, request: Exchange

@@ -110,7 +110,6 @@ def _testbed(run: Run, directory: Path) -> Iterator[_Testbed]:
         DwsHost(run, directory / "host") as host,
         host.client(_TIMEOUT_S) as client,
     ):
-        client.internal.disable_upload_warnings()  # It would name each of the 100 public folders.
         yield _Testbed(run, directory, host, client, store)
 
 

@@ -70,7 +70,7 @@ class S3Server(Protocol):
 
 
 class DwsHost(Child):
-    """`dws host run` with its defaults: keys, and one web server and therefore one copy.
+    """`dws host run` with keys, a public `/` without history, and one web server and therefore one copy.
 
     With a certificate, the host serves HTTPS. With `source`, it runs the dws release in that directory.
     With `cgroup`, it runs in that cgroup.

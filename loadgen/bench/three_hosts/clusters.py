@@ -130,6 +130,7 @@ class DwsCluster(Cluster):
             "DWS_ROOT_USER": ACCESS_KEY,
             "DWS_ROOT_PASSWORD": self._secret_key,
             "DWS_S3_PORT": str(_S3_PORT),
+            "DWS_PRIVATE_BY_DEFAULT": "false",
         }  # fmt: skip
         commands = [
             [*DWS, "host", "run", f"--data={self._data(host)}", f"--name=h{host}", f"--bind={address(host)}"]

@@ -7,13 +7,11 @@ from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner
 
 from dws.cli.setup import command, conversion, host_files, host_service, report, services, system
 from dws.cli.setup.host_plan import service_options
 from dws.cli.setup.settings_file import Options, created, settings_of, values_of, with_options, with_value
 from dws.errors import ConfigError, DwsError, TimedOut
-from dws.host.agent.options import HostOptions
 from dws.host.agent.wanted import gateway_settings
 from patterns.address import Address
 from tests.cli.fake_client import Run
@@ -150,16 +148,6 @@ def test_a_port_in_use_is_reported_with_its_process() -> None:
     message = rf"in use by .+ \(process {os.getpid()}\)"
     with socket.create_server(("127.0.0.1", 0)) as taken, pytest.raises(DwsError, match=message):
         services.check_ports([Address(*taken.getsockname())])
-
-
-@pytest.mark.parametrize(
-    ("flag", "answer", "expected"),
-    [(None, None, False), (None, "\n", True), (None, "n\n", False), (True, None, True), (False, "\n", False)],
-)
-def test_only_a_terminal_gets_a_private_cluster_without_the_flag(flag, answer, expected, monkeypatch) -> None:
-    monkeypatch.setattr(host_service, "is_interactive", lambda: answer is not None)
-    with CliRunner().isolation(answer):
-        assert host_service._wants_private(Options(is_private_by_default=flag), HostOptions()) is expected
 
 
 @pytest.mark.parametrize("last_state", ["alive", "dead"])

@@ -354,7 +354,6 @@ def test_doctor_and_restore_report_bucket_key_and_domain_problems(
         client.add_domain(host, to=prefix)
 
     notices = {it["code"]: it for it in dws_json(running, "doctor", role=READ)[1]["notices"]}
-    assert notices["bucket-public"]["text"].endswith(": blog, state")
     expected = {
         "bucket-full": "shop", "access-key-expiring": "short", "access-key-unusable": "foreign",
         "domain-empty": "typo.example",

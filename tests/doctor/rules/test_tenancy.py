@@ -16,20 +16,17 @@ def config_of(*buckets: Bucket, private: tuple[str, ...] = ()) -> ClusterConfig:
 
 
 @pytest.mark.parametrize(
-    ("config", "is_reported"),
+    ("root", "now", "codes"),
     [
-        (config_of(), True),
-        (config_of(Bucket("shop", quota_bytes=1), Bucket("/", quota_bytes=1)), True),
-        (config_of(private=("/shop/inner/", "/sho/")), True),
-        (config_of(private=("/shop/",)), False),
-        (config_of(private=("/",)), False),
-        *((config_of(Bucket(name, public)), False) for name in ("shop", "/") for public in (True, False)),
+        (Bucket("/"), 1e9, ["root-unset"]),
+        (Bucket("/", False), 1e9, []),
+        (Bucket("/", False, closed_at=1e9), 1e9 + 86_400, ["folders-closed"]),
+        (Bucket("/", False, closed_at=1e9), 1e9 + 15 * 86_400, []),
+        (Bucket("/", True, closed_at=1e9), 1e9, []),
     ],
 )
-def test_doctor_reports_a_bucket_that_is_public_only_by_default(
-    config: ClusterConfig, is_reported: bool
-) -> None:
-    assert len(list(rules.public_bucket_findings(config, ["shop"]))) == is_reported
+def test_doctor_names_the_step_after_an_upgrade_has_closed_folders(root, now, codes) -> None:
+    assert [it.code for it in rules.root_findings(root, now)] == codes
 
 
 @pytest.mark.parametrize(

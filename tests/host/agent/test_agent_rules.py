@@ -11,7 +11,6 @@ from dws.host.agent.own_changes import check_options
 from dws.host.agent.wanted import Situation, WantedNode, wanted_nodes
 from dws.host.directory import HostDirectory
 from dws.host.disks import Disk, DiskState
-from dws.host.private_default import founding_settings
 from dws.host.roster import Host, HostState, Roster, Seat, Succession
 from dws.host.shared_settings import with_settings
 
@@ -41,14 +40,6 @@ def test_growth_only_adds_etcd() -> None:
 def test_move_restarts_every_node_but_the_gateway() -> None:
     moved = nodes(ALONE.with_host(replace(A, address="192.0.2.9")))
     assert [role for role, node in nodes(ALONE).items() if moved[role] == node] == ["gateway"]
-
-
-@pytest.mark.parametrize("is_pending", [False, True])
-def test_no_node_serves_http_before_a_new_cluster_is_private(is_pending: bool) -> None:
-    options = replace(OPTIONS, nodes=OPTIONS.nodes | {"webserver": {"http_port": 8001}, "s3": {}})
-    wanted = nodes(with_settings(PAIR, founding_settings(is_pending)), options)
-    assert bool(wanted["gateway"].problem) == bool(wanted["s3"].problem) == is_pending
-    assert ("8001" not in " ".join(wanted["webserver"].arguments)) == is_pending
 
 
 def test_stopping_host_runs_nothing() -> None:

@@ -1,28 +1,23 @@
-"""What a host publishes with and without `--private-by-default`, and what its commands say about that."""
+"""What a host publishes by default, and what its commands say about that."""
 
-import asyncio
 import json
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 import requests
 
 import dws
 from dws.cli import exits, prompts
-from dws.cli.files import open_folders
 from dws.cli.setup import host_service
 from dws.deploy import domain_files
-from dws.host.private_default import apply_to_existing, is_pending
 from tests.support.launcher.commands import finish
 from tests.support.launcher.launch import Cluster, launch
-from tests.support.launcher.transports import both_transports
 from tests.support.waiting import WITHIN_S, until
 from tests.web.console.api_client import tree
 
 pytestmark = pytest.mark.slow
 
-FLAG = "--private-by-default"
+FLAG, VARIABLE = "--private-by-default", "DWS_PRIVATE_BY_DEFAULT"
 
 
 def fetch(url: str, method: str = "GET", **options) -> requests.Response:
@@ -31,79 +26,29 @@ def fetch(url: str, method: str = "GET", **options) -> requests.Response:
         return session.request(method, url, timeout=WITHIN_S, **options)
 
 
-def test_killed_founding_ends_private_and_a_restart_keeps_the_operators_choice(tmp_path: Path) -> None:
-    with launch(tmp_path, hosts=0) as cluster:
-        host = cluster.new().start(FLAG, wait=False)
+def test_host_without_options_is_private_with_history_until_its_owner_says_otherwise(tmp_path: Path) -> None:
+    with launch(tmp_path, hosts=0, variables={VARIABLE: ""}) as cluster:
+        host = cluster.new().start(wait=False)
         until(host.directory.roster, "the cluster is founded")
         host.kill()
         host.start()
-        assert not is_pending(host.directory.roster())
         assert not host.command("put", "-", "--to", "/backups/db.sql", input="dump").stderr
         assert fetch(f"{host.url}/backups/db.sql").status_code == 401
         assert json.loads(host.command("bucket", "show", "backups", "--json").stdout)["history_s"] == 604_800
-        host.command("bucket", "rm", "/")
+        assert "folders-closed" not in host.command("doctor", "--json", check=False).stdout
+        host.command("bucket", "set", "/", "--public")
+        with host.client() as client, pytest.raises(dws.Refused, match=f"^{FLAG} is refused"):
+            host_service._apply_default(client, True, is_new=False)
         host.stop()
         assert f"{FLAG} is refused" in host.start(FLAG).log
         assert fetch(f"{host.url}/backups/db.sql").status_code == 200
-
-
-def test_existing_cluster_becomes_private_only_if_nothing_goes_offline(tmp_path: Path) -> None:
-    with launch(tmp_path) as cluster:
-        store = SimpleNamespace(client=cluster.admin)
-        for page, closed in {"/www/a": "/www/", "/a.html": "/a.html", "/_dws/apps/api": "/api/"}.items():
-            cluster.admin.put({page: b"a"})
-            assert f"would close {closed}." in apply_to_existing(cluster.admin)
-            with pytest.raises(dws.Refused, match="would close"):
-                host_service._apply_default(store, True)
-            cluster.admin.remove([page])
-        cluster.admin.put({f"/{cluster.bucket(public=True).strip('/')}/a": b"a"})
-        assert not apply_to_existing(cluster.admin) and not cluster.admin.bucket("/").public
-        with pytest.raises(dws.Refused, match="does not open a private cluster"):
-            host_service._apply_default(store, False)
-
-
-@both_transports
-def test_first_upload_and_doctor_name_a_folder_that_is_public_by_default(
-    shared_cluster: Cluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def put(name: str) -> str:
-        return shared_cluster.command("put", "-", "--to", name, input="dump").stderr
-
-    monkeypatch.setattr(open_folders, "_LOOKUP_MAX_S", WITHIN_S)
-    shared_cluster.admin.create_bucket("invoices")
-    shared_cluster.admin.set_password("/staff", "ann", "a long secret")
-    assert "bucket set invoice --private" in put("/invoice/a")
-    assert [put(it) for it in ("/invoice/b", "/invoices/a", "/staff/a")] == ["", "", ""]
-    notices = json.loads(shared_cluster.command("doctor", "--json", check=False).stdout)["notices"]
-    [found] = (it for it in notices if it["code"] == "folder-public")
-    assert [it in found["text"] for it in ("/invoice/", "/invoices/", "/staff/")] == [True, False, False]
-    assert "anyone with the password" in shared_cluster.command("bucket", "show", "staff").stdout
-
-
-def test_first_upload_over_http_and_first_deploy_name_an_open_folder(
-    shared_cluster: Cluster, tmp_path: Path
-) -> None:
-    token, told = shared_cluster.admin.create_access_key("uploader", admin=True).token, []
-    names = ("/by-curl/a", "/by-curl/b", f"/{shared_cluster.bucket()}/a")
-    replies = [fetch(shared_cluster.gateway + it, "PUT", data=b"a", auth=("", token)) for it in names]
-    assert ["anyone can read" in it.text for it in replies] == [True, False, False]
-    site = dws.Site.via_gateway(shared_cluster.gateway, "/by-ci", token, on_notice=told.append)
-    for text in ("one", "two"):
-        site.deploy(tree(tmp_path / text, {"index.html": text.encode()}))
-    assert ["bucket set by-ci --private" in it for it in told] == [True]
-
-
-def test_python_clients_log_their_first_upload_into_an_open_folder(
-    shared_cluster: Cluster, tmp_path: Path, caplog
-) -> None:
-    async def put_at_once(names: list[str]) -> None:
-        async with dws.connect_async(admin.balancer, key=admin._runner._key(), timeout_s=WITHIN_S) as client:
-            await asyncio.gather(*(client.put({name: b"a"}) for name in names))
-
-    admin = shared_cluster.admin
-    admin.upload(tree(tmp_path, {"a": b"a", "b": b"b"}), "/by-threads")
-    asyncio.run(put_at_once(["/by-threads/c", *(f"/by-tasks/{number}" for number in range(20))]))
-    assert [it.split()[3] for it in caplog.messages if "anyone" in it] == ["/by-threads/", "/by-tasks/"]
+        host.command("bucket", "rm", "/")
+        assert fetch(f"{host.url}/backups/db.sql").status_code == 401
+        with host.client() as client:
+            with pytest.raises(dws.Refused, match=r"^--no-private-by-default is refused"):
+                host_service._apply_default(client, False, is_new=False)
+            host_service._apply_default(client, False, is_new=True)
+        assert fetch(f"{host.url}/backups/db.sql").status_code == 200
 
 
 def test_domain_counts_the_files_that_it_publishes_and_asks_at_a_terminal(

@@ -15,7 +15,7 @@ from dws.sdk.transport.config_watch import ConfigWatch
 def test_periodic_calls_share_a_lookup_and_take_no_lease(is_periodic, lookup_count, takes_lease):
     async def read_twice():
         calls.loop = Mock(time=lambda: 100.0, create_task=asyncio.create_task)
-        watch = ConfigWatch(calls, "tcp://balancer:5600", lookups)
+        watch = ConfigWatch(calls, "tcp://balancer:5600", lookups, has_keys=False)
         await watch.current(is_periodic=is_periodic)
         await watch.recent(is_periodic=is_periodic)
 

@@ -104,6 +104,11 @@ class Cluster(ABC):
         """The variables that make a command use the tunnel."""
         return dict.fromkeys(self.environment) | {"DWS_GATEWAY": self.gateway, "DWS_TOKEN": self.admin_token}
 
+    def open_root(self) -> None:
+        """Make `/` public and without history, as in a cluster without keys."""
+        with self.client() as client:
+            client.set_bucket("/", public=True, history_s=0)
+
     def bucket(self, **settings) -> str:
         """Create a bucket, and return its name."""
         return self.admin.create_bucket(new_name(), **settings).name

@@ -5,6 +5,8 @@
     with launch(tmp_path, layout=SupervisedCluster):         # run_cluster.py
     with launch(tmp_path, layout=NodeCluster, dead_s=2):     # separate `dws serve`, which nothing restarts
 
+In these clusters `/` is public and keeps no history. `--private-by-default` gives a host the real defaults.
+
 Use the default unless a test needs redirects, a cluster without keys, or a node that stays down. A test that
 breaks nothing takes the `shared_cluster` fixture instead, and works in a bucket of its own.
 """

@@ -44,6 +44,8 @@ class NodeCluster(Cluster):
             self.add(name, *self._flags)
         self.start(*self.webservers)
         self.wait_alive()
+        if self.keys and self.webservers:
+            self.open_root()
 
     @property
     def webservers(self) -> list[str]:

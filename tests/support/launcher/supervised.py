@@ -18,6 +18,7 @@ class SupervisedCluster(Cluster):
 
     def __init__(self, directory: Path, *flags: str, webservers: int = 2, **settings) -> None:
         super().__init__(directory, None, settings)
+        self._is_new = not (directory / "balancer").exists()
         self._output = directory.with_name(f"{directory.name}.out")
         self._flags = ["--data", str(directory), "--port", "0", "--http-port", "0"]
         self._flags += ["--webservers", str(webservers), *config_flags(settings), *flags]
@@ -37,6 +38,8 @@ class SupervisedCluster(Cluster):
         urls = {node["name"]: node["endpoint"].rstrip("/") for node in self.supervised}
         self.gateway, self.s3, self.console = (urls.get(name, "") for name in ("gateway", "s3", "console"))
         self.wait_endpoints()
+        if self.keys and self._is_new:
+            self.open_root()
 
     @property
     def output(self) -> str:

@@ -80,7 +80,7 @@ FOR_CUSTOMER_B = {
     "PUT site-file": SITE | {"path": "/index.html", "based_on": 1},
     "POST site-edits": SITE | {"based_on": 1}, "GET domain-files": SITE | {"host": "new.test"},
     "GET passwords": FOLDER, "POST passwords": FOLDER | {"user": "ann", "password": "one"},
-    "DELETE passwords": FOLDER | {"user": "ann"}, "POST open-folders": {"paths": ["/ooo/"]},
+    "DELETE passwords": FOLDER | {"user": "ann"},
     "POST certificate-retries": {"host": "ooo.test"},
     "GET keys": {}, "POST keys": {"name": "evil", "admin": True}, "DELETE keys": {"name": "boss"},
     "GET key-changes": {"name": "boss"},

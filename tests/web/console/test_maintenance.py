@@ -6,7 +6,7 @@ import pytest
 
 from dws import Site
 from dws.protocol.releases import state_name
-from tests.web.console.api_client import NASTY, Api, deploy_body, fetch, stored, tree
+from tests.web.console.api_client import NASTY, Api, deploy_body, fetch, tree
 from tests.web.console.browser import until
 
 pytestmark = pytest.mark.slow
@@ -225,22 +225,6 @@ def test_new_domain_asks_before_it_publishes_private_files(console, cluster, cli
     console.confirm("Publish")
     console.sees("Added the domain")
     assert visit("/0.pdf").body == b"invoice"
-
-
-def test_only_the_first_upload_into_an_undecided_folder_warns(console, client, tmp_path):
-    local = tree(tmp_path / "dumps", {"one.sql": b"1", "two.sql": b"2"})
-    console.sign_in(client.create_access_key("undecided", write=["/backups/"]))
-    console.go("files", path="/backups/")
-    console.drop(local / "one.sql")
-    console.sees("Anyone will be able to read what you upload to /backups/")
-    assert stored(client, "/backups/") == {}
-    console.dismiss("Upload")
-    console.sees("Uploaded 1 of 1 file")
-    console.drop(local / "two.sql")
-    until(
-        lambda: console.rows("Contents") == ["one.sql", "two.sql"],
-        "the second file is stored without a question",
-    )
 
 
 def test_private_bucket_stays_storage_below_a_site_at_the_root(

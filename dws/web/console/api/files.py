@@ -25,7 +25,6 @@ from dws.web.console.api.serving import (
     active_release,
     has_releases,
     is_deployed,
-    new_open_folders,
     public_url,
     why_unseen,
 )
@@ -41,10 +40,6 @@ _COUNTED_FILES_MAX: Final = 100_000
 
 class Folder(Parameters):
     path: str
-
-
-class _Folders(Parameters):
-    paths: Annotated[list[str], Meta(max_length=1000)]
 
 
 class _Upload(Parameters):
@@ -149,14 +144,6 @@ async def describe_file(call: Call) -> Document:
         "password_for": password_for(call, name),
         "public_url": await public_url(call, name) if is_live else None,
     }
-
-
-async def find_open_folders(call: Call) -> Document:
-    """Return those targets of an upload that are new, and that anyone could read."""
-    paths = (await call.body(_Folders)).paths
-    for path in paths:
-        call.caller.check_folder(path, Action.WRITE)
-    return {"folders": await new_open_folders(call, paths)}
 
 
 async def write_file(call: Call) -> None:

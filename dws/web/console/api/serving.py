@@ -6,15 +6,13 @@ from typing import NamedTuple
 from urllib.parse import quote
 
 from dws.access.basic_auth import states_above
-from dws.access.visibility import is_open_by_default, published_at, visibility
+from dws.access.visibility import published_at, visibility
 from dws.errors import IntegrityError, NotFound, Refused
 from dws.protocol.names import folders_above, name_error, reservation_name, site_of
 from dws.protocol.releases import read_state, state_name
 from dws.protocol.urls import is_rules_file
 from dws.sdk.async_client import AsyncClient
-from dws.sdk.inputs import open_folders
 from dws.tenancy.config import ClusterConfig
-from dws.tenancy.history import folder_of
 from dws.tenancy.records import ROOT
 from dws.web.console.api.call import Call
 from dws.web.console.api.sites import site_url
@@ -67,15 +65,6 @@ async def check_no_inner_site(client: AsyncClient, site: str, names: Iterable[st
         inner = f"{site_of(stored.record.name)}/"
         if (active := await active_release(client, inner)) and active.site == inner:
             raise Refused(f"{inner} is a separate site, which would hide these files; upload them there")
-
-
-async def new_open_folders(call: Call, paths: Iterable[str]) -> list[str]:
-    """Return the folders that a first upload would open to anyone, although the cluster has keys."""
-    opened = [it for it in paths if is_open_by_default(call.caller.config, it)]
-    if not (opened and call.caller.principal.key):
-        return []
-    new = await open_folders.new_open_folders(call.client, opened)
-    return [path for path in opened if folder_of(path) in new]
 
 
 async def has_releases(client: AsyncClient, folder: str) -> bool:

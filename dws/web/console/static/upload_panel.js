@@ -37,7 +37,7 @@ export function hiddenFilesChoice(picked) {
 }
 
 // With a `warning`, the user is asked first.
-export function startUpload(folder, picked, warning) {
+export function startUpload(folder, picked) {
   const hidden = hiddenFilesChoice(picked);
   const line = () => putCommand(folder.path, topNames(picked), hidden.flag());
   const run = () => {
@@ -46,7 +46,7 @@ export function startUpload(folder, picked, warning) {
     fill(commandBox, command(line())).className = "loader";
     queue.add(folder, chosen);
   };
-  if (warning || hidden.control) openDialog(`Upload to ${folder.path}`, {body: [warning && message("warn", text(warning)), hidden.control], line, submit: "Upload", run});
+  if (hidden.control) openDialog(`Upload to ${folder.path}`, {body: [hidden.control], line, submit: "Upload", run});
   else run();
 }
 

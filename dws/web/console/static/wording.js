@@ -22,9 +22,6 @@ export const hasVisitors = folder => folder.public || folder.published_at.length
 export const historyText = folder => folder.is_versioned ? "versioned" : folder.history_s ? period(folder.history_s) : "off";
 export const hasHistory = folder => Boolean(folder.history_s || folder.is_versioned);
 
-export const openFoldersText = folders =>
-  `Anyone will be able to read what you upload to ${folders.join(", ")}, because it is not in a private bucket. An administrator can create one first.`;
-
 // Say whether a file that is deleted or replaced in this folder can be brought back.
 export function recoveryText(folder) {
   if (folder.path === "/") return "This can be undone only in buckets that keep a history.";

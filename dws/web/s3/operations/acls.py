@@ -44,7 +44,7 @@ async def put_bucket_acl(storage: Storage, request: S3Request) -> None:
     if not await _is_public_acl(request):
         await make_private(storage, request)
     elif not _restates_public(request):
-        # The document of an undecided folder may be written back, which must not open its listing.
+        # A folder that is open because `/` is may get its document back, which must not open its listing.
         is_open = request.permissions.visibility(request.bucket).is_open
         is_written_back = is_open and not _parse_headers(request.headers)
         await publish(storage, request, PublicAccess(("",)) if is_written_back else PUBLIC_READ)

@@ -45,7 +45,7 @@ async def get_policy(storage: Storage, request: S3Request) -> None:
     elif not policy:
         found = request.permissions.visibility(request.bucket)
         # Only a named key can close the folder, so other senders could not act on the report.
-        is_by_default = found is Visibility.UNDECIDED and request.sender.key is not None
+        is_by_default = found is Visibility.INHERITED and request.sender.key is not None
         if not (found is Visibility.PUBLIC or is_by_default):
             raise S3Error("NoSuchBucketPolicy", f"the bucket {request.bucket!r} has no policy")
         action = BY_DEFAULT if is_by_default else GET
@@ -112,8 +112,8 @@ async def _restrict(storage: Storage, request: S3Request, document: bytes | None
     if kept != current:
         await publish(storage, request, kept, policy_for(kept, bucket) if any(kept) else "")
         return f"The bucket's access that this policy would have limited was removed {state}"
-    if request.permissions.visibility(bucket) is Visibility.UNDECIDED:
-        return f"The bucket is still public by default; `dws bucket set {bucket} --private` closes it"
+    if request.permissions.visibility(bucket) is Visibility.INHERITED:
+        return f"The bucket is still public, as / is; `dws bucket set {bucket} --private` closes it"
     return f"The bucket is unchanged {state}"
 
 

@@ -7,7 +7,7 @@ from typing import Final
 
 from dws.access.principal import Action
 from dws.access.public_access import PublicAccess
-from dws.access.visibility import Visibility, is_closed
+from dws.access.visibility import is_closed
 from dws.tenancy.records import Bucket
 from dws.web.s3.context.request import S3Request
 from dws.web.s3.context.storage import Storage
@@ -29,8 +29,8 @@ async def publish(storage: Storage, request: S3Request, access: PublicAccess, po
     def plan(settings: Bucket) -> Bucket:
         # Only a named access key can still use a private bucket. For others, the default of `/` returns.
         closed = False if permissions.allows(Action.MAKE_PRIVATE, request.bucket) else None
-        is_undecided = permissions.visibility(request.bucket) is Visibility.UNDECIDED
-        rest = closed if settings.public or any(access) or is_undecided else settings.public
+        is_open = settings.public or permissions.visibility(request.bucket).is_open
+        rest = closed if is_open or any(access) else settings.public
         wanted = access.applied_to(settings, policy, rest)
         if wanted != settings:
             permissions.check(Action.CHANGE_VISIBILITY, request.bucket, settings=settings)

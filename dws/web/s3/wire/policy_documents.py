@@ -17,7 +17,7 @@ GET: Final = "s3:GetObject"
 LIST: Final = "s3:ListBucket"
 #: This action needs no setting: anyone may ask for the location of a bucket that is open in any part.
 LOCATE: Final = "s3:GetBucketLocation"
-#: Shows that the HTTP gateway serves an undecided folder. Tools such as `mc` call a bucket without a policy
+#: Shows that a folder is open over HTTP because `/` is. Tools such as `mc` call a bucket without a policy
 #: private. They also edit a policy and write it back, so this action grants nothing.
 BY_DEFAULT: Final = "dws:PublicByDefault"
 _ACTIONS: Final = {action.lower(): action for action in (GET, LIST, LOCATE, BY_DEFAULT)}

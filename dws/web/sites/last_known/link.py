@@ -35,7 +35,7 @@ def last_known_link(link: ClusterLink, state: HostState) -> ClusterLink:
 
     other.lookups = lookups
     other.lease = _EndlessLease(link.calls, link.balancer)
-    other.watch = _GivenConfig(link.calls, link.balancer, lookups)
+    other.watch = _GivenConfig(link.calls, link.balancer, lookups, has_keys=True)
     other.bodies = link.bodies.with_lookups(lookups)
     other.site_files = link.site_files.with_lookups(lookups, fetch)
     return other

@@ -11,7 +11,7 @@ import {hrefOf, navigate} from "../routing.js";
 import {filesBody, progressBar, sendFiles} from "../site_upload.js";
 import {actions, button, checkbox, el, field, fill, input, message, notify, text, warnings} from "../ui.js";
 import {hiddenFilesChoice} from "../upload_panel.js";
-import {files, openFoldersText} from "../wording.js";
+import {files} from "../wording.js";
 import {withdrawButton} from "./releases.js";
 
 const RULE_FILE = /(^|\/)(_headers|_redirects|netlify\.toml)$/i;
@@ -121,7 +121,7 @@ function reviewer(source, choices, onFound) {
       if (found.replaced_edits.count && source.format === "files") found = await compare(found.replaced_edits.paths);
       onFound(found);
       fill(box, findings(found));
-      return !(found.removed.count || found.unprotected.count || found.changes_password || found.incomplete || found.needs_consent || found.open_folders.length || found.warnings.length);
+      return !(found.removed.count || found.unprotected.count || found.changes_password || found.incomplete || found.needs_consent || found.warnings.length);
     } catch (error) {
       if (!signal.aborted) fill(box, message("bad", text(error.message)));
       return false;
@@ -153,7 +153,6 @@ const findings = found => [
   found.unblocked.count > 0 && [message("bad", "The site's rules would no longer block these paths."), listOf(found.unblocked, "not blocked")],
   found.replaced_edits.count > 0 && [
     message("warn", `This replaces the edits that were made to ${files(found.replaced_edits.count)} since the last deploy.`), listOf(found.replaced_edits, "edit lost")],
-  found.open_folders.length > 0 && message("warn", text(openFoldersText(found.open_folders))),
   found.removed.count > 0 ? [message("warn", `${files(found.removed.count)} of ${found.files_before.toLocaleString("en")} would disappear from the site.`), listOf(found.removed, "removed")]
     : !found.incomplete && el("p", {}, `The site would have ${files(found.files)}. No file would disappear.`),
   found.incomplete && message("warn", text(`Files or passwords may disappear. They could not be counted: ${found.incomplete}.`)),

@@ -1,14 +1,13 @@
 // A folder's page: its files, search, uploads and passwords. In a deployed site, the files are those of a release.
 
-import {get, post} from "../api.js";
+import {get} from "../api.js";
 import {dws} from "../commands.js";
 import {openDialog} from "../dialog.js";
 import {loader} from "../lists.js";
-import {acceptDrops, chooseFiles, topNames} from "../picking.js";
-import {hrefOf, isFolder, isValidPath} from "../routing.js";
+import {acceptDrops, chooseFiles} from "../picking.js";
+import {hrefOf, isValidPath} from "../routing.js";
 import {actions, button, card, command, el, field, fill, heading, input, link, linkButton, message, note, notify} from "../ui.js";
 import {startUpload} from "../upload_panel.js";
-import {openFoldersText} from "../wording.js";
 import {visibility} from "./buckets.js";
 import {fileList} from "./file_list.js";
 import {passwordsCard} from "./passwords.js";
@@ -38,9 +37,7 @@ async function uploadTo(folder, source, picked, signal) {
   if (!folder || !mayUpload(folder)) throw new Error(source.site ? "Only the live release can be changed, with a key that may deploy." : "Your key may not upload to this folder.");
   if (folder.is_deployed) return uploadToSite(folder.path, liveSource(folder), picked, signal);
   if (picked.some(({file}) => file.name === "netlify.toml")) notify("Uploaded here, only the passwords of netlify.toml apply. A deploy applies its other rules too.", {tone: "warn"});
-  const paths = folder.path === "/" ? [...new Set(topNames(picked).map(name => isFolder(name) ? `/${name}` : "/"))] : [folder.path];
-  const opened = folder.public ? (await post("open-folders", {paths})).folders : [];
-  return startUpload(folder, picked, opened.length > 0 && openFoldersText(opened));
+  return startUpload(folder, picked);
 }
 
 // Return the cards of the files that visitors see, and of any stored files that a release hides.
