@@ -8,10 +8,11 @@ import time
 from collections.abc import Iterable, Iterator
 from itertools import islice
 
+from dws.access.hazards import Hazard, Unsafe
 from dws.backup.ancestry.standing import describe_dispute
-from dws.backup.base.interface import Backups
+from dws.backup.base.interface import BackupReader, Backups
 from dws.backup.base.manifest import CONTENT_KINDS, BackupEntry
-from dws.errors import DwsError
+from dws.errors import DwsError, ErrorReason
 from dws.protocol.names import RELEASES_FOLDER
 from dws.protocol.namespace import kind_of
 from dws.protocol.releases import state_name
@@ -40,6 +41,17 @@ def describe_loss(archive: Backups, baseline: str, backup: str) -> str:
     if 2 * lost <= total:
         return ""
     return f"backup {backup} lacks {lost:,} of the {total:,} pages of backup {baseline}"
+
+
+def backup_to_restore(archive: BackupReader, at: str) -> str:
+    """Return the backup that `at` selects. Raise Unsafe if that is "" and the newest one is in doubt."""
+    backup = archive.chosen(at)
+    archive.check_manifest(backup)
+    if not at and (doubt := doubt_about_newest(archive)):
+        raise Unsafe(
+            [Hazard(ErrorReason.LOSS, doubt, remedy=f"to use the newest anyway, pass `--at {backup}`")]
+        )
+    return backup
 
 
 def doubt_about_newest(archive: Backups) -> str:

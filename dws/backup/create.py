@@ -89,7 +89,7 @@ class BackupResult(Struct, frozen=True):
 
 def back_up(
     client: Client, archive: BackupWriter, reporter: Reporter, *, keep: Retention | None, force_prune: bool,
-    verify: bool, command: str = "dws backup TARGET", previous: str = "", with_versions: bool = False,
+    verify: bool, command: str = "dws backup TARGET", previous: str = "", with_versions: bool = True,
 ) -> BackupResult:  # fmt: skip
     """Create a backup. If it is good, or with `force_prune`, delete the backups that `keep` does not keep.
 

@@ -12,21 +12,22 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import cache
-from itertools import chain
+from itertools import chain, islice
 from typing import Final
 
 from msgspec.structs import replace
 
 from dws.access.exposure import can_protect, guarded_prefix
+from dws.access.hazards import ALLOW_PUBLIC, NAMED_MAX, Hazard
 from dws.access.password_settings import setting_for
-from dws.access.visibility import stored_visibility
+from dws.access.visibility import Visibility, stored_visibility, visibility
 from dws.backup.base.manifest import BackupEntry, is_tied_to_cluster
 from dws.backup.restore_guards import GuardCheck
 from dws.backup.restore_plan import Outcome, PlannedRestore, RestoreJob
 from dws.backup.restore_versions import saved_lock
 from dws.backup.saved_config import private_setting, record_of
 from dws.doctor.rules.tenancy import LIFTED_QUOTA_BYTES, foreign_key_findings
-from dws.errors import IntegrityError, Refused
+from dws.errors import ErrorReason, IntegrityError, Refused
 from dws.primitives.grouping import grouped
 from dws.protocol.extras import pack_extra
 from dws.protocol.limits import LIST_MAX_ENTRIES
@@ -42,8 +43,8 @@ from dws.protocol.names import (
     UNLISTED_PREFIXES,
     parse_version,
 )
-from dws.protocol.namespace import Kind, kind_of
-from dws.runtime.spill import SpilledList
+from dws.protocol.namespace import FILES, Kind, kind_of
+from dws.runtime.spill import SpilledList, difference
 from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.client import Client
 from dws.tenancy import rewriting
@@ -51,6 +52,7 @@ from dws.tenancy.audit import AuditEntry
 from dws.tenancy.bucket_history import HistoryChange, changed
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
 from dws.tenancy.history import can_have_history, folder_of, history_of
+from dws.tenancy.lifecycle import Candidate, covers
 from dws.tenancy.provisioning import AUTHOR
 from dws.tenancy.proxies import host_ids
 from dws.tenancy.proxy_domains import covers_proxy
@@ -61,6 +63,7 @@ from dws.tenancy.records import (
     AccessKey,
     Bucket,
     Domain,
+    LifecycleRule,
     LockSettings,
     Proxy,
     Setting,
@@ -191,6 +194,42 @@ class ConfigRestore:
         elif kind_of(name) is Kind.LOG and self._job.is_wanted(name):
             self._logs[next(filter(name.startswith, UNLISTED_PREFIXES))].append(entry)
 
+    def hazards(self) -> Iterator[Hazard]:
+        """Yield the harm that comes from combining the backup with what the cluster already has."""
+        job, current = self._job, {record.name: record for record in self._client.list(CONFIG_PREFIX)}
+        live = ClusterConfig(current.values(), self._client.private_prefixes())
+        foreign = foreign_buckets(job, self._saved_config, live)
+        for name in sorted(live.buckets.keys() - foreign):
+            if due := self._expired_by(live.buckets[name]):
+                text = "a lifecycle rule whose date has passed would at once remove restored pages such as"
+                remedy = f"remove that rule from the bucket {name!r}, or name other folders to restore"
+                yield Hazard(ErrorReason.LOSS, text, sorted(set(due.values())), remedy)
+        if job.archive.cluster(job.backup) == job.status.cluster.hex():
+            return  # The backup's domains were made for this cluster's folders.
+        for host, domain in self._saved_config.domains.items():
+            is_missing = DOMAINS + host not in current and job.is_wanted(DOMAINS + host)
+            if is_missing and domain.prefix and top_folder(domain.prefix) not in foreign:
+                if own := self._own_pages_behind(domain, live, current.values()):
+                    text = (
+                        f"the backup's domain {host} would publish private files that are not in the backup"
+                    )
+                    yield Hazard(ErrorReason.EXPOSURE, text, own, "move them first", ALLOW_PUBLIC)
+
+    def _own_pages_behind(self, domain: Domain, live: ClusterConfig, records: Iterable[Record]) -> list[str]:
+        """Return a few of the cluster's private pages that a domain would publish, and the backup lacks."""
+        after = ClusterConfig([*records, record_of(self._entries[DOMAINS + domain.host])], live.private)
+        names = (it.name for it in self._client.list(domain.prefix, kinds=FILES | {Kind.RELEASE}))
+        opened = (
+            name
+            for name in names
+            if visibility(after, name, domain.host) is Visibility.PUBLISHED
+            and not any(visibility(live, name, host).is_open for host in live.domains)
+        )
+        if (first := next(opened, None)) is None:
+            return []
+        saved = (it.name for it in self._job.archive.entries(self._job.backup))
+        return list(islice(difference(chain([first], opened), saved), NAMED_MAX))
+
     def before_pages(self) -> Iterator[PlannedRestore]:
         """Store the missing buckets and other protections that are wanted, or apply to wanted pages."""
         current = {record.name: record for record in self._client.list(CONFIG_PREFIX)}
@@ -238,7 +277,6 @@ class ConfigRestore:
         refused = self._store_config(writes)
         self._buckets |= unused
         self._buckets |= {name: bucket for name, bucket in new.items() if page_of(bucket) not in refused}
-        self._warn_of_expiry()
         for name, action in actions.items():
             yield self._outcome(bucket_page(name), action, refused)
 
@@ -403,15 +441,22 @@ class ConfigRestore:
                 " pages that its folder already has; set them with `dws bucket set`"
             )
             return replace(bucket, lifecycle=())
-        return bucket
+        if due := self._expired_by(bucket):
+            self._job.warn_once(
+                f"a lifecycle rule of {name!r} is now disabled, because its date has passed and it would"
+                f" remove restored pages such as {min(due.values())}"
+            )
+        rules = (replace(it, is_enabled=False) if it in due else it for it in bucket.lifecycle)
+        return replace(bucket, lifecycle=tuple(rules))
 
-    def _warn_of_expiry(self) -> None:
-        """Warn of the lifecycle rules that remove restored pages at once, because their date has passed."""
-        for name in self._wanted_buckets:
-            for rule in history_of(self._buckets, name).lifecycle:
-                if 0 < rule.expire_at <= time.time():
-                    pages = f"{'the matching' if rule.has_filter else 'all'} pages of /{name}/{rule.prefix}"
-                    self._job.warn_once(f"a lifecycle rule whose date has passed removes {pages}")
+    def _expired_by(self, bucket: Bucket) -> dict[LifecycleRule, str]:
+        """Return a bucket's rules whose date has passed, each with a wanted page that it removes at once."""
+        due = [it for it in bucket.lifecycle if it.is_enabled and 0 < it.expire_at <= time.time()]
+        found: dict[LifecycleRule, str] = {}
+        for entry in self._job.archive.entries(self._job.backup) if due else ():
+            if folder_of(entry.name) == bucket.name and self._job.is_wanted(entry.name):
+                found |= {it: entry.name for it in due if covers(it, Candidate.of(record_of(entry)))}
+        return found
 
     def _limited_by(self, name: str) -> list[str]:
         """Return the backup's top-level folders to which the quota of a bucket, or of `/`, applies."""
@@ -477,6 +522,14 @@ class ConfigRestore:
         for finding in foreign_key_findings(restored, public_key.decode(), time.time()):
             self.unusable_keys.append(finding.where)
             self._job.reporter.warn(f"{finding.where}: {finding.text}; {finding.next}")
+        # The gateways order new certificates only in place of those that they have ordered themselves.
+        for saved in self._saved_config.certificates.values():
+            is_restored = actions.get(page_of(saved)) in (Outcome.STORE, Outcome.SAME)
+            if is_restored and not saved.directory and saved.sealed_for != public_key.decode():
+                self._job.reporter.warn(
+                    f"{saved.host}: the certificate is unusable, because it was attached under another key"
+                    f" file; run `dws cert attach {saved.host} CHAIN KEY` again"
+                )
 
     def _proxy_action(self, proxy: Proxy, current: Mapping[str, Record]) -> Outcome:
         """Return what to do with a missing proxy. It must not take over a domain that has another use now."""

@@ -11,8 +11,10 @@ from contextlib import suppress
 from functools import lru_cache, partial
 from itertools import chain
 
+import msgspec
 from blake3 import blake3
 
+from dws.access.hazards import Consent, Hazard, require_accepted
 from dws.backup import reading
 from dws.backup.base.interface import BackupReader, BackupWriter
 from dws.backup.base.manifest import (
@@ -20,13 +22,14 @@ from dws.backup.base.manifest import (
     BackupFooter,
     BackupHeader,
     BackupLock,
+    SharedSettings,
     is_tied_to_cluster,
 )
 from dws.backup.base.reporter import Reporter
 from dws.backup.listing import Listing
 from dws.backup.missing_blobs import SiteBlobs
 from dws.deploy.completeness import IncompleteSite, incomplete_site
-from dws.errors import ErrorReason, IntegrityError, NotFound, Refused, Unavailable
+from dws.errors import DwsError, ErrorReason, IntegrityError, NotAllowed, NotFound, Refused, Unavailable
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import BATCH_MAX_PAGES
 from dws.protocol.messages import DEAD, ClusterStatus, ObjectLock, Record, SnapshotEntry
@@ -68,6 +71,7 @@ class Saver:
         self._absent: set[int] = set()
         """The dead web servers that the backup does not wait for."""
         self._config: list[Record] = []
+        self._shared: SharedSettings | None = None
         self._site_records = SpilledList(list[Record])
         """The saved versions in the releases of the site that is being read."""
         self.incomplete: list[IncompleteSite] = []
@@ -75,12 +79,16 @@ class Saver:
     def run(self, before: ClusterStatus) -> tuple[BackupHeader, BackupFooter]:
         """Write the content and the draft of a manifest, and return the draft's header and footer."""
         if self._holds_target:
-            self._reporter.warn(f"{self._archive.location} is in this cluster, and would be lost with it")
+            text = f"{self._archive.location} is in this cluster, and would be lost with it"
+            if not self._archive.backups():  # A job that already has backups there must keep running.
+                require_accepted([Hazard(ErrorReason.LOSS, text, remedy="use another store")], Consent())
+            self._reporter.warn(text)
         self._absent = _dead_servers(before)
         self._reporter.begin("backup", before.pages, before.bytes_visible)
         head, end = self._archive.write_manifest(before.cluster.hex(), self._entries())
         protected = protected_prefixes(password_infos(ClusterConfig(self._config)))
         end.unreadable, end.private = self._lacking, (*self._client.private_prefixes(), *protected)
+        end.shared = self._shared
         end.omitted_versions = max(0, before.kept_versions - end.locked_versions)
         end.omitted_bytes = max(0, before.kept_bytes - end.locked_bytes)
         end.one_moment = self._is_as_listed and self._listing.is_one_moment(self._client.status())
@@ -114,12 +122,20 @@ class Saver:
         """Yield the records that a restore may store, and pass the roster to the archive separately."""
         for record in records:
             if record.name == ROSTER_PAGE:
-                try:
-                    self._archive.attach_roster(partial(reading.read, self._client, record))
-                except (NotFound, Unavailable, IntegrityError) as error:
-                    self._reporter.warn(f"the backup lacks the hosts' shared settings: {error}")
+                self._save_roster(record)
             if not is_tied_to_cluster(record.name):
                 yield record
+
+    def _save_roster(self, record: Record) -> None:
+        try:
+            page = reading.read(self._client, record)
+            self._shared = msgspec.json.decode(page.partition(b"\n")[2], type=SharedSettings)
+        except NotAllowed:
+            return  # A login cannot read it. A recovery from this backup asks for the settings.
+        except (DwsError, msgspec.DecodeError) as error:
+            self._reporter.warn(f"the backup lacks the hosts' shared settings: {error}")
+        else:
+            self._archive.attach_roster(page)
 
     def _rest_of_site(self, blobs: SiteBlobs, state: BackupEntry) -> Iterator[BackupEntry]:
         """Complete the backup of a deployed site: save the files of its releases that are not saved yet.

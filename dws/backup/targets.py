@@ -33,6 +33,11 @@ def is_encrypted(target: Target) -> bool:
     return not (target / MANIFESTS).is_dir() and any((target / it).is_dir() for it in (SNAPSHOTS, LOCKS))
 
 
+def is_new_directory(target: Target) -> bool:
+    """Return True for a directory that has not been used for backups of either format."""
+    return isinstance(target, Path) and not ((target / MANIFESTS).is_dir() or is_encrypted(target))
+
+
 def check_libraries() -> None:
     """Raise ConfigError unless the libraries for encrypted backups are installed.
 

@@ -132,7 +132,11 @@ class ImportJob:
         report.changes = objects.copy(arguments, on_progress=reporter.advance, warn=reporter.warn)
         reporter.begin(f"compare {report.name}")
         report.comparison = objects.compare()
-        self._source.bucket(report.name).warn_of_hidden_keys(reporter.warn)
+        # After a deletion in the source, MinIO's count is known to be too high for a while.
+        if not report.changes.removed and (
+            text := self._source.bucket(report.name).hidden_keys(reporter.warn)
+        ):
+            self._on_omission(Omission(f"s3://{report.name}", text))
         report.settings = settings.finish(has_same_objects=not report.comparison.different)
 
     def _reserve(self, name: str, size_bytes: int) -> None:

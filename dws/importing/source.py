@@ -212,28 +212,29 @@ class SourceBucket:
             return True
         return any(self.hides(key, it) for it in unlisted_ids if it)
 
-    def warn_of_hidden_keys(self, warn: Callable[[str], None]) -> None:
-        """Warn if MinIO has counted more keys than the latest complete listing had.
+    def hidden_keys(self, warn: Callable[[str], None]) -> str:
+        """Return a message if MinIO has counted more keys than the latest complete listing had, or "".
 
         No listing shows `a/b` while an object `a` exists, not even one of `a/`. On a single drive, MinIO's
         scanner counts such keys. Its count can be old, so a difference is no proof of an omission.
         """
-        if not self.listing.is_minio:
-            return
+        if self.prefix or not self.listing.is_minio:  # MinIO counts only whole buckets.
+            return ""
         request = Request("get_account_info", "minio", "admin/v3/accountinfo")
         once = self._reader.policy._replace(attempts=1)
         try:
             counted = self._fetch("count the keys of", request, parse_key_counts, once).get(self.name, 0)
         except DwsError as error:
             warn(f"keys that MinIO does not list may be missing: {error}")
-            return
-        if counted > self._listed_keys:
-            warn(
-                f"s3://{self.name}: MinIO last counted {counted:,} keys, but lists {self._listed_keys:,}."
-                " Unless keys were deleted recently, the others are not imported: MinIO hides a key such as"
-                " a/b while an object a exists. In MinIO's data directory, look for an xl.meta below the"
-                " folder of another xl.meta, and copy those keys by name with `aws s3 cp`"
-            )
+            return ""
+        if counted <= self._listed_keys:
+            return ""
+        return (
+            f"MinIO last counted {counted:,} keys, but lists {self._listed_keys:,}. If keys were deleted"
+            " recently, import again later. Otherwise the others are not imported: MinIO hides a key such as"
+            " a/b while an object a exists. In MinIO's data directory, look for an xl.meta below the"
+            " folder of another xl.meta, and copy those keys by name with `aws s3 cp`"
+        )
 
     def open(self, version: SourceVersion) -> SourceContent:
         """Start to download exactly this version. The result is a context manager."""

@@ -17,7 +17,7 @@ from dws.errors import Refused
 from dws.host.agent.founding import found
 from dws.host.directory import HostDirectory
 from dws.runtime.variables import BACKUP_KEY_VARIABLE
-from tests.cluster.backups.test_backup_of_locks import SAVED, fill, versions_in
+from tests.cluster.backups.test_backup_of_locks import WRITTEN, fill, versions_in
 from tests.host.agent.test_host_start import refusal
 from tests.support.launcher.cluster import new_keys
 from tests.support.launcher.hosts import HTTP_PORT, Host
@@ -56,9 +56,8 @@ def original(tmp_path_factory: pytest.TempPathFactory) -> Saved:
         client.put(PAGES | {"/notes/a": b"private"})
         fill(client, "vault")
         client.create_access_key("customer", read=["/vault/"])
-        lost.command("backup", directory / "plain")
         recovery_key = lost.command("backup-key").stdout.strip()
-        good = json.loads(lost.command("backup", path, "--encrypt", "--json").stdout)["backup"]
+        good = json.loads(lost.command("backup", path, "--json").stdout)["backup"]
         client.remove(list(PAGES))
         lost.command("backup", path, check=False)
     return Saved(path, good, recovery_key, ClusterKeys.load(keys))
@@ -106,9 +105,21 @@ def test_key_file_of_another_cluster_is_refused(hosts: HostCluster, saved: Saved
     assert "belongs to another cluster" in refusal(host, *saved.flags)
 
 
-def test_plain_backup_with_access_keys_requires_the_key_file(hosts: HostCluster, original: Saved) -> None:
-    host, plain = hosts.new(), original.path.with_name("plain")
-    assert f"key file to {host.directory.keys}" in refusal(host, "--from-backup", str(plain))
+@pytest.mark.slow
+def test_recovery_without_the_key_file_lacks_only_the_secrets_that_it_names(
+    hosts: HostCluster, tmp_path: Path
+) -> None:
+    path, lost = tmp_path / "backup", hosts.new().start("--set", "default_history=3d")
+    with lost.client() as client:
+        client.put({"/dumps/db.sql": b"private"})
+        client.create_access_key("customer", read=["/dumps/"])
+    lost.command("backup", path)
+    lost.kill()
+    host = hosts.new().start("--from-backup", str(path))
+    assert "customer: the access key is unusable" in host.log
+    assert host.directory.roster().settings["config.default_history"] == "3d"
+    with host.client() as client:
+        assert client.get("/dumps/db.sql") == b"private"
 
 
 def test_key_file_that_was_rotated_after_the_backup_is_kept(hosts: HostCluster, saved: Saved) -> None:
@@ -150,7 +161,7 @@ def test_host_serves_only_after_its_recovery_and_recovers_once(hosts: HostCluste
     host.start(*saved.flags)
     assert {name: page_at(host, name) for name in PAGES} == PAGES
     with host.client() as client:
-        assert versions_in(client, "vault") == SAVED
+        assert versions_in(client, "vault") == WRITTEN
         assert client.get("/notes/a") == b"private" != page_at(host, "/notes/a")
         assert client.bucket("fresh").settings
         client.remove(["/www/0.txt"])

@@ -282,7 +282,7 @@ def test_absent_setting_differs_from_absent_bucket(proxied: Source, bucket: Sour
 
 
 @slow
-def test_keys_that_minio_hides_below_an_object_cause_a_warning(tmp_path) -> None:
+def test_keys_that_minio_hides_below_an_object_are_noticed(tmp_path) -> None:
     with (
         minio_server(tmp_path, MINIO_SCANNER_SPEED="fastest") as minio,
         closing(Source(minio.access)) as opened,
@@ -293,9 +293,5 @@ def test_keys_that_minio_hides_below_an_object_cause_a_warning(tmp_path) -> None
                 minio.call(bucket.name, "put_object", Key=key, Body=b"")
         assert (len(versions_of(plain)), len(versions_of(hiding))) == (2, 1)
         assert hiding.hides("a/b") and not hiding.hides("a/c")
-        warnings: list[str] = []
-        until(
-            lambda: hiding.warn_of_hidden_keys(warnings.append) or warnings, "MinIO has counted", every_s=0.5
-        )
-        plain.warn_of_hidden_keys(warnings.append)
-        assert len(warnings) == 1 and "counted 2 keys, but lists 1" in warnings[0]
+        said = until(lambda: hiding.hidden_keys(pytest.fail), "MinIO has counted", every_s=0.5)
+        assert "counted 2 keys, but lists 1" in said and not plain.hidden_keys(pytest.fail)

@@ -229,7 +229,7 @@ class BackupWriter(Backups):
         """Return True if a page of the cluster that holds the target is a part of these backups."""
         return False
 
-    def attach_roster(self, read: Callable[[], bytes]) -> None:
+    def attach_roster(self, page: bytes) -> None:
         """Save the roster for a recovery, if the format has a place for it."""
 
     def protect(self, reporter: Reporter) -> None:

@@ -91,6 +91,13 @@ class Dispute(Struct, frozen=True):
     pages: int
 
 
+class SharedSettings(Struct, frozen=True):
+    """The fields of the hosts' roster that a recovery needs. Unlike the others, they hold no secret."""
+
+    settings: dict[str, str] = {}
+    wanted_copies: int = 0
+
+
 class BackupFooter(Struct):
     """The last line of a backup manifest: the number and size of its current pages, and what else it has.
 
@@ -105,6 +112,7 @@ class BackupFooter(Struct):
         position: The state of the cluster at the end of the backup, or None before dws 0.6.0.
         takeover: The target's latest takeover, if it has had one.
         made_at: The Unix time of the backup if its name shows a time in the future, or else 0.
+        shared: The hosts' settings, unless the cluster has no roster, or the backup's client cannot read it.
     """
 
     pages: int
@@ -120,6 +128,7 @@ class BackupFooter(Struct):
     position: Position | None = None
     takeover: Takeover | None = None
     made_at: int = 0
+    shared: SharedSettings | None = None
 
     def count(self, entry: BackupEntry) -> None:
         if entry.is_current:

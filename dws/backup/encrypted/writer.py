@@ -2,7 +2,7 @@
 
 import random
 import sqlite3
-from collections.abc import Callable, Iterable, Iterator, Set
+from collections.abc import Iterable, Iterator, Set
 from concurrent.futures import Executor
 from contextlib import suppress
 from functools import partial
@@ -315,8 +315,8 @@ class EncryptedWriter(EncryptedBackups, BackupWriter):
     def is_own_page(self, name: str) -> bool:
         return is_object(name.removeprefix(self._folder))
 
-    def attach_roster(self, read: Callable[[], bytes]) -> None:
-        self._roster = self._metadata.key.encrypt(read())
+    def attach_roster(self, page: bytes) -> None:
+        self._roster = self._metadata.key.encrypt(page)
 
     def write_manifest(
         self, cluster: str, entries: Iterator[BackupEntry]

@@ -67,9 +67,6 @@ def _gaps(reader: BackupReader, backup: str, restore: Restore, counts: Counter[O
         yield f"versions that the backup could not read: {unreadable:,}"
     if restore.incomplete:
         yield f"sites that lack files: {', '.join(sorted(restore.incomplete))}"
-    # With the backup's own key file, these keys did not work in the lost cluster either.
-    if restore.config.unusable_keys and not reader.key_file(backup):
-        yield f"access keys that need the lost cluster's key file: {len(restore.config.unusable_keys):,}"
 
 
 def _await_web_servers(directory: HostDirectory) -> None:

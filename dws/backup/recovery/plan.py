@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from dws.auth.keys import ClusterKeys
 from dws.backup.base.interface import BackupReader
-from dws.backup.baseline import doubt_about_newest
+from dws.backup.baseline import backup_to_restore
 from dws.backup.saved_config import private_setting
 from dws.backup.stores.s3_access import S3Access
 from dws.backup.targets import Target, open_reader
@@ -23,7 +23,6 @@ from dws.host.shared_settings import COPIES, PRIVATE
 from dws.primitives.stored_times import is_misdated
 from dws.runtime.files.store_directory import make_directory
 from dws.settings.declarations import as_text
-from dws.tenancy.records import CERTIFICATES, KEYS
 
 if TYPE_CHECKING:
     from dws.backup.encrypted.keys import RecoveryKey
@@ -51,7 +50,7 @@ class RecoveryPlan:
 
     Attributes:
         keys: The key file for the host, or None if it gets a new one.
-        settings: The lost cluster's shared settings. A backup without a roster has only `private`.
+        settings: The lost cluster's shared settings. A backup without them has only `private`.
     """
 
     directory: HostDirectory
@@ -94,36 +93,19 @@ def plan_recovery(
     access = None if isinstance(request.target, Path) or not recovery_key else S3Access.from_environment()
     with open_reader(request.target, recovery_key, as_of=as_of, access=access) as reader:
         if record is None:
-            record = RecoveryRecord(target=request.place, backup=_chosen(reader, request.at), at=request.at)
+            backup = backup_to_restore(reader, request.at)
+            record = RecoveryRecord(target=request.place, backup=backup, at=request.at)
         elif record.backup not in reader.backups():
             raise Refused(
                 f"{request.place} no longer has backup {record.backup}, with which this recovery began; to"
                 f" recover another backup, stop this host and empty {directory.path}"
             )
         keys = _cluster_keys(reader.key_file(record.backup), key_file)
-        if not (keys or request.allow_incomplete) and _has_secrets(reader, record.backup):
-            raise Refused(
-                f"backup {record.backup} lacks the key file that decrypts its access keys and certificates;"
-                f" copy the lost cluster's key file to {key_file}, or give them up with --allow-incomplete"
-            )
-        settings = _shared_settings(reader.roster(record.backup), keys)
+        settings = _shared_settings(reader, record.backup, keys)
         if private := private_setting(reader.end(record.backup).private, reader.entries(record.backup)):
             settings[PRIVATE] = as_text(private)
     record = replace(record, as_of=as_of)
     return RecoveryPlan(directory, request, record, access, recovery_key, keys, settings)
-
-
-def _chosen(reader: BackupReader, at: str) -> str:
-    """Return the backup to recover. The newest one is no safe default if it followed a mass deletion."""
-    backup = reader.chosen(at)
-    reader.check_manifest(backup)
-    if not at and (doubt := doubt_about_newest(reader)):
-        raise Refused(f"{doubt}. To recover backup {backup} anyway, use `--at {backup}`")
-    return backup
-
-
-def _has_secrets(reader: BackupReader, backup: str) -> bool:
-    return any(entry.name.startswith((KEYS, CERTIFICATES)) for entry in reader.entries(backup))
 
 
 def _cluster_keys(saved_text: str, key_file: Path) -> ClusterKeys | None:
@@ -147,8 +129,9 @@ def _rotation_order(keys: ClusterKeys) -> tuple[float, float]:
     return max((it for it in times if not is_misdated(it, time.time())), default=min(times)), times[0]
 
 
-def _shared_settings(roster_page: bytes, keys: ClusterKeys | None) -> dict[str, str]:
+def _shared_settings(reader: BackupReader, backup: str, keys: ClusterKeys | None) -> dict[str, str]:
     """Return the lost cluster's settings, except its etcd, which is lost too or still in use."""
-    if keys is None or (roster := signed_roster(roster_page, keys)) is None:
+    page = reader.roster(backup)
+    if (roster := signed_roster(page, keys) if page and keys else reader.end(backup).shared) is None:
         return {}
     return roster.settings | ({COPIES: str(roster.wanted_copies)} if roster.wanted_copies else {})

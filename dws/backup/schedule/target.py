@@ -2,6 +2,7 @@
 
 import shlex
 import time
+from collections.abc import Iterator
 from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Final
@@ -12,6 +13,7 @@ from msgspec.structs import replace
 from nacl.exceptions import CryptoError
 from nacl.secret import SecretBox
 
+from dws.access.hazards import ALLOW_PUBLIC, Hazard
 from dws.auth.keys import ClusterKeys
 from dws.backup.ancestry.standing import Standing, standing_of
 from dws.backup.base.interface import BackupRunning, BackupWriter
@@ -24,26 +26,30 @@ from dws.backup.results import last_scheduled_backup
 from dws.backup.stores.s3 import S3Store
 from dws.backup.stores.s3_access import S3Access, S3Location
 from dws.backup.targets import open_writer
-from dws.errors import ConfigError
+from dws.doctor.rules.backup_bucket import HARMFUL_RULE, LIMIT_RULE
+from dws.errors import ConfigError, ErrorReason
 from dws.sdk.client import Client
+from dws.tenancy.records.backup_results import BucketReport
 from dws.tenancy.records.backup_schedule import SCHEDULE_PAGE, BackupSchedule, RunOptions
 
 #: How long to wait for the store's lock. That of a dead host becomes stale well within this time.
 _LOCK_WAIT_S: Final = 300.0
 _LOCK_POLL_S: Final = 5.0
 
-#: A release before 0.7.0 would ignore `with_versions`. This prefix makes its backups fail instead.
+#: dws 0.7.0 put this before the document of a schedule with versions.
 _WITH_VERSIONS: Final = b"with-versions "
 
 
 def seal_access(schedule: BackupSchedule, access: S3Access, keys: ClusterKeys | None) -> bytes:
     """Return the content of a schedule's page."""
-    document = _WITH_VERSIONS * schedule.with_versions + msgspec.json.encode((schedule, access))
+    document = msgspec.json.encode((schedule, access))
     return bytes(_box(keys).encrypt(document)) if keys else document
 
 
-def unseal_access(schedule: BackupSchedule, content: bytes, keys: ClusterKeys | None) -> S3Access:
-    """Return the access to a schedule's target. Raise ConfigError unless `seal_access` made the content.
+def unseal_access(
+    schedule: BackupSchedule, content: bytes, keys: ClusterKeys | None
+) -> tuple[BackupSchedule, S3Access]:
+    """Return the sealed schedule and its access. Raise ConfigError unless `seal_access` made the content.
 
     Admin keys can read and write the schedule's page, so it is encrypted and authenticated with a key
     that only the key file provides, and repeats the schedule. An admin key can neither read the credentials,
@@ -59,10 +65,11 @@ def unseal_access(schedule: BackupSchedule, content: bytes, keys: ClusterKeys | 
         sealed_for, access = msgspec.json.decode(document, type=tuple[BackupSchedule, S3Access])
     except (CryptoError, ValueError, msgspec.DecodeError):
         raise refusal from None
-    # An older command keeps `with_versions` in the record, but cannot seal it. It only adds to the backups.
-    if schedule not in (sealed_for, replace(sealed_for, with_versions=True)):
+    # An older command keeps these fields in the record, but cannot seal them. The sealed values count.
+    versions = {"with_versions": schedule.with_versions, "without_versions": schedule.without_versions}
+    if schedule != replace(sealed_for, **versions):
         raise refusal
-    return access
+    return sealed_for, access
 
 
 def _box(keys: ClusterKeys) -> SecretBox:
@@ -90,9 +97,19 @@ def checked_access(
     return seal_access(schedule, access, keys)
 
 
+def schedule_hazards(bucket: BucketReport, *, has_keys: bool, is_new: bool) -> Iterator[Hazard]:
+    """Yield the hazards of storing a schedule. `is_new` is True if its target has no backup yet."""
+    if not has_keys:
+        text = "this cluster has no keys, so anyone who can connect to it could read the store's credentials"
+        yield Hazard(ErrorReason.EXPOSURE, text, (), "run `dws backup` from cron instead", ALLOW_PUBLIC)
+    # A schedule that is in use must be able to get new credentials. `dws doctor` reports its rule.
+    if bucket.has_harmful_rule and is_new:
+        yield Hazard(ErrorReason.LOSS, HARMFUL_RULE, remedy=LIMIT_RULE)
+
+
 def stored_access(client: Client, schedule: BackupSchedule, keys: ClusterKeys | None) -> S3Access:
     """Return the credentials of the current schedule. Raise ConfigError if `keys` did not seal them."""
-    return unseal_access(schedule, client.get(SCHEDULE_PAGE), keys)
+    return unseal_access(schedule, client.get(SCHEDULE_PAGE), keys)[1]
 
 
 def standing_in_target(
@@ -114,7 +131,7 @@ def back_up_to_target(
     """Wait for the store's lock, make a backup, and delete those that the schedule does not keep."""
     # After a change of the key file, both of these fail, and the write key must be repaired first.
     location, write_key = S3Location.parse(schedule.target), load_write_key(client, keys)
-    access = stored_access(client, schedule, keys)
+    schedule, access = unseal_access(schedule, client.get(SCHEDULE_PAGE), keys)
     give_up_at, is_waiting = time.monotonic() + _LOCK_WAIT_S, False
     while True:
         try:
@@ -142,7 +159,7 @@ def _back_up(
     previous = last_scheduled_backup(client, schedule.target, schedule.cluster)
     result = back_up(
         client, writer, reporter, keep=keep, force_prune=force_prune, verify=options.verify,
-        previous=previous, command="dws backup-schedule run", with_versions=schedule.with_versions,
+        previous=previous, command="dws backup-schedule run", with_versions=schedule.has_versions,
     )  # fmt: skip
     # Nobody reads this run's warnings, so a mass deletion is a failure even if nothing was due for pruning.
     return replace(result, is_prune_refused=True) if result.loss and not force_prune else result

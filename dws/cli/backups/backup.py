@@ -15,7 +15,7 @@ from dws.backup.base.manifest import BackupFooter
 from dws.backup.base.retention import Retention
 from dws.backup.create import BackupResult, back_up, prune
 from dws.backup.results import record_run
-from dws.backup.targets import Target, is_encrypted, open_writer
+from dws.backup.targets import Target, check_libraries, is_encrypted, is_new_directory, open_writer
 from dws.cli import exits, output
 from dws.cli.backups.backup_key import cluster_keys
 from dws.cli.backups.options import TARGET
@@ -24,7 +24,8 @@ from dws.cli.option_groups import CLIENT_GROUPS, grouped
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.doctor.rules.backup_bucket import bucket_warnings
-from dws.errors import DwsError, NotAllowed, Unreachable
+from dws.errors import ConfigError, DwsError, NotAllowed, Unreachable
+from dws.protocol.names import BACKUP_KEY_PAGE
 from dws.sdk.client import Client
 
 if TYPE_CHECKING:
@@ -51,9 +52,15 @@ Examples:
 )
 @click.argument("target", type=TARGET)
 @click.option(
-    "--encrypt", is_flag=True, help="Encrypt the backups in a new directory. S3 is always encrypted."
+    "--encrypt/--no-encrypt",
+    default=None,
+    help="Encrypt a new directory. S3 is always encrypted.  [default: if the cluster has a recovery key]",
 )
-@click.option("--with-versions", is_flag=True, help="Also back up the older versions of versioned buckets.")
+@click.option(
+    "--with-versions/--without-versions",
+    default=True,
+    help="Back up the older versions of versioned buckets.  [default: with]",
+)
 @_count_option("--keep", help="Keep the newest N backups. Backups that no --keep option keeps are deleted.")
 @_count_option("--keep-daily", help="Keep the newest backup of each of N days.")
 @_count_option("--keep-weekly", help="Keep the newest backup of each of N weeks.")
@@ -68,9 +75,9 @@ Examples:
 @takeover_options
 @client_command
 def backup(
-    session: Session, /, target: Target, encrypt: bool, keep: int | None, keep_daily: int | None,
+    session: Session, /, target: Target, encrypt: bool | None, keep: int | None, keep_daily: int | None,
     keep_weekly: int | None, keep_monthly: int | None, force_prune: bool, prune_only: bool, verify: bool,
-    take_over: bool, yes: bool, with_versions: bool = False,
+    take_over: bool, yes: bool, with_versions: bool,
 ) -> int:  # fmt: skip
     """Back up every page of a running cluster.
 
@@ -79,8 +86,8 @@ def backup(
     backup every day, use `dws backup-schedule`.
 
     The backup includes buckets, access keys (with encrypted secrets), domains and the audit log. It has
-    each page's Object Lock, and the older versions that are still locked. --with-versions adds all versions
-    that S3 clients can list. The command says how many versions of the buckets' history it leaves out.
+    each page's Object Lock, and all older versions that S3 clients can list, but no other history. An
+    encrypted backup also has the cluster's key file. A directory stays as its first backup was.
 
     Backups are incremental: content that TARGET already has is not downloaded again. `dws restore` restores
     pages with their modification times and content types. An interrupted backup does not affect earlier
@@ -101,8 +108,12 @@ def backup(
     retention = Retention(*counts) if any(counts) else None
     if (force_prune or prune_only) and retention is None:
         raise click.UsageError(f"{'--force-prune' if force_prune else '--prune-only'} requires --keep")
-    if prune_only and (verify or with_versions):
-        raise click.UsageError("--prune-only cannot be combined with --verify or --with-versions")
+    if prune_only and verify:
+        raise click.UsageError("--prune-only cannot be combined with --verify")
+    if encrypt is False and is_encrypted(target):
+        raise click.UsageError(
+            f"{target} takes only encrypted backups; use --no-encrypt with a new directory"
+        )
     if encrypt or is_encrypted(target):
         session.refuse_tunnel(
             "an encrypted backup needs the cluster's backup key (`dws backup-schedule run` and a backup to an"
@@ -110,6 +121,8 @@ def backup(
         )
     command = f"dws backup {shlex.quote(_shown(target))}"
     with session.client() as client, ExitStack() as stack:
+        if encrypt is None:
+            encrypt = is_new_directory(target) and _can_encrypt(session, client)
         open_target = partial(open_writer, target, partial(_write_key, session, client), encrypt=encrypt)
         if retention and prune_only:
             archive = stack.enter_context(open_target(only_prunes=True))
@@ -164,6 +177,24 @@ def _record(client: Client, target: Target, started_at: float, outcome: BackupRe
         # A read key is normal, and cron would mail a warning about it every night.
         if not isinstance(error, NotAllowed):
             output.warn(f"the result was not recorded, so `dws status` does not show this backup: {error}")
+
+
+def _can_encrypt(session: Session, client: Client) -> bool:
+    """Return True if the cluster has a recovery key that this run can use, and say what follows from that.
+
+    A job that writes to a new directory every night must not lose its backup to a key that it cannot use.
+    """
+    if client.stat([BACKUP_KEY_PAGE]) == [None]:
+        return False
+    try:
+        session.refuse_tunnel("a login cannot read the cluster's backup key")
+        check_libraries()
+        key = _write_key(session, client)
+    except (ConfigError, NotAllowed) as error:
+        output.warn(f"the backup is not encrypted and has no key file; with --encrypt, {error}")
+        return False
+    output.say(f"encrypting the backups for recovery key {key.id}, which a restore needs")
+    return True
 
 
 def _write_key(session: Session, client: Client) -> "WriteKey":

@@ -38,7 +38,7 @@ Examples:
     help="Import the access keys in this file from `mc admin cluster iam export`.",
 )  # fmt: skip
 @click.option("--decrypt", is_flag=True, help="Copy encrypted objects too, and store them unencrypted.")
-@click.option("--allow-public", is_flag=True, help="Import a bucket even if private files become public.")
+@prompts.allow_public_option
 @prompts.dry_run_option
 @prompts.yes_option
 @client_command

@@ -3,6 +3,7 @@
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
+from functools import partial
 from itertools import chain, islice
 from pathlib import Path
 from typing import Final
@@ -10,15 +11,16 @@ from typing import Final
 import click
 import msgspec
 
+from dws.access.hazards import Consent, require_accepted
 from dws.backup.ancestry.record import note_restore
 from dws.backup.base.interface import BackupReader
 from dws.backup.base.manifest import BackupFooter
-from dws.backup.baseline import doubt_about_newest
+from dws.backup.baseline import backup_to_restore
 from dws.backup.restore import Restore
 from dws.backup.restore_plan import LEFT_OUT, Outcome, PlannedRestore, RestoreJob
 from dws.backup.targets import Target, is_encrypted, open_reader
 from dws.backup.verify import find_damage
-from dws.cli import exits, output, times, trees
+from dws.cli import exits, output, prompts, times, trees
 from dws.cli.backups.backup import history_json, history_text
 from dws.cli.backups.options import TARGET, reading_options, recovery_key
 from dws.cli.progress import ProgressBar
@@ -77,7 +79,6 @@ def list_backups(session: Session, archive: BackupReader) -> int:
             for name, end in backups.items()
         ]  # fmt: skip
         output.data(output.table(["backup", ">pages", ">bytes", ">older versions", ">left out"], rows))
-        output.say("backups do not include history, except for locked versions and those of --with-versions")
         for name, end in backups.items():
             if not end.one_moment:
                 output.say(f"backup {name} is not a snapshot of one moment")
@@ -114,7 +115,7 @@ Examples:
 )  # fmt: skip
 @click.option("--overwrite", is_flag=True, help="Replace pages that differ, and set missing locks.")
 @click.option("--permanent", is_flag=True, help="Restore pages without an expiry, including expired pages.")
-@click.option("--allow-public", is_flag=True, help="Restore private pages even if they become public.")
+@prompts.allow_public_option
 @click.option(
     "--merge-bucket", "merged", metavar="NAME", multiple=True,
     help="Restore into the bucket NAME even if it only shares its name with the backup's.",
@@ -168,14 +169,11 @@ def restore(
             return list_backups(session, archive)
         if verify:
             return verify_backups(session, archive, at)
-        backup = archive.chosen(at or "")
-        archive.check_manifest(backup)
-        end = archive.end(backup)
         client = stack.enter_context(session.client())
         bar = stack.enter_context(ProgressBar("check the backup", unit="line", prints_data=dry_run))
         archive.on_read = bar.advance
-        if not at and (doubt := doubt_about_newest(archive)):
-            output.warn(doubt)
+        backup = backup_to_restore(archive, at or "")
+        end = archive.end(backup)
         flags = {"--overwrite": overwrite, "--permanent": permanent, "--allow-public": allow_public}
         arguments = (
             str(target.absolute() if isinstance(target, Path) else target), *prefixes, "--at", backup,
@@ -190,6 +188,8 @@ def restore(
             arguments=arguments if "".join(arguments).isprintable() else (),
         )  # fmt: skip
         restorer = Restore(job)
+        review = partial(require_accepted, list(restorer.config.hazards()))
+        prompts.with_consent(review, Consent.of(allow_public=allow_public), may_ask=not dry_run)
         outcomes = stack.enter_context(closing(restorer.run()))
         try:
             counts = _show(session, outcomes) if dry_run else Counter(map(_counted_as, outcomes))

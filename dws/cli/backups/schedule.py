@@ -2,19 +2,21 @@
 
 import shlex
 import time
+from functools import partial
 from typing import Any, Final
 
 import click
 from msgspec import to_builtins
 from msgspec.structs import replace
 
+from dws.access.hazards import Consent, require_accepted
 from dws.auth.keys import ClusterKeys
 from dws.backup.results import scheduled_bucket
 from dws.backup.schedule import control
 from dws.backup.stores.s3_access import S3Access, S3Location
 from dws.backup.targets import check_libraries, survey_bucket
 from dws.balancer.backup_scheduler import next_start
-from dws.cli import exits, output
+from dws.cli import exits, output, prompts
 from dws.cli.backups.backup_key import require_cluster_keys
 from dws.cli.backups.takeover import offer_takeover, takeover_options
 from dws.cli.moments import parse_daily_time
@@ -73,11 +75,14 @@ Examples:
 @click.option(
     "--with-versions/--without-versions",
     default=None,
-    help="Also back up the older versions of versioned buckets.  [default: without]",
+    help="Back up the older versions of versioned buckets.  [default: with]",
 )
 @takeover_options
+@prompts.allow_public_option
 @client_command
-def set_schedule(session: Session, /, target: str, take_over: bool, yes: bool, **options: Any) -> int:
+def set_schedule(
+    session: Session, /, target: str, take_over: bool, yes: bool, allow_public: bool, **options: Any
+) -> int:
     """Set or change the schedule, and start a backup.
 
     TARGET is s3://BUCKET/PREFIX. The store's address and credentials come from the AWS_ variables. They are
@@ -86,7 +91,7 @@ def set_schedule(session: Session, /, target: str, take_over: bool, yes: bool, *
     """
     location, keys = _location(target), require_cluster_keys(session)
     check_libraries()
-    from dws.backup.schedule.target import checked_access, standing_in_target
+    from dws.backup.schedule.target import checked_access, schedule_hazards, standing_in_target
 
     access = S3Access.from_environment()
     given = {name: value for name, value in options.items() if value is not None}
@@ -94,21 +99,21 @@ def set_schedule(session: Session, /, target: str, take_over: bool, yes: bool, *
         status = client.status()
         before = control.read_state(client, status.cluster).schedule or _DEFAULT
         schedule = replace(before, target=str(location), set_at=time.time(), cluster=status.cluster, **given)
+        has_versions = given.get("with_versions", before.has_versions)
+        schedule = replace(schedule, with_versions=has_versions, without_versions=not has_versions)
         sealed_access = checked_access(client, schedule, access, keys)
         standing = standing_in_target(client, schedule, access, keys)
         if not take_over:
             standing.check(f"dws backup-schedule set {shlex.quote(schedule.target)}")
+        bucket = survey_bucket(location, access)
+        hazards = list(schedule_hazards(bucket, has_keys=keys is not None, is_new=not standing.newest))
+        prompts.with_consent(partial(require_accepted, hazards), Consent.of(allow_public=allow_public))
         if not offer_takeover(client, standing, take_over=take_over, yes=yes):
             return exits.FAILED
         control.store_schedule(client, schedule, sealed_access)
-    bucket = survey_bucket(location, access)
     lines = [_schedule_text(schedule), *map(output.printable, bucket_lines(bucket, time.time()))]
     session.print_result(view_of(schedule) | {"bucket": to_builtins(bucket)}, "\n".join(lines))
     output.say("a backup starts now; `dws backup-schedule show` shows its result")
-    if keys is None:
-        output.warn(
-            "this cluster has no keys, so anyone who can connect to it can read the store's credentials"
-        )
     return exits.OK
 
 
@@ -199,11 +204,7 @@ def _location(target: str) -> S3Location:
 
 
 def _schedule_text(schedule: BackupSchedule) -> str:
-    text = output.printable(f"the cluster backs up to {schedule.target} {schedule}")
-    if schedule.with_versions:
-        return f"{text}\nthe backups leave out the history that S3 clients cannot list"
-    omitted = "history, and older S3 versions that are not locked; `set --with-versions` adds those versions"
-    return f"{text}\nthe backups leave out {omitted}"
+    return output.printable(f"the cluster backs up to {schedule.target} {schedule}")
 
 
 def _run_text(run: Run) -> str:

@@ -63,6 +63,11 @@ def pending_recovery(
         plan = plan_recovery(directory, request, recovery_key(request.recovery_key_file), keys)
         output.say(f"recovering backup {plan.record.backup} from {request.place}")
         output.say(output.printable(_settings_text(plan)))
+        if plan.keys is None:
+            output.say(
+                "the backup has no key file, so client keys and the secrets that are named below must be made"
+                f" again; to keep them, start over with an empty host and the lost key file at {keys}"
+            )
     # Child processes must not inherit the store's credentials.
     for variable in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN"):
         os.environ.pop(variable, None)

@@ -15,11 +15,11 @@ _NOT_FREED: Final = (
     "pruning frees no space, because the bucket has versioning and keeps deleted objects",
     f'give the bucket {_RULE} (at Backblaze: "Keep prior versions for this number of days")',
 )
-_HARMFUL: Final = (
+HARMFUL_RULE: Final = (
     "a lifecycle rule of the bucket deletes or archives objects by age, which breaks new backups too,"
     " because they reuse old objects"
 )
-_LIMIT_RULE: Final = "limit the rule to noncurrent versions"
+LIMIT_RULE: Final = "limit the rule to noncurrent versions"
 
 
 def bucket_findings(report: BucketReport, now: float) -> Iterator[Finding]:
@@ -32,7 +32,7 @@ def _all_findings(report: BucketReport, now: float) -> Iterator[Finding]:
     yield notice("backup-lock", "cluster", *_lock_text(report, now))
     yield notice("backup-space", "cluster", *_space_text(report))
     if report.has_harmful_rule:
-        yield problem("backup-lifecycle", "cluster", _HARMFUL, f"{_LIMIT_RULE}, and then {_RECHECK}")
+        yield problem("backup-lifecycle", "cluster", HARMFUL_RULE, f"{LIMIT_RULE}, and then {_RECHECK}")
     if report.has_failed_check:
         text = "the backup store was unavailable or over a limit when dws asked for the bucket's settings"
         remedy = f"{_RECHECK}; if the problem stays, the leading balancer's log has the store's error"
@@ -55,7 +55,7 @@ def bucket_warnings(report: BucketReport | None, *, has_pruned: bool) -> Iterato
     if has_pruned and report.space == SpaceState.NEVER:
         yield "; ".join(_NOT_FREED)
     if report.has_harmful_rule:
-        yield f"{_HARMFUL}; {_LIMIT_RULE}"
+        yield f"{HARMFUL_RULE}; {LIMIT_RULE}"
 
 
 def _lock_text(report: BucketReport, now: float) -> tuple[str, str]:

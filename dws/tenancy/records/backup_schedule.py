@@ -62,7 +62,12 @@ class DailyTime(Struct, frozen=True):
 
 
 class BackupSchedule(Struct, frozen=True):
-    """Where and when the cluster makes its daily backup, and how many backups it keeps."""
+    """Where and when the cluster makes its daily backup, and how many backups it keeps.
+
+    Attributes:
+        with_versions: Makes dws 0.7.0 save older S3 versions. There, False was the default and no choice.
+        without_versions: True if the operator has chosen to leave those versions out.
+    """
 
     target: str
     at: DailyTime
@@ -72,10 +77,15 @@ class BackupSchedule(Struct, frozen=True):
     set_at: float
     cluster: bytes
     with_versions: bool = False
+    without_versions: bool = False
+
+    @property
+    def has_versions(self) -> bool:
+        return self.with_versions or not self.without_versions
 
     def __str__(self) -> str:
         kept = f"{self.keep_daily} daily, {self.keep_weekly} weekly and {self.keep_monthly} monthly"
-        versions = " with older S3 versions" if self.with_versions else ""
+        versions = "" if self.has_versions else " without older S3 versions"
         return f"every day at {self.at}, keeping {kept} backups{versions}"
 
 
@@ -170,7 +180,7 @@ def _schedule_view(schedule: BackupSchedule) -> dict[str, object]:
     return {
         "target": schedule.target, "at": str(schedule.at), "keep_daily": schedule.keep_daily,
         "keep_weekly": schedule.keep_weekly, "keep_monthly": schedule.keep_monthly,
-        "with_versions": schedule.with_versions,
+        "with_versions": schedule.has_versions,
     }  # fmt: skip
 
 

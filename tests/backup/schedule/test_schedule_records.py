@@ -8,10 +8,11 @@ import pytest
 from msgspec.structs import replace
 
 from dws.auth.keys import ClusterKeys
-from dws.backup.schedule.target import seal_access, unseal_access
+from dws.backup.schedule.target import schedule_hazards, seal_access, unseal_access
 from dws.backup.stores.s3_access import S3Access
 from dws.cli.moments import parse_daily_time
 from dws.errors import ConfigError
+from dws.tenancy.records.backup_results import BucketReport
 from dws.tenancy.records.backup_schedule import (
     SCHEDULE_PAGE,
     BackupSchedule,
@@ -67,7 +68,7 @@ def test_schedule_copied_from_another_cluster_is_ignored():
 def test_credentials_are_encrypted_and_survive_a_key_rotation():
     content = seal_access(SCHEDULE, ACCESS, KEYS)
     assert b"the-" not in content
-    assert unseal_access(SCHEDULE, content, KEYS.rotated(NOW, timedelta())) == ACCESS
+    assert unseal_access(SCHEDULE, content, KEYS.rotated(NOW, timedelta())) == (SCHEDULE, ACCESS)
 
 
 @pytest.mark.parametrize(
@@ -79,18 +80,27 @@ def test_schedule_written_without_the_key_file_is_refused(changes, sealed_with):
         unseal_access(replace(SCHEDULE, **changes), seal_access(SCHEDULE, ACCESS, sealed_with), KEYS)
 
 
-def test_credentials_of_a_schedule_with_versions_are_marked():
-    schedule = replace(SCHEDULE, with_versions=True)
-    content = seal_access(schedule, ACCESS, None)
-    assert unseal_access(schedule, content, None) == ACCESS
-    # Older releases decode the content as JSON.
-    assert msgspec.json.decode(seal_access(SCHEDULE, ACCESS, None))
-    with pytest.raises(msgspec.DecodeError):
-        msgspec.json.decode(content)
+def test_schedule_of_0_7_0_stays_readable_and_saves_versions():
+    for with_versions in (False, True):
+        schedule = replace(SCHEDULE, with_versions=with_versions)
+        document = msgspec.json.encode((schedule, ACCESS)).replace(b',"without_versions":false', b"")
+        sealed, access = unseal_access(schedule, b"with-versions " * with_versions + document, None)
+        assert (sealed.has_versions, access) == (True, ACCESS)
 
 
-def test_unsealed_change_can_add_versions_but_not_drop_them():
-    with_versions = replace(SCHEDULE, with_versions=True)
-    assert unseal_access(with_versions, seal_access(SCHEDULE, ACCESS, KEYS), KEYS) == ACCESS
-    with pytest.raises(ConfigError):
-        unseal_access(SCHEDULE, seal_access(with_versions, ACCESS, KEYS), KEYS)
+def test_only_a_sealed_choice_leaves_versions_out():
+    without = replace(SCHEDULE, without_versions=True)
+    assert not unseal_access(without, seal_access(without, ACCESS, KEYS), KEYS)[0].has_versions
+    assert unseal_access(without, seal_access(SCHEDULE, ACCESS, KEYS), KEYS)[0].has_versions
+
+
+@pytest.mark.parametrize(
+    ("has_keys", "has_harmful_rule", "is_new", "reasons"),
+    [
+        (True, False, True, []), (False, False, False, ["exposure"]), (True, True, True, ["loss"]),
+        (True, True, False, []),
+    ],
+)  # fmt: skip
+def test_schedule_that_would_leak_or_lose_is_a_hazard(has_keys, has_harmful_rule, is_new, reasons):
+    bucket = BucketReport(0, has_harmful_rule=has_harmful_rule)
+    assert [it.reason for it in schedule_hazards(bucket, has_keys=has_keys, is_new=is_new)] == reasons

@@ -36,6 +36,7 @@ FIRM, SOFT = ObjectLock(COMPLIANCE, SOON), ObjectLock(GOVERNANCE, SOON + 5)
 HELD = ObjectLock(legal_hold=True)
 YEAR = LockSettings(COMPLIANCE, 365 * DAY_S)
 LARGE = bytes(MIB + 1)
+ONLY_LOCKED = "--without-versions"
 
 #: By page name without the bucket, each version's content and lock, oldest first. None is a delete marker.
 Versions = dict[str, list[tuple[bytes, ObjectLock | None] | None]]
@@ -128,22 +129,24 @@ def test_backup_reports_omitted_and_locked_older_versions(
         client.create_bucket("drafts")
         client.put({"/drafts/a": b"first"})
         client.put({"/drafts/a": b"second"})
-        said = dws(running, "backup", saved).stdout
+        said = dws(running, "backup", saved, ONLY_LOCKED).stdout
         assert "does not include history; it leaves out 1 older version (5 B)" in said
         fill(client, "vault", {"a": [(b"old", FIRM), None]})
         client.remove(["/drafts/a"])
     expected = {
         "history": False, "locked_versions": 1, "locked_bytes": 3, "omitted_versions": 2, "omitted_bytes": 11,
     }  # fmt: skip
-    reports = [dws_json(running, "backup", saved)[1], dws_json(running, "restore", saved)[1]]
+    reports = [dws_json(running, "backup", saved, ONLY_LOCKED)[1]]
+    newest = "restore", saved, "--at", reports[0]["backup"]
+    reports.append(dws_json(running, *newest)[1])
     manifests = [path.read_text().splitlines() for path in sorted((saved / "manifests").iterdir())]
     reports += dws_json(running, "restore", saved, "--list")[1][-1], json.loads(manifests[-1][-1])
     assert all(expected.items() <= report.items() for report in reports)
     assert [json.loads(lines[0])["dws_backup"] for lines in manifests] == [1, 2]
     assert " ".join(dws(running, "restore", saved, "--list").stdout.split()).endswith("1 (3 B) 2 (11 B)")
-    assert "except for 1 locked older version (3 B)" in dws(running, "restore", saved).stderr
+    assert "except for 1 locked older version (3 B)" in dws(running, *newest).stderr
 
-    assert dws_json(running, "backup", saved, "--keep", "1", "--force-prune")[1]["deleted"] == 2
+    assert dws_json(running, "backup", saved, "--keep", "1", "--force-prune", ONLY_LOCKED)[1]["deleted"] == 2
     archive = Archive(saved)
     assert [archive.read(it.digest) for it in archive.versions(archive.chosen()) if it.lock] == [b"old"]
 
@@ -154,7 +157,7 @@ def test_a_new_cluster_gets_each_version_with_its_own_lock(
     fill(old, "exact")
     rules = (LifecycleRule(expire_at=1, tags=(("k", "v"),)), LifecycleRule(noncurrent_s=DAY_S))
     old.set_bucket("exact", quota_bytes=10, lifecycle=rules)
-    dws(source, "backup", tmp_path)
+    dws(source, "backup", tmp_path, ONLY_LOCKED)
     before = time.time()
 
     plan = dws_json(target, "restore", tmp_path, "/exact", "--dry-run")[1]
@@ -180,7 +183,7 @@ def test_a_restore_can_be_interrupted_after_any_write(
     for last in count():
         bucket, writes = f"cut-{int(is_live)}-{last}", count()
         fill(old, bucket)
-        dws(source, "backup", tmp_path)
+        dws(source, "backup", tmp_path, ONLY_LOCKED)
         if is_live:
             fill(new, bucket, {"removed": [live]})
         arguments = (tmp_path, f"/{bucket}", *["--overwrite", "--merge-bucket", bucket] * is_live)
@@ -200,7 +203,7 @@ def test_a_bucket_without_object_lock_gets_no_locked_version(
     source: NodeCluster, target: NodeCluster, old: Client, new: Client, tmp_path: Path
 ) -> None:
     fill(old, "open")
-    dws(source, "backup", tmp_path)
+    dws(source, "backup", tmp_path, ONLY_LOCKED)
     new.create_bucket("open")
     assert "bucket set open --object-lock" in dws(target, "restore", tmp_path, "/open", "--dry-run").stderr
     assert restore(target, tmp_path, "/open/edited", code=5) == {"kept": 1, "unlockable": 3}
@@ -224,7 +227,7 @@ def test_overwrite_strengthens_locks_and_weakens_none(
     had, saved, expected = ({key: [(b"x", it[index])] for key, it in cases.items()} for index in range(3))
     fill(new, "mixed", had)
     fill(old, "mixed", saved)
-    dws(source, "backup", tmp_path)
+    dws(source, "backup", tmp_path, ONLY_LOCKED)
 
     assert restore(target, tmp_path, "/mixed", code=5) == {"kept": 1, "same": 2, "weaker": 6}
     assert dws(target, "restore", tmp_path, "/mixed", "--overwrite", "--dry-run").stdout.count("lock ") == 4
@@ -240,10 +243,10 @@ def test_locked_versions_survive_delete_markers_in_backup_and_restore(
 ) -> None:
     fill(old, "robbed", {"a": [(b"a", FIRM)], "b": [(b"b", FIRM)]})
     before, good, bad = list(old.list("/robbed/")), tmp_path / "good", tmp_path / "bad"
-    dws(source, "backup", good)
+    dws(source, "backup", good, ONLY_LOCKED)
     old.remove(["/robbed/a"])
     old.put({"/robbed/b": b"ransom"})
-    dws(source, "backup", bad)
+    dws(source, "backup", bad, ONLY_LOCKED)
     archive = Archive(bad)
     saved = [it for it in archive.versions(archive.chosen()) if it.name.startswith("/robbed/")]
     assert [archive.read(it.digest) for it in saved] == [b"a", b"b", b"ransom"]
@@ -259,7 +262,7 @@ def test_a_damaged_or_expired_version_leaves_the_page_removed(
 ) -> None:
     fill(old, "worn", {"damaged": [(b"whole", FIRM), (b"broken", FIRM)]})
     old.put({"/worn/expired": b"late"}, locks={"/worn/expired": FIRM}, expires={"/worn/expired": SOON})
-    dws(source, "backup", tmp_path)
+    dws(source, "backup", tmp_path, ONLY_LOCKED)
     archive = Archive(tmp_path)
     [broken] = (it for it in archive.entries(archive.chosen()) if it.name == "/worn/damaged")
     archive.path(broken.digest).write_bytes(b"BROKEN")
@@ -277,7 +280,7 @@ def test_restore_skips_old_bucket_settings_that_would_delete_data(
     for bucket in ("changed", "inherits"):
         old.create_bucket(bucket, history_s=0)
         old.set_bucket(bucket, lifecycle=[LifecycleRule(expire_s=DAY_S)])
-    dws(source, "backup", tmp_path)
+    dws(source, "backup", tmp_path, ONLY_LOCKED)
     fill(new, "changed", {})
     changed = new.bucket("changed")
     new.set_bucket("/", history_s=30 * DAY_S)
@@ -301,7 +304,7 @@ def test_overwrite_brings_back_the_locks_that_a_rebuild_lost(
         fill(client, "bare")
         client.set_bucket("bare", object_lock=LockSettings())
         fill(client, "default", {"a": [(b"1", FIRM), (b"2", FIRM)]})
-        dws(running, "backup", saved)
+        dws(running, "backup", saved, ONLY_LOCKED)
         rebuild_catalog(running)
         running.wait_alive()
         assert versions_in(client, "bare")["removed"] == [(b"a", None), (b"b", None)]
@@ -321,7 +324,7 @@ def test_only_an_admin_restores_locks_beyond_the_limits_of_a_bucket(
     source: NodeCluster, target: NodeCluster, old: Client, new: Client, tmp_path: Path
 ) -> None:
     fill(old, "limited")
-    dws(source, "backup", tmp_path)
+    dws(source, "backup", tmp_path, ONLY_LOCKED)
     new.create_bucket("limited", object_lock=LockSettings())
     new.set_bucket("limited", allows_compliance=False)
     assert restore(target, tmp_path, "/limited", code=5, role=WRITE)["unlockable"]
@@ -358,7 +361,7 @@ def test_older_versions_keep_their_order_and_ids_although_each_write_is_interrup
 ) -> None:  # fmt: skip
     fill_versioned(old, bucket := versioning)
     old.set_bucket(bucket, versioning=versioning)
-    assert "older S3 versions" in dws(source, "backup", tmp_path, "--with-versions").stdout
+    assert "older S3 versions" in dws(source, "backup", tmp_path).stdout
     for method in ("put", "revise"):
         monkeypatch.setattr(Client, method, interrupting(getattr(Client, method), repeat(0), 0))
     runs = next(it for it in range(20) if dws(target, "restore", tmp_path, f"/{bucket}").exit_code == 0)

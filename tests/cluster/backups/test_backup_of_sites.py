@@ -70,7 +70,7 @@ def test_a_backup_during_deploys_restores_a_complete_site(
 
     with monkeypatch.context() as patched:
         patched.setattr(Client, "list", list_during_deploys)
-        assert not dws.json("backup saved", 5)["one_moment"]
+        assert not dws.json("backup saved --no-encrypt", 5)["one_moment"]
         dws("backup encrypted --encrypt", 5)
     dws("restore encrypted --verify --backup-key key")
     archive = Archive(Path("saved"))

@@ -67,7 +67,7 @@ def test_only_one_copy_of_a_host_writes_to_a_directory(hosts, tmp_path, monkeypa
     refusal(real, "backup", saved, "--keep", 1, "--force-prune")
     refusal(real, "backup", saved, "--keep", 1, "--force-prune", "--prune-only")
     assert f"dws backup {saved} --take-over" in real.command("status").output
-    assert "may come from a clone" in real.command("restore", saved, "--dry-run").output
+    assert "may come from a clone" in real.command("restore", saved, check=False).stderr
     assert "--yes" in refusal(real, "backup", saved, "--take-over", code=exits.USAGE)
     monkeypatch.setattr(prompts, "has_terminal", lambda: True)
     refusal(real, "backup", saved, "--take-over", input="n", code=exits.FAILED)

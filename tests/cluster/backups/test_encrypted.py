@@ -33,7 +33,8 @@ def test_a_backup_needs_no_recovery_key_and_a_restore_does(dws, client):
     key = dws("backup-key").stdout
     assert dws("backup-key", 5).stdout == ""
     assert key.strip().encode() not in client.get(BACKUP_KEY_PAGE)
-    dws("backup saved --encrypt", role="read")
+    assert "encrypting the backups" in dws("backup saved", role="read").stderr
+    assert "only encrypted" in dws("backup saved --no-encrypt", 2).stderr
     assert dws.json("backup saved")["new_bytes"] == 0
     stored = b"".join(bytes(it) + it.read_bytes() for it in Path("saved").rglob("*") if it.is_file())
     assert b"payroll" not in stored and b"salary" not in stored
@@ -47,9 +48,12 @@ def test_a_backup_needs_no_recovery_key_and_a_restore_does(dws, client):
     assert names(client, BACKUP_PREFIX) == []
 
 
-def test_unencrypted_backup_directory_refuses_an_encrypted_backup(dws):
-    dws("backup-key")
+def test_unencrypted_backup_directory_stays_so_and_gets_no_key_file(dws, running):
     dws("backup saved")
+    dws("backup-key")
+    assert dws("backup saved").stderr == ""
+    stored = b"".join(it.read_bytes() for it in Path("saved").rglob("*") if it.is_file())
+    assert ClusterKeys.load(running.keys).identity.secret not in stored
     assert "use a new or empty" in dws("backup saved --encrypt", 2).stderr
     Path("saved/snapshots").mkdir()
     assert "intact" in dws("restore saved --verify").stdout
@@ -75,6 +79,9 @@ def test_an_admin_key_cannot_get_the_key_file(dws, client):
     install_key(client, RecoveryKey.generate(), None)
     assert "not created with this key file" in dws("backup saved --encrypt", 2).stderr
     assert load_write_key(client, None).key_file == b""
+    # A job that uses a new directory every night still gets a backup.
+    assert "is not encrypted" in dws("backup monday").stderr
+    assert "intact" in dws("restore monday --verify").stdout
 
 
 def test_a_host_without_the_key_file_backs_up_the_rotated_one(dws, client, running):
@@ -125,7 +132,7 @@ def test_nothing_is_pruned_after_a_mass_deletion(dws, client):
     for _ in range(2):
         assert "lacks 4 of the 4 pages" in dws("backup saved --keep 1", 5).stderr
     dws("backup saved --keep 1 --prune-only", 5)
-    assert "restores that one" in dws("restore saved /payroll", 3, DWS_BACKUP_KEY=key).stderr
+    assert "restores that one" in dws("restore saved /payroll", 8, DWS_BACKUP_KEY=key).stderr
     assert "deleted 2 " in dws("backup saved --keep 1 --prune-only --force-prune").stdout
 
 
@@ -148,7 +155,7 @@ def test_a_page_that_is_replaced_during_its_download_is_saved_in_its_new_version
     assert client.get("/large") == b"new"
 
 
-@pytest.mark.parametrize("option", ["", "--encrypt"])
+@pytest.mark.parametrize("option", ["--no-encrypt", "--encrypt"])
 def test_restore_corrects_the_checksum_of_another_version_once(dws, client, option):
     pages = {"/mixed/small": b"small", "/mixed/large": bytes(5 << 20)}
     client.put(pages, extras=dict.fromkeys(pages, crc(b"another version")))

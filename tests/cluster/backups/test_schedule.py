@@ -62,21 +62,23 @@ def test_schedule_records_a_crash_and_keeps_the_guard_against_mass_deletion(clus
     assert "cron" in dws("backup-schedule", "set", "/srv/backup", code=2)
     assert "temporary" in dws("backup-schedule", "set", target, code=2, AWS_SESSION_TOKEN="token")
     dws("backup-schedule", "set", target, code=1, AWS_SECRET_ACCESS_KEY="wrong")
+    assert "--allow-public" in dws("backup-schedule", "set", target, code=8)
     assert "no backup schedule" in dws("backup-schedule", "run", code=3)
 
     pages = {f"/page-{number}": b"%d" % number for number in range(20)}
+    set_schedule = "backup-schedule", "set", target, "--allow-public"
     with running.client() as client:
         client.put(pages)
         with store_lock(client, target):
-            dws("backup-schedule", "set", target, "--at", FAR_TIME, "--keep-monthly", "24", "--with-versions")
+            dws(*set_schedule, "--at", FAR_TIME, "--keep-monthly", "24", "--without-versions")
             await_run(client)
             [worker] = psutil.Process(running.nodes["balancer"].pid).children()
             worker.kill()
             await_run(client, lambda run: run.ended_at)
             assert "killed by signal 9" in dws("status")
-        assert "24 monthly backups with older S3 versions" in dws("backup-schedule", "set", target)
+        assert "24 monthly backups without older S3 versions" in dws(*set_schedule)
         good = await_run(client, lambda run: run.backup)
-        assert good.one_moment and json.loads(dws("restore", target, "--list", "--json"))[-1]["history"]
+        assert good.one_moment and not json.loads(dws("restore", target, "--list", "--json"))[-1]["history"]
 
         client.remove(list(pages))
         assert "--force-prune" in dws("backup-schedule", "run", code=5)
@@ -109,7 +111,7 @@ def test_another_host_finishes_the_backup_of_a_dead_one(tmp_path, target, monkey
         with first.client(timeout_s=120) as client:
             client.put({"/page": b"content"})
             with store_lock(client, target, ClusterKeys.load(key_file)):
-                assert "--with-versions" in dws("backup-schedule", "set", target, "--at", FAR_TIME)
+                dws("backup-schedule", "set", target, "--at", FAR_TIME)
                 victim = await_run(client).host
                 by_name[victim].kill()
             run = await_run(client, lambda run: run.backup)
@@ -117,3 +119,5 @@ def test_another_host_finishes_the_backup_of_a_dead_one(tmp_path, target, monkey
             client.remove(["/page"])
             dws("restore", target, "/page", DWS_BACKUP_KEY=recovery_key)
             assert client.get("/page") == b"content"
+            [listed] = json.loads(dws("restore", target, "--list", "--json", DWS_BACKUP_KEY=recovery_key))
+            assert listed["history"]

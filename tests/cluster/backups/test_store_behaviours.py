@@ -83,8 +83,12 @@ def test_schedule_reports_the_bucket_and_each_remedy_clears_its_problem(nodes, m
     client, bucket = nodes[0].admin, proxy.location.bucket
     client.put({"/reused": b"stored before the bucket had a retention"})
     set_rule(Expiration={"Days": 90})
+    set_schedule = f"backup-schedule set {proxy.location} --at {FAR_TIME}"
+    assert "objects by age" in dws(set_schedule, 8).stderr
+    assert "objects by age" in dws(f"backup {proxy.location}").stderr
+    client.put({"/new": b"read back by the next run"})
     proxy.rules = {"GET .*/packs/": DOWNLOAD_CAP}
-    said = dws(f"backup-schedule set {proxy.location} --at {FAR_TIME}").stdout
+    said = dws(set_schedule).stdout
     assert all(it in said for it in ("no default retention", "frees no space", "objects by age"))
     run = await_run(client, lambda it: it.ended_at)
     assert run.backup and not run.is_final

@@ -40,7 +40,7 @@ class RunningBackup(PacedProcess):
         arguments = [paced_requests.__file__, "backup", target, "--json", *flags]
         super().__init__(cluster, arguments, cluster.environment)
         self._cluster, self._model, self._target = cluster, model, target
-        self._with_versions = "--with-versions" in flags
+        self._with_versions = "--without-versions" not in flags
         self._moments: list[Moment] = []
 
     def proceed(self, step: int, requests: int) -> None:

@@ -36,7 +36,7 @@ def test_backup_of_busy_buckets_restores_the_state_after_one_step(seed: int, tmp
         for operation in (buckets.enable_versioning, files.put_with_password, files.put_with_password):
             run(with_history, operation)
         check(start := run(with_history, disasters.back_up))
-        assert "--with-versions" in start.notes
+        assert "--without-versions" not in start.notes
         names, has_downloaded = cycle(BUCKET_NAMES), False
         while backup := cluster.backup:
             if backup.event == DOWNLOAD and not has_downloaded:

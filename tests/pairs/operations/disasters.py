@@ -149,9 +149,10 @@ def back_up(step: Step) -> None:
     step.model.is_backup_encrypted = step.number % 5 < 4
     if step.model.is_backup_encrypted:
         cluster.command("backup-key", "--existing", "--replace")
-        flags.append("--encrypt")
-    if step.number % 3:
-        flags.append("--with-versions")
+    else:
+        flags.append("--no-encrypt")
+    if not step.number % 3:
+        flags.append("--without-versions")
     last_writer, cluster_id = backups(step).with_suffix(".writer"), cluster.admin.status().cluster
     if last_writer.exists() and last_writer.read_bytes() != cluster_id:
         flags += ["--take-over", "--yes"]

@@ -1,0 +1,57 @@
+"""What a restore refuses or changes, so that it neither publishes nor loses files."""
+
+import time
+from types import SimpleNamespace
+
+import pytest
+
+from dws.backup.archive import Archive
+from dws.tenancy.records import LifecycleRule
+from loadgen.bench.self_signed import self_signed
+from tests.cluster.actions import RELAXED, Shell
+from tests.cluster.backups.test_config_backup import everything, wipe
+from tests.support.launcher.launch import NodeCluster, launch
+
+pytestmark = pytest.mark.slow
+
+
+def test_lifecycle_rule_whose_date_has_passed_removes_no_restored_file(dws, running, monkeypatch):
+    client, now = running.admin, time.time()
+    rule, other = (LifecycleRule(it, prefix=it, expire_at=int(now) + 3600) for it in ("old/", "none/"))
+    client.create_bucket("logs")
+    client.put({"/logs/old/a": b"a", "/notes/a": b"a"})
+    client.set_bucket("logs", lifecycle=(rule, other))
+    dws("backup saved")
+    client.remove(["/logs/old/a"])
+    monkeypatch.setattr("dws.backup.restore_config.time", SimpleNamespace(time=lambda: now + 7200))
+    assert "/logs/old/a" in dws("restore saved", 8).stderr
+    dws("restore saved /notes")
+    wipe(client)
+    dws("restore saved")
+    assert [it.is_enabled for it in client.bucket("logs").settings.lifecycle] == [False, True]
+    assert client.get("/logs/old/a") == b"a"
+
+
+def test_domain_of_another_cluster_does_not_publish_this_clusters_files(dws, running, monkeypatch):
+    client = running.admin
+    client.put({"/www/index.html": b"home"})
+    client.add_domain("www.test", to="/www")
+    dws("backup saved")
+    wipe(client)
+    client.set_bucket("/", public=False)
+    client.put({"/www/index.html": b"home", "/www/customers.csv": b"private"})
+    monkeypatch.setattr(Archive, "cluster", lambda *_: "another")
+    before = everything(client)
+    said = dws("restore saved --overwrite", 8).stderr
+    assert "/www/customers.csv" in said and "--allow-public" in said and "index.html" not in said
+    assert everything(client) == before
+    dws("restore saved --overwrite --allow-public")
+    assert "www.test" in dws("domain ls").stdout
+
+
+def test_restore_names_the_certificates_of_another_key_file(dws, running, tmp_path):
+    running.admin.attach_certificate("a.test", *self_signed(tmp_path / "a", "a.test"))
+    dws("backup saved")
+    assert "unusable" not in dws("restore saved").stderr
+    with launch(tmp_path / "new", layout=NodeCluster, keys=True, webservers=1, copies=1, **RELAXED) as new:
+        assert "dws cert attach a.test" in Shell(new)("restore saved").stderr
