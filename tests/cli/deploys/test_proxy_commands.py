@@ -10,6 +10,8 @@ from dws.tenancy.records import page_of
 from tests.access.upstream import running_upstream
 from tests.support.launcher.cluster import new_name
 from tests.support.launcher.transports import both_transports
+from tests.support.waiting import until
+from tests.web.console.api_client import fetch
 
 pytestmark = pytest.mark.slow
 
@@ -54,6 +56,24 @@ def test_proxy_is_added_changed_protected_and_removed(shared_cluster, upstream, 
         run("password", "rm", target, "--yes")
     actions = [it.action for it in admin.audit_log() if it.target == name]
     assert actions == ["proxy add", *["proxy set"] * 3, "proxy rm"]
+
+
+def test_deploy_key_does_not_see_the_paths_of_a_proxy_in_the_log(shared_cluster, upstream):
+    admin, bucket = shared_cluster.admin, shared_cluster.bucket()
+    admin.add_domain(host := f"{bucket}.test", to=f"/{bucket}")
+    admin.add_proxy(f"{host}/app", [upstream])
+    admin.set_password(f"{host}/app/closed", "ann", "secret")
+    paths = ["/app/reset/hidden", "/app/closed/hidden", "/missing"]
+    statuses = [fetch(shared_cluster.gateway + it, headers={"host": host}).status for it in paths]
+    assert statuses == [200, 401, 404]
+
+    def log_for(token):
+        env = shared_cluster.laptop_environment | {"DWS_TOKEN": token}
+        return shared_cluster.command("logs", "--all", "--site", host, env=env).stdout
+
+    until(lambda: all(map(log_for(shared_cluster.admin_token).count, paths)), "an admin sees every path")
+    shown = log_for(admin.create_access_key(new_name(), deploy=[f"/{bucket}/"]).token)
+    assert "hidden" not in shown and "/missing" in shown and len(shown.splitlines()) == len(paths)
 
 
 def test_proxy_cannot_follow_a_protected_site_without_a_password(shared_cluster, upstream):

@@ -264,8 +264,11 @@ class Pipeline:
     def attribute(self, request: Exchange) -> None:
         """Set the site and the bucket of a request for the logs, as far as the configuration tells them."""
         root, host, domain = self.site_of(request)
+        path, config = normalize_path(request.path), self._watch.config
+        if domain is not None or not is_reserved(path):
+            app = self.resolver.app_at(root, host, path) or self._apps.root_route(root, path)
+            request.is_for_app = app is not None
         if domain is None:
-            path, config = normalize_path(request.path), self._watch.config
             name = path.removeprefix(DEPLOY) if is_reserved(path) else root + path
             request.site = request.site or configured_site(name, config) or site_of_host(root, host)
             request.bucket = known_bucket(config, name)
