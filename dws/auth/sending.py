@@ -6,12 +6,13 @@ from ipaddress import ip_address
 from typing import Final
 from urllib.parse import urlsplit
 
-from dws.errors import ConfigError
+from dws.auth.profiles import load_profiles
+from dws.errors import ConfigError, ErrorReason
 from dws.primitives.pasted import bare_credential
 from dws.protocol.public_names import is_local_name
 
-#: The gateways that this process has warned of. One command may open several connections.
-_warned: Final[deque[str]] = deque(maxlen=100)
+#: The addresses that `allow_http` was given. One command may open several connections.
+_allowed: Final[deque[str]] = deque(maxlen=100)
 
 
 def is_on_this_computer(url: str) -> bool:
@@ -27,29 +28,39 @@ def is_remote_http(url: str) -> bool:
     return urlsplit(url).scheme == "http" and not is_on_this_computer(url)
 
 
-def take_http_warning(url: str) -> str:
-    """Return the warning for sending a token to `url`, or "" if it is safe or the warning was taken."""
-    address = urlsplit(url).netloc.rpartition("@")[2]
-    if not is_remote_http(url) or address in _warned:
-        return ""
-    _warned.append(address)
-    return (
-        f"the token goes to {address} over plain HTTP, so anyone on the way can read it; use https://, or"
-        " set DWS_ALLOW_HTTP=1 inside a VPN"
-    )
+def allow_http(url: str) -> None:
+    """Let this process send secrets to `url` unencrypted, because a flag or dws.toml says so."""
+    _allowed.append(_address(url))
+
+
+def check_encrypted(url: str, secret: str = "the token", remedy: str = "https://") -> None:
+    """Raise ConfigError if a secret would leave this computer over plain HTTP without the user's consent."""
+    is_allowed = os.environ.get("DWS_ALLOW_HTTP", "").lower() in ("1", "true", "yes")
+    if is_remote_http(url) and not (is_allowed or _address(url) in _allowed):
+        raise ConfigError(
+            f"{secret} would go to {_address(url)} over plain HTTP, where anyone on the way can read it; use"
+            f" {remedy}, or set DWS_ALLOW_HTTP=1 inside a VPN",
+            reason=ErrorReason.SECRET,
+        )
+
+
+def _is_saved(url: str, token: str) -> bool:
+    return any(it.url == url.rstrip("/") and it.token == token for it in load_profiles().logins.values())
+
+
+def _address(url: str) -> str:
+    return urlsplit(url).netloc.rpartition("@")[2]
 
 
 def token_to_send(url: str, text: str) -> str:
-    """Return the token in `text`, and log a warning if it will travel unencrypted. Raises ConfigError."""
+    """Return the token in `text`. Raise ConfigError if it is invalid, or must not go to `url`."""
     token = bare_credential(text)
     if not (token.isascii() and token.isprintable()):
         raise ConfigError(
             "the token contains a line break or another invalid character; give only the value of DWS_TOKEN"
             " from `dws access-key create`, or the line that `dws token` prints"
         )
-    allows_http = os.environ.get("DWS_ALLOW_HTTP", "").lower() in ("1", "true", "yes")
-    if token and not allows_http and (warning := take_http_warning(url)):
-        import logging  # loaded on demand, for a faster start
-
-        logging.getLogger("dws.auth").warning(warning)
+    # `dws login` saves a token for such a URL only with the user's consent.
+    if token and is_remote_http(url) and not _is_saved(url, token):
+        check_encrypted(url)
     return token

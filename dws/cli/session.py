@@ -95,13 +95,12 @@ class Session:
 
     @property
     def token(self) -> str:
-        """The token to send to the gateway. The first use warns if the token will travel unencrypted."""
-        from dws.auth.sending import take_http_warning
+        """The token to send to the gateway. Raises ConfigError if it would travel unencrypted."""
+        from dws.auth.sending import allow_http, token_to_send
 
-        token = self.destination.token
-        if token and (warning := take_http_warning(self.gateway)) and not self.settings.get("allow_http"):
-            output.warn(warning)
-        return token
+        if self.settings.get("allow_http"):
+            allow_http(self.gateway)
+        return token_to_send(self.gateway, self.destination.token)
 
     @property
     def balancer(self) -> str:

@@ -1,4 +1,4 @@
-"""Credentials as people paste and save them, and the warning about plain HTTP. Nothing connects."""
+"""Credentials as people paste and save them, and the refusal of plain HTTP. Nothing connects."""
 
 from collections import deque
 from contextlib import suppress
@@ -17,7 +17,7 @@ from dws.settings.resolution import Settings
 from tests.support.launcher.commands import run_dws
 
 TOKEN = "dwskey:ID:se:cret"
-REMOTE = "http://remote.invalid"
+REMOTE, VPN = "http://remote.invalid", "http://vpn.invalid"
 KEY = ClusterKeys.new(datetime.now(UTC)).client("admin", datetime.now(UTC))
 
 
@@ -27,9 +27,9 @@ def laptop(tmp_path, monkeypatch):
         raise dws.NotAllowed("this test does not connect")
 
     monkeypatch.setattr("dws.sdk.tunnel.dialing.Dialer.open", refuse)
-    monkeypatch.setattr("dws.auth.sending._warned", deque())
+    monkeypatch.setattr("dws.auth.sending._allowed", deque())
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
-    save_profiles(Profiles({"vpn": Login(REMOTE, TOKEN)}))
+    save_profiles(Profiles({"vpn": Login(VPN, TOKEN)}))
 
 
 @pytest.mark.parametrize("form", [
@@ -68,26 +68,30 @@ def test_files_saved_on_windows_open(tmp_path, encoding):
     assert ClientKey.load(key) == KEY
 
 
-@pytest.mark.parametrize("is_allowed", [False, True])
-@pytest.mark.parametrize("line", [
-    f"ls --gateway {REMOTE}", f"rollback /shop --gateway {REMOTE}", "doctor --profile vpn",
-    f"login {REMOTE} --allow-http",
-])  # fmt: skip
-def test_command_warns_once_of_plain_http(line, is_allowed, caplog):
-    variables = {"DWS_TOKEN": TOKEN, "DWS_ALLOW_HTTP": str(is_allowed)}
-    said = run_dws(*line.split(), input=TOKEN, env=variables, check=False).output + caplog.text
-    assert said.count("plain HTTP") == (not is_allowed) and "does not connect" in said and TOKEN not in said
+@pytest.mark.parametrize("consent", ["", "variable", "file"])
+@pytest.mark.parametrize("line", ["ls --gateway", "rollback /shop --gateway", "logs --gateway", "login"])
+def test_command_sends_no_token_over_plain_http_without_consent(line, consent, tmp_path):
+    (toml := tmp_path / "dws.toml").write_text("allow_http = true" * (consent == "file"))
+    variables = {"DWS_TOKEN": TOKEN, "DWS_CONFIG": str(toml), "DWS_ALLOW_HTTP": "1" * (consent == "variable")}
+    result = run_dws(*line.split(), REMOTE, input=TOKEN, env=variables, check=False)
+    assert ("does not connect" in result.output) == bool(consent) and TOKEN not in result.output
+    assert (result.exit_code == 8 and "DWS_ALLOW_HTTP=1" in result.output) == (not consent)
 
 
-@pytest.mark.parametrize(("url", "token", "count"), [
-    (REMOTE, TOKEN, 1), (REMOTE, "", 0), ("https://remote.invalid", TOKEN, 0), ("http://[::1]:1", TOKEN, 0),
+@pytest.mark.parametrize("line", ["doctor --profile vpn", f"login {REMOTE} --allow-http"])
+def test_consent_of_a_login_lasts(line):
+    said = run_dws(*line.split(), input=TOKEN, check=False).output
+    assert "does not connect" in said and "plain HTTP" not in said
+
+
+@pytest.mark.parametrize(("url", "token", "is_refused"), [
+    (REMOTE, TOKEN, True), (REMOTE, "", False), ("https://remote.invalid", TOKEN, False),
+    ("http://[::1]:1", TOKEN, False), (VPN, TOKEN, False), (VPN, "another", True),
 ])  # fmt: skip
 @pytest.mark.parametrize("use", [
     lambda url, token: dws.connect(url, token=token).close(),
     lambda url, token: dws.Site.via_gateway(url, "/shop", token),
 ])  # fmt: skip
-def test_library_warns_once_of_plain_http(use, url, token, count, caplog):
-    for _ in range(2):
-        with suppress(dws.NotAllowed):
-            use(url, token)
-    assert caplog.text.count("plain HTTP") == count
+def test_library_sends_no_token_over_plain_http(use, url, token, is_refused):
+    with pytest.raises(dws.ConfigError, match="plain HTTP") if is_refused else suppress(dws.NotAllowed):
+        use(url, token)

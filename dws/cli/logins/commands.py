@@ -9,8 +9,8 @@ from urllib.parse import urlsplit
 import click
 from msgspec.structs import replace
 
+from dws.auth import sending
 from dws.auth.profiles import Login, Profiles, load_profiles, profiles_file, save_profiles
-from dws.auth.sending import is_remote_http, take_http_warning
 from dws.cli import output, prompts
 from dws.cli.key_check import is_admin_token
 from dws.cli.session import Decorator, Session, json_option, pass_session, setting_option
@@ -93,15 +93,12 @@ def login(session: Session, /, url: str, allow_http: bool) -> None:
     that only you can read. A key without --admin works only for deploys and logs. The first login becomes the
     default.
     """
-    if is_remote_http(url) and not (allow_http or session.settings.get("allow_http")):
-        raise click.UsageError(
-            f"anyone on the way to {url} could read the key; use https://, or pass --allow-http"
-        )
+    if allow_http or session.settings.get("allow_http"):
+        sending.allow_http(url)
+    sending.check_encrypted(url, "the key", "https:// or --allow-http")
     path, before = profiles_file(), load_profiles()
     name = _given_profile(session) or before.name_for(url) or urlsplit(url).netloc
     before.check_free(name, url)
-    if (warning := take_http_warning(url)) and not session.settings.get("allow_http"):
-        output.warn(warning)
     token = read_token()
     try:
         is_admin = is_admin_token(url, token)

@@ -9,7 +9,7 @@ from urllib.parse import quote, urlsplit
 
 import idna
 
-from dws.auth.sending import is_on_this_computer
+from dws.auth.sending import check_encrypted
 from dws.doctor.alerts.services import SERVICES, service_scheme
 from dws.errors import ConfigError, TimedOut
 from dws.primitives.pasted import unquoted
@@ -53,6 +53,8 @@ def checked_url(text: str, *, is_heartbeat: bool) -> str:
         url = _checked_web_url(url)
     if (size := len(url.encode())) > _URL_MAX_BYTES:
         raise ConfigError(f"the URL has {size} bytes, but the limit is {_URL_MAX_BYTES}")
+    if plain := re.match(_SECRET_OVER_HTTP, url):
+        check_encrypted(f"http://{plain['host']}", "the URL's password or token", f"{found[1].lower()}s://")
     if service_scheme(url) is None:
         return url
     if is_heartbeat:
@@ -103,13 +105,9 @@ def _check_with_apprise(url: str) -> None:
 
 
 def url_warnings(url: str) -> tuple[str, ...]:
-    """Return the warnings about a valid URL that may be unsafe, or may not mean what it seems to."""
+    """Return the warnings about a valid URL that may not mean what it seems to."""
     if re.match(r"mailtos?://[^/?]*:[^/?]*/[^?]*@.*[?&]to=", url):
         return ("the text after / is read as a recipient; if that / belongs to the password, write %2F",)
-    found = re.match(_SECRET_OVER_HTTP, url)
-    if found and not is_on_this_computer(f"//{found['host']}"):
-        scheme = url.partition(":")[0]
-        return (f"{scheme}:// sends the password or token over plain HTTP; use {scheme}s:// instead",)
     return ()
 
 

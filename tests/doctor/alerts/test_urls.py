@@ -46,13 +46,24 @@ def test_masked_url_has_no_secret(url, shown):
 
 
 @pytest.mark.parametrize(("url", "warning"), [
-    ("http://u:secret@a.test", "https://"), ("gotify://a.test/secret", "gotifys://"),
     ("mailtos://u:p@ss/secret@a.test?to=ops@a.test", "%2F"), ("mailtos://u:secret@a.test/ops@a.test", ""),
     ("http://u:secret@127.0.0.1", ""), ("https://u:secret@a.test", ""), ("http://a.test", ""),
 ])  # fmt: skip
 def test_doubtful_url_gets_a_warning(url, warning):
     text = "".join(url_warnings(url))
     assert warning in text and bool(warning) == bool(text) and "secret" not in text
+
+
+@pytest.mark.parametrize("url", ["http://u:secret@a.test", "gotify://a.test/secret"])
+def test_secret_over_plain_http_is_refused(url):
+    with pytest.raises(ConfigError, match=f"use {url.partition(':')[0]}s://") as caught:
+        checked_url(url, is_heartbeat=False)
+    assert "secret" not in str(caught.value)
+
+
+def test_password_may_go_over_plain_http_with_consent(monkeypatch):
+    monkeypatch.setenv("DWS_ALLOW_HTTP", "1")
+    assert checked_url("http://u:p@a.test/", is_heartbeat=False) == "http://u:p@a.test/"
 
 
 def test_apprise_and_the_command_line_stay_unloaded():

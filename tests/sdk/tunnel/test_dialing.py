@@ -50,6 +50,7 @@ NOT_FOUND = response(404, body="<p>There is no page <code>/_dws/tunnel</code> on
 @pytest.fixture(autouse=True)
 def names(monkeypatch):
     """Give NAME three addresses, and keep every lookup away from the real resolver."""
+    monkeypatch.setenv("DWS_ALLOW_HTTP", "1")
 
     def look_up(host, port, *_, **__):
         if host not in (NAME, *ADDRESSES):

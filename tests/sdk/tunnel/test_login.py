@@ -42,7 +42,7 @@ def sign_in(cluster, **grants):
 def test_login_saves_only_a_checked_key_and_keeps_other_profiles(shared_cluster):
     url, token = shared_cluster.gateway, shared_cluster.admin_token
     dws(f"login {url}", 6, input=token + "x")
-    assert "--allow-http" in dws("login http://remote.invalid", 2, input="")
+    assert "--allow-http" in dws("login http://remote.invalid", 8, input="")
     assert not profiles_file().exists()
     sign_in(shared_cluster, admin=True)
     assert profiles_file().stat().st_mode & 0o777 == 0o600
