@@ -328,7 +328,6 @@ class AppNode:
             "%s serves the app %s under %s, on %s",
             settings.name, settings.app, settings.prefix, self.endpoint,
         )  # fmt: skip
-        self._guard.warn(settings.bind)
         self._reactor.run()
         if self._refusal:
             raise ConfigError(self._refusal)

@@ -1,6 +1,5 @@
 """CURVE encryption and authentication for a node's sockets."""
 
-import logging
 from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
@@ -10,13 +9,10 @@ import zmq
 
 from dws.auth.keyring import keyring_of
 from dws.primitives.key_refusals import GROUP, ROTATION_GROUP, Reason
-from dws.protocol.addresses import is_loopback
 from patterns.zeromq.curve import Secure
 from patterns.zeromq.handshake import ForeignKeyMonitor
 from patterns.zeromq.reactor import Reactor
 from patterns.zeromq.zap import ZapHandler
-
-_log = logging.getLogger("dws.keys")
 
 _ROUND: Final = 16
 _FAILURES_PER_ROUND: Final = 1024
@@ -63,15 +59,6 @@ class SocketSecurity:
         """Reload the keys if they have changed. Call this on every event loop iteration."""
         if self.keyring is not None:
             self.keyring.refresh()
-
-    def warn(self, bind: str) -> None:
-        """Log a warning if the node listens on a non-loopback address without keys."""
-        if self.keyring is None and not is_loopback(bind):
-            _log.warning(
-                "listening on %s without keys: anyone who can reach these ports can read, change and delete"
-                " every page; see `dws keys --help`",
-                bind,
-            )
 
     def close(self) -> None:
         """Stop authenticating and monitoring connections. Call this before closing the monitored sockets."""

@@ -7,7 +7,7 @@ import click
 
 #: The headings of the commands that start nodes, each with its flags.
 NODE_GROUPS: Final = {
-    "Cluster": "--name --place --keys --hosts --balancers --peers --private-by-default --unset",
+    "Cluster": "--name --place --keys --no-keys --hosts --balancers --peers --private-by-default --unset",
     "Addresses": "--bind --advertise --port --jobs-port --webserver-port --http-bind --http-port",
     "HTTP": "--no-http --workers --mode --http-mode --max-stale --listings --cache-size --trust-proxy"
     " --public-url --site --threads --timeout",

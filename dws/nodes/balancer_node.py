@@ -330,7 +330,6 @@ class BalancerNode:
         interrupts.take(self._on_signal)
         announce(self._settings.data, "balancer", "balancer", self.endpoint)
         _log.info("balancer at %s: %s", self.endpoint, text)
-        self._security.warn(self._settings.bind)
         collector.resume()
         gc.freeze()
         self._reactor.run()

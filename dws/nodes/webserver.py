@@ -602,7 +602,6 @@ class WebServerNode:
             "%s serves pages at %s from %s, for the balancer at %s",
             settings.name, endpoint, settings.data, settings.balancer,
         )  # fmt: skip
-        self._security.warn(settings.bind)
         collector.resume()
         gc.freeze()
         if self._http is not None:

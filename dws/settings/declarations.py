@@ -75,7 +75,7 @@ DECLARATIONS: Final = (
     Setting("token", "DWS_TOKEN", "", bare_credential, "",
         "The token to send to `gateway`. Commands other than deploys need that of an admin access key."),
     Setting("allow_http", "DWS_ALLOW_HTTP", "", parsers.parse_bool, False,
-        "Send tokens to other machines over plain HTTP without a warning, as inside a VPN."),
+        "Allow sending tokens to other machines over plain HTTP, as inside a VPN."),
     Setting("profile", "DWS_PROFILE", "--profile NAME", parsers.parse_profile, "",
         "Use this login from `dws login`, instead of the default one."),
     Setting("place", "DWS_PLACE", "--place PLACE", parse_place, "",
@@ -88,6 +88,9 @@ DECLARATIONS: Final = (
     Setting("serve.data", "DWS_DATA", "--data DIR", parse_path, None,
         "The node's data directory. Required for a balancer and a web server.", ROLES),
     Setting("serve.bind", "DWS_BIND", "--bind ADDRESS", str, "127.0.0.1", "The address to listen on.", ROLES),
+    Setting("serve.no_keys", "DWS_NO_KEYS", "--no-keys", parsers.parse_bool, False,
+        "Listen on the network even without keys. Anyone who reaches a port can then read and change every"
+        " file.", (*_STORAGE, "gateway", "app", "s3", CLUSTER)),
     Setting("serve.advertise", "DWS_ADVERTISE", "--advertise ADDRESS", str, "",
         "The address that others connect to, if it differs from --bind.", ROLES),
     Setting("serve.port", "DWS_PORT", "--port PORT", parsers.parse_port, None,

@@ -2,15 +2,16 @@
 
 import re
 import socket
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
 import msgspec
 from msgspec import Struct
 
-from dws.errors import ConfigError, DwsError
-from dws.protocol.addresses import host_error, is_wildcard
+from dws.access.hazards import Hazard, Unsafe
+from dws.errors import ConfigError, DwsError, ErrorReason
+from dws.protocol.addresses import host_error, host_name, is_loopback, is_wildcard
 from dws.protocol.config import Config
 from dws.settings.declarations import as_text, uses_cluster_certificates
 from patterns.address import bracketed, is_ipv6
@@ -130,6 +131,18 @@ def check(options: ClusterOptions) -> None:
         raise ConfigError(f"--site: {options.site} is not a directory")
     if options.record is not None and options.record.exists() and not options.record.is_dir():
         raise ConfigError(f"--record: {options.record} is not a directory")
+    keys = options.keys or (options.data / KEYS_FILE).exists()
+    check_has_keys(options.node_settings | {"bind": options.host, "keys": keys})
+
+
+def check_has_keys(values: Mapping[str, object]) -> None:
+    """Raise Unsafe if a node with these settings would open a cluster without keys to the network."""
+    hosts = (str(values["bind"]), host_name(str(values.get("dashboard") or "localhost")))
+    names = [it for it in hosts if not is_loopback(it)]
+    if names and not (values["keys"] or values.get("no_keys")):
+        text = "this cluster has no keys, so anyone could read, change and delete every file at"
+        remedy = "add --keys (see `dws keys --help`)"
+        raise Unsafe([Hazard(ErrorReason.EXPOSURE, text, names, remedy, "no_keys")])
 
 
 def check_announced(host: str) -> None:

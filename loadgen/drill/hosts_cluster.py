@@ -64,7 +64,7 @@ class HostsCluster(DrillCluster):
             if member.name == name:
                 return etcd_members.flags_of(member, self.members)
         number = self.host_of(name)
-        own = ["--name", name, "--bind", address(number)]
+        own = ["--name", name, "--bind", address(number), "--no-keys"]
         if name in self.balancers:
             peers = etcd_members.peers_of(self.members)
             return [BALANCER, *own, "--port", str(_BALANCER_PORT), "--peers", peers]

@@ -135,6 +135,19 @@ USAGE_ERRORS = [
 ]
 
 
+@pytest.mark.parametrize("line", [
+    "cluster run --data d --port 0 --host 0.0.0.0 --advertise 127.0.0.1",
+    "cluster run --data d --port 0 --dashboard 192.0.2.1:8080",
+    "serve balancer --data d --bind 192.0.2.1", "serve webserver --name w --data d --bind 192.0.2.1",
+    "serve gateway --bind 192.0.2.1", "serve gateway --dashboard 192.0.2.1:8080", "serve s3 --bind 192.0.2.1",
+    "serve app shop:app --at /shop --bind 192.0.2.1", "serve proxy 127.0.0.1:1 --at /shop --bind 192.0.2.1",
+])  # fmt: skip
+def test_node_without_keys_refuses_to_listen_on_the_network(run: Run, line: str) -> None:
+    result = run(*line.split())
+    assert result.exit_code == 8 and "pass --no-keys" in result.stderr
+    assert not Path("d").exists()
+
+
 @pytest.mark.parametrize(
     ("arguments", "says"), USAGE_ERRORS, ids=[" ".join(arguments) for arguments, _ in USAGE_ERRORS]
 )

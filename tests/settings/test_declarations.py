@@ -34,7 +34,7 @@ RECEIVERS = {
     "app": ([AppNodeSettings], {"data"}),
 }
 SHARED = {
-    "no_http2": True,
+    "no_http2": True, "no_keys": True,
     "log_level": "debug", "mode": "proxy", "max_stale_s": 1.5, "listings": True, "access_log": "-",
     "tls_cert": Path("my cert.pem"), "tls_key": Path("key.pem"), "access_log_format": "json",
     "trust_proxy": ("10.0.0.0/8", "127.0.0.1/32"), "access_log_site": True, "access_log_host": True,
@@ -51,7 +51,8 @@ SHARED = {
 def test_every_declared_setting_has_a_field_that_receives_it(role: str) -> None:
     structures, handled = RECEIVERS[role]
     fields = {field for structure in structures for field in structure.__struct_fields__}
-    assert {setting.field for setting in declared_for(role)} - fields == handled | {"log_level"}
+    checked_at_start = {"log_level"} if role == "console" else {"log_level", "no_keys"}
+    assert {setting.field for setting in declared_for(role)} - fields == handled | checked_at_start
 
 
 @pytest.mark.parametrize("role", ["balancer", "webserver", "gateway", "s3", "console"])

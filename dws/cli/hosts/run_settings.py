@@ -58,7 +58,7 @@ def host_flags() -> Decorator:
     gateway = [
         _OTHER_DEFAULTS.get(each.key, each)
         for each in declared_for(GATEWAY)
-        if each.key not in (*_OF_THE_HOST, *_CLIENT_KEYS)
+        if each.key not in (*_OF_THE_HOST, *_CLIENT_KEYS, "serve.no_keys")
     ]
     gateway.sort(key=lambda setting: setting.key not in GATEWAY_KEYS)
     return setting_flags([*own, *declared_for(HOST), *gateway])

@@ -29,7 +29,7 @@ from dws.protocol.names import normalize_prefix
 from dws.runtime.child_command import decode_argument
 from dws.runtime.log_format import log_to
 from dws.settings.declarations import declared_for, is_unused
-from dws.supervisor.options import check_announced, check_private
+from dws.supervisor.options import check_announced, check_has_keys, check_private
 from dws.web.certificates.settings import HttpsSettings
 
 if TYPE_CHECKING:
@@ -103,9 +103,9 @@ def serve() -> None:
     epilog="""\b
 Examples:
   dws serve balancer --data /var/lib/dws/balancer
-  dws serve balancer --data ./balancer --bind 192.0.2.10 --copies 3 --set dead_s=30
+  dws serve balancer --data ./balancer --bind 192.0.2.10 --keys ./keys --copies 3 --set dead_s=30
   dws serve balancer --data ./balancer --rebuild     after the catalog was lost
-  dws serve balancer --data ./balancer --bind 192.0.2.11 \\
+  dws serve balancer --data ./balancer --bind 192.0.2.11 --keys ./keys \\
       --peers etcd://192.0.2.11:2379,192.0.2.12:2379,192.0.2.13:2379
 """,
 )
@@ -130,6 +130,7 @@ def balancer(
     # Unlike a web server, the balancer announces its address to nobody, so it may bind to 0.0.0.0.
     check_announced(values["advertise"])
     check_private(values["config"], values["keys"])
+    check_has_keys(values)
     _prepare_process(values["log_level"], lifeline)
     from dws.nodes.balancer import BalancerSettings
     from dws.nodes.balancer import serve as run
@@ -145,7 +146,7 @@ def balancer(
     epilog="""\b
 Examples:
   dws serve webserver --name web-1 --data /var/lib/dws/web-1
-  dws serve webserver --name web-2 --data ./web-2 --bind 0.0.0.0 \\
+  dws serve webserver --name web-2 --data ./web-2 --bind 0.0.0.0 --keys ./keys \\
       --advertise 192.0.2.12 --balancer tcp://192.0.2.10:5600 --quota 200GiB
   dws serve webserver --name web-3 --data ./web-3 --http-port 8081
 """,
@@ -162,6 +163,7 @@ def webserver(session: Session, /, lifeline: int | None, pairs: tuple[str, ...])
         raise click.UsageError("a web server needs a name: use --name web-1 or DWS_NAME")
     _check_storage_node(values)
     check_announced(values["advertise"] or values["bind"])
+    check_has_keys(values)
     check_http_files(values)
     _prepare_process(values["log_level"], lifeline, values["balancer"])
     from dws.nodes.endpoint_process import HttpSettings
@@ -184,7 +186,8 @@ Examples:
   dws serve gateway --bind :: --keys /etc/dws/keys --acme admin@example.org     HTTPS on port 443
   dws serve gateway --bind :: --keys /etc/dws/keys --acme admin@example.org \\
       --hostname dws.example.org     also S3 at s3.dws.example.org, and the console
-  dws serve gateway --port 80 --bind 0.0.0.0 --advertise www.example.org --balancer tcp://192.0.2.10:5600
+  dws serve gateway --port 80 --bind 0.0.0.0 --advertise www.example.org --keys ./keys \\
+      --balancer tcp://192.0.2.10:5600
   dws serve gateway --mode proxy --public-url https://www.example.org --site www.example.org=/www
 """,
 )
@@ -205,6 +208,7 @@ def gateway(session: Session, /, lifeline: int | None, pairs: tuple[str, ...]) -
         # Visitors come by the configured names, so this name matters only for the log.
         values["advertise"] = values["hostname"] or socket.gethostname()
     check_announced(values["advertise"] or values["bind"])
+    check_has_keys(values)
     from dws.web.gateway.process import CombinedProcess
     from dws.web.gateway.settings import CombinedSettings
 
@@ -233,6 +237,7 @@ def s3(session: Session, /, lifeline: int | None, pairs: tuple[str, ...]) -> int
     from dws.web.s3.process import S3GatewaySettings, S3Process
 
     values = _front_end_values(session, "s3", pairs)
+    check_has_keys(values)
     _prepare_process(values["log_level"], lifeline, values["balancer"])
     return S3Process(build(S3GatewaySettings, values)).serve()
 
@@ -268,7 +273,7 @@ def console(session: Session, /, lifeline: int | None, pairs: tuple[str, ...]) -
     epilog="""\b
 Examples:
   dws serve app shop:app --at /shop
-  dws serve app mysite.wsgi --at / --workers 4 --balancer tcp://192.0.2.10:5600 --bind 192.0.2.13
+  dws serve app mysite.wsgi --at / --workers 4 -b tcp://192.0.2.10:5600 --bind 192.0.2.13 --keys ./keys
   dws serve app shop:app --at /shop --reload          during development
   dws serve app shop:app --at /shop --group east --hash-by cookie:account
 """,
@@ -471,6 +476,7 @@ def _app_values(session: Session, command: str, pairs: tuple[str, ...], at: str,
     warn_of_unused(session.settings, f"dws serve {command}", [*used, "serve.data"] if on_host else used)
     values |= on_host
     check_announced(values["advertise"] or values["bind"])
+    check_has_keys(values)
     try:
         prefix = normalize_prefix(at)
     except ValueError as error:

@@ -19,7 +19,7 @@ class LanCluster(NodeCluster):
 
     def add(self, name: str, *flags: object, **options):
         self._lan.plug_in(_host_of(name))
-        return super().add(name, "--bind", address(_host_of(name)), *flags, **options)
+        return super().add(name, "--bind", address(_host_of(name)), "--no-keys", *flags, **options)
 
     def start(self, *names: str) -> None:
         for name in names:

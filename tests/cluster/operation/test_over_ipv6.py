@@ -110,7 +110,7 @@ def test_the_pages_of_a_killed_web_server_are_repaired(tmp_path: Path) -> None:
 @pytest.mark.parametrize("advertise", ["[::1]", pytest.param("localhost", marks=pytest.mark.release)])
 def test_wildcard_address_accepts_ipv4_and_ipv6_clients(tmp_path: Path, advertise: str) -> None:
     with launch(
-        tmp_path / "data", "--host", "::", "--advertise", advertise, layout=SupervisedCluster
+        tmp_path / "data", "--host", "::", "--advertise", advertise, "--no-keys", layout=SupervisedCluster
     ) as cluster:
         for host in ("::1", "127.0.0.1"):
             endpoint = Address(host, Address.parse(cluster.endpoint).port).endpoint
