@@ -193,6 +193,12 @@ class OutcomeUnknown(DwsError):
     code = "outcome-unknown"
 
 
+class NotInForce(DwsError):
+    """A change that protects something was stored, but a host that may still serve it has not confirmed."""
+
+    code = "not-in-force"
+
+
 class WrongThread(DwsError):
     """A client was used in a different process or event loop from the one that created it."""
 

@@ -13,7 +13,7 @@ import click
 
 from dws.cli import output
 from dws.cli.local_path import PATH_TEXT
-from dws.errors import NotAllowed, TimedOut, Unreachable
+from dws.errors import NotAllowed, NotInForce, TimedOut, Unreachable
 from dws.protocol.addresses import FILE
 from dws.runtime import collector
 from dws.settings.declarations import DECLARED, Setting
@@ -202,7 +202,7 @@ class Session:
             output.warn(f"{warning}; trying to connect anyway")
         options.setdefault("on_silence", self._report_silence)
         client = connect(self.address, **options)
-        _warn_of_hosts_behind(client)
+        _check_hosts_at_exit(client)
         collector.resume()
         return client
 
@@ -243,25 +243,32 @@ class Session:
         output.say(f"dws: {text}{hint}")
 
 
-def _warn_of_hosts_behind(client: "Client") -> None:
-    """Make a command that removes or closes something end by naming the hosts that have not heard of it."""
-    from dws.sdk.transport.hosts_behind import hosts_behind_warnings, may_withdraw
+def _check_hosts_at_exit(client: "Client") -> None:
+    """Make a command that removes or closes something end by naming the hosts that have not heard of it.
+
+    If the command has protected something, that is an error.
+    """
+    from dws.sdk.transport.hosts_behind import hosts_behind_warnings, may_withdraw, not_in_force
     from dws.sdk.transport.thread_runner import complete
 
     runner = client.internal.runner
 
-    def check(error: BaseException | None) -> None:
+    def check(protects: bool, error: BaseException | None) -> None:
         # Any other failure may have come after a part of the change.
-        if not (runner.closed or isinstance(error, KeyboardInterrupt | Unreachable | TimedOut | NotAllowed)):
-            for warning in complete(hosts_behind_warnings(runner)):
+        is_pointless = isinstance(error, KeyboardInterrupt | Unreachable | TimedOut | NotAllowed | NotInForce)
+        if not (runner.closed or is_pointless):
+            warnings = complete(hosts_behind_warnings(runner, protects=protects))
+            if warnings and protects and error is None:
+                raise not_in_force(warnings)
+            for warning in warnings:
                 output.warn(warning)
 
-    def note(request: object) -> None:
-        if may_withdraw(request):
-            client.internal.set_exit_hook(check)
-            runner.on_balancer_request = None
+    def arm(protects: bool) -> None:
+        client.internal.set_exit_hook(partial(check, protects))
+        runner.on_balancer_request = None
 
-    runner.on_balancer_request = note
+    runner.on_balancer_request = lambda request: arm(False) if may_withdraw(request) else None
+    runner.on_protection = partial(arm, True)
 
 
 def _remember(key: str, ctx: click.Context, param: click.Parameter, value: object) -> None:

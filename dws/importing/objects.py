@@ -4,6 +4,7 @@ import secrets
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
+from contextlib import suppress
 from posixpath import commonpath, dirname
 from threading import Lock
 from typing import Final, NamedTuple
@@ -17,7 +18,7 @@ from dws.bulk.executor import execute
 from dws.bulk.plan import Plan
 from dws.bulk.record import BulkChange
 from dws.bulk.review import NewGuards, Review
-from dws.errors import BadName
+from dws.errors import BadName, NotInForce
 from dws.importing.applied_rules import AppliedRule
 from dws.importing.key_plan import OTHER_SOURCE, Drop, KeyPlan, Wanted, Write
 from dws.importing.key_reader import KeyReader
@@ -60,7 +61,8 @@ def hide(client: Client, names: Iterable[str], by: str) -> None:
     for number, name in enumerate(names):
         paths = [*paths, name] if number < _PASSWORDS_MAX else [commonpath([*paths, name])]
     for prefix in set(map(_password_prefix, paths)):
-        client.set_password(prefix, _USER, secrets.token_urlsafe(), by=by)
+        with suppress(NotInForce):  # a host that lacks the password also lacks the pages that follow it
+            client.set_password(prefix, _USER, secrets.token_urlsafe(), by=by)
 
 
 def reveal(client: Client, bucket: str, by: str, prefix: str = "") -> None:

@@ -39,6 +39,7 @@ _TABLE: Final[dict[type[DwsError] | str, ErrorReport]] = {
     errors.Unreachable:     ErrorReport(503, "ServiceUnavailable", 4),
     errors.TimedOut:        ErrorReport(503, "ServiceUnavailable", 4),
     errors.OutcomeUnknown:  ErrorReport(504, "ServiceUnavailable", 4),
+    errors.NotInForce:      ErrorReport(504, "ServiceUnavailable", 1),
     errors.Full:            ErrorReport(507, "InsufficientStorage", 1),
     # Ceph's code, with the status 403. Some S3 clients retry every 5xx status, and a retry would not help.
     ErrorReason.QUOTA:      ErrorReport(507, "QuotaExceeded", 1),

@@ -11,6 +11,7 @@ from dws.primitives.grouping import grouped
 from dws.protocol.names import CONFIG_PREFIX
 from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.calls import ClientCalls
+from dws.sdk.transport.hosts_behind import require_in_force
 from dws.tenancy import passwords
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
@@ -22,7 +23,7 @@ _BATCH_RECORDS: Final = 500
 
 
 class PasswordCalls(ClientCalls):
-    """Changes need the admin role, and are in force at every gateway when the method returns."""
+    """Changes need the admin role, and are in force at every gateway unless NotInForce is raised."""
 
     async def set_password(
         self, prefix: str, user: str, password: str, *, previews: bool = False, by: str = ""
@@ -51,6 +52,7 @@ class PasswordCalls(ClientCalls):
         info = PasswordInfo.of(record)
         entry = AuditEntry(record.set_at, by, "password set", info.prefix, mark + _detail(user, previews))
         await write_records(self, [RecordWrite.of(record, version)], entry)
+        await require_in_force(self._runner)
         return info
 
     async def passwords(self) -> list[PasswordInfo]:
@@ -72,9 +74,9 @@ class PasswordCalls(ClientCalls):
         config = ClusterConfig(pages.values())
         shown = passwords.shown_prefix(prefix := resolved_prefix(config, prefix, is_removal=True))
         entry = AuditEntry(time.time(), by, "password rm", shown, _detail(user, previews))
-        in_scope = (
+        in_scope = [
             it for it in passwords.password_infos(config) if (it.prefix, it.previews) == (shown, previews)
-        )
+        ]
         if not (removed := [it for it in in_scope if user in (None, it.user)]):
             advice = "see `dws password ls`, and pass --previews for one that protects only previews"
             raise NotConfigured(f"no such password: {shown} ({entry.detail}); {advice}")
@@ -87,6 +89,8 @@ class PasswordCalls(ClientCalls):
         writes = [RecordWrite.of(it, pages[page_of(it)].version) for it in marks]
         for batch in grouped(writes, _BATCH_RECORDS):
             await write_records(self, batch, entry)
+        if len(removed) < len(in_scope):  # the prefix stays protected, and a user has lost access to it
+            await require_in_force(self._runner)
         return removed
 
 

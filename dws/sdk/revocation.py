@@ -1,10 +1,11 @@
 """Lists what an access key has made or changed, and revokes the keys among that."""
 
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 from dws.access.key_changes import ChangeFinder, KeyChanges
-from dws.errors import BadName, Conflict, NotConfigured
+from dws.errors import BadName, Conflict, NotConfigured, NotInForce
 from dws.protocol.names import AUDIT_PREFIX, CONFIG_PREFIX
 from dws.sdk.config_calls import ConfigCalls
 from dws.sdk.paging import pages_of
@@ -35,7 +36,8 @@ async def revoke_descendants(
     """
     for _ in range(_ROUNDS_MAX):
         if name != keep:
-            await client.revoke_access_key(name, by=by)
+            with suppress(NotInForce):  # a host that is away must not shield the descendants
+                await client.revoke_access_key(name, by=by)
         changes = await changes_by_key(client, name, since)
         descendants = [it for it in changes.keys if it != keep]
         if not descendants and (changes.is_revoked or name == keep):
@@ -49,7 +51,8 @@ async def revoke_descendants(
 async def _try_to_revoke(client: ConfigCalls, name: str, by: str) -> bool:
     """Return False if a key resists. It then stays in the list, and must not shield the other keys."""
     try:
-        await client.revoke_access_key(name, by=by)
+        with suppress(NotInForce):
+            await client.revoke_access_key(name, by=by)
     except (BadName, Conflict, NotConfigured):
         return False
     return True

@@ -6,6 +6,7 @@ whatever is left: a redirect goes before its target, a file before its guard, an
 
 import time
 from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
 from typing import Final
 
 from dws.access.exposure import Stage
@@ -15,7 +16,7 @@ from dws.bulk.plan import EditPlan, Stages
 from dws.bulk.removal.pages import names_in, removals_of
 from dws.bulk.removal.plan import RemovalPlan, Target
 from dws.bulk.removal.survey import pages_in, s3_versions_in
-from dws.errors import Refused
+from dws.errors import NotInForce, Refused
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import BATCH_MAX_PAGES
 from dws.protocol.messages import ABSENT, ANY, Action
@@ -66,10 +67,13 @@ class _Removal(EditPlan):
         if target.is_bucket:
             # A client without the admin role fails here, before it has removed a file.
             await _make_private(client, target.bucket, by)
+        # A host that is away must not stop the removal. The command and the console name it afterwards.
         for name in plan.keys:
-            await client.revoke_access_key(name, by=by)
+            with suppress(NotInForce):
+                await client.revoke_access_key(name, by=by)
         for host in (*reversed(plan.redirects), *plan.domains):
-            await client.remove_domain(host, by=by, with_certificate=host in plan.certificates)
+            with suppress(NotInForce):
+                await client.remove_domain(host, by=by, with_certificate=host in plan.certificates)
         yield ()  # An empty bucket gets its audit entry too.
         async for stage in _page_stages(client, target):
             yield stage

@@ -326,16 +326,17 @@ def test_release_made_from_existing_pages_serves_only_formerly_public_pages(
 ) -> None:
     client.create_bucket(name)
     client.add_domain(f"www.{name}.test", to=f"/{name}/www")
-    client.put({f"/{name}/db.sql": b"private", f"/{name}/www/old.js": b"public"})
+    client.put({f"/{name}/db.js": b"private", f"/{name}/www/old.js": b"public"})
     site = dws.Site(client, f"/{name}")
     state = site.deploy(write_tree("site", {"a.js": b"a"}), domains=[f"{name}.test"], allow_losses=True).after
     if name == "old-state":
         state = msgspec.structs.replace(state, public_prefixes=msgspec.UNSET)
         client.put({state_name(site.prefix): pack_state(state)})
-    assert [get(f"http://{name}.test/{path}").status for path in ("www/old.js", "db.sql")] == [200, 404]
+    answers = [get(f"http://{name}.test/{path}", sec_fetch_dest="script") for path in ("www/old.js", "db.js")]
+    assert [it.status for it in answers] == [200, 404]
     with pytest.raises(dws.Refused, match="which was private"):
         site.release(1)
-    client.remove([f"/{name}/db.sql"])
+    client.remove([f"/{name}/db.js"])
     client.put({f"/{name}/www/later.sql": b"hidden"})
     with pytest.raises(dws.Refused, match="while a release hid it"):
         site.rollback()
@@ -347,8 +348,8 @@ def test_state_from_another_cluster_publishes_no_hidden_page(get: Get, client: d
     site = dws.Site(client, "/copied")
     state = site.deploy(write_tree("site", {"a.js": b"a"}), domains=["copied.test"]).after
     copied = msgspec.structs.replace(state, replaced_version=dws.make_version(99, 0))
-    client.put({"/copied/db.sql": b"hidden", state_name("/copied"): pack_state(copied)})
-    assert get("http://copied.test/db.sql").status == 404
+    client.put({"/copied/db.js": b"hidden", state_name("/copied"): pack_state(copied)})
+    assert get("http://copied.test/db.js", sec_fetch_dest="script").status == 404
     assert site.deploy(write_tree("site", {"a.js": b"b"})).after.replaced_version == 0
 
 
