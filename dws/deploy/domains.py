@@ -6,11 +6,13 @@ from contextlib import suppress
 from typing import Final
 from urllib.parse import quote
 
+from dws.access.hazards import Hazard
 from dws.deploy.ordinary_pages import OrdinaryPages
 from dws.errors import BadName, Conflict, NotAllowed, NotFound, Refused
 from dws.protocol.names import CONFIG_PREFIX
 from dws.sdk.audited import put_audited
 from dws.sdk.client import Client, calls_of
+from dws.sdk.publication import domain_hazards
 from dws.sdk.transport.thread_runner import complete
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.config import top_folder
@@ -27,13 +29,18 @@ def url_on_domain(domain: Domain, path: str, scheme: str, port: int | None) -> s
     return f"{scheme}://{domain.host}{suffix}{path.removeprefix(quote(domain.prefix[:-1]))}"
 
 
-def prepare_domains(client: Client, site: str, hosts: Sequence[str], *, dry_run: bool = False) -> bool:
-    """Check that the domains can be added, and create a private bucket if the site's top-level folder is new.
+def review_domains(client: Client, site: str, hosts: Sequence[str], *, is_deploying: bool) -> list[Hazard]:
+    """Return what the domains would publish beside a new release. Raises if one of them cannot be added."""
+    planned = [client.check_domain(host, to=f"{site}/") for host in hosts]
+    # All of them serve the same files.
+    return complete(domain_hazards(calls_of(client), planned[0], is_deploying=is_deploying))
+
+
+def prepare_domains(client: Client, site: str, *, dry_run: bool = False) -> bool:
+    """Check that the client may add domains, and create a private bucket if the top-level folder is new.
 
     Return True if the bucket is new. A dry run only checks. If a check fails, nothing has changed.
     """
-    for host in hosts:
-        client.check_domain(host, to=f"{site}/")
     _check_may_configure(client)
     if not site:
         return False

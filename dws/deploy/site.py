@@ -30,7 +30,7 @@ from dws.deploy.deploy import (
     rehearse,
     take,
 )
-from dws.deploy.domains import check_no_private_pages, is_site_public, prepare_domains
+from dws.deploy.domains import check_no_private_pages, is_site_public, prepare_domains, review_domains
 from dws.deploy.edits import edited_contents, rearranged
 from dws.deploy.preview_links import at_gateway
 from dws.deploy.project import local_site
@@ -211,12 +211,15 @@ class Site:
         ends_grace = client is not None and not is_site_public(client, self.prefix)
         if client is not None and preview and not take(self._link(), Look()).state.hides_pages:
             check_no_private_pages(client, self.prefix)
+        if client is not None:
+            hazards = review_domains(client, self.prefix, domains, is_deploying=not preview)
+            confirming(partial(require_accepted, hazards), consent, confirm)
         secret = secrets.token_hex(16)
         fields = (secret, self._by, contents.manifest, bool(preview), keep, grace_s, ends_grace)
         name = checked_preview_name(preview) if isinstance(preview, str) else ""
         step = PublishLabeled(*fields, message, name) if message or name else PublishRelease(*fields)
         _validate(step := replace(step, consent=consent))
-        if client is not None and prepare_domains(client, self.prefix, domains, dry_run=dry_run):
+        if client is not None and prepare_domains(client, self.prefix, dry_run=dry_run):
             created = "would create" if dry_run else "created"
             self._notify(f"{created} a private bucket for {self.prefix}/; `dws bucket set` gives it a quota")
         if dry_run:
@@ -501,7 +504,7 @@ class Site:
     def _add_domains(self, client: Client, hosts: Sequence[str], release: ReleaseInfo) -> None:
         for host in hosts:
             try:
-                client.add_domain(host, to=f"{self.prefix}/")
+                client.add_domain(host, to=f"{self.prefix}/", is_reviewed=True)
             except DwsError:
                 self._notify(f"release {release.number} was deployed, but adding the domain {host} failed")
                 raise

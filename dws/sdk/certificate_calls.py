@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from msgspec.structs import replace
 
-from dws.errors import ConfigError, Conflict, IntegrityError, NotConfigured, Refused
+from dws.access.hazards import ALLOW_LOSSES, Hazard, Unsafe
+from dws.errors import ConfigError, Conflict, ErrorReason, IntegrityError, NotConfigured, Refused
 from dws.protocol.limits import KIB
 from dws.protocol.messages import ABSENT, ANY
 from dws.protocol.names import CONFIG_PREFIX
@@ -45,7 +46,7 @@ class CertificateCalls(ClientCalls):
         return certificate_infos(config, orders, public_key.decode(), time.time())
 
     async def attach_certificate(
-        self, host: str, chain: str | Path, key: str | Path, *, by: str = ""
+        self, host: str, chain: str | Path, key: str | Path, *, by: str = "", allow_losses: bool = False
     ) -> HostCertificate:
         """Serve your own certificate for a host name or a wildcard. dws does not renew it or order another.
 
@@ -56,6 +57,7 @@ class CertificateCalls(ClientCalls):
         Raises:
             ConfigError: The files are unusable, the certificate has expired or is not for `host`, or clients
                 would reject its chain.
+            Unsafe: A certificate without its chain would replace a complete one, without `allow_losses`.
         """
         from dws.auth.tls_pair import TlsPair
 
@@ -73,6 +75,11 @@ class CertificateCalls(ClientCalls):
             names = ", ".join(map(ascii, details.names[:_NAMES_SHOWN])) or "no DNS name"
             raise ConfigError(f"the certificate in {chain} is not valid for {host}: it is for {names}")
         await self._runner.offload(pair.verify_chain)
+        old, _ = await self.internal.setting(records.CERTIFICATES + host, HostCertificate)
+        if details.lacks_chain and old and not (old.removed_at or old.lacks_chain or allow_losses):
+            text = f"{chain} has no intermediate certificates, so clients would no longer reach {host}"
+            remedy = "attach the full chain, such as certbot's fullchain.pem"
+            raise Unsafe([Hazard(ErrorReason.OUTAGE, text, (), remedy, ALLOW_LOSSES)])
         domain, _ = await self.internal.setting(records.DOMAINS + host, Domain)
         # A wildcard may also serve other names than the wildcard domain.
         for_domain = domain is not None and not domain.removed_at and not host.startswith("*.")

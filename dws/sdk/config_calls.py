@@ -5,7 +5,7 @@ admin role. When a method returns, its change is in force at every gateway.
 """
 
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from math import inf
 from typing import Final
 from urllib.parse import urlsplit
@@ -13,6 +13,7 @@ from urllib.parse import urlsplit
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from dws.access.hazards import Consent, require_accepted
 from dws.access.visibility import published_at, visibility
 from dws.errors import BadName, BadRequest, ConfigError, Conflict, NotConfigured, Refused
 from dws.protocol.limits import LIST_MAX_ENTRIES
@@ -23,6 +24,7 @@ from dws.sdk.audited import RecordWrite, author_of, write_records
 from dws.sdk.bucket_reuse import back_in_use, closing_apps, reopen_apps
 from dws.sdk.calls import ClientCalls
 from dws.sdk.paging import pages_of, versions_of
+from dws.sdk.publication import bucket_hazards, domain_hazards
 from dws.tenancy import audit, bucket_history, records, validation
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.bucket_history import HistoryChange
@@ -137,7 +139,8 @@ class ConfigCalls(ClientCalls):
     async def create_bucket(
         self, name: str, *, public: bool | None = None, quota_bytes: int = 0, history_s: float | None = None,
         object_lock: LockSettings | None = None, is_site: bool | None = None, by: str = "",
-        creator: str = records.BY_ADMIN, by_owner: bool = False,
+        creator: str = records.BY_ADMIN, by_owner: bool = False, allow_public: bool = False,
+        allow_secret: Iterable[str] = (),
     ) -> Bucket:  # fmt: skip
         """Create a bucket. A new one is private by default, and an existing folder keeps its visibility.
 
@@ -174,6 +177,9 @@ class ConfigCalls(ClientCalls):
             may_shorten = existing is None or creator == records.BY_ADMIN
             history_s = await self._new_history_s(name, history_of(before, name).keep_s, may_shorten)
         bucket = bucket_history.changed(bucket, replace(asked, history_s=history_s), before, now)
+        if public or is_site is False:
+            consent = Consent.of(allow_secret, allow_public=allow_public)
+            require_accepted(await bucket_hazards(self, bucket), consent)
         detail = _bucket_text(public, quota_bytes or None, is_site, asked)
         await self._change(bucket, version, by, "bucket create", name, detail)
         return bucket
@@ -194,6 +200,7 @@ class ConfigCalls(ClientCalls):
         object_lock: LockSettings | None = None, lifecycle: Sequence[LifecycleRule] | None = None,
         is_site: bool | None = None, expected: Bucket | None = None, by: str = "",
         allows_compliance: bool | None = None, retention_max_s: int | None = None, by_owner: bool = False,
+        allow_public: bool = False, allow_secret: Iterable[str] = (),
     ) -> Bucket:  # fmt: skip
         """Change the given settings of a bucket or an existing folder.
 
@@ -213,6 +220,8 @@ class ConfigCalls(ClientCalls):
             allows_compliance: True if keys other than admin keys may lock versions in compliance mode.
             retention_max_s: The longest retention for S3 clients and the write role. 0 removes the limit.
             by_owner: As for `remove_bucket`.
+            allow_public: Do not raise Unsafe if this publishes a repository, or ignores passwords in files.
+            allow_secret: The secret files that may become public, by their paths within the bucket.
         """
         name, now = validation.checked_bucket(name), time.time()
         change = HistoryChange(
@@ -233,6 +242,9 @@ class ConfigCalls(ClientCalls):
         if quota_bytes is not None:
             bucket = replace(bucket, quota_bytes=_checked_quota(quota_bytes))
         bucket = bucket_history.changed(bucket, change, before, now)
+        if public or is_site is False:
+            consent = Consent.of(allow_secret, allow_public=allow_public)
+            require_accepted(await bucket_hazards(self, bucket), consent)
         detail = _bucket_text(public, quota_bytes, is_site, change)
         await self._change(bucket, version, by, "bucket set", name, detail)
         return bucket
@@ -383,17 +395,25 @@ class ConfigCalls(ClientCalls):
     # -- domains -------------------------------------------------------------------------------------
 
     async def add_domain(
-        self, host: str, *, to: str = "", redirect_to: str = "", previews: bool = False, by: str = ""
-    ) -> Domain:
+        self, host: str, *, to: str = "", redirect_to: str = "", previews: bool = False, by: str = "",
+        allow_public: bool = False, allow_secret: Iterable[str] = (), is_reviewed: bool = False,
+    ) -> Domain:  # fmt: skip
         """Publish the pages below the prefix `to` on a host name, or redirect it to the URL `redirect_to`.
 
         `host` may contain Unicode, or start with `*.` for any one label. Raises Refused if it is taken. The
         prefix's bucket becomes a site, unless `set_bucket` has said that it is none. With `previews`, the
         wildcard `host` instead gives each preview of every site its own host name. A domain that has only
         proxies for some paths can get a prefix for the other paths.
+
+        Raises Unsafe if the domain would publish more than a site, such as `/`, unless `allow_public` is set.
+        `allow_secret` names the secret files that it may publish, by their paths below the prefix. Only
+        a deploy, which reviews its domains before it starts, passes `is_reviewed`.
         """
         domain, version = await self._planned_domain(host, to, redirect_to, previews)
         if version is not None:
+            if not is_reviewed:
+                consent = Consent.of(allow_secret, allow_public=allow_public)
+                require_accepted(await domain_hazards(self, domain), consent)
             # In the same write, so that the domain never serves the site without its passwords.
             changes = [(domain, version), *await self._as_site(top_folder(domain.prefix))]
             if not await self._is_for_proxies(domain.host):

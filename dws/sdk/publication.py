@@ -98,7 +98,8 @@ async def domain_hazards(client: ClientCalls, domain: Domain, *, is_deploying: b
     bucket = config.buckets.get(top_folder(prefix), DEFAULTS)
     if bucket.is_site is False:
         hazards += await _ignored_passwords(client, found.files, found.private)
-    private = [it for it in found.private if not is_rules_file(it)]
+    # Django and Flask keep the files that everyone may read in static/.
+    private = [it for it in found.private if not (is_rules_file(it) or it.startswith(f"{prefix}static/"))]
     narrower = "give the domain a folder that has only public files"
     if prefix == ROOT:
         text = "a domain for / would publish every folder that is not a bucket, including later ones"

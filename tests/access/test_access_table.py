@@ -226,7 +226,7 @@ def create_bucket(admin, owner, state, bucket):
         admin.create_bucket(bucket, public=state in ("public", "policy", "setting"), object_lock=lock)
     admin.put({f"/{bucket}{it}": b"#" for it in ("", "/f", "/a", "/a/f", "/d/f", "/gone", "/_headers")})
     if state == "domain":
-        admin.add_domain(f"{bucket}.test", to=f"/{bucket}/")
+        admin.add_domain(f"{bucket}.test", to=f"/{bucket}/", allow_public=True)
     if state == "policy":
         assert owner.send("s3 PUT /BUCKET?policy", POLICY, bucket) == 204
 

@@ -85,7 +85,7 @@ def bucket_states(admin, upstream):
     yield "public"
     admin.set_bucket("shop", public=False)
     yield "private"
-    admin.add_domain("shop.test", to="/shop/")
+    admin.add_domain("shop.test", to="/shop/", allow_public=True)
     if upstream:
         admin.add_proxy("shop.test/api", [upstream])
     yield "domain"

@@ -106,7 +106,7 @@ class Customers:
             client.create_bucket("shop")
             for text in ("the first shop", "the second shop"):
                 deploy(client, {"index.html": text, "_headers": "/*\n  X-Frame-Options: DENY\n"}, "/shop")
-            client.add_domain(SHOP, to="/shop")
+            client.add_domain(SHOP, to="/shop", allow_public=True)
             client.add_domain(OLD_SHOP, redirect_to=f"https://{SHOP}")
             client.add_domain(NEWS, to="/news")
             for name in NAMES:

@@ -8,13 +8,14 @@ import pytest
 
 import dws
 from dws.cli import exits
-from tests.web.console.api_client import Api
+from tests.support.launcher.launch import launch
+from tests.web.console.api_client import Api, tree
 
 pytestmark = pytest.mark.slow
 
-PASSWORD = b"/*\n  Basic-Auth: ann:secret\n"
 KEY = b"-----BEGIN PRIVATE KEY-----\nAAAA\n"
 HOME = {"index.html": b"home"}
+PROTECTED = HOME | {"_headers": b"/*\n  Basic-Auth: ann:secret\n"}
 
 
 class Change(NamedTuple):
@@ -25,20 +26,41 @@ class Change(NamedTuple):
     request: tuple[str, str, dict] | None
 
 
+ADD_DOMAIN = Change(
+    "domain add NAME.test --to /NAME --yes",
+    lambda client, name: client.add_domain(f"{name}.test", to=f"/{name}"),
+    ("POST", "domains", {"host": "NAME.test", "site": "/NAME/"}),
+)
+MAKE_PUBLIC = Change(
+    "bucket set NAME --public --yes",
+    lambda client, name: client.set_bucket(name, public=True),
+    ("PATCH", "buckets", {"name": "NAME", "public": True}),
+)
+END_SITE = Change(
+    "bucket set NAME --no-site", lambda client, name: client.set_bucket(name, is_site=False), None
+)
 REMOVE_USER = Change(
     "password rm /NAME ann --yes",
-    lambda client, name, **consent: client.remove_password(f"/{name}", "ann", **consent),
+    lambda client, name: client.remove_password(f"/{name}", "ann"),
     ("DELETE", "passwords", {"path": "/NAME/", "user": "ann"}),
 )
 REMOVE_PROXY = Change(
     "proxy rm NAME.test/api",
-    lambda client, name, **consent: client.remove_proxy(f"{name}.test/api", **consent),
+    lambda client, name: client.remove_proxy(f"{name}.test/api"),
     ("DELETE", "proxies", {"name": "NAME.test/api"}),
 )
 
 
 def with_password(client, name):
     client.set_password(f"/{name}", "ann", "secret")
+
+
+def with_domain(client, name):
+    client.add_domain(f"www.{name}.test", to=f"/{name}")
+
+
+def as_storage(client, name):
+    client.set_bucket(name, is_site=False)
 
 
 def with_proxy(client, name):
@@ -48,6 +70,13 @@ def with_proxy(client, name):
 
 #: The bucket's files, its preparation, the change, a part of the refusal, and the secret that accepts it.
 HAZARDS = {
+    "domain for storage": ({"pay.csv": b"1"}, None, ADD_DOMAIN, "has no home page", ""),
+    "domain for a secret": (HOME | {"tls/a.txt": KEY}, None, ADD_DOMAIN, "tls/a.txt", "tls/a.txt"),
+    "domain for a checkout": (HOME | {".git/config": b"[core]"}, None, ADD_DOMAIN, "repositories", ""),
+    "domain without its password": (PROTECTED, as_storage, ADD_DOMAIN, "protect nothing", ""),
+    "public secret": ({"a.txt": KEY}, None, MAKE_PUBLIC, "a.txt", "a.txt"),
+    "public without its password": (PROTECTED, None, MAKE_PUBLIC, "protect nothing", ""),
+    "end of a site's passwords": (PROTECTED, with_domain, END_SITE, "protect nothing", ""),
     "last user": ({}, with_password, REMOVE_USER, "would need no password", ""),
     "files behind a proxy": (HOME | {"api/a.pdf": b"a"}, with_proxy, REMOVE_PROXY, "/api/a.pdf", ""),
 }  # fmt: skip
@@ -86,3 +115,35 @@ def test_hazard_stops_every_front_end_until_it_is_accepted(shared_cluster, hazar
 
     cluster.command(*command, *flags)
     assert len(cluster.admin.audit_log()) == len(changes) + 1
+
+
+@pytest.mark.parametrize(("files", "prepare", "change"), [
+    ({}, None, ADD_DOMAIN), (PROTECTED | {"a.pdf": b"a"}, None, ADD_DOMAIN),
+    ({"static/a.css": b""}, None, ADD_DOMAIN), ({"a.txt": KEY}, with_password, ADD_DOMAIN),
+    ({"a.jpg": b"a"}, None, MAKE_PUBLIC), (HOME, with_proxy, REMOVE_PROXY),
+])  # fmt: skip
+def test_ordinary_change_needs_no_consent(shared_cluster, files, prepare, change):
+    name = prepared(shared_cluster, files, prepare)
+    changes = shared_cluster.admin.audit_log()
+    change.call(shared_cluster.admin, name)
+    assert len(shared_cluster.admin.audit_log()) == len(changes) + 1
+
+
+def test_domain_does_not_publish_a_secret_of_a_release(shared_cluster, tmp_path):
+    admin, name = shared_cluster.admin, shared_cluster.bucket()
+    dws.Site(admin, f"/{name}").deploy(tree(tmp_path, HOME | {"a.txt": KEY}), allow_secret=["a.txt"])
+    with pytest.raises(dws.Unsafe, match=r"a\.txt"):
+        ADD_DOMAIN.call(admin, name)
+
+
+def test_first_domain_for_the_root_needs_consent_even_in_a_deploy(tmp_path):
+    with launch(tmp_path, "--private-by-default") as cluster:
+        site, source = dws.Site(cluster.admin, "/"), tree(tmp_path / "site", HOME)
+        with pytest.raises(dws.Unsafe, match="including later ones"):
+            cluster.admin.add_domain("a.test", to="/")
+        with pytest.raises(dws.Unsafe, match="including later ones"):
+            site.deploy(source, domains=["a.test"])
+        assert not cluster.admin.list("/_dws-releases/")
+        site.deploy(source, domains=["a.test"], allow_public=True)
+        cluster.admin.add_domain("b.test", to="/")
+        assert [it.host for it in cluster.admin.domains()] == ["a.test", "b.test"]

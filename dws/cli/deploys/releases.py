@@ -19,7 +19,6 @@ from dws.cli.local_path import LocalPath
 from dws.cli.option_groups import CLIENT_GROUPS, grouped
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
-from dws.cli.tenancy.domains import review_domain
 from dws.deploy.changes import Changes
 from dws.deploy.release_files import ReleaseFile
 from dws.deploy.site import GATEWAY_TIMEOUT_S, Activation, DeployResult, ReleaseInfo, Site
@@ -140,9 +139,6 @@ def deploy(
         )  # fmt: skip
         plan = click.get_current_context().with_resource(scanning)
         output.warn_of_each(site_checks.deploy_warnings(plan, prefix))
-        is_preview = preview or preview_name is not None
-        if not _review_domains(session, prefix, domains, yes=not may_ask, is_preview=is_preview):
-            return exits.FAILED
         with ProgressBar("deploy") as bar:
             result = site.deploy(
                 plan, message=message, domains=domains, keep=keep, grace_s=grace_s, on_progress=bar,
@@ -188,19 +184,6 @@ def _optional_client(session: Session) -> Client | None:
 def _await_tunnel(client: Client) -> None:
     """Wait until the client's gateway, if it has one, has accepted the token. Raises DwsError."""
     client.internal.run(author_of)
-
-
-def _review_domains(
-    session: Session, site: str, hosts: tuple[str, ...], *, yes: bool, is_preview: bool
-) -> bool:
-    """Say which existing files the new domains publish, and return False if the user declines."""
-    if not hosts:
-        return True
-    with session.client() as client:
-        return all(
-            review_domain(session, client, it, f"{site}/", yes=yes, is_deploying=not is_preview)
-            for it in hosts
-        )
 
 
 def _domains_after_deploy(site: Site) -> tuple[list[Domain], list[Domain]]:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import click
 from msgspec.structs import asdict, replace
 
+from dws.access.hazards import ALLOW_PUBLIC, Consent
 from dws.access.policy import is_owner
 from dws.access.principal import Action, FrontEnd, Principal
 from dws.cli import exits, output, prompts, times, windows
@@ -88,11 +89,14 @@ def bucket() -> None:
 @_site_option
 @_quota_option
 @bucket_retention.history_option
+@prompts.allow_public_option
+@prompts.allow_secret_option
 @prompts.yes_option
 @client_command
 def create(
     session: Session, /, name: str, public: bool, private: bool, is_site: bool | None,
-    quota_bytes: int | None, history_s: float | None, yes: bool,
+    quota_bytes: int | None, history_s: float | None, allow_public: bool, allow_secret: tuple[str, ...],
+    yes: bool,
 ) -> int:  # fmt: skip
     """Create a bucket.
 
@@ -104,12 +108,14 @@ def create(
         # A removed bucket, or a folder that inherits the history of `/`, may already keep versions.
         if not bucket_retention.confirm_purge(client, checked_bucket(name), history_s, yes=yes):
             return exits.FAILED
-        if public and not _review_public(session, client, name, yes=yes):
-            return exits.FAILED
         removed_at = _settings_in_use(client, name).removed_at
-        made = client.create_bucket(
-            name, public=visibility, quota_bytes=quota_bytes or 0, history_s=history_s, is_site=is_site
-        )
+        made = prompts.with_consent(
+            lambda it: client.create_bucket(
+                name, public=visibility, quota_bytes=quota_bytes or 0, history_s=history_s, is_site=is_site,
+                allow_public=ALLOW_PUBLIC in it.options, allow_secret=it.secrets,
+            ),
+            Consent.of(allow_secret, allow_public=allow_public), may_ask=not (yes or session.json),
+        )  # fmt: skip
         _print_settings(session, client, made.name, shows_site=is_site is not None)
         if removed_at > made.name_reused_at:
             output.warn("this is the removed bucket again, with its history: an undo brought its pages back")
@@ -148,11 +154,13 @@ Examples:
 @_site_option
 @_quota_option
 @bucket_retention.retention_options
+@prompts.allow_public_option
+@prompts.allow_secret_option
 @prompts.yes_option
 @client_command
 def set_(
     session: Session, /, name: str, public: bool, private: bool, quota_bytes: int | None,
-    is_site: bool | None, yes: bool, **retention: object,
+    is_site: bool | None, allow_public: bool, allow_secret: tuple[str, ...], yes: bool, **retention: object,
 ) -> int:  # fmt: skip
     """Change the settings of a bucket or top-level folder.
 
@@ -177,11 +185,13 @@ def set_(
             may_purge = bucket_retention.confirm_purge(client, info.name, flags.history_s, yes=yes)
             if not may_purge or not bucket_retention.confirm_lasting(flags, info, yes=yes):
                 return exits.FAILED
-        if public and not _review_public(session, client, name, yes=yes):
-            return exits.FAILED
-        changed = client.set_bucket(
-            name, public=visibility, quota_bytes=quota_bytes, is_site=is_site, **asdict(change)
-        )
+        changed = prompts.with_consent(
+            lambda it: client.set_bucket(
+                name, public=visibility, quota_bytes=quota_bytes, is_site=is_site, **asdict(change),
+                allow_public=ALLOW_PUBLIC in it.options, allow_secret=it.secrets,
+            ),
+            Consent.of(allow_secret, allow_public=allow_public), may_ask=not (yes or session.json),
+        )  # fmt: skip
         _print_settings(session, client, changed.name, shows_site=is_site is not None)
     return exits.OK
 
@@ -391,16 +401,6 @@ def _keys_granted(client: "Client", bucket: Bucket) -> str:
     """Return the names of the valid keys that have a grant for this bucket in particular."""
     keys = _valid_keys(client)
     return ", ".join(key.name for key in keys if is_owner(Principal.of_key(FrontEnd.S3, key), bucket))
-
-
-def _review_public(session: Session, client: "Client", name: str, *, yes: bool) -> bool:
-    """Say which existing files become public with a bucket, and return False if the user declines."""
-    # Imported late, so that `--help` does not load the client.
-    from dws.cli.tenancy.domains import review_publication
-    from dws.deploy.domain_files import files_published_with
-
-    found = client.internal.run(files_published_with, checked_bucket(name))
-    return review_publication(session, "--public", found, "make them public?", yes=yes)
 
 
 def _visibility(public: bool, private: bool) -> bool | None:

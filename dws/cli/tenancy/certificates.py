@@ -5,7 +5,8 @@ from pathlib import Path
 
 import click
 
-from dws.cli import output
+from dws.access.hazards import ALLOW_LOSSES, Consent
+from dws.cli import output, prompts
 from dws.cli.local_path import LocalPath
 from dws.cli.session import Session, client_command, client_options, pass_session
 from dws.tenancy.certificates import CertificateInfo, certificate_document
@@ -51,16 +52,22 @@ Examples:
 @click.argument("host")
 @click.argument("chain", type=LocalPath(path_type=Path))
 @click.argument("private_key", required=False, type=LocalPath(path_type=Path))
+@prompts.allow_losses_option
 @client_options
 @pass_session
-def attach(session: Session, /, host: str, chain: Path, private_key: Path | None) -> None:
+def attach(session: Session, /, host: str, chain: Path, private_key: Path | None, allow_losses: bool) -> None:
     """Serve your own certificate for a host name or a wildcard.
 
     CHAIN is a PEM file with the certificate and its chain. PRIVATE_KEY is a PEM file too, and can be left
     out if CHAIN contains the key. dws does not renew this certificate: attach its successor in time.
     """
     with session.client() as client:
-        attached = client.attach_certificate(host, chain, private_key or chain)
+        attached = prompts.with_consent(
+            lambda it: client.attach_certificate(
+                host, chain, private_key or chain, allow_losses=ALLOW_LOSSES in it.options
+            ),
+            Consent.of(allow_losses=allow_losses),
+        )
     until = output.time_text(attached.not_after)
     output.say(f"attached the certificate for {attached.host}, valid until {until} UTC")
     if attached.lacks_chain:

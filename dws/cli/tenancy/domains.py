@@ -5,20 +5,18 @@ from typing import TYPE_CHECKING
 
 import click
 
-from dws.access.visibility import stored_visibility
-from dws.cli import exits, output, prompts, windows
-from dws.cli.history_text import command_text
+from dws.access.hazards import ALLOW_PUBLIC, Consent
+from dws.cli import output, prompts, windows
 from dws.cli.session import Session, client_command, client_options, pass_session
 from dws.cli.tenancy.certificates import explain_certificates
 from dws.cli.times import keep_seconds
 from dws.primitives.units import is_off
 from dws.tenancy.certificates import CertificateInfo, CertificateState, certificate_document
-from dws.tenancy.config import ClusterConfig, top_folder
-from dws.tenancy.records import BUCKETS, DOMAINS, PROXIES, view_of
+from dws.tenancy.config import ClusterConfig
+from dws.tenancy.records import DOMAINS, PROXIES, view_of
 from dws.tenancy.validation import unicode_host
 
 if TYPE_CHECKING:
-    from dws.deploy.domain_files import DomainFiles
     from dws.sdk.client import Client
     from dws.tenancy.records import Domain, Proxy
 
@@ -51,24 +49,31 @@ Examples:
 @click.option("--to", metavar="PREFIX", type=windows.page_prefix, help="Serve the pages under PREFIX.")
 @click.option("--redirect-to", metavar="URL", help="Redirect every request to the same path under URL.")
 @click.option("--previews", is_flag=True, help="Give each preview its own name under the wildcard HOST.")
+@prompts.allow_public_option
+@prompts.allow_secret_option
 @prompts.yes_option
 @client_command
 def add(
-    session: Session, /, host: str, to: str | None, redirect_to: str | None, previews: bool, yes: bool = False
-) -> int:
+    session: Session, /, host: str, to: str | None, redirect_to: str | None, previews: bool,
+    allow_public: bool, allow_secret: tuple[str, ...], yes: bool,
+) -> None:  # fmt: skip
     """Publish a prefix on a host name, or redirect the host name.
 
     Anyone can read the prefix on this host, even in a private bucket, unless a password or the `private`
     setting protects it. The host shows nothing else of the cluster. Point its DNS record at a gateway.
 
-    The command says how many files it publishes. At a terminal, it asks first if any of them are private.
+    The command refuses to publish secrets, `/`, or a whole private bucket that has files but no home page.
     """
     if bool(to) + bool(redirect_to) + previews != 1:
         raise click.UsageError("pass either --to PREFIX or --redirect-to URL or --previews")
     with session.client() as client:
-        if to and not review_domain(session, client, host, to, yes=yes):
-            return exits.FAILED
-        added = client.add_domain(host, to=to or "", redirect_to=redirect_to or "", previews=previews)
+        added = prompts.with_consent(
+            lambda it: client.add_domain(
+                host, to=to or "", redirect_to=redirect_to or "", previews=previews,
+                allow_public=ALLOW_PUBLIC in it.options, allow_secret=it.secrets,
+            ),
+            Consent.of(allow_secret, allow_public=allow_public), may_ask=not (yes or session.json),
+        )  # fmt: skip
         if session.json:
             output.emit_json(view_of(added))
         output.say(f"{_host_text(added)} {output.printable(_target_text(added))}")
@@ -78,60 +83,14 @@ def add(
             output.warn(f"there are no pages under {output.printable(added.prefix)} yet")
         for app in apps:
             output.say(output.printable(f"it also publishes the app at {app}"))
-        if added.prefix and _overrides_policy(client, added.prefix):
-            undo = command_text(session, "domain", "rm", added.host)
-            output.warn(
-                f"this domain publishes all of {output.printable(added.prefix)}, although the bucket's policy"
-                f" opens only some prefixes; to undo that, run `{undo}`"
-            )
-    return exits.OK
-
-
-def review_domain(
-    session: Session, client: "Client", host: str, prefix: str, *, yes: bool, is_deploying: bool = False
-) -> bool:
-    """Say which existing files a new domain publishes, and return False if the user declines."""
-    # Imported late, so that `--help` does not load the client.
-    from dws.deploy.domain_files import files_published_by
-
-    planned = client.check_domain(host, to=prefix)
-    found = client.internal.run(files_published_by, planned, is_deploying=is_deploying)
-    return review_publication(session, _host_text(planned), found, "add the domain?", yes=yes)
-
-
-def review_publication(
-    session: Session, subject: str, found: "DomainFiles", question: str, *, yes: bool
-) -> bool:
-    """Say which files a domain or a setting publishes, and return False if the user declines."""
-    from dws.cli.released import note_lingering
-
-    text = output.printable(
-        f"{subject} will publish {found.text} to everyone, unless a _headers file protects them"
-    )
-    if found.needs_consent:
-        output.warn(f"{text}: {output.printable(found.examples)}" if found.examples else text)
-        for lingering in found.lingering:
-            note_lingering(session, *lingering)
-        return yes or session.json or not prompts.is_interactive() or prompts.confirm(question)
-    if found.files:
-        output.say(text)
-    return True
 
 
 def _has_pages(client: "Client", prefix: str) -> bool:
     """Return True if a prefix has stored pages, or files in the release of a site above it."""
     # Imported late, so that `--help` does not load the client.
-    from dws.deploy.domain_files import served_names
+    from dws.sdk.publication import served_names
 
     return bool(client.listing(prefix, limit=1).records or client.internal.run(served_names, prefix)[0])
-
-
-def _overrides_policy(client: "Client", prefix: str) -> bool:
-    """Return True if a prefix is private in a bucket whose policy opens only some keys."""
-    buckets = ClusterConfig(client.list(BUCKETS)).buckets
-    bucket = buckets.get(top_folder(prefix))
-    is_partly_open = bool(bucket and (bucket.public_prefixes or bucket.public_patterns))
-    return is_partly_open and not stored_visibility(buckets, prefix).is_open
 
 
 @domain.command(epilog="\b\nExamples:\n  dws domain ls\n")

@@ -93,10 +93,10 @@ def test_proxy_shares_a_domain_with_a_site_and_only_admins_change_it(shared_clus
     host = f"{bucket}.test"
     admin.put({f"/{bucket}/api/a.txt": b"private"})
     admin.add_proxy(f"{host}/v1", [upstream])
-    assert "will publish 1 private file" in run("domain", "add", host, "--to", bucket, "--yes").stderr
+    run("domain", "add", host, "--to", bucket, "--allow-public")
     assert f"such as /{bucket}/api/a.txt" in run("proxy", "add", f"{host}/api", upstream).stderr
     with shared_cluster.client(key=shared_cluster.key("write")) as writer, pytest.raises(dws.NotAllowed):
-        writer.remove_proxy(f"{host}/api")
+        writer.remove_proxy(f"{host}/v1")
 
     plan = run("bucket", "rm", "-r", bucket, "--yes").output
     assert all(f"remove proxy        {host}/{path}" in plan for path in ("api", "v1"))

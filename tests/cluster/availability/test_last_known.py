@@ -47,8 +47,8 @@ def publish(admin, directory):
     preview = site.deploy(tree(directory / "draft", SITE | {"index.html": b"secret"}), preview="draft")
     admin.put({"/files/kept": b"kept", "/files/removed": b"secret", "/files/404.html": b"gone"})
     admin.put({reservation_name("/www/app/"): b"reserved"})
-    admin.add_domain("www.test", to="/www/")
-    admin.add_domain("files.test", to="/files/")
+    admin.add_domain("www.test", to="/www/", allow_public=True)
+    admin.add_domain("files.test", to="/files/", allow_public=True)
     admin.add_domain("alias.test", redirect_to="https://www.test")
     admin.set_password("/www/staff/", "bob", "a long password")
     return preview.release.preview_path
@@ -134,7 +134,7 @@ def test_hundred_slow_downloads_outlast_a_frozen_balancer_and_a_changed_setting_
         stack.callback(may_hurry.set)
         [host] = cluster.hosts
         cluster.admin.put({"/www/video": video})
-        cluster.admin.add_domain("www.test", to="/www/")
+        cluster.admin.add_domain("www.test", to="/www/", allow_public=True)
         nodes = host.nodes()
         nodes["balancer"].suspend()
         viewers = [pool.submit(watch, host.url) for _ in range(100)]

@@ -96,7 +96,7 @@ def test_everything_is_restored_even_above_the_quota(
     back_up(running, tmp_path)
     credentials = client.create_access_key("ci", write=["/shop"])
     client.put({KEY_USE_PREFIX + credentials.key.id: b"1"})
-    client.add_domain("shop.example", to="/shop")
+    client.add_domain("shop.example", to="/shop", allow_public=True)
     before = buckets_of(client), client.access_keys(), client.domains()
     audit = {record.name: (record.expires, record.extra) for record in client.list(AUDIT_PREFIX)}
     back_up(running, tmp_path)
@@ -157,7 +157,7 @@ def test_every_kind_that_is_backed_up_is_restored(
 def test_later_changes_survive_a_restore(running: NodeCluster, client: Client, tmp_path: Path) -> None:
     client.set_bucket("blog", public=True)
     client.create_access_key("ci", write=["/shop"])
-    client.add_domain("shop.example", to="/shop")
+    client.add_domain("shop.example", to="/shop", allow_public=True)
     back_up(running, tmp_path)
     client.set_bucket("blog", public=False)
     client.revoke_access_key("ci")
@@ -193,7 +193,7 @@ def test_restore_of_a_prefix_keeps_its_bucket_private(
     running: NodeCluster, client: Client, tmp_path: Path, prefix: str, bucket: str
 ) -> None:
     client.set_bucket("/", public=False)
-    client.add_domain("shop.example", to="/shop")
+    client.add_domain("shop.example", to="/shop", allow_public=True)
     back_up(running, tmp_path)
     wipe(client)
 
@@ -307,7 +307,7 @@ def test_backup_includes_buckets_added_or_removed_while_it_runs(
 def test_the_audit_log_does_not_hide_the_loss_of_all_pages(
     running: NodeCluster, client: Client, tmp_path: Path
 ) -> None:
-    client.add_domain("shop.example", to="/shop")
+    client.add_domain("shop.example", to="/shop", allow_public=True)
     back_up(running, tmp_path)
     client.remove(list(PAGES))
     assert dws_json(running, "backup", tmp_path, "--keep", "1")[1]["prune_refused"]
@@ -351,7 +351,7 @@ def test_doctor_and_restore_report_bucket_key_and_domain_problems(
     foreign = AccessKey("foreign", "ID", b"sealed", "another key file", admin=True)
     client.put({page_of(foreign): b""}, extras={page_of(foreign): extra_of(foreign)})
     for host, prefix in {"shop.example": "/shop", "root.example": "/", "typo.example": "/shpo"}.items():
-        client.add_domain(host, to=prefix)
+        client.add_domain(host, to=prefix, allow_public=True)
 
     notices = {it["code"]: it for it in dws_json(running, "doctor", role=READ)[1]["notices"]}
     expected = {
@@ -381,7 +381,7 @@ def test_rule_files_in_a_new_bucket_are_reported_until_it_is_a_site(
     assert not dws_json(running, "bucket", "create", "media")[1]["site"]
     assert "its Basic-Auth protects nothing" in dws(running, "put", tmp_path, "--to", "/media").stderr
     assert "rules-ignored" in dws(running, "doctor", "--json").stdout
-    client.add_domain("media.example", to="/media")
+    client.add_domain("media.example", to="/media", allow_public=True)
     assert "rules-" not in dws(running, "doctor", "--json").stdout
     client.add_domain("new.example", to="/new")
     assert client.create_bucket("new").is_site and client.create_bucket("blog").is_site

@@ -31,8 +31,8 @@ class Customers:
         self.token = client.create_access_key("valid", write=["/vault"]).token
         self.revoked = client.create_access_key("leaked", write=["/vault"]).token
         client.revoke_access_key("leaked")
-        client.add_domain("shop.example", to="/shop")
-        client.add_domain("old.example", to="/vault")
+        client.add_domain("shop.example", to="/shop", allow_public=True)
+        client.add_domain("old.example", to="/vault", allow_public=True)
         client.remove_domain("old.example")
         self._buckets = buckets_of(client)
         self._audit = {record.name: record.expires for record in client.list(AUDIT_PREFIX)}

@@ -81,7 +81,7 @@ def test_backup_does_not_apply_to_another_bucket_of_the_same_name(
     running: NodeCluster, client: Client, tmp_path: Path, has_lineage: bool
 ) -> None:
     key = client.create_access_key("old", write=["/shop"]).key
-    client.add_domain("old.example", to="/shop")
+    client.add_domain("old.example", to="/shop", allow_public=True)
     back_up(running, tmp_path)
     wipe(client, "/shop/", f"{CONFIG_PREFIX}keys/", f"{CONFIG_PREFIX}domains/")
     if has_lineage:
@@ -135,13 +135,13 @@ def test_newer_domain_serves_only_restored_files_that_were_public(
         (tmp_path / "index.html").write_text("draft")
         running.command("deploy", tmp_path, "--to", "/shop")
     if had_domain:
-        client.add_domain("old.example", to="/shop")
+        client.add_domain("old.example", to="/shop", allow_public=True)
     back_up(running, tmp_path / "saved")
     saved = [it for it in names(client, "/shop/") if not it.endswith(LOCKS)]
     wipe(client, "/shop/")
     if had_domain:
         client.remove_domain("old.example")
-    client.add_domain("new.example", to="/shop")
+    client.add_domain("new.example", to="/shop", allow_public=True)
     code, _ = dws_json(running, "restore", tmp_path / "saved")
     assert (code, names(client, "/shop/")) == ((0, saved) if had_domain else (5, []))
 

@@ -23,7 +23,7 @@ def test_proxies_are_restored_unless_their_domain_has_changed(
 
     git = client.add_proxy("git.test", [":3000"], error_page=b"<p>Soon", request_headers={"X-Key": "1"}).proxy
     client.set_password("git.test/admin", "ann", "secret")
-    client.add_domain("shop.test", to="/shop")
+    client.add_domain("shop.test", to="/shop", allow_public=True)
     client.add_proxy("shop.test/api", [":3001"])
     saved = settings()
     back_up(running, tmp_path)

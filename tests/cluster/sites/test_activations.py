@@ -16,7 +16,7 @@ from dws.deploy.store import ReleaseStore
 from dws.errors import OutcomeUnknown, Refused
 from tests.cluster.actions import Shell, write_tree
 from tests.cluster.sites.test_sites import job
-from tests.support.launcher.launch import Cluster, launch
+from tests.support.launcher.launch import Cluster
 from tests.support.launcher.transports import both_transports_in_release
 from tests.web.sites.client import ask
 
@@ -159,7 +159,7 @@ def test_lost_password_needs_consent_only_without_other_protection(shop: Shop):
     assert inner.review(plan).needs_consent
     admin.set_bucket(shop.name, public=False)
     assert not inner.review(plan).needs_consent
-    admin.add_domain(f"{shop.name}.test", to=shop.prefix)
+    admin.add_domain(f"{shop.name}.test", to=shop.prefix, allow_public=True)
     assert inner.review(plan).needs_consent
     admin.set_password(shop.prefix, "ann", "a setting")
     assert not inner.review(plan).needs_consent
@@ -326,30 +326,10 @@ def test_deploy_release_and_rollback_name_a_dump_before_the_other_changes(shop: 
     assert re.search("removed: /x/db.sql, .*\n.*period: /x/db.sql, ", run(f"rollback {shop.prefix}").stderr)
 
 
-@pytest.mark.parametrize("line", ["domain add {0}.test --to /{0}", "bucket set {0} --public"])
-def test_publishing_a_private_site_names_the_files_of_replaced_releases(shop: Shop, line, monkeypatch):
-    shop.cluster.admin.set_bucket(shop.name, public=False)
-    shop.deploy("one", {"dump.sql": b"dump"})
-    shop.deploy("two")
-    run, line = Shell(shop.cluster), line.format(shop.name)
-    monkeypatch.setattr(prompts, "is_interactive", lambda: True)
-    [command] = re.findall(r"/dump\.sql; .* run `(.*)`", run(line, 1, stdin="n\n").stderr)
-    run(command)
-    assert "dump" not in run(line, stdin="y\n").stderr
-
-
 def test_first_domain_of_an_unchanged_site_names_its_files(shop: Shop):
     shop.cluster.admin.set_bucket(shop.name, public=False)
     shop.deploy("one")
     assert shop.deploy("one", domains=[f"{shop.name}.test"]).summary == ("files: /index.html",)
-
-
-def test_public_setting_names_only_the_files_that_it_opens(tmp_path):
-    with launch(tmp_path, "--private-by-default") as cluster:
-        cluster.admin.create_bucket("own")
-        cluster.admin.put({"/own/a": b"", "/plain/.env": b"", "/top": b"", "/old/b": b""})
-        for line, names in (("create old", "/old/b"), ("set /", "/plain/.env, /top"), ("set own", "/own/a")):
-            assert f"protects them: {names}\n" in Shell(cluster)(f"bucket {line} --public").stderr
 
 
 @pytest.mark.parametrize(("line", "count"), [("rollback {}", 1), ("rm -ry --releases {}/_dws-releases", 2)])
@@ -385,7 +365,9 @@ def test_removal_of_an_inner_site_names_the_site_that_takes_over(shop: Shop):
 
 def test_public_setting_names_a_hidden_page_that_s3_then_serves(shop: Shop):
     shop.cluster.admin.set_bucket(shop.name, public=False)
-    shop.cluster.admin.put({(dump := f"{shop.prefix}/dump.sql"): b"dump"})
+    shop.cluster.admin.put({(dump := f"{shop.prefix}/dump.sql"): b"PGDMP"})
     shop.deploy("one", domains=[f"{shop.name}.test"])
-    assert f"protects them: {dump}\n" in Shell(shop.cluster)(f"bucket set {shop.name} --public").stderr
-    assert ask(shop.cluster.s3 + dump).body == b"dump"
+    run, line = Shell(shop.cluster), f"bucket set {shop.name} --public"
+    assert "--allow-secret dump.sql" in run(line, 8).stderr
+    run(f"{line} --allow-secret dump.sql")
+    assert ask(shop.cluster.s3 + dump).body == b"PGDMP"

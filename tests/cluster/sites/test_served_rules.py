@@ -220,7 +220,7 @@ def test_lower_case_urls_serve_only_what_the_visitor_may_read(cluster: Cluster) 
 def test_netlify_toml_protects_a_bucket_that_becomes_a_site_later(cluster: Cluster) -> None:
     name = cluster.bucket()
     cluster.admin.put({f"/{name}/netlify.toml": PASSWORD.encode(), f"/{name}/admin/a": b"pay"})
-    cluster.admin.add_domain(f"{name}.test", to=f"/{name}")
+    cluster.admin.add_domain(f"{name}.test", to=f"/{name}", allow_public=True)
     assert [ask(f"{cluster.gateway}/admin/a", Host=f"{name}.test", **it).status for it in (ANN, {})] == [
         200,
         401,

@@ -7,13 +7,11 @@ import pytest
 import requests
 
 import dws
-from dws.cli import exits, prompts
+from dws.cli import exits
 from dws.cli.setup import host_service
-from dws.deploy import domain_files
 from tests.support.launcher.commands import finish
 from tests.support.launcher.launch import Cluster, launch
 from tests.support.waiting import WITHIN_S, until
-from tests.web.console.api_client import tree
 
 pytestmark = pytest.mark.slow
 
@@ -49,30 +47,6 @@ def test_host_without_options_is_private_with_history_until_its_owner_says_other
                 host_service._apply_default(client, False, is_new=False)
             host_service._apply_default(client, False, is_new=True)
         assert fetch(f"{host.url}/backups/db.sql").status_code == 200
-
-
-def test_domain_counts_the_files_that_it_publishes_and_asks_at_a_terminal(
-    shared_cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def add(host: str, prefix: str, answer: str = "n\n", code: int = exits.FAILED) -> str:
-        result = shared_cluster.command("domain", "add", host, "--to", prefix, input=answer, check=False)
-        assert (result.exit_code, host in {it.host for it in admin.domains()}) == (code, not code)
-        return result.stderr
-
-    admin = shared_cluster.admin
-    admin.create_bucket("firm")
-    dws.Site(admin, "/firm/www").deploy(tree(tmp_path / "site", {"index.html": b"a", "en/a.html": b"a"}))
-    admin.put(dict.fromkeys(["/firm/db.sql", "/firm/www/hidden", "/firm/team/a"], b"a"))
-    admin.set_password("/firm/team", "ann", "a long secret")
-    with monkeypatch.context() as terminal:
-        terminal.setattr(prompts, "is_interactive", lambda: True)
-        terminal.setattr(domain_files, "_COUNT_MAX_S", 0.0)
-        assert "an unknown number of files" in add("firm.test", "/firm")
-        terminal.setattr(domain_files, "_COUNT_MAX_S", 600.0)
-        assert "3 private files in /firm/" in add("firm.test", "/firm")
-        assert "1 private file in" in add("en.firm.test", "/firm/www/en", "y\n", exits.OK)
-        assert "1 existing file in" in add("uk.firm.test", "/firm/www/en", code=exits.OK)
-    assert "to everyone" in add("firm.test", "/firm", code=exits.OK)
 
 
 def test_monitoring_needs_a_token_over_https(shared_cluster: Cluster) -> None:

@@ -139,7 +139,7 @@ def add_and_withdraw_file(step: Step) -> None:
 
 @operation(2, bucket_exists, accepts_uploads, lambda step: not step.bucket.has_domain)
 def add_domain(step: Step) -> None:
-    step.cluster.admin.add_domain(step.bucket.domain, to=step.bucket.folder)
+    step.cluster.admin.add_domain(step.bucket.domain, to=step.bucket.folder, allow_public=True)
     step.bucket.has_domain = True
 
 

@@ -133,13 +133,14 @@ def test_a_chain_that_clients_reject_is_refused(front: Front, tmp_path: Path) ->
 
 
 @both_transports_in_release
-def test_attaching_a_certificate_without_its_chain_gives_a_warning(front: Front, tmp_path: Path) -> None:
+def test_certificate_without_its_chain_replaces_a_complete_one_only_with_consent(front: Front, tmp_path):
     issuer = Issued("Issuer", Issued("Root"))
     leaf = Issued("chain.test", issuer)
-    for chain, warns in ((leaf.pem + issuer.pem, False), (leaf.pem, True)):
+    attempts = ((leaf.pem + issuer.pem, [], 0), (leaf.pem, [], 8), (leaf.pem, ["--allow-losses"], 0))
+    for chain, flags, code in attempts:
         (tmp_path / "own.pem").write_text(chain + leaf.key_pem)
-        result = front.site.dws("cert", "attach", "chain.test", tmp_path / "own.pem")
-        assert (result.exit_code, "no intermediate certificates" in result.stderr) == (0, warns)
+        result = front.site.dws("cert", "attach", "chain.test", tmp_path / "own.pem", *flags)
+        assert (result.exit_code, "no intermediate" in result.stderr) == (code, chain == leaf.pem)
 
 
 def test_a_preview_link_uses_a_domain_that_has_a_certificate(front: Front, tmp_path: Path) -> None:

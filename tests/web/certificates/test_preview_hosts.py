@@ -128,7 +128,7 @@ def test_preview_of_a_private_site_opens_once_the_site_has_a_domain(agency: Site
     agency.client.create_bucket("closed")
     link = deploy(agency, "/closed", {"index.html": "next"}, preview=True).preview_url
     assert get(link).status_code == 401
-    agency.client.add_domain("closed.localhost", to="/closed")
+    agency.client.add_domain("closed.localhost", to="/closed", allow_public=True)
     assert get(link).text == "next"
     nested = deploy(agency, "/closed/docs", {"index.html": "docs"}, preview=True).preview_url
     assert (urlsplit(nested).path, get(nested).text) == ("/docs/", "docs")

@@ -18,7 +18,7 @@ def cluster(tmp_path_factory, uses_tunnel):
         running.admin_key = running.admin.create_access_key("admin", admin=True)
         running.admin.create_bucket("rival")
         running.admin.put({"/rival/plans.txt": b"secret plans"})
-        running.admin.add_domain("rival.test", to="/rival")
+        running.admin.add_domain("rival.test", to="/rival", allow_public=True)
         yield running
 
 

@@ -23,7 +23,7 @@ def wait_logged(api, text, **filters):
 def test_requests_of_a_site_a_bucket_and_a_key_are_shown_as_text(console, cluster, client, bucket, customer):
     name, admin = customer.key.name, Api(cluster.console, cluster.admin_key.token)
     client.put({f"{bucket}good.txt": b"good"})
-    client.add_domain(f"{name}.test", to=bucket)
+    client.add_domain(f"{name}.test", to=bucket, allow_public=True)
     fetch(f"{cluster.gateway}/rivals-page", headers={"Host": "rival.test"})
     for path in ("good.txt", f"first?{MARKUP}"):
         fetch(f"{cluster.gateway}/{path}", headers={"Host": f"{name}.test"})

@@ -219,10 +219,11 @@ def test_new_domain_asks_before_it_publishes_private_files(console, cluster, cli
     console.go("sites", site=bucket)
     console.click("Add domain")
     console.type("host", f"{bucket[1:-1]}.test\n")
-    console.sees(f"Anyone will be able to read 3 private files in {bucket}")
+    console.sees("which has no home page", f"{bucket}2.pdf")
     console.photograph("domain-consent")
     assert visit("/0.pdf").status != 200
-    console.confirm("Publish")
+    console.control("allow_public").click()
+    console.confirm("Add")
     console.sees("Added the domain")
     assert visit("/0.pdf").body == b"invoice"
 

@@ -59,7 +59,7 @@ def deploy(client, tmp_path):
 def add_domains(client, prefix):
     """Return a new domain, one that redirects to it, and one that redirects to the second."""
     host = f"{prefix.split('/')[1]}.test"
-    client.add_domain(host, to=prefix)
+    client.add_domain(host, to=prefix, allow_public=True)
     client.add_domain(f"www.{host}", redirect_to=f"https://{host}")
     client.add_domain(f"old.{host}", redirect_to=f"https://www.{host}")
     return [host, f"www.{host}", f"old.{host}"]

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 def open_shop(client):
     client.create_bucket("shop")
     client.put({"/shop/a.bin": bytes(10)})
-    client.add_domain("shop.test", to="/shop")
+    client.add_domain("shop.test", to="/shop", allow_public=True)
 
 
 def visit(cluster):

@@ -178,13 +178,14 @@ def test_listing_takes_an_explicit_grant(cluster, root, s3):
         assert listed(root, bucket) == "AccessDenied"
 
 
-@pytest.mark.parametrize(("prefix", "warns"), [("", True), ("public/", False)])
-def test_domain_that_publishes_more_than_the_policy_causes_a_warning(cluster, s3, prefix, warns):
+@pytest.mark.parametrize(("prefix", "code"), [("", 8), ("public/", 0)])
+def test_domain_that_publishes_more_than_the_policy_is_refused(cluster, s3, prefix, code):
     resource = f"arn:aws:s3:::{s3.bucket}/public/*"
     statement = {"Effect": "Allow", "Principal": "*", "Action": "s3:GetObject", "Resource": resource}
     s3.put_bucket_policy(Policy=json.dumps({"Statement": statement}))
-    done = cluster.command("domain", "add", f"{s3.bucket}.example.org", "--to", f"/{s3.bucket}/{prefix}")
-    assert ("opens only some prefixes" in done.stderr) == warns
+    host, folder = f"{s3.bucket}.example.org", f"/{s3.bucket}/{prefix}"
+    done = cluster.command("domain", "add", host, "--to", folder, check=False)
+    assert (done.exit_code, "opens only a part" in done.stderr) == (code, bool(code))
 
 
 def test_command_line_and_console_show_who_can_list(cluster, root, s3):

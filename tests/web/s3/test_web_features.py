@@ -211,7 +211,7 @@ def test_rule_files_take_effect_only_in_a_site(cluster: Cluster, s3: Api, tmp_pa
     assert statuses(cluster, f"{bucket}/2026/a") == (403, 401)
     admin.remove_domain(host)
     assert statuses(cluster, f"{bucket}/2026/a") == (403, 401)
-    admin.set_bucket(bucket, is_site=False)
+    admin.set_bucket(bucket, is_site=False, allow_public=True)
     admin.add_domain(host, to=bucket)
     s3.put("_redirects", b"/* https://other.test/ 302!\n")
     assert visit(cluster, "2026/a", headers={"host": host}, allow_redirects=False).status_code == 200

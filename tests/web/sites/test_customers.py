@@ -41,7 +41,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory, uses_tunnel: bool) -> Iter
         with running.client() as client:
             for name in ("aaa", "bbb"):
                 client.create_bucket(name)
-            client.add_domain("a.test", to="/aaa")
+            client.add_domain("a.test", to="/aaa", allow_public=True)
             client.put(
                 {
                     "/aaa/index.html": b"A", "/aaa/health.html": b"our services", "/aaa/internal/x": b"x",
@@ -176,7 +176,7 @@ def test_access_changes_apply_immediately_and_do_not_affect_other_sites(
             assert statuses(urls, "/changing/x", token=token) == {200}
             client.revoke_access_key("reader")
             assert statuses(urls, "/changing/x", token=token) == {401}
-            client.add_domain("changing.test", to="/changing")
+            client.add_domain("changing.test", to="/changing", allow_public=True)
             assert statuses(urls, "/x", "changing.test") == {200}
             client.remove_domain("changing.test")
             assert statuses(urls, "/x", "changing.test") == {404}
@@ -223,7 +223,7 @@ def test_only_admins_change_the_configuration(cluster: Cluster, client: dws.Clie
         for attempt in (
             lambda: writer.set_bucket("bbb", public=True),
             lambda: writer.create_access_key("mine", admin=True),
-            lambda: writer.add_domain("b.test", to="/bbb"),
+            lambda: writer.add_domain("b.test", to="/bbb", allow_public=True),
             lambda: writer.remove(["/_dws/config/buckets/bbb"], with_config=True),
             lambda: writer.remove([entry]),
             lambda: writer.put({entry: b"x"}),
@@ -259,7 +259,7 @@ def test_the_commands_set_up_a_customer_and_take_it_down(cluster: Cluster) -> No
     assert printed == f"{old_key}DWS_TOKEN=dwskey:minioadmin:old-secret\n"
     assert send(cluster.gateway, "/shop/x", "", "dwskey:minioadmin:old-secret", "PUT", b"12345").status == 201
     assert send(cluster.gateway, "/shop/x", "", "dwskey:minioadmin:wrong").status == 401
-    dws_("domain add shop.test --to /shop")
+    dws_("domain add shop.test --to /shop --allow-public")
     [row] = [line for line in dws_("bucket ls").splitlines() if line.startswith("shop ")]
     assert row.split()[:6] == ["shop", "5", "B", "1", "5.0", "GiB"]
     assert "published at shop.test" in row and "shop-app" in row

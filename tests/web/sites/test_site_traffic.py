@@ -38,7 +38,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory, uses_tunnel: bool) -> Iter
             names = ["/shop/a.bin", "/all/wiki/a.bin", "/all/other.bin"]
             client.put(dict.fromkeys(names, PAGE) | {"/shop/large.bin": LARGE})
             for host, prefix in DOMAINS.items():
-                client.add_domain(host, to=prefix)
+                client.add_domain(host, to=prefix, allow_public=True)
             client.add_domain("old.test", redirect_to="https://shop.test")
         for site in ("/a/blog", "/secret"):
             running.command("deploy", str(directory / "build"), "--to", site)

@@ -29,6 +29,8 @@ class _Settings(Parameters):
     public: bool | None = None
     quota_bytes: int | None = None
     history_s: Annotated[int, Meta(ge=0)] | Literal["forever"] | None = None
+    allow_public: bool = False
+    allow_secret: tuple[str, ...] = ()
 
     @property
     def keep_s(self) -> float | None:
@@ -51,7 +53,7 @@ async def create_bucket(call: Call) -> Document:
     new = await call.body(_Settings)
     bucket = await call.client.create_bucket(
         new.name, public=new.public, quota_bytes=new.quota_bytes or 0, history_s=new.keep_s,
-        by=call.caller.author,
+        by=call.caller.author, allow_public=new.allow_public, allow_secret=new.allow_secret,
     )  # fmt: skip
     return {"name": bucket.name}
 
@@ -60,8 +62,9 @@ async def set_bucket(call: Call) -> Document:
     call.caller.check(Action.ADMINISTER)
     new = await call.body(_Settings)
     bucket = await call.client.set_bucket(
-        new.name, public=new.public, quota_bytes=new.quota_bytes, history_s=new.keep_s, by=call.caller.author
-    )
+        new.name, public=new.public, quota_bytes=new.quota_bytes, history_s=new.keep_s, by=call.caller.author,
+        allow_public=new.allow_public, allow_secret=new.allow_secret,
+    )  # fmt: skip
     return {"name": bucket.name}
 
 

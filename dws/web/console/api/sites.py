@@ -7,7 +7,6 @@ from urllib.parse import quote, urlsplit
 
 from dws.access.principal import Action
 from dws.access.visibility import visibility
-from dws.deploy.domain_files import files_published_by
 from dws.deploy.domains import url_on_domain
 from dws.deploy.preview_links import at_gateway
 from dws.deploy.site import Activation, ReleaseInfo, Site
@@ -16,6 +15,7 @@ from dws.protocol.names import SITE_DEPTH_MAX
 from dws.protocol.releases import PREVIEW
 from dws.protocol.traffic import INTERVAL_S
 from dws.sdk.inputs.file_scan import names_text
+from dws.sdk.publication import files_published_by
 from dws.sdk.site_calls import SiteInfo, sites_in
 from dws.tenancy.certificates import (
     CertificateInfo,
@@ -69,6 +69,11 @@ class _Activation(SiteChange):
 
 class _NewDomain(SiteName):
     host: str
+
+
+class _AcceptedDomain(_NewDomain):
+    allow_public: bool = False
+    allow_secret: tuple[str, ...] = ()
 
 
 class _Host(Parameters):
@@ -181,17 +186,21 @@ async def count_domain_files(call: Call) -> Document:
     """Count the existing files that a new domain would publish."""
     call.caller.check(Action.ADMINISTER)
     new = call.query(_NewDomain)
-    found = await files_published_by(call.client, await call.client.check_domain(new.host, to=new.site))
+    domain = await call.client.check_domain(new.host, to=new.site)
+    found = await files_published_by(call.client, await call.client.internal.config(), domain)
     return {
-        "files": found.files, "private": found.private, "is_complete": found.is_complete,
-        "needs_consent": found.needs_consent, "summary": found.text,
+        "files": len(found.files), "private": len(found.private), "is_complete": found.is_complete,
+        "needs_consent": bool(found.private) or not found.is_complete, "summary": found.text,
     }  # fmt: skip
 
 
 async def add_domain(call: Call) -> Document:
     call.caller.check(Action.ADMINISTER)
-    new = await call.body(_NewDomain)
-    return {"host": (await call.client.add_domain(new.host, to=new.site, by=call.caller.author)).host}
+    new, by = await call.body(_AcceptedDomain), call.caller.author
+    added = await call.client.add_domain(
+        new.host, to=new.site, by=by, allow_public=new.allow_public, allow_secret=new.allow_secret
+    )
+    return {"host": added.host}
 
 
 async def remove_domain(call: Call) -> Document:

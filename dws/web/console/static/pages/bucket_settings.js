@@ -2,6 +2,7 @@
 
 import {patch, post} from "../api.js";
 import {dws, periodArgument} from "../commands.js";
+import {consent} from "../consent.js";
 import {openDialog} from "../dialog.js";
 import {refresh} from "../routing.js";
 import {checkbox, el, field, fill, input, message, notify, select} from "../ui.js";
@@ -44,13 +45,13 @@ function settingsForm(bucket) {
 }
 
 export function newBucketDialog() {
-  const name = input("name", {required: true}), form = settingsForm(NEW_BUCKET);
+  const name = input("name", {required: true}), form = settingsForm(NEW_BUCKET), asking = consent("allow_public");
   const line = () => dws("bucket", "create", name.value.trim() || "NAME", form.flags());
   openDialog("Create a bucket", {
-    body: [field("Name", name, "3 to 63 lowercase letters, digits, hyphens and dots."), form.controls], line, submit: "Create",
+    body: [field("Name", name, "3 to 63 lowercase letters, digits, hyphens and dots."), form.controls, asking.box], line, submit: "Create",
     run: async () => {
       // The visibility is always sent, because an existing folder of this name would otherwise keep its own.
-      const bucket = await post("buckets", {name: name.value, public: false, ...form.changes()});
+      const bucket = await asking.run(answer => post("buckets", {name: name.value, public: false, ...form.changes(), ...answer}));
       refresh();
       notify(`Created the bucket ${bucket.name}.`, {line: line()});
     },
@@ -58,7 +59,7 @@ export function newBucketDialog() {
 }
 
 export function bucketSettingsDialog(bucket) {
-  const form = settingsForm(bucket), consequences = el("div", {class: "stack", hidden: true});
+  const form = settingsForm(bucket), consequences = el("div", {class: "stack", hidden: true}), asking = consent("allow_public");
   const line = () => dws("bucket", "set", form.flags(), bucket.name.startsWith("-") ? bucket.path : bucket.name);
   const showConsequences = () => {
     const changed = form.changes();
@@ -72,10 +73,10 @@ export function bucketSettingsDialog(bucket) {
     consequences.hidden = !consequences.children.length;
   };
   openDialog(`Settings of ${bucket.name}`, {
-    body: [el("div", {class: "stack", onchange: showConsequences}, form.controls), consequences], line, submit: "Save",
+    body: [el("div", {class: "stack", onchange: showConsequences}, form.controls), consequences, asking.box], line, submit: "Save",
     run: async () => {
       if (!Object.keys(form.changes()).length) return;
-      await patch("buckets", {name: bucket.path, ...form.changes()});
+      await asking.run(answer => patch("buckets", {name: bucket.path, ...form.changes(), ...answer}));
       refresh();
       notify(`Changed the settings of ${bucket.name}.`, {line: line()});
     },

@@ -1,7 +1,8 @@
 // A site's domains and the state of their certificates.
 
-import {get, post, remove} from "../api.js";
+import {post, remove} from "../api.js";
 import {dws} from "../commands.js";
+import {consent} from "../consent.js";
 import {openDialog} from "../dialog.js";
 import {BUTTONS, table} from "../lists.js";
 import {refresh} from "../routing.js";
@@ -40,22 +41,14 @@ async function retry(host) {
 function addDialog(site) {
   const host = input("host", {required: true, placeholder: "www.example.org"});
   const line = () => dws("domain", "add", host.value.trim() || "HOST", "--to", site);
-  const add = async ({summary, files}) => {
-    const added = await post("domains", {host: host.value, site});
-    refresh();
-    notify(`Added the domain ${added.host}.${files ? ` It publishes ${summary}.` : ""}`, {line: line()});
-  };
+  const asking = consent("allow_public");
   openDialog(`Add a domain to ${site}`, {
-    body: [field("Host name", host, "Point its DNS record at a gateway."), note("A domain publishes the site, even in a private bucket. Passwords apply there too.")],
+    body: [field("Host name", host, "Point its DNS record at a gateway."), note("A domain publishes the site, even in a private bucket. Passwords apply there too."), asking.box],
     line, submit: "Add",
-    run: async signal => {
-      const found = await get("domain-files", {host: host.value, site});
-      signal.throwIfAborted();
-      if (!found.needs_consent) return add(found);
-      return openDialog(`Publish ${site} at ${host.value.trim()}?`, {
-        body: message("warn", text(`Anyone will be able to read ${found.summary} at this domain. To prevent that, move the files or set a password first.`)),
-        line, submit: "Publish", isDestructive: true, run: () => add(found),
-      });
+    run: async () => {
+      const added = await asking.run(answer => post("domains", {host: host.value, site, ...answer}));
+      refresh();
+      notify(`Added the domain ${added.host}.`, {line: line()});
     },
   });
 }
