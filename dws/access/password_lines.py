@@ -4,14 +4,15 @@ Only `dws.access.site_rules` decides what a file means, so callers verify a resu
 """
 
 import re
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import groupby
 from typing import Final, NamedTuple
 from urllib.parse import unquote
 
 from dws.access.basic_auth import DEPTH_MAX
 from dws.access.exposure import Guards, guarded_prefix, is_headers_file, is_password_file
-from dws.access.hazards import ALLOW_PUBLIC, Hazard, describe
+from dws.access.hazards import ALLOW_PUBLIC, Hazard
+from dws.access.netlify_toml import NetlifyToml
 from dws.access.rule_sections import joined_sections, split_sections
 from dws.errors import ErrorReason
 from dws.primitives.pasted import decode_text
@@ -91,8 +92,17 @@ def _left_open(folder: str, cause: str, remedy: str) -> Hazard:
     return Hazard(ErrorReason.NO_EFFECT, text, [folder], remedy, ALLOW_PUBLIC)
 
 
-def missed_folders(files: Mapping[str, bytes], names: Iterable[str]) -> list[str]:
-    return [describe([it]) for it in _missed_folders(Guards(files), files, names)]
+def protected_names(config: NetlifyToml, site: str, names: Sequence[str]) -> list[str]:
+    """Return the names that have a password in `config`, or all of them if it protects in another way."""
+    if not config.may_protect:
+        return []
+    # In a whole project, the rules are for the folder with the built site.
+    files = [f"{site}/_headers", *(f"{site}/{folder}/_headers" for folder in config.publish)]
+    guards = Guards(dict.fromkeys(files, "\n".join(config.headers).encode()))
+    # A rule that denies access works in `_redirects` too, so it may have been copied there.
+    if config.refusals or not (guards.password_rules or f"{site}/_redirects" in names):
+        guards = Guards(dict.fromkeys(files))
+    return list(filter(guards.rule_for, names))
 
 
 def _missed_folders(guards: Guards, files: Mapping[str, bytes], names: Iterable[str]) -> Iterator[Hazard]:

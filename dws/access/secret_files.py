@@ -70,6 +70,7 @@ _BY_NAME: Final = [
         (Secret.OWN, r"/dws\.toml\Z", rb"""^\s*(token|\w*secret|root_password) *= *["'][^"']"""),
         (Secret.CREDENTIALS, r"(/\.env(rc|[._-][^/]*)?|\.env)\Z", rb"""^ *(export )?\w+ *= *["']?[^\s"'#]"""),
         (Secret.CREDENTIALS, r"/[._](netrc|pgpass|htpasswd|git-credentials|pypirc)\Z", rb":|password"),
+        (Secret.CREDENTIALS, r"/\.git/config\Z", rb"://[^/\s]+:[^/\s]+@|extraheader *= *(?i:authorization)"),
         (Secret.KEY, r"\.(p12|pfx|jks|kdbx)\Z", rb"."),
         (Secret.DATABASE, r"(dump|backup)[^/]*\.sql\Z", rb"^(INSERT INTO|COPY) "),
         (Secret.DATABASE, r"\.(sql|sqlite3?)\.(bz2|xz|zst|zip)\Z|\.(sqlite3?|db)-wal\Z", rb"."),

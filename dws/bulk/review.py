@@ -1,32 +1,51 @@
-"""Finds the pages that a bulk change would open to more readers. `dws.access.readers` judges each page."""
+"""The review of changes to ordinary files: what they would expose, publish or fail to do."""
 
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import cache
+from itertools import chain, islice
 from typing import Final, NamedTuple, Self
 
+from dws.access.basic_auth import states_above
 from dws.access.blocking_rules import BlockingChange
 from dws.access.comparison import as_headers
-from dws.access.exposure import Transition, can_protect, is_password_file, passwords_in, protected_folder
-from dws.access.password_lines import sample_paths
+from dws.access.exposure import (
+    Guards,
+    Transition,
+    can_protect,
+    is_password_file,
+    passwords_in,
+    protected_folder,
+)
+from dws.access.hazards import ALLOW_PUBLIC, NAMED_MAX, Hazard
+from dws.access.netlify_toml import NetlifyToml
+from dws.access.password_lines import (
+    ineffective_passwords,
+    may_set_passwords,
+    protected_names,
+    restricts_access,
+    sample_paths,
+)
 from dws.access.readers import Barrier, Exposure, Reach, Readers, exposure_of, reach_of
-from dws.errors import Refused
+from dws.access.replaced_pages import is_public
+from dws.access.secret_files import HEAD_BYTES, secret_hazards, secret_in
+from dws.access.site_rules import FILE_MAX_BYTES
+from dws.errors import ErrorReason
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import LOCATE_MAX_NAMES
 from dws.protocol.names import folders_above, site_of
 from dws.protocol.namespace import FILES, Kind, kind_of
 from dws.protocol.releases import is_state
-from dws.protocol.urls import is_rules_file
+from dws.protocol.urls import is_netlify_toml, is_rules_file
 from dws.runtime.spill import spilled_set
 from dws.sdk.calls import ClientCalls
 from dws.sdk.paging import pages_of
 from dws.sdk.stored_guards import GuardReader
-from dws.tenancy.config import ClusterConfig
+from dws.tenancy.config import ClusterConfig, is_in_site, top_folder
 
-_NAMED_MAX: Final = 3
-
-
-class WouldExpose(Refused):
-    """A change was refused because it would publish protected content. `allow_public` overrides that."""
+#: The option that accepts a change which a deployed release hides from visitors.
+ALLOW_UNSEEN: Final = "allow_unseen"
+#: Returns the first bytes of the file that gets a name, at most the given number. It may block.
+ReadStart = Callable[[str, int], bytes]
 
 
 class NewGuards(NamedTuple):
@@ -98,7 +117,8 @@ class Review:
         now = await self._reader.current_above(changed)
         before = await self._reader.contents(now)
         after = await self._reader.contents({**now, **self._new.versions}, self._new.uploaded)
-        folders = set()
+        removed_states = (it for it in changed if is_state(it) and not self._new.versions.get(it, 1))
+        folders = set(map(protected_folder, removed_states))
         for name in sorted(it for it in changed if is_rules_file(it) and before.get(it) != after.get(it)):
             old, new = before.get(name) or b"", after.get(name) or b""
             # An unreadable guard blocks its pages, and a new one can give them other passwords.
@@ -118,6 +138,61 @@ class Review:
                 ):
                     yield found
 
+    def served(self, names: Iterable[str]) -> Iterator[str]:
+        """Yield the names that visitors can read, unless a password, a release or a rule stops them."""
+        return filter(Readers(self.config, Guards({}), self._apps).serves, names)
+
+    async def copied_secrets(self, copies: Iterable[tuple[str, str]]) -> list[Hazard]:
+        """Return the secrets that stored files would publish under new names, given as (old, new) pairs."""
+        secrets = []
+        for name, new_name in copies:
+            if any(self.served([new_name])) and not any(self.served([name])):
+                if secret_in(new_name, head := await self._client.get(name, end=HEAD_BYTES)):
+                    secrets.append((new_name, head))
+        return secret_hazards(secrets)
+
+    async def ineffective(self, files: Mapping[str, bytes], names: Iterable[str]) -> list[Hazard]:
+        """Return the hazards of `files` that fail to protect the new `names`, or the first stored pages."""
+        if not (files := {name: data for name, data in files.items() if _means_to_protect(name, data)}):
+            return []
+        candidates = set(names)
+        for folder in {it[: it.rindex("/") + 1] for it in files}:
+            candidates.update(it.name for it in (await self._client.listing(folder, kinds=FILES)).records)
+        after = Readers(self.config, (await self.transition(served := sorted(self.served(candidates)))).after)
+        exposed = [it for it in served if reach_of(after, it, Barrier.RULE) is Reach.PUBLIC]
+        hazards = ineffective_passwords(files, exposed)
+        for name in filter(is_password_file, files):
+            if not is_in_site(self.config.buckets, name):
+                cause, remedy = "its bucket is not a site", f"run `dws bucket set {top_folder(name)} --site`"
+                missed = list(filter(Guards({name: files[name]}).rule_for, exposed))
+            elif is_netlify_toml(name):
+                cause, remedy = "only a deploy applies it", "use `dws deploy`"
+                site, rule_files = name.rpartition("/")[0], filter(is_rules_file, candidates)
+                missed = protected_names(NetlifyToml(files[name]), site, [*exposed, *rule_files])
+            else:
+                continue
+            text = f"{name} would not protect these files, because {cause}"
+            hazards.append(Hazard(ErrorReason.NO_EFFECT, text, missed, remedy, ALLOW_PUBLIC))
+        return [it for it in hazards if it.names and any(name.startswith(it.names[0]) for name in exposed)]
+
+    async def unseen(self, names: Iterable[str]) -> list[Hazard]:
+        """Return a hazard if visitors get a deployed release instead of some of these pages."""
+        for group in grouped(names, LOCATE_MAX_NAMES):
+            # A rule file is judged like the files beside it.
+            pages = {f"{it}-" if is_rules_file(it) else it: it for it in group}
+            served = list(self.served(pages))
+            states = await self._client.stat({state for it in served for state in states_above(it)})
+            versions = {it.record.name: it.record.version for it in states if it}
+            guards = await self._reader.read(
+                {it: self._new.versions.get(it, versions[it]) for it in versions}
+            )
+            if hidden := list(islice(filter(guards.hiding_state, served), NAMED_MAX)):
+                site = protected_folder(guards.hiding_state(hidden[0]))
+                text = f"{site} is a deployed site, so visitors would not see a change of files such as"
+                shown = [pages[it] for it in hidden]
+                return [Hazard(ErrorReason.NO_EFFECT, text, shown, "deploy the site instead", ALLOW_UNSEEN)]
+        return []
+
     async def _app_paths(self, guard: str, old: bytes, new: bytes) -> AsyncIterator[Exposure]:
         """Yield the paths of apps that lose the protection of a rule file."""
         site = guard.rpartition("/")[0]
@@ -135,32 +210,70 @@ class Review:
                 yield found
 
 
-async def publication_warning(
-    client: ClientCalls, removed: Iterable[str] = (), uploaded: Mapping[str, bytes] = {},
-    arriving: Iterable[tuple[str, str]] = (),
-) -> str:  # fmt: skip
-    """Return a warning if an upload or a removal lets anyone read protected content, or "".
+async def review_files(
+    client: ClientCalls, stored: Collection[str] = (), read: ReadStart = lambda name, size_bytes: b"",
+    removed: Iterable[str] = (), old_names: Mapping[str, str] = {}, config: ClusterConfig | None = None,
+    left_out: Mapping[str, bytes] = {},
+) -> list[Hazard]:  # fmt: skip
+    """Return the hazards of storing some files and removing others. Only files with visitors are read.
 
     Args:
-        removed: The names of the removed pages. They are iterated twice.
-        uploaded: As in `NewGuards`.
-        arriving: The name that the content of each uploaded file had, and its new name.
+        removed: These names are iterated several times.
+        old_names: The name that the content of a renamed file had, by its new name.
+        config: The cluster's configuration, if the caller has it.
+        left_out: The content of the password files that belong to the stored files, but stay behind.
     """
-    gone = {it: 0 for it in removed if can_protect(it) and is_rules_file(it)}
-    if not (gone or uploaded or (arriving := [it for it in arriving if it[0] != it[1]])):
-        return ""
-    leaving = cache(lambda: spilled_set(removed))
-    review, names = await Review.start(client, NewGuards(gone, {}, uploaded), Reach.PUBLIC), list[str]()
-    async for found in review.all(arriving, lambda name: name in leaving()):
-        if (name := f"{site_of(found.name)}/" if is_state(found.name) else found.new_name) not in names:
-            names.append(name)
-        if names[_NAMED_MAX:]:
+    offload, config = client.internal.runner.offload, config or await client.internal.config()
+    if not any(can_protect(it) or is_public(config, it) for it in chain(stored, removed)):
+        return []
+    names = (it for it in stored if can_protect(it) or may_set_passwords(it))
+    rules = await offload(lambda: {it: read(it, FILE_MAX_BYTES + 1) for it in names})
+    uploaded = {name: data for name, data in rules.items() if can_protect(name)}
+    new = NewGuards(dict.fromkeys(filter(can_protect, removed), 0), {}, uploaded)
+    review = Review(client, config, await client.internal.app_paths(""), new, Reach.PUBLIC)
+    served = list(review.served(stored))
+    hazards = await offload(secret_hazards, ((it, read(it, HEAD_BYTES)) for it in served))
+    leaving, arriving = cache(lambda: spilled_set(removed)), ((old_names.get(it, it), it) for it in stored)
+    hazards += await exposure_hazards(review.all(arriving, lambda name: name in leaving()))
+    hazards += await review.ineffective({**left_out, **rules}, served)
+    return hazards + await review.unseen(chain(stored, removed))
+
+
+async def review_copies(client: ClientCalls, targets: Mapping[str, str]) -> list[Hazard]:
+    """Return the hazards of copying stored files, given their new names by their old ones.
+
+    Like an upload, a copy into a public folder is meant to publish its content, unless that is a secret.
+    """
+    sources = [it.record for it in await client.stat(targets) if it]
+    guards = {targets[it.name]: it for it in sources if can_protect(targets[it.name])}
+    origins = {(name, it.version): it.name for name, it in guards.items()}
+    new = NewGuards({name: it.version for name, it in guards.items()}, origins)
+    review = await Review.start(client, new, Reach.PUBLIC)
+    hazards = await review.copied_secrets((it.name, targets[it.name]) for it in sources)
+    hazards += await exposure_hazards(review.all((), lambda name: False))
+    return hazards + await review.unseen(targets.values())
+
+
+async def exposure_hazards(exposures: AsyncIterator[Exposure]) -> list[Hazard]:
+    """Return a hazard that names the first few of some exposures, if there are any."""
+    first: dict[str, Exposure] = {}
+    async for found in exposures:
+        first.setdefault(f"{site_of(found.name)}/" if is_state(found.name) else found.name, found)
+        if len(first) == NAMED_MAX:
             break
-    shown = ", ".join(names[:_NAMED_MAX]) + (" and others" if names[_NAMED_MAX:] else "")
-    return shown and (
-        f"this ends the password or blocking rule of {shown}, so anyone can read that content;"
-        " `dws password set` protects it without a file"
-    )
+    return [
+        exposure(f"{it}, which exposes files such as", "", list(first)) for it in islice(first.values(), 1)
+    ]
+
+
+def exposure(text: str, remedy: str, names: Sequence[str] = ()) -> Hazard:
+    return Hazard(ErrorReason.EXPOSURE, text, names, remedy, ALLOW_PUBLIC)
+
+
+def _means_to_protect(name: str, data: bytes) -> bool:
+    if is_netlify_toml(name):
+        return NetlifyToml(data).may_protect
+    return may_set_passwords(name) and (restricts_access(name, data) or bool(sample_paths(data)))
 
 
 def _protects(name: str, data: bytes) -> bool:

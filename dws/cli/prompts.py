@@ -25,6 +25,9 @@ allow_secret_option = click.option(
     "--allow-secret", metavar="PATH", multiple=True,
     help="Publish this file, although it looks like a secret. Repeatable.",
 )  # fmt: skip
+allow_unseen_option = click.option(
+    "--allow-unseen", is_flag=True, help="Change stored files, although visitors get a deployed release."
+)
 dry_run_option = click.option("--dry-run", is_flag=True, help="Show what would be done, and change nothing.")
 
 

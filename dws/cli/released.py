@@ -1,7 +1,6 @@
 """Helpers for commands such as `dws put`, `get` and `rm` when they touch a site made by `dws deploy`.
 
-These commands never modify the pages that store releases unless explicitly requested, and they warn when an
-active release hides a change from visitors.
+These commands never modify the pages that store releases unless explicitly requested.
 """
 
 import time

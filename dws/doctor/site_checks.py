@@ -44,32 +44,39 @@ def local_sites(setting: Mapping[str, str]) -> Sites:
 
 def cluster_sites(client: "Client", setting: Mapping[str, str]) -> Sites:
     """Return the local sites together with the cluster's domains and buckets."""
-    config = ClusterConfig(client.list(CONFIG_PREFIX))
+    return sites_of(ClusterConfig(client.list(CONFIG_PREFIX)), setting)
+
+
+def sites_of(config: ClusterConfig, setting: Mapping[str, str]) -> Sites:
     domains = {it.host: it.prefix[:-1] for it in config.domains.values() if it.prefix}
     return Sites(local_sites({**setting, **domains}).roots, config.buckets)
 
 
-def check_files(plan: Iterable[PlannedFile], sites: Sites, *, is_deploy: bool = False) -> Iterator[Finding]:
-    """Yield the problems in the rule files of an upload plan. A deploy checks `netlify.toml` by itself.
+def check_file(
+    name: str, origin: str, start: bytes, sites: Sites, is_deploy: bool = False
+) -> Iterator[Finding]:
+    """Yield the problems in the `start` of a rule file. Raise BadRequest unless it is text."""
+    data = start if len(start) <= FILE_MAX_BYTES else None
+    if data and is_in_site(sites.buckets, name):
+        check_text(name, data, origin)
+    yield from rule_file_findings(name, origin, data, sites, is_deploy)
 
-    Raises BadRequest if a file is not text.
-    """
-    for file in plan:
-        if is_rules_file(file.name) and not (is_deploy and is_netlify_toml(file.name)):
-            data = file.path.read_bytes() if file.size <= FILE_MAX_BYTES else None
-            if data and is_in_site(sites.buckets, file.name):
-                check_text(file.name, data, file.origin)
-            yield from rule_file_findings(file.name, file.origin, data, sites, is_deploy)
+
+def line_of(finding: Finding) -> str:
+    # The remedy for a syntax error is obvious, so it is left out.
+    return f"{finding.where}: {finding.text}" + (
+        "" if finding.code == "rules-unusable" else f"; {finding.next}"
+    )
 
 
 def deploy_warnings(plan: Iterable[PlannedFile], site: str) -> list[str]:
-    """Return the problems in a deploy's rule files, except the misplaced passwords that its review finds."""
-    found = check_files(plan, local_sites({"": site}), is_deploy=True)
-    return [
-        f"{it.where}: {it.text}" + ("" if it.code == "rules-unusable" else f"; {it.next}")
-        for it in found
-        if it.code != "password-misplaced"
-    ]
+    """Return the problems in a deploy's rule files. Its review checks passwords and `netlify.toml`."""
+    sites = local_sites({"": site})
+    files = (it for it in plan if is_rules_file(it.name) and not is_netlify_toml(it.name))
+    found = (
+        each for it in files for each in check_file(it.name, it.origin, read_rules(it.path), sites, True)
+    )
+    return [line_of(it) for it in found if it.code != "password-misplaced"]
 
 
 def unserved_hosts(plan: Iterable[PlannedFile], site: str, domains: Iterable[Domain]) -> list[str]:

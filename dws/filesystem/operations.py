@@ -19,17 +19,19 @@ from fsspec.core import get_compression
 from fsspec.implementations.local import trailing_sep
 from fsspec.utils import stringify_path
 
+from dws.access.hazards import Consent, require_accepted
 from dws.apps.cluster import shared_client
 from dws.bulk.claim import earlier_run
 from dws.bulk.edits import usual_stage
 from dws.bulk.executor import execute
-from dws.bulk.moves.rules import Move, NeedsOption, Option
+from dws.bulk.moves.rules import Move
 from dws.bulk.moves.survey import plan_renames
 from dws.bulk.record import BulkChange
 from dws.bulk.removal.pages import PageRemoval
-from dws.bulk.review import publication_warning
+from dws.bulk.review import review_copies, review_files
+from dws.bulk.uploads import review_upload, secret_names
 from dws.client.results import PutResult
-from dws.errors import BadName, NotAllowed
+from dws.errors import BadName
 from dws.filesystem import urls
 from dws.filesystem.os_errors import os_error, os_errors, waiting_while_busy
 from dws.filesystem.reading import PageFile, stale_cache_error
@@ -50,6 +52,7 @@ from dws.protocol.namespace import (
 from dws.runtime.endpoints import endpoints_of
 from dws.sdk.client import Client, calls_of
 from dws.sdk.inputs.arguments import LocalPath
+from dws.sdk.inputs.file_scan import PlannedFile
 from dws.sdk.inputs.guessed_types import declaration_for_copy
 from dws.sdk.inputs.local_names import file_identity, windows_name_error
 from dws.sdk.paging import pages_of
@@ -299,9 +302,18 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
 
     def put(
         self, lpath: _Paths, rpath: _Paths, recursive: bool = False, callback: Callback = DEFAULT_CALLBACK,
-        maxdepth: int | None = None, **options: Any,
+        maxdepth: int | None = None, allow_secret: Sequence[str] = (), allow_public: bool = False,
+        allow_unseen: bool = False, **options: Any,
     ) -> None:  # fmt: skip
+        """Upload files. Raise PermissionError if that is unsafe; see `Client.upload` for the options."""
         AbstractFileSystem.put(plan := _TransferPlan(self), lpath, rpath, recursive, maxdepth=maxdepth)
+        pairs = ((self._changeable(name), Path(path)) for path, name in plan.pairs)
+        files = [PlannedFile(name, path, 0) for name, path in pairs if path.is_file()]
+        consent = Consent.of(
+            secret_names(allow_secret, files), allow_public=allow_public, allow_unseen=allow_unseen
+        )
+        with os_errors(str(rpath)):
+            require_accepted(self._client.internal.run(review_upload, files), consent)
         super().put(*plan.in_safe_order(), callback=callback, **options)
 
     def get(
@@ -317,9 +329,15 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
 
     def copy(
         self, path1: _Paths, path2: _Paths, recursive: bool = False, maxdepth: int | None = None,
-        on_error: str | None = None, **options: Any,
+        on_error: str | None = None, allow_secret: Sequence[str] = (), allow_public: bool = False,
+        allow_unseen: bool = False, **options: Any,
     ) -> None:  # fmt: skip
+        """Copy pages. Raise PermissionError if that is unsafe; see `Client.upload` for the options."""
         AbstractFileSystem.copy(plan := _TransferPlan(self), path1, path2, recursive, maxdepth)
+        targets = {self._strip_protocol(source): self._changeable(target) for source, target in plan.pairs}
+        consent = Consent.of(allow_secret, allow_public=allow_public, allow_unseen=allow_unseen)
+        with os_errors(str(path2)):
+            require_accepted(self._client.internal.run(review_copies, targets), consent)
         super().copy(*plan.in_safe_order(), recursive=recursive, on_error=on_error, **options)
 
     def _stage(self, path: LocalPath) -> int:
@@ -362,11 +380,11 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
     @waiting_while_busy
     def mv(
         self, path1: _Paths, path2: _Paths, recursive: bool = False, maxdepth: int | None = None,
-        allow_public: bool = False,
+        allow_public: bool = False, allow_secret: Sequence[str] = (), allow_unseen: bool = False,
     ) -> None:  # fmt: skip
         """Move pages. Without `allow_public`, raise PermissionError if more people could then read one."""
-        options = [Option.ALLOW_PUBLIC] * allow_public
-        move = Move(self._scope(path1), self._scope(path2), options)
+        consent = Consent.of(allow_secret, allow_public=allow_public, allow_unseen=allow_unseen)
+        move = Move(self._scope(path1), self._scope(path2), consent=consent)
         with os_errors(str(path1)):
             is_resumed = self._client.internal.run(earlier_run, move.as_change("")) is not None
             if recursive and not isinstance(path1, list) and self._strip_protocol(path1) + "/" == move.source:
@@ -376,10 +394,7 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
                 path1, path2 = move.source, _prefix(move.target)
             is_done = is_resumed and not self.exists(move.source)
             names = {} if is_done else self._new_names(path1, path2, recursive, maxdepth)
-            try:
-                plan = self._client.internal.run(plan_renames, move, names)
-            except NeedsOption as error:
-                raise NotAllowed(f"{error}; to move it anyway, pass allow_public=True") from None
+            plan = self._client.internal.run(plan_renames, move, names)
             for warning in plan.warnings:
                 plan.warn(warning)
             self._client.internal.run(execute, plan)
@@ -409,8 +424,11 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
 
     @waiting_while_busy
     def rm(
-        self, path: LocalPath | list[LocalPath], recursive: bool = False, maxdepth: int | None = None
-    ) -> None:
+        self, path: LocalPath | list[LocalPath], recursive: bool = False, maxdepth: int | None = None,
+        allow_public: bool = False, allow_unseen: bool = False,
+    ) -> None:  # fmt: skip
+        """Remove pages. Raise PermissionError if that is unsafe; see `Client.upload` for the options."""
+        consent = Consent.of(allow_public=allow_public, allow_unseen=allow_unseen)
         is_whole = recursive and not (maxdepth or isinstance(path, list) or has_magic(stringify_path(path)))
         change = BulkChange("rm", (self._scope(path),), is_partial=not is_whole)
         try:
@@ -419,24 +437,23 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
             # An interrupted removal may have left nothing but its record.
             if not self._client.internal.run(earlier_run, change):
                 raise
-            self._remove(change, [])
+            self._remove(change, [], consent)
             return
         if recursive:
             names += [marker.name for marker in self._markers(names)]
-        if not self._remove(change, names) and not recursive:
+        if not self._remove(change, names, consent) and not recursive:
             raise os_error(errno.EISDIR if self.exists(names[0]) else errno.ENOENT, names[0])
 
     def rm_file(self, path: LocalPath) -> None:
         # Unlike `rm`, this must not treat characters such as "*" as wildcards.
         name = self._changeable(path, OBJECTS)
-        if not self._remove(BulkChange("rm", (name,), is_partial=True), [name]):
+        if not self._remove(BulkChange("rm", (name,), is_partial=True), [name], Consent()):
             raise os_error(errno.ENOENT, name)
 
-    def _remove(self, change: BulkChange, names: list[str]) -> int:
+    def _remove(self, change: BulkChange, names: list[str], consent: Consent) -> int:
         plan = PageRemoval(change, set(names) - {self.root_marker})
         with os_errors(change.prefixes[0]):
-            if warning := self._client.internal.run(publication_warning, plan):
-                plan.warn(warning)
+            require_accepted(self._client.internal.run(review_files, removed=plan), consent)
             self._client.internal.run(execute, plan)
         return plan.removed
 

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from functools import wraps
 from typing import Final, ParamSpec
 
+from dws.access.hazards import Unsafe
 from dws.bulk.record import Busy
 from dws.errors import Conflict, NotAllowed, NotFound
 
@@ -32,7 +33,7 @@ def os_errors(name: str) -> Iterator[None]:
         raise os_error(errno.EBUSY, name, str(error)) from None
     except Conflict as error:
         raise os_error(errno.EEXIST, name, str(error)) from None
-    except NotAllowed as error:
+    except (NotAllowed, Unsafe) as error:
         raise os_error(errno.EACCES, name, str(error)) from None
 
 

@@ -2,6 +2,7 @@
 
 from dws.bulk.claim import BulkCalls
 from dws.bulk.undo.calls import UndoCalls
+from dws.bulk.uploads import UploadCalls
 from dws.sdk.certificate_calls import CertificateCalls
 from dws.sdk.config_calls import ConfigCalls
 from dws.sdk.erase_calls import EraseCalls
@@ -11,6 +12,7 @@ from dws.sdk.version_calls import VersionCalls
 
 
 class AllCalls(
-    BulkCalls, CertificateCalls, ConfigCalls, EraseCalls, PasswordCalls, ProxyCalls, UndoCalls, VersionCalls
-):
+    BulkCalls, CertificateCalls, ConfigCalls, EraseCalls, PasswordCalls, ProxyCalls, UndoCalls, UploadCalls,
+    VersionCalls,
+):  # fmt: skip
     """The coroutines behind both the blocking client and the asyncio client."""

@@ -67,7 +67,6 @@ from dws.sdk.inputs.arguments import (
     check_per_page,
     check_version,
     checked_content_type,
-    checked_directory,
     checked_kinds,
     checked_lock,
     checked_modified,
@@ -351,48 +350,6 @@ class ClientCalls(ClientState):
             return 1
         return parts_wanted(await ClientCalls(self._runner, timeout_s=timeout_s).status(), copies)
 
-    async def upload(
-        self,
-        directory: LocalPath,
-        to: str = "/",
-        *,
-        follow_links: bool = False,
-        exclude: Sequence[str] = (),
-        copies: int | None = None,
-        keep_s: float | None = None,
-        if_absent: bool = False,
-        timeout_s: float = 60.0,
-        on_progress: OnProgress = None,
-    ) -> UploadResult:
-        """Store every file below `directory` as a page under the prefix `to`.
-
-        The files are spread over the web servers in batches. Each batch is atomic, but the whole tree is not.
-        Unchanged files are skipped. `_headers` files, which can set passwords, are stored before the pages
-        that they protect, and expire after them. See `put` for the other arguments.
-
-        Args:
-            follow_links: Store the targets of symbolic links. By default, a link is an error.
-            exclude: Patterns in .gitignore syntax, relative to `directory`, or local paths, for files to
-                leave out. A pattern that matches nothing is logged as a warning.
-            if_absent: Raise Conflict instead of replacing a page that already exists.
-
-        Raises:
-            BadName: Some files cannot be stored. The error lists them all, and nothing was sent.
-        """
-        from dws.sdk.inputs.file_scan import scan_tree
-        from dws.sdk.inputs.ignore_patterns import PatternUse
-
-        directory = checked_directory(directory)
-        use = PatternUse(exclude)
-        scan = partial(scan_tree, directory, to, follow_links=follow_links, exclude=exclude, use=use)
-        files = await self._runner.offload(scan)
-        for warning in use.warnings():
-            _log.warning("%s", warning)
-        return await self.upload_files(
-            files, copies=copies, keep_s=keep_s, if_absent=if_absent, timeout_s=timeout_s,
-            on_progress=on_progress,
-        )  # fmt: skip
-
     async def upload_files(
         self,
         files: Sequence[tuple[str, LocalPath, int]],
@@ -403,7 +360,7 @@ class ClientCalls(ClientState):
         timeout_s: float = 60.0,
         on_progress: OnProgress = None,
     ) -> UploadResult:
-        """Store files given as (page name, path, size) tuples, with the same behavior as `upload`."""
+        """Store (page name, path, size) tuples without a review. The public clients add the review."""
         check_expiry(keep_s, {})
         planned = [(name, path if isinstance(path, Path) else Path(path), size) for name, path, size in files]
         size_bytes = sum(size for _, _, size in files)

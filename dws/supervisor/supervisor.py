@@ -10,13 +10,14 @@ are restarted, and a node that exits by itself aborts the startup.
 import json
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from pathlib import Path
 from typing import IO, Any, Final, Self
 
 import msgspec
 from msgspec import Struct
 
+from dws.access.hazards import Unsafe, describe
 from dws.auth.keys import ClusterKeys, admin_key
 from dws.catalog.disk.findings import finding
 from dws.errors import ConfigError, DwsError, Refused, TimedOut, TryAgain, Unreachable
@@ -25,7 +26,6 @@ from dws.runtime.files.atomic_files import retire, write_atomic
 from dws.runtime.files.store_directory import CATALOG_NAME
 from dws.runtime.processes import STANDARD_OUTPUT, Backoff, NodeProcess, exit_text
 from dws.sdk.client import Client, connect
-from dws.sdk.inputs.file_scan import PlannedFile, scan_tree
 from dws.sdk.root_defaults import contradiction, store_root_defaults
 from dws.stores.etcd.address import NO_PEERS
 from dws.supervisor import balancer_catalogs, etcd_members
@@ -83,7 +83,6 @@ class Supervisor:
 
     def __init__(self, options: ClusterOptions, say: Callable[[str], None] | None = None) -> None:
         self.options = options
-        self.review_site: Callable[[Sequence[PlannedFile]], object] = lambda files: None
         """A hook that is called with the files of the initial site before they are uploaded."""
         self._situation = Situation(options=options, is_rebuilding=options.rebuild)
         self._say = say or (lambda line: None)
@@ -353,12 +352,15 @@ class Supervisor:
         if str(site.resolve()) in done:
             self._say(f"{site} was uploaded at an earlier start; run `dws put {site}` to upload changes")
             return
-        files = scan_tree(site)
-        self.review_site(files)
         with self.client() as client:
             if self.keys and (root := client.bucket(ROOT).settings) and not root.public:
                 raise Refused(contradiction("--site", root))
-            result = client.upload_files(files, on_progress=lambda _: interrupts.check())
+            try:
+                result = client.upload(site, on_progress=lambda _: interrupts.check())
+            except Unsafe as error:
+                # Only `dws put` has the options that accept a hazard, and it needs the running cluster.
+                cause = describe(error.hazards)
+                return self._say(f"{site} was not uploaded, because {cause}. Then run `dws put {site}`")
         write_atomic(done_file, json.dumps([*done, str(site.resolve())]) + "\n")
         self._say(
             f"uploaded {site}: {result.pages:,} pages, {result.bytes:,} bytes, copies {result.copies}, "

@@ -18,6 +18,7 @@ import dws
 from dws.deploy.deploy import Contents, Deploy
 from dws.deploy.http_client import GatewayLink
 from dws.deploy.store import PublishRelease
+from dws.filesystem import DwsFileSystem
 from tests.cluster.actions import write_tree
 from tests.support.launcher.launch import Cluster
 from tests.web.console.api_client import deploy_body, fetch
@@ -25,6 +26,7 @@ from tests.web.console.api_client import deploy_body, fetch
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 Files = dict[str, bytes]
+HOME = {"index.html": b"home"}
 OPEN = {"index.html": b"home", "members/list.csv": b"members"}
 RULE = b"/members/*\n  Basic-Auth: ann:sesame\n"
 DATABASE = {"data/app.db": b"SQLite format 3\0"}
@@ -39,7 +41,9 @@ class Scene:
         self.name = cluster.bucket(public=True, is_site=True)
         self.prefix = f"/{self.name}/www"
         self.site = dws.Site(cluster.admin, self.prefix)
-        self.token = cluster.admin.create_access_key(self.name, deploy=[self.prefix]).token
+        self.token = cluster.admin.create_access_key(
+            self.name, deploy=[self.prefix], write=[self.prefix]
+        ).token
 
     def tree(self, files: Files) -> Path:
         return write_tree(mkdtemp(dir=self.directory), files)
@@ -50,13 +54,24 @@ class Scene:
     def deploy(self, files: Files, **options) -> int:
         return self.site.deploy(self.tree(files), **options).release.number
 
+    @property
+    def fs(self):
+        return DwsFileSystem(self.cluster.admin.balancer, key=self.cluster.key())
+
+    def surplus(self, files: Files) -> list[str]:
+        names = (it.name for it in self.cluster.admin.list(f"{self.prefix}/"))
+        return [it for it in names if it.removeprefix(f"{self.prefix}/") not in files]
+
+    def by_name(self, accepted: dict) -> dict:
+        return accepted | {"allow_secret": [f"{self.prefix}/{it}" for it in accepted.get("allow_secret", ())]}
+
     def visit(self, path: str) -> bytes | int:
         reply = fetch(f"{self.cluster.gateway}{self.prefix}/{path}")
         return reply.body if reply.status == 200 else reply.status
 
     def command(self, *words, accepted: dict, via_gateway: bool = False) -> str:
         """Run a command with --yes where it has that flag, which must accept nothing."""
-        flags = [] if words[0] == "rollback" else ["--yes"]
+        flags = [] if words[0] in ("rollback", "mv") else ["--yes"]
         for name, value in accepted.items():
             flag = "--" + name.replace("_", "-")
             flags += [flag] if value is True else [f"{flag}={it}" for it in value]
@@ -68,8 +83,8 @@ class Scene:
     def console(self, method: str, route: str, body: bytes, **query) -> str:
         url = f"{self.cluster.console}/api/{route}?{urlencode(query, doseq=True)}"
         reply = fetch(url, method, body, {"Authorization": f"Bearer {self.token}"})
-        assert reply.status in (200, 409), reply.body
-        if reply.status == 200:
+        assert reply.status in (200, 201, 204, 409), reply.body
+        if reply.status != 409:
             return ""
         assert reply.json["hazards"][0]["reason"] == reply.json["reason"]
         return reply.json["reason"]
@@ -81,6 +96,8 @@ def reason_of(change: Callable[[], object]) -> str:
     except dws.Unsafe as error:
         assert error.hazards[0].reason == error.reason
         return error.reason
+    except PermissionError as error:
+        return error.__context__.reason
     return ""
 
 
@@ -155,6 +172,72 @@ def console_rollback(scene, files, accepted):
     )
 
 
+def put_command(scene, files, accepted):
+    return scene.command("put", scene.tree(files), "--to", scene.prefix, accepted=accepted)
+
+
+def mirror_command(scene, files, accepted):
+    return scene.command("put", scene.tree(files), "--to", scene.prefix, "--delete", accepted=accepted)
+
+
+def rm_command(scene, files, accepted):
+    return scene.command("rm", *scene.surplus(files), accepted=without_secrets(accepted))
+
+
+def mv_command(scene, files, accepted):
+    [name] = scene.surplus(files)
+    return scene.command("mv", name, f"{name}.old", accepted=accepted)
+
+
+def undo_command(scene, files, accepted):
+    return scene.command(
+        "undo", scene.prefix, "--to", f"@{scene.first_at}", accepted=without_secrets(accepted)
+    )
+
+
+def undo(scene, files, accepted):
+    return reason_of(
+        lambda: scene.cluster.admin.undo(scene.prefix, scene.first_at, **without_secrets(accepted))
+    )
+
+
+def upload(scene, files, accepted):
+    return reason_of(lambda: scene.cluster.admin.upload(scene.tree(files), scene.prefix, **accepted))
+
+
+def fsspec_put(scene, files, accepted):
+    source = f"{scene.tree(files)}/"
+    return reason_of(lambda: scene.fs.put(source, scene.prefix, recursive=True, **scene.by_name(accepted)))
+
+
+def fsspec_copy(scene, files, accepted):
+    source = f"/{scene.cluster.bucket(public=False)}/"
+    scene.cluster.admin.upload(scene.tree(files), source)
+    return reason_of(lambda: scene.fs.copy(source, scene.prefix, recursive=True, **scene.by_name(accepted)))
+
+
+def fsspec_rm(scene, files, accepted):
+    return reason_of(lambda: scene.fs.rm(scene.surplus(files), **without_secrets(accepted)))
+
+
+def console_upload(scene, files, accepted):
+    """Upload the last file, which has the hazard."""
+    path, query = list(files)[-1], {"allow_unseen": False} | scene.by_name(accepted)
+    return scene.console("PUT", f"files{scene.prefix}/{path}", files[path], **query)
+
+
+def console_delete(scene, files, accepted):
+    [name] = scene.surplus(files)
+    return scene.console("DELETE", f"files{name}", b"", **without_secrets(accepted))
+
+
+def without_secrets(accepted):
+    return {option: value for option, value in accepted.items() if option != "allow_secret"}
+
+
+PUTS = (put_command, mirror_command, upload, fsspec_put)
+UPLOADS = (*PUTS, console_upload)
+REMOVALS = (rm_command, mirror_command, mv_command, fsspec_rm, console_delete, undo_command, undo)
 DEPLOYS = (
     command, command_with_zip_at_gateway, python, python_at_gateway, python_with_preview, console,
     console_with_zip,
@@ -166,6 +249,16 @@ ROLLBACKS = (rollback, rollback_command, console_rollback)
 
 def releases(*trees: Files, **options) -> Callable[[Scene], object]:
     return lambda scene: [scene.deploy(it, **options) for it in trees]
+
+
+def stored(*trees: Files) -> Callable[[Scene], object]:
+    def prepare(scene):
+        scene.cluster.admin.put({f"{scene.prefix}/{path}": data for path, data in trees[0].items()})
+        scene.first_at = scene.cluster.admin.version_listing(scene.prefix, limit=1).now
+        for files in trees[1:]:
+            scene.cluster.admin.put({f"{scene.prefix}/{path}": data for path, data in files.items()})
+
+    return prepare
 
 
 def edited(scene):
@@ -223,6 +316,30 @@ CASES = {
     "token of dws": Case(
         "secret", OPEN | {"ci.txt": b"DWS_TOKEN=a1b2c3\n"}, None, ANY_CLIENT + EDITS, "ci.txt"
     ),
+    "removed password file": Case(
+        "exposure", OPEN, PUBLIC, REMOVALS, prepare=stored(OPEN, {"_headers": RULE})
+    ),
+    "replaced password file": Case(
+        "exposure", OPEN | {"_headers": b""}, PUBLIC, (*UPLOADS, fsspec_copy), prepare=stored(LOCKED)
+    ),
+    "stored rule without *": Case(
+        "no-effect", OPEN | {"_headers": RULE.replace(b"*", b"")}, PUBLIC, PUTS, prepare=stored(HOME)
+    ),
+    "stored .htaccess": Case(
+        "no-effect", OPEN | {"members/.htaccess": b"Require valid-user\n"}, PUBLIC, PUTS, prepare=stored(HOME)
+    ),
+    "stored database": Case(
+        "secret", OPEN | DATABASE, NAMED, (*UPLOADS, fsspec_copy), "data/app.db", stored(HOME)
+    ),
+    "stored token of dws": Case(
+        "secret",
+        OPEN | {"ci.txt": b"DWS_TOKEN=a1b2c3\n"},
+        None,
+        (*UPLOADS, fsspec_copy),
+        "ci.txt",
+        stored(HOME),
+    ),
+    "file stored under a release": Case("no-effect", OPEN, None, (*UPLOADS, fsspec_copy)),
     "rollback past a blocking rule": Case(
         "exposure", OPEN, PUBLIC, ROLLBACKS, prepare=releases(OPEN, BLOCKED)
     ),

@@ -11,8 +11,8 @@ from dws.access.basic_auth import digests_of
 from dws.access.comparison import Comparison
 from dws.access.exposure import Guards, removal_order
 from dws.access.netlify_toml import NetlifyToml
+from dws.access.password_lines import protected_names
 from dws.access.site_rules import FILE_MAX_BYTES, RULES_MAX, Redirect, Rewrite, Rules
-from dws.cli.files.netlify_check import protected_names
 from dws.deploy.project import local_site, uploaded_site
 from dws.deploy.review import Review
 from dws.deploy.rule_files import RuleChanges, check_passwords_kept, lost_section_warnings, rule_changes

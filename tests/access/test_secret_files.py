@@ -57,6 +57,7 @@ FILES = [
     ("settings.txt", "# production\nHOST=db\n\nDB_PASSWORD=hunter2\n", Secret.CREDENTIALS),
     ("credentials", f"[default]\naws_secret_access_key = {'aB3/' * 10}", Secret.CREDENTIALS),
     (".git-credentials", "https://ann:hunter2@example.org", Secret.CREDENTIALS),
+    (".git/config", "[http]\n\textraheader = AUTHORIZATION: basic eA==", Secret.CREDENTIALS),
     ("state.json", '{\n "version": 4,\n "terraform_version": "1.9"', Secret.CREDENTIALS),
     ("data.bin", b"SQLite format 3\0", Secret.DATABASE),
     ("a.txt", DUMP, Secret.DATABASE),

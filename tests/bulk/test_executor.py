@@ -8,10 +8,10 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 import dws
+from dws.access.hazards import Unsafe
 from dws.bulk.executor import execute
 from dws.bulk.record import BulkChange
 from dws.bulk.removal.pages import PageRemoval
-from dws.bulk.review import WouldExpose
 from dws.filesystem import DwsFileSystem
 from dws.sdk.client import calls_of
 from dws.sdk.transport.thread_runner import complete
@@ -47,9 +47,9 @@ def test_undo_publishes_only_what_was_public_when_it_was_removed(shared_cluster,
         "end of password": lambda: admin.remove_password(f"/{name}/"),
     }[opening]()
     admin.remove([page])
-    with pytest.raises(WouldExpose, match=dump):
+    with pytest.raises(Unsafe, match=dump):
         admin.undo(f"/{name}/", then)
-    with pytest.raises(WouldExpose):
+    with pytest.raises(Unsafe):
         admin.restore_version(dump, version)
     assert len(admin.undo(page, then).changes) == len(admin.undo(dump, then, allow_public=True).changes) == 1
 

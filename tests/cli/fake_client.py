@@ -5,6 +5,7 @@
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -47,7 +48,19 @@ class FakeCalls:
 
     def __init__(self, client: "FakeClient") -> None:
         self._client = client
-        self.internal = self
+        self.internal = self.runner = self
+
+    def sibling(self, group: type) -> "FakeCalls":
+        return self
+
+    async def offload(self, function: Callable[..., Any], *arguments: Any) -> Any:
+        return function(*arguments)
+
+    async def listing(self, prefix: str, *, kinds: Kinds) -> Listing:
+        return Listing(list(self._client.list(prefix, kinds=kinds)), False)
+
+    async def upload_files(self, files: Sequence[tuple[str, Path, int]], **options: Any) -> UploadResult:
+        return self._client.upload_files(files, **options)
 
     async def stat(self, names: Sequence[str]) -> Any:
         return self._client.stat(names)
@@ -121,7 +134,11 @@ class FakeClient:
         self.puts.append({"pages": dict(pages)} | options)
         size, new = 0, [name for name in pages if name not in self.pages]
         for name, source in pages.items():
-            data = source.read_bytes() if isinstance(source, Path) else source.read()
+            data = (
+                source.read_bytes()
+                if isinstance(source, Path)
+                else b"".join(iter(partial(source.read, 4096), b""))
+            )
             self.add(name, data)
             size += len(data)
         return PutResult(make_version(3, len(self.puts)), len(pages), size, [], options.get("copies", 2), new)

@@ -1,4 +1,4 @@
-"""`dws put` names hidden files and secrets, asks people, and never holds up a program."""
+"""`dws put` keeps hidden files and secrets from visitors, and stores everything in a private folder."""
 
 import io
 import os
@@ -7,24 +7,45 @@ from pathlib import Path
 import pytest
 
 from dws.cli import prompts
+from dws.tenancy.config import ClusterConfig
 from tests.cli.fake_client import FakeClient, Run, tree
 
-
-def pem(label: str) -> str:
-    return f"-----BEGIN {label}-----\n"
+KEY = "-----BEGIN PRIVATE KEY-----\n"
 
 
-def test_put_stores_hidden_files_and_lists_them_in_a_warning(run: Run, client: FakeClient) -> None:
+def test_put_leaves_out_hidden_files_that_visitors_could_read(run: Run, client: FakeClient) -> None:
     tree(Path(".out"), ".git/HEAD", ".git/a/.b", "a/.x", ".well-known/ok", ".well-known/.y", "a.b")
+    Path(".out/.venv").symlink_to("nowhere")
     result = run("put", ".out", "--to", "/.p/")
-    assert (result.exit_code, len(client.pages)) == (0, 6)
+    assert (result.exit_code, sorted(client.pages)) == (0, ["/.p/.well-known/ok", "/.p/a.b"])
     assert result.stderr == (
-        "dws: warning: including hidden files: /.p/.git/, /.p/.well-known/.y, /.p/a/.x;"
-        " use dws put --no-hidden to skip them\n"
+        "dws: left out hidden files: /.p/.git/, /.p/.venv, /.p/.well-known/.y, /.p/a/.x;"
+        " --include-hidden publishes them\n"
     )
 
 
-def test_hidden_files_warning_truncates_a_long_list(run: Run) -> None:
+@pytest.mark.parametrize("arguments", [".x", ". --include-hidden", ". --exclude !.x"])
+def test_hidden_file_is_stored_on_request(run: Run, client: FakeClient, arguments: str) -> None:
+    tree(Path(), ".x")
+    assert (run("put", *arguments.split()).stderr, list(client.pages)) == ("", ["/.x"])
+
+
+def test_only_the_private_part_of_a_target_takes_every_file(run: Run, client: FakeClient) -> None:
+    client.internal.config = lambda: ClusterConfig((), ["/home/"])
+    tree(Path(), "home/.git/HEAD", "home/.env", "home/id_rsa", "home/_headers.txt", "www/.env")
+    Path("home/id_rsa").write_text(KEY)
+    Path("home/_headers.txt").write_text("/*\n  Basic-Auth: ann:sesame\n")
+    assert (run("put", "home", "--to", "/home").stderr, len(client.pages)) == ("", 4)
+    assert (run("put", ".").exit_code, len(client.pages)) == (0, 4)
+
+
+def test_mirror_removes_hidden_files_that_were_published_earlier(run: Run, client: FakeClient) -> None:
+    tree(Path(), "a", ".env")
+    client.add("/.env")
+    assert (run("put", ".", "--to", "/", "--delete", "--yes").exit_code, list(client.pages)) == (0, ["/a"])
+
+
+def test_list_of_hidden_files_truncates_a_long_list(run: Run) -> None:
     tree(Path(), *(f".{letter}" for letter in "abcdefghijkl"))
     assert "/.j and 2 more;" in run("put", ".").stderr
 
@@ -44,54 +65,40 @@ def test_delete_with_no_hidden_keeps_and_reports_hidden_pages(run: Run, client: 
         client.add(name)
     result = run("put", ".", "--to", "/", "--no-hidden", "--delete", "--yes")
     assert sorted(client.pages) == ["/.env", "/.git/HEAD", "/a"]
-    assert "are kept: /.env, /.git/;" in result.stderr
+    assert "excluded, but still stored: /.env, /.git/HEAD" in result.stdout
 
 
 @pytest.mark.parametrize(
-    ("name", "text", "is_secret"),
+    ("flags", "typed", "code"),
     [
-        (".env", "A=1", True),
-        ("api/.ENV.local", "A=1", True),
-        ("prod.env", "A=1", True),
-        (".env", "", False),
-        (".env.example", "A=", False),
-        ("id_ed25519", pem("OPENSSH PRIVATE KEY"), True),
-        (".ssh/work", pem("RSA PRIVATE KEY"), True),
-        ("both.pem", pem("CERTIFICATE") + pem("PRIVATE KEY"), True),
-        ("ca.pem", pem("CERTIFICATE"), False),
-        ("apt.key", pem("PGP PUBLIC KEY BLOCK"), False),
-        ("howto.html", pem("PRIVATE KEY"), False),
+        ("", b"\n", 8),
+        ("", b"y\n", 0),
+        ("-y", b"", 8),
+        ("--json", b"", 8),
+        ("--dry-run", b"", 8),
+        ("-y --allow-public", b"", 8),
+        ("--allow-secret keys/a.txt", b"", 0),
+        ("--allow-secret site/keys/a.txt", b"", 0),
+        ("--allow-secret /www/keys/a.txt", b"", 0),
     ],
 )
-def test_put_warns_about_files_that_look_like_secrets(
-    run: Run, client: FakeClient, name: str, text: str, is_secret: bool
+def test_secret_is_stored_only_if_it_is_named_or_confirmed(
+    run: Run, client: FakeClient, monkeypatch: pytest.MonkeyPatch, flags: str, typed: bytes, code: int
 ) -> None:
-    tree(Path(), name)
-    Path(name).write_text(text)
-    result = run("put", ".")
-    assert (result.exit_code, list(client.pages)) == (0, [f"/{name}"])
-    assert ("likely secrets" in result.stderr) == is_secret
-
-
-@pytest.mark.parametrize(
-    ("flags", "typed", "code", "stored"),
-    [
-        ("", b"\n", 1, 0),
-        ("", b"y\n", 0, 1),
-        ("-y", b"", 0, 1),
-        ("--json", b"", 0, 1),
-        ("--dry-run", b"", 0, 0),
-    ],
-)
-def test_interactive_put_prompts_before_storing_secrets(
-    run: Run, client: FakeClient, monkeypatch: pytest.MonkeyPatch,
-    flags: str, typed: bytes, code: int, stored: int,
-) -> None:  # fmt: skip
     monkeypatch.setattr(prompts, "is_interactive", lambda: True)
-    tree(Path(), ".env")
-    result = run("put", ".", *flags.split(), stdin=typed)
-    assert (result.exit_code, len(client.pages)) == (code, stored)
-    assert ("store them anyway?" in result.stderr) == bool(typed)
+    tree(Path("site"), "index.html", "keys/a.txt")
+    Path("site/keys/a.txt").write_text(KEY)
+    result = run("put", "site", "--to", "/www", *flags.split(), stdin=typed)
+    assert (result.exit_code, len(client.pages)) == (code, 0 if code else 2)
+    assert ("continue anyway?" in result.stderr) == bool(typed)
+
+
+def test_standard_input_is_reviewed_and_then_stored_whole(run: Run, client: FakeClient) -> None:
+    dump = b"-- MySQL dump\n" + bytes(range(256)) * 5000
+    result = run("put", "-", "--to", "/db.sql", stdin=dump)
+    assert (result.exit_code, client.pages) == (8, {}) and "--allow-secret /db.sql" in result.stderr
+    assert run("put", "-", "--to", "/db.sql", "--allow-secret", "/db.sql", stdin=dump).exit_code == 0
+    assert client.pages["/db.sql"][1] == dump
 
 
 @pytest.mark.parametrize("redirected", [None, "stdin", "stdout", "stderr"])

@@ -5,6 +5,7 @@ from enum import StrEnum
 from operator import attrgetter
 from typing import NamedTuple
 
+from dws.access.hazards import ALLOW_PUBLIC, Consent
 from dws.bulk.record import BulkChange
 from dws.errors import BadRequest, Conflict, Refused
 from dws.protocol.extras import TAGS
@@ -20,7 +21,6 @@ class Option(StrEnum):
 
     MERGE = "merge"
     ACROSS_BUCKETS = "across_buckets"
-    ALLOW_PUBLIC = "allow_public"
 
     @property
     def flag(self) -> str:
@@ -41,6 +41,7 @@ class Move(NamedTuple):
     source: str
     target: str
     options: Collection[Option] = ()
+    consent: Consent = Consent()
 
     @property
     def is_folder(self) -> bool:
@@ -54,7 +55,9 @@ class Move(NamedTuple):
 
     def as_change(self, by: str) -> BulkChange:
         names = (self.source, self.target)
-        return BulkChange("mv", names, (*names, *(it.flag for it in Option if it in self.options)), by)
+        flags = [it.flag for it in Option if it in self.options]
+        flags += ["--allow-public"] * (ALLOW_PUBLIC in self.consent.options)
+        return BulkChange("mv", names, (*names, *flags), by)
 
     def require(self, option: Option, reason: str) -> None:
         if option not in self.options:

@@ -7,13 +7,14 @@ from posixpath import basename
 
 from msgspec.structs import replace
 
+from dws.access.hazards import ALLOW_PUBLIC, require_accepted
 from dws.access.readers import Reach
 from dws.bulk.claim import earlier_run
 from dws.bulk.executor import fit_to_quota
 from dws.bulk.moves import rules
 from dws.bulk.moves.plan import Plan
-from dws.bulk.moves.rules import Move, NeedsOption, Option
-from dws.bulk.review import Review
+from dws.bulk.moves.rules import Move, Option
+from dws.bulk.review import Review, exposure_hazards
 from dws.errors import Conflict, Locked, NotFound, OverBound, Refused
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import LIST_MAX_ENTRIES
@@ -126,9 +127,14 @@ async def _check_target(client: ConfigCalls, move: Move) -> None:
 
 
 async def _check(client: ConfigCalls, plan: Plan, review: Review, is_moved: Callable[[str], bool]) -> None:
-    if Option.ALLOW_PUBLIC not in plan.move.options:
-        async for exposure in review.all(plan.copies(), is_moved):
-            raise NeedsOption(Option.ALLOW_PUBLIC, str(exposure))
+    if ALLOW_PUBLIC in plan.move.consent.options:
+        hazards = await review.copied_secrets(plan.copies())
+    else:
+        hazards = await exposure_hazards(review.all(plan.copies(), is_moved))
+    # A file that a release hides already loses nothing by a new name.
+    if not await review.unseen(name for name, _ in plan.copies()):
+        hazards += await review.unseen(new_name for _, new_name in plan.copies())
+    require_accepted(hazards, plan.move.consent)
     buckets = review.config.buckets
     if any(it.object_lock and folder_of(plan.move.source) in (ROOT, it.name) for it in buckets.values()):
         await _check_locks(client, plan, is_moved)

@@ -5,8 +5,9 @@ from functools import cached_property
 from typing import Final
 
 from dws.access.exposure import Transition, can_protect, guarded_prefix, protected_folder
+from dws.access.hazards import Unsafe
 from dws.access.readers import Barrier, Reach
-from dws.bulk.review import NewGuards, Past, Review, WouldExpose
+from dws.bulk.review import NewGuards, Past, Review, exposure, exposure_hazards
 from dws.bulk.undo.audit import AuditTrail
 from dws.bulk.undo.plan import UndoChange, change_for
 from dws.bulk.undo.publication import check_unpublished, opened_paths, returning_paths
@@ -24,11 +25,10 @@ from dws.sdk.stored_guards import guards_above
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import ROOT
 
-_OVERRIDE: Final = "use `dws undo --allow-public` to publish it"
 _CAUSES: Final = {
-    Barrier.PASSWORD_FILE: "it had a password from {guard}; bring that file back first",
-    Barrier.RULE: "a rule in {guard} blocked it; bring that file back first",
-    Barrier.RELEASE: "a release hid it; undo the whole site {site}",
+    Barrier.PASSWORD_FILE: ("it had a password from {guard}", "bring that file back first"),
+    Barrier.RULE: ("a rule in {guard} blocked it", "bring that file back first"),
+    Barrier.RELEASE: ("a release hid it", "undo the whole site {site}"),
 }
 
 
@@ -82,13 +82,18 @@ class UndoGuards:
             if found.barrier in (Barrier.PRIVACY, Barrier.PASSWORD):
                 if name not in ended_at or trail.was_open(config, name, ended_at[name]):
                     continue
-                cause = "it was not public when it was removed or replaced; protect the folder first"
+                cause, remedy = (
+                    "it was not public when it was removed or replaced",
+                    "protect the folder first",
+                )
             elif guard in closed:
-                cause = f"{guard} may have protected it, and is lost; protect the page first"
+                cause, remedy = f"{guard} may have protected it, and is lost", "protect the page first"
             else:
-                cause = _CAUSES[found.barrier].format(guard=guard, site=guarded_prefix(guard))
+                cause, remedy = (
+                    it.format(guard=guard, site=guarded_prefix(guard)) for it in _CAUSES[found.barrier]
+                )
             shown = guarded_prefix(name) or name
-            raise WouldExpose(f"{shown} would come back unprotected, but {cause}, or {_OVERRIDE}")
+            raise Unsafe([exposure(f"{shown} would come back unprotected, but {cause}", remedy)])
 
     async def check_staying(self, left: Collection[str], skipped: Iterable[str]) -> None:
         """Raise Refused if the undo takes the protection from a newer page that it does not change.
@@ -105,15 +110,22 @@ class UndoGuards:
             async for reply in versions_of(self._client, request):
                 await self._check_pages([*(it.name for it in reply.versions), *(reply.forgotten or ())])
 
+    async def check_ended_rules(self) -> None:
+        """Raise Unsafe if the undo ends a password or a blocking rule, so that anyone can read some pages."""
+        exposures = self._review.all((), lambda name: self._planned.get(name) == 0)
+        ended = (
+            it async for it in exposures if it.reach is Reach.PUBLIC and it.barrier is not Barrier.RELEASE
+        )
+        if hazards := await exposure_hazards(ended):
+            raise Unsafe(hazards)
+
     async def check_new_domains(self) -> None:
         """Raise Refused if the undo ends a release, and a newer domain would then serve private files."""
         if not (states := {it: version for it, version in self._changed.items() if is_state(it)}):
             return
         _, after = await self._review.transition(())
         for state in (it for it in states if not after.hiding_state(guarded_prefix(it))):
-            await check_unpublished(
-                self._client, guarded_prefix(state), self._planned, domains_since=self._at
-            )
+            await check_unpublished(self._client, guarded_prefix(state), self._planned, self._at)
 
     async def check_live_passwords(self) -> None:
         """Raise Refused if the undo would publish a file that the active release protects."""
@@ -121,10 +133,9 @@ class UndoGuards:
             site, version = site_of(name), self._planned[name]
             earlier = read_state(await self._client.get(name, version=version)) if version else None
             if paths := await opened_paths(self._client, site, earlier, self._planned):
-                raise WouldExpose(
-                    f"{site}{paths[0]} would lose the password that the live release gives it; use `dws"
-                    f" rollback {site}/`, which keeps it, or run `dws password set` first, or {_OVERRIDE}"
-                )
+                text = f"{site}{paths[0]} would lose the password that the live release gives it"
+                remedy = f"use `dws rollback {site}/`, which keeps it, or run `dws password set` first"
+                raise Unsafe([exposure(text, remedy)])
 
     async def republication_warnings(self) -> list[str]:
         """Name the files that existing sites would serve again, such as a dump that was withdrawn."""
@@ -142,10 +153,8 @@ class UndoGuards:
     async def _check_pages(self, names: Collection[str]) -> None:
         async for found in self._review.pages((it, it) for it in names if self._changed):
             if any(await self._client.stat([found.name])):
-                raise WouldExpose(
-                    f"{found.name} would stay as it is, but lose the protection of {found.source};"
-                    f" remove the page first, or {_OVERRIDE}"
-                )
+                text = f"{found.name} would stay as it is, but lose the protection of {found.source}"
+                raise Unsafe([exposure(text, "remove the page first")])
 
     async def _ask(self, name: str, view: View) -> VersionList:
         return await versions_of(self._client, Versions(name, view, 1, at=self._at, exact=True)).next()

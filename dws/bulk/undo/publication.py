@@ -1,4 +1,4 @@
-"""Checks that removing a site's releases, or restoring earlier ones, publishes no protected file."""
+"""Checks that restoring a site's earlier releases, or the time before them, publishes no protected file."""
 
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
@@ -6,10 +6,11 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dws.access.basic_auth import password_files_for
 from dws.access.comparison import Comparison
 from dws.access.exposure import is_password_file, may_protect
-from dws.access.replaced_pages import is_among, is_public
+from dws.access.hazards import Unsafe
+from dws.access.replaced_pages import is_public
 from dws.access.site_rules import FILE_MAX_BYTES
 from dws.access.visibility import Visibility, published_at, visibility
-from dws.bulk.review import WouldExpose
+from dws.bulk.review import exposure
 from dws.errors import IntegrityError, NotFound, Unavailable
 from dws.protocol.names import CONFIG_PREFIX
 from dws.protocol.namespace import FILES
@@ -33,15 +34,13 @@ ReadBlob = Callable[[bytes], Awaitable[bytes]]
 
 
 async def check_unpublished(
-    client: ClientCalls, site: str, planned: Mapping[str, int], *, domains_since: float = 0.0,
-    state: SiteState | None = None,
-) -> None:  # fmt: skip
+    client: ClientCalls, site: str, planned: Mapping[str, int], domains_since: float
+) -> None:
     """Raise Refused if a domain would serve a private file of the folder `site`, once no release hides it.
 
     Args:
         planned: The versions that pages get in the same change. 0 stands for a removal.
         domains_since: Only domains that were added after this Unix time count.
-        state: The site's releases. The files that were public before its first deploy do not count.
     """
     config = ClusterConfig(await client.internal.records(CONFIG_PREFIX))
     hosts = [it for it in published_at(config, site) if config.domains[it].created_at >= domains_since]
@@ -51,14 +50,10 @@ async def check_unpublished(
     def check(name: str, version: int) -> None:
         if not version or not may_protect(state_name(site[:-1]), name):
             return
-        if state and version <= state.replaced_version and is_among(state.public_prefixes or (), name):
-            return
         for host in hosts:
             if visibility(config, name, host) is Visibility.PUBLISHED:
-                raise WouldExpose(
-                    f"without the releases of {site}, {host} would serve the private file {name};"
-                    f" run `dws domain rm {host}` first, or pass --allow-public"
-                )
+                text = f"without the releases of {site}, {host} would serve the private file {name}"
+                raise Unsafe([exposure(text, f"run `dws domain rm {host}` first")])
 
     for name, version in planned.items():
         check(name, version)

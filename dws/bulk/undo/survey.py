@@ -129,6 +129,7 @@ class UndoSurvey:
             await guards.check_staying(left, skipped)
             await guards.check_new_domains()
             await guards.check_live_passwords()
+            await guards.check_ended_rules()
         self.transition = await guards.transition(it.name for it in changes)
         if self.transition and (files := self.transition.changed_passwords()):
             warnings.append(f"the passwords in {names_text(files)} end, or go back to those of that time")

@@ -5,6 +5,7 @@ import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager, nullcontext
+from functools import partial
 from io import BufferedIOBase
 from itertools import groupby
 from operator import attrgetter
@@ -14,7 +15,8 @@ from typing import IO, TYPE_CHECKING, BinaryIO, NamedTuple, cast
 import click
 from blake3 import blake3
 
-from dws.cli import exits, exposure, output, prompts, released, times, trees
+from dws.access.hazards import Consent, Hazard, require_accepted
+from dws.cli import exits, output, prompts, released, times, trees
 from dws.cli.files import name_hints
 from dws.cli.files.pages import pages_within
 from dws.cli.files.written_files import WrittenFiles
@@ -124,12 +126,12 @@ def get(
                 [(name, number)] = versions.items()
                 plan = _Plan(Path(), [PageFile(name, -1, to, version=number)], set())
             else:
-                if not (pages := _tree(client, names, at, bar) if recursive else _files(versions)):
-                    raise name_hints.nothing_found(session, client, names)
+                pages = _tree(session, client, names, at, bar) if recursive else _files(versions)
                 bar.begin("check the paths", trees.PASSES * len(pages), unit="check")
                 plan = _checked_plan(Path(to or "."), pages, skip_unfit, bar)._replace(is_named=not recursive)
-        if not (recursive or exposure.confirm_warnings(_read_only_warnings(plan), may_ask=not yes)):
-            return exits.FAILED
+        if not recursive:
+            check = partial(require_accepted, _read_only_hazards(plan))
+            prompts.with_consent(check, Consent.of(yes=yes))
         missing = _download(client, plan)
         released.note_active_release(client, set(names) - set(missing))
         if not recursive:
@@ -165,9 +167,10 @@ def _last_name_advice(name: str) -> str:
     return output.printable(f"{name} is not a page; write `-o {shell_word(name)}` for a local target")
 
 
-def _read_only_warnings(plan: _Plan) -> list[str]:
+def _read_only_hazards(plan: _Plan) -> list[Hazard]:
     files = filter(Path.is_file, (plan.directory / page.path for page in plan.wanted()))
-    return [f"{it} is read-only, but will be replaced" for it in files if not os.access(it, os.W_OK)]
+    names = [str(it) for it in files if not os.access(it, os.W_OK)]
+    return [Hazard(ErrorReason.LOSS, "this would replace read-only files", names, "", "yes")] if names else []
 
 
 def _version_of(client: "Client", name: str, at: float | None, version: str) -> int:
@@ -192,9 +195,9 @@ def _files(versions: dict[str, int]) -> list[PageFile]:
 
 
 def _tree(
-    client: "Client", prefixes: Sequence[str], at: float | None, bar: ProgressBar
+    session: Session, client: "Client", prefixes: Sequence[str], at: float | None, bar: ProgressBar
 ) -> SpilledList[PageFile]:
-    """Map every page under the prefixes to its path below the prefix."""
+    """Map every page under the prefixes to its path below the prefix. Raise NotFound if one has none."""
     pages, empty = SpilledList(list[PageFile]), list[str]()
     for prefix in prefixes:
         count_before = len(pages)
@@ -203,8 +206,8 @@ def _tree(
             pages.append(PageFile(it.name, it.size, path, it.modified, version, it.digest))
         if len(pages) == count_before:
             empty.append(prefix)
-    if pages and empty:
-        bar.warn(f"no pages found under {', '.join(empty)}")
+    if empty:
+        raise name_hints.nothing_found(session, client, empty)
     return pages if len(prefixes) == 1 else SpilledList(list[PageFile]).extend(_without_repeats(pages))
 
 

@@ -4,13 +4,14 @@ from posixpath import basename, dirname, join
 
 import click
 
+from dws.access.hazards import Consent
 from dws.bulk.edits import size_of
 from dws.bulk.executor import execute
 from dws.bulk.moves.plan import Plan
 from dws.bulk.moves.rules import Move, NeedsOption, Option
 from dws.bulk.moves.survey import plan_move
 from dws.bulk.record import Busy
-from dws.cli import exits, output, released, trees
+from dws.cli import exits, output, prompts, trees
 from dws.cli.files import name_hints
 from dws.cli.history_text import command_text
 from dws.cli.progress import ProgressBar
@@ -34,10 +35,14 @@ Examples:
 @click.argument("target")
 @click.option("--merge", is_flag=True, help="Add to an existing folder.")
 @click.option("--across-buckets", is_flag=True, help="Allow a target in another bucket.")
-@click.option("--allow-public", is_flag=True, help="Let files become public, or lose their password.")
+@prompts.allow_public_option
+@prompts.allow_secret_option
+@prompts.allow_unseen_option
 @click.option("--dry-run", is_flag=True, help="Check the move, but change nothing.")
 @client_command
-def mv(session: Session, /, source: str, target: str, dry_run: bool, **flags: bool) -> None:
+def mv(
+    session: Session, /, source: str, target: str, dry_run: bool, allow_secret: tuple[str, ...], **flags: bool
+) -> None:
     """Rename or move a page or a folder.
 
     TARGET is the new name. If only TARGET ends with a slash, SOURCE moves into that folder. The content stays
@@ -54,12 +59,14 @@ def mv(session: Session, /, source: str, target: str, dry_run: bool, **flags: bo
     for name in (source, target):
         trees.check_name_or_prefix(name, is_prefix=True)
     with session.client() as client:
-        move = Move(*_full_names(client, source, target), [option for option in Option if flags[option]])
-        plan = _plan(session, client, move)
+        move = Move(*_full_names(client, source, target), [option for option in Option if flags.pop(option)])
+        plan = prompts.with_consent(
+            lambda consent: _plan(session, client, move._replace(consent=consent)),
+            Consent.of(allow_secret, **flags), may_ask=not (dry_run or session.json),
+        )  # fmt: skip
         output.warn_of_each(plan.warnings)
         if not dry_run:
             client.internal.run(_run, plan)
-            released.warn_if_hidden(client, [move.target])
     document = {"source": move.source, "target": move.target, "moved": plan.count, "dry_run": dry_run}
     text = f"{output.pages_text(plan.count)} from {move.source} to {move.target}"
     session.print_result(document, output.printable(f"{'would move' if dry_run else 'moved'} {text}"))

@@ -2,11 +2,13 @@
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any
 
 import click
 
+from dws.access.hazards import Consent, require_accepted
 from dws.cli import exits, output, prompts, times, trees
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
@@ -167,7 +169,7 @@ def stat(session: Session, /, names: tuple[str, ...], recursive: bool) -> int:
 def _all_within(
     session: Session, client: "Client", prefixes: Sequence[str], kinds: Kinds = DATA, must_exist: bool = True
 ) -> Iterator[str]:
-    """Yield the names of all pages under the prefixes, without duplicates. Raise NotFound if none exist."""
+    """Yield the names of all pages under the prefixes, without duplicates. Raise NotFound if one has none."""
     from dws.cli.files import name_hints
 
     earlier: dict[str, Kinds] = {}
@@ -178,9 +180,8 @@ def _all_within(
             if not (earlier and _is_within_any(record.name, earlier)):
                 yield record.name
         earlier[prefix] = earlier[prefix.rstrip("/") + "/"] = kinds_below(prefix, kinds)
-    if must_exist and empty.keys() == set(prefixes):
-        raise name_hints.nothing_found(session, client, prefixes)
-    output.warn_of_each(f"no pages found under {it}" for it in empty if must_exist)
+    if must_exist and empty:
+        raise name_hints.nothing_found(session, client, list(empty))
 
 
 def _is_within_any(name: str, prefixes: dict[str, Kinds]) -> bool:
@@ -233,12 +234,13 @@ Examples:
 @click.argument("names", metavar="NAME...", nargs=-1, required=True)
 @click.option("-r", "--recursive", is_flag=True, help="Remove all pages under each NAME.")
 @click.option("--releases", "with_releases", is_flag=True, help="With -r, also remove deployed releases.")
-@click.option("--allow-public", is_flag=True, help="Remove releases even if they hide private files.")
+@prompts.allow_public_option
+@prompts.allow_unseen_option
 @prompts.yes_option
 @client_command
 def rm(
     session: Session, /, names: tuple[str, ...], recursive: bool, with_releases: bool, allow_public: bool,
-    yes: bool,
+    allow_unseen: bool, yes: bool,
 ) -> int:  # fmt: skip
     """Remove pages.
 
@@ -252,50 +254,45 @@ def rm(
     from dws.bulk.executor import execute
     from dws.bulk.record import BulkChange
     from dws.bulk.removal.pages import PageRemoval
-    from dws.cli import released
+    from dws.bulk.review import review_files
     from dws.cli.files import name_hints
-    from dws.cli.files.lost_protection import check_hidden_files, review
     from dws.cli.files.undo_notes import prepare_note
 
     name_hints.check_names(session, names, recursive)
     if with_releases and not recursive:
         raise click.UsageError("--releases requires -r")
-    if allow_public and not with_releases:
-        raise click.UsageError("--allow-public requires --releases")
     for name in names:
         if not (with_releases and is_releases_folder(name)):
             check_changeable(name)
     if recursive and not yes:
         prompts.require_terminal("rm -r")
-    flags = {"-r": recursive, "--releases": with_releases, "--allow-public": allow_public}
+    flags = {"-r": recursive, "--releases": with_releases}
+    flags |= {"--allow-public": allow_public, "--allow-unseen": allow_unseen}
     prefixes = tuple(it.rstrip("/") + "/" * recursive for it in names)
     change = BulkChange("rm", prefixes, (*filter(flags.get, flags), *names), is_partial=not recursive)
     with session.client() as client:
         earlier = client.internal.run(earlier_run, change)
-        for name in () if allow_public else filter(is_releases_folder, names):
-            check_hidden_files(client, name)
         if recursive:
             with ProgressBar("find the pages") as bar:
                 within = _all_within(
                     session, client, names, DATA if with_releases else OBJECTS, must_exist=not earlier
                 )
                 found = PageRemoval(change, bar.counting(within))
-            question = f"remove {output.pages_text(len(found))} within {', '.join(names)}?"
-            if not yes and not prompts.confirm(question, "nothing was removed"):
-                return exits.FAILED
         else:
             stored = (name for name, page in _stats(client, dict.fromkeys(names)) if page)
             found = PageRemoval(change, stored, is_recursive=False)
-        if not review(session, removed=found, may_ask=not (yes or session.json)):
+        with ProgressBar("check the sites"):
+            hazards = client.internal.run(review_files, removed=found)
+        consent = Consent.of(allow_public=allow_public, allow_unseen=allow_unseen)
+        prompts.with_consent(partial(require_accepted, hazards), consent, may_ask=not (yes or session.json))
+        question = f"remove {output.pages_text(len(found))} within {', '.join(names)}?"
+        if recursive and not (yes or prompts.confirm(question, "nothing was removed")):
             return exits.FAILED
         with ProgressBar("check the history"):
             note = prepare_note(session, client, names, found, earlier)
         with note.shown_on_failure(), ProgressBar("remove", len(found)) as bar:
             found.warn, found.timeout_s = bar.warn, session.timeout_s or found.timeout_s
             client.internal.run(execute, found, lambda batch: bar.advance(len(batch)))
-        if found:
-            with ProgressBar("check the sites", len(found)) as bar:
-                released.warn_if_hidden(client, bar.counting(found))
         existing = set(names if recursive else found)
         missing = [name for name in dict.fromkeys(names) if name not in existing]
         document = {"removed": found.removed, "missing": missing} | note.json

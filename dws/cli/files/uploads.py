@@ -1,41 +1,45 @@
 """The `dws put` command, which uploads files and directories as pages."""
 
+import io
 import os
+import posixpath
 import sys
 import time
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import ExitStack
-from functools import partial
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import cache, partial
 from pathlib import Path
-from shutil import copyfileobj
-from tempfile import TemporaryDirectory
-from typing import IO, TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
-from dws.access.exposure import can_protect, is_headers_file
-from dws.access.password_lines import missed_folders
+from dws.access.exposure import can_protect
+from dws.access.hazards import Consent, require_accepted
+from dws.access.replaced_pages import is_public
 from dws.access.site_rules import FILE_MAX_BYTES
-from dws.cli import exits, exposure, output, prompts, released, times, trees, windows
-from dws.cli.files import mirror, netlify_check, put_target
+from dws.cli import exits, output, prompts, times, trees, windows
+from dws.cli.files import mirror, put_target
 from dws.cli.files.undo_notes import UndoNote
 from dws.cli.files.written_files import WrittenFiles
 from dws.cli.local_path import PATH_TEXT
 from dws.cli.option_groups import CLIENT_GROUPS, grouped
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command, stacked
-from dws.deploy.project import read_rules
+from dws.deploy.project import config_above, read_rules
 from dws.doctor import site_checks
-from dws.doctor.rules.sites import Sites
-from dws.errors import DwsError, Unreachable
+from dws.doctor.rules.findings import Finding
+from dws.doctor.rules.sites import check_unapplied, may_be_meant_as_site, scripts_blocked
+from dws.errors import DwsError, Refused
 from dws.protocol.messages import ABSENT
 from dws.protocol.names import check_name, format_version, parse_version
 from dws.protocol.namespace import check_changeable
-from dws.protocol.urls import NETLIFY_TOML
-from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, PlannedFile, folder_name, scan
+from dws.protocol.urls import NETLIFY_TOML, is_netlify_toml
+from dws.sdk.inputs.content_types import content_type
+from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, PlannedFile, folder_name, names_text, scan
 from dws.sdk.inputs.ignore_patterns import IgnorePatterns, PatternUse
+from dws.tenancy.config import ClusterConfig, top_folder
 
 if TYPE_CHECKING:
+    from dws.bulk.review import ReadStart
     from dws.sdk.client import Client, Progress
 
 #: The options that select which files of a directory are uploaded.
@@ -50,7 +54,7 @@ tree_options = stacked(
 
 
 @click.command(
-    cls=grouped("--to --as --with-folders --delete --exclude --no-hidden --dry-run", CLIENT_GROUPS),
+    cls=grouped("--to --as --with-folders --delete --exclude --dry-run", CLIENT_GROUPS),
     epilog="""\b
 Examples:
   dws put index.html                     store /index.html
@@ -60,7 +64,6 @@ Examples:
   dws put css img --with-folders         store /css/… and /img/…, as `cp -r` would
   dws put site --to /docs --dry-run      show the page name that each file would get
   dws put site --to /docs --delete       also remove pages under /docs/ that have no local file
-  dws put site --no-hidden               skip .git, .env and other hidden files
   dws put site --exclude '*.psd' --exclude /drafts
   dws put site --to /preview --keep 30d  expire the pages in 30 days, unless they are put again
   date | dws put - --to /now.txt         store standard input
@@ -77,8 +80,12 @@ Examples:
 # Directories are always uploaded recursively, but people type the flag of `cp`.
 @click.option("-r", "-R", "--recursive", is_flag=True, hidden=True, expose_value=False)
 @tree_options
+@click.option("--include-hidden", is_flag=True, help="Store hidden files even where visitors can read them.")
 @click.option("--delete", is_flag=True, help="Remove pages under PREFIX that have no local file (prompts).")
 @prompts.yes_option
+@prompts.allow_public_option
+@prompts.allow_secret_option
+@prompts.allow_unseen_option
 @click.option("--copies", metavar="N", help="Number of replicas.  [env DWS_COPIES; default: the cluster's]")
 @click.option(
     "--keep",
@@ -94,7 +101,8 @@ Examples:
 def put(
     session: Session, /, paths: tuple[str, ...], to: str | None, follow_links: bool, exclude: tuple[str, ...],
     delete: bool, yes: bool, copies: str | None, if_absent: bool, if_version: str | None, dry_run: bool,
-    keep_s: float | None, no_hidden: bool, name: str | None, with_folders: bool,
+    keep_s: float | None, no_hidden: bool, include_hidden: bool, name: str | None, with_folders: bool,
+    allow_secret: tuple[str, ...], **accepted: bool,
 ) -> int:  # fmt: skip
     """Upload files and directories as pages.
 
@@ -114,12 +122,9 @@ def put(
     only directories. '!keep.bak' includes a file that an earlier pattern excluded. A local path, such as
     site/drafts, works too. A pattern that matches nothing causes a warning.
 
-    Hidden files are uploaded with a warning. Invalid lines in _headers and _redirects also cause a warning.
-    On a terminal, you must confirm before a .env file or a private key is uploaded, and before files
-    replace the rules that protect a page.
-
-    Pages put into a deployed site are stored, but visitors do not see them while a deployed release is
-    active.
+    If visitors can read the target, hidden files are left out. The upload is then refused if it would publish
+    a secret, such as a private key or a database, or end a password, or if a deployed site would hide it. A
+    private target takes every file.
 
     Every put resets the expiry of its pages, including unchanged ones. Without --keep, they never expire.
 
@@ -130,6 +135,11 @@ def put(
     _headers files, which can set Basic-Auth passwords, are stored first and removed last. If the upload takes
     a password off some pages, those are replaced or removed first, so their old content is never public.
     """
+    # Imported late, so that `--help` does not load zmq.
+    from dws.bulk.uploads import HiddenFiles, secret_names
+
+    if no_hidden and include_hidden:
+        raise click.UsageError("use only one of --no-hidden and --include-hidden")
     paths = tuple(windows.expand_wildcards(paths))
     if "/" in paths[1:] or os.sep in paths[1:]:
         raise click.UsageError("/ as a source would upload every file on this host; did you mean --to /?")
@@ -139,57 +149,47 @@ def put(
     if delete:
         mirror.check_usage(paths, to, condition, asks=not (yes or dry_run))
     if to is None:
-        put_target.check_last_source(paths, may_ask=may_ask)
+        put_target.check_last_source(paths)
     to = name or to or "/"
     options: dict[str, Any] = session.timeout_options() | _copies(session, copies)
     if keep_s is not None:
         options["keep_s"] = keep_s
+    target = _Target(session, dry_run=dry_run, may_ask=may_ask and "-" not in paths)
     if "-" in paths:
         if len(paths) > 1:
             raise click.UsageError("- (standard input) must be the only source; set the page name with --to")
-        _put_stdin(session, to, condition, options, dry_run)
+        _put_stdin(session, target, to, condition, options, Consent.of(allow_secret, **accepted))
         return exits.OK
-    put_target.check_stray_sources(paths, exclude, may_ask=may_ask)
+    put_target.check_stray_sources(paths, exclude)
     use = PatternUse(exclude)
     if no_hidden:
         exclude = (*HIDDEN_PATTERNS, *exclude)
     if name or put_target.names_file(session, paths, to, may_ask=may_ask, dry_run=dry_run):
         name, to = to, to[: to.rindex("/") + 1]
     with_folders = with_folders or put_target.keeps_folders(paths, to, may_ask=may_ask)
-    plan = scan(paths, to, follow_links=follow_links, exclude=exclude, use=use, with_folders=with_folders)
+    hidden = HiddenFiles(target.config, to, exclude)
+    plan = scan(
+        paths, to, follow_links=follow_links, exclude=exclude, use=use, with_folders=with_folders,
+        skips_hidden=None if include_hidden else hidden.skips,
+    )  # fmt: skip
     plan = [page._replace(name=name) for page in plan] if name else plan
     for page in plan:
         check_changeable(page.name)
     if if_version and len(plan) != 1:
         raise click.UsageError(f"--if-version requires exactly one page, got {len(plan):,}")
     patterns = IgnorePatterns(exclude, Path(paths[0]), use)
+    left_out = hidden.password_files
     if not patterns.names(NETLIFY_TOML):
-        try:
-            netlify_check.check_upload(session, paths, plan, to)
-            for path in filter(folder_name, filter(os.path.isdir, paths)) if with_folders else ():
-                netlify_check.check_upload(session, [path], plan, f"{to.rstrip('/')}/{folder_name(path)}")
-        except Unreachable as error:
-            if not dry_run:
-                raise
-            output.warn(f"could not check whether files that {NETLIFY_TOML} protects would be open: {error}")
-    if not exposure.review(plan, to, _sites(session, (page.name for page in plan)), may_ask=may_ask):
-        return exits.FAILED
+        left_out |= _configs_above(paths, to, plan, with_folders=with_folders)
     change = mirror.compare(session, plan, paths[0], to, exclude, use) if delete else None
-    if not exposure.confirm_warnings(use.warnings(), may_ask=may_ask):
-        output.say("nothing was stored")
-        return exits.FAILED
-    if change is not None and no_hidden:
-        exposure.warn_of_kept((it.name for it in change.excluded), to)
-    rules = {file.name: read_rules(file.path) for file in plan if can_protect(file.name)}
-    if not _review_protection(session, plan, change, condition, rules, may_ask):
-        return exits.FAILED
+    files = {it.name: it for it in plan}
+    target.review(
+        {it.name: it.origin for it in plan}, lambda name, size_bytes: files[name].head(size_bytes),
+        Consent.of(secret_names(allow_secret, plan, to), **accepted), left_out, change,
+    )  # fmt: skip
+    _say_what_is_left_out(hidden.names, use, may_ask=may_ask)
     if dry_run:
-        if change is None:
-            _show_plan(session, plan)
-            if not session.json and condition is None:
-                _show_replacements(session, plan)
-        else:
-            change.show(session)
+        _show_dry_run(session, plan, change, condition)
         return exits.OK
     if change is not None and not yes and not change.confirm():
         return exits.FAILED
@@ -199,9 +199,13 @@ def put(
         if change is None:
             info, note = upload(lambda: None), UndoNote()
         else:
+            flags = {"follow_links": follow_links, "include_hidden": include_hidden, **accepted}
+            values = {"exclude": patterns.lines, "allow-secret": allow_secret}
             arguments = [str(Path(paths[0]).absolute()), "--to", to, "--delete"]
-            arguments += [f"--exclude={it}" for it in patterns.lines] + ["--follow-links"] * follow_links
+            arguments += [f"--{option}={it}" for option in values for it in values[option]]
+            arguments += [f"--{option.replace('_', '-')}" for option in flags if flags[option]]
             arguments += [f"--copies={copies}"] * bool(copies) + [f"--keep={keep_s}s"] * bool(keep_s)
+            rules = {file.name: read_rules(file.path) for file in plan if can_protect(file.name)}
             info, note = change.apply(session, arguments, rules, upload)
         put_target.warn_of_clash(client, name or to)
     _report(session, info | note.json, keep_s, written)
@@ -227,19 +231,69 @@ def _check_target_options(
         trees.check_name_or_prefix(to, is_prefix=True)
 
 
-def _review_protection(
-    session: Session, plan: Sequence[PlannedFile], mirrored: mirror.Difference | None, condition: int | None,
-    rules: dict[str, bytes], may_ask: bool,
-) -> bool:  # fmt: skip
-    """Warn of content that the upload leaves or makes unprotected, and return True to proceed."""
-    # Imported late, so that `--help` does not load zmq.
-    from dws.cli.files.lost_protection import review
+def _say_what_is_left_out(hidden: Sequence[str], use: PatternUse, *, may_ask: bool) -> None:
+    if hidden:
+        text = f"left out hidden files: {names_text(hidden)}; --include-hidden publishes them"
+        output.say(f"dws: {output.printable(text)}")
+    # A script passes the same patterns whether or not there is something to exclude.
+    if not (confirm := prompts.confirmation(may_ask=may_ask)):
+        output.warn_of_each(use.warnings())
+    elif use.warnings() and not confirm(use.warnings()):
+        raise Refused("nothing was stored")
 
-    names = [file.name for file in plan]
-    output.warn_of_each(missed_folders({it: rules[it] for it in filter(is_headers_file, rules)}, names))
-    removed, renamed = (mirrored.surplus_names, mirrored.old_names()) if mirrored else ([], {})
-    arriving = ((renamed.get(name, name), name) for name in names)
-    return condition == ABSENT or review(session, removed, rules, arriving, may_ask=may_ask)
+
+def _configs_above(
+    paths: Sequence[str], to: str, plan: Sequence[PlannedFile], *, with_folders: bool
+) -> dict[str, bytes]:
+    """Return the `netlify.toml` that a deploy of each source would apply, by its name within the upload."""
+    configs, names = {}, {it.name for it in plan}
+    for path in (it for it in paths if Path(it, "index.html").is_file()):
+        name = posixpath.join(to, folder_name(path) if with_folders else "", NETLIFY_TOML)
+        if name not in names and (config := config_above(Path(path))):
+            configs[name] = read_rules(config)
+    return configs
+
+
+class _Target:
+    """The cluster that an upload goes to, as far as the checks before the upload need it."""
+
+    def __init__(self, session: Session, *, dry_run: bool, may_ask: bool) -> None:
+        self._session, self.dry_run, self._may_ask = session, dry_run, may_ask
+        self._config = cache(partial(put_target.look_up, session, lambda it: it.internal.config(), dry_run))
+
+    def config(self) -> ClusterConfig:
+        return self._config() or ClusterConfig()
+
+    def review(
+        self, origins: Mapping[str, str], read: "ReadStart", consent: Consent,
+        left_out: Mapping[str, bytes] = {}, change: mirror.Difference | None = None,
+    ) -> None:  # fmt: skip
+        """Raise Unsafe unless the user accepts each hazard. `origins` has the local path of each page."""
+        from dws.bulk.review import review_files
+
+        findings = list(self._findings(origins, read, left_out))
+        if config := self._config():
+            removed, old_names = (change.surplus_names, change.old_names()) if change else ((), {})
+            with self._session.client(timeout_s=self._session.timeout_s or mirror.PUT_TIMEOUT_S) as client:
+                hazards = client.internal.run(
+                    review_files, origins, read, removed, old_names, config, left_out
+                )
+            prompts.with_consent(partial(require_accepted, hazards), consent, may_ask=self._may_ask)
+        output.warn_of_each(map(site_checks.line_of, findings))
+
+    def _findings(
+        self, origins: Mapping[str, str], read: "ReadStart", left_out: Mapping[str, bytes]
+    ) -> Iterator[Finding]:
+        """Yield the rules and the scripts that will have no effect for visitors."""
+        config = self.config()
+        sites = site_checks.sites_of(config, self._session.settings.get("sites"))
+        for name in (it for it in origins if site_checks.is_rules_file(it) and is_public(config, it)):
+            yield from site_checks.check_file(name, origins[name], read(name, FILE_MAX_BYTES + 1), sites)
+        for name in (it for it in left_out if is_netlify_toml(it) and is_public(config, it)):
+            yield from check_unapplied(NETLIFY_TOML, left_out[name], is_guard=False)
+        pages = (it for it in origins if it.count("/") > 1 and content_type(it) == "text/html")
+        buckets = {top_folder(it) for it in pages if may_be_meant_as_site(config, it)}
+        yield from map(scripts_blocked, sorted(buckets))
 
 
 def _store(
@@ -250,9 +304,7 @@ def _store(
         [page] = plan
         options["modified"] = {page.name: page.path.stat().st_mtime}
         return _put_one(client, page.name, page.path, condition, options, written)
-    info = _put_many(client, plan, options | {"if_absent": condition == ABSENT}, written, check)
-    put_target.warn_of_sandbox(client, (page.name for page in plan))
-    return info
+    return _put_many(client, plan, options | {"if_absent": condition == ABSENT}, written, check)
 
 
 def _put_one(
@@ -263,8 +315,6 @@ def _put_one(
     conditions = None if condition is None else {name: condition}
     with ProgressBar("put") as bar:
         result = client.put({name: source}, conditions=conditions, on_progress=bar, **options)
-        released.warn_if_hidden(client, [name])
-    put_target.warn_of_sandbox(client, [name])
     written.add(name, is_replaced=result.new == [] and not result.skipped)
     # An unchanged page keeps its existing version.
     version = {} if result.skipped else {"version": format_version(result.version)}
@@ -279,6 +329,8 @@ def _put_many(
 
     Each batch is atomic, but the whole upload is not. After a failure, a warning says how many were stored.
     """
+    from dws.sdk.calls import ClientCalls
+
     stored = 0
 
     def progress(update: "Progress") -> None:
@@ -290,7 +342,12 @@ def _put_many(
     bar = ProgressBar("put", len(plan), sum(page.size for page in plan))
     with bar:
         try:
-            result = client.upload_files(plan, on_progress=progress, **options)
+            result = client.internal.run(
+                # `ClientCalls` does not repeat the review.
+                lambda it: it.internal.sibling(ClientCalls).upload_files(
+                    plan, on_progress=progress, **options
+                )
+            )
         except DwsError:
             if stored:
                 output.warn(
@@ -298,7 +355,6 @@ def _put_many(
                     " run the same command again to upload only the rest"
                 )
             raise
-        released.warn_if_hidden(client, (page.name for page in plan))
     replaced, new = set(result.replaced), set(result.new)
     # Unchanged pages come last, so that they do not displace new ones from the output.
     for page in sorted(plan, key=lambda it: it.name not in new):
@@ -306,52 +362,35 @@ def _put_many(
     return _summary(result.pages, result.bytes, result.skipped, result.copies)
 
 
-def _put_stdin(
-    session: Session, name: str, condition: int | None, options: dict[str, Any], dry_run: bool
-) -> None:
-    from dws.cli.files.lost_protection import review
+class _StandardInput:
+    """Standard input, whose start the review reads before the upload does."""
 
+    def __init__(self) -> None:
+        self.start = sys.stdin.buffer.read(FILE_MAX_BYTES + 1)
+        self._unread = io.BytesIO(self.start)
+        # A terminal would wait for more input after the end.
+        self._has_more = len(self.start) > FILE_MAX_BYTES
+
+    def read(self, size_bytes: int) -> bytes:
+        return self._unread.read(size_bytes) or (sys.stdin.buffer.read(size_bytes) if self._has_more else b"")
+
+
+def _put_stdin(
+    session: Session, target: _Target, name: str, condition: int | None, options: dict[str, Any],
+    consent: Consent,
+) -> None:  # fmt: skip
     if name.endswith("/"):
         raise click.UsageError("- (standard input) requires a full page name: --to /name")
     check_name(name)
     check_changeable(name)
-    if dry_run:
+    if target.dry_run:
         return output.data(f"- → {output.printable(name)}")
-    written = WrittenFiles()
-    with ExitStack() as stack:
-        source: IO[bytes] = sys.stdin.buffer
-        if can_protect(name) or site_checks.is_rules_file(name):
-            # The checks read the content before the upload does, and a pipe can be read only once.
-            path = Path(stack.enter_context(TemporaryDirectory()), "0")
-            source = stack.enter_context(path.open("w+b"))
-            copyfileobj(sys.stdin.buffer, source)
-            source.flush()
-            plan = [PlannedFile(name, path, source.tell())]
-            for finding in site_checks.check_files(plan, _sites(session, [name])):
-                output.warn(exposure.finding_line(finding))
-            if can_protect(name) and condition != ABSENT:
-                source.seek(0)
-                review(session, uploaded={name: source.read(FILE_MAX_BYTES + 1)}, may_ask=False)
-            source.seek(0)
-        with session.client() as client:
-            info = _put_one(client, name, source, condition, options, written)
-            put_target.warn_of_clash(client, name)
+    source, written = _StandardInput(), WrittenFiles()
+    target.review({name: name}, lambda _, size_bytes: source.start[:size_bytes], consent)
+    with session.client() as client:
+        info = _put_one(client, name, source, condition, options, written)
+        put_target.warn_of_clash(client, name)
     _report(session, info, options.get("keep_s"), written)
-
-
-def _sites(session: Session, names: Iterable[str]) -> Sites:
-    """Return the sites. Ask the cluster for its domains and buckets only if they matter to one of `names`."""
-    setting: dict[str, str] = session.settings.get("sites")
-    sites = site_checks.local_sites(setting)
-    if not any(name.count("/") > 1 for name in filter(site_checks.is_rules_file, names)):
-        return sites
-    try:
-        with session.client(timeout_s=put_target.LOOKUP_TIMEOUT_S) as client:
-            return site_checks.cluster_sites(client, setting)
-    except DwsError as error:
-        # A dry run works without a cluster, and a real upload fails later with its own error.
-        output.warn(f"could not look up the cluster's domains: {error}")
-        return sites
 
 
 def _summary(pages: int, total_bytes: int, skipped: int, copies: int) -> dict[str, Any]:
@@ -386,6 +425,16 @@ def _copies(session: Session, flag: str | None) -> dict[str, int]:
     if flag is None and not session.settings.is_set("config.copies"):
         return {}
     return {"copies": session.settings.config({"copies": flag}).copies}
+
+
+def _show_dry_run(
+    session: Session, plan: Sequence[PlannedFile], change: mirror.Difference | None, condition: int | None
+) -> None:
+    if change is not None:
+        return change.show(session)
+    _show_plan(session, plan)
+    if not session.json and condition is None:
+        _show_replacements(session, plan)
 
 
 def _show_plan(session: Session, plan: Sequence[PlannedFile]) -> None:

@@ -3,7 +3,6 @@
 import os
 import shlex
 import sys
-from functools import partial
 from pathlib import Path
 from typing import Final, cast
 
@@ -182,12 +181,6 @@ def run(
         ),
         say=lambda line: print(line, flush=True),
     )
-    if site is not None:
-        from dws.cli import exposure  # imported late, because they are slow to load
-        from dws.doctor import site_checks
-
-        sites = site_checks.local_sites(settings.get("sites"))
-        supervisor.review_site = partial(exposure.review, to="/", sites=sites, may_ask=False)
     with interrupts.noted():
         try:
             supervisor.start()

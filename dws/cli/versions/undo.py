@@ -7,9 +7,10 @@ from typing import TYPE_CHECKING, Final
 import click
 from msgspec import Struct
 
+from dws.access.hazards import ALLOW_PUBLIC, Consent
 from dws.bulk.record import Busy
 from dws.bulk.undo.calls import run_undo
-from dws.bulk.undo.plan import UndoChange, UndoKind, are_same
+from dws.bulk.undo.plan import UndoChange, UndoKind
 from dws.bulk.undo.survey import UndoReport
 from dws.cli import exits, output, prompts, released, times, trees
 from dws.cli.history_text import NAMES_SHOWN, command_text, first_lines, undo_command
@@ -44,7 +45,7 @@ Examples:
 @click.argument("prefix")
 @click.option("--to", metavar="TIME", type=times.moment, help=f"The time to go back to, {times.EXAMPLES}.")
 @click.option("--version", metavar="V", callback=times.version, help="The version of one page to go back to.")
-@click.option("--allow-public", is_flag=True, help="Go on even if protected pages become public.")
+@prompts.allow_public_option
 @prompts.yes_option
 @prompts.dry_run_option
 @client_command
@@ -75,9 +76,14 @@ def undo(
     if not (yes or dry_run):
         prompts.require_terminal("undo")
     with session.client() as client:
-        if to is None:
-            return _to_version(session, client, prefix, version, allow_public, yes=yes, dry_run=dry_run)
-        return _to_time(session, client, prefix, to, allow_public, yes=yes, dry_run=dry_run)
+
+        def run(consent: Consent) -> int:
+            is_allowed = ALLOW_PUBLIC in consent.options
+            if to is None:
+                return _to_version(session, client, prefix, version, is_allowed, yes=yes, dry_run=dry_run)
+            return _to_time(session, client, prefix, to, is_allowed, yes=yes, dry_run=dry_run)
+
+        return prompts.with_consent(run, Consent.of(allow_public=allow_public), may_ask=not (yes or dry_run))
 
 
 def _to_time(
@@ -102,8 +108,6 @@ def _to_time(
         return _finish(session, document, [], dry_run, text)
     if dry_run:
         return _finish(session, document, plan.changes, dry_run, "this was a dry run; nothing was changed")
-    if not are_same(result.changes, plan.changes):
-        output.warn("another client made changes after the preview, and those were undone too")
     output.warn_of_each(each for each in result.warnings if each not in plan.warnings)
     if not any(kind_of(each.name) in RELEASES for each in result.changes):
         released.warn_if_hidden(client, (each.name for each in result.changes))
@@ -133,14 +137,15 @@ def _apply(
     session: Session, client: "Client", target: str, to: float, shown: UndoReport | None, allow_public: bool
 ) -> tuple[UndoReport, UndoReport]:
     """Make the changes, and show their plan unless one was `shown`. Return that plan, and the result."""
+    has_begun = False
 
     def show(plan: UndoReport) -> None:
-        nonlocal shown
+        nonlocal shown, has_begun
+        has_begun = True
         if shown is None:
             _show_plan(session, target, to, shown := plan, asks=False)
 
-    # An empty plan only finishes the record of an interrupted change, and nobody has confirmed anything else.
-    expected = shown.changes if shown and not shown.changes else None
+    expected = shown.changes if shown else None
     try:
         with ProgressBar("undo") as bar:
             result = client.internal.run(
@@ -148,7 +153,7 @@ def _apply(
                 on_plan=show,
             )  # fmt: skip
     except BaseException as error:
-        if shown and shown.changes and not isinstance(error, Busy):
+        if has_begun and shown and shown.changes and not isinstance(error, Busy):
             resume, reverse = (undo_command(session, target, at) for at in (to, shown.started_at))
             output.say("dws: the undo did not finish, and may have changed some pages")
             output.say(f"to resume it: {output.printable(resume)}{' --allow-public' * allow_public}")

@@ -31,6 +31,9 @@ _NAMED_MAX: Final = 10
 #: A pattern that excludes names at any depth, and has no letter or digit.
 _NAME_WILDCARD: Final = re.compile(r"(\*\*/)?[*?._]+/?")
 
+#: Gets the page name and the path of a hidden file or folder, and returns True to leave it out.
+SkipsHidden = Callable[[str, Path], bool]
+
 
 class PlannedFile(NamedTuple):
     """A file to upload, with its page name and its size in bytes."""
@@ -73,12 +76,15 @@ def names_text(names: Collection[str], limit: int = _NAMED_MAX) -> str:
 def scan_tree(
     directory: Path, to: str = "/", *, follow_links: bool = False, exclude: Sequence[str] = (),
     on_excluded: Callable[[str], None] = lambda path: None, use: PatternUse | None = None,
+    skips_hidden: SkipsHidden | None = None,
 ) -> list[PlannedFile]:  # fmt: skip
     """Return every file below `directory`, sorted by page name."""
     if not directory.is_dir():
         raise DwsError(f"{directory} is not a directory")
-    paths = [f"{directory}/"]
-    return scan(paths, to, follow_links=follow_links, exclude=exclude, on_excluded=on_excluded, use=use)
+    return scan(
+        [f"{directory}/"], to, follow_links=follow_links, exclude=exclude, on_excluded=on_excluded, use=use,
+        skips_hidden=skips_hidden,
+    )  # fmt: skip
 
 
 def folder_name(path: str) -> str:
@@ -90,7 +96,7 @@ def folder_name(path: str) -> str:
 def scan(
     paths: Sequence[str], to: str = "/", *, follow_links: bool = False, exclude: Sequence[str] = (),
     on_excluded: Callable[[str], None] = lambda path: None, use: PatternUse | None = None,
-    with_folders: bool = False,
+    with_folders: bool = False, skips_hidden: SkipsHidden | None = None,
 ) -> list[PlannedFile]:  # fmt: skip
     """Return the files at these paths, sorted by page name. Raises BadName listing all unusable files.
 
@@ -101,11 +107,12 @@ def scan(
         on_excluded: Receives the relative path of each excluded entry, with a trailing slash for a directory.
         use: Records which patterns have matched.
         with_folders: Put each directory under the prefix by its own name.
+        skips_hidden: Is asked about the entries of directories, but not about `paths` themselves.
     """
     prefix = to.rstrip("/")
     if prefix or not to:
         check_name(prefix)
-    scanner = _Scanner(follow_links, exclude, use, on_excluded)
+    scanner = _Scanner(follow_links, exclude, use, on_excluded, skips_hidden)
     if exclude and (with_folders or len(paths) > 1):
         scanner.match_from_parent_of(paths, with_wildcards=with_folders)
     for path in paths:
@@ -121,7 +128,7 @@ class _Scanner:
 
     def __init__(
         self, follow_links: bool, exclude: Sequence[str], use: PatternUse | None,
-        on_excluded: Callable[[str], None],
+        on_excluded: Callable[[str], None], skips_hidden: SkipsHidden | None,
     ) -> None:  # fmt: skip
         self.files: list[PlannedFile] = []
         self.errors: list[str] = []
@@ -132,7 +139,7 @@ class _Scanner:
         self._excluded = self._excluded_from_parent = IgnorePatterns()
         self._parent: Path | None = None
         self._has_several_sources = False
-        self._on_excluded = on_excluded
+        self._on_excluded, self._skips_hidden = on_excluded, skips_hidden
         self._ancestors: dict[tuple[int, int], Path] = {}
         """The directories currently being walked, by (device, inode). Used to detect symlink loops."""
 
@@ -190,6 +197,13 @@ class _Scanner:
             relative = inside + name + ("/" if self._is_directory(entry) else "")
             if self._excluded.names(relative) or self._is_excluded_from_parent(path, relative.endswith("/")):
                 self._on_excluded(relative)
+                continue
+            skips = self._skips_hidden
+            if (
+                skips
+                and _HIDDEN.search(f"/{relative}")
+                and skips(f"{prefix}/{relative[len(inside) :]}", path)
+            ):
                 continue
             try:
                 # `entry.stat` would not follow a Windows junction.

@@ -6,7 +6,6 @@ from pathlib import Path
 from typing import Final
 
 from dws.access.hazards import Unsafe
-from dws.bulk.review import WouldExpose
 from dws.doctor.background import Doctor
 from dws.errors import DwsError
 from dws.protocol.error_table import report_of
@@ -128,10 +127,6 @@ class Console:
         except Unsafe as error:
             request.reason = str(error)
             send_json(request, error.document(), report_of(error).http_status)
-            return
-        except WouldExpose as error:
-            request.reason = str(error)
-            send_json(request, {"error": request.reason, "option": "allow_public"}, 409)
             return
         except HttpError as error:
             failure = error

@@ -11,7 +11,7 @@ If a client disconnects before the response, its write never undoes later writes
 """
 
 import logging
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import closing
 from typing import Final
 from urllib.parse import quote
@@ -19,6 +19,7 @@ from urllib.parse import quote
 from blake3 import blake3
 from msgspec import Struct
 
+from dws.access.hazards import Unsafe
 from dws.errors import Conflict, DwsError
 from dws.primitives.plurals import counted
 from dws.primitives.printable import escape_controls
@@ -45,6 +46,8 @@ _log = logging.getLogger("dws.http.uploads")
 
 _RETRY_AFTER_S: Final = "2"
 _CONDITIONS: Final = ("if-match", "if-none-match", "if-unmodified-since")
+
+_Review = Callable[[bytes], Awaitable[None]]
 
 
 class _UploadRequest(Struct):
@@ -78,8 +81,12 @@ class UploadHandler:
         """Respond with 503 to the uploads that are still arriving. A process of dws does that by itself."""
         self._transfers.interrupt_uploads()
 
-    async def handle(self, request: Exchange, name: str = "") -> None:
-        """Handle one PUT or DELETE. `name` is the page name, if it differs from the request path."""
+    async def handle(self, request: Exchange, name: str = "", review: _Review | None = None) -> None:
+        """Handle one PUT or DELETE. `name` is the page name, if it differs from the request path.
+
+        `review` gets the first chunk of an upload before anything is stored. If it raises Unsafe, the caller
+        must respond.
+        """
         reader = BodyReader(request, -1, self._transfers.body_limits)
         headers: tuple[tuple[str, str], ...] = ()
         try:
@@ -91,10 +98,13 @@ class UploadHandler:
                     if request.method == "DELETE":
                         await self._remove(head, request)
                     else:
-                        await self._put(head, reader, request)
+                        await self._put(head, reader, request, review)
             except Conflict:
                 raise _precondition_failed(head.name) from None
             return
+        except Unsafe:
+            await reader.drain()
+            raise
         except HttpError as error:
             status, text, headers = error.status, error.text, error.headers
             request.reason = s3_hint(request) + error.reason
@@ -147,15 +157,21 @@ class UploadHandler:
             raise missing
         request.response_empty(204, [NO_STORE])
 
-    async def _put(self, head: _UploadRequest, reader: BodyReader, request: Exchange) -> None:
+    async def _put(
+        self, head: _UploadRequest, reader: BodyReader, request: Exchange, review: _Review | None
+    ) -> None:
         condition = await self._condition(head)
         digests: list[bytes] = []
         with closing(UploadBuffer(self._transfers, reader, folder_of(head.name))) as buffer:
             if isinstance(source := await buffer.source(head.length), bytes):
+                if review:
+                    await review(source)
                 digests.append(blake3(source).digest())
                 copies, is_new = await self._store(head, source, condition, request)
             else:
-                stream = HashedStream(source, head.length, digests.append)
+                stream = HashedStream(
+                    _reviewed(source, review) if review else source, head.length, digests.append
+                )
                 copies, is_new = await self._store(head, stream, condition, request)
         headers = [NO_STORE, ("etag", f'"{digests[0].hex()}"'), ("content-location", head.url)]
         if not is_new:
@@ -177,6 +193,13 @@ class UploadHandler:
             is_wanted=request.is_awaited,
         )
         return result.copies, bool(result.new) if condition == ANY else condition == ABSENT
+
+
+async def _reviewed(chunks: AsyncIterator[bytes], review: _Review) -> AsyncIterator[bytes]:
+    await review(first := await anext(chunks))
+    yield first
+    async for chunk in chunks:
+        yield chunk
 
 
 def _send_error(request: Exchange, status: int, text: str, more: tuple[tuple[str, str], ...] = ()) -> None:

@@ -58,7 +58,7 @@ def written(directory: str) -> list[str]:
 
 def test_put_then_get_recursive_gives_the_same_tree(run: Run) -> None:
     tree(Path(), "site/index.html", "site/deep/er/x", "site/.hidden", "site/sp ace", "site/ünï")
-    assert run("put", "site", "--to", "/copy").exit_code == 0
+    assert run("put", "site", "--to", "/copy", "--include-hidden").exit_code == 0
     assert run("get", "-r", "/copy", "-o", "back").exit_code == 0
     assert written("back") == written("site")
     assert all(
@@ -198,8 +198,10 @@ def test_get_names_a_missing_folder_and_what_it_replaced_before_a_failure(run, c
     tree(Path(), "out/a")
     monkeypatch.setattr(client, "download", download)
     result = run("get", "-r", "/docs", "/typo", "-o", "out")
-    assert result.exit_code == 4
-    assert "no pages found under /typo" in result.stderr and "out/a (replaced)" in result.stderr
+    assert result.exit_code == 3 and "no pages found under /typo" in result.stderr
+    assert Path("out/a").read_text() == "this is out/a"
+    result = run("get", "-r", "/docs", "-o", "out")
+    assert result.exit_code == 4 and "out/a (replaced)" in result.stderr
 
 
 def test_get_asks_before_it_replaces_a_read_only_file_and_refuses_a_local_name(run, client, monkeypatch):
@@ -208,5 +210,7 @@ def test_get_asks_before_it_replaces_a_read_only_file_and_refuses_a_local_name(r
     monkeypatch.setattr("dws.cli.prompts.is_interactive", lambda: True)
     assert "for a local target" in run("get", "/a", str(Path("copy").absolute())).stderr
     monkeypatch.setattr("os.access", lambda *_: False)  # root may write to any file
-    assert "a is read-only" in run("get", "/a", stdin=b"n").stderr
+    assert "read-only files: a" in run("get", "/a", stdin=b"n").stderr
+    monkeypatch.setattr("dws.cli.prompts.is_interactive", lambda: False)
+    assert run("get", "/a").exit_code == 8
     assert Path("a").read_text() == "this is a"

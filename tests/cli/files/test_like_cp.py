@@ -14,13 +14,13 @@ LINKS = {"link.txt": "old.txt", "linkbox": "box"}
 #: target. A cluster has no links, so there a link is a missing name.
 TABLE = """
 command sources     new          new/         old.txt      box      box/     link.txt     linkbox
-put     a.txt       a.txt        a.txt        =            =        =        a.txt        a.txt
+put     a.txt       a.txt        a.txt        =            =        =        !            a.txt
 put     dir         =            =            x            x        x        =            =
 put     dir/        =            =            x            x        x        =            =
 put     dir/.       =            =            x            =        =        =            =
 put     a.txt,b.txt a.txt,b.txt  a.txt,b.txt  a.txt,b.txt  =        =        a.txt,b.txt  a.txt,b.txt
-put     a.txt,dir   a.txt,x      a.txt,x      a.txt,x      a.txt,x  a.txt,x  a.txt,x      a.txt,x
-put     a.txt,dir/  a.txt,x      a.txt,x      a.txt,x      a.txt,x  a.txt,x  a.txt,x      a.txt,x
+put     a.txt,dir   !            !            !            !        !        !            !
+put     a.txt,dir/  !            !            !            !        !        !            !
 get     a.txt       =            a.txt        =            =        =        =            =
 get     dir         =            =            !            x        x        !            x
 get     dir/        =            =            !            x        x        !            x

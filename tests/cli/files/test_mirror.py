@@ -141,7 +141,7 @@ def test_removal_precedes_the_headers_file_only_if_pages_lose_protection(
     client.add("/x/_headers", f"/*\n  {old}\n".encode())
     Path("site/_headers").write_text(f"/*\n  {new}\n")
     client.fails_after = 1
-    assert run(*MIRROR, "--yes").exit_code == 5
+    assert run(*MIRROR, "--yes", *["--allow-public"] * is_removed_first).exit_code == 5
     assert ("/x/old" not in client.pages) == is_removed_first
 
 
@@ -149,7 +149,7 @@ def test_an_unreadable_headers_file_can_be_replaced(run: Run, client: FakeClient
     client.add("/x/_headers")
     client.raises = errors.IntegrityError("wrong digest")
     Path("site/_headers").write_text("/*\n  X-New: 1\n")
-    result = run(*MIRROR, "--yes")
+    assert (run(*MIRROR, "--yes").exit_code, client.puts) == (8, [])
+    result = run(*MIRROR, "--yes", "--allow-public")
     assert result.exit_code == 0, result.output
-    assert "this ends the password or blocking rule of /x/" in result.stderr
     assert "/x/_headers" in client.puts[0]["pages"]

@@ -20,7 +20,7 @@ from tests.support.launcher.commands import process_environment
         ("get /shop/img/ -o out", 2, "`dws get -r /shop/img/ -o out/`"),
         ("rm /shop/img", 3, "`dws rm -r /shop/img`"),
         ("rm -r -y /shop/img/a.png/", 3, "leave out the final slash"),
-        ("rm -r -y /shop /typo", 0, "no pages found under /typo"),
+        ("rm -r -y /shop /typo", 3, "no pages found under /typo"),
         ("stat /shop", 3, "`dws stat -r /shop`"),
         ("ls /shop/imgs/new", 0, "`dws ls /shop/`"),
         ("ls /shop/*", 0, "`dws ls /shop/`"),

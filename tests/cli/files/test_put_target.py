@@ -18,22 +18,21 @@ CASES = [
     (f"new.csv --to {PRICES}", f"{PRICES}/old.csv", f"{PRICES}/new.csv", None),
     ("new.csv --to /example.org", "", "/example.org/new.csv", None),
     ("new.csv --to /v1.2", "", "/v1.2/new.csv", None),
-    (f"new.csv --to {PRICES}", "", f"{PRICES}/new.csv", PRICES),
+    (f"new.csv --to {PRICES}", "", "", PRICES),
     (f"LICENSE --to {PRICES}", PRICES, "", PRICES),
-    ("LICENSE --to /LICENSE", "", "/LICENSE/LICENSE", "/LICENSE"),
-    (GLOB, "", MERGED, KEPT),
+    ("LICENSE --to /LICENSE", "", "", "/LICENSE"),
+    (GLOB, "", "", KEPT),
     (f"-r {GLOB} --with-folders", "", KEPT, None),
     ("site/css/. site/index.html", "", MERGED, None),
     (f"{GLOB} --with-folders --exclude css", "", "/index.html", None),
     (f"{GLOB} --with-folders --exclude /a.css", "", KEPT, KEPT),
-    ("site/. site/css/a.css", "", f"/a.css {KEPT}", f"/a.css {KEPT}"),
     ("site --exclude scss", "", KEPT, KEPT),
 ]
 
 
 @pytest.mark.parametrize(("arguments", "stored", "in_script", "if_agreed"), CASES)
 @pytest.mark.parametrize("answer", ["", "y", "n"])
-def test_put_does_what_is_meant_or_asks_or_warns(
+def test_put_does_what_is_meant_or_asks_or_refuses(
     run, client, monkeypatch, arguments, stored, in_script, if_agreed, answer
 ):
     tree(Path(), "prices.csv", "new.csv", "LICENSE", "site/css/a.css", "site/index.html")
@@ -55,23 +54,32 @@ def test_delete_keeps_pages_that_a_local_path_excludes_and_warns_of_an_unmatched
     assert result.stderr == "dws: warning: the exclude pattern 'logs' matches nothing\n"
 
 
-def test_source_from_an_unquoted_exclude_pattern_gets_a_warning(run):
+def test_source_from_an_unquoted_exclude_pattern_is_refused(run, client):
     tree(Path(), "a.sql", "b.sql", "dist/a.sql")
-    assert "uploading b.sql" in run("put", "dist/.", "--exclude", "a.sql", "b.sql").stderr
+    result = run("put", "dist/.", "--exclude", "a.sql", "b.sql")
+    assert (result.exit_code, client.puts) == (8, []) and "meant to exclude: b.sql" in result.stderr
     assert not run("put", "a.sql", "b.sql", "--exclude", "a.sql").stderr
 
 
 def test_directory_that_keeps_its_name_is_not_published_without_its_netlify_toml(run, client):
     tree(Path(), "site/index.html")
     Path("netlify.toml").write_text('[[headers]]\nfor = "/index.html"\nvalues = {Basic-Auth = "ann:secret"}')
-    assert "may protect /site/index.html" in run("put", "site", "--with-folders").stderr
+    assert "only a deploy applies it: /site/index.html" in run("put", "site", "--with-folders").stderr
     assert not client.puts
 
 
 @pytest.mark.parametrize(
     "arguments",
-    ["a b --as /x", ". --as /x", "a --as /x --to /", "a --as /x/", "a --to=", ". --exclude d/x d/y"],
+    ["a b --as /x", ". --as /x", "a --as /x --to /", "a --as /x/", "a --to="],
 )
 def test_unclear_arguments_are_refused(run, client, arguments):
     tree(Path(), "a", "b", "d/x", "d/y")
     assert (run("put", *arguments.split()).exit_code, client.puts) == (2, [])
+
+
+@pytest.mark.parametrize(
+    "arguments", [". --exclude d/x d/y", ". d/x", "a a --exclude b", "a {}/d", "a d --yes"]
+)
+def test_sources_that_may_not_be_meant_are_refused(run, client, arguments):
+    tree(Path(), "a", "b", "d/x", "d/y")
+    assert (run("put", *arguments.format(Path.cwd()).split()).exit_code, client.puts) == (8, [])

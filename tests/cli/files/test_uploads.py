@@ -60,7 +60,7 @@ def test_links_are_followed_and_files_left_out_on_request(run: Run, client: Fake
 
 def test_two_files_for_one_page_are_refused(run: Run, client: FakeClient) -> None:
     tree(Path(), "a/x", "b/x")
-    result = run("put", "a", "b")
+    result = run("put", "a/.", "b/.")
     assert result.exit_code == 2
     assert "b/x: has the same page name (/x) as a/x" in result.stderr
     assert not client.puts

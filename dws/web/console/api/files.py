@@ -8,14 +8,18 @@ from typing import Annotated, Final
 
 from msgspec import Meta
 
+from dws.access.exposure import can_protect
+from dws.access.hazards import Consent, Hazard, require_accepted
 from dws.access.principal import Action
+from dws.access.readers import Reach
 from dws.bulk.executor import committed_batches
 from dws.bulk.removal.pages import FolderRemoval
-from dws.errors import BadName, BadRequest, Refused
+from dws.bulk.review import NewGuards, Review, exposure_hazards, review_files
+from dws.errors import BadName, BadRequest
 from dws.protocol.extras import TAGS
 from dws.protocol.messages import Record
 from dws.protocol.names import format_version
-from dws.protocol.namespace import OBJECTS
+from dws.protocol.namespace import OBJECTS, kind_of
 from dws.sdk.inputs.content_types import content_type
 from dws.tenancy.records.restrictions import Right
 from dws.web.base.content.reasons import known_bucket
@@ -26,7 +30,6 @@ from dws.web.console.api.serving import (
     has_releases,
     is_deployed,
     public_url,
-    why_unseen,
 )
 from dws.web.console.requests.parameters import Parameters, version_in
 from dws.web.console.services.file_sources import Entry, ReleaseFiles
@@ -42,8 +45,18 @@ class Folder(Parameters):
     path: str
 
 
-class _Upload(Parameters):
+class _Change(Parameters, kw_only=True):
+    allow_public: bool = False
     allow_unseen: bool = True
+    allow_secret: tuple[str, ...] = ()
+
+    def require(self, hazards: list[Hazard]) -> None:
+        options = {"allow_public": self.allow_public, "allow_unseen": self.allow_unseen}
+        require_accepted(hazards, Consent.of(self.allow_secret, **options))
+
+
+class _Removal(_Change):
+    path: str
 
 
 class _Source(Parameters, kw_only=True):
@@ -115,9 +128,13 @@ async def folder_size(call: Call) -> Document:
 
 async def remove_folder(call: Call) -> Document:
     """Remove the files below a folder, but not the releases of its sites."""
-    path = call.query(Folder).path
+    path = (query := call.query(_Removal)).path
     call.caller.check_folder(path, Action.DELETE)
     call.caller.check(Action.LIST, path)
+    # The folder's passwords also apply to the releases of the sites within it.
+    guards = [it.name async for it in call.client.list(path, kinds=OBJECTS) if can_protect(it.name)]
+    review = await Review.start(call.client, NewGuards(dict.fromkeys(guards, 0)), Reach.PUBLIC)
+    query.require(await exposure_hazards(review.all((), lambda name: kind_of(name) in OBJECTS)))
     is_large = (await call.client.listing(path, kinds=OBJECTS)).more
     plan = FolderRemoval(
         path, call.caller.author, partial(call.caller.check, Action.DELETE), is_large=is_large
@@ -147,14 +164,17 @@ async def describe_file(call: Call) -> Document:
 
 
 async def write_file(call: Call) -> None:
-    """Store or remove a file, exactly as a PUT or DELETE at a gateway does."""
-    query = call.query(_Upload if call.request.method == "PUT" else Parameters)
-    name = call.request.path.removeprefix(FILES)
-    call.request.bucket = known_bucket(call.caller.config, name)
-    call.caller.check_file(name, Action.WRITE if isinstance(query, _Upload) else Action.DELETE)
-    if isinstance(query, _Upload) and not query.allow_unseen and (reason := await why_unseen(call, name)):
-        raise Refused(reason)
-    await call.services.uploads.handle(call.request, name)
+    """Store or remove a file as a PUT or DELETE at a gateway does, but after a review."""
+    query, name, config = call.query(_Change), call.request.path.removeprefix(FILES), call.caller.config
+    call.request.bucket = known_bucket(config, name)
+    call.caller.check_file(name, Action.WRITE if call.request.method == "PUT" else Action.DELETE)
+
+    async def review(start: bytes) -> None:
+        query.require(await review_files(call.client, [name], lambda _, size: start[:size], config=config))
+
+    if call.request.method == "DELETE":
+        query.require(await review_files(call.client, removed=[name], config=config))
+    await call.services.uploads.handle(call.request, name, review)
 
 
 async def create_link(call: Call) -> Document:

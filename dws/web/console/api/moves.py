@@ -3,14 +3,13 @@
 from contextlib import aclosing
 from typing import Final
 
+from dws.access.hazards import Consent
 from dws.access.principal import Action
 from dws.bulk.executor import committed_batches
 from dws.bulk.moves.rules import Move, NeedsOption, Option
 from dws.bulk.moves.survey import plan_move
-from dws.errors import Refused
 from dws.protocol.error_table import report_of
 from dws.web.console.api.call import Call, Document
-from dws.web.console.api.serving import why_unseen
 from dws.web.console.requests.parameters import Parameters
 from dws.web.console.requests.responses import send_json
 
@@ -24,6 +23,7 @@ class _Move(Parameters):
     across_buckets: bool = False
     allow_public: bool = False
     allow_unseen: bool = True
+    allow_secret: tuple[str, ...] = ()
 
 
 async def move(call: Call) -> Document | None:
@@ -36,10 +36,8 @@ async def move(call: Call) -> Document | None:
             caller.check(Action.LIST, old_name)
 
     check(body.source, body.target)
-    reason = "" if body.allow_unseen else await why_unseen(call, body.target)
-    if reason and not await why_unseen(call, body.source):
-        raise Refused(reason)
-    wanted = Move(body.source, body.target, [option for option in Option if getattr(body, option)])
+    consent = Consent.of(body.allow_secret, allow_public=body.allow_public, allow_unseen=body.allow_unseen)
+    wanted = Move(body.source, body.target, [option for option in Option if getattr(body, option)], consent)
     try:
         plan = await plan_move(call.client, wanted, on_file=check, max_files=_FILES_MAX, by=caller.author)
     except NeedsOption as error:

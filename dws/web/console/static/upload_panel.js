@@ -2,13 +2,13 @@
 
 import {isSigningOut} from "./api.js";
 import {dws, localPath} from "./commands.js";
+import {hazardText} from "./consent.js";
 import {bytes} from "./dashboard/format.js";
 import {openDialog} from "./dialog.js";
 import {isHidden, topNames} from "./picking.js";
-import {isPasswordFile} from "./routing.js";
 import {actions, button, checkbox, command, el, fill, input, message, note, sub, text} from "./ui.js";
 import {UploadQueue} from "./upload_queue.js";
-import {PASSWORDS_END, files, recoveryText} from "./wording.js";
+import {files, recoveryText} from "./wording.js";
 
 const ROWS_MAX = 50;
 const RENDER_EVERY_MS = 200;
@@ -27,7 +27,7 @@ export function hiddenFilesChoice(picked) {
   const examples = hidden.slice(0, 3).map(({path}) => path).join(", ") + (hidden.length > 3 ? ", …" : "");
   return {
     control: hidden.length > 0 && checkbox(`Leave out hidden files (${hidden.length})`, box, `They often contain secrets: ${examples}`),
-    flag: () => hidden.length > 0 && box.checked && "--no-hidden",
+    flag: () => hidden.length > 0 && (box.checked ? "--no-hidden" : "--include-hidden"),
     areIncluded: () => !box.checked,
     chosen: () => {
       if (box.checked && hidden.length === picked.length) throw new Error("All of these files are hidden, so there is nothing to upload.");
@@ -94,14 +94,14 @@ function showControls(having) {
       `${files(existing.length)} with the same name already ${existing.length === 1 ? "exists" : "exist"}. `,
       `Replacing deletes the stored content. ${[...new Set(existing.map(item => recoveryText(item.folder)))].join(" ")}`,
       button("Replace all", () => queue.send(existing, {replaces: true})), button("Skip all", () => queue.skip(existing)))),
-    existing.some(item => isPasswordFile(item.name)) && message("warn", PASSWORDS_END),
     heldBack.length > 0 && message("warn", `A _headers or netlify.toml file may set a password, so ${files(heldBack.length)} will wait until it is stored or skipped.`),
     el("ul", {}, [...failed, ...existing].slice(0, ROWS_MAX).map(problemRow)));
 }
 
 const problemRow = item => el("li", {class: "upload"},
-  el("span", {}, text(item.name), sub(item.state === "exists" ? "Already exists" : item.error)),
+  el("span", {}, text(item.name), sub(item.state === "exists" ? "Already exists" : item.hazards?.map(hazardText).join(" ") ?? item.error)),
   actions(
     item.state === "exists" ? button("Replace", () => queue.send([item], {replaces: true}), "quiet red", item.name)
       : button("Retry", () => queue.send([item]), "quiet", item.name),
+    item.hazards?.every(each => each.option && each.option !== "allow_unseen") && button("Publish anyway", () => queue.accept(item), "quiet red", item.name),
     button("Skip", () => queue.skip([item]), "quiet", item.name)));

@@ -38,6 +38,12 @@ export class UploadQueue {
     this.#startNext();
   }
 
+  // Send an item again, and accept the hazards for which it was refused.
+  accept(item) {
+    for (const {option} of item.hazards) item.consent = {...item.consent, [option]: option === "allow_secret" ? item.name : true};
+    this.send([item]);
+  }
+
   skip(items) {
     for (const item of items) {
       item.state = "skipped";
@@ -73,7 +79,7 @@ export class UploadQueue {
       await withRetries(() => this.#put(item), item.abort.signal, () => isReadable(item.file));
       item.state = "done";
     } catch (error) {
-      if (item.state === "sending") Object.assign(item, {state: error.status === 412 ? "exists" : "failed", error: error.message});
+      if (item.state === "sending") Object.assign(item, {state: error.status === 412 ? "exists" : "failed", error: error.message, hazards: error.hazards});
     }
     this.#sending.delete(item);
     this.#startNext();
@@ -82,7 +88,8 @@ export class UploadQueue {
   async #put(item) {
     if (!item.replaces && item.file.size > CHECK_FIRST_BYTES && await describeFile(item.name)) throw new ApiError(412, "it exists");
     // A slice has no content type, so the cluster chooses it as `dws put` does, and not this computer.
-    await upload("PUT", `${fileUrl(item.name)}?allow_unseen=false`, item.file.slice(), {
+    const query = new URLSearchParams({allow_unseen: false, ...item.consent});
+    await upload("PUT", `${fileUrl(item.name)}?${query}`, item.file.slice(), {
       headers: item.replaces ? {} : {"if-none-match": "*"},
       signal: item.abort.signal,
       onProgress: sentBytes => {

@@ -30,4 +30,3 @@ export function recoveryText(folder) {
   return `You can undo this from the history${isLimited ? ` for ${period(folder.history_s)}` : ""}.`;
 }
 
-export const PASSWORDS_END = "Any passwords in the stored _headers or netlify.toml file end with it, which can make files public. “Set password” protects a folder without a file.";

@@ -7,8 +7,8 @@ import {bytes} from "../dashboard/format.js";
 import {openDialog} from "../dialog.js";
 import {changeList} from "../lists.js";
 import {baseName, isFolder, isPasswordFile, parentOf, refresh} from "../routing.js";
-import {copyText, copyable, el, field, fill, message, note, notify, select} from "../ui.js";
-import {DAY_S, PASSWORDS_END, date, exactDate, files, period, recoveryText} from "../wording.js";
+import {copyText, copyable, el, field, fill, note, notify, select} from "../ui.js";
+import {DAY_S, date, exactDate, files, period, recoveryText} from "../wording.js";
 
 const SHARE_PERIODS = [600, 3600, DAY_S, 7 * DAY_S];
 export const LISTED_NAMES = 20;
@@ -86,24 +86,24 @@ export function shareDialog(name) {
 // `items` are files ({name, size_bytes}) and folders ({name}) below `folder`.
 export async function deleteDialog(items, folder) {
   const names = items.map(item => item.name), hasFolders = names.some(isFolder), isOne = names.length === 1;
-  const progress = note(), done = new Set(), sizes = [];
+  const progress = note(), done = new Set(), sizes = [], asking = consent("allow_public");
   for (const item of items) sizes.push(isFolder(item.name) ? await get("folder-size", {path: item.name}) : {...item, files: 1});
   const total = key => sizes.reduce((sum, each) => sum + each[key], 0), size = bytes(total("size_bytes"));
   // At the top level, each folder is a bucket with a history of its own.
   const recovery = recoveryText(isOne && hasFolders ? sizes[0] : folder);
   const counted = `${sizes.some(each => each.has_more) ? "more than " : ""}${files(total("files"))} (${size})`;
   const what = !isOne ? counted : hasFolders ? `${counted} in ${names[0]} and its subfolders` : `${names[0]} (${size})`;
-  const line = names.length <= LISTED_NAMES && (() => dws("rm", hasFolders && "-r", names));
+  const line = names.length <= LISTED_NAMES && (() => dws("rm", hasFolders && "-r", names, asking.isGiven() && "--allow-public"));
   openDialog(`Delete ${isOne && hasFolders ? "the folder " : ""}${subjectOf(names)}?`, {
     body: [
       el("p", {class: "text"}, `This deletes ${what}. ${recovery}`),
       !isOne && changeList(names.slice(0, LISTED_NAMES).map(name => ["bad", "delete", name.slice(folder.path.length)]), names.length),
-      names.some(isPasswordFile) && message("warn", PASSWORDS_END),
-      hasFolders && note("Deployed releases are kept."), progress,
+      hasFolders && note("Deployed releases are kept."), progress, asking.box,
     ],
     line, submit: "Delete", isDestructive: true,
     run: async signal => {
-      await workThrough(names, {done, progress, signal}, name => isFolder(name) ? remove("folder", {path: name}, signal) : deleteFile(name));
+      await asking.run(answer => workThrough(names, {done, progress, signal},
+        name => isFolder(name) ? remove("folder", {path: name, ...answer}, signal) : deleteFile(name, answer)));
       refresh();
       notify(`Deleted ${isOne ? names[0] : subjectOf(names)}.`, {line: line && line()});
     },
@@ -111,7 +111,8 @@ export async function deleteDialog(items, folder) {
 }
 
 // A file that someone else has deleted in the meantime must not stop the others.
-const deleteFile = name => open(fileUrl(name), {method: "DELETE"}).catch(error => error.status === 404 || Promise.reject(error));
+const deleteFile = (name, answer) => open(`${fileUrl(name)}?${new URLSearchParams(answer)}`, {method: "DELETE"})
+  .catch(error => error.status === 404 || Promise.reject(error));
 
 // `folder` is given if the restore replaces a current version.
 export function restoreDialog(version, folder) {

@@ -81,7 +81,7 @@ function openMoveDialog(verb, names, source, box, body, targetOf) {
           if (warnings) warning = ` Note that ${warnings[0]}.`;
         });
       } catch (error) {
-        if (error.option && !consents.querySelector(`[name=${error.option}]`)) {
+        if (OPTIONS[error.option] && !consents.querySelector(`[name=${error.option}]`)) {
           consents.append(checkbox(OPTIONS[error.option], input(error.option, {type: "checkbox"})));
           consents.hidden = false;
         }
