@@ -143,7 +143,7 @@ def test_first_domain_for_the_root_needs_consent_even_in_a_deploy(tmp_path):
             cluster.admin.add_domain("a.test", to="/")
         with pytest.raises(dws.Unsafe, match="including later ones"):
             site.deploy(source, domains=["a.test"])
-        assert not cluster.admin.list("/_dws-releases/")
+        assert not list(cluster.admin.list("/_dws-releases/"))
         site.deploy(source, domains=["a.test"], allow_public=True)
         cluster.admin.add_domain("b.test", to="/")
         assert [it.host for it in cluster.admin.domains()] == ["a.test", "b.test"]
