@@ -42,7 +42,7 @@ def test_undo_publishes_only_what_was_public_when_it_was_removed(shared_cluster,
     version, then = admin.put({dump: b"dump", page: b"page"}).version, time.time()
     admin.remove([dump])
     {
-        "domain": lambda: admin.add_domain(f"{name}.test", to=f"/{name}/"),
+        "domain": lambda: admin.add_domain(f"{name}.test", to=f"/{name}/", allow_public=True),
         "visibility": lambda: admin.set_bucket(name, public=True),
         "end of password": lambda: admin.remove_password(f"/{name}/"),
     }[opening]()
