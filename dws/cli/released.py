@@ -49,10 +49,10 @@ def _listing_advice(site: str) -> str:
     return output.printable(f"`{command_text(session, 'releases', f'{site}/', '--files')}` lists its files")
 
 
-def deployed_site_of(client: "Client", name: str) -> tuple[str, int]:
-    """Return the nearest deployed site that covers a page or folder, and its active release, or ("", 0)."""
+def deployed_site_of(client: "Client", name: str) -> str:
+    """Return the nearest deployed site that covers a page or folder, or "" if there is none."""
     sites = _deployed(client, _states_above(client, [name.rstrip("/") + "/"]))
-    return next(((f"{site}/", state.shown) for site, state in sites), ("", 0))
+    return next((f"{site}/" for site, _ in sites), "")
 
 
 def warn_if_hidden(client: "Client", names: Iterable[str]) -> None:
@@ -68,22 +68,6 @@ def warn_if_hidden(client: "Client", names: Iterable[str]) -> None:
                     output.warn(f"release {release.number} consists of `dws put` pages, so it changed too")
     except DwsError as error:
         output.warn(f"could not check whether a release hides this change from visitors: {error}")
-
-
-def note_lingering(
-    session: Session, site: str, shown: int, names: Sequence[str], grace_s: float | None = None
-) -> None:
-    """Name the removed files that a site still serves, with the command that withdraws them."""
-    from dws.sdk.inputs.file_scan import names_text  # imported late, because `dws ls` does not need it
-
-    period = "during the site's grace period" if grace_s is None else f"for {output.duration_text(grace_s)}"
-    remedy = f"to end that now and keep this release, run `{withdraw_command(session, site, shown)}`"
-    text = f"removed files stay downloadable {period}: {names_text(names)}; {remedy}"
-    output.say(f"dws: {output.printable(text)}")
-
-
-def withdraw_command(session: Session, site: str, shown: int) -> str:
-    return command_text(session, "rollback", f"{site}/", str(shown), "--grace", "0")
 
 
 def note_deployed_file(client: "Client", name: str) -> None:

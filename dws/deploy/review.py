@@ -5,7 +5,6 @@
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from itertools import islice
 from typing import Final
 
 from msgspec import Struct
@@ -15,20 +14,17 @@ from dws.access.hazards import ALLOW_LOSSES, ALLOW_PUBLIC, Hazard, describe
 from dws.access.password_lines import ineffective_passwords, may_set_passwords
 from dws.access.password_settings import setting_for
 from dws.access.secret_files import HEAD_BYTES, secret_hazards
-from dws.access.site_rules import FILE_MAX_BYTES, Rules
+from dws.access.site_rules import FILE_MAX_BYTES
 from dws.deploy.changes import Changes
-from dws.deploy.hashed_assets import is_hashed_asset
 from dws.deploy.versions import UNREADABLE, SiteVersions
 from dws.errors import ErrorReason
 from dws.protocol.names import folders_above
-from dws.protocol.releases import GRACE_COMPARED_MAX, Release, SiteState
-from dws.protocol.urls import is_rules_file, uncompressed
-from dws.sdk.inputs.file_scan import hidden_among
+from dws.protocol.releases import Release
+from dws.protocol.urls import is_rules_file
 from dws.sdk.inputs.name_order import unusual_first
 
 #: Every gateway reads the site's release list, so the edited paths in it must stay short.
 _EDITED_MAX_CHARS: Final = 500
-_LINGERING_MAX: Final = 1_000
 #: The most files of a release that are read from the cluster for a review. Unusual ones come first.
 _READ_FILES_MAX: Final = 100
 
@@ -41,9 +37,9 @@ class Review(Struct):
         changed: The paths that are added, replaced or removed. It is empty for a site without a release.
         added: Those of them that the live release lacks.
         replaced_edits: Those of them that were edited since the last deploy.
-        lingering: Removed files that a grace period keeps available, except the assets that it is meant for.
         unblocked: The public paths that lose a rule such as `/drafts/* /404.html 404!`.
         exposes: True if anyone can read something that needed a password.
+        protects: True if something that visitors could read gets a password, or another one.
         is_open: True if the new release is known to have no passwords.
         incomplete: The reason why the comparison failed, or "".
         paths: All paths of the new release. Only `Site.review` fills this in.
@@ -58,12 +54,12 @@ class Review(Struct):
     changed: Collection[str] = ()
     added: Collection[str] = ()
     replaced_edits: list[str] = []
-    lingering: list[str] = []
     lost: list[str] = []
     unprotected: list[str] = []
     unblocked: list[str] = []
     exposes: bool = False
     changes_password: bool = False
+    protects: bool = False
     is_open: bool = False
     incomplete: str = ""
     paths: Collection[str] = ()
@@ -189,7 +185,6 @@ async def review_activation(
             written, removed = await versions.blobs.difference(old, manifest, added.add)
             review.summary = Changes(sorted(added), sorted(written.keys() - added), sorted(removed)).summary()
             review.changed, review.added = written.keys() | removed.keys(), added
-            review.lingering = await _lingering_among(versions, removed, manifest)
             if live.edited and old_paths is None and not is_preview:
                 review.replaced_edits = edits_among(review.changed, live.edited)
             if old_paths is None:
@@ -209,27 +204,14 @@ async def review_activation(
             review.lost = sorted(found.lost if old and manifest else found.exposed)
             review.unprotected, review.exposes = sorted(found.unprotected), bool(found.exposed)
             review.changes_password = found.changes_password
+        if not (has_same_rules or review.is_open or is_preview):
+            back = await versions.compare(manifest, old) if old else None
+            review.protects = back is None or bool(back.exposed) or back.replaces_password
     except UNREADABLE as error:
         # A damaged release can be replaced, with consent or behind a password setting.
         if not setting_for(await versions.config(), f"{versions.site}/"):
             review.incomplete = str(error)
     return review
-
-
-async def lingering_files(versions: SiteVersions, state: SiteState, now: float) -> list[str]:
-    """Return the files that the active release lacks, but that the latest replaced releases still serve."""
-    manifest, removed = state.kept_release(state.shown).manifest, set[str]()
-    for old in {it.manifest for it in state.in_grace(now)[:GRACE_COMPARED_MAX] if it.manifest}:
-        removed.update(_first_lingering(await versions.missing_from(manifest, old)))
-    return await _lingering_among(versions, removed, manifest)
-
-
-async def _lingering_among(versions: SiteVersions, removed: Iterable[str], manifest: bytes) -> list[str]:
-    candidates = _first_lingering(removed)
-    if not (candidates and manifest):
-        return candidates
-    rules = Rules.parse(redirects=await versions.blobs.rule_file(manifest, "/_redirects"))
-    return [it for it in candidates if rules.forced_target(it, "") is None]
 
 
 def edit_record(paths: Iterable[str]) -> tuple[str, ...]:
@@ -248,13 +230,3 @@ def edits_among(paths: Iterable[str], record: Iterable[str]) -> list[str]:
 
 async def _is_open(versions: SiteVersions, manifest: bytes) -> bool:
     return not Guards(await versions.password_files(manifest)).password_rules
-
-
-def _first_lingering(removed: Iterable[str]) -> list[str]:
-    return list(islice(filter(_lingers, unusual_first(removed)), _LINGERING_MAX))
-
-
-def _lingers(path: str) -> bool:
-    page = uncompressed(path)
-    is_gone = page.endswith((".html", ".htm")) or is_rules_file(path) or hidden_among([path])
-    return not (is_gone or is_hashed_asset(page))

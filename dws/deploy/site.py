@@ -2,7 +2,6 @@
 
 import logging
 import secrets
-import shlex
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -64,6 +63,7 @@ from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, PlannedFile, names_text
 from dws.sdk.inputs.ignore_patterns import PatternUse
 from dws.sdk.inputs.name_order import unusual_first
 from dws.sdk.inputs.signatures import checked_methods
+from dws.sdk.transport.hosts_behind import not_in_force
 from dws.sdk.transport.thread_runner import complete
 from dws.tenancy.records import Domain
 
@@ -103,7 +103,6 @@ class DeployResult(Struct, frozen=True):
         release: The new release or, if `is_new` is False, the active one, which had the same files.
         lost_front_page: True if the release has no index page, although visitors got one until then.
         before: The site's stored release list before the deploy. Likewise `after`.
-        lingering: Up to 1,000 removed files that visitors can still download during the grace period.
         changes: After a dry run, the paths that the release would have `added`, `changed` and `removed`.
         summary: Lines for people, which name the first files that were added, changed and removed.
     """
@@ -115,7 +114,6 @@ class DeployResult(Struct, frozen=True):
     lost_front_page: bool
     before: SiteState
     after: SiteState
-    lingering: tuple[str, ...] = ()
     changes: Changes | None = None
     summary: tuple[str, ...] = ()
 
@@ -123,13 +121,11 @@ class DeployResult(Struct, frozen=True):
 class Activation(Struct, frozen=True):
     """The number of the active release after a release or rollback, and of the one before it (0: none).
 
-    `lingering` has up to 1,000 files of replaced releases that visitors can download until `Site.withdraw`.
     `summary` is as in `DeployResult`.
     """
 
     shown: int
     previous: int
-    lingering: tuple[str, ...] = ()
     summary: tuple[str, ...] = ()
 
 
@@ -228,9 +224,7 @@ class Site:
                 self._notify(warning)
             result = self._result(step, before, reply)
             return replace(result, release=replace(result.release, preview_path=""))
-        result = self._publish(contents, step, on_progress, confirm, gets_domain=bool(domains))
-        if client is not None:
-            self._add_domains(client, domains, result.release)
+        result = self._publish(contents, step, on_progress, confirm, domains)
         return replace(result, release=self._with_urls([result.release])[0])
 
     def review(self, plan: list[PlannedFile]) -> Review:
@@ -435,12 +429,15 @@ class Site:
 
     def _publish(
         self, contents: Contents, step: PublishRelease, on_progress: Callable[[Progress], None],
-        confirm: Confirm | None, *, gets_domain: bool = False,
+        confirm: Confirm | None, domains: Sequence[str] = (),
     ) -> DeployResult:  # fmt: skip
         run = Deploy(self._link(contents.manifest_blobs), contents, self._notify, on_progress, confirm)
         before, _ = run.run(step)
         result = self._result(step, before, run.published)
-        if not before.hides_pages or (gets_domain and step.ends_grace):  # all files are new to visitors
+        self._add_domains(domains, result.release)
+        if run.published.hosts_behind:
+            raise not_in_force(run.published.hosts_behind)
+        if not before.hides_pages or (domains and step.ends_grace):  # all files are new to visitors
             files = f"files: {names_text(unusual_first(contents.files))}"
             result = replace(result, summary=(*result.summary, files))
         return replace(result, sent_files=run.sent_files, sent_bytes=run.sent_bytes)
@@ -449,7 +446,7 @@ class Site:
         after, new = reply.state, reply.state.with_secret(step.secret)
         return DeployResult(
             self._describe(after, new or after.kept_release(after.shown)), new is not None, 0, 0,
-            reply.lost_front_page, before, after, tuple(reply.lingering), reply.changes, tuple(reply.summary),
+            reply.lost_front_page, before, after, reply.changes, tuple(reply.summary),
         )  # fmt: skip
 
     def _describe(self, state: SiteState, it: Release) -> ReleaseInfo:
@@ -493,18 +490,14 @@ class Site:
                 f"pages stored below {self.prefix}/ by `dws put` or S3 remain, and a public bucket serves"
                 " them over S3 until `dws rm` removes them"
             )
-        if not result.reviews and result.state.in_grace(time.time()):
-            command = shlex.join(["dws", "rollback", f"{self.prefix}/", str(result.state.shown)])
-            self._notify(
-                "the files of replaced releases stay downloadable during the grace period; to end that now,"
-                f" run `{command} --grace 0`"
-            )
-        return Activation(result.state.shown, before.shown, tuple(result.lingering), tuple(result.summary))
+        if result.hosts_behind:
+            raise not_in_force(result.hosts_behind)
+        return Activation(result.state.shown, before.shown, tuple(result.summary))
 
-    def _add_domains(self, client: Client, hosts: Sequence[str], release: ReleaseInfo) -> None:
+    def _add_domains(self, hosts: Sequence[str], release: ReleaseInfo) -> None:
         for host in hosts:
             try:
-                client.add_domain(host, to=f"{self.prefix}/", is_reviewed=True)
+                self._client("adding a domain").add_domain(host, to=f"{self.prefix}/", is_reviewed=True)
             except DwsError:
                 self._notify(f"release {release.number} was deployed, but adding the domain {host} failed")
                 raise

@@ -26,7 +26,7 @@ from dws.deploy.blobs import ReleaseBlobs
 from dws.deploy.changes import Changes
 from dws.deploy.ordinary_pages import OrdinaryPages
 from dws.deploy.preview_links import preview_links
-from dws.deploy.review import Review, edit_record, lingering_files, review_activation, stored_file_hazards
+from dws.deploy.review import Review, edit_record, review_activation, stored_file_hazards
 from dws.deploy.rollback import Switch, passwords_not_kept, plan_rollback
 from dws.deploy.rule_files import RULE_PATHS, check_passwords_kept, lost_section_warnings
 from dws.deploy.versions import UNREADABLE, SiteVersions
@@ -34,7 +34,6 @@ from dws.errors import (
     BadName,
     BadRequest,
     Conflict,
-    DwsError,
     Full,
     IntegrityError,
     NotFound,
@@ -65,6 +64,7 @@ from dws.sdk.audited import put_audited
 from dws.sdk.calls import IsWanted
 from dws.sdk.inputs.file_scan import names_text
 from dws.sdk.inputs.sources import SizedStream
+from dws.sdk.transport.hosts_behind import hosts_behind_warnings
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.config import ClusterConfig, quota_of
 from dws.tenancy.history import folder_of
@@ -286,9 +286,9 @@ class StepResult(Struct, frozen=True):
     that were stored without a deploy, so an `Adopt` request can try to copy the missing files from them.
     `lost_front_page` is True if a new release has no index page, although visitors got one until then.
     `warnings` are other messages for the user about a new or activated release.
-    `questions` comes only from a gateway of 0.7.0; see `_Activating`. `lingering` has the first removed
-    files that stay available for the grace period. `reviews` is True in the reply to `Look`, which clients
-    of 0.7.0 check, and in the reply to `Show` if `lingering` is known.
+    `questions` comes only from a gateway of 0.7.0; see `_Activating`. `reviews` is True in the replies to
+    `Look` and `Show`, which clients of 0.7.0 check. `hosts_behind` has the warnings about hosts that lack a
+    new password.
     `summary` names the first files that differ from the replaced release.
     """
 
@@ -302,7 +302,7 @@ class StepResult(Struct, frozen=True):
     preview_urls: dict[int, str] = {}
     redirects: list[Domain] = []
     questions: list[str] = []
-    lingering: list[str] = []
+    hosts_behind: list[str] = []
     reviews: bool = False
     protected: list[str] = []
     changes: Changes | None = None
@@ -496,12 +496,16 @@ class ReleaseStore:
         else:
             state = await self._change(published, step.by, "deploy", detail, fence)
             await self._claim.end()
-        has_grace = any(it.number == before.shown for it in state.in_grace(now))
+        was_served = fence is not None and bool(before.shown or earlier)
         return StepResult(
             state, lost_front_page=review.lost_front_page, summary=review.summary,
             warnings=warnings + review.notices(is_preview=step.is_preview),
-            lingering=review.lingering if has_grace else [],
+            hosts_behind=await self._hosts_behind(review) if was_served else [],
         )  # fmt: skip
+
+    async def _hosts_behind(self, review: Review) -> list[str]:
+        runner = self._client.internal.runner
+        return await hosts_behind_warnings(runner, protects=True) if review.protects else []
 
     def _check_reviewed(self, reviewed: SiteState, state: SiteState) -> None:
         """Raise TryAgain if another release became active after the comparison."""
@@ -632,12 +636,8 @@ class ReleaseStore:
                 raise
             raise passwords_not_kept(self._site, release, str(error)) from error
         warnings, summary = revealed + switch.notices + review.notices(), review.summary
-        try:
-            lingering = await lingering_files(self._versions(), state, now)
-        except DwsError as error:
-            _log.info("cannot compare the releases of %a/: %s", self._site, error)
-            return StepResult(state, warnings=warnings)  # The switch has succeeded all the same.
-        return StepResult(state, warnings=warnings, lingering=lingering, reviews=True, summary=summary)
+        behind = await self._hosts_behind(review)
+        return StepResult(state, warnings=warnings, reviews=True, summary=summary, hosts_behind=behind)
 
     async def _sweep(self, *new_manifests: bytes) -> list[bytes]:
         state, _ = await self._state()
@@ -710,6 +710,7 @@ async def _review_switch(versions: SiteVersions, state: SiteState, release: Rele
         # Undoing later changes is the purpose of a rollback, and a damaged open site must not prevent it.
         review.replaced_edits, review.lost_front_page = [], False
         review.incomplete = "" if live and live.is_open else review.incomplete
+        review.protects = False  # A script that repeats a failed rollback would go back further.
         if not step.keeps_passwords:
             consent = consent._replace(options=consent.options | {ALLOW_PUBLIC})
     try:

@@ -16,8 +16,7 @@ from dws.access.password_settings import setting_for
 from dws.access.site_rules import FILE_MAX_BYTES, Rules
 from dws.deploy.blobs import ReleaseBlobs
 from dws.errors import IntegrityError, NotFound, OverBound, Unavailable
-from dws.primitives.grouping import grouped
-from dws.protocol.limits import LOCATE_MAX_NAMES, MIB
+from dws.protocol.limits import MIB
 from dws.protocol.names import site_of
 from dws.protocol.namespace import FILES
 from dws.protocol.releases import FRONT_PAGES, File, blob_name, read_state, state_name
@@ -71,16 +70,6 @@ class SiteVersions:
         config = await self.config()
         guards = Guards({**await self._outer_files(), **await self.password_files(new)})
         return sorted(it for it in paths if is_unprotected(config, guards, self.site + it))
-
-    async def missing_from(self, new: bytes, old: bytes) -> list[str]:
-        """Return the paths of the release `old` that the version `new` lacks."""
-        if new:
-            return list((await self.blobs.difference(old, new))[1])
-        missing: list[str] = []
-        for paths in grouped(await self.blobs.files(old), LOCATE_MAX_NAMES):
-            pages = await self._client.stat(self.site + it for it in paths)
-            missing += (path for path, page in zip(paths, pages, strict=True) if page is None)
-        return missing
 
     async def password_files(self, manifest: bytes) -> PasswordFiles:
         """Return the password files in a version."""

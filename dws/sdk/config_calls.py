@@ -25,6 +25,7 @@ from dws.sdk.bucket_reuse import back_in_use, closing_apps, reopen_apps
 from dws.sdk.calls import ClientCalls
 from dws.sdk.paging import pages_of, versions_of
 from dws.sdk.publication import bucket_hazards, domain_hazards
+from dws.sdk.transport.hosts_behind import require_in_force
 from dws.tenancy import audit, bucket_history, records, validation
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.bucket_history import HistoryChange
@@ -159,7 +160,9 @@ class ConfigCalls(ClientCalls):
         bucket = await back_in_use(self, existing or Bucket(name), version, by_owner=by_owner)
         if existing and existing.identity != bucket.identity and creator == records.BY_ADMIN:
             bucket = replace(bucket, lock_limits=None)  # they were set for the previous customer
-        if not await self.internal.is_folder(name):
+        is_folder = await self.internal.is_folder(name)
+        protects = is_folder and public is False
+        if not is_folder:
             if not validation.is_dns_bucket(name):
                 raise BadName(f"invalid bucket name {name!r}: it must have {validation.NEW_BUCKET_RULE}")
             public = False if public is None else public
@@ -182,6 +185,8 @@ class ConfigCalls(ClientCalls):
             require_accepted(await bucket_hazards(self, bucket), consent)
         detail = _bucket_text(public, quota_bytes or None, is_site, asked)
         await self._change(bucket, version, by, "bucket create", name, detail)
+        if protects:
+            await require_in_force(self._runner)
         return bucket
 
     async def _new_history_s(self, name: str, folder_s: float, may_shorten: bool) -> float | None:
@@ -247,6 +252,8 @@ class ConfigCalls(ClientCalls):
             require_accepted(await bucket_hazards(self, bucket), consent)
         detail = _bucket_text(public, quota_bytes, is_site, change)
         await self._change(bucket, version, by, "bucket set", name, detail)
+        if public is False:
+            await require_in_force(self._runner)
         return bucket
 
     async def remove_bucket(self, name: str, *, by: str = "", by_owner: bool = False) -> BucketInfo:
@@ -381,6 +388,7 @@ class ConfigCalls(ClientCalls):
         if not key.revoked_at:
             key = replace(key, sealed_secret=b"", revoked_at=time.time())
             await self._change(key, version, by, "access-key revoke", name)
+        await require_in_force(self._runner)
         return key
 
     async def access_keys(self) -> list[AccessKeyInfo]:
@@ -503,6 +511,7 @@ class ConfigCalls(ClientCalls):
             changes.append((records.HostCertificate(domain.host, removed_at=entry.at), ANY))
             entry = replace(entry, detail=f"{entry.detail}, with its certificate")
         await self._change_all(changes, entry)
+        await require_in_force(self._runner)
         return domain
 
     async def _existing_domain(self, host: str) -> tuple[Domain, int]:

@@ -2,10 +2,12 @@
 
 import json
 import time
+from pathlib import Path
 
 import psutil
 import pytest
 
+from dws import NotInForce
 from dws.catalog.disk.freshness import confirmed_at
 from tests.support.launcher.hosts import Host
 from tests.support.waiting import until
@@ -19,8 +21,29 @@ def wait_until_current(host: Host) -> None:
     until(lambda: confirmed_at(host.directory.catalog_copy) > since, "the copy is current")
 
 
+def check_that_protections_name_the_absent_host(host: Host, client, directory: Path) -> None:
+    def fails(line: str, **env: str) -> bool:
+        result = host.command(*line.split(), input="a long password", env=env, check=False)
+        is_named = "the change is stored" in result.stderr and "could not tell b about" in result.stderr
+        assert result.exit_code == is_named, result.output
+        return is_named
+
+    deploy, rule = f"deploy {directory} --to /www", "/*\n  Basic-Auth: ann:{}\n"
+    job = {"DWS_GATEWAY": host.url, "DWS_TOKEN": client.create_access_key("ci", deploy=["/www"]).token}
+    (directory / "index.html").write_text("one")
+    assert not fails(f"{deploy} --domain www.test")
+    (directory / "_headers").write_text(rule.format("first"))
+    assert fails(f"{deploy} --domain second.test") and len(client.domains()) == 2
+    (directory / "_headers").write_text(rule.format("second"))
+    assert fails(deploy, **job)
+    (directory / "index.html").write_text("two")
+    assert not fails(deploy, **job)
+    assert all(map(fails, ("password set /www/team ann", "domain rm second.test", "access-key revoke ci")))
+    assert client.passwords() and len(client.domains()) == 1 and client.access_keys()[0].key.revoked_at
+
+
 @pytest.mark.timeout(600)
-def test_recovery_from_a_lagging_copy_keeps_removals_and_newer_writes(hosts):
+def test_recovery_from_a_lagging_copy_keeps_removals_and_newer_writes(hosts, tmp_path_factory):
     first = hosts.new().start("--name", "a", "--set", "dead_s=4")
     second = hosts.join(first, "--name", "b")
     with first.client() as client:
@@ -37,7 +60,9 @@ def test_recovery_from_a_lagging_copy_keeps_removals_and_newer_writes(hosts):
         psutil.Process(second.process.pid).suspend()
         assert "could not tell b about" in first.command("rm", "-y", "/late").stderr
         client.put({"/docs/replaced": b"new", "/docs/added": b"new"})
-        client.set_bucket("docs", public=False)
+        check_that_protections_name_the_absent_host(first, client, tmp_path_factory.mktemp("site"))
+        with pytest.raises(NotInForce, match="could not tell b about"):
+            client.set_bucket("docs", public=False)
     first.kill()
     second.kill()
 

@@ -28,7 +28,7 @@ from dws.protocol.names import checked_site
 from dws.protocol.releases import GRACE_MAX_S, KEEP_MAX, SiteState
 from dws.sdk.audited import author_of
 from dws.sdk.client import Client
-from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, names_text
+from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS
 from dws.tenancy.records import TOKEN_PREFIX, Domain
 
 _MESSAGE_SHOWN_CHARS: Final = 60
@@ -228,9 +228,7 @@ def _report(
         output.say(output.printable(f"{domain.host} redirects to {domain.redirect_to}"))
     if result.is_new and (old := state.release(previous)) and not old.manifest:
         pages = output.pages_text(old.files)
-        command = output.printable(released.withdraw_command(session, site, made.number))
-        fate = f"files other than HTML stay downloadable during the grace period, which `{command}` ends"
-        output.say(f"the {pages} stored there by `dws put` became release {old.number}: {fate}")
+        output.say(f"the {pages} stored there by `dws put` became release {old.number}")
 
 
 def _say_each(lines: Sequence[str]) -> None:
@@ -255,9 +253,6 @@ def _report_dry_run(
     if not result.is_new:
         lines = [f"would make no release: {kind} of {site}/ has these files already"]
     lines += (f"would serve the site on {host}" for host in domains)
-    if result.lingering:
-        grace = output.duration_text(result.after.grace_s)
-        lines.append(f"removed files would stay downloadable for {grace}: {names_text(result.lingering)}")
     if gone := _removed_releases(result):
         lines.append(f"would remove old releases: {gone}")
     _say_each(lines)
@@ -269,9 +264,7 @@ def _removed_releases(result: DeployResult) -> str:
 
 
 def _report_side_effects(session: Session, site: str, result: DeployResult, message: str) -> None:
-    before, state, made = result.before, result.after, result.release
-    if result.lingering:
-        released.note_lingering(session, site, made.number, result.lingering, state.grace_s)
+    before, state = result.before, result.after
     if message and not result.is_new:
         output.say("the message was not stored, because no release was made")
     if gone := _removed_releases(result):
@@ -396,7 +389,7 @@ def release(session: Session, /, words: tuple[str, ...], yes: bool, **accepted: 
 Examples:
   dws rollback /blog
   dws rollback /blog 4
-  dws rollback /blog --grace 0     also withdraw the files of the release that it replaces
+  dws rollback /blog --grace 0     also cut off the pages that are still open
 """
 )
 @click.argument("prefix", metavar="SITE")
@@ -421,9 +414,8 @@ def rollback(
     for a running deploy. It keeps the live passwords: if release N lacks them, a copy of it that has them is
     activated.
 
-    Files that only the replaced release has stay downloadable during the site's grace period, for pages that
-    are still open in browsers. They are listed. At a terminal and without --grace, you are asked whether to
-    withdraw them.
+    New visitors get nothing of the undone release. Pages that are still open keep its scripts, styles, fonts
+    and images during the site's grace period.
     """
     with _site(session, prefix) as site:
         change = site.rollback(
@@ -431,10 +423,6 @@ def rollback(
             confirm=prompts.confirmation(may_ask=not session.json), **accepted,
         )  # fmt: skip
         _report_activation(session, site.prefix, change)
-        may_ask = grace_s is None and not session.json and prompts.is_interactive()
-        if change.lingering and may_ask and prompts.ask("withdraw them now?"):
-            site.withdraw()
-            grace_s = 0
     if grace_s == 0:
         output.say("the files of replaced releases are no longer served")
 
@@ -444,8 +432,6 @@ def _report_activation(session: Session, site: str, change: Activation) -> None:
     document = _change_json(site, change.shown, change.previous)
     session.print_result(document, output.printable(f"release {change.shown} of {site}/ is active{text}"))
     _say_each(change.summary)
-    if change.lingering:
-        released.note_lingering(session, site, change.shown, change.lingering)
 
 
 @contextmanager

@@ -62,13 +62,13 @@ def _look_up_advice(session: Session, client: "Client", name: str, may_be_folder
     context = click.get_current_context()
     if name != "/" and name.endswith("/") and any(client.stat([name[:-1]])):
         return f"{name[:-1]} is a file, so leave out the final slash"
-    site, shown = released.deployed_site_of(client, name)
+    site = released.deployed_site_of(client, name)
     if may_be_folder and site != f"{name}/" and is_folder(client, name):
         return _folder_text(session, name)
     if "\r" in name:
         return trees.STRAY_RETURN
     if site:
-        return f"{site} is a deployed site; {_site_advice(session, site, shown, name)}"
+        return f"{site} is a deployed site; {_site_advice(session, site, name)}"
     if found := _WILDCARD.search(name):
         folder = name[: name.rindex("/", 0, found.start()) + 1]
         return f"dws does not expand wildcards; run `{_wildcard_command(session, name, folder)}`"
@@ -80,16 +80,14 @@ def _look_up_advice(session: Session, client: "Client", name: str, may_be_folder
     return f"to upload files, run `{command_text(session, 'put', 'PATH', '--to', '/FOLDER/')}`"
 
 
-def _site_advice(session: Session, site: str, shown: int, name: str) -> str:
+def _site_advice(session: Session, site: str, name: str) -> str:
     match click.get_current_context().command.name:
         case "get":
             return f"to download it, run `{command_text(session, 'releases', site, '--download', 'DIR')}`"
         case "rm" if site != "/" and name.rstrip("/") == site[:-1]:
             return f"to remove all of it, run `{command_text(session, 'rm', '-r', '--releases', site)}`"
         case "rm" | "mv":
-            deploy = command_text(session, "deploy", "DIR", "--to", site)
-            withdraw = released.withdraw_command(session, site[:-1], shown)
-            return f"change it with `{deploy}`, or withdraw the files of replaced releases with `{withdraw}`"
+            return f"change it with `{command_text(session, 'deploy', 'DIR', '--to', site)}`"
         case _:
             return f"to list its files, run `{command_text(session, 'releases', site, '--files')}`"
 

@@ -116,6 +116,6 @@ class DeployHandler:
                 del body  # the step has a copy
                 result = await store.take(step)
         if isinstance(step, PublishRelease | Show | RemovePreview) and not result.lacking:
-            behind = await hosts_behind_warnings(self._client.internal.runner)
+            behind = result.hosts_behind or await hosts_behind_warnings(self._client.internal.runner)
             return msgspec.structs.replace(result, warnings=result.warnings + behind)
         return result

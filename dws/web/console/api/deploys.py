@@ -25,7 +25,7 @@ from dws.sdk.inputs.file_scan import PlannedFile, names_text
 from dws.web.base.transfers.fair_threads import in_thread
 from dws.web.console.api.call import Call, Document
 from dws.web.console.api.serving import check_no_inner_site
-from dws.web.console.api.sites import SiteChange, SiteRelease, outcome_document, release_document
+from dws.web.console.api.sites import SiteChange, SiteRelease, release_document
 from dws.web.console.requests.owners import owner_of
 from dws.web.console.services.spool import (
     DEPLOY_MAX_BYTES,
@@ -232,5 +232,5 @@ async def _publish(
 ) -> Document:
     (domains, result), notices = await call.on_site(prefix, lambda it: (it.domains(), make_release(it)))
     document = release_document(call, result.release, domains, may_deploy=True)
-    document |= outcome_document(warnings + notices, result.lingering)
+    document["warnings"] = warnings + notices
     return document | {"site": prefix, "is_new": result.is_new}

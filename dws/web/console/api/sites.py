@@ -1,7 +1,6 @@
 """The API for sites: their domains, releases and traffic."""
 
 import time
-from collections.abc import Sequence
 from typing import Any, Final
 from urllib.parse import quote, urlsplit
 
@@ -14,7 +13,6 @@ from dws.errors import BadRequest
 from dws.protocol.names import SITE_DEPTH_MAX
 from dws.protocol.releases import PREVIEW
 from dws.protocol.traffic import INTERVAL_S
-from dws.sdk.inputs.file_scan import names_text
 from dws.sdk.publication import files_published_by
 from dws.sdk.site_calls import SiteInfo, sites_in
 from dws.tenancy.certificates import (
@@ -150,7 +148,7 @@ async def activate_release(call: Call) -> Document:
 
     change, notices = await call.on_site(prefix, activate)
     document = {"release": change.shown, "previous": change.previous or None}
-    return document | outcome_document(notices, change.lingering)
+    return document | {"warnings": notices}
 
 
 async def withdraw_files(call: Call) -> Document:
@@ -158,12 +156,6 @@ async def withdraw_files(call: Call) -> Document:
     prefix = call.caller.checked_site(call.query(SiteName).site, Action.DEPLOY)
     change, notices = await call.on_site(prefix, Site.withdraw)
     return {"release": change.shown, "warnings": notices}
-
-
-def outcome_document(warnings: list[str], lingering: Sequence[str]) -> Document:
-    """Describe an activation's warnings, and the removed files that visitors can still download."""
-    notice = f"these removed files stay downloadable during the site's grace period: {names_text(lingering)}"
-    return {"warnings": [*warnings, notice] if lingering else warnings, "lingering": lingering}
 
 
 async def list_changes(call: Call) -> Document:

@@ -12,7 +12,6 @@ import {filesBody, progressBar, sendFiles} from "../site_upload.js";
 import {actions, button, checkbox, el, field, fill, input, message, notify, text, warnings} from "../ui.js";
 import {hiddenFilesChoice} from "../upload_panel.js";
 import {files} from "../wording.js";
-import {withdrawButton} from "./releases.js";
 
 const RULE_FILE = /(^|\/)(_headers|_redirects|netlify\.toml)$/i;
 const TYPING_PAUSE_MS = 800;
@@ -86,7 +85,7 @@ function deployDialog(session, site, source) {
       const made = await asking.run(answer => send(source, {...query, ...answer}, progress, signal));
       navigate(hrefOf("sites", {site: made.site}));
       const outcome = !made.is_new ? "already has these files" : made.state === "preview" ? "is ready as a preview" : "is live";
-      notify(`Release ${made.release} of ${made.site} ${outcome}.`, {line: line(), more: made.warnings, offer: withdrawButton(made.site, made.lingering)});
+      notify(`Release ${made.release} of ${made.site} ${outcome}.`, {line: line(), more: made.warnings});
     },
   });
   // A dry run on `change` would start with the click on Deploy, and could count as read when that click ends.

@@ -47,7 +47,7 @@ const activateCommand = (site, release, options = {}) =>
   siteCommand(site, release.state === "preview" ? "release" : "rollback", site, release.release, options.old_passwords && OLD_PASSWORDS);
 
 async function activate(site, release, options) {
-  const {release: live, previous, warnings, lingering} = await patch("site", {site, release: release.release, ...options});
+  const {release: live, previous, warnings} = await patch("site", {site, release: release.release, ...options});
   refresh();
   // A rollback keeps the live passwords by making a copy of the earlier release.
   const isCopy = live !== release.release, copied = isCopy ? `, with the files of release ${release.release} and the current passwords` : "";
@@ -55,15 +55,9 @@ async function activate(site, release, options) {
   notify(`Release ${live} is live${copied}.${reverse}`, {
     // The button takes the place of the notice that names the command.
     line: activateCommand(site, release, options), more: warnings.filter(each => !each.includes(OLD_PASSWORDS)),
-    offer: [withdrawButton(site, lingering), isCopy && button("Use the old passwords", () => oldPasswordsDialog(site, release))],
+    offer: isCopy && button("Use the old passwords", () => oldPasswordsDialog(site, release)),
   });
 }
-
-// Offers to take down the removed files that the site's grace period keeps downloadable.
-export const withdrawButton = (site, lingering) => lingering.length > 0 && button("Withdraw the removed files", async () => {
-  const {release, warnings} = await remove("site-grace", {site});
-  notify("The files of replaced releases are no longer served.", {line: siteCommand(site, "rollback", site, release, "--grace", "0"), more: warnings});
-});
 
 const publish = (site, release, options = {}) => activate(site, release, options).catch(error => {
   if (!needsConsent(error)) throw error;
