@@ -67,6 +67,8 @@ def _parse(text: str, now: float) -> datetime:
         return _rounded_up(now)
     if re.fullmatch(r"@\d{1,11}(\.\d+)?", text):
         return _rounded_up(float(text[1:]))
+    if re.fullmatch(r"\d{8}T\d{6}Z", text):  # the name of a backup
+        return datetime.fromisoformat(text)
     if is_plain_number(text):
         raise ValueError(f"{text!r} has no unit: write {text}min or {text}h, or @{text} for a Unix time")
     match = re.fullmatch(_CALENDAR, text)

@@ -159,11 +159,11 @@ def folders_text(folders: Sequence[str], limit: int = 10) -> str:
 
 
 def time_text(seconds: float) -> str:
-    """Format a Unix timestamp in UTC. Return `-` for 0, and `?` if it is out of range."""
+    """Format a Unix time with its zone, for `--at` and `--to`. 0 gives `-`, and a time out of range `?`."""
     if not seconds:
         return "-"
     try:
-        return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%d %H:%M:%S")
+        return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
     except (OverflowError, ValueError, OSError):
         return "?"  # an upload can specify any time
 

@@ -130,7 +130,7 @@ def resolve_served_page(client: "Client", name: str, others: Sequence[str]) -> s
         if stored := _stored_as(client, site, state, release, name):
             if release is not shown:
                 until = output.time_text(release.grace_until)
-                grace = f"release {release.number} serves it until {until} UTC"
+                grace = f"release {release.number} serves it until {until}"
                 output.say(f"dws: {output.printable(missing)}; {grace}")
             return stored
     other = next((each for each in others if _stored_as(client, site, state, shown, each)), None)

@@ -140,7 +140,7 @@ def check_has_keys(values: Mapping[str, object]) -> None:
     hosts = (str(values["bind"]), host_name(str(values.get("dashboard") or "localhost")))
     names = [it for it in hosts if not is_loopback(it)]
     if names and not (values["keys"] or values.get("no_keys")):
-        text = "this cluster has no keys, so anyone could read, change and delete every file at"
+        text = "anyone could read and change every file of a cluster without keys that listens on"
         remedy = "add --keys (see `dws keys --help`)"
         raise Unsafe([Hazard(ErrorReason.EXPOSURE, text, names, remedy, "no_keys")])
 

@@ -8,7 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from dws.cli import output, times
 from dws.cli.moments import moment_text, parse_moment
+from dws.tenancy import audit
 
 NOW = datetime.fromisoformat("2026-12-26T12:00:00Z").timestamp()
 
@@ -59,6 +61,15 @@ def test_parse_moment_accepts_relative_and_absolute_times(text: str, utc: str) -
 def test_an_unclear_time_is_refused_with_its_cause(text: str, cause: str) -> None:
     with pytest.raises(ValueError, match=cause):
         parse_moment(text, NOW)
+
+
+@pytest.mark.parametrize(
+    "show", [output.time_text, audit.time_text, moment_text, lambda _: "20261226T120000Z"]
+)
+def test_every_option_reads_a_printed_time_as_the_same_moment(show) -> None:
+    text = show(NOW)
+    assert times.moment(text) == times.utc_moment(text) == NOW
+    assert datetime.fromisoformat(times.backup_time(text)).timestamp() == NOW
 
 
 @given(st.floats(min_value=1e9, max_value=4e9))

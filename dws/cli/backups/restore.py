@@ -84,7 +84,7 @@ def list_backups(session: Session, archive: BackupReader) -> int:
                 output.say(f"backup {name} is not a snapshot of one moment")
             if end.made_at:
                 made_at = output.time_text(end.made_at)
-                output.say(f"backup {name} was made when the clock showed {made_at} UTC, despite its name")
+                output.say(f"backup {name} was made when the clock showed {made_at}, despite its name")
             if end.unreadable:
                 output.warn(f"backup {name} lacks {output.counted(end.unreadable, 'unreadable version')}")
     return exits.OK if len(backups) == len(names) else exits.CONFLICT

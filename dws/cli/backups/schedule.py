@@ -129,7 +129,7 @@ def show(session: Session, /) -> None:
     if last:
         lines.append(f"last run: {_run_text(last)}")
     next_at = max(next_start(state), time.time())
-    lines.append(f"next run: {output.time_text(next_at)} UTC")
+    lines.append(f"next run: {output.time_text(next_at)}")
     document = view_of(schedule) | {"last_run": view_of(last) if last else None, "next_at": next_at}
     lines += map(output.printable, bucket_lines(bucket, time.time()))
     session.print_result(document | {"bucket": to_builtins(bucket)}, "\n".join(lines))
@@ -209,14 +209,14 @@ def _schedule_text(schedule: BackupSchedule) -> str:
 
 def _run_text(run: Run) -> str:
     if not run.ended_at:
-        text = f"a backup is running on {run.host}; it started at {output.time_text(run.started_at)} UTC"
+        text = f"a backup is running on {run.host}; it started at {output.time_text(run.started_at)}"
     elif run.backup:
         took = output.duration_text(max(0.0, run.ended_at - run.started_at))
         text = f"{run.host} stored the backup {run.backup} in {took}"
         if run.omitted_versions:
             text += f", leaving out {output.counted(run.omitted_versions, 'version')} in the buckets' history"
     else:
-        text = f"the backup failed on {run.host} at {output.time_text(run.ended_at)} UTC"
+        text = f"the backup failed on {run.host} at {output.time_text(run.ended_at)}"
     if run.attempt > 1:
         text += f" (attempt {run.attempt})"
     faults = run.error or (NOT_ONE_MOMENT if run.one_moment is False else "")

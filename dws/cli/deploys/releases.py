@@ -321,7 +321,7 @@ def _list_releases(session: Session, site: Site) -> None:
     urls = SiteUrls(session, site.prefix, site.domains() if any(it.preview_path for it in infos) else [])
     if session.json:
         return output.emit_json_list([_release_json(each, urls) for each in infos])
-    headings = [">release", "state", "made (UTC)", "by", ">files", ">bytes", "key", "message", "name", ""]
+    headings = [">release", "state", "made", "by", ">files", ">bytes", "key", "message", "name", ""]
     rows = (
         (
             str(it.number), it.state, output.time_text(it.made_at), it.by or "(put)", f"{it.files:,}",

@@ -79,7 +79,7 @@ def ls(session: Session, /) -> None:
         )
         for it in receivers
     )  # fmt: skip
-    headings = ("ID", "GETS", "URL", "LAST SENT (UTC)", "STATE")
+    headings = ("ID", "GETS", "URL", "LAST SENT", "STATE")
     session.print_list(
         to_builtins(receivers), headings, rows, "no alert is set up; add one with `dws alert add URL`"
     )

@@ -28,7 +28,7 @@ def ls(session: Session, /) -> None:
         )
         for it in changes
     )  # fmt: skip
-    headings = ("ID", "KIND", "STATE", "CHANGES", "STARTED (UTC)", "BY", "COMMAND")
+    headings = ("ID", "KIND", "STATE", "CHANGES", "STARTED", "BY", "COMMAND")
     session.print_list(map(change_document, changes), headings, rows, "there are no unfinished changes")
 
 

@@ -124,7 +124,7 @@ def _long_line(record: "Record") -> str:
     when, version = output.time_text(record.modified), format_version(record.version)
     kind, name = output.printable(record.content_type), output.printable(record.name)
     expires = f"  (expires {output.time_text(record.expires)})" if record.expires else ""
-    return f"{record.size:>14,}  {when:<19}  {version:>14}  {kind:<24}  {name}{expires}"
+    return f"{record.size:>14,}  {when:<23}  {version:>14}  {kind:<24}  {name}{expires}"
 
 
 @click.command(

@@ -403,7 +403,7 @@ def _report(session: Session, info: dict[str, Any], keep_s: float | None, writte
     unchanged = f", {info['skipped']:,} of them unchanged" if info["skipped"] else ""
     version = f", version {info['version']}" if "version" in info else ""
     removed = f"; removed {output.pages_text(info['removed'])}" if "removed" in info else ""
-    kept = f", kept until {output.time_text(time.time() + keep_s)} UTC" if keep_s else ""
+    kept = f", kept until {output.time_text(time.time() + keep_s)}" if keep_s else ""
     copies = f", copies {info['copies']}/{info['copies']}"
     text = f"{stored}{unchanged}{written.replaced_text}{copies}{version}{kept}{removed}"
     session.print_result(info | {"replaced": written.replaced}, "\n".join([text, *written.lines()]))

@@ -47,7 +47,7 @@ def invite(session: Session, /, expires_s: float, address: str) -> None:
         output.say(f"{moved.name} now listens on {moved.address}. Clients use {moved.balancer.endpoint}.")
     line, agents = invitation.line(), list(map(str, invitation.agents))
     session.print_result({"schema": 1, "invitation": line, "expires_at": expires_at, "agents": agents}, line)
-    output.say(f"This invitation admits one host until {output.time_text(expires_at)} UTC. Keep it secret.")
+    output.say(f"This invitation admits one host until {output.time_text(expires_at)}. Keep it secret.")
     if is_loopback(invitation.agents[0].host):
         output.say("The cluster listens on loopback, so the new host must run on this machine:")
         output.say("  dws host run --data DIR --bind 127.0.0.N --join INVITATION")

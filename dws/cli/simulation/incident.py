@@ -52,9 +52,7 @@ def events_of(text: str) -> tuple[int, int]:
 
 def _start_text(start: BalancerStart | WebServerStart) -> str:
     name = getattr(start, "name", "balancer")
-    what = (
-        f"{output.printable(name)}, dws {start.software}, recorded from {output.time_text(start.started)} UTC"
-    )
+    what = f"{output.printable(name)}, dws {start.software}, recorded from {output.time_text(start.started)}"
     head = getattr(start, "head", None)
     return f"{what}: cluster {head.cluster.hex()[:8]}, epoch {head.epoch}" if head is not None else what
 

@@ -116,7 +116,7 @@ def create(
             output.emit_json(view_of(key) | secrets)
         elif not is_from_export:
             print_credentials(made)
-        until = f"until {output.time_text(key.expires_at)} UTC" if key.expires_at else "until it is revoked"
+        until = f"until {output.time_text(key.expires_at)}" if key.expires_at else "until it is revoked"
         output.say(f"created the access key {key.name}: {output.printable(key.grants_text)}, {until}")
         if not is_from_export:
             output.say("save the secret now; it cannot be shown again")
@@ -153,7 +153,7 @@ def ls(session: Session, /) -> None:
         for it in infos
     )
     documents = (it.document for it in infos)
-    headings = ("NAME", "ID", "EXPIRES (UTC)", "LAST USED (UTC)", "GRANTS")
+    headings = ("NAME", "ID", "EXPIRES", "LAST USED", "GRANTS")
     empty = "there are no access keys; create one with `dws access-key create`"
     session.print_list(documents, headings, rows, empty)
     for info in infos:

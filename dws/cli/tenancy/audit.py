@@ -19,5 +19,5 @@ def audit(session: Session, /, since: float | None) -> None:
     with session.client() as client:
         entries = client.audit_log(since or 0.0)
     rows = ((output.time_text(it.at), it.by, it.action, it.target, it.detail) for it in entries)
-    headings = ("TIME (UTC)", "BY", "ACTION", "TARGET", "DETAIL")
+    headings = ("TIME", "BY", "ACTION", "TARGET", "DETAIL")
     session.print_list(map(asdict, entries), headings, rows, "no changes are recorded")

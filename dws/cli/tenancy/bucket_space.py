@@ -42,7 +42,7 @@ def uploads(session: Session, /, name: str | None, idle_s: float | None) -> None
         )
         for it in found
     )  # fmt: skip
-    headings = ("BUCKET", "ID", "STARTED (UTC)", ">IDLE", ">PARTS", ">SIZE", "KEY")
+    headings = ("BUCKET", "ID", "STARTED", ">IDLE", ">PARTS", ">SIZE", "KEY")
     session.print_list(map(_upload_json, found), headings, rows, "no unfinished uploads were found")
 
 

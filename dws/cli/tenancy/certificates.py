@@ -35,7 +35,7 @@ def ls(session: Session, /) -> None:
     with session.client() as client:
         infos = client.certificates()
     documents = ({"host": it.host, **certificate_document(it)} for it in infos)
-    headings = ("HOST", "STATE", "EXPIRES (UTC)", "ISSUER", "RENEWAL")
+    headings = ("HOST", "STATE", "EXPIRES", "ISSUER", "RENEWAL")
     empty = "there are no certificates; start a gateway with --acme EMAIL, and add a domain"
     session.print_list(documents, headings, map(_row, infos), empty)
     if not session.json:
@@ -69,7 +69,7 @@ def attach(session: Session, /, host: str, chain: Path, private_key: Path | None
             Consent.of(allow_losses=allow_losses),
         )
     until = output.time_text(attached.not_after)
-    output.say(f"attached the certificate for {attached.host}, valid until {until} UTC")
+    output.say(f"attached the certificate for {attached.host}, valid until {until}")
     if attached.lacks_chain:
         output.warn(
             f"{output.printable(str(chain))} has no intermediate certificates, so clients may reject it;"
@@ -128,7 +128,7 @@ def explain_certificates(infos: Iterable[CertificateInfo]) -> None:
     """Print the reason and the remedy for each certificate that needs attention."""
     for info in infos:
         if info.reason:
-            retry = f" (next attempt: {output.time_text(info.retry_at)} UTC)" if info.retry_at else ""
+            retry = f" (next attempt: {output.time_text(info.retry_at)})" if info.retry_at else ""
             output.say(output.printable(f"{info.host}: {info.reason}{retry}"))
             output.say(output.printable(f"  next: {info.remedy}"))
 

@@ -26,7 +26,7 @@ slow = pytest.mark.slow
     ],
 )  # fmt: skip
 def test_entry_is_one_line(entry, line):
-    assert entry_line(entry) == f"1970-01-01 00:01:00  {line}"
+    assert entry_line(entry) == f"1970-01-01 00:01:00 UTC  {line}"
 
 
 def entries(cluster, *flags, **options):

@@ -92,4 +92,4 @@ def _row(name: str, details: str) -> str:
 
 def _detail_cells(record: Record) -> str:
     at = datetime.fromtimestamp(record.modified, UTC)
-    return f"<td>{record.size:,}</td><td>{at:%Y-%m-%d %H:%M}</td>"
+    return f"<td>{record.size:,}</td><td>{at:%Y-%m-%d %H:%M} UTC</td>"
