@@ -9,7 +9,7 @@ services:
     environment:
       DWS_ROOT_USER: ${DWS_ROOT_USER:?choose the name of the admin key}
       DWS_ROOT_PASSWORD: ${DWS_ROOT_PASSWORD:?choose the secret of the admin key}
-      DWS_PRIVATE_BY_DEFAULT: ${DWS_PRIVATE_BY_DEFAULT:-true}
+      DWS_PRIVATE_BY_DEFAULT: ${DWS_PRIVATE_BY_DEFAULT:-}
       DWS_BUCKETS: ${DWS_BUCKETS:-}
       DWS_PUBLIC_URL: ${DWS_PUBLIC_URL:-http://localhost:${SITES_PORT:-8080}}
     ports:

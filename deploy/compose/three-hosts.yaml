@@ -9,7 +9,7 @@ x-host: &host
     DWS_CLUSTER_SECRET: ${DWS_CLUSTER_SECRET:?generate it with openssl rand -hex 32}
     DWS_ROOT_USER: ${DWS_ROOT_USER:?choose the name of the admin key}
     DWS_ROOT_PASSWORD: ${DWS_ROOT_PASSWORD:?choose the secret of the admin key}
-    DWS_PRIVATE_BY_DEFAULT: ${DWS_PRIVATE_BY_DEFAULT:-true}
+    DWS_PRIVATE_BY_DEFAULT: ${DWS_PRIVATE_BY_DEFAULT:-}
     DWS_BUCKETS: ${DWS_BUCKETS:-}
     DWS_PUBLIC_URL: ${DWS_PUBLIC_URL:-http://localhost:${SITES_PORT:-8080}}
   # With these two, Docker does not ask outside name servers for a stopped host, which would delay the others.

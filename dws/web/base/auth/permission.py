@@ -7,9 +7,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dws.access.policy import check_confirmed, decide, decide_index
+from dws.access.policy import Reason, check_confirmed, decide, decide_index
 from dws.access.principal import Action, FrontEnd, Principal
-from dws.access.visibility import visibility
+from dws.access.visibility import upgrade_hint, visibility
 from dws.auth.keyring import Keyring
 from dws.primitives.printable import printable
 from dws.protocol.names import RESERVED_PREFIX
@@ -138,7 +138,10 @@ class Permission:
         config, sender = self.config(), self._sender_of(request, writes=writes) if self.has_keys else _KEYLESS
         for name, action in actions.items():
             if denial := decide(sender, action, name, config):
-                raise access.refusal_for(denial, writes, list(actions), config.private)
+                error = access.refusal_for(denial, writes, list(actions), config.private)
+                if denial.reason is Reason.NO_CREDENTIAL and not writes:
+                    error.reason += upgrade_hint(config, name)
+                raise error
         return sender
 
 
