@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from dws.access.visibility import Visibility, visibility
+from dws.access.visibility import Visibility, upgrade_hint, visibility
 from dws.protocol.extras import pack_extra
 from dws.protocol.messages import Record
 from dws.tenancy.config import ClusterConfig, quota_of
@@ -62,6 +62,39 @@ def test_bucket_and_domain_settings_decide_if_a_read_needs_a_token(
     for root, expected in ((Bucket("/"), with_public_root), (Bucket("/", public=False), with_private_root)):
         config = config_of(*SETTINGS, root, private=("/a/secret/",))
         assert visibility(config, name, host).is_open != expected
+
+
+@pytest.mark.parametrize(
+    ("roots", "is_open"), [((), False), ((Bucket("/"),), False), ((Bucket("/", True),), True)]
+)
+def test_cluster_with_keys_is_private_unless_its_owner_has_opened_it(roots, is_open: bool) -> None:
+    config = ClusterConfig(map(stored, (*SETTINGS, *roots)), has_keys=True)
+    assert {visibility(config, it).is_open for it in ("/a.html", "/new/x", "/_dws/metrics")} == {is_open}
+    assert all(visibility(config, it, "root.test").is_open for it in ("/a.html", "/new/x", "/limited/x"))
+
+
+@pytest.mark.parametrize(
+    ("bucket_at", "domain_at", "public", "is_served"),
+    [(1, 1, None, True), (3, 1, None, False), (1, 3, None, False), (1, 1, False, False)],
+)
+def test_domain_for_the_root_keeps_only_the_buckets_that_it_served_before_the_upgrade(
+    bucket_at, domain_at, public, is_served
+) -> None:
+    bucket = Bucket("docs", public, quota_bytes=1, created_at=bucket_at)
+    config = config_of(
+        Bucket("/", False, closed_at=2), bucket, Domain("root.test", "/", created_at=domain_at)
+    )
+    assert visibility(config, "/docs/x", "root.test").is_open == is_served
+    assert not visibility(config, "/docs/x").is_open
+
+
+def test_log_names_the_step_only_for_what_the_upgrade_made_private() -> None:
+    upgraded = config_of(*SETTINGS, Bucket("/", False, closed_at=2), private=("/closed/",))
+    assert "`dws bucket set site --public`" in upgrade_hint(upgraded, "/site/index.html")
+    assert "`dws bucket set / --public`" in upgrade_hint(upgraded, "/index.html")
+    assert "--read /_dws/" in upgrade_hint(upgraded, "/_dws/metrics")
+    assert upgrade_hint(upgraded, "/a/x") == upgrade_hint(upgraded, "/closed/x") == ""
+    assert upgrade_hint(config_of(Bucket("/", False)), "/site/index.html") == ""
 
 
 def test_bucket_without_a_quota_inherits_the_root_quota() -> None:

@@ -9,7 +9,8 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING
+from threading import Thread
+from typing import TYPE_CHECKING, Final
 
 import click
 
@@ -36,6 +37,7 @@ if TYPE_CHECKING:
     from dws.apps.node import AppNodeSettings
     from dws.nodes.recording import RecordSettings
 
+_DEFAULTS_TRIES: Final = 600
 #: The read end of a pipe that the parent process holds open. The node exits when the pipe closes.
 _lifeline_option = click.option("--lifeline", metavar="FD", type=int, hidden=True)
 #: The parameters of an internal command that runs a node's child process.
@@ -173,6 +175,9 @@ def webserver(session: Session, /, lifeline: int | None, pairs: tuple[str, ...])
 
     # By default, malloc gives each disk-reading thread its own heap, and each heap retains freed memory.
     limit_heaps(2)
+    if values["keys"] and lifeline is None:
+        # Without a parent, which is a host's agent or `dws cluster run`, no other process would do this.
+        Thread(target=_store_root_defaults, args=(values["balancer"], values["keys"]), daemon=True).start()
     http = build(HttpSettings, values, port=values["http_port"])
     with _naming_failed_disk(values["data"]):
         return run(build(WebServerSettings, values, http=http, record=record))
@@ -550,6 +555,22 @@ def _warn_if_unreachable(https: HttpsSettings, bind: str) -> None:
     if https.acme and not https.acme_directory and is_loopback(bind):
         text = "the gateway listens only on %s, where Let's Encrypt cannot reach it; use --bind ::"
         logging.getLogger("dws.https").warning(text, bind)
+
+
+def _store_root_defaults(balancer: str, keys: Path) -> None:
+    """Store the defaults of `/` as soon as the cluster accepts writes. Doctor reports if it never does."""
+    from dws.auth.keys import admin_key
+    from dws.sdk.client import connect
+    from dws.sdk.root_defaults import store_root_defaults
+
+    for _ in range(_DEFAULTS_TRIES):
+        try:
+            with connect(balancer, key=admin_key(keys)) as client:
+                client.internal.run(store_root_defaults)
+            return
+        except DwsError as error:
+            logging.getLogger("dws.webserver").debug("cannot store the defaults of / yet: %s", error)
+            time.sleep(1)
 
 
 def _tie_to_parent(lifeline: int | None) -> None:

@@ -63,7 +63,7 @@ def test_hosts_that_start_together_make_each_change_once(tmp_path: Path) -> None
         with ThreadPoolExecutor() as pool:
             list(pool.map(start, "abc"))
         start("a")
-        assert [it.target for it in client.audit_log()] == ["imported", ROOT_KEY_NAME, "media"]
+        assert [it.target for it in client.audit_log()] == ["/", "imported", ROOT_KEY_NAME, "media"]
         assert not client.bucket("media").public
 
         start("a", RootLogin("renamed", LOGIN.password))
