@@ -561,16 +561,16 @@ def _store_root_defaults(balancer: str, keys: Path) -> None:
     """Store the defaults of `/` as soon as the cluster accepts writes. Doctor reports if it never does."""
     from dws.auth.keys import admin_key
     from dws.sdk.client import connect
-    from dws.sdk.root_defaults import store_root_defaults
+    from dws.sdk.root_defaults import is_settled, store_root_defaults
 
-    for _ in range(_DEFAULTS_TRIES):
+    for attempt in range(_DEFAULTS_TRIES):
         try:
             with connect(balancer, key=admin_key(keys)) as client:
-                client.internal.run(store_root_defaults)
-            return
+                if is_settled(client.internal.run(store_root_defaults)):
+                    return
         except DwsError as error:
             logging.getLogger("dws.webserver").debug("cannot store the defaults of / yet: %s", error)
-            time.sleep(1)
+        time.sleep(min(attempt + 1, 60))
 
 
 def _tie_to_parent(lifeline: int | None) -> None:

@@ -45,7 +45,8 @@ def root_findings(root: Bucket, now: float) -> Iterator[Finding]:
     """Yield a finding if `/`, in a cluster with keys, lacks its defaults or got them in a recent upgrade."""
     if root.public is None:
         text = "/ has no stored settings, so its folders keep no history, and gateways of 0.7.0 serve them"
-        yield notice("root-unset", "cluster", text, "run `dws bucket set / --private --history 7d`")
+        remedy = "finish any upgrade or recovery, or make room on the disks; a restart also tries again"
+        yield notice("root-unset", "cluster", text, remedy)
     elif not root.public and now < root.closed_at + _CLOSED_DAYS * _DAY_S:
         text = f"the folders that nobody made public became private at {time_text(root.closed_at)}"
         yield notice("folders-closed", "cluster", text, CLOSED_REMEDY)

@@ -18,7 +18,7 @@ from dws.host.directory import HostDirectory, load_document, save_document
 from dws.protocol.messages import ABSENT
 from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.client import Client
-from dws.sdk.root_defaults import contradiction, store_root_defaults
+from dws.sdk.root_defaults import contradiction, is_settled, store_root_defaults
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.provisioning import AUTHOR, ROOT_KEY_NAME, Provisions, RootLogin, plan_root_key
@@ -28,6 +28,7 @@ from patterns.zeromq.curve import KeyPair
 _log = logging.getLogger("dws.host")
 
 _RETRY_S: Final = 0.5
+_LATER_S: Final = 5.0
 #: The time that a cluster may need to start. Failures are logged only if they last longer.
 _START_S: Final = 10.0
 #: How long a host without such settings delays its "up" for the defaults of `/`, which need disk space.
@@ -76,19 +77,26 @@ class Provisioner:
 
     def step(self, client: Client) -> float | None:
         """Make one attempt. Return the pause before the next one, or None if nothing is left to do."""
-        if not self._is_applied:
-            with self._failures.attempt():
+        with self._failures.attempt():
+            is_done = self._apply_defaults(client)
+            if not self._is_applied:
                 self._apply(client)
                 self._is_applied = True
-        return None if self._is_applied else _RETRY_S
+            return None if is_done else _LATER_S
+        return _LATER_S if self._is_applied else _RETRY_S
 
-    def _apply(self, client: Client) -> None:
+    def _apply_defaults(self, client: Client) -> bool:
+        """Store the defaults of `/`. Return False if they must wait for an upgrade or a recovery."""
         is_public = self._after.is_public
         root = client.internal.run(store_root_defaults, is_public, not is_public)
-        if self._wanted.is_private_by_default is not None and root.public is (not is_public):
+        is_contradicted = self._wanted.is_private_by_default is not None and root.public is (not is_public)
+        if is_contradicted and not self._is_applied:
             # Exiting would take the sites offline, and the remedy needs a running cluster.
             flag = "DWS_PRIVATE_BY_DEFAULT=false" if is_public else "--private-by-default"
             _log.error(contradiction(flag, root))
+        return is_settled(root)
+
+    def _apply(self, client: Client) -> None:
         if self._wanted.root:
             self._apply_root(client, self._wanted.root)
         elif self._before.root_digest:

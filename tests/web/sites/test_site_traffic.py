@@ -127,7 +127,7 @@ def test_each_request_counts_once_towards_its_site(cluster: Cluster) -> None:
     requests = {site: count for site, (count, _) in public.items()}
     until(lambda: exported(cluster, "dws_site_requests_total", "site") == requests, "the metrics agree")
     assert exported(cluster, "dws_site_sent_bytes_total", "site")["/shop/"] == 360
-    assert exported(cluster, "dws_bucket_size_bytes", "bucket") == {"shop": len(PAGE) + len(LARGE)}
+    assert exported(cluster, "dws_bucket_size_bytes", "bucket") == {"/": 0, "shop": len(PAGE) + len(LARGE)}
     assert exported(cluster, "dws_bucket_quota_bytes", "bucket") == {"shop": 2**30}
     for path in ("/_dws/metrics", "/_dws/status"):
         assert b"secret" not in ask(cluster.gateway + path)[2]
