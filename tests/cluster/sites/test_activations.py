@@ -323,7 +323,7 @@ def test_deploy_release_and_rollback_name_a_dump_before_the_other_changes(shop: 
     second = shop.tree("two", {f"a{it}.js": b"" for it in range(30)} | {"x/db.sql": b""})
     for line in (f"deploy {second} --to {shop.prefix} --preview", f"release {shop.prefix} 2"):
         assert re.search("added: /x/db.sql, .*\nchanged: /index.html\nremoved: /old.html", run(line).stderr)
-    assert re.search("removed: /x/db.sql, .*\n.*period: /x/db.sql, ", run(f"rollback {shop.prefix}").stderr)
+    assert "removed: /x/db.sql, " in run(f"rollback {shop.prefix}").stderr
 
 
 def test_first_domain_of_an_unchanged_site_names_its_files(shop: Shop):

@@ -103,6 +103,15 @@ def test_removed_image_is_served_only_to_a_browser_that_had_its_release(site: Si
         assert site.get("/a.png", cookie=cookie, sec_fetch_dest="image", referer="http://h/").status == 404
 
 
+def test_rollback_leaves_an_open_page_its_assets_and_data_but_no_removed_document(site: Site) -> None:
+    site.deploy({"/index.html": b"one", "/data.json": b"one"})
+    site.deploy(dict.fromkeys(("/index.html", "/data.json", "/a.png", "/List.csv", "/pay.html"), b"two"))
+    fields = {"cookie": site.get("/").cookie, "referer": "http://h/"}
+    site.put({state_name(site.prefix): pack_state(site.state.rolled_back(None, time.time()))})
+    assert [site.get(it, **fields).body for it in ("/data.json", "/a.png")] == [b"two", b"two"]
+    assert {site.get(it, **fields).status for it in ("/List.csv", "/list.csv", "/pay", "/pay.html")} == {404}
+
+
 def test_stale_archive_is_served_only_under_its_own_name(site: Site) -> None:
     stale, current = gzip.compress(b"2026"), zstandard.compress(b"2027")
     site.deploy({"/a.csv": b"2027", "/a.csv.gz": stale, "/a.csv.br": b"invalid", "/a.csv.zst": current})

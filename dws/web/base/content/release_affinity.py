@@ -122,22 +122,31 @@ def releases_for(visitor: Visitor, path: str, site: str, state: SiteState, now: 
     # A hidden file that a deploy has left out is more likely a secret than an asset.
     if is_navigation(visitor, path) or hidden_among([path], site):
         return [active]
-    name, lineage = uncompressed(path), _lineage(state)
-    is_code, is_asset = name.lower().endswith(_CODE), name.lower().endswith(_CODE + _IMAGES)
-    if not is_asset:
-        earlier = [each for each in earlier if each.number in lineage]
     if cookie:
         own = [each for each in earlier if each is opened or _short_hash(each.secret) == cookie]
-    elif is_asset and visitor.navigates is False and now < credible(active.shown_at, now) + _LOADING_S:
-        own = [each for each in earlier[:1] if not each.manifest and each.number in lineage]
+    elif visitor.navigates is False and now < credible(active.shown_at, now) + _LOADING_S and _is_asset(path):
+        own = [each for each in earlier[:1] if not each.manifest and each.number == active.previous]
     else:
         own = []
-    if path.endswith(_HTML):
+    if path.endswith(_HTML) or not earlier:
         return [*own, active]
     # Another tab may have updated the cookie, and a page from another origin has none.
     visited = {each.decode().partition("=")[2] for each in visitor.cookies}
-    shared = lineage if is_code and (visitor.navigates is False or is_hashed_asset(name)) else ()
-    return [*own, active, *(it for it in earlier if it.number in shared or _short_hash(it.secret) in visited)]
+    others = [it for it in earlier if _short_hash(it.secret) in visited and not is_undone(it, path, state)]
+    name = uncompressed(path)
+    if name.lower().endswith(_CODE) and (visitor.navigates is False or is_hashed_asset(name)):
+        lineage = _lineage(state)
+        others = [it for it in earlier if it.number in lineage or it in others]
+    return [*own, active, *others]
+
+
+def is_undone(release: Release, path: str, state: SiteState) -> bool:
+    """Return True if a rollback bars a replaced release from serving a file that the active one lacks."""
+    return not _is_asset(path) and release.number not in _lineage(state)
+
+
+def _is_asset(path: str) -> bool:
+    return uncompressed(path).lower().endswith(_CODE + _IMAGES)
 
 
 def _lineage(state: SiteState) -> set[int]:

@@ -23,7 +23,7 @@ from dws.client.lookup import LocatedPage, Lookup
 from dws.deploy.hashed_assets import is_hashed_asset
 from dws.protocol.names import name_error
 from dws.protocol.releases import PREVIEW, Release, SiteState, state_name
-from dws.protocol.urls import STATE, SUFFIXES, is_rules_file
+from dws.protocol.urls import STATE, SUFFIXES, candidates, is_rules_file
 from dws.sdk.transport.lookup_batcher import LookupBatcher
 from dws.tenancy.config import ClusterConfig, is_in_site
 from dws.web.base.content.release_affinity import (
@@ -33,6 +33,7 @@ from dws.web.base.content.release_affinity import (
     cookie_removal,
     earlier_cookie,
     has_preview_cookie,
+    is_undone,
     pins_visitors,
     releases_for,
     set_cookie,
@@ -262,6 +263,8 @@ class SiteView:
         if not releases:
             return None
         current = state.current if state.current and releases[0].shown_at else releases[0]
+        if releases[0] is not current and await self._is_withdrawn(site, state, releases[0], current):
+            del releases[0]
         # States are processed nearest first. Only the site that owns the name falls back to other releases.
         if len(releases) > 1 and name in states_above(self._name) and self._choice(self._name) is None:
             page, state = stored.get(self._name), state.stored_as(stored[name].version)
@@ -282,6 +285,18 @@ class SiteView:
                 # The page was private, or was uploaded after a release replaced the ordinary pages.
                 return _Choice(site, current, current, state)
         return _Choice(site, releases[0], current, state)
+
+    async def _is_withdrawn(self, site: str, state: SiteState, release: Release, current: Release) -> bool:
+        """Return True if a rollback has taken away the file that the request would get from a release."""
+        if not is_undone(release, self._name, state):
+            return False
+        if not (release.manifest and current.manifest):
+            return True
+        blob_of = self._files.blob_of
+        for name in candidates(self._name):
+            if await blob_of(site, release, name):
+                return not await blob_of(site, current, name)
+        return False
 
     def _choice(self, name: str) -> _Choice | None:
         """Return the chosen release of the innermost deployed site that contains `name`, or None."""

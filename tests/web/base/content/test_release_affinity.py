@@ -60,6 +60,7 @@ def test_release_order_depends_on_request_type_cookie_and_grace_period(
 
 
 FORGED = PART | {"sec-fetch-dest": "image", "accept": "image/*"}
+HAD_2 = with_cookie(earlier_cookie(visitor_of(known_fields(OF_2)), "/", "/s", "", STATE))
 HASHED = "/assets/index-B0nP39Vb"
 
 
@@ -78,7 +79,7 @@ HASHED = "/assets/index-B0nP39Vb"
         (FORGED | with_cookie(set_cookie("/s", "", "2")), "/a.png", False, False),
         (PART | OF_2, "/plain.js", True, True),
         (PART | OF_2, "/photo.JPG", True, True),
-        (PART | OF_2, "/customers.csv", True, False),
+        (PART | HAD_2, "/a.csv", True, False),
         (PAGE | OF_2, "/a.png", False, False),
     ],
 )
