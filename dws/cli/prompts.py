@@ -9,6 +9,7 @@ import click
 
 from dws.access.hazards import Confirm, Consent, confirming
 from dws.cli import output
+from dws.cli.local_path import PATH_TEXT
 from dws.cli.session import Session
 from patterns.zeromq.portable import is_foreground_job
 
@@ -22,7 +23,7 @@ allow_losses_option = click.option(
     "--allow-losses", is_flag=True, help="Go on even if that replaces edits, or takes pages off a site."
 )
 allow_secret_option = click.option(
-    "--allow-secret", metavar="PATH", multiple=True,
+    "--allow-secret", metavar="PATH", multiple=True, type=PATH_TEXT,
     help="Publish this file, although it looks like a secret. Repeatable.",
 )  # fmt: skip
 allow_unseen_option = click.option(

@@ -40,8 +40,8 @@ def may_be_meant_as_site(config: ClusterConfig, name: str) -> bool:
 def site_incomplete(site: str, reason: str) -> Finding:
     """Return the finding for a site whose releases lack files."""
     remedy = (
-        "restore the site from a backup, or deploy it again; `dws deploy --keep 1 --grace 0` also drops"
-        " older releases that are incomplete"
+        "restore the site from a backup, or deploy it again, with --allow-public if its rules cannot be read;"
+        " `dws deploy --keep 1 --grace 0` also drops older releases that are incomplete"
     )
     return problem("site-incomplete", f"{site}/", f"the site is incomplete: {reason}", remedy)
 

@@ -11,6 +11,7 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from dws import Client
+from dws.access.hazards import Consent
 from dws.backup.archive import Archive
 from dws.deploy.completeness import check_site
 from dws.deploy.deploy import ClientLink, Deploy
@@ -102,7 +103,7 @@ def test_backup_restore_and_doctor_report_an_incomplete_site(dws: Shell, client:
     assert "1 stored file is missing from release 1 (shown)" in problems["site-incomplete"]["text"]
     assert "/blog/ is incomplete in backup" in dws("restore saved --dry-run", 5).stderr
 
-    deploy(client, b"2")
+    deploy(client, b"2", consent=Consent.of(allow_public=lost != "file"))
     assert "keeps its current one" in dws("restore saved --overwrite", 5).stderr
     assert shown(client, "/blog") == {"a": b"2"}
     remove_all(client)

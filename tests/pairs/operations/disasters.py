@@ -84,7 +84,7 @@ def fill_disks(step: Step) -> None:
         numbers = {release.state: release.number for release in site.releases() if release.message}
         if {"earlier", "shown"} <= numbers.keys():
             site.rollback(numbers["earlier"], keep_passwords=False)
-            site.release(numbers["shown"])
+            site.release(numbers["shown"], allow_public=True, allow_losses=True)
 
 
 @operation(10, lambda step: step.cluster.is_full)

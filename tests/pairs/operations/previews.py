@@ -4,7 +4,7 @@ from urllib.parse import urlsplit
 
 from dws.errors import Full, TooFewServers
 from tests.pairs.model import PREVIEW, RELEASE_PAGE
-from tests.pairs.operations.sites import build_site, site_of
+from tests.pairs.operations.sites import INTENDED, build_site, site_of
 from tests.pairs.step import Step, accepts_uploads, bucket_exists, operation
 
 
@@ -30,7 +30,7 @@ def deploy_preview(step: Step) -> None:
 @operation(2, bucket_exists, has_preview)
 def activate_preview(step: Step) -> None:
     site, page = site_of(step), step.bucket.files.pop(PREVIEW)
-    site.release(next(each.number for each in site.releases() if each.state == "preview"))
+    site.release(next(each.number for each in site.releases() if each.state == "preview"), **INTENDED)
     step.bucket.drafts.discard(page)
     step.bucket.expect(RELEASE_PAGE, page)
 

@@ -23,6 +23,8 @@ from tests.support.waiting import until
 
 #: The first batch of a deploy holds only one file of this size.
 IMAGE_BYTES = 200_000
+#: A new release may lack the password or the edits of the active one, which the model expects.
+INTENDED = {"allow_public": True, "allow_losses": True}
 
 
 def site_of(step: Step) -> dws.Site:
@@ -55,10 +57,11 @@ def deploy(step: Step) -> None:
     bucket, (directory, files) = step.bucket, build_site(step)
     adds_domain = step.cluster.accepts_uploads and not bucket.has_domain and step.flip("domain")
     releases = site_of(step).releases()
-    changes = site_of(step).deploy(directory, domains=[bucket.domain] * adds_domain, dry_run=True).changes
+    options = {"domains": [bucket.domain] * adds_domain, **INTENDED}
+    changes = site_of(step).deploy(directory, dry_run=True, **options).changes
     assert f"/{RELEASE_PAGE}" in changes.added + changes.changed and site_of(step).releases() == releases
     with step.may_fail(Full, TooFewServers, when=not step.cluster.accepts_uploads):
-        site_of(step).deploy(directory, message=str(step.number), domains=[bucket.domain] * adds_domain)
+        site_of(step).deploy(directory, message=str(step.number), **options)
         bucket.acknowledged |= set(files.values())
         bucket.expect(RELEASE_PAGE, files[RELEASE_PAGE])
         bucket.has_domain |= adds_domain

@@ -107,7 +107,7 @@ def test_upload_rename_move_and_delete_each_make_one_release(
     console.go("files", path=bucket)
     assert len(console.all(".files")) == 1
     console.drop(*tree(tmp_path / "new", new).iterdir())
-    console.sees("This replaces 1 file", "server code", "Leave out hidden files (1)")
+    console.sees("This replaces 1 file", "Leave out hidden files (1)")
     console.photograph("site-upload")
     publish(console, "Upload and publish", 2)
     assert visit("/menu.pdf").body == b"new menu" and not any(client.stat([bucket + it for it in new]))
@@ -179,23 +179,25 @@ def test_edit_preview_and_deploy_ask_before_they_lose_a_password(signed_in, site
         "password would be removed from 1 file",
         "edits that were made to 2 files",
         "no longer block",
-        "_worker.js",
         ".env",
     )
     console.photograph("deploy-review")
     assert console.all("[name=allow_losses]:invalid")
     assert (site.state().shown, visit(MEMBERS).status) == (4, 401)
     console.control("allow_losses").click()
+    console.confirm("Deploy")
+    console.sees("would publish server code", "_worker.js")
+    console.control("allow_losses").click()
     publish(console, "Deploy", 5)
     assert visit(MEMBERS).status == 200
 
 
-def test_script_is_warned_of_a_lost_password_unless_it_asks_for_a_refusal(cluster, customer, site, bucket):
+def test_script_drops_a_password_only_if_it_allows_losses(cluster, customer, site, bucket):
     site.edit({"/_headers": PROTECTED["_headers"]})
     api, body = Api(cluster.console, customer.token), deploy_body({MEMBERS: b"members"})
-    refused = api.send("POST", "deploys", body, site=bucket, allow_losses="false")
-    assert (refused.status, refused.json["option"], site.state().shown) == (409, "allow_losses", 2)
-    assert "lacks the password" in str(api.ok("POST", "deploys", body, site=bucket)["warnings"])
+    refused = api.send("POST", "deploys", body, site=bucket)
+    assert (refused.status, refused.json["option"], site.state().shown) == (409, "allow_public", 2)
+    assert api.ok("POST", "deploys", body, site=bucket, allow_losses="true")["release"] == 3
 
 
 def test_rollback_keeps_the_live_passwords_and_offers_the_old_ones(signed_in, site, bucket, visit, tmp_path):
@@ -231,7 +233,7 @@ def test_new_domain_asks_before_it_publishes_private_files(console, cluster, cli
 def test_private_bucket_stays_storage_below_a_site_at_the_root(
     cluster, client, customer, bucket, tmp_path, request
 ):
-    Site(client, "/").deploy(tree(tmp_path, OPEN))
+    Site(client, "/").deploy(tree(tmp_path, OPEN), allow_losses=True)
     request.addfinalizer(lambda: client.remove([state_name("")]))
     api = Api(cluster.console, customer.token)
     assert not api.ok("GET", "folder", path=bucket)["is_deployed"]

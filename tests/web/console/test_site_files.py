@@ -169,7 +169,7 @@ def test_command_line_deploys_a_zipped_project(cluster, client, bucket, tmp_path
     source = zip_of(tmp_path / "site", built | {"netlify.toml": b'[build]\npublish = "dist"\n' + TOML})
     done = cluster.command("deploy", source, "--to", bucket, "--exclude", "*.map")
     assert sorted(live(client, Site(client, bucket))) == ["_headers", "index.html", "prod.env"]
-    assert f"hidden files: {bucket}.env" in done.stderr and f"private: {bucket}prod.env" in done.stderr
+    assert f"hidden files: {bucket}.env" in done.stderr
 
 
 def test_user_can_browse_and_download_a_deployed_site(signed_in, site, bucket):

@@ -232,7 +232,7 @@ def test_anonymous_s3_reads_of_app_data_and_password_folders_are_denied(
     admin.put({reservation_name(f"/{bucket}/app/"): b""})
     s3.put("staff/_headers", PASSWORD)
     (tmp_path / "index.html").write_text("a release without a password")
-    Site(admin, f"/{bucket}").deploy(tmp_path)
+    Site(admin, f"/{bucket}").deploy(tmp_path, allow_public=True)
     assert [statuses(cluster, f"{bucket}/{key}")[0] for key in ("app/data", "staff/a")] == [403, 403]
 
 
