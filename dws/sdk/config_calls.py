@@ -180,9 +180,8 @@ class ConfigCalls(ClientCalls):
             may_shorten = existing is None or creator == records.BY_ADMIN
             history_s = await self._new_history_s(name, history_of(before, name).keep_s, may_shorten)
         bucket = bucket_history.changed(bucket, replace(asked, history_s=history_s), before, now)
-        if public or is_site is False:
-            consent = Consent.of(allow_secret, allow_public=allow_public)
-            require_accepted(await bucket_hazards(self, bucket), consent)
+        hazards = await bucket_hazards(self, before.get(name), bucket, opens=bool(public) or is_site is False)
+        require_accepted(hazards, Consent.of(allow_secret, allow_public=allow_public))
         detail = _bucket_text(public, quota_bytes or None, is_site, asked)
         await self._change(bucket, version, by, "bucket create", name, detail)
         if protects:
@@ -247,9 +246,8 @@ class ConfigCalls(ClientCalls):
         if quota_bytes is not None:
             bucket = replace(bucket, quota_bytes=_checked_quota(quota_bytes))
         bucket = bucket_history.changed(bucket, change, before, now)
-        if public or is_site is False:
-            consent = Consent.of(allow_secret, allow_public=allow_public)
-            require_accepted(await bucket_hazards(self, bucket), consent)
+        hazards = await bucket_hazards(self, before.get(name), bucket, opens=bool(public) or is_site is False)
+        require_accepted(hazards, Consent.of(allow_secret, allow_public=allow_public))
         detail = _bucket_text(public, quota_bytes, is_site, change)
         await self._change(bucket, version, by, "bucket set", name, detail)
         if public is False:

@@ -114,11 +114,30 @@ async def domain_hazards(client: ClientCalls, domain: Domain, *, is_deploying: b
     return hazards
 
 
-async def bucket_hazards(client: ClientCalls, bucket: Bucket) -> list[Hazard]:
-    """Return the secrets that a bucket's new settings would publish, and the passwords that they ignore."""
+async def bucket_hazards(
+    client: ClientCalls, old: Bucket | None, bucket: Bucket, *, opens: bool
+) -> list[Hazard]:
+    """Return the side effects of a bucket's new settings. `opens` means that it becomes public or no site."""
+    # A domain for `/` serves only the folders that have no quota or history of their own.
+    affects_root_domain = bucket.public is None and bucket.is_managed != (old or DEFAULTS).is_managed
+    if not (opens or affects_root_domain):
+        return []
     before, prefix = await client.internal.config(), ROOT if bucket.name == ROOT else f"/{bucket.name}/"
     after = copy(before)
     after.buckets = {**before.buckets, bucket.name: bucket}
+    was_public, will_be_public = (is_public(it, prefix + _LATER_FILE) for it in (before, after))
+    if bucket.public is None and was_public != will_be_public:
+        text = f"the domain for / would then {'stop' if was_public else 'start'} serving {prefix}"
+        return [
+            Hazard(
+                ErrorReason.OUTAGE if was_public else ErrorReason.EXPOSURE,
+                text,
+                (),
+                "also make it public or private",
+            )
+        ]
+    if not opens:
+        return []
     hidden: dict[str, str] = {}
     names, _ = await served_names(client, prefix, hidden=hidden)
     opened = [it for it in names if _is_open(after, it) and not is_public(before, it)]

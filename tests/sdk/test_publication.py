@@ -136,7 +136,7 @@ def test_domain_does_not_publish_a_secret_of_a_release(shared_cluster, tmp_path)
         ADD_DOMAIN.call(admin, name)
 
 
-def test_first_domain_for_the_root_needs_consent_even_in_a_deploy(tmp_path):
+def test_domain_for_the_root_starts_and_stops_serving_folders_only_on_request(tmp_path):
     with launch(tmp_path, "--private-by-default") as cluster:
         site, source = dws.Site(cluster.admin, "/"), tree(tmp_path / "site", HOME)
         with pytest.raises(dws.Unsafe, match="including later ones"):
@@ -147,3 +147,8 @@ def test_first_domain_for_the_root_needs_consent_even_in_a_deploy(tmp_path):
         site.deploy(source, domains=["a.test"], allow_public=True)
         cluster.admin.add_domain("b.test", to="/")
         assert [it.host for it in cluster.admin.domains()] == ["a.test", "b.test"]
+
+        cluster.admin.put({"/docs/a": b"a"})
+        with pytest.raises(dws.Unsafe, match="would then stop serving /docs/"):
+            cluster.admin.set_bucket("docs", quota_bytes=1000)
+        cluster.admin.set_bucket("docs", quota_bytes=1000, public=True)
