@@ -31,7 +31,7 @@ KEPT = 500
 
 def set_up(first: Host, others: list[Host], front: Host) -> None:
     """The front host joins last, so it gets no vote. Its gateway is the visitor's."""
-    first.run("/opt/dws/bin/dws setup")
+    first.run("/opt/dws/bin/dws setup --no-private-by-default")
     for host in others:
         join(first, host)
     wait_until_redundant(first)

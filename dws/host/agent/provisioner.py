@@ -77,13 +77,15 @@ class Provisioner:
 
     def step(self, client: Client) -> float | None:
         """Make one attempt. Return the pause before the next one, or None if nothing is left to do."""
+        has_defaults = False
         with self._failures.attempt():
-            is_done = self._apply_defaults(client)
+            has_defaults = self._apply_defaults(client)
             if not self._is_applied:
                 self._apply(client)
                 self._is_applied = True
-            return None if is_done else _LATER_S
-        return _LATER_S if self._is_applied else _RETRY_S
+        if not self._is_applied:
+            return _RETRY_S
+        return None if has_defaults else _LATER_S
 
     def _apply_defaults(self, client: Client) -> bool:
         """Store the defaults of `/`. Return False if they must wait for an upgrade or a recovery."""
