@@ -47,6 +47,7 @@ from dws.protocol.namespace import FILES, Kind, kind_of
 from dws.runtime.spill import SpilledList, difference
 from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.client import Client
+from dws.sdk.root_defaults import ROOT_AUTHOR
 from dws.tenancy import rewriting
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.bucket_history import HistoryChange, changed
@@ -87,27 +88,33 @@ from dws.tenancy.validation import is_bucket
 
 #: This many records fit in one put, even with the largest user metadata.
 _BATCH_PAGES: Final = 100
+_SERVED: Final = FILES | {Kind.RELEASE}
 _NEEDS_ADMIN: Final = "that requires the admin role, but your key is for write"
 
 
 def unused_buckets(client: Client, buckets: Iterable[Bucket]) -> Iterator[Bucket]:
-    """Yield the buckets that were created from DWS_BUCKETS, and are still empty and unchanged.
+    """Yield `/` and the buckets from DWS_BUCKETS, if they are still empty and unchanged.
 
     Nobody has chosen their settings, so a restore replaces them with those of the backup.
     """
-    empty = [it for it in buckets if _has_defaults(it) and not client.has_versions(f"/{it.name}/")]
+    empty = [it for it in buckets if _has_defaults(it) and not client.has_versions(_prefix_of(it.name))]
     if not empty:
         return
     entries = client.audit_log(min(bucket.created_at for bucket in empty))
     last_authors = {entry.target: entry.by for entry in entries if entry.action.startswith("bucket ")}
-    yield from (bucket for bucket in empty if last_authors.get(bucket.name) == AUTHOR)
+    yield from (bucket for bucket in empty if last_authors.get(bucket.name) in (AUTHOR, ROOT_AUTHOR))
 
 
 def _has_defaults(bucket: Bucket) -> bool:
-    return bucket == Bucket(
+    plain = Bucket(
         bucket.name, public=False, created_at=bucket.created_at, history_s=bucket.history_s,
-        history_since=bucket.history_since, is_site=None, creator=BY_ADMIN,
+        history_since=bucket.history_since,
     )  # fmt: skip
+    return bucket == (plain if bucket.name == ROOT else replace(plain, is_site=None, creator=BY_ADMIN))
+
+
+def _prefix_of(bucket: str) -> str:
+    return ROOT if bucket == ROOT else f"/{bucket}/"
 
 
 def folders_opened_by(setting: Setting | None) -> set[str]:
@@ -197,7 +204,7 @@ class ConfigRestore:
     def hazards(self) -> Iterator[Hazard]:
         """Yield the harm that comes from combining the backup with what the cluster already has."""
         job, current = self._job, {record.name: record for record in self._client.list(CONFIG_PREFIX)}
-        live = ClusterConfig(current.values(), self._client.private_prefixes())
+        live = ClusterConfig(current.values(), self._client.private_prefixes(), has_keys=bool(job.public_key))
         foreign = foreign_buckets(job, self._saved_config, live)
         for name in sorted(live.buckets.keys() - foreign):
             if due := self._expired_by(live.buckets[name]):
@@ -217,8 +224,9 @@ class ConfigRestore:
 
     def _own_pages_behind(self, domain: Domain, live: ClusterConfig, records: Iterable[Record]) -> list[str]:
         """Return a few of the cluster's private pages that a domain would publish, and the backup lacks."""
-        after = ClusterConfig([*records, record_of(self._entries[DOMAINS + domain.host])], live.private)
-        names = (it.name for it in self._client.list(domain.prefix, kinds=FILES | {Kind.RELEASE}))
+        added = record_of(self._entries[DOMAINS + domain.host])
+        after = ClusterConfig([*records, added], live.private, has_keys=bool(self._job.public_key))
+        names = (it.name for it in self._client.list(domain.prefix, kinds=_SERVED))
         opened = (
             name
             for name in names
@@ -235,10 +243,15 @@ class ConfigRestore:
         current = {record.name: record for record in self._client.list(CONFIG_PREFIX)}
         live = ClusterConfig(current.values())
         self._buckets = dict(live.buckets)
+        if live.buckets.get(ROOT, DEFAULTS).public and self._saved.get(ROOT, DEFAULTS).public is None:
+            # What nobody had made public is private, so it must not inherit this cluster's public `/`.
+            self._saved_config = ClusterConfig(
+                map(record_of, self._entries.values()), self._saved_config.private, has_keys=True
+            )
         self._foreign = foreign_buckets(self._job, self._saved_config, live)
         yield from self._protections(current, live)
         self._require_protections(current | self._stored)
-        if self._saved:
+        if self._saved_config.buckets:
             yield from self._restore_buckets(live)
         # The backup's missing domains count already, because they follow the pages.
         later = (it for it in self._entries.values() if record_kind(it.name).effect is Effect.PUBLISHES)
@@ -270,7 +283,7 @@ class ConfigRestore:
         new = {name: self._with_room(self._adapted(bucket, planned)) for name, bucket in missing.items()}
         # A folder that was private through the backup's `/` needs a setting of its own if `/` is public here.
         for name in filter(is_bucket, sorted((folders | new.keys()) - self._buckets.keys())):
-            if _is_open(planned, name) and not _is_open(self._saved, name):
+            if _is_open(planned, name) and not _is_open(self._saved_config.buckets, name):
                 new[name] = replace(new.get(name) or Bucket(name, created_at=time.time()), public=False)
         versions = {name: live.bucket_versions[name] for name in unused}
         writes = [self._bucket_write(bucket, versions.get(name, ABSENT)) for name, bucket in new.items()]
@@ -341,7 +354,10 @@ class ConfigRestore:
         names = (set(self._wanted_buckets) & live.buckets.keys()) - self._foreign
         pairs = ((live.buckets[name], self._saved_config.bucket(name)) for name in names)
         others = (own for own, saved in pairs if saved and saved.created_at != own.created_at)
-        return unused_buckets(self._client, others)
+        # A `/` of dws 0.7.0 that lacks a visibility or a history must not take the place of the defaults.
+        root = self._saved.get(ROOT, DEFAULTS)
+        keeps_root = self._job.prefixes or root.public is None or root.history_s is None
+        return unused_buckets(self._client, (it for it in others if not (keeps_root and it.name == ROOT)))
 
     def _reopen(self, folders: set[str], live: ClusterConfig) -> None:
         """Reopen the removed buckets that get their pages back, or the next bucket of that name gets them."""
@@ -412,17 +428,22 @@ class ConfigRestore:
             own = replace(self._buckets[saved.name], history_since=saved.history_since, lineage=saved.lineage)
             return Outcome.SAME if self._with_true_quota(own) == saved else Outcome.KEPT
         # Storing a public bucket must not publish pages that the cluster's `/` keeps private.
-        would_publish = (saved.public or saved.opened_prefixes) and not _is_open(self._buckets, saved.name)
+        is_public = self._buckets.get(ROOT, DEFAULTS).public
+        is_open = not self._job.public_key if is_public is None else is_public
+        would_publish = (saved.public or saved.opened_prefixes) and not is_open
         return Outcome.KEPT if would_publish and self._has_pages(saved.name) else Outcome.STORE
 
     def _has_pages(self, folder: str) -> bool:
-        return bool(self._client.listing(f"/{folder}/", limit=1).records)
+        return bool(self._client.listing(_prefix_of(folder), limit=1, kinds=_SERVED).records)
 
     def _adapted(self, saved: Bucket, planned: Mapping[str, Bucket]) -> Bucket:
         """Return the settings to store for a missing bucket. `planned` has all buckets after the restore."""
         name, bucket, now = saved.name, saved, time.time()
         keep_s = history_of(planned, name).keep_s
+        # A shorter history would delete versions that the folder already has.
         inherited_s = history_of(self._buckets, name).keep_s
+        if inherited_s > keep_s and not self._client.has_versions(_prefix_of(name)):
+            inherited_s = 0
         if inherited_s > keep_s:
             self._job.warn_once(
                 f"the bucket {name!r} keeps the history of /, which is longer than in the backup"
@@ -518,14 +539,13 @@ class ConfigRestore:
             yield self._outcome(name, action, refused)
         present = (name for name in keys if actions[name] in (Outcome.STORE, Outcome.SAME))
         restored = [keys[name] for name in present if name not in refused]
-        public_key = self._client.internal.cluster_public_key() or b""
-        for finding in foreign_key_findings(restored, public_key.decode(), time.time()):
+        for finding in foreign_key_findings(restored, self._job.public_key, time.time()):
             self.unusable_keys.append(finding.where)
             self._job.reporter.warn(f"{finding.where}: {finding.text}; {finding.next}")
         # The gateways order new certificates only in place of those that they have ordered themselves.
         for saved in self._saved_config.certificates.values():
             is_restored = actions.get(page_of(saved)) in (Outcome.STORE, Outcome.SAME)
-            if is_restored and not saved.directory and saved.sealed_for != public_key.decode():
+            if is_restored and not saved.directory and saved.sealed_for != self._job.public_key:
                 self._job.reporter.warn(
                     f"{saved.host}: the certificate is unusable, because it was attached under another key"
                     f" file; run `dws cert attach {saved.host} CHAIN KEY` again"
@@ -663,7 +683,7 @@ def _owner_of(name: str) -> str:
 
 def _is_open(buckets: Mapping[str, Bucket], folder: str) -> bool:
     """Return True if anyone may read a top-level folder."""
-    return stored_visibility(buckets, ROOT if folder == ROOT else f"/{folder}/").is_open
+    return stored_visibility(buckets, _prefix_of(folder)).is_open
 
 
 def _is_same(record: Record, entry: BackupEntry) -> bool:

@@ -96,6 +96,11 @@ class RestoreJob:
         return self.client.status()
 
     @cached_property
+    def public_key(self) -> str:
+        """The cluster's public key, or "" if it has no keys."""
+        return (self.client.internal.cluster_public_key() or b"").decode()
+
+    @cached_property
     def copies_max(self) -> int:
         """The most copies that a restored page gets: one on each usable server, or the cluster's default."""
         usable = sum(server.state != DEAD and not server.draining for server in self.status.servers)

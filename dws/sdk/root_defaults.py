@@ -24,7 +24,7 @@ from dws.tenancy.records import ROOT, Bucket
 
 _log = logging.getLogger("dws.host")
 
-_AUTHOR: Final = "dws"
+ROOT_AUTHOR: Final = "dws"
 
 
 async def store_root_defaults(client: ClientCalls, public: bool = False, has_history: bool = True) -> Bucket:
@@ -53,7 +53,7 @@ async def store_root_defaults(client: ClientCalls, public: bool = False, has_his
         change = HistoryChange(default_history_s(status.default_history) if has_history else 0)
         root = changed(root, change, before, now)
         details.append(change.text)
-    entry = AuditEntry(now, _AUTHOR, "bucket set", ROOT, ", ".join(details))
+    entry = AuditEntry(now, ROOT_AUTHOR, "bucket set", ROOT, ", ".join(details))
     await write_records(client, [RecordWrite.of(root, version)], entry)
     if root.closed_at == now:
         _log.warning("folders that nobody made public are now private: %s", CLOSED_REMEDY)

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from dws.backup.archive import Archive
+from dws.sdk.root_defaults import store_root_defaults
 from dws.tenancy.records import LifecycleRule
 from loadgen.bench.self_signed import self_signed
 from tests.cluster.actions import RELAXED, Shell
@@ -38,7 +39,6 @@ def test_domain_of_another_cluster_does_not_publish_this_clusters_files(dws, run
     client.add_domain("www.test", to="/www")
     dws("backup saved")
     wipe(client)
-    client.set_bucket("/", public=False)
     client.put({"/www/index.html": b"home", "/www/customers.csv": b"private"})
     monkeypatch.setattr(Archive, "cluster", lambda *_: "another")
     before = everything(client)
@@ -55,3 +55,39 @@ def test_restore_names_the_certificates_of_another_key_file(dws, running, tmp_pa
     assert "unusable" not in dws("restore saved").stderr
     with launch(tmp_path / "new", layout=NodeCluster, keys=True, webservers=1, copies=1, **RELAXED) as new:
         assert "dws cert attach a.test" in Shell(new)("restore saved").stderr
+
+
+def test_new_cluster_gets_the_backups_settings_in_place_of_its_defaults(dws, running):
+    client = running.admin
+    client.set_bucket("/", public=False, history_s=30 * 86_400, quota_bytes=10**6)
+    client.create_bucket("cache", history_s=0)
+    client.put({"/cache/a": b"a"})
+    dws("backup saved")
+    for prefixes, root_days in (["/cache"], 7), ([], 30):
+        wipe(client)
+        client.purge("/")
+        client.internal.run(store_root_defaults)
+        dws(" ".join(["restore saved", *prefixes]))
+        assert client.bucket("/").settings.history_s == root_days * 86_400
+        assert client.bucket("cache").settings.history_s == 0
+
+
+def test_folder_without_a_setting_does_not_inherit_a_public_root(dws, running):
+    client = running.admin
+    client.put({"/dumps/db.sql": b"private", "/notes.txt": b"private"})
+    dws("backup saved")
+    wipe(client)
+    client.set_bucket("/", public=True)
+    assert dws.json("restore saved", 5)["withheld"] == 1
+    assert client.bucket("dumps").settings.public is False
+    assert [it.name for it in client.list()] == ["/dumps/db.sql"]
+
+
+def test_public_root_of_a_backup_does_not_publish_this_clusters_folders(dws, running):
+    client = running.admin
+    client.set_bucket("/", public=True)
+    dws("backup saved")
+    wipe(client)
+    client.put({"/dumps/db.sql": b"private"})
+    assert dws.json("restore saved")["kept"] == 1
+    assert client.bucket("/").settings is None
