@@ -70,7 +70,7 @@ def reveal(client: Client, bucket: str, by: str, prefix: str = "") -> None:
     folder = _password_prefix(f"/{bucket}/{prefix}".removesuffix("/"))
     for password in client.passwords():
         if password.user == _USER and password.prefix.startswith(folder):
-            client.remove_password(password.prefix, _USER, by=by)
+            client.remove_password(password.prefix, _USER, by=by, allow_public=True)
 
 
 def _password_prefix(path: str) -> str:
