@@ -7,6 +7,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from dws.access.exposure import Transition, is_password_file
 from dws.access.hazards import Consent, Hazard, require_accepted
 from dws.access.password_lines import may_set_passwords
 from dws.access.replaced_pages import is_public
@@ -17,6 +18,8 @@ from dws.sdk.calls import ClientCalls
 from dws.sdk.inputs.arguments import LocalPath, checked_directory
 from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, PlannedFile, names_text, scan_tree
 from dws.sdk.inputs.ignore_patterns import IgnorePatterns, PatternUse
+from dws.sdk.stored_guards import local_guards, upload_transition
+from dws.sdk.transport.hosts_behind import require_in_force
 from dws.tenancy.config import ClusterConfig
 
 _log = logging.getLogger("dws.client")
@@ -48,6 +51,23 @@ async def review_upload(client: ClientCalls, /, files: Iterable[PlannedFile], **
     """Return the hazards of storing local files. The other arguments are those of `review_files`."""
     by_name = {it.name: it for it in files}
     return await review_files(client, by_name, lambda name, size: by_name[name].head(size), **more)
+
+
+async def sets_password(client: ClientCalls, /, files: Sequence[PlannedFile]) -> bool:
+    """Return True if storing local files would add a password to the stored ones, or replace one."""
+    if not any(is_password_file(it.name) for it in files):
+        return False
+    guards = await client.internal.runner.offload(local_guards, files)
+    change = await upload_transition(await client.stat(list(guards)), guards, client.get_many, _log.debug)
+    return bool(Transition(change.after, change.before).changed_passwords())
+
+
+async def _store(client: ClientCalls, files: Sequence[PlannedFile], **options: Any) -> UploadResult:
+    protects = await sets_password(client, files)
+    result = await client.upload_files(files, **options)
+    if protects:
+        await require_in_force(client.internal.runner)
+    return result
 
 
 def secret_names(paths: Sequence[str], files: Iterable[PlannedFile], to: str = "") -> list[str]:
@@ -106,8 +126,8 @@ class UploadCalls(ClientCalls):
             _log.warning(
                 "left out hidden files: %s; include_hidden=True stores them", names_text(hidden.names)
             )
-        return await calls.upload_files(
-            files, copies=copies, keep_s=keep_s, if_absent=if_absent, timeout_s=timeout_s,
+        return await _store(
+            calls, files, copies=copies, keep_s=keep_s, if_absent=if_absent, timeout_s=timeout_s,
             on_progress=on_progress,
         )  # fmt: skip
 
@@ -123,7 +143,7 @@ class UploadCalls(ClientCalls):
         hazards = await review_upload(calls, plan)
         secrets = secret_names(allow_secret, plan)
         require_accepted(hazards, Consent.of(secrets, allow_public=allow_public, allow_unseen=allow_unseen))
-        return await calls.upload_files(
-            plan, copies=copies, keep_s=keep_s, if_absent=if_absent, timeout_s=timeout_s,
+        return await _store(
+            calls, plan, copies=copies, keep_s=keep_s, if_absent=if_absent, timeout_s=timeout_s,
             on_progress=on_progress,
         )  # fmt: skip

@@ -38,6 +38,9 @@ def check_that_protections_name_the_absent_host(host: Host, client, directory: P
     assert fails(deploy, **job)
     (directory / "index.html").write_text("two")
     assert not fails(deploy, **job)
+    put = f"put {directory}/_headers --to /docs/team/"
+    client.set_bucket("docs", is_site=True)
+    assert (fails(put), fails(put)) == (True, False)
     assert all(map(fails, ("password set /www/team ann", "domain rm second.test", "access-key revoke ci")))
     assert client.passwords() and len(client.domains()) == 1 and client.access_keys()[0].key.revoked_at
 

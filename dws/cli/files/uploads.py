@@ -136,7 +136,8 @@ def put(
     a password off some pages, those are replaced or removed first, so their old content is never public.
     """
     # Imported late, so that `--help` does not load zmq.
-    from dws.bulk.uploads import HiddenFiles, secret_names
+    from dws.bulk.uploads import HiddenFiles, secret_names, sets_password
+    from dws.sdk.transport.hosts_behind import require_in_force
 
     if no_hidden and include_hidden:
         raise click.UsageError("use only one of --no-hidden and --include-hidden")
@@ -195,6 +196,7 @@ def put(
         return exits.FAILED
     written = WrittenFiles()
     with session.client() as client:
+        protects = client.internal.run(sets_password, plan)
         upload = partial(_store, client, plan, condition, options, written)
         if change is None:
             info, note = upload(lambda: None), UndoNote()
@@ -208,6 +210,8 @@ def put(
             rules = {file.name: read_rules(file.path) for file in plan if can_protect(file.name)}
             info, note = change.apply(session, arguments, rules, upload)
         put_target.warn_of_clash(client, name or to)
+        if protects:
+            client.internal.run(lambda calls: require_in_force(calls.internal.runner))
     _report(session, info | note.json, keep_s, written)
     if change is not None and not session.json:
         output.data_lines(change.result_lines())
