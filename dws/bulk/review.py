@@ -171,7 +171,7 @@ class Review:
                 missed = protected_names(NetlifyToml(files[name]), site, [*exposed, *rule_files])
             else:
                 continue
-            text = f"{name} would not protect these files, because {cause}"
+            text = f"{name} would not protect these files ({cause})"
             hazards.append(Hazard(ErrorReason.NO_EFFECT, text, missed, remedy, ALLOW_PUBLIC))
         return [it for it in hazards if it.names and any(name.startswith(it.names[0]) for name in exposed)]
 

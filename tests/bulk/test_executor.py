@@ -57,16 +57,16 @@ def test_undo_publishes_only_what_was_public_when_it_was_removed(shared_cluster,
 @pytest.mark.parametrize(
     ("guard", "rules"), [("_headers", b"/a/*\n Basic-Auth: ann:one"), ("_redirects", b"/a/* /404.html 404!")]
 )
-def test_fsspec_neither_moves_nor_silently_uncovers_a_protected_file(
-    shared_cluster, fs, guard, rules, caplog
-):
+def test_fsspec_neither_moves_nor_silently_uncovers_a_protected_file(shared_cluster, fs, guard, rules):
     folder = f"/{shared_cluster.bucket(public=True, is_site=True)}/"
     fs.pipe({folder + guard: rules, f"{folder}a/1": b"1", f"{folder}a/2": b"2"})
     with pytest.raises(PermissionError, match="allow_public"):
         fs.mv(f"{folder}a", f"{folder}b", recursive=True)
     fs.mv(f"{folder}a/1", f"{folder}1", allow_public=True)
-    fs.rm(folder + guard)
-    assert f"{folder}a/2, so anyone can read" in caplog.text
+    with pytest.raises(PermissionError, match=f"{folder}a/2; pass allow_public"):
+        fs.rm(folder + guard)
+    assert fs.exists(folder + guard)
+    fs.rm(folder + guard, allow_public=True)
 
 
 def test_workers_can_move_their_results_into_one_folder_at_once(shared_cluster, fs):

@@ -64,7 +64,7 @@ def test_source_from_an_unquoted_exclude_pattern_is_refused(run, client):
 def test_directory_that_keeps_its_name_is_not_published_without_its_netlify_toml(run, client):
     tree(Path(), "site/index.html")
     Path("netlify.toml").write_text('[[headers]]\nfor = "/index.html"\nvalues = {Basic-Auth = "ann:secret"}')
-    assert "only a deploy applies it: /site/index.html" in run("put", "site", "--with-folders").stderr
+    assert "only a deploy applies it): /site/index.html" in run("put", "site", "--with-folders").stderr
     assert not client.puts
 
 

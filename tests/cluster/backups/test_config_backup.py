@@ -379,7 +379,7 @@ def test_rule_files_in_a_new_bucket_are_reported_until_it_is_a_site(
 ) -> None:
     (tmp_path / "_headers").write_text("/*\n  Basic-Auth: user:password\n")
     assert not dws_json(running, "bucket", "create", "media")[1]["site"]
-    assert "its Basic-Auth protects nothing" in dws(running, "put", tmp_path, "--to", "/media").stderr
+    assert not dws(running, "put", tmp_path, "--to", "/media").stderr
     assert "rules-ignored" in dws(running, "doctor", "--json").stdout
     client.add_domain("media.example", to="/media", allow_public=True)
     assert "rules-" not in dws(running, "doctor", "--json").stdout

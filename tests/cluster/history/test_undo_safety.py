@@ -102,8 +102,8 @@ def test_removing_releases_is_refused_if_it_would_publish_private_files(
     then = time.time()
     dws.Site(client, site).deploy(write_tree(tmp_path, {"index.html": b"2"}))
     client.add_domain("shop.example", to=f"{site}/")
-    assert "db.sql" in run(f"undo {site} --to @{then} --yes", 1).output
-    assert "db.sql" in run(f"rm -r --releases {site}/_dws-releases --yes", 1).output
+    assert "db.sql" in run(f"undo {site} --to @{then} --yes", 8).output
+    assert "db.sql" in run(f"rm -r --releases {site}/_dws-releases --yes", 8).output
     client.remove_domain("shop.example")
     assert client.undo(site, then).changes
 

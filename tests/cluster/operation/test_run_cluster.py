@@ -504,7 +504,7 @@ def test_gateway_serves_the_printed_url_before_and_after_a_restart(tmp_path: Pat
     with Run(tmp_path / "data", *flags) as cluster:
         [url] = cluster.description["gateways"]
         assert f"site       {url}/\ndashboard  {url}/_dws/\n" in cluster.output
-        assert "likely secrets" in cluster.output
+        assert "left out hidden files: /.env" in cluster.output
         assert read(f"{url}/") == b"<h1>hello</h1>"
         assert b"<title>" in read(f"{url}/_dws/")
         nodes = {node["name"]: node for node in cluster.description["nodes"]}

@@ -87,8 +87,9 @@ def test_releases_survive_put_and_rm_and_are_restored_from_a_backup(dws: Shell, 
     assert "release 2 of /blog/ is active in place of release 1" in dws("deploy one --to blog/").stdout
     assert client.get("/blog/old") == b"old"
     assert dws.json("deploy two --to /blog --preview")["sent_files"] == 1
-    assert "visitors do not see" in dws("put two --to /blog --delete -y").stderr
-    assert "release 1 consists of `dws put` pages" in dws("rm -r -y /blog").stderr
+    for line in ("put two --to /blog --delete -y", "rm -r -y /blog"):
+        assert "visitors would not see" in dws(line, 8).stderr
+        dws(f"{line} --allow-unseen")
     assert "by `dws put`, were deleted" in dws("rollback /blog", 1).stderr
     dws("rm /blog/_dws-releases/state", 2)
     dws("put one --to /blog/_dws-releases", 2)

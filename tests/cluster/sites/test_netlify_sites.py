@@ -76,7 +76,7 @@ def test_put_is_refused_only_if_it_would_expose_protected_files(run: Shell, clie
     client.add_domain("published.test", to="/published")
     for source in ("project/dist", "project", "site"):
         for prefix in ("/opened", "/published"):
-            assert "admin/index.html" in run(f"put {source} --to {prefix}", code=2).stderr
+            assert "admin/index.html" in run(f"put {source} --to {prefix}", code=8).stderr
             assert not list(client.list(f"{prefix}/"))
         run(f"put {source} --to /sources")
     run("put project/dist --to /opened --exclude netlify.toml")

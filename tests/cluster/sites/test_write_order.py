@@ -105,7 +105,8 @@ def test_put_never_exposes_a_secret(
     before, after = CHANGES[change]
     if before:
         client.put(before)
-    report = shared_nodes.command("put", write_tree(tmp_path, after), "--to", "/", "--delete", "--yes")
+    flags = ["--delete", "--yes", *["--allow-public"] * change.startswith("folder published")]
+    report = shared_nodes.command("put", write_tree(tmp_path, after), "--to", "/", *flags)
     assert exposed == set()
     assert contents(client) == after
     assert f"stored {len(after)} page" in report.stdout
@@ -118,7 +119,7 @@ def test_upload_replaces_a_secret_before_it_takes_the_password_off(
     before, after = CHANGES["folder published"]
     client.put(before)
     with shared_nodes.client() as uploader:
-        uploader.upload(write_tree(tmp_path, after))
+        uploader.upload(write_tree(tmp_path, after), allow_public=True)
     assert (exposed, contents(client)) == (set(), after)
 
 

@@ -119,7 +119,7 @@ def remove_recursively(step: Step) -> None:
     paths = removable_paths(step)
     for path in paths:
         step.bucket.allow(path, None)
-    kill_and_continue(step, "rm", "--recursive", step.bucket.folder)
+    kill_and_continue(step, "rm", "--recursive", "--allow-unseen", step.bucket.folder)
     for path in paths:
         step.bucket.expect(path, None)
 
@@ -195,7 +195,7 @@ def undo(step: Step) -> None:
     is_in_history = to_step >= bucket.history_from
     # Undoing only a part can separate a page from its password, and undoing a first deploy uncovers files.
     may_expose = bool(target) or (RELEASE_PAGE in bucket.files and RELEASE_PAGE not in files)
-    may_expose |= bucket.guards_all_by_file and HEADERS in bucket.files and HEADERS not in files
+    may_expose |= HEADERS in bucket.files and HEADERS not in files
     may_expose |= bucket.guards_all_by_file and RELEASE_PAGE in bucket.files
     # What was removed while the bucket was private must not come back in public.
     may_expose |= bucket.has_visitors and to_step < bucket.closed_until

@@ -119,7 +119,7 @@ def test_uploaded_site_with_header_and_redirect_rules_works_in_a_browser(cluster
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_bytes(body)
     told = cluster.command("put", tmp_path / "site", "--to", "/", "--delete", "-y").output
-    assert ".env" in told and "--no-hidden" in told
+    assert ".env" in told and "--include-hidden" in told
     for output in (told, cluster.command("doctor", check=False).output):
         assert "_headers" in output and "line 10" in output and "ann:secret" not in output
     servers = list(cluster.http_endpoints().values())
