@@ -201,15 +201,17 @@ class Site:
                 )  # fmt: skip
         if include_hidden:
             raise ConfigError("include_hidden does not apply to a list of files; pass it to `scan` instead")
-        contents = Contents(self.prefix, source)
-        consent = self._accept_files(contents, _consent(allow_public, allow_losses, allow_secret), confirm)
+        contents, consent = Contents(self.prefix, source), _consent(allow_public, allow_losses, allow_secret)
+        hazards = self._file_hazards(contents)
         # A new domain must not serve the files of releases that were private.
         ends_grace = client is not None and not is_site_public(client, self.prefix)
         if client is not None and preview and not take(self._link(), Look()).state.hides_pages:
             check_no_private_pages(client, self.prefix)
         if client is not None:
-            hazards = review_domains(client, self.prefix, domains, is_deploying=not preview)
-            confirming(partial(require_accepted, hazards), consent, confirm)
+            hazards += review_domains(client, self.prefix, domains, is_deploying=not preview)
+            if not preview and prepare_domains(client, self.prefix, dry_run=True):
+                hazards += self._compare(contents).hazards  # A refusal must not leave a new private bucket.
+        confirming(partial(require_accepted, hazards), consent, confirm)
         secret = secrets.token_hex(16)
         fields = (secret, self._by, contents.manifest, bool(preview), keep, grace_s, ends_grace)
         name = checked_preview_name(preview) if isinstance(preview, str) else ""
@@ -230,10 +232,8 @@ class Site:
     def review(self, plan: list[PlannedFile]) -> Review:
         """Return what a deploy of the result of `scan` would take from the site. This stores nothing."""
         contents = Contents(self.prefix, plan)
-        calls = calls_of(self._client("reviewing a deploy"))
-        store = ReleaseStore(calls, self.prefix, contents.reviewed_blobs())
-        review = complete(store.review(contents.manifest))
-        return replace(review, paths=contents.files.keys(), file_hazards=self._file_hazards(contents))
+        hazards = self._file_hazards(contents)
+        return replace(self._compare(contents), paths=contents.files.keys(), file_hazards=hazards)
 
     def edit(
         self, changes: Mapping[str, bytes | Path] | None = None, *, remove: Sequence[str] = (),
@@ -268,10 +268,10 @@ class Site:
                 client, self.prefix, base, changes or {}, Path(directory), include_hidden=include_hidden
             )
             consent = _consent(allow_public, allow_losses, allow_secret)
+            confirming(partial(require_accepted, self._file_hazards(contents)), consent, confirm)
             step = PublishEdit(
                 secrets.token_hex(16), self._by, contents.manifest, ends_grace=bool(remove or old_paths),
-                message=message, based_on=state.shown, old_paths=old_paths,
-                consent=self._accept_files(contents, consent, confirm),
+                message=message, based_on=state.shown, old_paths=old_paths, consent=consent,
             )  # fmt: skip
             return self._publish(contents, step, lambda progress: None, confirm)
 
@@ -421,11 +421,9 @@ class Site:
         protected = take(self._link(), Look(protected_among=folders)).protected if folders else []
         return without_protected(contents.hazards, protected)
 
-    def _accept_files(self, contents: Contents, consent: Consent, confirm: Confirm | None) -> Consent:
-        """Raise Unsafe unless the hazards in new files are accepted. Return the consent with the answers."""
-        hazards = self._file_hazards(contents)
-        confirming(partial(require_accepted, hazards), consent, confirm)
-        return consent.including(hazards)
+    def _compare(self, contents: Contents) -> Review:
+        calls = calls_of(self._client("reviewing a deploy"))
+        return complete(ReleaseStore(calls, self.prefix, contents.reviewed_blobs()).review(contents.manifest))
 
     def _publish(
         self, contents: Contents, step: PublishRelease, on_progress: Callable[[Progress], None],

@@ -13,7 +13,7 @@ from dws.access.blocking_rules import BlockingChange
 from dws.access.comparison import Comparison, PasswordFiles, is_unprotected
 from dws.access.exposure import Guards, is_password_file
 from dws.access.password_settings import setting_for
-from dws.access.site_rules import FILE_MAX_BYTES, Rules
+from dws.access.site_rules import FILE_MAX_BYTES, Rewrite, Rules
 from dws.deploy.blobs import ReleaseBlobs
 from dws.errors import IntegrityError, NotFound, OverBound, Unavailable
 from dws.protocol.limits import MIB
@@ -99,7 +99,11 @@ class SiteVersions:
         if await self.blobs.has_any(manifest, paths):
             return True
         rules = Rules.parse(redirects=await self.blobs.rule_file(manifest, "/_redirects"))
-        return rules.target("/", "", page_exists=False) is not None
+        target = rules.target("/", "", page_exists=False)
+        if isinstance(target, Rewrite):
+            # A catch-all rule for a missing index.html or for an error page gives no front page.
+            return target.status == 200 and target.path not in paths
+        return target is not None
 
     async def head(self, file: File, size_bytes: int) -> bytes:
         return await self._client.get(blob_name(self.site, file.digest), end=size_bytes)

@@ -312,6 +312,10 @@ CASES = {
     "hidden outer site": Case("outage", OPEN, LOSSES, ANY_CLIENT, "index.html", inside_a_site),
     "hidden inner domain": Case("outage", OPEN, LOSSES, ANY_CLIENT, prepare=around_a_domain),
     "lost front page": Case("outage", {"members/list.csv": b"members"}, LOSSES, ANY_CLIENT),
+    "catch-all rule without its page": Case(
+        "outage", {"members/list.csv": b"members", "_redirects": b"/* /index.html 200"}, LOSSES, DEPLOYS
+    ),
+    "invalid password": Case("outage", OPEN | {"_headers": b"/a/*\n  Basic-Auth: ann"}, LOSSES, ANY_CLIENT),
     "database": Case("secret", OPEN | DATABASE, NAMED, ANY_CLIENT + EDITS, "data/app.db"),
     "token of dws": Case(
         "secret", OPEN | {"ci.txt": b"DWS_TOKEN=a1b2c3\n"}, None, ANY_CLIENT + EDITS, "ci.txt"
@@ -392,3 +396,12 @@ def test_password_setting_removes_the_hazard(shared_cluster, tmp_path, name):
     shared_cluster.admin.set_password(scene.prefix, "ann", "a setting")
     assert python_at_gateway(scene, CASES[name].files, {}) == ""
     assert scene.visit("members/list.csv") == 401
+
+
+def test_refused_deploy_with_a_domain_creates_no_bucket(shared_cluster, tmp_path):
+    admin, name = shared_cluster.admin, f"{shared_cluster.bucket()}-plain"
+    admin.put({f"/{name}/index.html": b"home"})
+    with pytest.raises(dws.Unsafe, match="front page"):
+        dws.Site(admin, f"/{name}").deploy(write_tree(tmp_path, {"a": b""}), domains=[f"{name}.test"])
+    with pytest.raises(dws.NotFound):
+        admin.bucket(name)

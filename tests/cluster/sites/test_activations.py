@@ -90,7 +90,7 @@ def test_rollback_makes_one_copy_if_its_reply_is_lost(shop: Shop, monkeypatch: p
 def test_rollback_that_cannot_keep_the_password_works_with_a_setting(shop: Shop, obstacle: str):
     admin = shop.cluster.admin
     shop.deploy("one")
-    shop.deploy("two", locked("" if obstacle == "invalid" else "new"))
+    shop.deploy("two", locked("" if obstacle == "invalid" else "new"), allow_losses=True)
     if obstacle == "quota":
         admin.set_bucket(shop.name, quota_bytes=1)
     elif obstacle == "damage":

@@ -13,7 +13,7 @@ import {actions, button, checkbox, el, field, fill, input, message, notify, text
 import {hiddenFilesChoice} from "../upload_panel.js";
 import {files} from "../wording.js";
 
-const RULE_FILE = /(^|\/)(_headers|_redirects|netlify\.toml)$/i;
+const RULE_FILE = /(^|\/)(_headers(\.txt)?|_redirects|netlify\.toml|\.htaccess)$/i;
 const TYPING_PAUSE_MS = 800;
 
 // `site` is null if the user should name it.
@@ -35,9 +35,9 @@ function folderSource(dropped) {
   const picked = dropped.map(({path, file}) => ({path: path.slice(root.length), file}));
   const body = (query, edited = []) => {
     const isWanted = each => query.include_hidden || !isHidden(each);
-    // The console warns of an .htaccess by its name. A dry run needs the content of only the rule files and the edited ones.
+    // The review reads even a hidden .htaccess. A dry run needs the content of only the rule files and the edited ones.
     const sent = picked.filter(each => isWanted(each) || /(^|\/)\.htaccess$/.test(each.path)).map(each =>
-      isWanted(each) && (!query.dry_run || RULE_FILE.test(each.path) || edited.includes(`/${each.path}`)) ? each : {...each, file: new Blob()});
+      !query.dry_run || RULE_FILE.test(each.path) || edited.includes(`/${each.path}`) ? each : {...each, file: new Blob()});
     return filesBody(sent);
   };
   return {name: root || ".", format: "files", sizeBytes: picked.reduce((sum, {file}) => sum + file.size, 0), picked, body};
@@ -52,14 +52,14 @@ function deployDialog(session, site, source) {
   const hiddenBox = el("div", {hidden: !hidden.control}, hidden.control), progress = progressBar();
   const choices = () => ({site: target.value.trim(), include_hidden: hidden.areIncluded()});
   const asking = consent();
-  let hasLosses = false;
+  let hazards = [];
   const askIfNeeded = () => {
     asking.clear();
-    if (hasLosses && !isPreview.checked) asking.ask();
+    if (hazards.length && hazards.every(each => each.option) && !isPreview.checked) asking.ask("", hazards);
   };
   isPreview.addEventListener("change", askIfNeeded);
   const review = reviewer(source, choices, found => {
-    hasLosses = found.needs_consent;
+    hazards = found.hazards;
     askIfNeeded();
     // Only the console knows the names in a zip.
     if (hidden.control || !found.hidden.length) return;
