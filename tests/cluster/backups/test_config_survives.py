@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from dws.protocol.names import AUDIT_PREFIX
+from dws.protocol.names import AUDIT_PREFIX, CONFIG_PREFIX
 from dws.sdk.client import Client
 from tests.cluster.actions import kill_leader, rebuild_catalog
 from tests.cluster.availability.test_several_balancers import needs_etcd
-from tests.cluster.backups.test_config_backup import buckets_of, dws_json
+from tests.cluster.backups.test_config_backup import buckets_of, dws_json, wipe
 from tests.cluster.operation.test_key_rotation import rotate
 from tests.support.launcher.cluster import new_keys
 from tests.support.launcher.launch import NodeCluster, SupervisedCluster, launch
@@ -100,6 +100,7 @@ def test_configuration_survives_restart_key_rotation_rebuild_and_restore(
 
     for key_file, unusable in ((keys, []), (new_keys(tmp_path / "other-keys"), ["valid"])):
         new = cluster(keys=key_file)
+        wipe(new.admin, CONFIG_PREFIX)  # A restore would keep the record of / that the launcher stores.
         gateway = start_gateway(new)
         code, result = dws_json(new, "restore", tmp_path / "backup")
         assert (code, result["unusable_keys"]) == (0, unusable)
