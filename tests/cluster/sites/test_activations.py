@@ -202,7 +202,7 @@ def test_dropped_blocking_rule_needs_consent_unless_a_password_replaces_it(shop:
 
 @pytest.mark.parametrize("way", ["rm", "put", "put --delete", "standard input"])
 @both_transports_in_release
-def test_command_that_ends_a_stored_password_asks_or_warns(shop: Shop, way: str, monkeypatch):
+def test_command_that_ends_a_stored_password_asks_or_is_refused(shop: Shop, way: str, monkeypatch):
     file, command = f"{shop.prefix}/_headers", shop.cluster.command
     command("put", shop.tree("one", locked("new")), "--to", shop.prefix)
     arguments = {
@@ -216,21 +216,24 @@ def test_command_that_ends_a_stored_password_asks_or_warns(shop: Shop, way: str,
         monkeypatch.setattr("dws.cli.prompts.has_terminal", lambda: True)
         assert "continue anyway?" in command(*arguments, input="n\n", check=False).stderr
         assert shop.visit() == 401
-    assert f"rule of {shop.prefix}/index.html, so" in command(*arguments, "-y", input="#").stderr
+    refusal = command(*arguments, "-y", input="#", check=False)
+    assert refusal.exit_code == 8 and f"{shop.prefix}/index.html would lose its password" in refusal.stderr
+    assert shop.visit() == 401
+    command(*arguments, "-y", "--allow-public", input="#")
     assert shop.visit() == "one"
 
 
 def test_only_content_that_becomes_public_counts_as_losing_a_stored_password(shop: Shop):
-    def warns(*arguments) -> bool:
+    def is_refused(*arguments) -> bool:
         shop.cluster.admin.upload(shop.tree("one", locked("old")), shop.prefix)
-        return "ends the password" in shop.cluster.command(*arguments, "-y").stderr
+        return shop.cluster.command(*arguments, "-y", check=False).exit_code == 8
 
-    assert not warns("put", shop.tree("two", locked("new")), "--to", shop.prefix)
-    assert not warns("rm", "-r", shop.prefix)
+    assert not is_refused("put", shop.tree("two", locked("new")), "--to", shop.prefix)
+    assert not is_refused("rm", "-r", shop.prefix)
     dws.Site(shop.cluster.admin, f"{shop.prefix}/in").deploy(shop.tree("inner"))
-    assert warns("rm", "-r", shop.prefix)
+    assert is_refused("rm", "-r", shop.prefix)
     shop.cluster.admin.set_password(shop.prefix, "ann", "a setting")
-    assert not warns("rm", f"{shop.prefix}/_headers")
+    assert not is_refused("rm", f"{shop.prefix}/_headers")
 
 
 @pytest.mark.parametrize("command", ["put", "deploy"])
@@ -332,8 +335,7 @@ def test_first_domain_of_an_unchanged_site_names_its_files(shop: Shop):
     assert shop.deploy("one", domains=[f"{shop.name}.test"]).summary == ("files: /index.html",)
 
 
-@pytest.mark.parametrize(("line", "count"), [("rollback {}", 1), ("rm -ry --releases {}/_dws-releases", 2)])
-def test_switch_between_ordinary_pages_and_a_release_says_what_visitors_get(shop: Shop, line, count):
+def test_switch_between_ordinary_pages_and_a_release_says_what_visitors_get(shop: Shop):
     shop.cluster.admin.put({f"{shop.prefix}/in/a": b"a"})
     shop.cluster.admin.add_domain(f"{shop.name}.test", to=f"{shop.prefix}/in")
     shop.site.release(shop.deploy("two", preview=True).release.number, allow_losses=True)
@@ -341,8 +343,10 @@ def test_switch_between_ordinary_pages_and_a_release_says_what_visitors_get(shop
     shop.site.withdraw()
     assert "serves them over S3" in shop.told[-1]
     shop.cluster.admin.put({f"{shop.prefix}/hidden": b"b"})
-    told = Shell(shop.cluster)(line.format(shop.prefix)).stderr
-    assert re.search(f"publishes {count} file.* such as {shop.prefix}/hidden", told)
+    refusal = Shell(shop.cluster)(f"rm -ry --releases {shop.prefix}/_dws-releases", 8).stderr
+    assert f"such as: {shop.prefix}/hidden, {shop.prefix}/in/a; pass --allow-public" in refusal
+    told = Shell(shop.cluster)(f"rollback {shop.prefix}").stderr
+    assert re.search(f"publishes 1 file.* such as {shop.prefix}/hidden", told)
 
 
 def test_undo_names_a_withdrawn_file_that_it_brings_back(shop: Shop):
@@ -356,11 +360,11 @@ def test_undo_names_a_withdrawn_file_that_it_brings_back(shop: Shop):
         assert "gets these files back: /dump.sql\n" in told
 
 
-def test_removal_of_an_inner_site_names_the_site_that_takes_over(shop: Shop):
+def test_removal_of_an_inner_site_lets_the_outer_site_take_over(shop: Shop):
     shop.deploy("one", {"in/a": b"a"})
     dws.Site(shop.cluster.admin, f"{shop.prefix}/in").deploy(shop.tree("inner"), allow_losses=True)
-    told = Shell(shop.cluster)(f"rm -ry --releases {shop.prefix}/in/_dws-releases").stderr
-    assert f"the files that the site {shop.prefix}/ has there" in told
+    Shell(shop.cluster)(f"rm -ry --releases {shop.prefix}/in/_dws-releases")
+    assert shop.visit("/in/a") == "a"
 
 
 def test_public_setting_names_a_hidden_page_that_s3_then_serves(shop: Shop):
