@@ -20,7 +20,7 @@ from dws.deploy.http_client import GatewayLink
 from dws.deploy.store import PublishRelease
 from dws.filesystem import DwsFileSystem
 from tests.cluster.actions import write_tree
-from tests.support.launcher.launch import Cluster
+from tests.support.launcher.launch import Cluster, launch
 from tests.web.console.api_client import deploy_body, fetch
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -398,10 +398,12 @@ def test_password_setting_removes_the_hazard(shared_cluster, tmp_path, name):
     assert scene.visit("members/list.csv") == 401
 
 
-def test_refused_deploy_with_a_domain_creates_no_bucket(shared_cluster, tmp_path):
-    admin, name = shared_cluster.admin, f"{shared_cluster.bucket()}-plain"
-    admin.put({f"/{name}/index.html": b"home"})
-    with pytest.raises(dws.Unsafe, match="front page"):
-        dws.Site(admin, f"/{name}").deploy(write_tree(tmp_path, {"a": b""}), domains=[f"{name}.test"])
-    with pytest.raises(dws.NotFound):
-        admin.bucket(name)
+@pytest.mark.release
+def test_refused_deploy_with_a_domain_creates_no_bucket(tmp_path):
+    """A private bucket would take its folder off the site at the root."""
+    with launch(tmp_path) as cluster:
+        files = write_tree(tmp_path / "site", {"docs/index.html": b"docs"})
+        dws.Site(cluster.admin, "/").deploy(files)
+        with pytest.raises(dws.Unsafe, match="outer site"):
+            dws.Site(cluster.admin, "/docs").deploy(files / "docs", domains=["docs.test"])
+        assert fetch(f"{cluster.gateway}/docs/").body == b"docs"
