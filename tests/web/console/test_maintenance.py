@@ -242,14 +242,19 @@ def test_private_bucket_stays_storage_below_a_site_at_the_root(
     assert api.send("PUT", f"files{bucket}b", b"b", allow_unseen="false").status == 409
 
 
-def test_deleting_or_replacing_a_stored_password_file_warns(signed_in, client, bucket, tmp_path):
-    console, local = signed_in, tree(tmp_path / "site", PROTECTED)
-    client.upload(local, bucket)
+def test_console_asks_before_it_publishes_a_secret_or_ends_a_password(signed_in, client, bucket, tmp_path):
+    console = signed_in
+    client.set_bucket(bucket, public=True, is_site=True)
+    client.upload(tree(tmp_path / "site", PROTECTED), bucket)
     console.go("files", name=f"{bucket}_headers")
     console.click("Delete")
-    console.sees("can make files public")
+    console.confirm("Delete")
+    console.sees("would lose its password")
     console.photograph("delete-password-file")
+    assert any(client.stat([f"{bucket}_headers"]))
     console.dismiss()
     console.go("files", path=bucket)
-    console.drop(local / "_headers")
-    console.sees("Already exists", "can make files public")
+    console.drop(tree(tmp_path / "new", {"app.db": b"SQLite format 3\0"}) / "app.db")
+    console.sees("Uploaded 0 of 1 file", "would publish databases")
+    console.click(f"Publish anyway {bucket}app.db")
+    console.sees("Uploaded 1 of 1 file")

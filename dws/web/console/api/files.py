@@ -9,13 +9,13 @@ from typing import Annotated, Final
 from msgspec import Meta
 
 from dws.access.exposure import can_protect
-from dws.access.hazards import Consent, Hazard, require_accepted
+from dws.access.hazards import Consent, Hazard, Unsafe, require_accepted
 from dws.access.principal import Action
 from dws.access.readers import Reach
 from dws.bulk.executor import committed_batches
 from dws.bulk.removal.pages import FolderRemoval
-from dws.bulk.review import NewGuards, Review, exposure_hazards, review_files
-from dws.errors import BadName, BadRequest
+from dws.bulk.review import ALLOW_UNSEEN, NewGuards, Review, exposure_hazards, review_files
+from dws.errors import BadName, BadRequest, ErrorReason
 from dws.protocol.extras import TAGS
 from dws.protocol.messages import Record
 from dws.protocol.names import format_version
@@ -30,6 +30,7 @@ from dws.web.console.api.serving import (
     has_releases,
     is_deployed,
     public_url,
+    why_unseen,
 )
 from dws.web.console.requests.parameters import Parameters, version_in
 from dws.web.console.services.file_sources import Entry, ReleaseFiles
@@ -172,6 +173,9 @@ async def write_file(call: Call) -> None:
     async def review(start: bytes) -> None:
         query.require(await review_files(call.client, [name], lambda _, size: start[:size], config=config))
 
+    # The console shows a site's release in place of its files, even if the site has no visitors yet.
+    if not query.allow_unseen and (reason := await why_unseen(call, name)):
+        raise Unsafe([Hazard(ErrorReason.NO_EFFECT, reason, option=ALLOW_UNSEEN)])
     if call.request.method == "DELETE":
         query.require(await review_files(call.client, removed=[name], config=config))
     await call.services.uploads.handle(call.request, name, review)

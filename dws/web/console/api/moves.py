@@ -3,13 +3,16 @@
 from contextlib import aclosing
 from typing import Final
 
-from dws.access.hazards import Consent
+from dws.access.hazards import Consent, Hazard, Unsafe
 from dws.access.principal import Action
 from dws.bulk.executor import committed_batches
 from dws.bulk.moves.rules import Move, NeedsOption, Option
 from dws.bulk.moves.survey import plan_move
+from dws.bulk.review import ALLOW_UNSEEN
+from dws.errors import ErrorReason
 from dws.protocol.error_table import report_of
 from dws.web.console.api.call import Call, Document
+from dws.web.console.api.serving import why_unseen
 from dws.web.console.requests.parameters import Parameters
 from dws.web.console.requests.responses import send_json
 
@@ -36,6 +39,9 @@ async def move(call: Call) -> Document | None:
             caller.check(Action.LIST, old_name)
 
     check(body.source, body.target)
+    reason = "" if body.allow_unseen else await why_unseen(call, body.target)
+    if reason and not await why_unseen(call, body.source):
+        raise Unsafe([Hazard(ErrorReason.NO_EFFECT, reason, option=ALLOW_UNSEEN)])
     consent = Consent.of(body.allow_secret, allow_public=body.allow_public, allow_unseen=body.allow_unseen)
     wanted = Move(body.source, body.target, [option for option in Option if getattr(body, option)], consent)
     try:
