@@ -31,6 +31,7 @@ def test_separate_nodes_close_the_folders_of_an_earlier_release_and_keep_domains
         with cluster.spawn("serve", "webserver", *flags) as process:
             try:
                 root = until(lambda: admin.bucket("/").settings, "the defaults are stored")
+                cluster.wait_alive("by-hand")
             finally:
                 process.terminate()
                 process.communicate()

@@ -33,6 +33,7 @@ class NodeCluster(Cluster):
         if keys is True:
             self.keys = new_keys(directory / "keys")
         self._flags = flags
+        self._has_opened_root = False
         self._first_webservers = [f"web-{number + 1}" for number in range(webservers)]
 
     def begin(self) -> None:
@@ -44,8 +45,6 @@ class NodeCluster(Cluster):
             self.add(name, *self._flags)
         self.start(*self.webservers)
         self.wait_alive()
-        if self.keys and self.webservers:
-            self.open_root()
 
     @property
     def webservers(self) -> list[str]:
@@ -58,6 +57,9 @@ class NodeCluster(Cluster):
             lambda known: all(name in known and accepts_uploads(known[name]) for name in wanted),
             f"{', '.join(wanted)} alive",
         )
+        if self.keys and wanted and not self._has_opened_root:
+            self._has_opened_root = True
+            self.open_root()
 
     def peaks(self) -> dict[str, int]:
         """Return the peak resident memory of each running node, in bytes."""
