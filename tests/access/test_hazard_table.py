@@ -311,7 +311,7 @@ CASES = {
     "replaced edit": Case("loss", OPEN, LOSSES, ANY_CLIENT, "index.html", edited),
     "hidden outer site": Case("outage", OPEN, LOSSES, ANY_CLIENT, "index.html", inside_a_site),
     "hidden inner domain": Case("outage", OPEN, LOSSES, ANY_CLIENT, prepare=around_a_domain),
-    "lost front page": Case("outage", {"members/list.csv": b"members"}, LOSSES, ANY_CLIENT),
+    "lost front page": Case("outage", {"about.html": b"about"}, LOSSES, ANY_CLIENT, "about.html"),
     "catch-all rule without its page": Case(
         "outage", {"members/list.csv": b"members", "_redirects": b"/* /index.html 200"}, LOSSES, DEPLOYS
     ),
