@@ -116,6 +116,9 @@ class FakeClient:
     def __exit__(self, *_: object) -> None:
         pass
 
+    def close(self) -> None:
+        pass
+
     def domains(self) -> tuple[()]:
         return ()
 

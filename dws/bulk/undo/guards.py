@@ -7,6 +7,7 @@ from typing import Final
 from dws.access.exposure import Transition, can_protect, guarded_prefix, protected_folder
 from dws.access.hazards import Unsafe
 from dws.access.readers import Barrier, Reach
+from dws.bulk.claim import BulkCalls
 from dws.bulk.review import NewGuards, Past, Review, exposure, exposure_hazards
 from dws.bulk.undo.audit import AuditTrail
 from dws.bulk.undo.plan import UndoChange, change_for
@@ -112,12 +113,19 @@ class UndoGuards:
 
     async def check_ended_rules(self) -> None:
         """Raise Unsafe if the undo ends a password or a blocking rule, so that anyone can read some pages."""
-        exposures = self._review.all((), lambda name: self._planned.get(name) == 0)
+        # `check_restored` judges the pages that get their earlier content back.
+        exposures = self._review.all((), lambda name: name in self._planned)
         ended = (
             it async for it in exposures if it.reach is Reach.PUBLIC and it.barrier is not Barrier.RELEASE
         )
-        if hazards := await exposure_hazards(ended):
+        if (hazards := await exposure_hazards(ended)) and not await self._is_resumed():
             raise Unsafe(hazards)
+
+    async def _is_resumed(self) -> bool:
+        """Return True if an interrupted run has passed the review, and so may have restored some pages."""
+        changes = await self._client.internal.sibling(BulkCalls).bulk_changes()
+        own = (it for it in changes if it.kind == "undo" and self._folder in it.folders)
+        return any(word.startswith(f"@{int(self._at)}") for it in own for word in it.arguments)
 
     async def check_new_domains(self) -> None:
         """Raise Refused if the undo ends a release, and a newer domain would then serve private files."""

@@ -8,10 +8,12 @@ import os
 from collections import Counter
 from collections.abc import Callable, Sequence
 from enum import Enum, auto
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from posixpath import basename, splitext
 from typing import TYPE_CHECKING, Final, TypeVar
+
+import click
 
 from dws.access.hazards import Hazard, Unsafe
 from dws.cli import output, prompts
@@ -32,6 +34,30 @@ if TYPE_CHECKING:
 LOOKUP_TIMEOUT_S: Final = 3.0
 
 _Answer = TypeVar("_Answer")
+
+
+class Connection:
+    """The one client of an upload. It connects on first use, so that local errors need no cluster."""
+
+    def __init__(self, session: Session, *, dry_run: bool) -> None:
+        self.session, self.dry_run = session, dry_run
+
+    @cached_property
+    def client(self) -> "Client":
+        timeout_s = self.session.timeout_s or (LOOKUP_TIMEOUT_S if self.dry_run else PUT_TIMEOUT_S)
+        client = self.session.client(timeout_s=timeout_s)
+        click.get_current_context().call_on_close(client.close)
+        return client
+
+    def look_up(self, ask: Callable[["Client"], _Answer]) -> _Answer | None:
+        """Ask the cluster before the upload. A dry run also works without a cluster, and then gets None."""
+        try:
+            return ask(self.client)
+        except DwsError as error:
+            if not self.dry_run:
+                raise
+            output.warn_of_each([f"could not check the target, so a real upload may differ: {error}"])
+            return None
 
 
 class Reading(Enum):
@@ -59,13 +85,13 @@ def reading_of(source: str, target: str, *, has_file: bool, has_folder: bool) ->
     return Reading.PERHAPS_FILE if is_like_file else Reading.FOLDER
 
 
-def names_file(session: Session, paths: Sequence[str], to: str, *, may_ask: bool, dry_run: bool) -> bool:
+def names_file(connection: Connection, paths: Sequence[str], to: str, *, may_ask: bool) -> bool:
     """Return True if --to is the page name of the only source, instead of its folder."""
     if len(paths) > 1 or to.endswith("/") or not os.path.isfile(paths[0]):
         return False
     check_name(to)
     source = composed(Path(paths[0]).name)
-    has_file, has_folder = look_up(session, partial(_stored_as, to), dry_run) or (False, False)
+    has_file, has_folder = connection.look_up(partial(_stored_as, to)) or (False, False)
     reading = reading_of(source, basename(to), has_file=has_file, has_folder=has_folder)
     if reading in (Reading.FILE, Reading.FOLDER):
         return reading is Reading.FILE
@@ -125,19 +151,6 @@ def warn_of_clash(client: "Client", target: str) -> None:
             output.warn_of_each([f"{name} is both a file and a folder; `dws mv` can rename either"])
     except DwsError as error:
         output.warn_of_each([f"could not check whether {name} is both a file and a folder: {error}"])
-
-
-def look_up(session: Session, ask: Callable[["Client"], _Answer], dry_run: bool) -> _Answer | None:
-    """Ask the cluster before an upload. A dry run also works without a cluster, and then gets None."""
-    timeout_s = session.timeout_s or (LOOKUP_TIMEOUT_S if dry_run else PUT_TIMEOUT_S)
-    try:
-        with session.client(timeout_s=timeout_s) as client:
-            return ask(client)
-    except DwsError as error:
-        if not dry_run:
-            raise
-        output.warn_of_each([f"could not check the target, so a real upload may differ: {error}"])
-        return None
 
 
 def _stored_as(name: str, client: "Client") -> tuple[bool, bool]:

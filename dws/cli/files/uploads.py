@@ -165,7 +165,7 @@ def put(
     use = PatternUse(exclude)
     if no_hidden:
         exclude = (*HIDDEN_PATTERNS, *exclude)
-    if name or put_target.names_file(session, paths, to, may_ask=may_ask, dry_run=dry_run):
+    if name or put_target.names_file(target, paths, to, may_ask=may_ask):
         name, to = to, to[: to.rindex("/") + 1]
     with_folders = with_folders or put_target.keeps_folders(paths, to, may_ask=may_ask)
     hidden = HiddenFiles(target.config, to, exclude)
@@ -195,7 +195,7 @@ def put(
     if change is not None and not yes and not change.confirm():
         return exits.FAILED
     written = WrittenFiles()
-    with session.client() as client:
+    with target.client as client:
         protects = client.internal.run(sets_password, plan)
         upload = partial(_store, client, plan, condition, options, written)
         if change is None:
@@ -258,12 +258,13 @@ def _configs_above(
     return configs
 
 
-class _Target:
+class _Target(put_target.Connection):
     """The cluster that an upload goes to, as far as the checks before the upload need it."""
 
     def __init__(self, session: Session, *, dry_run: bool, may_ask: bool) -> None:
-        self._session, self.dry_run, self._may_ask = session, dry_run, may_ask
-        self._config = cache(partial(put_target.look_up, session, lambda it: it.internal.config(), dry_run))
+        super().__init__(session, dry_run=dry_run)
+        self._may_ask = may_ask
+        self._config = cache(lambda: self.look_up(lambda client: client.internal.config()))
 
     def config(self) -> ClusterConfig:
         return self._config() or ClusterConfig()
@@ -278,10 +279,8 @@ class _Target:
         findings = list(self._findings(origins, read, left_out))
         if config := self._config():
             removed, old_names = (change.surplus_names, change.old_names()) if change else ((), {})
-            with self._session.client(timeout_s=self._session.timeout_s or mirror.PUT_TIMEOUT_S) as client:
-                hazards = client.internal.run(
-                    review_files, origins, read, removed, old_names, config, left_out
-                )
+            run = self.client.internal.run
+            hazards = run(review_files, origins, read, removed, old_names, config, left_out)
             prompts.with_consent(partial(require_accepted, hazards), consent, may_ask=self._may_ask)
         output.warn_of_each(map(site_checks.line_of, findings))
 
@@ -290,7 +289,7 @@ class _Target:
     ) -> Iterator[Finding]:
         """Yield the rules and the scripts that will have no effect for visitors."""
         config = self.config()
-        sites = site_checks.sites_of(config, self._session.settings.get("sites"))
+        sites = site_checks.sites_of(config, self.session.settings.get("sites"))
         for name in filter(site_checks.is_rules_file, origins):
             # A private site may get its domain later.
             if is_public(config, name) or config.buckets.get(top_folder(name), DEFAULTS).is_site:
@@ -393,7 +392,7 @@ def _put_stdin(
         return output.data(f"- → {output.printable(name)}")
     source, written = _StandardInput(), WrittenFiles()
     target.review({name: name}, lambda _, size_bytes: source.start[:size_bytes], consent)
-    with session.client() as client:
+    with target.client as client:
         info = _put_one(client, name, source, condition, options, written)
         put_target.warn_of_clash(client, name)
     _report(session, info, options.get("keep_s"), written)

@@ -161,7 +161,7 @@ def move(scene: Scene) -> tuple:
 
 def mirror(scene: Scene) -> tuple:
     scene.expect("site", SECOND)
-    return "dws", "put", scene.directory_with(SECOND), "--to", scene.site, "--delete"
+    return "dws", "put", scene.directory_with(SECOND), "--to", scene.site, "--delete", "--allow-public"
 
 
 def remove_folder(scene: Scene) -> tuple:
