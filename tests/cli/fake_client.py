@@ -68,6 +68,9 @@ class FakeCalls:
     async def get(self, name: str, *, version: int, end: int) -> bytes:
         return self._client.get(name, end=end)
 
+    async def get_many(self, names: Sequence[str]) -> dict[str, bytes]:
+        return self._client.get_many(names)
+
     async def app_paths(self, site: str) -> list[str]:
         return []
 

@@ -36,7 +36,7 @@ from dws.protocol.urls import NETLIFY_TOML, is_netlify_toml
 from dws.sdk.inputs.content_types import content_type
 from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, PlannedFile, folder_name, names_text, scan
 from dws.sdk.inputs.ignore_patterns import IgnorePatterns, PatternUse
-from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
+from dws.tenancy.config import ClusterConfig, top_folder
 
 if TYPE_CHECKING:
     from dws.bulk.review import ReadStart
@@ -292,7 +292,7 @@ class _Target(put_target.Connection):
         sites = site_checks.sites_of(config, self.session.settings.get("sites"))
         for name in filter(site_checks.is_rules_file, origins):
             # A private site may get its domain later.
-            if is_public(config, name) or config.buckets.get(top_folder(name), DEFAULTS).is_site:
+            if is_public(config, name) or ((bucket := config.bucket(top_folder(name))) and bucket.is_site):
                 yield from site_checks.check_file(name, origins[name], read(name, FILE_MAX_BYTES + 1), sites)
         for name in (it for it in left_out if is_netlify_toml(it) and is_public(config, it)):
             yield from check_unapplied(NETLIFY_TOML, left_out[name], is_guard=False)

@@ -69,16 +69,21 @@ def test_rules_survive_downloads_and_edits(
 
 
 @both_transports_in_release
-def test_put_is_refused_only_if_it_would_expose_protected_files(run: Shell, client: dws.Client) -> None:
+def test_put_is_refused_only_if_it_would_expose_protected_files(
+    run: Shell, get: Get, shared_cluster: Cluster, client: dws.Client
+) -> None:
     write_tree("site", SITE | CONFIG)
     client.create_bucket("sources")
     client.create_bucket("published")
     client.add_domain("published.test", to="/published")
-    for source in ("project/dist", "project", "site"):
-        for prefix in ("/opened", "/published"):
-            assert "admin/index.html" in run(f"put {source} --to {prefix}", code=8).stderr
-            assert not list(client.list(f"{prefix}/"))
-        run(f"put {source} --to /sources")
+    for prefix in ("/opened", "/published"):
+        assert "admin/index.html" in run(f"put project/dist --to {prefix}", code=8).stderr
+        assert not list(client.list(f"{prefix}/"))
+    run("put project/dist --to /sources")
+    # The passwords of a netlify.toml apply if it is stored with the files.
+    for source, folder in {"project": "dist/admin", "site": "admin"}.items():
+        run(f"put {source} --to /with-{source}")
+        assert get(f"{shared_cluster.gateway}/with-{source}/{folder}/").status == 401
     run("put project/dist --to /opened --exclude netlify.toml")
     write_tree("site", {"_headers": b"/admin/*\n  Basic-Auth: ann:secret\n"})
     # The first upload brings the password, and the second one finds it in the cluster.
