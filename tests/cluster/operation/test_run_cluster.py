@@ -197,7 +197,7 @@ def test_file_commands_work_through_the_tunnel(tmp_path: Path) -> None:
 
 
 def try_commands(run: Callable[..., Result], tmp_path: Path, files: dict[str, bytes]) -> None:
-    stored = json.loads(run("put", str(tmp_path / "site"), "--to", "/", "--json").stdout)
+    stored = json.loads(run("put", str(tmp_path / "site"), "--to", "/", "--include-hidden", "--json").stdout)
     assert (stored["pages"], stored["copies"]) == (len(files), 2)
     run("get", "-r", "/", "-o", str(tmp_path / "back"))
     assert read_tree(tmp_path / "back") == files
