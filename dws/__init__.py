@@ -16,8 +16,6 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from typing import Any
 
-    from dws.access.hazards import Hazard as Hazard
-    from dws.access.hazards import Unsafe as Unsafe
     from dws.bulk.record import BulkChange as BulkChange
     from dws.bulk.undo.plan import UndoChange as UndoChange
     from dws.bulk.undo.plan import UndoKind as UndoKind
@@ -25,6 +23,8 @@ if TYPE_CHECKING:
     from dws.client.trace import Trace as Trace
     from dws.deploy.site import Site as Site
     from dws.errors import *  # noqa: F403
+    from dws.hazards import Hazard as Hazard
+    from dws.hazards import Unsafe as Unsafe
     from dws.protocol.config import Config as Config
     from dws.protocol.messages import ObjectLock as ObjectLock
     from dws.protocol.messages import PageVersion as PageVersion
@@ -75,7 +75,7 @@ __version__ = "0.8.0"
 
 #: The public names of each module. The classes of `dws.errors` are public too.
 _EXPORTS = {
-    "dws.access.hazards": "Hazard Unsafe",
+    "dws.hazards": "Hazard Unsafe",
     "dws.bulk.record": "BulkChange",
     "dws.bulk.undo.plan": "UndoChange UndoKind",
     "dws.bulk.undo.survey": "UndoResult",

@@ -11,10 +11,10 @@ from urllib.parse import unquote
 
 from dws.access.basic_auth import DEPTH_MAX
 from dws.access.exposure import Guards, guarded_prefix, is_headers_file, is_password_file
-from dws.access.hazards import ALLOW_PUBLIC, Hazard
 from dws.access.netlify_toml import NetlifyToml
 from dws.access.rule_sections import joined_sections, split_sections
 from dws.errors import ErrorReason
+from dws.hazards import ALLOW_PUBLIC, Hazard
 from dws.primitives.pasted import decode_text
 from dws.protocol.names import folders_above
 from dws.protocol.urls import is_rules_file

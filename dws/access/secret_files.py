@@ -11,8 +11,8 @@ from collections.abc import Iterable
 from enum import Enum
 from typing import Final
 
-from dws.access.hazards import ALLOW_SECRET, Hazard
 from dws.errors import ErrorReason
+from dws.hazards import ALLOW_SECRET, Hazard
 from dws.protocol.limits import KIB
 from dws.protocol.roles import ROLES
 

@@ -8,11 +8,11 @@ import time
 from collections.abc import Iterable, Iterator
 from itertools import islice
 
-from dws.access.hazards import Hazard, Unsafe
 from dws.backup.ancestry.standing import describe_dispute
 from dws.backup.base.interface import BackupReader, Backups
 from dws.backup.base.manifest import CONTENT_KINDS, BackupEntry
 from dws.errors import DwsError, ErrorReason
+from dws.hazards import Hazard, Unsafe
 from dws.protocol.names import RELEASES_FOLDER
 from dws.protocol.namespace import kind_of
 from dws.protocol.releases import state_name

@@ -18,7 +18,6 @@ from typing import Final
 from msgspec.structs import replace
 
 from dws.access.exposure import can_protect, guarded_prefix
-from dws.access.hazards import ALLOW_PUBLIC, NAMED_MAX, Hazard
 from dws.access.password_settings import setting_for
 from dws.access.visibility import Visibility, stored_visibility, visibility
 from dws.backup.base.manifest import BackupEntry, is_tied_to_cluster
@@ -28,6 +27,7 @@ from dws.backup.restore_versions import saved_lock
 from dws.backup.saved_config import private_setting, record_of
 from dws.doctor.rules.tenancy import LIFTED_QUOTA_BYTES, foreign_key_findings
 from dws.errors import ErrorReason, IntegrityError, Refused
+from dws.hazards import ALLOW_PUBLIC, NAMED_MAX, Hazard
 from dws.primitives.grouping import grouped
 from dws.protocol.extras import pack_extra
 from dws.protocol.limits import LIST_MAX_ENTRIES

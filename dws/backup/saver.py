@@ -14,7 +14,6 @@ from itertools import chain
 import msgspec
 from blake3 import blake3
 
-from dws.access.hazards import Consent, Hazard, require_accepted
 from dws.backup import reading
 from dws.backup.base.interface import BackupReader, BackupWriter
 from dws.backup.base.manifest import (
@@ -30,6 +29,7 @@ from dws.backup.listing import Listing
 from dws.backup.missing_blobs import SiteBlobs
 from dws.deploy.completeness import IncompleteSite, incomplete_site
 from dws.errors import DwsError, ErrorReason, IntegrityError, NotAllowed, NotFound, Refused, Unavailable
+from dws.hazards import Consent, Hazard, require_accepted
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import BATCH_MAX_PAGES
 from dws.protocol.messages import DEAD, ClusterStatus, ObjectLock, Record, SnapshotEntry

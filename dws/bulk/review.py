@@ -16,7 +16,6 @@ from dws.access.exposure import (
     passwords_in,
     protected_folder,
 )
-from dws.access.hazards import ALLOW_PUBLIC, NAMED_MAX, Hazard
 from dws.access.netlify_toml import NetlifyToml
 from dws.access.password_lines import (
     ineffective_passwords,
@@ -30,6 +29,7 @@ from dws.access.replaced_pages import is_public
 from dws.access.secret_files import HEAD_BYTES, secret_hazards, secret_in
 from dws.access.site_rules import FILE_MAX_BYTES
 from dws.errors import ErrorReason
+from dws.hazards import ALLOW_PUBLIC, NAMED_MAX, Hazard
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import LOCATE_MAX_NAMES
 from dws.protocol.names import folders_above, site_of

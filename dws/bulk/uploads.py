@@ -8,12 +8,12 @@ from pathlib import Path
 from typing import Any
 
 from dws.access.exposure import Transition, is_password_file
-from dws.access.hazards import Consent, Hazard, require_accepted
 from dws.access.password_lines import may_set_passwords
 from dws.access.replaced_pages import is_public
 from dws.access.site_rules import FILE_MAX_BYTES
 from dws.bulk.review import review_files
 from dws.client.results import OnProgress, UploadResult
+from dws.hazards import Consent, Hazard, require_accepted
 from dws.sdk.calls import ClientCalls
 from dws.sdk.inputs.arguments import LocalPath, checked_directory
 from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, PlannedFile, names_text, scan_tree

@@ -10,8 +10,8 @@ from typing import Final
 import click
 
 from dws import errors
-from dws.access.hazards import ALLOW_SECRET, NAMED_MAX, Hazard, Unsafe, describe
 from dws.cli import windows
+from dws.hazards import ALLOW_SECRET, NAMED_MAX, Hazard, Unsafe, describe
 from dws.primitives.printable import printable_message
 from dws.protocol.addresses import EXAMPLE, FILE
 from dws.protocol.error_table import report_of

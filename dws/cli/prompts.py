@@ -7,10 +7,10 @@ from typing import TypeVar
 
 import click
 
-from dws.access.hazards import Confirm, Consent, confirming
 from dws.cli import output
 from dws.cli.local_path import PATH_TEXT
 from dws.cli.session import Session
+from dws.hazards import Confirm, Consent, confirming
 from patterns.zeromq.portable import is_foreground_job
 
 _Result = TypeVar("_Result")

@@ -17,7 +17,6 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from dws.access.exposure import is_password_file
-from dws.access.hazards import ALLOW_PUBLIC, Confirm, Consent, Hazard, Unsafe, confirming
 from dws.access.password_lines import restricts_access
 from dws.access.secret_files import HEAD_BYTES
 from dws.access.site_rules import FILE_MAX_BYTES
@@ -56,6 +55,7 @@ from dws.errors import (
     TryAgain,
     Unreachable,
 )
+from dws.hazards import ALLOW_PUBLIC, Confirm, Consent, Hazard, Unsafe, confirming
 from dws.protocol.limits import ANY_CASE_MAX_FILES, CHUNK_BYTES, KIB
 from dws.protocol.names import check_path
 from dws.protocol.releases import File, SiteState, check_count, pack_manifest

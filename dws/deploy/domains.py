@@ -6,9 +6,9 @@ from contextlib import suppress
 from typing import Final
 from urllib.parse import quote
 
-from dws.access.hazards import Hazard
 from dws.deploy.ordinary_pages import OrdinaryPages
 from dws.errors import BadName, Conflict, NotAllowed, NotFound, Refused
+from dws.hazards import Hazard
 from dws.protocol.names import CONFIG_PREFIX
 from dws.sdk.audited import put_audited
 from dws.sdk.client import Client, calls_of

@@ -13,10 +13,10 @@ from urllib.parse import quote
 
 import msgspec
 
-from dws.access.hazards import Hazard, Unsafe
 from dws.auth.sending import token_to_send
 from dws.deploy.store import Step, StepResult
 from dws.errors import ConfigError, DwsError, GatewayUnreachable, NotAllowed, Unreachable, from_code
+from dws.hazards import Hazard, Unsafe
 from dws.protocol.addresses import ascii_url
 from dws.protocol.limits import MIB
 from dws.protocol.releases import DEPLOY

@@ -10,7 +10,6 @@ from typing import Final
 from msgspec import Struct
 
 from dws.access.exposure import Guards, is_password_file
-from dws.access.hazards import ALLOW_LOSSES, ALLOW_PUBLIC, Hazard, describe
 from dws.access.password_lines import ineffective_passwords, may_set_passwords
 from dws.access.password_settings import setting_for
 from dws.access.secret_files import HEAD_BYTES, secret_hazards
@@ -18,6 +17,7 @@ from dws.access.site_rules import FILE_MAX_BYTES
 from dws.deploy.changes import Changes
 from dws.deploy.versions import UNREADABLE, SiteVersions
 from dws.errors import ErrorReason
+from dws.hazards import ALLOW_LOSSES, ALLOW_PUBLIC, Hazard, describe
 from dws.protocol.names import folders_above
 from dws.protocol.releases import Release
 from dws.protocol.urls import is_rules_file

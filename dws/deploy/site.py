@@ -14,7 +14,6 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.access.hazards import Confirm, Consent, Hazard, confirming, require_accepted
 from dws.client.results import Progress
 from dws.deploy.changes import Changes
 from dws.deploy.deploy import (
@@ -52,6 +51,7 @@ from dws.deploy.store import (
 )
 from dws.deploy.uploads import zipped_site
 from dws.errors import BadArgument, ConfigError, DwsError, Refused
+from dws.hazards import Confirm, Consent, Hazard, confirming, require_accepted
 from dws.primitives.plurals import counted
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import List

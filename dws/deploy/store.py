@@ -20,7 +20,6 @@ from blake3 import blake3
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from dws.access.hazards import ALLOW_PUBLIC, Consent, require_accepted
 from dws.access.netlify_toml import NetlifyToml
 from dws.deploy.blobs import ReleaseBlobs
 from dws.deploy.changes import Changes
@@ -42,6 +41,7 @@ from dws.errors import (
     TryAgain,
     Unavailable,
 )
+from dws.hazards import ALLOW_PUBLIC, Consent, require_accepted
 from dws.primitives.grouping import grouped
 from dws.primitives.plurals import counted
 from dws.protocol import releases

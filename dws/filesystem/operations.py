@@ -19,7 +19,6 @@ from fsspec.core import get_compression
 from fsspec.implementations.local import trailing_sep
 from fsspec.utils import stringify_path
 
-from dws.access.hazards import Consent, require_accepted
 from dws.apps.cluster import shared_client
 from dws.bulk.claim import earlier_run
 from dws.bulk.edits import usual_stage
@@ -36,6 +35,7 @@ from dws.filesystem import urls
 from dws.filesystem.os_errors import os_error, os_errors, waiting_while_busy
 from dws.filesystem.reading import PageFile, stale_cache_error
 from dws.filesystem.writing import CompressedWriter, FileWriter, PageTransaction, kept_metadata
+from dws.hazards import Consent, require_accepted
 from dws.protocol.addresses import is_http_url, split_list
 from dws.protocol.messages import ABSENT, Record, Span
 from dws.protocol.names import name_error

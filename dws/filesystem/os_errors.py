@@ -8,9 +8,9 @@ from contextlib import contextmanager
 from functools import wraps
 from typing import Final, ParamSpec
 
-from dws.access.hazards import Unsafe
 from dws.bulk.record import Busy
 from dws.errors import Conflict, NotAllowed, NotFound
+from dws.hazards import Unsafe
 
 _BUSY_MAX_S: Final = 600.0
 

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from msgspec.structs import replace
 
-from dws.access.hazards import ALLOW_LOSSES, Hazard, Unsafe
 from dws.errors import ConfigError, Conflict, ErrorReason, IntegrityError, NotConfigured, Refused
+from dws.hazards import ALLOW_LOSSES, Hazard, Unsafe
 from dws.protocol.limits import KIB
 from dws.protocol.messages import ABSENT, ANY
 from dws.protocol.names import CONFIG_PREFIX

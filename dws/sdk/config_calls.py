@@ -13,9 +13,9 @@ from urllib.parse import urlsplit
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from dws.access.hazards import Consent, require_accepted
 from dws.access.visibility import published_at, visibility
 from dws.errors import BadName, BadRequest, ConfigError, Conflict, NotConfigured, Refused
+from dws.hazards import Consent, require_accepted
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import ANY, ClusterStatus, SpaceUse, Versions, View
 from dws.protocol.names import AUDIT_PREFIX, IMPORT_LEDGERS, KEY_USE_PREFIX, S3_BUCKETS, checked_site

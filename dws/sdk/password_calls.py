@@ -4,9 +4,9 @@ import os
 import time
 from typing import Final
 
-from dws.access.hazards import ALLOW_PUBLIC, Hazard, Unsafe
 from dws.access.password_settings import setting_for
 from dws.errors import BadRequest, ErrorReason, NotConfigured
+from dws.hazards import ALLOW_PUBLIC, Hazard, Unsafe
 from dws.primitives.grouping import grouped
 from dws.protocol.names import CONFIG_PREFIX
 from dws.sdk.audited import RecordWrite, write_records

@@ -6,8 +6,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dws.access.hazards import Consent, require_accepted
 from dws.errors import BadRequest, NotConfigured, Refused
+from dws.hazards import Consent, require_accepted
 from dws.protocol.limits import PROXY_TIMEOUT_S
 from dws.protocol.messages import ABSENT, FORBIDDEN, Record
 from dws.protocol.names import CONFIG_PREFIX, ROSTER_PAGE

@@ -10,12 +10,12 @@ from copy import copy
 from typing import Final, NamedTuple
 
 from dws.access.exposure import is_password_file
-from dws.access.hazards import ALLOW_PUBLIC, Hazard
 from dws.access.password_settings import setting_for
 from dws.access.replaced_pages import is_public
 from dws.access.secret_files import HEAD_BYTES, secret_hazards
 from dws.access.visibility import opened_examples, visibility
 from dws.errors import ErrorReason, IntegrityError, NotFound, Refused, Unavailable
+from dws.hazards import ALLOW_PUBLIC, Hazard
 from dws.protocol import releases
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import List

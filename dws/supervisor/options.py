@@ -9,8 +9,8 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from dws.access.hazards import Hazard, Unsafe
 from dws.errors import ConfigError, DwsError, ErrorReason
+from dws.hazards import Hazard, Unsafe
 from dws.protocol.addresses import host_error, host_name, is_loopback, is_wildcard
 from dws.protocol.config import Config
 from dws.settings.declarations import as_text, uses_cluster_certificates

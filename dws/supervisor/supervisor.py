@@ -17,10 +17,10 @@ from typing import IO, Any, Final, Self
 import msgspec
 from msgspec import Struct
 
-from dws.access.hazards import Unsafe, describe
 from dws.auth.keys import ClusterKeys, admin_key
 from dws.catalog.disk.findings import finding
 from dws.errors import ConfigError, DwsError, Refused, TimedOut, TryAgain, Unreachable
+from dws.hazards import Unsafe, describe
 from dws.protocol.messages import ALIVE, DRAINING, ServerStatus
 from dws.runtime.files.atomic_files import retire, write_atomic
 from dws.runtime.files.store_directory import CATALOG_NAME

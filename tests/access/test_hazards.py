@@ -3,7 +3,10 @@
 import click
 import pytest
 
-from dws.access.hazards import (
+from dws.access.password_lines import ineffective_passwords
+from dws.cli import exits, prompts
+from dws.errors import ErrorReason
+from dws.hazards import (
     ALLOW_LOSSES,
     ALLOW_PUBLIC,
     ALLOW_SECRET,
@@ -13,9 +16,6 @@ from dws.access.hazards import (
     require_accepted,
     unaccepted,
 )
-from dws.access.password_lines import ineffective_passwords
-from dws.cli import exits, prompts
-from dws.errors import ErrorReason
 
 OPENS = Hazard(ErrorReason.EXPOSURE, "this opens", ["/a/"], "keep the rule", ALLOW_PUBLIC)
 LOSES = Hazard(ErrorReason.LOSS, "this loses", option=ALLOW_LOSSES)

@@ -6,11 +6,11 @@ from datetime import UTC, datetime
 
 import pytest
 
-from dws.access.hazards import Consent, Unsafe, require_accepted
 from dws.access.secret_files import HEAD_BYTES, Secret, secret_hazards, secret_in
 from dws.auth import tokens
 from dws.auth.access_keys import new_credentials
 from dws.auth.keys import ClusterKeys
+from dws.hazards import Consent, Unsafe, require_accepted
 from dws.host.joining.invitation import Invitation
 from dws.tenancy.records import Grant
 from patterns.address import Address

@@ -8,11 +8,11 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 import dws
-from dws.access.hazards import Unsafe
 from dws.bulk.executor import execute
 from dws.bulk.record import BulkChange
 from dws.bulk.removal.pages import PageRemoval
 from dws.filesystem import DwsFileSystem
+from dws.hazards import Unsafe
 from dws.sdk.client import calls_of
 from dws.sdk.transport.thread_runner import complete
 from tests.support.launcher.launch import launch

@@ -13,7 +13,6 @@ from msgspec.structs import replace
 from nacl.exceptions import CryptoError
 from nacl.secret import SecretBox
 
-from dws.access.hazards import ALLOW_PUBLIC, Hazard
 from dws.auth.keys import ClusterKeys
 from dws.backup.ancestry.standing import Standing, standing_of
 from dws.backup.base.interface import BackupRunning, BackupWriter
@@ -28,6 +27,7 @@ from dws.backup.stores.s3_access import S3Access, S3Location
 from dws.backup.targets import open_writer
 from dws.doctor.rules.backup_bucket import HARMFUL_RULE, LIMIT_RULE
 from dws.errors import ConfigError, ErrorReason
+from dws.hazards import ALLOW_PUBLIC, Hazard
 from dws.sdk.client import Client
 from dws.tenancy.records.backup_results import BucketReport
 from dws.tenancy.records.backup_schedule import SCHEDULE_PAGE, BackupSchedule, RunOptions

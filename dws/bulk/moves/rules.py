@@ -5,9 +5,9 @@ from enum import StrEnum
 from operator import attrgetter
 from typing import NamedTuple
 
-from dws.access.hazards import ALLOW_PUBLIC, Consent
 from dws.bulk.record import BulkChange
 from dws.errors import BadRequest, Conflict, Refused
+from dws.hazards import ALLOW_PUBLIC, Consent
 from dws.protocol.extras import TAGS
 from dws.protocol.messages import ABSENT, PageStat, Record
 from dws.protocol.names import check_path

@@ -7,7 +7,6 @@ from posixpath import basename
 
 from msgspec.structs import replace
 
-from dws.access.hazards import ALLOW_PUBLIC, require_accepted
 from dws.access.readers import Reach
 from dws.bulk.claim import earlier_run
 from dws.bulk.executor import fit_to_quota
@@ -16,6 +15,7 @@ from dws.bulk.moves.plan import Plan
 from dws.bulk.moves.rules import Move, Option
 from dws.bulk.review import Review, exposure_hazards
 from dws.errors import Conflict, Locked, NotFound, OverBound, Refused
+from dws.hazards import ALLOW_PUBLIC, require_accepted
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import Record, Versions, View

@@ -6,12 +6,12 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dws.access.basic_auth import password_files_for
 from dws.access.comparison import Comparison
 from dws.access.exposure import is_password_file, may_protect
-from dws.access.hazards import Unsafe
 from dws.access.replaced_pages import is_public
 from dws.access.site_rules import FILE_MAX_BYTES
 from dws.access.visibility import Visibility, published_at, visibility
 from dws.bulk.review import exposure
 from dws.errors import IntegrityError, NotFound, Unavailable
+from dws.hazards import Unsafe
 from dws.protocol.names import CONFIG_PREFIX
 from dws.protocol.namespace import FILES
 from dws.protocol.releases import (

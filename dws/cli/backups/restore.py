@@ -11,7 +11,6 @@ from typing import Final
 import click
 import msgspec
 
-from dws.access.hazards import Consent, require_accepted
 from dws.backup.ancestry.record import note_restore
 from dws.backup.base.interface import BackupReader
 from dws.backup.base.manifest import BackupFooter
@@ -26,6 +25,7 @@ from dws.cli.backups.options import TARGET, reading_options, recovery_key
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.errors import IntegrityError
+from dws.hazards import Consent, require_accepted
 from dws.tenancy.validation import checked_bucket
 
 #: The key under which the older versions that were stored are counted.

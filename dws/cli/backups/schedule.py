@@ -9,7 +9,6 @@ import click
 from msgspec import to_builtins
 from msgspec.structs import replace
 
-from dws.access.hazards import Consent, require_accepted
 from dws.auth.keys import ClusterKeys
 from dws.backup.results import scheduled_bucket
 from dws.backup.schedule import control
@@ -23,6 +22,7 @@ from dws.cli.moments import parse_daily_time
 from dws.cli.session import Decorator, Session, client_command
 from dws.doctor.rules.backup_bucket import bucket_lines
 from dws.errors import ConfigError
+from dws.hazards import Consent, require_accepted
 from dws.sdk.client import Client
 from dws.tenancy.records import view_of
 from dws.tenancy.records.backup_results import NOT_ONE_MOMENT

@@ -6,12 +6,12 @@ from typing import TYPE_CHECKING, Final, TypedDict, Unpack
 
 import click
 
-from dws.access.hazards import ALLOW_PUBLIC, Consent
 from dws.access.password_settings import setting_for
 from dws.cli import output, prompts, times
 from dws.cli.local_path import LocalPath
 from dws.cli.option_groups import grouped
 from dws.cli.session import Session, client_command, connection_options, json_option, pass_session, stacked
+from dws.hazards import ALLOW_PUBLIC, Consent
 from dws.primitives.pasted import checked_text
 from dws.primitives.units import is_off
 from dws.protocol.limits import ERROR_PAGE_MAX_BYTES, PROXY_TIMEOUT_S

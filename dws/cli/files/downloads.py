@@ -15,7 +15,6 @@ from typing import IO, TYPE_CHECKING, BinaryIO, NamedTuple, cast
 import click
 from blake3 import blake3
 
-from dws.access.hazards import Consent, Hazard, require_accepted
 from dws.cli import exits, output, prompts, released, times, trees
 from dws.cli.files import name_hints
 from dws.cli.files.pages import pages_within
@@ -24,6 +23,7 @@ from dws.cli.local_path import PATH_TEXT
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_options, pass_session
 from dws.errors import DwsError, ErrorReason, IntegrityError, NotFound, Unavailable
+from dws.hazards import Consent, Hazard, require_accepted
 from dws.primitives.printable import shell_word
 from dws.protocol.limits import KIB
 from dws.runtime.spill import Sorter, SpilledList

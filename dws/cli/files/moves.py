@@ -4,7 +4,6 @@ from posixpath import basename, dirname, join
 
 import click
 
-from dws.access.hazards import Consent
 from dws.bulk.edits import size_of
 from dws.bulk.executor import execute
 from dws.bulk.moves.plan import Plan
@@ -17,6 +16,7 @@ from dws.cli.history_text import command_text
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.errors import BadName, NotAllowed, NotFound, Refused
+from dws.hazards import Consent
 from dws.sdk.calls import ClientCalls
 from dws.sdk.client import Client
 

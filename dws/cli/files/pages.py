@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dws.access.hazards import Consent, require_accepted
 from dws.cli import exits, output, prompts, times, trees
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.errors import NotFound, Refused
+from dws.hazards import Consent, require_accepted
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import LOCATE_MAX_NAMES
 from dws.protocol.names import folders_above, format_version

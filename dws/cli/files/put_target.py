@@ -15,12 +15,12 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 import click
 
-from dws.access.hazards import Hazard, Unsafe
 from dws.cli import output, prompts
 from dws.cli.files.mirror import PUT_TIMEOUT_S
 from dws.cli.files.name_hints import is_folder
 from dws.cli.session import Session
 from dws.errors import DwsError, ErrorReason
+from dws.hazards import Hazard, Unsafe
 from dws.primitives.printable import shell_word
 from dws.protocol.names import check_name
 from dws.sdk.inputs.content_types import UNKNOWN_TYPE, content_type

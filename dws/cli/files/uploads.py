@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dws.access.exposure import can_protect
-from dws.access.hazards import Consent, require_accepted
 from dws.access.replaced_pages import is_public
 from dws.access.site_rules import FILE_MAX_BYTES
 from dws.cli import exits, output, prompts, times, trees, windows
@@ -29,6 +28,7 @@ from dws.doctor import site_checks
 from dws.doctor.rules.findings import Finding
 from dws.doctor.rules.sites import check_unapplied, may_be_meant_as_site, scripts_blocked
 from dws.errors import DwsError, Refused
+from dws.hazards import Consent, require_accepted
 from dws.protocol.messages import ABSENT
 from dws.protocol.names import check_name, format_version, parse_version
 from dws.protocol.namespace import check_changeable

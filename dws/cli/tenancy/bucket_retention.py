@@ -9,12 +9,12 @@ import click
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.access.hazards import Hazard, Unsafe
 from dws.cli import output, prompts
 from dws.cli.moments import moment_text
 from dws.cli.session import stacked
 from dws.cli.times import retention_seconds
 from dws.errors import BadRequest, ErrorReason, Refused
+from dws.hazards import Hazard, Unsafe
 from dws.primitives.units import is_off, period_text, years_in
 from dws.protocol.messages import COMPLIANCE, LOCK_MODES
 from dws.tenancy import bucket_history

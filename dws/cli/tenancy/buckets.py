@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import click
 from msgspec.structs import asdict, replace
 
-from dws.access.hazards import ALLOW_PUBLIC, Consent
 from dws.access.policy import is_owner
 from dws.access.principal import Action, FrontEnd, Principal
 from dws.cli import exits, output, prompts, times, windows
@@ -17,6 +16,7 @@ from dws.cli.session import Session, client_command
 from dws.cli.tenancy import bucket_retention, bucket_space
 from dws.cli.tenancy.bucket_retention import RetentionFlags, settings_of
 from dws.errors import NotConfigured
+from dws.hazards import ALLOW_PUBLIC, Consent
 from dws.primitives.units import is_off
 from dws.protocol.names import checked_site
 from dws.tenancy.bucket_history import HistoryChange

@@ -5,10 +5,10 @@ from pathlib import Path
 
 import click
 
-from dws.access.hazards import ALLOW_LOSSES, Consent
 from dws.cli import output, prompts
 from dws.cli.local_path import LocalPath
 from dws.cli.session import Session, client_command, client_options, pass_session
+from dws.hazards import ALLOW_LOSSES, Consent
 from dws.tenancy.certificates import CertificateInfo, certificate_document
 
 

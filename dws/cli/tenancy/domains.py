@@ -5,11 +5,11 @@ from typing import TYPE_CHECKING
 
 import click
 
-from dws.access.hazards import ALLOW_PUBLIC, Consent
 from dws.cli import output, prompts, windows
 from dws.cli.session import Session, client_command, client_options, pass_session
 from dws.cli.tenancy.certificates import explain_certificates
 from dws.cli.times import keep_seconds
+from dws.hazards import ALLOW_PUBLIC, Consent
 from dws.primitives.units import is_off
 from dws.tenancy.certificates import CertificateInfo, CertificateState, certificate_document
 from dws.tenancy.config import ClusterConfig

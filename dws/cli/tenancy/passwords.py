@@ -5,12 +5,12 @@ from typing import TYPE_CHECKING
 
 import click
 
-from dws.access.hazards import ALLOW_PUBLIC, Consent
 from dws.access.password_settings import setting_for
 from dws.access.replaced_pages import public_prefixes
 from dws.cli import output, prompts, windows
 from dws.cli.session import Session, client_command
 from dws.cli.tenancy.credential_files import credential_text
+from dws.hazards import ALLOW_PUBLIC, Consent
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
 from dws.tenancy.passwords import PasswordInfo, checked_user, is_folder_prefix, password_infos, shown_prefix
 from dws.tenancy.proxy_domains import check_target, covers_proxy, resolved_prefix

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Final
 import click
 from msgspec import Struct
 
-from dws.access.hazards import ALLOW_PUBLIC, Consent
 from dws.bulk.record import Busy
 from dws.bulk.undo.calls import run_undo
 from dws.bulk.undo.plan import UndoChange, UndoKind
@@ -17,6 +16,7 @@ from dws.cli.history_text import NAMES_SHOWN, command_text, first_lines, undo_co
 from dws.cli.moments import moment_text
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
+from dws.hazards import ALLOW_PUBLIC, Consent
 from dws.protocol.names import format_version, site_of
 from dws.protocol.namespace import RELEASES, check_changeable, is_releases_folder, kind_of
 from dws.protocol.releases import is_state

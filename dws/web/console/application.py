@@ -5,9 +5,9 @@ import logging
 from pathlib import Path
 from typing import Final
 
-from dws.access.hazards import Unsafe
 from dws.doctor.background import Doctor
 from dws.errors import DwsError
+from dws.hazards import Unsafe
 from dws.protocol.error_table import report_of
 from dws.sdk.client import Client
 from dws.web.base.content.reasons import explain, internal_reason

@@ -12,7 +12,6 @@ from typing import Final
 
 import msgspec
 
-from dws.access.hazards import Unsafe, describe
 from dws.deploy.http_client import ERROR_FIELD, JSON_TYPE, REASON_FIELD
 from dws.deploy.store import (
     STORE_MAX_BYTES,
@@ -24,6 +23,7 @@ from dws.deploy.store import (
     StepResult,
 )
 from dws.errors import BadRequest, DwsError, OverBound, TooFewServers, TryAgain
+from dws.hazards import Unsafe, describe
 from dws.protocol.error_table import deploy_status_of
 from dws.protocol.limits import MIB
 from dws.protocol.names import checked_site

@@ -19,8 +19,8 @@ from urllib.parse import quote
 from blake3 import blake3
 from msgspec import Struct
 
-from dws.access.hazards import Unsafe
 from dws.errors import Conflict, DwsError
+from dws.hazards import Unsafe
 from dws.primitives.plurals import counted
 from dws.primitives.printable import escape_controls
 from dws.protocol.error_table import report_of

@@ -11,11 +11,11 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from dws import Client
-from dws.access.hazards import Consent
 from dws.backup.archive import Archive
 from dws.deploy.completeness import check_site
 from dws.deploy.deploy import ClientLink, Deploy
 from dws.deploy.store import TakeTurn
+from dws.hazards import Consent
 from dws.protocol import releases
 from dws.protocol.messages import Record
 from tests.cluster.actions import Shell, rebuild_catalog, remove_all

@@ -9,13 +9,13 @@ from typing import Annotated, Final
 from msgspec import Meta
 
 from dws.access.exposure import can_protect
-from dws.access.hazards import Consent, Hazard, Unsafe, require_accepted
 from dws.access.principal import Action
 from dws.access.readers import Reach
 from dws.bulk.executor import committed_batches
 from dws.bulk.removal.pages import FolderRemoval
 from dws.bulk.review import ALLOW_UNSEEN, NewGuards, Review, exposure_hazards, review_files
 from dws.errors import BadName, BadRequest, ErrorReason
+from dws.hazards import Consent, Hazard, Unsafe, require_accepted
 from dws.protocol.extras import TAGS
 from dws.protocol.messages import Record
 from dws.protocol.names import format_version

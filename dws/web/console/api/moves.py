@@ -3,13 +3,13 @@
 from contextlib import aclosing
 from typing import Final
 
-from dws.access.hazards import Consent, Hazard, Unsafe
 from dws.access.principal import Action
 from dws.bulk.executor import committed_batches
 from dws.bulk.moves.rules import Move, NeedsOption, Option
 from dws.bulk.moves.survey import plan_move
 from dws.bulk.review import ALLOW_UNSEEN
 from dws.errors import ErrorReason
+from dws.hazards import Consent, Hazard, Unsafe
 from dws.protocol.error_table import report_of
 from dws.web.console.api.call import Call, Document
 from dws.web.console.api.serving import why_unseen
