@@ -23,6 +23,7 @@ HEAD_BYTES: Final = 8 * KIB
 class Secret(Enum):
     """A kind of secret file. The values are for messages."""
 
+    STORE = "a data directory or a backup of dws, with its private files"
     OWN = "credentials of dws"
     KEY = "private keys"
     CREDENTIALS = "passwords or other credentials"
@@ -67,6 +68,8 @@ _AT_START: Final = _rules(
 _BY_NAME: Final = [
     (kind, re.compile(name), re.compile(content, re.MULTILINE))
     for kind, name, content in (
+        (Secret.STORE, r"/(store|catalog)\.mdb\Z", rb"\xde\xc0\xef\xbe"),  # LMDB's magic number
+        (Secret.STORE, r"/manifests/\d{8}t\d{6}z[^/]*\.jsonl\Z", rb"\A\{"),
         (Secret.OWN, r"/dws\.toml\Z", rb"""^\s*(token|\w*secret|root_password) *= *["'][^"']"""),
         (Secret.CREDENTIALS, r"(/\.env(rc|[._-][^/]*)?|\.env)\Z", rb"""^ *(export )?\w+ *= *["']?[^\s"'#]"""),
         (Secret.CREDENTIALS, r"/[._](netrc|pgpass|htpasswd|git-credentials|pypirc)\Z", rb":|password"),
@@ -83,6 +86,7 @@ _BY_NAME: Final = [
 _PAGE_NAME: Final = re.compile(
     r"\.(x?html?|mdx?|markdown|rst|adoc|ipynb|[cm]?js|json|map|css|xml|svg)(\.txt)?\Z|/_sources/|/llms[^/]*\Z"
 )
+_SUPERVISOR_LOCK: Final = "supervisor.lock"
 _SAMPLE_NAME: Final = re.compile(r"\b(example|sample|template|dist)\b[^/]*\Z")
 _ENV_FILE: Final = re.compile(rb"(\s*+(#|(export +)?\w+=)[^\n]*+)++\s*")
 _SECRET_VARIABLE: Final = re.compile(
@@ -111,13 +115,19 @@ def secret_in(name: str, head: bytes) -> Secret | None:
 def secret_hazards(files: Iterable[tuple[str, bytes]]) -> list[Hazard]:
     """Return the hazards of publishing some files, given as in `secret_in`."""
     names: dict[Secret, list[str]] = {kind: [] for kind in Secret}
+    supervised = []
     for name, head in files:
         if kind := secret_in(name, head):
             names[kind].append(name)
+        elif name.endswith(_SUPERVISOR_LOCK):
+            supervised.append(name.removesuffix(_SUPERVISOR_LOCK))
+    # Stored files have meaningless names, so the remedy must cover the whole directory.
+    stores = (it[: it.rfind("/") + 1].removesuffix("manifests/") for it in names[Secret.STORE])
+    names[Secret.STORE] = sorted({next(filter(it.startswith, supervised), it) or "./" for it in stores})
     return [
         Hazard(
             ErrorReason.SECRET, f"this would publish {kind.value}", names[kind], "leave these files out",
-            "" if kind is Secret.OWN else ALLOW_SECRET,
+            "" if kind in (Secret.STORE, Secret.OWN) else ALLOW_SECRET,
         )
         for kind in Secret
         if names[kind]

@@ -4,6 +4,7 @@ import gzip
 import json
 from datetime import UTC, datetime
 
+import lmdb
 import pytest
 
 from dws.access.secret_files import HEAD_BYTES, Secret, secret_hazards, secret_in
@@ -101,6 +102,18 @@ def test_credential_of_dws_is_recognized_under_any_name(kind, encoding):
 def test_file_is_judged_by_its_content(name, content, expected):
     data = content if isinstance(content, bytes) else content.encode()
     assert secret_in(name, data[:HEAD_BYTES]) is expected
+
+
+def test_refusal_names_the_whole_of_a_data_directory_or_a_backup(tmp_path):
+    lmdb.open(str(tmp_path / "file"), subdir=False).close()
+    database = (tmp_path / "file").read_bytes()[:HEAD_BYTES]
+    files = {
+        "data/webserver/store.mdb": database, "data/balancer/catalog.mdb": database,
+        "data/supervisor.lock": b"", "web-1/store.mdb": database, "other/supervisor.lock": b"",
+        "usb/manifests/20270105T083000Z.jsonl": b'{"format":1}', "shop/catalog.mdb": b"Standard Jet DB",
+    }  # fmt: skip
+    [hazard] = secret_hazards(files.items())
+    assert (hazard.names, hazard.option) == (["data/", "usb/", "web-1/"], "")
 
 
 def test_named_secret_is_accepted_unless_it_is_a_credential_of_dws():
