@@ -140,7 +140,7 @@ def test_transfers_and_deploys_work_behind_nginx(shared_cluster, tmp_path, monke
             check_transfers(client, shared_cluster.bucket())
             site = dws.Site(client, f"/{shared_cluster.bucket()}")
             for source in (SITE, SITE / "docs"):
-                site.deploy(source)
+                site.deploy(source, allow_losses=True)
             assert site.rollback().shown == 1
 
 
