@@ -224,7 +224,7 @@ class ConfigCalls(ClientCalls):
             allows_compliance: True if keys other than admin keys may lock versions in compliance mode.
             retention_max_s: The longest retention for S3 clients and the write role. 0 removes the limit.
             by_owner: As for `remove_bucket`.
-            allow_public: Do not raise Unsafe if this publishes a repository, or ignores passwords in files.
+            allow_public: Do not raise Unsafe if this publishes hidden files, or ignores passwords in files.
             allow_secret: The secret files that may become public, by their paths within the bucket.
         """
         name, now = validation.checked_bucket(name), time.time()

@@ -23,6 +23,7 @@ from dws.protocol.names import folders_above, site_of
 from dws.protocol.namespace import FILES
 from dws.protocol.urls import is_rules_file
 from dws.sdk.calls import ClientCalls
+from dws.sdk.inputs.file_scan import hidden_among
 from dws.sdk.inputs.name_order import unusual_first
 from dws.sdk.paging import Pager
 from dws.sdk.stored_guards import GuardReader
@@ -40,6 +41,8 @@ _PARTS_MAX: Final = 128
 #: How many files are searched for secrets.
 _READS_MAX: Final = 1_000
 _REPOSITORY: Final = re.compile(r".*?/\.(git|hg|svn)/")
+#: The index of an apt or RPM repository, which takes the place of a home page.
+_PACKAGE_INDEX: Final = re.compile(r"/(InRelease|Release|Packages(\.[gx]z)?|repodata/repomd\.xml)\Z")
 #: Stands for a file in a folder that is created later.
 _LATER_FILE: Final = "-/-"
 
@@ -107,9 +110,9 @@ async def domain_hazards(client: ClientCalls, domain: Domain, *, is_deploying: b
     elif opened_examples(config, prefix):
         text = f"the domain would publish all of {prefix}, although the bucket's policy opens only a part"
         hazards.append(_exposure(text, private, narrower))
-    elif private and bucket.public is False and prefix == f"/{bucket.name}/":
-        if not (is_deploying or await _has_site(client, prefix)):
-            text = f"the domain would publish the private bucket {bucket.name}, which has no home page"
+    elif private and prefix == f"/{top_folder(prefix)}/":
+        if not (is_deploying or any(map(_PACKAGE_INDEX.search, private)) or await _has_site(client, prefix)):
+            text = f"the domain would publish the private folder {prefix}, which has no home page"
             hazards.append(_exposure(text, private, narrower))
     return hazards
 
@@ -193,8 +196,9 @@ async def _secret_hazards(
         if time.monotonic() >= deadline:
             break
     hazards = [it._replace(remedy="remove these files first") for it in secret_hazards(heads)]
-    if repositories := sorted({found[0] for it in names if (found := _REPOSITORY.match(it))}):
-        hazards.append(_exposure("this would publish source repositories", repositories, "remove them first"))
+    # A release has hidden files only if its deploy asked for them.
+    if hidden := hidden_among((it for it in names if pages[it] == it or _REPOSITORY.match(it)), prefix):
+        hazards.append(_exposure("this would publish hidden files", hidden, "remove them first"))
     return hazards
 
 

@@ -72,7 +72,8 @@ def with_proxy(client, name):
 HAZARDS = {
     "domain for storage": ({"pay.csv": b"1"}, None, ADD_DOMAIN, "has no home page", ""),
     "domain for a secret": (HOME | {"tls/a.txt": KEY}, None, ADD_DOMAIN, "tls/a.txt", "tls/a.txt"),
-    "domain for a checkout": (HOME | {".git/config": b"[core]"}, None, ADD_DOMAIN, "repositories", ""),
+    "domain for a checkout": (HOME | {".git/config": b"[core]"}, None, ADD_DOMAIN, "/.git/", ""),
+    "public hidden file": ({".bash_history": b"ls"}, None, MAKE_PUBLIC, "hidden files", ""),
     "domain without its password": (PROTECTED, as_storage, ADD_DOMAIN, "protect nothing", ""),
     "public secret": ({"a.txt": KEY}, None, MAKE_PUBLIC, "a.txt", "a.txt"),
     "public without its password": (PROTECTED, None, MAKE_PUBLIC, "protect nothing", ""),
@@ -121,6 +122,7 @@ def test_hazard_stops_every_front_end_until_it_is_accepted(shared_cluster, hazar
     ({}, None, ADD_DOMAIN), (PROTECTED | {"a.pdf": b"a"}, None, ADD_DOMAIN),
     ({"static/a.css": b""}, None, ADD_DOMAIN), ({"a.txt": KEY}, with_password, ADD_DOMAIN),
     ({"a.jpg": b"a"}, None, MAKE_PUBLIC), (HOME, with_proxy, REMOVE_PROXY),
+    ({"dists/stable/InRelease": b"", "pool/a.deb": b"", ".well-known/a": b""}, None, ADD_DOMAIN),
 ])  # fmt: skip
 def test_ordinary_change_needs_no_consent(shared_cluster, files, prepare, change):
     name = prepared(shared_cluster, files, prepare)
@@ -139,6 +141,9 @@ def test_domain_does_not_publish_a_secret_of_a_release(shared_cluster, tmp_path)
 def test_domain_for_the_root_starts_and_stops_serving_folders_only_on_request(tmp_path):
     with launch(tmp_path, "--private-by-default") as cluster:
         site, source = dws.Site(cluster.admin, "/"), tree(tmp_path / "site", HOME)
+        cluster.admin.put({"/plain/pay.csv": b"1"})
+        with pytest.raises(dws.Unsafe, match="/plain/, which has no home page"):
+            cluster.admin.add_domain("a.test", to="/plain")
         with pytest.raises(dws.Unsafe, match="including later ones"):
             cluster.admin.add_domain("a.test", to="/")
         with pytest.raises(dws.Unsafe, match="including later ones"):
