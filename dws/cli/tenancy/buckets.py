@@ -16,7 +16,7 @@ from dws.cli.session import Session, client_command
 from dws.cli.tenancy import bucket_retention, bucket_space
 from dws.cli.tenancy.bucket_retention import RetentionFlags, settings_of
 from dws.errors import NotConfigured
-from dws.hazards import ALLOW_PUBLIC, Consent
+from dws.hazards import ALLOW_PUBLIC, Consent, require_accepted
 from dws.primitives.units import is_off
 from dws.protocol.names import checked_site
 from dws.tenancy.bucket_history import HistoryChange
@@ -154,13 +154,15 @@ Examples:
 @_site_option
 @_quota_option
 @bucket_retention.retention_options
+@click.option("--allow-losses", is_flag=True, help="Let --expire delete old files that no history keeps.")
 @prompts.allow_public_option
 @prompts.allow_secret_option
 @prompts.yes_option
 @client_command
 def set_(
     session: Session, /, name: str, public: bool, private: bool, quota_bytes: int | None,
-    is_site: bool | None, allow_public: bool, allow_secret: tuple[str, ...], yes: bool, **retention: object,
+    is_site: bool | None, allow_public: bool, allow_secret: tuple[str, ...], yes: bool, allow_losses: bool,
+    **retention: object,
 ) -> int:  # fmt: skip
     """Change the settings of a bucket or top-level folder.
 
@@ -182,6 +184,9 @@ def set_(
             info = client.bucket(name)
             change = bucket_retention.change_for(flags, info)
             bucket_retention.check_prefix_matches(client, flags, info.name)
+            # A script that repeats its rule must not fail on the files that have just become due.
+            if not allow_losses and tuple(change.lifecycle or ()) != info.history.lifecycle:
+                require_accepted(bucket_retention.expiry_hazards(client, flags, info), Consent())
             may_purge = bucket_retention.confirm_purge(client, info.name, flags.history_s, yes=yes)
             if not may_purge or not bucket_retention.confirm_lasting(flags, info, yes=yes):
                 return exits.FAILED
