@@ -5,10 +5,12 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
+from dws.cli.hosts import run_checks
 from dws.cli.hosts.run_provisions import read_provisions
 from dws.cli.nodes import whole_cluster
 from dws.cli.program import program
-from dws.errors import ConfigError
+from dws.errors import ConfigError, Refused
+from dws.host.directory import HostDirectory
 from dws.settings.resolution import Settings
 from dws.supervisor.options import ClusterOptions
 from dws.tenancy.provisioning import Provisions, RootLogin
@@ -65,6 +67,14 @@ def test_invalid_variables_create_no_cluster_and_reveal_no_password(
     assert result.exit_code == 2 and error in result.stderr
     assert "s3cr3t" not in result.output
     assert not Path("host").exists()
+
+
+def test_only_a_new_host_refuses_an_anonymous_volume(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(run_checks, "is_anonymous_volume", lambda path: True)
+    with pytest.raises(Refused, match="mount a named volume"):
+        run_checks.check_directory(HostDirectory(Path("host")))
+    monkeypatch.setattr(HostDirectory, "has_roster", lambda self: True)
+    run_checks.check_directory(HostDirectory(Path("host")))
 
 
 def test_command_and_data_of_minio_are_recognized() -> None:

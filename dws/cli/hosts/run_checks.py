@@ -40,12 +40,15 @@ def check_address(options: HostOptions) -> None:
 
 
 def check_directory(directory: HostDirectory) -> None:
-    """Raise Refused if the directory is not writable. Warn if it is an anonymous container volume."""
+    """Raise Refused if the directory is not writable, or if a new host's is an anonymous container volume."""
     if is_anonymous_volume(directory.path):
-        output.warn(
+        text = (
             f"{directory.path} is an anonymous volume, so a new container would start without this data; to"
             f" keep it, mount a named volume there, as with `-v dws-data:{directory.path}`"
         )
+        if not directory.has_roster():
+            raise Refused(text)
+        output.warn(text)
     if directory.path.is_dir() and not os.access(directory.path, os.W_OK | os.X_OK):
         raise Refused(
             f"user {os.getuid()} cannot write to {directory.path}, which belongs to user"
