@@ -55,6 +55,7 @@ def test_login_files_accept_common_encodings_and_line_endings(encoding: str, end
         ({"DWS_ROOT_PASSWORD_FILE": "file"}, "both"),
         ({"DWS_ROOT_PASSWORD": "", "DWS_ROOT_PASSWORD_FILE": "/dev/null"}, "one line"),
         ({"DWS_ROOT_PASSWORD": "", "DWS_ROOT_PASSWORD_FILE": "s3cr3t-1"}, "No such file"),
+        ({"MINIO_KMS_SECRET_KEY": "key:s3cr3t"}, "MINIO_KMS_SECRET_KEY would not protect"),
         ({"DWS_BUCKETS": "Media"}, "lowercase"),
         ({"DWS_BUCKETS": "media:public"}, "--public"),
         (dict.fromkeys(LOGIN, "") | {"MINIO_ROOT_USER": "admin"}, "rename MINIO_ROOT_USER to DWS_ROOT_USER"),

@@ -1,6 +1,7 @@
 """Explains the variables and volumes that are left over when a container changes from MinIO to dws."""
 
 import os
+import re
 from pathlib import Path
 from typing import Final
 
@@ -21,12 +22,14 @@ _RENAMED: Final = {
     "MINIO_DEFAULT_BUCKETS": "DWS_BUCKETS",
 }
 MINIO_SECRETS: Final = tuple(old for old, new in _RENAMED.items() if new == "DWS_ROOT_PASSWORD")
+#: The variables that ask for encryption, or that limit access.
+_PROTECTION: Final = re.compile(r"MINIO_((KMS|SSE|POLICY|API_CORS)_\w+=(?!(off|\*|)$)|API_ROOT_ACCESS=off)")
 #: The usual places for MinIO's data, apart from /data.
 _MOUNT_POINTS: Final = ("/export", "/data1", "/mnt/data", "/bitnami/minio/data")
 
 
 def check_minio_variables(provisions: Provisions, *, is_founding: bool) -> None:
-    """Warn of MinIO's variables. Raise ConfigError if they would leave a new cluster without a login."""
+    """Warn of MinIO's variables. Raise ConfigError if a new cluster would lack its login or protection."""
     renames = [
         f"{old} to {new}"
         for old, new in _RENAMED.items()
@@ -39,6 +42,8 @@ def check_minio_variables(provisions: Provisions, *, is_founding: bool) -> None:
         output.warn(text)
     for name in sorted(os.environ.keys() - _RENAMED.keys()):
         if name.startswith("MINIO_") and not is_service_link(name, os.environ[name]):
+            if is_founding and _PROTECTION.match(f"{name}={os.environ[name]}"):
+                raise ConfigError(f"{name} would not protect anything in dws; unset it to start without that")
             output.warn(f"{name} has no effect on dws")
 
 
