@@ -2,6 +2,7 @@
 
 import os
 from pathlib import Path
+from typing import Final
 
 import click
 
@@ -13,12 +14,15 @@ from dws.cli.option_groups import NODE_GROUPS, grouped
 from dws.cli.session import Session, pass_session
 from dws.cli.setup import conversion, host_files, host_service, system
 from dws.cli.setup import options as flags
-from dws.cli.setup.settings_file import ENVIRONMENT_FILE, Options
+from dws.cli.setup.settings_file import ENVIRONMENT_FILE, Options, variables_of
 from dws.errors import Refused
 from dws.host.joining.invitation import Invitation
 from dws.host.names import host_name
 from dws.runtime.variables import BACKUP_KEY_VARIABLE, own_variables
 from dws.settings.resolution import SYSTEM_FILE
+
+#: The starts of the variables that ask for encryption, or that limit who reaches a service.
+_PROTECTIVE: Final = ("DWS_TLS_", "DWS_HTTPS", "DWS_ACME", "DWS_HTTP_BIND", "DWS_NO_HTTP")
 
 
 @click.command(
@@ -115,8 +119,12 @@ def setup(
     )
     if convert and options != Options(name=options.name):
         raise click.UsageError("--convert keeps the settings; give the other flags in a second `dws setup`")
-    if names := ", ".join(sorted(own_variables(os.environ).keys() - {BACKUP_KEY_VARIABLE})):
-        output.warn(f"the services do not get {names} from this shell; they read {ENVIRONMENT_FILE}")
+    if names := sorted(own_variables(os.environ).keys() - {BACKUP_KEY_VARIABLE}):
+        text = f"the services do not get {', '.join(names)} from this shell; they read {ENVIRONMENT_FILE}"
+        protective = {it for it in names if it.startswith(_PROTECTIVE)}
+        if protective and (missing := protective - variables_of(system.read(ENVIRONMENT_FILE)).keys()):
+            raise Refused(f"{text}. Set {', '.join(sorted(missing))} there, or unset it for this command")
+        output.warn(text)
     system.check_host()
     # The services must be able to read the new files, whatever root's umask is.
     os.umask(0o022)

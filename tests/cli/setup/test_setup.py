@@ -121,6 +121,11 @@ def test_setup_rejects_invalid_invocations_with_a_reason(
     assert result.exit_code and message in result.stderr
 
 
+def test_setup_refuses_a_protection_that_the_service_would_not_get(run: Run, monkeypatch) -> None:
+    monkeypatch.setenv("DWS_HTTP_BIND", "127.0.0.1")
+    assert "Set DWS_HTTP_BIND there" in run("setup").stderr
+
+
 @pytest.mark.parametrize(("units", "has_settings"), [(["dws-balancer"], False), ([], True)])
 def test_setup_refuses_a_machine_with_separate_nodes(run, units, has_settings, monkeypatch, tmp_path) -> None:
     if has_settings:
