@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from dws.auth.keys import ClusterKeys
 from dws.doctor.alerts.receivers import RECEIVERS_MAX, UNSEALABLE, ReceiverInfo, info_of, receiver_of
 from dws.doctor.alerts.state import AlertState, decode_state
-from dws.doctor.alerts.urls import masked, url_warnings
+from dws.doctor.alerts.urls import masked
 from dws.errors import ConfigError, Conflict, IntegrityError, NotConfigured, NotFound, OverBound, TimedOut
 from dws.protocol.messages import ABSENT
 from dws.protocol.names import ALERT_STATE_PAGE, RECEIVER_PAGES
@@ -130,7 +130,7 @@ async def add_receiver(
                 raise ConfigError(f"this URL already gets {use}; first remove the receiver {same.id}")
             return Addition(info_of(same, await read_state(calls), new.sealed_for), is_new=False)
         await _store(calls, slots, {_page_for(new, slots): new}, _entry("add", new, by))
-        warnings = url_warnings(url) + (() if new.sealed_for else (_NOT_SEALED,))
+        warnings = () if new.sealed_for else (_NOT_SEALED,)
         return Addition(info_of(new, AlertState(), new.sealed_for), is_new=True, warnings=warnings)
 
     return await _retried(attempt)

@@ -62,6 +62,8 @@ def checked_url(text: str, *, is_heartbeat: bool) -> str:
             "a heartbeat is sent every minute, so it cannot go to mail or a chat; "
             "give the http:// or https:// URL of a monitor such as Healthchecks.io or Uptime Kuma"
         )
+    if re.match(r"mailtos?://[^/?]*:[^/?]*/[^?]*@.*[?&]to=", url):
+        raise ConfigError("write %2F for a / in the password, and give all recipients in to=, with commas")
     _check_with_apprise(url)
     return url
 
@@ -102,13 +104,6 @@ def _check_with_apprise(url: str) -> None:
         raise ConfigError(
             child.stdout.decode() or f"the check of the URL ended with status {child.returncode}"
         )
-
-
-def url_warnings(url: str) -> tuple[str, ...]:
-    """Return the warnings about a valid URL that may not mean what it seems to."""
-    if re.match(r"mailtos?://[^/?]*:[^/?]*/[^?]*@.*[?&]to=", url):
-        return ("the text after / is read as a recipient; if that / belongs to the password, write %2F",)
-    return ()
 
 
 def masked(url: str) -> str:

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from dws.doctor.alerts.urls import checked_url, masked, url_warnings
+from dws.doctor.alerts.urls import checked_url, masked
 from dws.errors import ConfigError
 
 
@@ -45,13 +45,10 @@ def test_masked_url_has_no_secret(url, shown):
     assert masked(url) == shown
 
 
-@pytest.mark.parametrize(("url", "warning"), [
-    ("mailtos://u:p@ss/secret@a.test?to=ops@a.test", "%2F"), ("mailtos://u:secret@a.test/ops@a.test", ""),
-    ("http://u:secret@127.0.0.1", ""), ("https://u:secret@a.test", ""), ("http://a.test", ""),
-])  # fmt: skip
-def test_doubtful_url_gets_a_warning(url, warning):
-    text = "".join(url_warnings(url))
-    assert warning in text and bool(warning) == bool(text) and "secret" not in text
+def test_mail_url_with_a_slash_in_its_password_is_refused():
+    with pytest.raises(ConfigError, match="%2F") as refusal:
+        checked_url("mailtos://u:p@ss/secret@a.test?to=ops@a.test", is_heartbeat=False)
+    assert "secret" not in str(refusal.value)
 
 
 @pytest.mark.parametrize("url", ["http://u:secret@a.test", "gotify://a.test/secret"])
