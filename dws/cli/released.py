@@ -55,21 +55,6 @@ def deployed_site_of(client: "Client", name: str) -> str:
     return next((f"{site}/" for site, _ in sites), "")
 
 
-def warn_if_hidden(client: "Client", names: Iterable[str]) -> None:
-    """Warn if an active release hides these changed pages from visitors. Errors become warnings."""
-    try:
-        for site, state in _deployed(client, _states_above(client, names)):
-            output.warn(
-                f"visitors do not see this change, because {site_text(site)} serves deployed release"
-                f" {state.shown}; use `dws deploy` to change that site. The change does apply to S3"
-            )
-            for release in state.kept:
-                if not release.manifest:
-                    output.warn(f"release {release.number} consists of `dws put` pages, so it changed too")
-    except DwsError as error:
-        output.warn(f"could not check whether a release hides this change from visitors: {error}")
-
-
 def note_deployed_file(client: "Client", name: str) -> None:
     """Say so if `name` is below a deployed site, whose files have no history under their own names."""
     for site, _ in _deployed(client, _states_above(client, [name])):

@@ -9,21 +9,25 @@ from itertools import islice
 from msgspec.structs import replace
 
 from dws.access.exposure import Stage
+from dws.access.readers import Reach
 from dws.bulk.claim import earlier_run
 from dws.bulk.edits import AnyEdit
 from dws.bulk.executor import execute
 from dws.bulk.plan import EditPlan, Stages
 from dws.bulk.record import BulkChange
+from dws.bulk.review import NewGuards, Review
 from dws.bulk.undo.checks import former_apps_of
 from dws.bulk.undo.plan import UndoChange, are_same, change_for, fences_for, schedule_of
 from dws.bulk.undo.survey import UndoReport, UndoResult, UndoSurvey, check_version_restore
 from dws.client.results import OnProgress, Progress
 from dws.errors import Conflict
+from dws.hazards import Consent, require_accepted
 from dws.protocol.limits import BATCH_MAX_PAGES
 from dws.protocol.messages import (
     Action,
     Step,
 )
+from dws.protocol.names import is_in_releases
 from dws.sdk.bucket_reuse import reserve_again
 from dws.sdk.calls import ClientCalls
 from dws.sdk.history_calls import HistoryCalls, coverage_at, folder_in
@@ -69,10 +73,17 @@ class _Undo(EditPlan):
                 await client.remove([name], conditions={name: version})
 
 
+async def require_seen(client: ClientCalls, changes: Collection[UndoChange]) -> None:
+    """Raise Unsafe if a release hides some changes from visitors, and no change concerns releases."""
+    if changes and not any(is_in_releases(it.name) for it in changes):
+        review = await Review.start(client, NewGuards(), Reach.PUBLIC)
+        require_accepted(await review.unseen(it.name for it in changes), Consent())
+
+
 async def run_undo(
     client: HistoryCalls, target: str, to: float | datetime, *, dry_run: bool = False, by: str = "",
     on_progress: OnProgress = None, expected: Collection[UndoChange] | None = None,
-    max_changes: int | None = None, allow_public: bool = False,
+    max_changes: int | None = None, allow_public: bool = False, allow_unseen: bool = True,
     on_plan: Callable[[UndoReport], None] | None = None,
 ) -> UndoReport:  # fmt: skip
     """Undo like `UndoCalls.undo`, without holding the changes in memory."""
@@ -89,6 +100,8 @@ async def run_undo(
         return found
 
     result = await plan()
+    if not allow_unseen:
+        await require_seen(client, result.changes)
     if on_plan is not None:
         on_plan(result)
     if dry_run:

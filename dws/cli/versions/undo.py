@@ -8,7 +8,8 @@ import click
 from msgspec import Struct
 
 from dws.bulk.record import Busy
-from dws.bulk.undo.calls import run_undo
+from dws.bulk.review import ALLOW_UNSEEN
+from dws.bulk.undo.calls import require_seen, run_undo
 from dws.bulk.undo.plan import UndoChange, UndoKind
 from dws.bulk.undo.survey import UndoReport
 from dws.cli import exits, output, prompts, released, times, trees
@@ -46,12 +47,13 @@ Examples:
 @click.option("--to", metavar="TIME", type=times.moment, help=f"The time to go back to, {times.EXAMPLES}.")
 @click.option("--version", metavar="V", callback=times.version, help="The version of one page to go back to.")
 @prompts.allow_public_option
+@prompts.allow_unseen_option
 @prompts.yes_option
 @prompts.dry_run_option
 @client_command
 def undo(
-    session: Session, /, prefix: str, to: float | None, version: str, allow_public: bool, yes: bool,
-    dry_run: bool,
+    session: Session, /, prefix: str, to: float | None, version: str, allow_public: bool, allow_unseen: bool,
+    yes: bool, dry_run: bool,
 ) -> int:  # fmt: skip
     """Bring a page or folder back to an earlier time.
 
@@ -78,27 +80,28 @@ def undo(
     with session.client() as client:
 
         def run(consent: Consent) -> int:
-            is_allowed = ALLOW_PUBLIC in consent.options
+            allowed = {it: it in consent.options for it in (ALLOW_PUBLIC, ALLOW_UNSEEN)}
             if to is None:
-                return _to_version(session, client, prefix, version, is_allowed, yes=yes, dry_run=dry_run)
-            return _to_time(session, client, prefix, to, is_allowed, yes=yes, dry_run=dry_run)
+                return _to_version(session, client, prefix, version, allowed, yes=yes, dry_run=dry_run)
+            return _to_time(session, client, prefix, to, allowed, yes=yes, dry_run=dry_run)
 
-        return prompts.with_consent(run, Consent.of(allow_public=allow_public), may_ask=not (yes or dry_run))
+        given = Consent.of(allow_public=allow_public, allow_unseen=allow_unseen)
+        return prompts.with_consent(run, given, may_ask=not (yes or dry_run))
 
 
 def _to_time(
-    session: Session, client: "Client", target: str, to: float, allow_public: bool, *, yes: bool,
+    session: Session, client: "Client", target: str, to: float, allowed: dict[str, bool], *, yes: bool,
     dry_run: bool,
 ) -> int:  # fmt: skip
     asks, plan = not (yes or dry_run), None
     if asks or dry_run:
         with ProgressBar("find the changes"):
-            result = plan = client.internal.run(run_undo, target, to, dry_run=True, allow_public=allow_public)
+            result = plan = client.internal.run(run_undo, target, to, dry_run=True, **allowed)
         _show_plan(session, target, to, plan, asks=asks)
         if asks and plan.changes and not prompts.confirm("make these changes?"):
             return exits.FAILED
     if plan is None or asks:
-        plan, result = _apply(session, client, target, to, plan, allow_public)
+        plan, result = _apply(session, client, target, to, plan, allowed)
     document: dict[str, object] = {"to": moment_text(to), "skipped": plan.skipped} | _notes_json(result)
     if not plan.changes:
         if not target.endswith("/"):
@@ -109,8 +112,6 @@ def _to_time(
     if dry_run:
         return _finish(session, document, plan.changes, dry_run, "this was a dry run; nothing was changed")
     output.warn_of_each(each for each in result.warnings if each not in plan.warnings)
-    if not any(kind_of(each.name) in RELEASES for each in result.changes):
-        released.warn_if_hidden(client, (each.name for each in result.changes))
     text = f"brought {target} back to {moment_text(to)}"
     if result.left:
         text += f", except for {output.pages_text(len(result.left))}"
@@ -134,8 +135,9 @@ def _show_plan(session: Session, target: str, to: float, plan: UndoReport, *, as
 
 
 def _apply(
-    session: Session, client: "Client", target: str, to: float, shown: UndoReport | None, allow_public: bool
-) -> tuple[UndoReport, UndoReport]:
+    session: Session, client: "Client", target: str, to: float, shown: UndoReport | None,
+    allowed: dict[str, bool],
+) -> tuple[UndoReport, UndoReport]:  # fmt: skip
     """Make the changes, and show their plan unless one was `shown`. Return that plan, and the result."""
     has_begun = False
 
@@ -149,21 +151,20 @@ def _apply(
     try:
         with ProgressBar("undo") as bar:
             result = client.internal.run(
-                run_undo, target, to, on_progress=bar, expected=expected, allow_public=allow_public,
-                on_plan=show,
-            )  # fmt: skip
+                run_undo, target, to, on_progress=bar, expected=expected, on_plan=show, **allowed
+            )
     except BaseException as error:
         if has_begun and shown and shown.changes and not isinstance(error, Busy):
             resume, reverse = (undo_command(session, target, at) for at in (to, shown.started_at))
             output.say("dws: the undo did not finish, and may have changed some pages")
-            output.say(f"to resume it: {output.printable(resume)}{' --allow-public' * allow_public}")
+            output.say(f"to resume it: {output.printable(resume)}{' --allow-public' * allowed[ALLOW_PUBLIC]}")
             output.say(f"to reverse it, now or after resuming: {output.printable(reverse)}")
         raise
     return shown or result, result
 
 
 def _to_version(
-    session: Session, client: "Client", name: str, version_id: str, allow_public: bool, *, yes: bool,
+    session: Session, client: "Client", name: str, version_id: str, allowed: dict[str, bool], *, yes: bool,
     dry_run: bool,
 ) -> int:  # fmt: skip
     found, asks = client.internal.run(find_by_id, name, version_id), not (yes or dry_run)
@@ -173,9 +174,11 @@ def _to_version(
     document: dict[str, object] = {"to": None, "skipped": []}
     if found.revision.is_current:
         return _finish(session, document, [], dry_run, f"nothing to undo: {wanted} is the current one")
-    version = found.version
+    version, allow_public = found.version, allowed[ALLOW_PUBLIC]
     client.restore_version(name, version, dry_run=True, allow_public=allow_public)
     change = UndoChange(name, version, found.current, found.record.size)
+    if not allowed[ALLOW_UNSEEN]:
+        client.internal.run(require_seen, [change])
     old = format_version(found.current)
     replaced = f", in place of version {old}" if found.current else ""
     size = output.bytes_text(change.size_bytes)
@@ -187,7 +190,6 @@ def _to_version(
     if asks and not prompts.confirm("make this change?"):
         return exits.FAILED
     client.restore_version(name, version, allow_public=allow_public)
-    released.warn_if_hidden(client, [name])
     words = ("undo", name, "--version", old) if found.current else ("rm", name)
     reverse = command_text(session, *words)
     return _finish(session, document, [change], dry_run, f"{wanted} is current again", reverse)

@@ -220,6 +220,20 @@ def test_expiry_of_old_files_needs_a_history(sh: Shell, real: dws.Client, monkey
     sh("bucket set bare --expire 1d --history 7d")
 
 
+def test_undo_of_files_that_a_release_hides_needs_consent(sh: Shell, real: dws.Client, tmp_path) -> None:
+    real.create_bucket("covered", public=True)
+    first = format_version(real.put({"/covered/a": b"1"}).version)
+    tree(tmp_path / "site", "a")
+    dws.Site(real, "/covered").deploy(tmp_path / "site")
+    then = time.time()
+    for flag in (f"--to @{then}", f"--version {first}"):
+        real.put({"/covered/a": b"2"})
+        assert "pass --allow-unseen" in sh(f"undo /covered/a {flag} -y", 8).stderr
+        assert real.get("/covered/a") == b"2"
+        sh(f"undo /covered/a {flag} -y --allow-unseen")
+        assert real.get("/covered/a") == b"1"
+
+
 def test_years_are_calendar_years(sh: Shell, real: dws.Client) -> None:
     real.create_bucket("years")
     assert "6m means 6 minutes" in sh("bucket set years --object-lock --retention governance:6m").stderr
