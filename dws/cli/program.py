@@ -8,9 +8,10 @@ from typing import Any, Final, NoReturn
 import click
 
 import dws
-from dws.cli import exits
+from dws.cli import exits, output
 from dws.cli.lazy_group import LazyGroup
 from dws.cli.session import Session, client_options, json_option
+from dws.hazards import Unsafe
 from dws.primitives.printable import printable
 from patterns.zeromq import interrupts
 
@@ -118,6 +119,14 @@ class Program(LazyGroup):
             if advice := advice_for(args[0], args[1:]):
                 ctx.fail(printable(f"there is no command {args[0]}; {advice}"))
         return super().resolve_command(ctx, args)
+
+    def invoke(self, ctx: click.Context) -> Any:
+        try:
+            return super().invoke(ctx)
+        except Unsafe as error:
+            if ctx.ensure_object(Session).json:
+                output.emit_json(error.document() | {"error": exits.line_of(error)})
+            raise
 
     def main(self, args: Sequence[str] | None = None, *_: Any, **extra: Any) -> NoReturn:
         """Run the command line and exit. `extra` is passed to click; tests use it to inject a Session."""

@@ -1,6 +1,7 @@
 """`dws put` keeps hidden files and secrets from visitors, and stores everything in a private folder."""
 
 import io
+import json
 import os
 from pathlib import Path
 
@@ -91,6 +92,15 @@ def test_secret_is_stored_only_if_it_is_named_or_confirmed(
     result = run("put", "site", "--to", "/www", *flags.split(), stdin=typed)
     assert (result.exit_code, len(client.pages)) == (code, 0 if code else 2)
     assert ("continue anyway?" in result.stderr) == bool(typed)
+
+
+@pytest.mark.parametrize("words", ["--json put a.txt", "put a.txt --json"])
+def test_refusal_prints_its_reason_as_json(run: Run, words: str) -> None:
+    Path("a.txt").write_text(KEY)
+    result = run(*words.split(), "--to", "/www/")
+    refusal = json.loads(result.stdout)
+    assert (result.exit_code, refusal["reason"], refusal["option"]) == (8, "secret", "allow_secret")
+    assert result.stderr == f"dws: error: {refusal['error']}\n"
 
 
 def test_standard_input_is_reviewed_and_then_stored_whole(run: Run, client: FakeClient) -> None:
