@@ -10,6 +10,7 @@ from urllib.parse import urlsplit
 import click
 from msgspec.structs import asdict
 
+from dws.access.visibility import Visibility, opened_examples, published_at, visibility
 from dws.cli import exits, output, prompts, released, times, windows
 from dws.cli.deploys.certificate_wait import wait_for_certificates
 from dws.cli.deploys.site_urls import SiteUrls
@@ -20,6 +21,7 @@ from dws.cli.option_groups import CLIENT_GROUPS, grouped
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.deploy.changes import Changes
+from dws.deploy.deploy import not_fatal
 from dws.deploy.release_files import ReleaseFile
 from dws.deploy.site import GATEWAY_TIMEOUT_S, Activation, DeployResult, ReleaseInfo, Site
 from dws.doctor import site_checks
@@ -67,12 +69,12 @@ def _grace_seconds(text: str) -> float:
     ),
     epilog="""\b
 Examples:
-  dws deploy site --to /blog             publish the directory site/ atomically
+  dws deploy site --to /blog --domain blog.example.org    publish the directory site/
+  dws deploy site --to /blog             replace the site's files atomically
   dws deploy site --to /blog --dry-run   list what would be added, changed and removed
-  dws deploy site.zip --to /blog         publish the files in a zip
+  dws deploy site.zip --to /blog         deploy the files in a zip
   dws deploy site --to /blog --preview   upload it and print a preview URL
   dws deploy site --to /blog --preview-name feature/x -m "New menu"
-  dws deploy site --to /shop --domain shop.example.org
   dws deploy site --to / --keep 3 --grace 12h
   dws deploy site --to /blog --gateway https://dws.example.org
 """,
@@ -162,11 +164,22 @@ def deploy(
     for host in site_checks.unserved_hosts(plan, prefix, serving):
         output.warn(f"_redirects has rules for {host}, which have no effect: it is not a domain of this site")
     if client:
+        if not (serving or result.release.preview_path):
+            _note_if_private(session, client, f"{prefix}/")
         names = (file.name for file in plan)
         released.warn_if_nested(
             client, prefix, names, is_new=not result.before.releases, program=command_text(session)
         )
     return exits.OK
+
+
+def _note_if_private(session: Session, client: Client, folder: str) -> None:
+    with not_fatal(output.warn, "could not check whether visitors can read the site"):
+        config = client.internal.config()
+        is_served = published_at(config, folder) or opened_examples(config, folder)
+        if visibility(config, folder) is Visibility.PRIVATE and not is_served:
+            command = command_text(session, "domain", "add", "HOST", "--to", folder)
+            _notify(f"the site is private, so no visitor can read it yet; to publish it, run `{command}`")
 
 
 def _optional_client(session: Session) -> Client | None:

@@ -65,6 +65,15 @@ def test_password_covers_every_address_until_it_is_removed(host, tmp_path):
     assert actions == ["password set", "password set", "password rm"]
 
 
+def test_deploy_says_if_no_visitor_can_read_the_site(host, tmp_path):
+    (tmp_path / "index.html").write_text("live")
+    private, public = host.bucket(), host.bucket(public=True)
+    said = host.command("deploy", tmp_path, "--to", f"/{private}").stderr
+    assert f"`dws domain add HOST --to /{private}/" in said and "warning" not in said
+    for arguments in ((f"/{public}",), (f"/{private}", "--domain", f"{private}.test")):
+        assert "is private" not in host.command("deploy", tmp_path, "--to", *arguments).stderr
+
+
 def test_password_for_previews_neither_closes_nor_opens_the_live_site(host, tmp_path):
     bucket = host.bucket(public=True)
     host.admin.add_domain("*.preview.test", previews=True)
