@@ -148,6 +148,8 @@ def backup(
             raise
         _record(client, target, started_at, result)
         _report(session, archive, result)
+        if not is_encrypted(target):
+            _note_access_keys(session, client)
     if force_prune and result.loss:
         output.warn(result.loss)
     elif retention and result.loss and not result.is_prune_refused:
@@ -195,6 +197,19 @@ def _can_encrypt(session: Session, client: Client) -> bool:
         return False
     output.say(f"encrypting the backups for recovery key {key.id}, which a restore needs")
     return True
+
+
+def _note_access_keys(session: Session, client: Client) -> None:
+    try:
+        keys = client.internal.config().keys.values()
+    except DwsError as error:  # the backup itself is complete
+        return output.warn(f"could not check whether a recovery needs new access keys: {error}")
+    if any(not key.revoked_at for key in keys):
+        # Cron would mail a line on stderr every night.
+        (output.say if session.json else output.data)(
+            "a recovery from this unencrypted backup needs new access keys; for an encrypted one, run"
+            " `dws backup-key` once, and back up to a new directory on one of the hosts"
+        )
 
 
 def _write_key(session: Session, client: Client) -> "WriteKey":

@@ -90,6 +90,15 @@ def back_up(running: NodeCluster, directory: Path) -> None:
     assert dws_json(running, "backup", directory, role=READ)[0] == 0
 
 
+def test_plain_backup_says_that_a_recovery_needs_new_access_keys(
+    running: NodeCluster, client: Client, tmp_path: Path
+) -> None:
+    assert "access keys" not in dws(running, "backup", tmp_path, role=READ).output
+    client.create_access_key("ci", write=["/shop"])
+    result = dws(running, "backup", tmp_path, role=READ)
+    assert (result.exit_code, result.stderr) == (0, "") and "needs new access keys" in result.stdout
+
+
 def test_everything_is_restored_even_above_the_quota(
     running: NodeCluster, client: Client, tmp_path: Path
 ) -> None:
