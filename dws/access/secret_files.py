@@ -35,22 +35,26 @@ def _rules(*rules: tuple[Secret, bytes]) -> list[tuple[Secret, re.Pattern[bytes]
     return [(kind, re.compile(pattern, re.DOTALL)) for kind, pattern in rules]
 
 
-# Each searched pattern starts with a literal, which makes the search many times faster.
-_IN_ANY_TEXT: Final = _rules(
-    (Secret.OWN, rb"DWK(?!\w*EXAMPLE)[A-Z2-7]{17}\b.{1,200}?\b[0-9a-f]{40}\b"),  # an access key
-    (Secret.OWN, rb"\.eyJ3cml0ZSI6Wy[\w-]+\.[\w-]{43}"),  # a token whose claims start with "write"
-    (Secret.OWN, rb"dws1-[a-z2-7]{100}"),  # an invitation
+def _searches(*rules: tuple[Secret, bytes, bytes]) -> list[tuple[Secret, bytes, re.Pattern[bytes]]]:
+    """Compile patterns that start with a literal. Looking for that first is several times faster."""
+    return [(kind, start, re.compile(re.escape(start) + rest, re.DOTALL)) for kind, start, rest in rules]
+
+
+_IN_ANY_TEXT: Final = _searches(
+    (Secret.OWN, b"DWK", rb"(?!\w*EXAMPLE)[A-Z2-7]{17}\b.{1,200}?\b[0-9a-f]{40}\b"),  # an access key
+    (Secret.OWN, b".eyJ3cml0ZSI6Wy", rb"[\w-]+\.[\w-]{43}"),  # a token whose claims start with "write"
+    (Secret.OWN, b"dws1-", rb"[a-z2-7]{100}"),  # an invitation
 )
-_OUTSIDE_PAGES: Final = _rules(
-    (Secret.OWN, rb"dwskey:(?!\w*EXAMPLE)[\w.-]+:(?![A-Z_]+\b)[\w+/=-]{8}"),  # an imported access key
-    (Secret.OWN, rb"\.eyJyZWFkIjpb[\w-]+\.[\w-]{43}"),  # a read token, which a page may have in a link
-    (Secret.OWN, rb"AGE-SECRET-KEY-1[0-9A-Z]{58}"),  # a recovery key
-    (Secret.OWN, rb'identity = "[\w-]{43}="'),  # a key file
-    *((Secret.OWN, role.encode() + rb"-[\w-]{91}=") for role in ROLES),
-    (Secret.KEY, rb"-----BEGIN [A-Z0-9 ]{0,20}PRIVATE KEY.{0,200}?[\w+/]{60}"),
-    (Secret.KEY, rb"client-key-data: *[\w+/]{60}"),
-    (Secret.CREDENTIALS, rb"secret_access_key *= *(?!\S*EXAMPLE)[\w+/]{40}"),
-    (Secret.CREDENTIALS, rb":_authToken *= *[\w-]{20}"),
+_OUTSIDE_PAGES: Final = _searches(
+    (Secret.OWN, b"dwskey:", rb"(?!\w*EXAMPLE)[\w.-]+:(?![A-Z_]+\b)[\w+/=-]{8}"),  # an imported access key
+    (Secret.OWN, b".eyJyZWFkIjpb", rb"[\w-]+\.[\w-]{43}"),  # a read token, which a page may have in a link
+    (Secret.OWN, b"AGE-SECRET-KEY-1", rb"[0-9A-Z]{58}"),  # a recovery key
+    (Secret.OWN, b'identity = "', rb'[\w-]{43}="'),  # a key file
+    *((Secret.OWN, f"{role}-".encode(), rb"[\w-]{91}=") for role in ROLES),
+    (Secret.KEY, b"-----BEGIN ", rb"[A-Z0-9 ]{0,20}PRIVATE KEY.{0,200}?[\w+/]{60}"),
+    (Secret.KEY, b"client-key-data:", rb" *[\w+/]{60}"),
+    (Secret.CREDENTIALS, b"secret_access_key", rb" *= *(?!\S*EXAMPLE)[\w+/]{40}"),
+    (Secret.CREDENTIALS, b":_authToken", rb" *= *[\w-]{20}"),
 )
 _AT_START: Final = _rules(
     (Secret.KEY, rb"-----BEGIN [A-Z0-9 ]{0,20}PRIVATE KEY|PuTTY-User-Key-File-"),
@@ -101,10 +105,10 @@ def secret_in(name: str, head: bytes) -> Secret | None:
     is_text, is_sample = b"\0" not in head, _SAMPLE_NAME.search(name)
     found = [kind for kind, pattern in _AT_START if pattern.match(head)]
     if is_text:
-        found += (kind for kind, pattern in _IN_ANY_TEXT if pattern.search(head))
+        found += (kind for kind, start, pattern in _IN_ANY_TEXT if start in head and pattern.search(head))
     # A single word is no page, whatever its name.
     if is_text and not (_PAGE_NAME.search(name) and (b" " in head or b"<" in head or b'"' in head)):
-        found += (kind for kind, pattern in _OUTSIDE_PAGES if pattern.search(head))
+        found += (kind for kind, start, pattern in _OUTSIDE_PAGES if start in head and pattern.search(head))
         for variable in _SECRET_VARIABLE.findall(head) if not is_sample and _ENV_FILE.fullmatch(head) else ():
             found.append(Secret.OWN if variable.startswith(b"DWS_") else Secret.CREDENTIALS)
     if not (is_sample or name.endswith(".html") or "/_sources/" in name):
