@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from dws.access.exposure import can_protect, guarded_prefix
 from dws.access.password_settings import setting_for
+from dws.access.replaced_pages import is_public
 from dws.access.visibility import Visibility, stored_visibility, visibility
 from dws.backup.base.manifest import BackupEntry, is_tied_to_cluster
 from dws.backup.restore_guards import GuardCheck
@@ -258,6 +259,7 @@ class ConfigRestore:
         records = {it.name: record_of(it) for it in later} | current | self._stored
         after = ClusterConfig(records.values(), self._client.private_prefixes())
         self.guards = GuardCheck(self._job, self._guards, self._saved_config, after)
+        self._serving = ClusterConfig((current | self._stored).values(), after.private)
 
     def _restore_buckets(self, live: ClusterConfig) -> Iterator[PlannedRestore]:
         folders = set()
@@ -396,6 +398,19 @@ class ConfigRestore:
         """Return True if S3 versioning, enabled or suspended, applies to a page after `before_pages`."""
         bucket = self._buckets.get(folder_of(name))
         return bool(bucket and bucket.versioning and can_have_history(name))
+
+    def withholds_older(self, name: str) -> bool:
+        """Return True, with a warning, if a page's older versions must not be current, even for a moment."""
+        job = self._job
+        # Without keys, anyone can read the older versions anyway.
+        if job.is_serving and not job.allow_public and job.public_key and is_public(self._serving, name):
+            job.warn_once(
+                f"the older versions of the bucket {folder_of(name)!r} are not restored, because visitors"
+                " would get each one while it is stored; restore them with --overwrite while the bucket is"
+                " private and has no domain, or with --overwrite --allow-public"
+            )
+            return True
+        return self.guards.withholds(name)
 
     def refuses_lock(self, entry: BackupEntry) -> bool:
         """Return True, with a warning, if a bucket's limits forbid this client to set a version's lock."""

@@ -184,7 +184,7 @@ class LockRestore:
             elif self._config.refuses_lock(entry):
                 action = Outcome.UNLOCKABLE
             else:
-                action = Outcome.WITHHELD if self._config.guards.withholds(entry.name) else Outcome.STORE
+                action = Outcome.WITHHELD if self._config.withholds_older(entry.name) else Outcome.STORE
             plan.append(PlannedRestore(entry, action))
         prepared.outcomes += plan
         return [version for version in plan if version.action == Outcome.STORE]

@@ -34,7 +34,7 @@ class Outcome(StrEnum):
     KEPT = "kept"
     #: The client's key, or the cluster's release, does not allow storing this configuration or audit record.
     REFUSED = "refused"
-    #: The page was private in the backup, and would be public in the cluster.
+    #: The page or version was private in the backup, and would be public in the cluster.
     WITHHELD = "withheld"
     #: The cluster has this version, which gets its lock from the backup.
     LOCK = "lock"
@@ -75,6 +75,8 @@ class RestoreJob:
     merged_buckets: tuple[str, ...] = ()
     #: The arguments with which `dws restore` continues it, if that command can.
     arguments: tuple[str, ...] = ()
+    #: False during a recovery, whose host has no visitors until the restore is complete.
+    is_serving: bool = True
 
     def is_wanted(self, name: str) -> bool:
         """Return True if `name` is one of the prefixes or is under one, or if there are no prefixes."""

@@ -38,7 +38,7 @@ def complete(plan: RecoveryPlan, reporter: Reporter) -> None:
         open_reader(target, plan.recovery_key, as_of=as_of, access=plan.access) as reader,
         connect(directory.balancers_url, key=key) as client,
     ):
-        restore = Restore(RestoreJob(client, reader, backup, reporter, key=key))
+        restore = Restore(RestoreJob(client, reader, backup, reporter, key=key, is_serving=False))
         counts = Counter(page.action for page in restore.run())
         if gaps := "; ".join(_gaps(reader, backup, restore, counts)):
             text = f"the recovery of backup {backup} is incomplete ({gaps})"

@@ -174,6 +174,26 @@ def test_a_new_cluster_gets_each_version_with_its_own_lock(
     assert versions_in(new, "exact") == SAVED
 
 
+@pytest.mark.parametrize("way", ["public", "domain"])
+def test_older_versions_are_withheld_where_visitors_would_get_them(
+    source: NodeCluster, target: NodeCluster, old: Client, new: Client, tmp_path: Path, way: str
+) -> None:
+    bucket = f"seen-{way}"
+    for client in (old, new):
+        client.create_bucket(bucket, public=way == "public")
+        client.set_bucket(bucket, versioning=ENABLED)
+        if way == "domain":
+            client.add_domain("seen.example.org", to=f"/{bucket}")
+    for content in (b"mistake", b"final"):
+        old.put({f"/{bucket}/a": content})
+    dws(source, "backup", tmp_path)
+    arguments = tmp_path, f"/{bucket}", "--merge-bucket", bucket
+    assert restore(target, *arguments, code=5)["withheld"] == 1
+    assert versions_in(new, bucket) == {"a": [(b"final", None)]}
+    assert restore(target, *arguments, "--overwrite", "--allow-public")["stored_versions"] == 1
+    assert new.get(f"/{bucket}/a") == b"final"
+
+
 @pytest.mark.parametrize("is_live", [pytest.param(False, marks=pytest.mark.release), True])
 def test_a_restore_can_be_interrupted_after_any_write(
     source: NodeCluster, target: NodeCluster, old: Client, new: Client, tmp_path: Path,
