@@ -108,7 +108,7 @@ def test_first_deploy_does_not_upload_files_already_stored_by_put(dws: Shell, cl
     dws("put site --to /was")
     files = write(Path("site"), same=b"1", large=LARGE, empty=b"", changed=b"new")
     assert dws.json("deploy site --to /was")["sent_files"] == 1
-    dws("rm -r -y /was")
+    dws("rm -r -y /was --allow-unseen")
     assert shown(client, "/was") == files
 
 
