@@ -6,11 +6,12 @@ from typing import Final
 
 from dws.access.password_settings import setting_for
 from dws.errors import BadRequest, ErrorReason, NotConfigured
-from dws.hazards import ALLOW_PUBLIC, Hazard, Unsafe
+from dws.hazards import ALLOW_PUBLIC, Consent, Hazard, Unsafe, require_accepted
 from dws.primitives.grouping import grouped
 from dws.protocol.names import CONFIG_PREFIX
 from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.calls import ClientCalls
+from dws.sdk.publication import misplaced_password_hazards
 from dws.sdk.transport.hosts_behind import require_in_force
 from dws.tenancy import passwords
 from dws.tenancy.audit import AuditEntry
@@ -33,7 +34,7 @@ class PasswordCalls(ClientCalls):
         Visitors then need a password for the files, releases, previews and apps below the prefix, or with
         `previews` only for its previews. The longest prefix with passwords decides, and passwords in files
         are ignored there. For a domain that has proxies, `prefix` may also be `HOST` or `HOST/PATH`. Raises
-        BadName, BadRequest, or Refused if a node is too old.
+        BadName, BadRequest, Unsafe if another folder is clearly meant, or Refused if a node is too old.
         """
         check_target(prefix)
         user = passwords.checked_user(user)
@@ -43,6 +44,8 @@ class PasswordCalls(ClientCalls):
         prefix = resolved_prefix(config, prefix)
         if previews and not passwords.is_folder_prefix(prefix):
             raise BadRequest("a proxy has no previews; leave out --previews")
+        if passwords.is_folder_prefix(prefix) and (prefix, previews) not in config.passwords:
+            require_accepted(await misplaced_password_hazards(self, config, prefix), Consent())
         bucket = config.buckets.get(top_folder(prefix), DEFAULTS)
         # A slow clock must not make this look like a password of an earlier bucket of the same name.
         set_at = max(time.time(), bucket.grants_since)

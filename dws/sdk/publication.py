@@ -170,6 +170,23 @@ async def proxy_removal_hazards(client: ClientCalls, proxy: Proxy) -> list[Hazar
     return [_exposure(text, unusual_first(private), "move or remove them first")] if private else []
 
 
+async def misplaced_password_hazards(client: ClientCalls, config: ClusterConfig, prefix: str) -> list[Hazard]:
+    """Return a hazard if a folder has no files, and its name is a site's address or differs only in case."""
+    host, path = prefix[1:].split("/", 1)
+    if not host or (await client.listing(prefix, limit=1)).records:
+        return []
+    if (domain := config.domains.get(host.lower())) and domain.prefix and top_folder(domain.prefix) != host:
+        meant, other = {domain.prefix + path}, "; for a proxy that replaces the site, remove the domain first"
+    else:
+        tops, other = {f"/{host}/", f"/{host.lower()}/"}, ""
+        names = [f"{name}/" for top in tops for name in (await served_names(client, top))[0]]
+        meant = {it[: len(prefix)] for it in names if it.lower().startswith(prefix.lower())}
+    if not meant or prefix in meant:
+        return []
+    text = f"a password for {prefix} would protect nothing"
+    return [Hazard(ErrorReason.NO_EFFECT, text, (), f"set it for {min(meant)}{other}")]
+
+
 def _is_open(config: ClusterConfig, name: str, host: str = "") -> bool:
     return visibility(config, name, host).is_open and not setting_for(config, name)
 
