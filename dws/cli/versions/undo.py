@@ -2,7 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 from msgspec import Struct
@@ -90,7 +90,7 @@ def undo(
 
 
 def _to_time(
-    session: Session, client: "Client", target: str, to: float, allowed: dict[str, bool], *, yes: bool,
+    session: Session, client: "Client", target: str, to: float, allowed: dict[str, Any], *, yes: bool,
     dry_run: bool,
 ) -> int:  # fmt: skip
     asks, plan = not (yes or dry_run), None
@@ -136,7 +136,7 @@ def _show_plan(session: Session, target: str, to: float, plan: UndoReport, *, as
 
 def _apply(
     session: Session, client: "Client", target: str, to: float, shown: UndoReport | None,
-    allowed: dict[str, bool],
+    allowed: dict[str, Any],
 ) -> tuple[UndoReport, UndoReport]:  # fmt: skip
     """Make the changes, and show their plan unless one was `shown`. Return that plan, and the result."""
     has_begun = False
@@ -164,7 +164,7 @@ def _apply(
 
 
 def _to_version(
-    session: Session, client: "Client", name: str, version_id: str, allowed: dict[str, bool], *, yes: bool,
+    session: Session, client: "Client", name: str, version_id: str, allowed: dict[str, Any], *, yes: bool,
     dry_run: bool,
 ) -> int:  # fmt: skip
     found, asks = client.internal.run(find_by_id, name, version_id), not (yes or dry_run)
