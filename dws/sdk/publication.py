@@ -110,9 +110,10 @@ async def domain_hazards(client: ClientCalls, domain: Domain, *, is_deploying: b
     elif opened_examples(config, prefix):
         text = f"the domain would publish all of {prefix}, although the bucket's policy opens only a part"
         hazards.append(_exposure(text, private, narrower))
-    elif private and prefix == f"/{top_folder(prefix)}/":
+    elif private and bucket.public is False and prefix == f"/{bucket.name}/":
+        # Applications keep their data in buckets. A plain folder of downloads needs no home page.
         if not (is_deploying or any(map(_PACKAGE_INDEX.search, private)) or await _has_site(client, prefix)):
-            text = f"the domain would publish the private folder {prefix}, which has no home page"
+            text = f"the domain would publish the private bucket {bucket.name}, which has no home page"
             hazards.append(_exposure(text, private, narrower))
     return hazards
 

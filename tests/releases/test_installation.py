@@ -95,14 +95,13 @@ def test_the_s3_gateway_stores_objects(served: HostCluster) -> None:
             assert client.get_object(Bucket="bucket", Key=algorithm)["Body"].read() == TEXT
 
 
-def test_an_encrypted_backup_in_s3_can_be_read(served: HostCluster) -> None:
-    with served.client() as client:
-        client.create_bucket("backups")
-        made = client.create_access_key("backups", objects=["/backups/"])
-    variables = S3Server.at(served.s3, made.key.id, made.secret).environment
-    variables["DWS_BACKUP_KEY"] = served.command("backup-key").stdout
-    served.command("backup", "s3://backups", env=variables)
-    with served.client() as client:
+def test_an_encrypted_backup_in_s3_can_be_read(served: HostCluster, tmp_path: Path) -> None:
+    with launch(tmp_path) as store, served.client() as client:
+        store.admin.create_bucket("backups")
+        made = store.admin.create_access_key("backups", objects=["/backups/"])
+        variables = S3Server.at(store.s3, made.key.id, made.secret).environment
+        variables["DWS_BACKUP_KEY"] = served.command("backup-key").stdout
+        served.command("backup", "s3://backups", env=variables)
         client.remove(["/index.html"])
         served.command("restore", "s3://backups", "/index.html", env=variables)
         assert client.get("/index.html") == TEXT
