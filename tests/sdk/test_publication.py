@@ -152,6 +152,7 @@ def test_domain_for_the_root_starts_and_stops_serving_folders_only_on_request(tm
         site, source = dws.Site(cluster.admin, "/"), tree(tmp_path / "site", HOME)
         cluster.admin.put({"/plain/pay.csv": b"1"})
         cluster.admin.add_domain("downloads.test", to="/plain")
+        cluster.admin.remove_domain("downloads.test")
         with pytest.raises(dws.Unsafe, match="including later ones"):
             cluster.admin.add_domain("a.test", to="/")
         with pytest.raises(dws.Unsafe, match="including later ones"):
