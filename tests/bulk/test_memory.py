@@ -16,7 +16,7 @@ BUFFERS = (
     "runtime.spill._RUN_ITEMS", "runtime.spill._BUFFER_BYTES", "cli.output._LINES_AT_ONCE",
     "sdk.history_calls.LIST_MAX_ENTRIES", "sdk.history_calls._PURGE_STEPS", "bulk.edits.BATCH_MAX_PAGES",
     "bulk.edits._BLOCK_EDITS", "bulk.undo.survey.LIST_MAX_ENTRIES", "bulk.undo.survey.LOCATE_MAX_NAMES",
-    "cli.released._FOLDERS_MAX", "sdk.paging.LIST_MAX_ENTRIES",
+    "bulk.review.LOCATE_MAX_NAMES", "cli.released._FOLDERS_MAX", "sdk.paging.LIST_MAX_ENTRIES",
 )  # fmt: skip
 
 
