@@ -82,6 +82,11 @@ class Unsafe(Refused):
         }  # fmt: skip
 
 
+def exposure(text: str, remedy: str, names: Sequence[str] = ()) -> Hazard:
+    """Return a hazard that gives content more readers, and that ALLOW_PUBLIC accepts."""
+    return Hazard(ErrorReason.EXPOSURE, text, names, remedy, ALLOW_PUBLIC)
+
+
 def unaccepted(hazards: Iterable[Hazard], consent: Consent) -> list[Hazard]:
     """Return the hazards, or the parts of them, that a consent does not cover."""
     left = []

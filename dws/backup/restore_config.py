@@ -28,7 +28,7 @@ from dws.backup.restore_versions import saved_lock
 from dws.backup.saved_config import private_setting, record_of
 from dws.doctor.rules.tenancy import LIFTED_QUOTA_BYTES, foreign_key_findings
 from dws.errors import ErrorReason, IntegrityError, Refused
-from dws.hazards import ALLOW_PUBLIC, NAMED_MAX, Hazard
+from dws.hazards import NAMED_MAX, Hazard, exposure
 from dws.primitives.grouping import grouped
 from dws.protocol.extras import pack_extra
 from dws.protocol.limits import LIST_MAX_ENTRIES
@@ -221,7 +221,7 @@ class ConfigRestore:
                     text = (
                         f"the backup's domain {host} would publish private files that are not in the backup"
                     )
-                    yield Hazard(ErrorReason.EXPOSURE, text, own, "move them first", ALLOW_PUBLIC)
+                    yield exposure(text, "move them first", own)
 
     def _own_pages_behind(self, domain: Domain, live: ClusterConfig, records: Iterable[Record]) -> list[str]:
         """Return a few of the cluster's private pages that a domain would publish, and the backup lacks."""

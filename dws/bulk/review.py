@@ -1,6 +1,6 @@
 """The review of changes to ordinary files: what they would expose, publish or fail to do."""
 
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping
 from functools import cache
 from itertools import chain, islice
 from typing import Final, NamedTuple, Self
@@ -29,7 +29,7 @@ from dws.access.replaced_pages import is_public
 from dws.access.secret_files import HEAD_BYTES, secret_hazards, secret_in
 from dws.access.site_rules import FILE_MAX_BYTES
 from dws.errors import ErrorReason
-from dws.hazards import ALLOW_PUBLIC, NAMED_MAX, Hazard
+from dws.hazards import ALLOW_PUBLIC, NAMED_MAX, Hazard, exposure
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import LOCATE_MAX_NAMES
 from dws.protocol.names import folders_above, site_of
@@ -264,10 +264,6 @@ async def exposure_hazards(exposures: AsyncIterator[Exposure]) -> list[Hazard]:
     return [
         exposure(f"{it}, which exposes files such as", "", list(first)) for it in islice(first.values(), 1)
     ]
-
-
-def exposure(text: str, remedy: str, names: Sequence[str] = ()) -> Hazard:
-    return Hazard(ErrorReason.EXPOSURE, text, names, remedy, ALLOW_PUBLIC)
 
 
 def _means_to_protect(name: str, data: bytes) -> bool:

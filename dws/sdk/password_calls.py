@@ -5,8 +5,8 @@ import time
 from typing import Final
 
 from dws.access.password_settings import setting_for
-from dws.errors import BadRequest, ErrorReason, NotConfigured
-from dws.hazards import ALLOW_PUBLIC, Consent, Hazard, Unsafe, require_accepted
+from dws.errors import BadRequest, NotConfigured
+from dws.hazards import Consent, Unsafe, exposure, require_accepted
 from dws.primitives.grouping import grouped
 from dws.protocol.names import CONFIG_PREFIX
 from dws.sdk.audited import RecordWrite, write_records
@@ -87,7 +87,7 @@ class PasswordCalls(ClientCalls):
             outer = setting_for(config, prefix, previews)
             need = f"only a password of {passwords.shown_prefix(outer.prefix)}" if outer else "no password"
             text = f"without its last user, visitors of {shown} would need {need}"
-            raise Unsafe([Hazard(ErrorReason.EXPOSURE, text, (), "add another user first", ALLOW_PUBLIC)])
+            raise Unsafe([exposure(text, "add another user first")])
         marks = (SitePassword(prefix, it.user, it.previews, removed_at=entry.at) for it in removed)
         writes = [RecordWrite.of(it, pages[page_of(it)].version) for it in marks]
         for batch in grouped(writes, _BATCH_RECORDS):

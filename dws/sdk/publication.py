@@ -15,7 +15,7 @@ from dws.access.replaced_pages import is_public
 from dws.access.secret_files import HEAD_BYTES, secret_hazards
 from dws.access.visibility import opened_examples, visibility
 from dws.errors import ErrorReason, IntegrityError, NotFound, Refused, Unavailable
-from dws.hazards import ALLOW_PUBLIC, Hazard
+from dws.hazards import Hazard, exposure
 from dws.protocol import releases
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import List
@@ -106,15 +106,15 @@ async def domain_hazards(client: ClientCalls, domain: Domain, *, is_deploying: b
     narrower = "give the domain a folder that has only public files"
     if prefix == ROOT:
         text = "a domain for / would publish every folder that is not a bucket, including later ones"
-        hazards.append(_exposure(text, private, "keep the site in a folder such as /www"))
+        hazards.append(exposure(text, "keep the site in a folder such as /www", private))
     elif opened_examples(config, prefix):
         text = f"the domain would publish all of {prefix}, although the bucket's policy opens only a part"
-        hazards.append(_exposure(text, private, narrower))
+        hazards.append(exposure(text, narrower, private))
     elif private and bucket.public is False and prefix == f"/{bucket.name}/":
         # Applications keep their data in buckets. A plain folder of downloads needs no home page.
         if not (is_deploying or any(map(_PACKAGE_INDEX.search, private)) or await _has_site(client, prefix)):
             text = f"the domain would publish the private bucket {bucket.name}, which has no home page"
-            hazards.append(_exposure(text, private, narrower))
+            hazards.append(exposure(text, narrower, private))
     return hazards
 
 
@@ -168,7 +168,7 @@ async def proxy_removal_hazards(client: ClientCalls, proxy: Proxy) -> list[Hazar
     stored = (it for it, page in names.items() if it == page and not it.startswith(inner))
     private = [it for it in stored if _is_open(config, it, domain.host) and not _is_open(config, it)]
     text = f"without the proxy, {domain.host} would publish the private files at its path"
-    return [_exposure(text, unusual_first(private), "move or remove them first")] if private else []
+    return [exposure(text, "move or remove them first", unusual_first(private))] if private else []
 
 
 async def misplaced_password_hazards(client: ClientCalls, config: ClusterConfig, prefix: str) -> list[Hazard]:
@@ -192,10 +192,6 @@ def _is_open(config: ClusterConfig, name: str, host: str = "") -> bool:
     return visibility(config, name, host).is_open and not setting_for(config, name)
 
 
-def _exposure(text: str, names: list[str], remedy: str) -> Hazard:
-    return Hazard(ErrorReason.EXPOSURE, text, names, remedy, ALLOW_PUBLIC)
-
-
 async def _has_site(client: ClientCalls, prefix: str) -> bool:
     return any(await client.stat([f"{prefix}index.html", f"{prefix}index.htm"])) or bool(
         await _active_parts(client, prefix[:-1])
@@ -216,7 +212,7 @@ async def _secret_hazards(
     hazards = [it._replace(remedy="remove these files first") for it in secret_hazards(heads)]
     # A release has hidden files only if its deploy asked for them.
     if hidden := hidden_among((it for it in names if pages[it] == it or _REPOSITORY.match(it)), prefix):
-        hazards.append(_exposure("this would publish hidden files", hidden, "remove them first"))
+        hazards.append(exposure("this would publish hidden files", "remove them first", hidden))
     return hazards
 
 
@@ -230,7 +226,7 @@ async def _ignored_passwords(client: ClientCalls, pages: Mapping[str, str], name
     text = (
         "the bucket would be readable but not a site, so the passwords in these files would protect nothing"
     )
-    return [_exposure(text, files, f"run `dws bucket set {shlex.quote(top_folder(files[0]))} --site`")]
+    return [exposure(text, f"run `dws bucket set {shlex.quote(top_folder(files[0]))} --site`", files)]
 
 
 async def served_names(

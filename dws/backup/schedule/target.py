@@ -27,7 +27,7 @@ from dws.backup.stores.s3_access import S3Access, S3Location
 from dws.backup.targets import open_writer
 from dws.doctor.rules.backup_bucket import HARMFUL_RULE, LIMIT_RULE
 from dws.errors import ConfigError, ErrorReason
-from dws.hazards import ALLOW_PUBLIC, Hazard
+from dws.hazards import Hazard, exposure
 from dws.sdk.client import Client
 from dws.tenancy.records.backup_results import BucketReport
 from dws.tenancy.records.backup_schedule import SCHEDULE_PAGE, BackupSchedule, RunOptions
@@ -101,7 +101,7 @@ def schedule_hazards(bucket: BucketReport, *, has_keys: bool, is_new: bool) -> I
     """Yield the hazards of storing a schedule. `is_new` is True if its target has no backup yet."""
     if not has_keys:
         text = "this cluster has no keys, so anyone who can connect to it could read the store's credentials"
-        yield Hazard(ErrorReason.EXPOSURE, text, (), "run `dws backup` from cron instead", ALLOW_PUBLIC)
+        yield exposure(text, "run `dws backup` from cron instead")
     # A schedule that is in use must be able to get new credentials. `dws doctor` reports its rule.
     if bucket.has_harmful_rule and is_new:
         yield Hazard(ErrorReason.LOSS, HARMFUL_RULE, remedy=LIMIT_RULE)

@@ -7,12 +7,12 @@ from typing import Final
 from dws.access.exposure import Transition, can_protect, guarded_prefix, protected_folder
 from dws.access.readers import Barrier, Reach
 from dws.bulk.claim import BulkCalls
-from dws.bulk.review import NewGuards, Past, Review, exposure, exposure_hazards
+from dws.bulk.review import NewGuards, Past, Review, exposure_hazards
 from dws.bulk.undo.audit import AuditTrail
 from dws.bulk.undo.plan import UndoChange, change_for
 from dws.bulk.undo.publication import check_unpublished, opened_paths, returning_paths
 from dws.errors import IntegrityError, NotFound, Unavailable
-from dws.hazards import Unsafe
+from dws.hazards import Unsafe, exposure
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import VersionList, Versions, View
 from dws.protocol.names import is_below, site_of

@@ -9,9 +9,8 @@ from dws.access.exposure import is_password_file, may_protect
 from dws.access.replaced_pages import is_public
 from dws.access.site_rules import FILE_MAX_BYTES
 from dws.access.visibility import Visibility, published_at, visibility
-from dws.bulk.review import exposure
 from dws.errors import IntegrityError, NotFound, Unavailable
-from dws.hazards import Unsafe
+from dws.hazards import Unsafe, exposure
 from dws.protocol.names import CONFIG_PREFIX
 from dws.protocol.namespace import FILES
 from dws.protocol.releases import (
