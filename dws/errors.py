@@ -194,7 +194,7 @@ class OutcomeUnknown(DwsError):
 
 
 class NotInForce(DwsError):
-    """A change that protects something was stored, but a host that may still serve it has not confirmed."""
+    """A protection, such as a password, was stored, but an unreachable host may still serve without it."""
 
     code = "not-in-force"
 

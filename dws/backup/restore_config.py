@@ -224,7 +224,7 @@ class ConfigRestore:
                     yield exposure(text, "move them first", own)
 
     def _own_pages_behind(self, domain: Domain, live: ClusterConfig, records: Iterable[Record]) -> list[str]:
-        """Return a few of the cluster's private pages that a domain would publish, and the backup lacks."""
+        """Return a few private pages that a restored domain would publish, but that are not in the backup."""
         added = record_of(self._entries[DOMAINS + domain.host])
         after = ClusterConfig([*records, added], live.private, has_keys=bool(self._job.public_key))
         names = (it.name for it in self._client.list(domain.prefix, kinds=_SERVED))
@@ -356,7 +356,7 @@ class ConfigRestore:
         names = (set(self._wanted_buckets) & live.buckets.keys()) - self._foreign
         pairs = ((live.buckets[name], self._saved_config.bucket(name)) for name in names)
         others = (own for own, saved in pairs if saved and saved.created_at != own.created_at)
-        # A `/` of dws 0.7.0 that lacks a visibility or a history must not take the place of the defaults.
+        # In a backup of 0.7.0, `/` may lack a visibility or a history. The cluster then keeps its own `/`.
         root = self._saved.get(ROOT, DEFAULTS)
         keeps_root = self._job.prefixes or root.public is None or root.history_s is None
         return unused_buckets(self._client, (it for it in others if not (keeps_root and it.name == ROOT)))

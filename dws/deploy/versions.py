@@ -50,7 +50,7 @@ class SiteVersions:
     async def compare(
         self, old: bytes, new: bytes, *, old_paths: Mapping[str, str] | None = None, is_preview: bool = False
     ) -> Comparison:
-        """Compare two versions. `old_paths` has the renames in the new one."""
+        """Compare the passwords of two manifests. `old_paths` maps each renamed file to its old path."""
         before, after = await self.password_files(old), await self.password_files(new)
         config, outer = await self.config(), await self._outer_files()
         comparison = Comparison(config, self.site, outer, before, after, is_preview=is_preview)

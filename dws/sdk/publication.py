@@ -204,7 +204,7 @@ async def _secret_hazards(
     """Return the secrets among files, by their paths below `prefix`. Unusual files are read first."""
     heads, deadline = [], time.monotonic() + _COUNT_MAX_S
     for name in unusual_first(names)[:_READS_MAX]:
-        # Visitors cannot get a damaged or removed file either.
+        # Skip a file that is damaged or was just removed, because visitors cannot download it.
         with suppress(IntegrityError, NotFound, Unavailable):
             heads.append((name.removeprefix(prefix), await client.get(pages[name], end=HEAD_BYTES)))
         if time.monotonic() >= deadline:

@@ -177,7 +177,10 @@ def cookie_for(visitor: Visitor, path: str, site: str, root: str, release: Relea
 
 
 def earlier_cookie(visitor: Visitor, path: str, site: str, root: str, state: SiteState) -> str:
-    """Return the Set-Cookie value that keeps the cookie which a navigation replaces, or "" if none is due."""
+    """Return a Set-Cookie value that records the browser's previous release, or "" if none is needed.
+
+    Opening a page moves the browser to the active release, but its other tabs still need the old files.
+    """
     value = _cookie_of(visitor, site)
     for release in state.releases if value and is_navigation(visitor, path) else ():
         if release.grace_until and _short_hash(release.secret) == value:
