@@ -65,8 +65,8 @@ LAYERS = (
     ("client", "balancer", "webserver", "auth"),
     ("catalog.disk", "recording", "settings", "sdk", "web.server"), ("bulk",), ("sdk.client",),
     ("sim", "nodes", "deploy", "supervisor", "web.certificates", "web.relay"), ("apps", "host"), ("doctor",),
-    ("backup", "web.base"), ("web.sites", "web.s3"), ("importing", "web.console", "filesystem"),
-    ("web.gateway",), ("cli",),
+    ("backup", "web.base"), ("web.monitoring", "web.tunnel"), ("web.sites", "web.s3"),
+    ("importing", "web.console", "filesystem"), ("web.gateway",), ("cli",),
 )  # fmt: skip
 #: The clients join the calls of `sdk` and of `bulk`, so they are a layer above both.
 CLIENTS = dict.fromkeys(("dws.sdk.client", "dws.sdk.async_client", "dws.sdk.all_calls"), "dws.sdk.client")
@@ -102,7 +102,10 @@ PICKLING_METHODS = frozenset({"send_pyobj", "recv_pyobj"})
 LIBRARIES_OF_PATTERNS = frozenset({"zmq", "gevent"})
 VAGUE_NAMES = frozenset({"util", "utils", "helper", "helpers"})
 
-FRONT_ENDS = ("dws.web.base", "dws.web.sites", "dws.web.s3", "dws.web.console", "dws.filesystem", "dws.cli")
+FRONT_ENDS = (
+    "dws.web.base", "dws.web.monitoring", "dws.web.tunnel", "dws.web.sites", "dws.web.s3", "dws.web.console",
+    "dws.filesystem", "dws.cli",
+)  # fmt: skip
 INTERNAL_NAME = re.compile(
     r"\b((RESERVED|HIDDEN|RESERVATIONS|CONFIG|AUDIT|KEY_USE|ACME)_PREFIX|(UNLISTED|TENANCY|INTERNAL)_PREFIXES"
     r"|RELEASES_FOLDER|LOCKS|(S3_)?BUCKETS|(MULTIPART_)?(UPLOADS|PARTS))\b"

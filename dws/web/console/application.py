@@ -23,13 +23,13 @@ from dws.web.console.services.file_sources import FileSources
 from dws.web.console.services.links import LINKS, Links
 from dws.web.console.services.site_runner import SiteRunner
 from dws.web.console.settings import ConsoleSettings
+from dws.web.monitoring.dashboard_page import DASHBOARD, dashboard_file
+from dws.web.monitoring.routes import MonitoringRoutes
 from dws.web.server.bodies import BodyLimits, BodyReader
 from dws.web.server.budget import Claim, SharedBudget
 from dws.web.server.exchange import Exchange
 from dws.web.server.headers import READS, TEXT, HttpError
 from dws.web.server.writer import ClientGone
-from dws.web.sites.monitoring.dashboard_page import DASHBOARD, dashboard_file
-from dws.web.sites.monitoring.routes import MonitoringRoutes
 from dws.web.sites.static.attribution import visitor_url
 from dws.web.sites.uploads import UploadHandler
 

@@ -1,8 +1,9 @@
-"""The rules of RFC 9110 for proxies: which headers are forwarded, and which requests may be repeated."""
+"""The rules of RFC 9110 for proxies: what is forwarded, and which requests may be repeated."""
 
 from collections.abc import Iterable
 from typing import Final
 
+from dws.web.server.exchange import Exchange
 from dws.web.server.headers import Headers
 
 #: Headers that apply to a single connection and are not forwarded (RFC 9110, 7.6.1).
@@ -13,6 +14,24 @@ HOP_BY_HOP: Final = frozenset({
 #: Values of the Connection header that do not name another header.
 PLAIN_OPTIONS: Final = frozenset({"keep-alive", "Keep-Alive", "close"})
 SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
+#: After a switch to one of these, further requests would reach the upstream without being authorized.
+_CARRY_HTTP: Final = ("h2", "http", "tls")
+
+
+def upgrade_of(request: Exchange) -> str:
+    """Return the protocols to which a request asks to switch and may switch, or ""."""
+    offered, options = (
+        [it.strip() for value in request.headers.get_all(name) for it in value.split(",")]
+        for name in ("upgrade", "connection")
+    )
+    if request.http_version != "1.1" or "upgrade" not in map(str.lower, options):
+        return ""
+    return ", ".join(it for it in offered if it and not it.lower().startswith(_CARRY_HTTP))
+
+
+def is_websocket_upgrade(request: Exchange) -> bool:
+    """Return True for a WebSocket handshake (RFC 6455, 4.2.1). The app process checks key and version."""
+    return request.method == "GET" and "websocket" in upgrade_of(request).lower().split(", ")
 
 
 def filter_response_headers(fields: Iterable[tuple[str, str]], *, keeps_length: bool) -> Headers:

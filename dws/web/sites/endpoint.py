@@ -20,10 +20,10 @@ from dws.web.base.health import send_health
 from dws.web.base.link import ClusterLink
 from dws.web.base.process import Process
 from dws.web.base.settings import ProcessSettings
+from dws.web.monitoring.loop_lag import LoopLag
+from dws.web.monitoring.usage_reports import VisitReporter
 from dws.web.server.exchange import Exchange
 from dws.web.sites.application import Application
-from dws.web.sites.monitoring.loop_lag import LoopLag
-from dws.web.sites.monitoring.usage_reports import VisitReporter
 from dws.web.sites.static.pipeline import Pipeline
 from dws.web.sites.static.routes import PageTarget
 

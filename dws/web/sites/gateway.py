@@ -49,6 +49,11 @@ from dws.web.base.process import Process
 from dws.web.base.settings import ProcessSettings
 from dws.web.certificates.previews import PreviewCertificates
 from dws.web.certificates.settings import HTTPS_PORT
+from dws.web.monitoring.choices import BY_BALANCER, BY_LOAD, FROM_CACHE, ROTATED, ChoiceSampler
+from dws.web.monitoring.counters import ROW_BYTES, GatewayStats, VisitCounter
+from dws.web.monitoring.routes import PATHS as MONITORING_PATHS
+from dws.web.monitoring.routes import MonitoringRoutes
+from dws.web.monitoring.usage_reports import VisitReporter
 from dws.web.server.certificates import url_of
 from dws.web.server.eager import run_eagerly
 from dws.web.server.exchange import Exchange
@@ -57,17 +62,12 @@ from dws.web.server.server import listen
 from dws.web.server.trusted_proxies import says_https
 from dws.web.sites.application import Application
 from dws.web.sites.last_known.fallback import LastKnownFallback
-from dws.web.sites.monitoring.choices import BY_BALANCER, BY_LOAD, FROM_CACHE, ROTATED, ChoiceSampler
-from dws.web.sites.monitoring.counters import ROW_BYTES, GatewayStats, VisitCounter
-from dws.web.sites.monitoring.routes import PATHS as MONITORING_PATHS
-from dws.web.sites.monitoring.routes import MonitoringRoutes
-from dws.web.sites.monitoring.usage_reports import VisitReporter
 from dws.web.sites.static.pipeline import Pipeline
 from dws.web.sites.static.routes import PageTarget
 from patterns.address import Address
 
 if TYPE_CHECKING:
-    from dws.web.sites.tunnel.handler import TunnelHandler
+    from dws.web.tunnel.handler import TunnelHandler
 
 _log = logging.getLogger("dws.http.gateway")
 
@@ -283,7 +283,7 @@ class Gateway(Application):
         if self._tunnels is None:
             # Only a process that has served an administrator spends memory on the libraries and sockets.
             self.permission.check_admin(request)
-            from dws.web.sites.tunnel.handler import TunnelHandler
+            from dws.web.tunnel.handler import TunnelHandler
 
             self._tunnels = TunnelHandler(self.link, self.permission)
         await self._tunnels.handle(request)

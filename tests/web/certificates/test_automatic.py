@@ -29,7 +29,7 @@ from tests.web.certificates.gateways import (
     steady_visits,
     visit,
 )
-from tests.web.sites.monitoring.test_alert_rules import RULES, for_promtool
+from tests.web.monitoring.test_alert_rules import RULES, for_promtool
 
 pytestmark = pytest.mark.slow
 

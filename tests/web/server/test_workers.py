@@ -9,8 +9,8 @@ import pytest
 from dws.errors import Refused
 from dws.protocol.limits import GIB
 from dws.settings.parsers import parse_workers, workers_for
+from dws.web.monitoring.counters import ROW_BYTES, GatewayStats
 from dws.web.server.server import listeners_for
-from dws.web.sites.monitoring.counters import ROW_BYTES, GatewayStats
 from tests.support.launcher.launch import Cluster, NodeCluster, launch
 from tests.support.waiting import until
 from tests.web.sites.client import ask

@@ -7,8 +7,8 @@ from dws.auth import tokens
 from dws.primitives.minimum_rate import PAUSE_MAX_S, RATE_MIN_BYTES_S
 from dws.protocol.limits import KIB, MIB, NAME_MAX_BYTES
 from dws.runtime.memory_budget import budget_for
+from dws.web.monitoring import routes
 from dws.web.server import parser, server
-from dws.web.sites.monitoring import routes
 
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "reference/http.md"
 UNITS = {"KiB": KIB, "MiB": MIB}

@@ -18,9 +18,9 @@ from dws.web.console.services.downloads import Downloads
 from dws.web.console.services.file_sources import FileSources
 from dws.web.console.services.links import Links
 from dws.web.console.services.site_runner import SiteRunner
+from dws.web.monitoring.routes import MonitoringRoutes
 from dws.web.server.bodies import BodyReader
 from dws.web.server.exchange import Exchange
-from dws.web.sites.monitoring.routes import MonitoringRoutes
 from dws.web.sites.uploads import UploadHandler
 
 _Parameters = TypeVar("_Parameters", bound=Parameters)

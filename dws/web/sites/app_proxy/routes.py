@@ -9,10 +9,11 @@ from dws.tenancy.preview_hosts import parse_preview_host
 from dws.tenancy.records import Proxy
 from dws.web.base.content.conditional import private_headers
 from dws.web.server.exchange import Exchange
+from dws.web.server.forwarding import upgrade_of
 from dws.web.server.headers import Headers, HttpError, url_path
 from dws.web.server.trusted_proxies import TrustedProxies
 from dws.web.sites.app_proxy.header_rules import HeaderRules
-from dws.web.sites.app_proxy.translate import app_request, upgrade_of
+from dws.web.sites.app_proxy.translate import app_request
 
 
 class Mounted(Protocol):

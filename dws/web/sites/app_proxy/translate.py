@@ -7,14 +7,18 @@ from typing import Final
 
 from dws.protocol.messages import AppRequest
 from dws.web.server.exchange import Exchange
-from dws.web.server.forwarding import HOP_BY_HOP, PLAIN_OPTIONS, SAFE_METHODS, end_to_end
+from dws.web.server.forwarding import (
+    HOP_BY_HOP,
+    PLAIN_OPTIONS,
+    SAFE_METHODS,
+    end_to_end,
+    is_websocket_upgrade,
+)
 from dws.web.server.trusted_proxies import TrustedProxies, says_https
 from dws.web.sites.app_proxy.compression import ETAG_SUFFIXES
 from patterns.address import bracketed
 
 _VIA: Final = ("via", "1.1 dws")
-#: After a switch to one of these, further requests would reach the upstream without being authorized.
-_CARRY_HTTP: Final = ("h2", "http", "tls")
 
 
 def app_request(
@@ -82,22 +86,6 @@ def _own_etags(condition: str) -> str:
     for suffix in ETAG_SUFFIXES.values():
         condition = condition.replace(suffix, '"')
     return condition
-
-
-def upgrade_of(request: Exchange) -> str:
-    """Return the protocols to which a request asks to switch and may switch, or ""."""
-    offered, options = (
-        [it.strip() for value in request.headers.get_all(name) for it in value.split(",")]
-        for name in ("upgrade", "connection")
-    )
-    if request.http_version != "1.1" or "upgrade" not in map(str.lower, options):
-        return ""
-    return ", ".join(it for it in offered if it and not it.lower().startswith(_CARRY_HTTP))
-
-
-def is_websocket_upgrade(request: Exchange) -> bool:
-    """Return True for a WebSocket handshake (RFC 6455, 4.2.1). The app process checks key and version."""
-    return request.method == "GET" and "websocket" in upgrade_of(request).lower().split(", ")
 
 
 def is_retryable(request: AppRequest) -> bool:

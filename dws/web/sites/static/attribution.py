@@ -3,15 +3,12 @@
 A site is named by its prefix with a trailing slash, such as `/shop/`. The empty string means no site.
 """
 
-from collections.abc import Mapping
-from functools import lru_cache
-
 from dws.access.basic_auth import states_above
 from dws.access.principal import deployable_sites
-from dws.access.visibility import visibility
 from dws.protocol.names import site_of
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.validation import unicode_host
+from dws.web.base.sites.domains import hosts_by_prefix
 from dws.web.sites.static.routes import PageTarget, Route, RouteKey
 
 
@@ -27,18 +24,6 @@ def assign_site(key: RouteKey, route: Route, config: ClusterConfig) -> None:
     route.site = site_of_host(key.root, key.host) or _released_site(name, route) or domain_site(name, config)
     if page:
         page.site = route.site
-
-
-def is_published(config: ClusterConfig, site: str) -> bool:
-    """Return True if a domain serves exactly this prefix, and the `private` setting does not close it."""
-    host = hosts_by_prefix(config).get(site)
-    return host is not None and visibility(config, site, host).is_open
-
-
-@lru_cache(1)
-def hosts_by_prefix(config: ClusterConfig) -> Mapping[str, str]:
-    """Return one host name for each prefix that has a domain."""
-    return {domain.prefix: domain.host for domain in config.domains.values() if domain.prefix}
 
 
 def _released_site(name: str, route: Route) -> str:

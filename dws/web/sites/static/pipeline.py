@@ -53,6 +53,7 @@ from dws.web.base.link import ClusterLink
 from dws.web.base.sites.domains import redirect_domain
 from dws.web.base.transfers.resources import WRITE_TIMEOUT_S
 from dws.web.server.exchange import Exchange
+from dws.web.server.forwarding import is_websocket_upgrade
 from dws.web.server.headers import (
     ALLOW,
     READS,
@@ -68,7 +69,6 @@ from dws.web.server.trusted_proxies import TrustedProxies, says_https
 from dws.web.server.writer import ClientGone
 from dws.web.sites.app_proxy.router import AppRouter
 from dws.web.sites.app_proxy.routes import AppRoute, MountedProxy
-from dws.web.sites.app_proxy.translate import is_websocket_upgrade
 from dws.web.sites.proxies.table import ProxyTable
 from dws.web.sites.static.attribution import assign_site, configured_site, site_of_host
 from dws.web.sites.static.resolver import Resolver

@@ -32,11 +32,11 @@ from dws.web.base.metrics.request_counts import RequestCounts
 from dws.web.base.sites.site_view import SiteView
 from dws.web.console.process import ConsoleFrontEnd
 from dws.web.console.settings import ConsoleSettings
+from dws.web.monitoring.counters import GatewayStats
 from dws.web.s3.process import S3FrontEnd, S3GatewaySettings
 from dws.web.server.connection import Connection
 from dws.web.server.service import HttpService
 from dws.web.sites.gateway import Gateway, GatewaySettings
-from dws.web.sites.monitoring.counters import GatewayStats
 from tests.access.test_basic_auth import basic
 from tests.support.launcher.launch import Cluster, SupervisedCluster, launch
 from tests.support.waiting import WITHIN_S, until

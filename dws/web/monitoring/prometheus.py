@@ -48,8 +48,8 @@ from dws.protocol.messages import (
 )
 from dws.tenancy.certificates import CertificateInfo
 from dws.web.base.metrics.exposition import cumulative, render
-from dws.web.sites.monitoring.buckets import BucketSize
-from dws.web.sites.monitoring.counters import GatewayStats
+from dws.web.monitoring.buckets import BucketSize
+from dws.web.monitoring.counters import GatewayStats
 
 CONTENT_TYPE: Final[str] = CONTENT_TYPE_LATEST
 _STATES: Final = (ALIVE, SUSPECT, DEAD, JOINING, CONTESTED, DRAINING)

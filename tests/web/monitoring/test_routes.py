@@ -26,8 +26,8 @@ from dws.protocol.messages import (
     Status,
 )
 from dws.protocol.response_times import BUCKETS
-from dws.web.sites.monitoring import routes
-from dws.web.sites.monitoring.routes import MonitoringRoutes, encode_event
+from dws.web.monitoring import routes
+from dws.web.monitoring.routes import MonitoringRoutes, encode_event
 from tests.support.app_processes import app
 
 WITHIN_S = 30.0

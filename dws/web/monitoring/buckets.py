@@ -10,7 +10,7 @@ from dws.errors import DwsError
 from dws.protocol.limits import LOCATE_MAX_NAMES
 from dws.protocol.messages import Usage, UsageIs
 from dws.tenancy.config import ClusterConfig, quota_of, top_folder
-from dws.web.sites.static.attribution import hosts_by_prefix, is_published
+from dws.web.base.sites.domains import hosts_by_prefix, is_published
 
 _log = logging.getLogger("dws.http.monitoring")
 

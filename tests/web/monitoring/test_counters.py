@@ -2,7 +2,7 @@
 
 from dws.protocol.limits import RESPONSE_BOUNDS_S, VISITS_MAX_PAGES
 from dws.protocol.messages import SITES_MAX
-from dws.web.sites.monitoring.counters import VisitCounter
+from dws.web.monitoring.counters import VisitCounter
 from dws.webserver.load_stats import LoadStats
 
 

@@ -15,8 +15,8 @@ from dws.protocol.messages import (
     ServerStatus,
 )
 from dws.protocol.response_times import BUCKETS, quantile
-from dws.web.sites.monitoring.dashboard_model import FIELDS, HISTORY, DashboardModel, increase, increases
-from dws.web.sites.monitoring.routes import EVENT_MAX_BYTES, _encode_feed
+from dws.web.monitoring.dashboard_model import FIELDS, HISTORY, DashboardModel, increase, increases
+from dws.web.monitoring.routes import EVENT_MAX_BYTES, _encode_feed
 from tests.support.app_processes import app
 
 NONE = [0] * BUCKETS

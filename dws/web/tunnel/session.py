@@ -22,9 +22,9 @@ from dws.web.base.link import ClusterLink
 from dws.web.server.budget import Claim
 from dws.web.server.headers import HttpError
 from dws.web.server.writer import ClientGone
-from dws.web.sites.tunnel.forwarder import Forwarder
-from dws.web.sites.tunnel.memory import SMALL_BYTES, Window, expected_reply_bytes
-from dws.web.sites.tunnel.websocket import EnvelopeSocket
+from dws.web.tunnel.forwarder import Forwarder
+from dws.web.tunnel.memory import SMALL_BYTES, Window, expected_reply_bytes
+from dws.web.tunnel.websocket import EnvelopeSocket
 from patterns.errors import RemoteError
 from patterns.request_reply import HEADER_BYTES, Replier
 

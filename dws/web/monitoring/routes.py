@@ -37,13 +37,13 @@ from dws.sdk.transport.asyncio_rpc import LoopCalls
 from dws.tenancy.certificates import CertificateInfo
 from dws.tenancy.config import ClusterConfig
 from dws.web.base.content.reasons import refuse
+from dws.web.base.sites.domains import is_published
+from dws.web.monitoring.buckets import BucketSize, query_bucket_sizes
+from dws.web.monitoring.counters import GatewayStats
+from dws.web.monitoring.dashboard_model import FIELDS, DashboardModel
+from dws.web.monitoring.dashboard_page import load_page
 from dws.web.server.exchange import Exchange, Stream
 from dws.web.server.headers import NO_STORE, NOSNIFF, READS, TEXT, Headers
-from dws.web.sites.monitoring.buckets import BucketSize, query_bucket_sizes
-from dws.web.sites.monitoring.counters import GatewayStats
-from dws.web.sites.monitoring.dashboard_model import FIELDS, DashboardModel
-from dws.web.sites.monitoring.dashboard_page import load_page
-from dws.web.sites.static.attribution import is_published
 
 _log = logging.getLogger("dws.http.monitoring")
 
@@ -367,7 +367,7 @@ class MonitoringRoutes:
 
     async def _metrics(self, request: Exchange, more: bytes) -> None:
         # Imported lazily, because the import is slow and not every cluster is scraped.
-        from dws.web.sites.monitoring.prometheus import CONTENT_TYPE, exposition
+        from dws.web.monitoring.prometheus import CONTENT_TYPE, exposition
 
         try:
             snapshot: StatsSnapshot | None = await self.snapshot()

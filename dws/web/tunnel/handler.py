@@ -12,12 +12,12 @@ from dws.client.tunnel import AUTHOR_FIELD, PATH, PUBLIC_KEY_FIELD, SUBPROTOCOL
 from dws.web.base.auth.permission import Permission
 from dws.web.base.link import ClusterLink
 from dws.web.server.exchange import Exchange
+from dws.web.server.forwarding import is_websocket_upgrade
 from dws.web.server.headers import HttpError
-from dws.web.sites.app_proxy.translate import is_websocket_upgrade
-from dws.web.sites.tunnel.forwarder import Forwarder
-from dws.web.sites.tunnel.memory import OWNER
-from dws.web.sites.tunnel.session import TunnelSession
-from dws.web.sites.tunnel.websocket import BUFFERS_BYTES, EnvelopeSocket
+from dws.web.tunnel.forwarder import Forwarder
+from dws.web.tunnel.memory import OWNER
+from dws.web.tunnel.session import TunnelSession
+from dws.web.tunnel.websocket import BUFFERS_BYTES, EnvelopeSocket
 
 
 class TunnelHandler:

@@ -4,8 +4,8 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from dws.protocol.messages import ClusterStatus, NodeStatsAre
-from dws.web.sites.monitoring.counters import GatewayStats, VisitCounter
-from dws.web.sites.monitoring.prometheus import exposition
+from dws.web.monitoring.counters import GatewayStats, VisitCounter
+from dws.web.monitoring.prometheus import exposition
 from dws.webserver.load_stats import LoadStats
 
 NAME = "dws_server_response_seconds"

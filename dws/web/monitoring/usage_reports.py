@@ -8,7 +8,7 @@ from typing import Final
 from dws.errors import DwsError, Unreachable
 from dws.protocol.messages import Counted
 from dws.sdk.transport.asyncio_rpc import LoopCalls
-from dws.web.sites.monitoring.counters import VisitCounter
+from dws.web.monitoring.counters import VisitCounter
 
 _log = logging.getLogger("dws.http.reports")
 

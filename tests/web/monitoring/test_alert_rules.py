@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-ROOT = Path(__file__).resolve().parents[4]
+ROOT = Path(__file__).resolve().parents[3]
 RULES = ROOT / "deploy" / "prometheus" / "dws-alerts.yml"
 DAY_S = 86_400
 
@@ -125,7 +125,5 @@ def test_each_rule_is_tested_documented_and_uses_exported_metrics() -> None:
     assert names == {name for _, alerts in CASES for name in alerts}
     # The manual refers to the rules for their remedies.
     assert rules.count(" summary: ") == rules.count(" description: ") == len(names)
-    exported = re.findall(
-        r'"(dws_\w+)"', (ROOT / "dws/web/sites/monitoring/prometheus.py").read_text("utf-8")
-    )
+    exported = re.findall(r'"(dws_\w+)"', (ROOT / "dws/web/monitoring/prometheus.py").read_text("utf-8"))
     assert set(re.findall(r"\bdws_\w+", rules)) <= {*exported, "dws_s3_requests_total"}
