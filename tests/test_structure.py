@@ -52,11 +52,11 @@ PURE_IN_IO_PACKAGES = (
     "dws.host.overview.survival", "dws.deploy.rule_files", "dws.host.joining.host_list",
     "patterns.easy.backlog", "patterns.easy.capacity", "patterns.easy.history", "patterns.easy.kinds",
     "patterns.easy.outcomes", "patterns.easy.values", "patterns.easy.channel", "patterns.easy.drain",
-    "patterns.easy.feed", "dws.web.sites.app_proxy.dispatcher", "dws.web.sites.app_proxy.pace",
+    "patterns.easy.feed", "dws.web.sites.apps.dispatcher", "dws.web.proxy.pace",
     "dws.web.sites.last_known.rules", "dws.bulk.edits", "dws.bulk.record", "dws.sdk.batching",
     "dws.doctor.rules", "dws.doctor.alerts.messages", "dws.doctor.alerts.state",
     "dws.doctor.alerts.watching.tracker", "dws.doctor.alerts.watching.notifier",
-    "dws.doctor.alerts.receivers", "dws.web.relay.upstream_set", "dws.logs.redaction",
+    "dws.doctor.alerts.receivers", "dws.web.proxy.upstream_set", "dws.logs.redaction",
     "dws.cli.upgrade.trial",
 )  # fmt: skip
 #: The components of `dws`, from the lowest layer up. The components of one layer do not import each other.
@@ -64,8 +64,8 @@ LAYERS = (
     ("runtime",), ("stores", "tenancy"), ("logs", "installation"), ("access",), ("catalog",),
     ("client", "balancer", "webserver", "auth"),
     ("catalog.disk", "recording", "settings", "sdk", "web.server"), ("bulk",), ("sdk.client",),
-    ("sim", "nodes", "deploy", "supervisor", "web.certificates", "web.relay"), ("apps", "host"), ("doctor",),
-    ("backup", "web.base"), ("web.monitoring", "web.tunnel"), ("web.sites", "web.s3"),
+    ("sim", "nodes", "deploy", "supervisor", "web.certificates"), ("host",), ("doctor",),
+    ("backup", "web.base"), ("web.proxy",), ("apps", "web.monitoring", "web.tunnel"), ("web.sites", "web.s3"),
     ("importing", "web.console", "filesystem"), ("web.gateway",), ("cli",),
 )  # fmt: skip
 #: The clients join the calls of `sdk` and of `bulk`, so they are a layer above both.

@@ -9,9 +9,9 @@ from dws.apps.reply import UpstreamDown, UpstreamFailed, checked_headers
 from dws.protocol.messages import DOWN
 from dws.tenancy.records import Proxy, ProxyUpstream
 from dws.tenancy.upstreams import Upstream
-from dws.web.relay.connection import SWITCHING_PROTOCOLS, UpstreamConnection, UpstreamError
-from dws.web.relay.dialer import Dialer, NotConnected
-from dws.web.relay.relay import Relay
+from dws.web.proxy.connection import SWITCHING_PROTOCOLS, UpstreamConnection, UpstreamError
+from dws.web.proxy.dialer import Dialer, NotConnected
+from dws.web.proxy.relay import Relay
 from dws.web.server.headers import Headers, HttpError
 from dws.web.server.writer import ClientGone
 

@@ -39,18 +39,18 @@ from dws.web.base.link import ClusterLink
 from dws.web.base.process import FrontEndApp
 from dws.web.base.settings import ProcessSettings
 from dws.web.certificates.plain_http import CHALLENGES, answer_challenge
+from dws.web.proxy.memory import AppMemory
+from dws.web.proxy.proxies import Proxies
 from dws.web.server.eager import run_eagerly
 from dws.web.server.exchange import Exchange
 from dws.web.server.headers import READS, TEXT_HEADERS
 from dws.web.server.request_fields import host_of
 from dws.web.server.trusted_proxies import TrustedProxies
 from dws.web.server.writer import ClientGone
-from dws.web.sites.app_proxy.memory import AppMemory
-from dws.web.sites.app_proxy.reservations import AppReservations
-from dws.web.sites.app_proxy.router import SHUTDOWN_GRACE_S, AppRouter
-from dws.web.sites.app_proxy.routes import proxy_route
+from dws.web.sites.apps.reservations import AppReservations
+from dws.web.sites.apps.router import SHUTDOWN_GRACE_S, AppRouter
+from dws.web.sites.apps.routes import proxy_route
 from dws.web.sites.deploys import DeployHandler
-from dws.web.sites.proxies.table import ProxyTable
 from dws.web.sites.static.pipeline import ONLY_READS, Pipeline, refuse_method
 from dws.web.sites.uploads import UploadHandler
 
@@ -93,7 +93,7 @@ class Application(FrontEndApp):
         self.apps = AppRouter(
             link.loop, link.calls, link.balancer, own_hosts, self._reservations.reserve, self.proxies, memory
         )
-        self.relays = ProxyTable(link, own_hosts, self.proxies, memory, self.count_proxied)
+        self.relays = Proxies(link, own_hosts, self.proxies, memory, self.count_proxied)
         for configure in (self.apps.configure, self.relays.configure):
             configure(link.watch.config)
             link.watch.listeners.append(configure)

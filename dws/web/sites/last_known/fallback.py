@@ -23,8 +23,8 @@ from dws.web.base.link import ClusterLink
 from dws.web.server.eager import EagerRun, run_eagerly
 from dws.web.server.exchange import Exchange
 from dws.web.server.headers import READS, HttpError
-from dws.web.sites.app_proxy.router import AppRouter
-from dws.web.sites.app_proxy.routes import AppRoute
+from dws.web.sites.apps.router import AppRouter
+from dws.web.sites.apps.routes import AppRoute
 from dws.web.sites.last_known.link import last_known_link
 from dws.web.sites.last_known.rules import PROBE_EVERY_S, OutageDetector
 from dws.web.sites.last_known.state import HostState

@@ -52,6 +52,8 @@ from dws.web.base.content.release_affinity import Visitor, in_preview, visitor_o
 from dws.web.base.link import ClusterLink
 from dws.web.base.sites.domains import redirect_domain
 from dws.web.base.transfers.resources import WRITE_TIMEOUT_S
+from dws.web.proxy.proxies import Proxies
+from dws.web.proxy.visitor import ProxyRoute
 from dws.web.server.exchange import Exchange
 from dws.web.server.forwarding import is_websocket_upgrade
 from dws.web.server.headers import (
@@ -67,9 +69,8 @@ from dws.web.server.headers import (
 from dws.web.server.request_fields import NO_FIELDS, host_of
 from dws.web.server.trusted_proxies import TrustedProxies, says_https
 from dws.web.server.writer import ClientGone
-from dws.web.sites.app_proxy.router import AppRouter
-from dws.web.sites.app_proxy.routes import AppRoute, MountedProxy
-from dws.web.sites.proxies.table import ProxyTable
+from dws.web.sites.apps.router import AppRouter
+from dws.web.sites.apps.routes import AppRoute, MountedProxy
 from dws.web.sites.static.attribution import assign_site, configured_site, site_of_host
 from dws.web.sites.static.resolver import Resolver
 from dws.web.sites.static.routes import (
@@ -218,7 +219,7 @@ class Pipeline:
         self, link: ClusterLink, apps: AppRouter, permission: Permission, proxies: TrustedProxies,
         metrics: MetricsRecorder, *, redirector: Redirector | None = None,
         sites: Mapping[str, str] | None = None, listings: bool = False, url: str = "", hostname: str = "",
-        relays: ProxyTable,
+        relays: Proxies,
     ) -> None:  # fmt: skip
         self.visits = VisitLog(metrics.observe, metrics.visited)
         self.resolver = Resolver(link, apps, listings=listings, url=url)
@@ -421,7 +422,13 @@ class Pipeline:
             await self._apps.serve(request, app, hides_token=hides)
         else:
             # Remove dws's password too: it may protect other sites, and the upstream would reject it.
-            await self._relays.serve(request, app, app.app.record.name, hides_token=hides or has_password)
+            query = app.query or request.query_string
+            target = url_path(app.root + app.path) if app.is_rewritten else request.raw_path
+            target += f"?{query}" if query or request.has_empty_query else ""
+            name, hides = app.app.record.name, hides or has_password
+            await self._relays.serve(
+                request, ProxyRoute(name, app.path, target, app.header_rules, app.is_private, hides)
+            )
         request.finish()
 
     async def _admit_to_preview(self, request: Exchange, path: str, visitor: Visitor) -> Visitor | None:

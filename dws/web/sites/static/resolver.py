@@ -39,8 +39,8 @@ from dws.web.base.link import ClusterLink
 from dws.web.base.sites.listing import hide_protected, list_folder, render_listing
 from dws.web.base.sites.site_view import Found, SiteView
 from dws.web.server.headers import ANY_ORIGIN, NO_STORE, Headers, url_path
-from dws.web.sites.app_proxy.router import AppRouter
-from dws.web.sites.app_proxy.routes import AppRoute
+from dws.web.sites.apps.router import AppRouter
+from dws.web.sites.apps.routes import AppRoute
 from dws.web.sites.static.route_builder import RouteBuilder, html_reply, name_of
 from dws.web.sites.static.routes import PageTarget, Reply, Route, RouteKey
 from dws.web.sites.static.rule_targets import RuleTargets, SiteRules, Target, rule_redirect, stricter_spelling

@@ -15,10 +15,10 @@ from dws.web.base.content.conditional import private_headers
 from dws.web.base.content.release_affinity import NEW_VISITOR
 from dws.web.base.link import ClusterLink
 from dws.web.base.sites.site_view import Found, SiteView
+from dws.web.proxy.header_rules import header_rules
 from dws.web.server.headers import ANY_ORIGIN, NO_STORE, HttpError
-from dws.web.sites.app_proxy.header_rules import header_rules
-from dws.web.sites.app_proxy.router import AppRouter
-from dws.web.sites.app_proxy.routes import AppRoute, proxy_route
+from dws.web.sites.apps.router import AppRouter
+from dws.web.sites.apps.routes import AppRoute, proxy_route
 from dws.web.sites.static.attribution import domain_site
 from dws.web.sites.static.route_builder import RouteBuilder, html_reply, name_of
 from dws.web.sites.static.routes import BY_RULE, PageTarget, Reply, Route, RouteKey

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import pytest
 import zstandard
 
+from dws.web.proxy.compression import compress_stream, compress_whole
 from dws.web.server.request_fields import known_fields
-from dws.web.sites.app_proxy.compression import compress_stream, compress_whole
 
 TEXT, JSON = b"a line of text\n" * 100, ("content-type", "application/json")
 

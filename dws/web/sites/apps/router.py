@@ -55,6 +55,9 @@ from dws.tenancy.records import AppGroups
 from dws.web.base.content import builtin_pages
 from dws.web.base.content.builtin_pages import PAGE_HEADERS, RETRY_AFTER
 from dws.web.base.content.reasons import explain, refuse
+from dws.web.proxy.compression import compress_stream, compress_whole
+from dws.web.proxy.memory import BODY_LIMITS, STREAM_BYTES, AppMemory, PartSize
+from dws.web.proxy.translate import is_retryable
 from dws.web.server.bodies import BodyReader
 from dws.web.server.budget import Claim
 from dws.web.server.exchange import Exchange
@@ -62,13 +65,10 @@ from dws.web.server.forwarding import filter_response_headers
 from dws.web.server.headers import TEXT_HEADERS, HttpError
 from dws.web.server.trusted_proxies import TrustedProxies
 from dws.web.server.writer import ClientGone
-from dws.web.sites.app_proxy.compression import compress_stream, compress_whole
-from dws.web.sites.app_proxy.dispatcher import ANY_GROUP, Dispatcher
-from dws.web.sites.app_proxy.memory import BODY_LIMITS, STREAM_BYTES, AppMemory, PartSize
-from dws.web.sites.app_proxy.routes import AppRoute
-from dws.web.sites.app_proxy.translate import is_retryable
-from dws.web.sites.app_proxy.upstream import AppConnection
-from dws.web.sites.app_proxy.websocket_tunnel import Tunnel
+from dws.web.sites.apps.dispatcher import ANY_GROUP, Dispatcher
+from dws.web.sites.apps.routes import AppRoute
+from dws.web.sites.apps.upstream import AppConnection
+from dws.web.sites.apps.websocket_tunnel import Tunnel
 from patterns.pool import FULL, LOST, Effect, Fail, Pool, Probe, Send
 
 _log = logging.getLogger("dws.http.apps")

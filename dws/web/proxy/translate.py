@@ -6,6 +6,7 @@ Headers are handled as RFC 9110 requires of a proxy, and the app receives the cl
 from typing import Final
 
 from dws.protocol.messages import AppRequest
+from dws.web.proxy.compression import ETAG_SUFFIXES
 from dws.web.server.exchange import Exchange
 from dws.web.server.forwarding import (
     HOP_BY_HOP,
@@ -15,7 +16,6 @@ from dws.web.server.forwarding import (
     is_websocket_upgrade,
 )
 from dws.web.server.trusted_proxies import TrustedProxies, says_https
-from dws.web.sites.app_proxy.compression import ETAG_SUFFIXES
 from patterns.address import bracketed
 
 _VIA: Final = ("via", "1.1 dws")

@@ -6,10 +6,10 @@ from urllib.parse import unquote
 
 import pytest
 
+from dws.web.proxy.translate import app_request, is_retryable
 from dws.web.server.forwarding import filter_response_headers, upgrade_of
 from dws.web.server.request_fields import HeaderFields, header_fields, known_fields
 from dws.web.server.trusted_proxies import TrustedProxies
-from dws.web.sites.app_proxy.translate import app_request, is_retryable
 
 
 def scope(*fields: tuple[str, str], method: str = "GET", raw_path: str = "/") -> Any:

@@ -6,7 +6,7 @@ from typing import Final, Protocol
 
 from dws.protocol.app_streams import can_reconnect, is_event_stream
 from dws.protocol.messages import AppRequest
-from dws.web.relay.connection import SWITCHING_PROTOCOLS, UpstreamConnection, UpstreamError
+from dws.web.proxy.connection import SWITCHING_PROTOCOLS, UpstreamConnection, UpstreamError
 from dws.web.server.forwarding import filter_response_headers
 from dws.web.server.headers import Headers
 from dws.web.server.writer import ClientGone

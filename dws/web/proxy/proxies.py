@@ -18,16 +18,17 @@ from dws.web.base.content import builtin_pages
 from dws.web.base.content.builtin_pages import PAGE_HEADERS, RETRY_AFTER
 from dws.web.base.content.reasons import explain
 from dws.web.base.link import ClusterLink
-from dws.web.relay.connection import UpstreamError
-from dws.web.relay.dialer import NotConnected
-from dws.web.relay.relay import Relay
+from dws.web.proxy.connection import UpstreamError
+from dws.web.proxy.connector import Connector
+from dws.web.proxy.dialer import NotConnected
+from dws.web.proxy.memory import AppMemory
+from dws.web.proxy.relay import Relay
+from dws.web.proxy.translate import app_request
+from dws.web.proxy.visitor import HttpVisitor, ProxyRoute
 from dws.web.server.exchange import Exchange
+from dws.web.server.forwarding import upgrade_of
 from dws.web.server.headers import NO_STORE, NOSNIFF, Headers, HttpError
 from dws.web.server.trusted_proxies import TrustedProxies
-from dws.web.sites.app_proxy.memory import AppMemory
-from dws.web.sites.app_proxy.routes import AppRoute
-from dws.web.sites.proxies.connector import Connector
-from dws.web.sites.proxies.visitor import HttpVisitor
 
 _log = logging.getLogger("dws.proxy")
 
@@ -46,7 +47,7 @@ class _Entry(Struct):
     log: LimitedLog = field(default_factory=lambda: LimitedLog(_log, _WARN_EVERY_S))
 
 
-class ProxyTable:
+class Proxies:
     """The relays of one process, by the name of their proxy. Use it only on the event loop's thread.
 
     Args:
@@ -103,13 +104,24 @@ class ProxyTable:
         relays = [it.relay for it in self._entries.values()][:PROXIES_MAX]
         return tuple(ProxyReport(it.proxy.name, it.proxy.changed_at, it.reports()) for it in relays)
 
-    async def serve(self, exchange: Exchange, route: AppRoute, name: str, *, hides_token: bool) -> None:
+    def announce(self, exchange: Exchange, name: str) -> None:
+        """Note that a request belongs to a proxy, even if dws then refuses it."""
+        exchange.is_for_app = True
+
+    async def serve(self, exchange: Exchange, route: ProxyRoute) -> None:
         """Relay an authorized request. This needs no asyncio task. Raises HttpError or ClientGone."""
-        if (record := self._records.get(name)) is None:
+        if (record := self._records.get(route.name)) is None:
             _send_error_page(exchange, 503, b"", "the proxy was removed just now")
             return
         entry, visitor = self._entry(record), None
-        request = route.request(exchange, self._own_origins, self._proxies, hides_token)
+        request = app_request(exchange, record.path, route.path, self._own_origins, self._proxies)
+        if route.hides_credentials:
+            request.headers = [it for it in request.headers if it[0] != "authorization"]
+        query = f"?{request.query}" if request.query or exchange.has_empty_query else ""
+        request.target = route.target or exchange.raw_path + query
+        if exchange.known.upgrade and (not request.size or exchange.is_received):
+            request.upgrade = upgrade_of(exchange)
+            request.websocket = bool(request.upgrade)
         try:
             visitor = HttpVisitor(exchange, route, record, self._memory)
             visitor.take_body(request)

@@ -25,8 +25,8 @@ from dws.protocol.messages import UP, UpstreamReport
 from dws.protocol.roles import NODE
 from dws.runtime.files.memory_file import secret_path
 from dws.tenancy.upstreams import Upstream
-from dws.web.relay.connection import UpstreamConnection, UpstreamError
-from dws.web.relay.dialer import CONNECT_TIMEOUT_S, Dialer, NotConnected, keep_alive
+from dws.web.proxy.connection import UpstreamConnection, UpstreamError
+from dws.web.proxy.dialer import CONNECT_TIMEOUT_S, Dialer, NotConnected, keep_alive
 from dws.web.server.budget import Claim, SharedBudget
 from patterns.address import Address
 

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dws.protocol.messages import DOWN, UP, UpstreamReport
-from dws.web.relay.upstream_set import PROBE_EVERY_S, RESTART_S, UpstreamSet
+from dws.web.proxy.upstream_set import PROBE_EVERY_S, RESTART_S, UpstreamSet
 from patterns.pool import LATE, Fail, Probe, Send
 
 HEALTHY, REFUSED = UpstreamReport(UP), UpstreamReport(DOWN, "refused")

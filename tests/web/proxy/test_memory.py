@@ -3,9 +3,9 @@
 import pytest
 
 from dws.protocol.limits import KIB, MIB
+from dws.web.proxy.memory import PartSize
+from dws.web.proxy.pace import Pace
 from dws.web.server.budget import Claim, SharedBudget
-from dws.web.sites.app_proxy.memory import PartSize
-from dws.web.sites.app_proxy.pace import Pace
 
 
 @pytest.mark.parametrize(
@@ -25,7 +25,7 @@ def test_part_size_follows_the_speed(moves: list[tuple[int, float]], part_kib: i
 
 
 def test_fast_bodies_get_smaller_parts_when_memory_runs_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dws.web.sites.app_proxy.memory.monotonic", lambda: 0.0)
+    monkeypatch.setattr("dws.web.proxy.memory.monotonic", lambda: 0.0)
     budget = SharedBudget(3 * MIB // 2, "full")
     bodies = [PartSize(Claim(budget)) for _ in range(3)]
     for body in bodies:

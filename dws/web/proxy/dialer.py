@@ -12,7 +12,7 @@ from typing import Final
 from dws.protocol.app_streams import PART_MAX_BYTES
 from dws.protocol.messages import DOWN, FORBIDDEN, UpstreamReport
 from dws.tenancy.upstreams import UNIX, Upstream
-from dws.web.relay.connection import UpstreamConnection, UpstreamError
+from dws.web.proxy.connection import UpstreamConnection, UpstreamError
 from patterns.address import is_ip
 
 CONNECT_TIMEOUT_S: Final = 5.0

@@ -26,11 +26,11 @@ from dws.protocol.messages import (
     AppTold,
     encode,
 )
+from dws.web.proxy.memory import STREAM_BYTES, AppMemory
 from dws.web.server.budget import Claim
 from dws.web.server.exchange import Stream
 from dws.web.server.request_fields import NO_FIELDS
-from dws.web.sites.app_proxy.memory import STREAM_BYTES, AppMemory
-from dws.web.sites.app_proxy.router import AppRouter
+from dws.web.sites.apps.router import AppRouter
 from patterns.pool import LOST
 
 ONE, TWO = "tcp://192.0.2.1:7000", "tcp://192.0.2.2:7000"
@@ -395,7 +395,7 @@ def test_full_stream_budget_refuses_only_requests_that_have_not_run() -> None:
 
 
 def test_replaced_gateway_keeps_transfers_of_apps_running(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("dws.web.sites.app_proxy.router.SHUTDOWN_GRACE_S", 0.0)
+    monkeypatch.setattr("dws.web.sites.apps.router.SHUTDOWN_GRACE_S", 0.0)
 
     async def test(front: AppRouter, calls: Calls) -> None:
         visitor = ask(front, "GET")

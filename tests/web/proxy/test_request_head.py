@@ -7,7 +7,7 @@ import pytest
 from dws.protocol.messages import AppRequest
 from dws.protocol.urls import normalize_path
 from dws.tenancy.upstreams import parse_upstream
-from dws.web.relay.request_head import request_head, upstream_target
+from dws.web.proxy.request_head import request_head, upstream_target
 from dws.web.server.headers import HttpError
 
 

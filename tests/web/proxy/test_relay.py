@@ -15,11 +15,11 @@ from dws.protocol.limits import KIB, MIB
 from dws.protocol.messages import AppRequest
 from dws.tenancy.records import Proxy, ProxyUpstream
 from dws.tenancy.upstreams import parse_upstream
-from dws.web.relay import relay as relay_module
-from dws.web.relay import upstream_set
-from dws.web.relay.connection import UpstreamError
-from dws.web.relay.dialer import Dialer, NotConnected
-from dws.web.relay.relay import Relay, probe
+from dws.web.proxy import relay as relay_module
+from dws.web.proxy import upstream_set
+from dws.web.proxy.connection import UpstreamError
+from dws.web.proxy.dialer import Dialer, NotConnected
+from dws.web.proxy.relay import Relay, probe
 from dws.web.server.server import run_loop
 from dws.web.server.writer import ClientGone
 from tests.web.sites.certificates import made

@@ -14,13 +14,13 @@ from dws.runtime.endpoints import BEATS_OFFSET
 from dws.tenancy.records import Proxy, ProxyUpstream
 from dws.tenancy.upstreams import parse_upstream, why_forbidden
 from dws.web.base.link import ClusterLink
-from dws.web.relay.connection import UpstreamConnection
-from dws.web.relay.dialer import Dialer, NotConnected
-from dws.web.sites.app_proxy.memory import AppMemory
+from dws.web.proxy.connection import UpstreamConnection
+from dws.web.proxy.dialer import Dialer, NotConnected
+from dws.web.proxy.memory import AppMemory
 from patterns.address import is_ipv6
 
 if TYPE_CHECKING:
-    from dws.web.sites.proxies.host_link import HostLink
+    from dws.web.proxy.host_link import HostLink
 
 _log = logging.getLogger("dws.proxy")
 
@@ -77,7 +77,7 @@ class Connector:
     def _host_link(self) -> "HostLink":
         if self._hosts is None:
             # Imported lazily, because a cluster with one host never needs it.
-            from dws.web.sites.proxies.host_link import HostLink
+            from dws.web.proxy.host_link import HostLink
 
             assert self._link.keyring is not None  # every host has keys
             self._hosts = HostLink(

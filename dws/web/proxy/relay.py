@@ -23,11 +23,11 @@ from dws.protocol.app_streams import PART_MIN_BYTES
 from dws.protocol.messages import DOWN, UNKNOWN, UP, AppRequest, UpstreamReport
 from dws.tenancy.records import Proxy, ProxyUpstream
 from dws.tenancy.upstreams import parse_upstream
-from dws.web.relay.call import Call, Visitor
-from dws.web.relay.connection import ClosedEarly, UpstreamConnection, UpstreamError
-from dws.web.relay.dialer import NotConnected
-from dws.web.relay.request_head import request_head
-from dws.web.relay.upstream_set import PROBE_EVERY_S, UpstreamSet
+from dws.web.proxy.call import Call, Visitor
+from dws.web.proxy.connection import ClosedEarly, UpstreamConnection, UpstreamError
+from dws.web.proxy.dialer import NotConnected
+from dws.web.proxy.request_head import request_head
+from dws.web.proxy.upstream_set import PROBE_EVERY_S, UpstreamSet
 from dws.web.server.forwarding import SAFE_METHODS
 from dws.web.server.headers import HttpError, url_path
 from patterns.pool import Effect, Probe, Send

@@ -10,10 +10,10 @@ from typing import Final
 
 from dws.protocol.app_streams import PART_MIN_BYTES
 from dws.protocol.limits import KIB, MIB
+from dws.web.proxy.pace import Pace
 from dws.web.server.bodies import BodyLimits
 from dws.web.server.budget import Claim, SharedBudget
 from dws.web.server.exchange import Exchange
-from dws.web.sites.app_proxy.pace import Pace
 
 #: Only a stalled request body times out here. The app decides how large a body may be.
 BODY_LIMITS: Final = BodyLimits(page_max_bytes=1 << 62)

@@ -3,7 +3,7 @@
 from collections import Counter, namedtuple
 from random import Random
 
-from dws.web.sites.app_proxy.dispatcher import ANY_GROUP, Dispatcher
+from dws.web.sites.apps.dispatcher import ANY_GROUP, Dispatcher
 from patterns.pool import FULL, LATE, Fail, Pool, Send
 
 Member = namedtuple("Member", "group number")

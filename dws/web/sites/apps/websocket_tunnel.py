@@ -15,7 +15,7 @@ from dws.protocol.messages import AppBody, AppHead, AppLeave, AppNext, AppPart, 
 from dws.web.server.exchange import Exchange, Stream
 from dws.web.server.forwarding import filter_response_headers
 from dws.web.server.writer import ClientGone
-from dws.web.sites.app_proxy.upstream import AppConnection
+from dws.web.sites.apps.upstream import AppConnection
 
 _log = logging.getLogger("dws.http.apps")
 

@@ -7,13 +7,12 @@ from dws.protocol.messages import AppRequest
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.preview_hosts import parse_preview_host
 from dws.tenancy.records import Proxy
-from dws.web.base.content.conditional import private_headers
+from dws.web.proxy.header_rules import HeaderRules, ruled_headers
+from dws.web.proxy.translate import app_request
 from dws.web.server.exchange import Exchange
 from dws.web.server.forwarding import upgrade_of
 from dws.web.server.headers import Headers, HttpError, url_path
 from dws.web.server.trusted_proxies import TrustedProxies
-from dws.web.sites.app_proxy.header_rules import HeaderRules
-from dws.web.sites.app_proxy.translate import app_request
 
 
 class Mounted(Protocol):
@@ -85,18 +84,14 @@ class AppRoute(NamedTuple):
             message.target = (message.raw_path if self.is_rewritten else exchange.raw_path) + query
             message.is_screened = True
             # An app process could not tell a body from the first bytes of the new protocol.
-            is_sent_whole = not message.size or (exchange.is_received and type(self.app) is MountedProxy)
-            if exchange.known.upgrade and is_sent_whole:
+            if exchange.known.upgrade and not message.size:
                 message.upgrade = upgrade_of(exchange)
                 message.websocket = bool(message.upgrade)
         return message
 
     def response_headers(self, status: int, headers: Headers) -> Headers:
         """Return an app's response headers, with names in lower case, after the site's rules."""
-        if self.header_rules is not None:
-            headers = self.header_rules.apply(status, headers)
-        # The app does not know of the password, and may allow shared caches to store its response.
-        return private_headers(headers) if self.is_private else headers
+        return ruled_headers(status, headers, self.header_rules, self.is_private)
 
 
 def proxy_route(config: ClusterConfig, root: str, host: str, path: str) -> AppRoute | None:

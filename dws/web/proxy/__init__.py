@@ -1,0 +1,1 @@
+"""The reverse proxy. Start with proxies.py, or with relay.py, which `dws serve proxy` uses too."""

@@ -1,1 +1,0 @@
-"""The reverse proxy that gateways and `dws serve proxy` share. Start with relay.py."""

@@ -1,1 +1,0 @@
-"""The reverse proxy from HTTP processes to WSGI and ASGI apps. Start with router.py."""

@@ -1,0 +1,1 @@
+"""Passes the requests of HTTP processes to WSGI and ASGI apps. Start with router.py."""
