@@ -24,6 +24,7 @@ from weakref import WeakSet
 from dws.auth.tls_pair import server_context
 from dws.errors import ConfigError, Refused
 from dws.protocol.limits import KIB
+from dws.runtime.keepalive import keep_alive
 from dws.runtime.listener_store import take_inherited
 from dws.runtime.prefork import DRAIN_S
 from dws.web.server.certificates import Certificate, ExpiryReminder
@@ -355,6 +356,7 @@ class _Acceptor:
     ) -> None:
         self._loop = loop
         self._listener = listener
+        keep_alive(listener)
         self._service = service
         self._intake = intake
         self._resuming = loop.call_soon(self._resume)

@@ -1,12 +1,14 @@
 """The HTTP server: its port, its end."""
 
+import asyncio
 import signal
 import socket
+from contextlib import closing
 
 import pytest
 
 from dws.errors import ConfigError, Refused
-from dws.web.server.server import listen
+from dws.web.server.server import _Acceptor, listen
 from tests.support.waiting import WITHIN_S
 from tests.web.server.scripts import running_script
 
@@ -33,6 +35,15 @@ def test_a_port_that_is_taken_is_an_error() -> None:
 def test_free_ports_lie_below_those_of_outgoing_connections() -> None:
     with listen("127.0.0.1", 0) as listener:
         assert 20_000 <= listener.getsockname()[1] < 32_000
+
+
+def test_accepted_connections_send_keepalive_probes() -> None:
+    with listen("127.0.0.1", 0) as listener, closing(asyncio.new_event_loop()) as loop:
+        _Acceptor(loop, listener, None, None)
+        listener.setblocking(True)
+        with socket.create_connection(listener.getsockname()), listener.accept()[0] as accepted:
+            assert accepted.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+            assert accepted.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) == 30
 
 
 def test_an_address_of_another_machine_is_an_error() -> None:
