@@ -70,7 +70,7 @@ class ProxyCalls(SiteCalls):
         timeout_s: float = PROXY_TIMEOUT_S, strip_prefix: bool = False, compress: bool = True,
         body_max_bytes: int = 0, request_headers: HeaderRules | None = None,
         response_headers: HeaderRules | None = None, verify_tls: bool = True, error_page: bytes = b"",
-        default_host: str = "", by: str = "",
+        tls_name: str = "", default_host: str = "", by: str = "",
     ) -> ProxyInfo:  # fmt: skip
         """Pass the requests for a domain, or for a path of it, to HTTP servers. A new domain is added too.
 
@@ -87,6 +87,7 @@ class ProxyCalls(SiteCalls):
             request_headers: The headers to set. None as a value removes a header. `response_headers` does
                 the same for responses.
             error_page: The HTML, in UTF-8, that visitors get when no upstream answers.
+            tls_name: The name in the certificates of `https://` upstreams, if their addresses lack it.
             default_host: The name of the host of local addresses, if `on` is empty.
         """
         host, path = proxies.checked_name(name)
@@ -96,6 +97,7 @@ class ProxyCalls(SiteCalls):
         proxy = Proxy(
             host, path, pinned, health_path, timeout_s, strip_prefix, compress, body_max_bytes,
             {}, proxies.checked_headers(response_headers or {}), verify_tls, bool(error_page), now, now,
+            tls_name=tls_name,
         )  # fmt: skip
         proxy = proxies.checked_proxy(await self._with_request_headers(proxy, request_headers or {}))
         if existing := stored.find(host, path):
@@ -146,7 +148,8 @@ class ProxyCalls(SiteCalls):
         timeout_s: float | None = None, strip_prefix: bool | None = None, compress: bool | None = None,
         body_max_bytes: int | None = None, request_headers: HeaderRules | None = None,
         response_headers: HeaderRules | None = None, forget_headers: Sequence[str] = (),
-        verify_tls: bool | None = None, error_page: bytes | None = None, default_host: str = "", by: str = "",
+        verify_tls: bool | None = None, error_page: bytes | None = None, tls_name: str | None = None,
+        default_host: str = "", by: str = "",
     ) -> ProxyInfo:  # fmt: skip
         """Change the given settings of a proxy. See `add_proxy`. Raises NotFound.
 
@@ -173,7 +176,8 @@ class ProxyCalls(SiteCalls):
         options = {
             "upstreams": (proxy.upstreams if upstreams is None else ()) + added, "health_path": health_path,
             "timeout_s": timeout_s, "strip_prefix": strip_prefix, "compress": compress,
-            "body_max_bytes": body_max_bytes, "verify_tls": verify_tls, "has_error_page": bool(page),
+            "body_max_bytes": body_max_bytes, "verify_tls": verify_tls, "tls_name": tls_name,
+            "has_error_page": bool(page),
             "response_headers": proxy.response_headers | proxies.checked_headers(response_headers or {}),
         }  # fmt: skip
         proxy = proxies.checked_proxy(replace(proxy, **{k: v for k, v in options.items() if v is not None}))

@@ -26,6 +26,7 @@ _NAME_MAX_BYTES: Final = 512
 #: The record is stored in its page's metadata, and leaves 96 bytes for the other entries.
 _DOCUMENT_MAX_BYTES: Final = EXTRA_MAX_BYTES - 96
 _HEADER_NAME: Final = re.compile(r"[a-z0-9][a-z0-9_.-]*")
+_TLS_NAME: Final = re.compile(r"[a-z0-9_-]+(\.[a-z0-9_-]+)*")
 _CADDY_PLACEHOLDER: Final = re.compile(r"\{[a-zA-Z$>][\w.$-]*\}")
 _CONNECTION_HEADERS: Final = frozenset({
     "connection", "content-length", "keep-alive", "proxy-connection", "te", "trailer", "transfer-encoding",
@@ -66,13 +67,25 @@ def checked_proxy(proxy: Proxy) -> Proxy:
         raise BadRequest(f"{proxy.name} would have {len(upstreams)} upstreams (limit: {UPSTREAMS_MAX})")
     if not proxy.request_headers.get("host", "unchanged"):
         raise BadRequest("every request needs a Host header: you can set it, but not remove it")
-    proxy = replace(proxy, upstreams=upstreams, health_path=_checked_health_path(proxy.health_path))
+    health_path, tls_name = _checked_health_path(proxy.health_path), _checked_tls_name(proxy)
+    proxy = replace(proxy, upstreams=upstreams, health_path=health_path, tls_name=tls_name)
     if (size_bytes := len(extra_of(proxy)[DOCUMENT].encode())) > _DOCUMENT_MAX_BYTES:
         raise BadRequest(
             f"the settings of {proxy.name} take {size_bytes:,} bytes (limit: {_DOCUMENT_MAX_BYTES:,}); use"
             " fewer or shorter headers and upstreams"
         )
     return proxy
+
+
+def _checked_tls_name(proxy: Proxy) -> str:
+    if not (text := proxy.tls_name.strip()):
+        return ""
+    if not any(it.url.startswith("https://") for it in proxy.upstreams):
+        raise BadRequest(f"{proxy.name} has no https:// upstream, so it cannot have a TLS name")
+    # Unlike a domain, a private certificate may name a single label, such as that of a container.
+    if not _TLS_NAME.fullmatch(name := text.lower().removesuffix(".")):
+        raise BadRequest(f"invalid TLS name {text[:80]!r}: expected an ASCII host name such as app.internal")
+    return name
 
 
 def _checked_health_path(text: str) -> str:
@@ -210,6 +223,7 @@ def describe_options(proxy: Proxy) -> list[str]:
         "no compression": not proxy.compress,
         f"bodies up to {limit}": proxy.body_max_bytes,
         "no TLS verification": not proxy.verify_tls,
+        f"TLS name {proxy.tls_name}": proxy.tls_name,
         "own error page": proxy.has_error_page,
     }
     return [text for text, is_set in options.items() if is_set] + [

@@ -25,12 +25,14 @@ _LOCAL_SUFFIXES: Final = (".localhost", ".docker.internal", ".containers.interna
 class Upstream(Struct, frozen=True):
     """An HTTP server. With `strip_prefix`, it does not see the app's prefix.
 
-    `authority` is HOST[:PORT], or the path of a socket if `scheme` is UNIX.
+    `authority` is HOST[:PORT], or the path of a socket if `scheme` is UNIX. `tls_name` replaces HOST as the
+    name by which an HTTPS server is requested and verified.
     """
 
     scheme: str
     authority: str
     strip_prefix: bool = False
+    tls_name: str = ""
 
     @property
     def url(self) -> str:
@@ -46,6 +48,13 @@ class Upstream(Struct, frozen=True):
         return urlsplit(self.url).port or (443 if self.scheme == "https" else 80)
 
     @property
+    def tls_authority(self) -> str:
+        """The Host header for an HTTPS server, which expects the name that its certificate must have."""
+        if not self.tls_name:
+            return self.authority
+        return self.tls_name if self.port == 443 else f"{self.tls_name}:{self.port}"
+
+    @property
     def is_local(self) -> bool:
         """True if the address means something else on each machine, as a container's name does."""
         host = self.host
@@ -53,7 +62,7 @@ class Upstream(Struct, frozen=True):
         return is_one_label or host.endswith(_LOCAL_SUFFIXES) or is_loopback(host) or is_wildcard(host)
 
 
-def parse_upstream(text: str, strip_prefix: bool = False) -> Upstream:
+def parse_upstream(text: str, strip_prefix: bool = False, tls_name: str = "") -> Upstream:
     """Parse a URL without a path, HOST:PORT, a port, a container's name or a socket. Raises ValueError."""
     text = text.strip()
     if socket := re.fullmatch(r"(?:unix:?/*)?(/[^/].*)", text, re.IGNORECASE):
@@ -79,7 +88,7 @@ def parse_upstream(text: str, strip_prefix: bool = False) -> Upstream:
     # Without a scheme or a port, a dot suggests a file name such as server.js.
     if len(host) > _HOST_MAX_CHARS or not (url.scheme or port or "." not in host):
         raise invalid
-    upstream = Upstream(scheme, bracketed(host) + (f":{port}" if port else ""), strip_prefix)
+    upstream = Upstream(scheme, bracketed(host) + (f":{port}" if port else ""), strip_prefix, tls_name)
     if url.path not in ("", "/") or url.query or url.fragment:
         raise ValueError(
             f"the upstream {text[:200]!r} must not have a path or query: use {upstream.url}. It receives the"

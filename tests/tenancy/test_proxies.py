@@ -164,6 +164,8 @@ def test_header_rules_are_normalized_hidden_and_forgotten():
         ({"timeout_s": 0}, "timeout"),
         ({"body_max_bytes": -1}, "body limit"),
         ({"health_path": "http://localhost/health"}, "only a path"),
+        ({"tls_name": "app.internal"}, "no https:// upstream"),
+        ({"tls_name": "app.internal:443", "upstreams": (ProxyUpstream("https://a"),)}, "invalid TLS name"),
         ({"request_headers": {"host": None}}, "not remove"),
         ({"response_headers": {"link": "a" * 4000}}, "limit: 4,000"),
     ],
@@ -171,6 +173,11 @@ def test_header_rules_are_normalized_hidden_and_forgotten():
 def test_invalid_option_is_refused(changes, reason):
     with pytest.raises(BadRequest, match=reason):
         proxies.checked_proxy(replace(PROXY, **changes))
+
+
+def test_tls_name_is_normalized():
+    given = replace(PROXY, upstreams=(ProxyUpstream("https://10.0.0.7"),), tls_name=" Web_1. ")
+    assert proxies.checked_proxy(given).tls_name == "web_1"
 
 
 def test_health_path_and_repeated_upstreams_are_normalized():

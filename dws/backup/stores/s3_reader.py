@@ -27,6 +27,7 @@ from dws.backup.stores.s3_access import S3Access
 from dws.backup.stores.s3_client import Retrier, RetryPolicy
 from dws.errors import ConfigError, GatewayUnreachable
 from dws.protocol.limits import MIB
+from dws.runtime.tls_client import client_context
 from dws.sdk.tunnel.forward_proxy import open_stream, parse_proxy, proxy_url
 from dws.sdk.tunnel.trust import tls_context
 
@@ -77,7 +78,7 @@ class S3Reader:
         self._regions: dict[str, str] = {}
         self._tls: ssl.SSLContext | None = None
         if not access.endpoint.startswith("http://"):
-            self._tls = ssl.create_default_context(cadata=access.ca_pem) if access.ca_pem else tls_context()
+            self._tls = client_context(ca_pem=access.ca_pem) if access.ca_pem else tls_context()
         self._lock = threading.Lock()
         self._idle: list[HttpConnection] = []
         self._is_closed = False

@@ -42,6 +42,7 @@ class _Options(TypedDict):
     remove_response_header: tuple[str, ...]
     error_page: Path | None
     verify_tls: bool | None
+    tls_name: str | None
 
 
 def _body_limit(text: str) -> int:
@@ -87,6 +88,10 @@ _options = stacked(
     click.option(
         "--verify-tls/--no-verify-tls", default=None,
         help="Check the certificate of an https:// upstream.  [default on]",
+    ),
+    click.option(
+        "--tls-name", metavar="NAME", callback=lambda _, __, name: "" if name and is_off(name) else name,
+        help="The name in the certificate of an https:// upstream, or 'off' for that of its address.",
     ),
     json_option, connection_options, pass_session,
 )  # fmt: skip
@@ -136,7 +141,7 @@ def add(session: Session, /, name: str, upstreams: tuple[str, ...], **given: Unp
             request_headers=_rules(given["request_header"], given["remove_request_header"]),
             response_headers=_rules(given["response_header"], given["remove_response_header"]),
             verify_tls=given["verify_tls"] is not False, error_page=_html(given["error_page"]) or b"",
-            default_host=_own_host(session),
+            tls_name=given["tls_name"] or "", default_host=_own_host(session),
         )  # fmt: skip
         _report(info)
         _report_surroundings(client, client.internal.config(), info.proxy)
@@ -188,7 +193,8 @@ def set_(
             body_max_bytes=given["max_body"], verify_tls=given["verify_tls"], forget_headers=forget_header,
             request_headers=_rules(given["request_header"], given["remove_request_header"]),
             response_headers=_rules(given["response_header"], given["remove_response_header"]),
-            error_page=b"" if no_error_page else _html(given["error_page"]), default_host=_own_host(session),
+            error_page=b"" if no_error_page else _html(given["error_page"]), tls_name=given["tls_name"],
+            default_host=_own_host(session),
         )  # fmt: skip
     if session.json:
         output.emit_json(info.document)

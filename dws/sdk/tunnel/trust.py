@@ -7,13 +7,12 @@ from pathlib import Path
 from typing import Final
 
 from dws.errors import ConfigError, DwsError, Unreachable
+from dws.runtime.tls_client import WRONG_NAME_CODES, client_context
 
-#: macOS keeps a copy of its roots here. The Python from python.org comes with none.
-_MACOS_ROOTS: Final = Path("/etc/ssl/cert.pem")
 _WRONG_NAME: Final = "use the name in the gateway's --public-url or --hostname, and see `dws cert ls`"
 _WRONG_TIME: Final = "check this computer's clock, and run `dws cert ls` on a host"
 #: The remedies for OpenSSL's X509_V_ERR codes that another authority would not cure.
-_REMEDIES: Final = {9: _WRONG_TIME, 10: _WRONG_TIME, 62: _WRONG_NAME, 64: _WRONG_NAME}
+_REMEDIES: Final = {9: _WRONG_TIME, 10: _WRONG_TIME, **dict.fromkeys(WRONG_NAME_CODES, _WRONG_NAME)}
 _NOT_TLS: Final = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE")
 
 
@@ -24,11 +23,8 @@ def tls_context() -> ssl.SSLContext:
 
 
 @lru_cache(maxsize=1)  # parsing a system's roots can take 0.1 s
-def _load(_kind: type[ssl.SSLContext], file: str, folders: str) -> ssl.SSLContext:
-    context = ssl.create_default_context()
-    if not (file or folders or context.cert_store_stats()["x509"]) and _MACOS_ROOTS.is_file():
-        context.load_verify_locations(_MACOS_ROOTS)
-    return context
+def _load(_kind: type[ssl.SSLContext], _file: str, _folders: str) -> ssl.SSLContext:
+    return client_context()
 
 
 def tls_error(url: str, error: ssl.SSLError) -> DwsError | None:

@@ -18,6 +18,7 @@ import msgspec
 from msgspec import Struct
 
 from dws.errors import ConfigError, DwsError, Full, Refused, Unreachable
+from dws.runtime.tls_client import client_context
 from dws.stores.etcd.address import EtcdAddress
 from patterns.address import Address
 from patterns.zeromq.resolver import known_addresses
@@ -74,7 +75,7 @@ def probe_read(address: EtcdAddress) -> Body:
 def tls_context(address: EtcdAddress) -> ssl.SSLContext:
     """Load the TLS files of an `etcds://` address. Raise ConfigError if they are unusable."""
     try:
-        context = ssl.create_default_context(cafile=address.ca or None)
+        context = client_context(address.ca)
         if address.cert:
             context.load_cert_chain(address.cert, address.key, password="")
     except OSError as error:

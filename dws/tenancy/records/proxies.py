@@ -52,6 +52,7 @@ class Proxy(Struct, frozen=True, omit_defaults=True):
             does the same for responses.
         sealed_headers: The encrypted values of those `request_headers` that are HIDDEN.
         verify_tls: False if an `https://` upstream may present any certificate.
+        tls_name: The name by which `https://` upstreams are requested and verified, or "" for their own.
         changed_at: The time of the last change. Gateways name it in their reports.
     """
 
@@ -71,6 +72,7 @@ class Proxy(Struct, frozen=True, omit_defaults=True):
     changed_at: float = 0.0
     removed_at: float = 0.0
     sealed_headers: dict[str, bytes] = {}
+    tls_name: str = ""
 
     @property
     def name(self) -> str:

@@ -8,7 +8,8 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cached_property
-from typing import Final, cast
+from pathlib import Path
+from typing import Any, Final, cast
 
 import msgspec
 import requests
@@ -24,6 +25,7 @@ from josepy.jwk import JWKEC
 
 import dws
 from dws.primitives.retry_after import retry_after_s
+from dws.runtime.tls_client import client_context
 from dws.web.certificates.issuance import OrderFailed, Progress, Stage, Step
 from dws.web.certificates.problems import Problem, failure_of
 from dws.web.certificates.renewal import RenewalHint
@@ -38,6 +40,17 @@ class _NewOrder(messages.NewOrder):
     """A new order with the field of RFC 9773, which the library lacks."""
 
     replaces: str | None = field("replaces", omitempty=True)
+
+
+class _TlsAdapter(requests.adapters.HTTPAdapter):
+    """An adapter that verifies servers as dws's other clients do. urllib3 follows Python's defaults."""
+
+    def __init__(self, ca_file: Path) -> None:
+        self._context = client_context(ca_file)
+        super().__init__()
+
+    def init_poolmanager(self, *arguments: Any, **options: Any) -> None:
+        super().init_poolmanager(*arguments, **options, ssl_context=self._context)
 
 
 def new_private_key() -> str:
@@ -115,6 +128,8 @@ class Authority:
 
     @cached_property
     def _client(self) -> ClientV2:
+        if self._settings.acme_ca:
+            self._network.session.mount("https://", _TlsAdapter(self._settings.acme_ca))
         return ClientV2(ClientV2.get_directory(self._settings.directory, self._network), self._network)
 
     @contextmanager

@@ -46,7 +46,7 @@ class Connector:
             raise NotConnected(f"the proxy's request headers were encrypted for another key file; {remedy}")
         self._read_roster()
         if upstream.host_id in ("", self._link.host_id):
-            address = parse_upstream(upstream.url)
+            address = parse_upstream(upstream.url, tls_name=proxy.tls_name)
             return await self._dialer.connect(address, self._why_forbidden, verify_tls=proxy.verify_tls)
         if self._roster is None:
             raise NotConnected("only the gateways of `dws host run` can reach the upstream of a host")

@@ -11,12 +11,13 @@ from typing import Final
 
 from dws.protocol.app_streams import PART_MAX_BYTES
 from dws.protocol.messages import DOWN, FORBIDDEN, UpstreamReport
+from dws.runtime.keepalive import keep_alive
+from dws.runtime.tls_client import WRONG_NAME_CODES, client_context
 from dws.tenancy.upstreams import UNIX, Upstream
 from dws.web.proxy.connection import UpstreamConnection, UpstreamError
 from patterns.address import is_ip
 
 CONNECT_TIMEOUT_S: Final = 5.0
-_KEEPALIVE_IDLE_S: Final = 30
 #: How long one of several addresses may take, so that an unreachable IPv6 address leaves time for IPv4.
 _ADDRESS_TIMEOUT_S: Final = 2.0
 
@@ -47,7 +48,7 @@ class Dialer:
     ) -> UpstreamConnection:
         """Connect to an upstream. Raises NotConnected. This must run in a task."""
         tls = _client_context(verify_tls) if upstream.scheme == "https" else None
-        return await self.connect_with(upstream, guard, tls, upstream.host)
+        return await self.connect_with(upstream, guard, tls, upstream.tls_name or upstream.host)
 
     async def connect_with(
         self, upstream: Upstream, guard: Guard, tls: ssl.SSLContext | None, tls_name: str
@@ -80,16 +81,9 @@ class Dialer:
         transport, connection = await asyncio.get_running_loop().create_connection(
             self.new_connection, address, port, ssl=tls, server_hostname=name if tls else None
         )
-        keep_alive(transport)
+        if not transport.is_closing():
+            keep_alive(transport.get_extra_info("socket"))
         return connection
-
-
-def keep_alive(transport: asyncio.BaseTransport) -> None:
-    """Turn on TCP keepalive probes, which end a silent stream whose peer has vanished."""
-    if not transport.is_closing():
-        its_socket = transport.get_extra_info("socket")
-        its_socket.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        its_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_IDLE_S)
 
 
 async def _resolve(upstream: Upstream) -> list[str]:
@@ -106,7 +100,7 @@ def _check(guard: Guard, address: str, port: int) -> None:
 
 @cache
 def _client_context(verifies: bool) -> ssl.SSLContext:
-    context = ssl.create_default_context()
+    context = client_context()
     if not verifies:
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     return context
@@ -114,6 +108,8 @@ def _client_context(verifies: bool) -> ssl.SSLContext:
 
 def _describe(error: OSError | UnicodeError) -> str:
     match error:
+        case ssl.SSLCertVerificationError(verify_code=code) if code in WRONG_NAME_CODES:
+            return f"certificate verify failed: {error.verify_message} --tls-name gives the name to expect"
         case ssl.SSLCertVerificationError():
             return f"certificate verify failed: {error.verify_message}; SSL_CERT_FILE can name its authority"
         case ssl.SSLError():

@@ -24,9 +24,10 @@ from dws.protocol.limits import KIB
 from dws.protocol.messages import UP, UpstreamReport
 from dws.protocol.roles import NODE
 from dws.runtime.files.memory_file import secret_path
+from dws.runtime.keepalive import keep_alive
 from dws.tenancy.upstreams import Upstream
 from dws.web.proxy.connection import UpstreamConnection, UpstreamError
-from dws.web.proxy.dialer import CONNECT_TIMEOUT_S, Dialer, NotConnected, keep_alive
+from dws.web.proxy.dialer import CONNECT_TIMEOUT_S, Dialer, NotConnected
 from dws.web.server.budget import Claim, SharedBudget
 from patterns.address import Address
 
@@ -136,11 +137,12 @@ class HostLink:
                 await asyncio.sleep(_RETRY_S)
             else:
                 with closing(server):
+                    for listener in server.sockets:
+                        keep_alive(listener)
                     await loop.create_future()
 
     def _accept(self) -> UpstreamConnection:
         def on_open(transport: asyncio.BaseTransport) -> None:
-            keep_alive(transport)
             self._served.add(task := asyncio.create_task(self._serve(peer)))
             task.add_done_callback(self._served.discard)
 

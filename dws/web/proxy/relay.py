@@ -65,7 +65,8 @@ async def probe(proxy: Proxy, upstream: ProxyUpstream, connect: Connect, *, asks
     host = "" if "*" in proxy.host else proxy.host
     request = AppRequest(0, "GET", "", host, "", "", "", "", headers, target=target)
     try:
-        head = request_head(request, parse_upstream(upstream.url), proxy.request_headers)
+        address = parse_upstream(upstream.url, tls_name=proxy.tls_name)
+        head = request_head(request, address, proxy.request_headers)
         connection = await connect(proxy, upstream)
     except HttpError as error:
         return UpstreamReport(DOWN, error.text)
@@ -143,7 +144,9 @@ class Relay:
         for server in self._upstreams.reports.keys() - set(servers):
             _close_idle(server, inf)
         self.proxy = proxy
-        self._addresses = {it.url: parse_upstream(it.url, proxy.strip_prefix) for it in proxy.upstreams}
+        self._addresses = {
+            it.url: parse_upstream(it.url, proxy.strip_prefix, proxy.tls_name) for it in proxy.upstreams
+        }
         self._apply(self._upstreams.configure(servers, monotonic()))
         self._schedule(monotonic())
 
@@ -331,4 +334,4 @@ def _close_idle(server: _Server, now: float) -> None:
 
 
 def _probe_settings(proxy: Proxy) -> object:
-    return proxy.health_path, proxy.verify_tls, proxy.request_headers
+    return proxy.health_path, proxy.verify_tls, proxy.tls_name, proxy.request_headers

@@ -72,8 +72,7 @@ def request_head(request: AppRequest, upstream: Upstream, changes: HeaderChanges
         raise HttpError(502, "an upstream leads back to this proxy; use the application's own address")
     client = split_netloc(request.client)[0]
     own = (
-        # An HTTPS server expects the name that its certificate was checked against.
-        ("host", upstream.authority if upstream.scheme == "https" else request.host or upstream.host),
+        ("host", upstream.tls_authority if upstream.scheme == "https" else request.host or upstream.host),
         ("forwarded", forwarded), ("x-forwarded-for", client), ("x-real-ip", client),
         ("x-forwarded-host", request.host), ("x-forwarded-proto", request.scheme),
         ("x-forwarded-prefix", quote(request.root, _IN_PATH) if upstream.strip_prefix else ""),

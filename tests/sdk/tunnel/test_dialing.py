@@ -218,7 +218,7 @@ def test_roots_are_loaded_once_and_again_after_gevent_patches():
 
 def test_python_without_roots_uses_those_of_macos(secure, tmp_path, monkeypatch):
     monkeypatch.setenv("SSL_CERT_FILE", "")
-    monkeypatch.setattr(trust, "_MACOS_ROOTS", tmp_path / "root.pem")
+    monkeypatch.setattr("dws.runtime.tls_client._MACOS_ROOTS", tmp_path / "root.pem")
     monkeypatch.setattr(trust, "_load", trust._load.__wrapped__)
     assert address_of(Opener(secure.url, TOKEN))
 

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from dws.protocol.limits import KIB, MIB
 from dws.protocol.messages import AppRequest
+from dws.runtime.tls_client import client_context
 from dws.tenancy.records import Proxy, ProxyUpstream
 from dws.tenancy.upstreams import parse_upstream
 from dws.web.proxy import relay as relay_module
@@ -22,6 +23,7 @@ from dws.web.proxy.dialer import Dialer, NotConnected
 from dws.web.proxy.relay import Relay, probe
 from dws.web.server.server import run_loop
 from dws.web.server.writer import ClientGone
+from tests.web.certificates.issuing import Issued
 from tests.web.sites.certificates import made
 
 OK = b"HTTP/1.1 200 OK\r\n"
@@ -108,7 +110,8 @@ class Stage:
         return upstream
 
     async def connect(self, proxy, upstream):
-        return await self.dialer.connect(parse_upstream(upstream.url), verify_tls=proxy.verify_tls)
+        address = parse_upstream(upstream.url, tls_name=proxy.tls_name)
+        return await self.dialer.connect(address, verify_tls=proxy.verify_tls)
 
     def relay(self, *upstreams, **settings):
         proxy = Proxy("", upstreams=tuple(ProxyUpstream(it.url) for it in upstreams), **settings)
@@ -435,6 +438,26 @@ async def test_certificate_is_verified_unless_the_proxy_says_otherwise(stage, tm
     await upstream.answer(OK + b"Content-Length: %d\r\n\r\n" % MIB + bytes(MIB))
     await visitor.done
     assert len(visitor.body) == MIB
+
+
+@staged
+async def test_tls_name_is_sent_and_verified(stage, tmp_path, monkeypatch):
+    leaf, asked = Issued("app.internal", root := Issued("office")), []
+    (pair := tmp_path / "pair.pem").write_text(leaf.pem + leaf.key_pem)
+    (context := ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)).load_cert_chain(pair)
+    context.sni_callback = lambda _, name, __: asked.append(name)
+    monkeypatch.setattr("dws.web.proxy.dialer._client_context", lambda _: client_context(ca_pem=root.pem))
+    upstream = await stage.upstream().start(context)
+    upstream.url = upstream.url.replace("http", "https")
+    for name in ("", "other.internal"):
+        with pytest.raises(NotConnected, match="--tls-name"):
+            await stage.connect(Proxy("", tls_name=name), ProxyUpstream(upstream.url))
+    visitor = Visitor(stage.relay(upstream, tls_name="app.internal"))
+    head, _, writer = await upstream.requests.get()
+    writer.write(OK + b"Content-Length: 0\r\n\r\n")
+    await visitor.done
+    assert (visitor.status, asked[-1]) == (200, "app.internal")
+    assert f"host: app.internal:{parse_upstream(upstream.url).port}\r\n" in head.decode().lower()
 
 
 @staged

@@ -39,6 +39,7 @@ class _NewProxy(_Options, kw_only=True):
     compress: bool = True
     body_max_bytes: int = 0
     verify_tls: bool = True
+    tls_name: str = ""
     error_page: str = ""
 
 
@@ -53,6 +54,7 @@ class _Change(_Options):
     body_max_bytes: int | None = None
     forget_headers: tuple[str, ...] = ()
     verify_tls: bool | None = None
+    tls_name: str | None = None
     error_page: str | None = None
 
 

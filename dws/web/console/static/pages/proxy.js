@@ -78,6 +78,7 @@ function settingsCard(proxy) {
     ["Timeout", Number.isInteger(proxy.timeout_s) ? period(proxy.timeout_s) : `${proxy.timeout_s} seconds`],
     ["Largest body", proxy.body_max_bytes ? bytes(proxy.body_max_bytes) : "no limit"],
     !proxy.verify_tls && ["Upstream certificates", "not verified"],
+    Boolean(proxy.tls_name) && ["TLS name", proxy.tls_name],
     headers("Request headers", proxy.request_headers), headers("Response headers", proxy.response_headers),
     ["Error page", proxy.has_error_page ? "its own" : "the default"],
   ]));
