@@ -18,6 +18,7 @@ import msgspec
 from msgspec import Struct
 
 from dws.errors import ConfigError, Refused
+from dws.protocol.addresses import is_loopback
 from dws.runtime.endpoints import announce
 from dws.runtime.files.atomic_files import write_atomic
 from dws.runtime.files.checked_files import entries_of, evict_from_cache, exists
@@ -198,6 +199,9 @@ def run(
         *("--initial-cluster-state", "existing" if joins else "new"),
         *(_tls_flags(tls) if tls else ()),
     ]
+    if tls is None and is_loopback(listen):
+        # By default, etcd lets every web page read it, through CORS or DNS rebinding.
+        arguments += ["--cors", client, "--host-whitelist", f"localhost,{listen},{peer.host}"]
     _forget_dropped_writes(data / "member" / "member" / "wal")
     announce(data, "etcd", member.name, client)
     # etcd inherits the lifeline pipe to the parent process.

@@ -20,6 +20,7 @@ from msgspec import Struct
 from dws import __version__
 from dws.auth.keyring import keyring_of
 from dws.host.logs.collector import own_collector
+from dws.protocol.addresses import is_loopback
 from dws.protocol.limits import RESERVED_HOSTS_MAX
 from dws.protocol.messages import FrontEndBeat
 from dws.runtime.child_command import child_command
@@ -29,6 +30,7 @@ from dws.runtime.listener_store import deposit, inheriting
 from dws.runtime.prefork import DRAIN_S
 from dws.runtime.processes import ChildProcess
 from dws.runtime.scheduling import give_way
+from dws.web.base.auth.csrf import HostGuard
 from dws.web.base.heartbeat import Heartbeat
 from dws.web.base.link import ClusterLink
 from dws.web.base.log_recorder import recorder_of
@@ -55,6 +57,7 @@ class FrontEndApp(ABC):
 
     access_log: AccessLog | None = None
     request_log: RequestLog | None = None
+    admits: Callable[[Exchange, Callable[[Exchange], None]], bool] | None = None
 
     @abstractmethod
     async def __rsgi__(self, request: Exchange, _: Exchange, /) -> None:
@@ -248,6 +251,9 @@ class Process(ABC, Generic[_Settings]):
             request_log = self._request_log(link, port, tasks)
             front_end.access_log, front_end.request_log = access_log, request_log
             link.listeners = [it.getsockname()[:2] for it in (listener, *self.extra_listeners.values())]
+            if self.keyring is None and is_loopback(settings.bind):
+                ports = [port for _, port in link.listeners]
+                front_end.admits = HostGuard(link.watch, settings.own_names, ports).admits
             redirects = RedirectApplication(
                 link.client, lambda host: bool(certificate or https.context_for(host)),
                 self.public_port(port), front_end.__rsgi__, access_log,
@@ -255,7 +261,7 @@ class Process(ABC, Generic[_Settings]):
             extra_ports = []
             for label, each in self.extra_listeners.items():
                 app = redirects if label == REDIRECT_PORT else front_end.for_port(label)
-                app.access_log, app.request_log = access_log, request_log
+                app.access_log, app.request_log, app.admits = access_log, request_log, front_end.admits
                 extra_ports.append(ExtraPort(label, each, app, label in self.tls_labels))
 
             def on_ending() -> None:

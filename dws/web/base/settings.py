@@ -62,6 +62,11 @@ class ProcessSettings(Struct, frozen=True, kw_only=True):
         return plain_host(self.advertise or self.bind)
 
     @property
+    def own_names(self) -> tuple[str, ...]:
+        """All host names that these settings give to the process."""
+        return (self.host, *self.certificate_hosts)
+
+    @property
     def reserved_hosts(self) -> tuple[str, ...]:
         """The names at which the process serves no domain. `*.NAME` stands for all names below NAME."""
         return ()

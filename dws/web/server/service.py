@@ -6,6 +6,7 @@ An error in one request or connection does not affect the others. An application
     begin(scope, proto) -> bool      optional, tried first: True if it handles the request without a task
     begin_other_method(scope, proto) the same for a method that the parser does not know, which else gets 501
     access_log, request_log          optional
+    admits(exchange, begin) -> bool  optional, asked before the others: if False, it responds or calls `begin`
 """
 
 import asyncio
@@ -61,6 +62,7 @@ class HttpService:
         self._app = app
         self._begin: Callable[[Exchange, Exchange], bool] = getattr(app, "begin", lambda scope, proto: False)
         self._begin_other_method = getattr(app, "begin_other_method", lambda scope, proto: False)
+        self._admits = getattr(app, "admits", None)
         self._loop = loop
         self._due: list[Connection] = []
         self._tasks: set[asyncio.Task[None]] = set()
@@ -116,6 +118,8 @@ class HttpService:
         """Pass a request to the application, or send the error response if it could not be parsed."""
         refusal = exchange.refusal
         try:
+            if self._admits is not None and not self._admits(exchange, self.begin):
+                return
             if refusal is None and self._begin(exchange, exchange):
                 return
             if refusal is OTHER_METHOD and self._begin_other_method(exchange, exchange):

@@ -105,6 +105,10 @@ class GatewaySettings(ProcessSettings, frozen=True, kw_only=True):
         return frozenset({*public, *self.sites})
 
     @property
+    def own_names(self) -> tuple[str, ...]:
+        return (*super().own_names, *self.site_hosts)
+
+    @property
     def https_urls(self) -> list[SplitResult]:
         return [urlsplit(url) for url in self.public_urls if url.startswith("https://")]
 

@@ -1,9 +1,12 @@
 """Which writes of browsers are refused: by whom they are sent, and by which name they come."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from dws.protocol.addresses import host_name
-from dws.web.base.auth.csrf import csrf_error, own_hosts
+from dws.tenancy.config import ClusterConfig
+from dws.web.base.auth.csrf import HostGuard, csrf_error, own_hosts
 
 PUBLIC = ["https://www.example.org", "http://Pages.Example.org:8080/"]
 OWN = own_hosts("www.example.net", PUBLIC, ["blog.test"])
@@ -79,3 +82,24 @@ def test_csrf_error_is_short_and_has_no_control_characters() -> None:
 )
 def test_hosts_are_compared_without_port_and_case(place: str, name: str) -> None:
     assert host_name(place) == name
+
+
+@pytest.mark.parametrize(("host", "port", "is_admitted"), [
+    ("127.0.0.1:8080", 8080, True), ("[::1]:8080", 8080, True), ("app.localhost:8080", 8080, True),
+    ("laptop:8080", 8080, True), ("shop.test:8080", 8080, True), ("WWW.example.org.:8080", 8080, True),
+    ("photos.www.example.org:8080", 8080, True), ("evil.com", 8080, True), ("evil.com", 80, False),
+    ("evil.com:8080", 8080, False), ("evil.com:9999", 8080, False), ("xwww.example.org:8080", 8080, False),
+    ("localhost.evil.com:8080", 8080, False), ("127.0.0.1.evil.com:8080", 8080, False),
+    ("evil.com.:8080", 8080, False),
+])  # fmt: skip
+def test_host_guard_admits_only_names_that_no_other_site_controls(host, port, is_admitted):
+    async def recent():
+        return watch.config
+
+    watch, statuses = SimpleNamespace(config=ClusterConfig(), recent=recent), []
+    request = SimpleNamespace(
+        known=SimpleNamespace(host=host.encode()), status=0, stream=None,
+        response_str=lambda status, *_: statuses.append(status),
+    )  # fmt: skip
+    assert HostGuard(watch, ["www.example.org"], [port]).admits(request, pytest.fail) == is_admitted
+    assert statuses == ([] if is_admitted else [403])
