@@ -12,8 +12,8 @@ from dws.sdk.client import Client
 from dws.sdk.inputs.arguments import checked_key
 from dws.settings.declarations import DECLARED
 from dws.settings.destination import DIRECT, DIRECT_KEYS, Destination, choose, read_given
-from dws.settings.local_cluster import find_local_cluster
 from dws.settings.resolution import FILE_VARIABLE, Settings
+from dws.supervisor.local_cluster import find_local_cluster
 
 #: The same environment variables that programs outside the cluster use.
 _BALANCER: Final = "DWS_BALANCER"

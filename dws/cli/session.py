@@ -63,7 +63,7 @@ class Session:
         """Where this command goes. Nodes never use a login."""
         from dws.auth.profiles import load_profiles
         from dws.settings.destination import choose, read_given
-        from dws.settings.local_cluster import find_local_cluster
+        from dws.supervisor.local_cluster import find_local_cluster
 
         given = read_given(self.settings, self.flags, is_deploy=self.is_deploy)
         destination = choose(given, load_profiles, find_local_cluster)

@@ -21,6 +21,12 @@ class LocalCluster(Enum):
     ABSENT = auto()
     STOPPED = auto()
     RUNNING = auto()
+    #: It is running, and the gateway in question is one of its nodes.
+    BEHIND_GATEWAY = auto()
+
+
+#: Receives the URL of a gateway on this computer, or "".
+FindLocal = Callable[[str], LocalCluster]
 
 
 class Given(NamedTuple):
@@ -78,7 +84,7 @@ def direct_setting(settings: Settings) -> str:
     return next((DECLARED[key].variable for key in DIRECT_KEYS if settings.is_set(key)), "")
 
 
-def choose(given: Given, saved: Callable[[], Profiles], local: Callable[[], LocalCluster]) -> Destination:
+def choose(given: Given, saved: Callable[[], Profiles], local: FindLocal) -> Destination:
     """Return where a command goes, or raise ConfigError. `saved` and `local` are called only if needed."""
     if given.profile_flag:
         if other := "--gateway" if given.gateway_flag else given.direct_flag:
@@ -96,7 +102,7 @@ def choose(given: Given, saved: Callable[[], Profiles], local: Callable[[], Loca
     if deploys_to_gateway:
         return _gateway(given.gateway, given, saved)
     if given.direct_setting:
-        if given.is_gateway_variable and given.gateway and not is_on_this_computer(given.gateway):
+        if given.is_gateway_variable and given.gateway:
             raise _two_clusters(given, "dws.toml names a balancer, a key or a data directory")
         return DIRECT
     if given.gateway:
@@ -115,21 +121,22 @@ def _gateway(url: str, given: Given, saved: Callable[[], Profiles]) -> Destinati
     return Destination(url, given.token)
 
 
-def _unless_local(gateway: Destination, given: Given, local: Callable[[], LocalCluster]) -> Destination:
+def _unless_local(gateway: Destination, given: Given, local: FindLocal) -> Destination:
     """Return the balancer of a local cluster without keys, beside which a gateway is only for deploys."""
-    if is_on_this_computer(gateway.url):
+    is_near = is_on_this_computer(gateway.url)
+    if is_near and (gateway.token or not given.is_gateway_variable):
         return gateway if gateway.token else DIRECT
-    if local() is not LocalCluster.RUNNING:
-        return gateway
+    if (state := local(gateway.url if is_near else "")) is not LocalCluster.RUNNING:
+        return DIRECT if state is LocalCluster.BEHIND_GATEWAY else gateway
     if given.is_gateway_variable or given.token:
-        raise _two_clusters(given, f"a cluster also runs on this computer, at {EXAMPLE}")
+        raise _two_clusters(given, f"another cluster runs on this computer, at {EXAMPLE}")
     return Destination(notice=f"{_USING_LOCAL} --gateway {gateway.url}") if gateway.token else DIRECT
 
 
 def _two_clusters(given: Given, other: str) -> ConfigError:
     return ConfigError(
-        f"the gateway is set to {given.gateway}, but {other}; pass --gateway {given.gateway} for the remote"
-        " cluster, or -b ENDPOINT for the other one"
+        f"the gateway is set to {given.gateway}, but {other}; pass --gateway {given.gateway} for the former,"
+        " or -b ENDPOINT for the latter"
     )
 
 
@@ -143,10 +150,10 @@ def _configured_profile(given: Given, profiles: Profiles) -> Destination:
     return _unless_other_token(chosen, given)
 
 
-def _default(given: Given, profiles: Profiles, local: Callable[[], LocalCluster]) -> Destination:
+def _default(given: Given, profiles: Profiles, local: FindLocal) -> Destination:
     if not profiles.logins:
         return DIRECT
-    state, flag = local(), f"--profile {profiles.default or 'NAME'}"
+    state, flag = local(""), f"--profile {profiles.default or 'NAME'}"
     if state is LocalCluster.RUNNING:
         return Destination(notice=f"{_USING_LOCAL} {flag}")
     if state is LocalCluster.STOPPED:

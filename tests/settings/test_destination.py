@@ -10,7 +10,7 @@ from dws.settings.resolution import Settings
 
 PROD, TEST, OTHER, LOCAL = "https://prod.test", "https://test.test", "https://x.test", "http://127.0.0.1:8080"
 SAVED = Profiles({"prod": Login(PROD, "p"), "test": Login(TEST, "t")}, "prod")
-ABSENT, STOPPED, RUNNING = LocalCluster
+ABSENT, STOPPED, RUNNING, BEHIND_GATEWAY = LocalCluster
 BALANCER = ("", "")
 
 
@@ -36,7 +36,8 @@ BALANCER = ("", "")
         (Given(gateway=f"{PROD}:8443"), ABSENT, (f"{PROD}:8443", "")),
         (Given(gateway=PROD, token="env"), ABSENT, (PROD, "env")),
         (Given(gateway=PROD), RUNNING, BALANCER),
-        (Given(gateway=LOCAL, is_gateway_variable=True, direct_setting="DWS_DATA"), ABSENT, BALANCER),
+        (Given(gateway=LOCAL, is_gateway_variable=True), BEHIND_GATEWAY, BALANCER),
+        (Given(gateway=LOCAL, is_gateway_variable=True), ABSENT, (LOCAL, "")),
         (Given(gateway=OTHER), RUNNING, BALANCER),
         (Given(gateway=LOCAL), ABSENT, BALANCER),
         (Given(gateway=LOCAL, token="env"), RUNNING, (LOCAL, "env")),
@@ -47,7 +48,7 @@ BALANCER = ("", "")
     ],
 )
 def test_options_decide_the_url_and_the_token(given, local, expected):
-    assert choose(given, lambda: SAVED, lambda: local)[:2] == expected
+    assert choose(given, lambda: SAVED, lambda _: local)[:2] == expected
 
 
 @pytest.mark.parametrize(
@@ -59,7 +60,9 @@ def test_options_decide_the_url_and_the_token(given, local, expected):
         (Given(profile="prod", gateway=OTHER, is_deploy=True), SAVED, ABSENT, "DWS_GATEWAY"),
         (Given(profile="prod", direct_setting="DWS_KEYS"), SAVED, ABSENT, "DWS_KEYS"),
         (Given(gateway=PROD, token="env"), SAVED, RUNNING, f"--gateway {PROD}"),
-        (Given(gateway=OTHER, is_gateway_variable=True), SAVED, RUNNING, "also runs on this computer"),
+        (Given(gateway=OTHER, is_gateway_variable=True), SAVED, RUNNING, "runs on this computer"),
+        (Given(gateway=LOCAL, is_gateway_variable=True), SAVED, RUNNING, "runs on this computer"),
+        (Given(gateway=LOCAL, is_gateway_variable=True, direct_setting="DWS_DATA"), SAVED, ABSENT, "toml"),
         (Given(token="env"), SAVED, ABSENT, "another key"),
         (Given(profile="typo"), SAVED, ABSENT, "prod, test"),
         (Given(), SAVED, STOPPED, "dws-data"),
@@ -68,7 +71,7 @@ def test_options_decide_the_url_and_the_token(given, local, expected):
 )
 def test_ambiguous_options_are_refused(given, saved, local, why):
     with pytest.raises(ConfigError, match=why):
-        choose(given, lambda: saved, lambda: local)
+        choose(given, lambda: saved, lambda _: local)
 
 
 def test_balancer_in_the_file_does_not_take_a_command_from_dws_gateway():

@@ -26,7 +26,7 @@ LOGINS = Profiles({"prod": Login(URL, "p"), "staging": Login(STAGING, "s")}, "pr
 @pytest.fixture(autouse=True)
 def shared_clients(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
-    monkeypatch.setattr("dws.apps.cluster.find_local_cluster", lambda: LocalCluster.ABSENT)
+    monkeypatch.setattr("dws.apps.cluster.find_local_cluster", lambda _: LocalCluster.ABSENT)
     _default_destination.cache_clear()
     yield
     _default_destination.cache_clear()
@@ -74,17 +74,17 @@ def test_settings_take_precedence_over_the_default_login(monkeypatch, tmp_path, 
 
 @pytest.mark.parametrize("token", ["", "t"])
 def test_local_cluster_does_not_take_a_program_from_dws_gateway(monkeypatch, token):
-    monkeypatch.setattr("dws.apps.cluster.find_local_cluster", lambda: LocalCluster.RUNNING)
+    monkeypatch.setattr("dws.apps.cluster.find_local_cluster", lambda _: LocalCluster.RUNNING)
     monkeypatch.setenv("DWS_GATEWAY", "https://remote.invalid")
     monkeypatch.setenv("DWS_TOKEN", token)
-    with pytest.raises(dws.ConfigError, match="also runs on this computer"):
+    with pytest.raises(dws.ConfigError, match="runs on this computer"):
         shared_client()
 
 
 def test_program_stays_with_a_local_cluster_that_stops(monkeypatch):
     save_profiles(LOGINS)
     for state in (LocalCluster.RUNNING, LocalCluster.ABSENT):
-        monkeypatch.setattr("dws.apps.cluster.find_local_cluster", lambda state=state: state)
+        monkeypatch.setattr("dws.apps.cluster.find_local_cluster", lambda _, state=state: state)
         assert shared_client().balancer == EXAMPLE
 
 

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow
 @pytest.fixture(autouse=True)
 def laptop(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
-    monkeypatch.setattr("dws.settings.local_cluster.find_local_cluster", lambda: LocalCluster.ABSENT)
+    monkeypatch.setattr("dws.supervisor.local_cluster.find_local_cluster", lambda _: LocalCluster.ABSENT)
     monkeypatch.chdir(tmp_path)
     Path("site").mkdir()
     Path("site/index.html").write_text("hello")
