@@ -133,6 +133,7 @@ class Restore(Plan[_Batch]):
         for _, pages in groupby(self._waiting, lambda it: _stage_of(it.name)):
             self.config.guards.begin_stage()
             yield _batched(pages)
+        self._locks.reveal()
         yield _reported(self.config.after_pages())
 
     def _batches(self, stage: Iterable[BackupEntry]) -> Iterator[_Batch]:
@@ -185,12 +186,13 @@ class Restore(Plan[_Batch]):
         tries = 0
         while batch.pages:
             try:
-                prepared = self._locks.prepare(batch.pages)
-                plan = self._plan(prepared.currents, prepared.vacant)
-                if not self._job.dry_run:
-                    sizes = [it.entry.size for it in plan if it.action == Outcome.STORE]
-                    self._upload(plan, atomic=not self._splits.take(sizes))
-                self._locks.finish(batch.pages)
+                with self._locks.hiding(batch.pages):
+                    prepared = self._locks.prepare(batch.pages)
+                    plan = self._plan(prepared.currents, prepared.vacant)
+                    if not self._job.dry_run:
+                        sizes = [it.entry.size for it in plan if it.action == Outcome.STORE]
+                        self._upload(plan, atomic=not self._splits.take(sizes))
+                    self._locks.finish(batch.pages)
                 batch.outcomes = prepared.merged(plan)
                 return
             except (Conflict, SourceChanged):

@@ -23,7 +23,7 @@ from dws.access.replaced_pages import is_public
 from dws.access.visibility import Visibility, stored_visibility, visibility
 from dws.backup.base.manifest import BackupEntry, is_tied_to_cluster
 from dws.backup.restore_guards import GuardCheck
-from dws.backup.restore_plan import Outcome, PlannedRestore, RestoreJob
+from dws.backup.restore_plan import HIDING_USER, Outcome, PlannedRestore, RestoreJob
 from dws.backup.restore_versions import saved_lock
 from dws.backup.saved_config import private_setting, record_of
 from dws.doctor.rules.tenancy import LIFTED_QUOTA_BYTES, foreign_key_findings
@@ -77,6 +77,7 @@ from dws.tenancy.records import (
     setting_of,
 )
 from dws.tenancy.records.kind import REQUIRED, Effect
+from dws.tenancy.records.passwords import password_in
 from dws.tenancy.records.registry import (
     covered_prefixes,
     record_kind,
@@ -112,6 +113,11 @@ def _has_defaults(bucket: Bucket) -> bool:
         history_since=bucket.history_since,
     )  # fmt: skip
     return bucket == (plain if bucket.name == ROOT else replace(plain, is_site=None, creator=BY_ADMIN))
+
+
+def _is_temporary(page: str) -> bool:
+    """Return True for a password that an unfinished restore has set. No page may rely on its protection."""
+    return (password := password_in(page, {})) is not None and password.user == HIDING_USER
 
 
 def _prefix_of(bucket: str) -> str:
@@ -197,7 +203,7 @@ class ConfigRestore:
         if can_protect(name):
             self._guards.append(entry)
         # A backup that an older release has made includes the pages that are tied to its cluster.
-        if kind_of(name) is Kind.CONFIG and not is_tied_to_cluster(name):
+        if kind_of(name) is Kind.CONFIG and not (is_tied_to_cluster(name) or _is_temporary(name)):
             self._entries[name] = entry
         elif kind_of(name) is Kind.LOG and self._job.is_wanted(name):
             self._logs[next(filter(name.startswith, UNLISTED_PREFIXES))].append(entry)
@@ -241,7 +247,7 @@ class ConfigRestore:
 
     def before_pages(self) -> Iterator[PlannedRestore]:
         """Store the missing buckets and other protections that are wanted, or apply to wanted pages."""
-        current = {record.name: record for record in self._client.list(CONFIG_PREFIX)}
+        current = {it.name: it for it in self._client.list(CONFIG_PREFIX) if not _is_temporary(it.name)}
         live = ClusterConfig(current.values())
         self._buckets = dict(live.buckets)
         if live.buckets.get(ROOT, DEFAULTS).public and self._saved.get(ROOT, DEFAULTS).public is None:
@@ -399,15 +405,17 @@ class ConfigRestore:
         bucket = self._buckets.get(folder_of(name))
         return bool(bucket and bucket.versioning and can_have_history(name))
 
-    def withholds_older(self, name: str) -> bool:
-        """Return True, with a warning, if a page's older versions must not be current, even for a moment."""
-        job = self._job
+    def has_visitors(self, name: str) -> bool:
+        """Return True if people who may not read a page's older versions can read its current one."""
         # Without keys, anyone can read the older versions anyway.
-        if job.is_serving and not job.allow_public and job.public_key and is_public(self._serving, name):
-            job.warn_once(
-                f"the older versions of the bucket {folder_of(name)!r} are not restored, because visitors"
-                " would get each one while it is stored; restore them with --overwrite while the bucket is"
-                " private and has no domain, or with --overwrite --allow-public"
+        return self._job.is_serving and bool(self._job.public_key) and is_public(self._serving, name)
+
+    def withholds_older(self, name: str) -> bool:
+        """Return True, with a warning, if a page's older versions must not be restored."""
+        if not self._job.is_admin and self.has_visitors(name):
+            self._job.warn_once(
+                f"the older versions of the public files in {folder_of(name)!r} are not restored, because"
+                f" they must be hidden from visitors meanwhile; {_NEEDS_ADMIN}"
             )
             return True
         return self.guards.withholds(name)

@@ -6,17 +6,20 @@ that. Both start from what the cluster has, so an interrupted or repeated restor
 
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
-from itertools import chain, takewhile
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from itertools import chain, groupby, takewhile
+from threading import Lock
 from typing import Final
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.backup.base.manifest import BackupEntry
+from dws.backup.hiding import hide, reveal
 from dws.backup.locked_versions import listed_versions
 from dws.backup.restore_config import ConfigRestore
-from dws.backup.restore_plan import Outcome, PlannedRestore, RestoreJob
+from dws.backup.restore_plan import HIDING_USER, Outcome, PlannedRestore, RestoreJob
 from dws.backup.restore_versions import (
     NO_LOCK,
     UNRETAINED,
@@ -78,6 +81,35 @@ class LockRestore:
         self._job = job
         self._config = config
         self._upload = upload
+        self._hiding_lock = Lock()
+        # The passwords of an interrupted restore must stay until all of its pages have been finished.
+        self._hiding_batches = int(any(it.user == HIDING_USER for it in job.client.passwords()))
+
+    @contextmanager
+    def hiding(self, pages: Sequence[SavedPage]) -> Iterator[None]:
+        """Keep visitors from the pages whose older versions will be current. An error leaves them hidden."""
+        job = self._job
+        public = [it for it in pages if not it.entries[0].is_current and self._config.has_visitors(it.name)]
+        compared = self._compare(public) if job.is_admin and not job.dry_run else []
+        names = [it.saved.name for it in compared if it.is_unfinished or self._plan_older(it, Prepared())]
+        if not names:
+            yield
+            return
+        with self._hiding_lock:
+            self._hiding_batches += 1
+            for _, alike in groupby(names, lambda name: (folder_of(name), job.prefix_of(name))):
+                hide(job.client, HIDING_USER, alike)
+        yield
+        with self._hiding_lock:
+            self._hiding_batches -= 1
+            if not self._hiding_batches:
+                self.reveal()
+
+    def reveal(self) -> None:
+        """Remove the passwords of `hiding`, also those of an interrupted restore of the same pages."""
+        if self._job.is_admin and not self._job.dry_run:
+            for prefix in self._job.prefixes or ("/",):
+                reveal(self._job.client, HIDING_USER, prefix)
 
     def prepare(self, pages: Sequence[SavedPage]) -> Prepared:
         """Do all that precedes the upload of the current versions. Raises Conflict if a page changes."""

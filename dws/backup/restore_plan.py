@@ -19,6 +19,9 @@ from dws.protocol.releases import SiteState
 from dws.protocol.roles import WRITE
 from dws.sdk.client import Client
 
+#: The user of the passwords that hide public pages while their older versions are restored.
+HIDING_USER: Final = "dws-restore"
+
 
 class Outcome(StrEnum):
     """What a restore does with a page. The values appear in the output of `dws restore`."""
@@ -80,7 +83,11 @@ class RestoreJob:
 
     def is_wanted(self, name: str) -> bool:
         """Return True if `name` is one of the prefixes or is under one, or if there are no prefixes."""
-        return not self.prefixes or any(is_below(name, it.rstrip("/") + "/") for it in self.prefixes)
+        return not self.prefixes or bool(self.prefix_of(name))
+
+    def prefix_of(self, name: str) -> str:
+        """Return the first of the prefixes that covers a name, or ""."""
+        return next((it for it in self.prefixes if is_below(name, it.rstrip("/") + "/")), "")
 
     def overlaps(self, folder: str) -> bool:
         return self.is_wanted(folder) or any(is_below(it, folder) for it in self.prefixes)

@@ -29,7 +29,6 @@ from dws.backup.listing import Listing
 from dws.backup.missing_blobs import SiteBlobs
 from dws.deploy.completeness import IncompleteSite, incomplete_site
 from dws.errors import DwsError, ErrorReason, IntegrityError, NotAllowed, NotFound, Refused, Unavailable
-from dws.hazards import Consent, Hazard, require_accepted
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import BATCH_MAX_PAGES
 from dws.protocol.messages import DEAD, ClusterStatus, ObjectLock, Record, SnapshotEntry
@@ -79,10 +78,7 @@ class Saver:
     def run(self, before: ClusterStatus) -> tuple[BackupHeader, BackupFooter]:
         """Write the content and the draft of a manifest, and return the draft's header and footer."""
         if self._holds_target:
-            text = f"{self._archive.location} is in this cluster, and would be lost with it"
-            if not self._archive.backups():  # A job that already has backups there must keep running.
-                require_accepted([Hazard(ErrorReason.LOSS, text, remedy="use another store")], Consent())
-            self._reporter.warn(text)
+            self._reporter.warn(f"{self._archive.location} is in this cluster, and would be lost with it")
         self._absent = _dead_servers(before)
         self._reporter.begin("backup", before.pages, before.bytes_visible)
         head, end = self._archive.write_manifest(before.cluster.hex(), self._entries())

@@ -6,14 +6,15 @@ The libraries for encryption and S3 are loaded on demand, because plain backups 
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, closing, nullcontext
 from importlib.util import find_spec
-from pathlib import Path
-from typing import TYPE_CHECKING
+from itertools import islice
+from pathlib import Path, PurePosixPath
+from typing import TYPE_CHECKING, Final
 
 from dws.backup.archive import MANIFESTS, Archive, writable
 from dws.backup.base.interface import BackupReader, BackupWriter
-from dws.backup.encrypted.layout import LOCKS, SNAPSHOTS
+from dws.backup.encrypted.layout import LOCKS, SNAPSHOTS, is_saved_object
 from dws.backup.stores.directory import DirectoryStore
-from dws.backup.stores.interface import Store
+from dws.backup.stores.interface import Store, StoreError, StoreUnavailable
 from dws.backup.stores.s3_access import S3Access, S3Location
 from dws.backup.stores.survey import survey
 from dws.errors import ConfigError
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
     from dws.backup.encrypted.keys import RecoveryKey, WriteKey
 
 Target = Path | S3Location
+_NEARBY_OBJECTS_MAX: Final = 1000
 
 
 def is_encrypted(target: Target) -> bool:
@@ -91,6 +93,21 @@ def survey_bucket(location: S3Location, access: S3Access) -> BucketReport:
     """Return what a bucket will do with backups. A setting that cannot be read is reported as unknown."""
     with closing(_store(location, access, None)) as store:
         return survey(store).report
+
+
+def has_backups_nearby(location: S3Location) -> bool:
+    """Return True if a location or a folder above it has backups, as with a new prefix for each night."""
+    folders = PurePosixPath("/", location.prefix)
+    for folder in (folders, *folders.parents):
+        with closing(_store(S3Location(location.bucket, str(folder)[1:]), None, None)) as store:
+            try:
+                if any(is_saved_object(it.name) for it in islice(store.list(), _NEARBY_OBJECTS_MAX)):
+                    return True
+            except StoreUnavailable:
+                raise
+            except StoreError:
+                break  # The credentials may be limited to a prefix.
+    return False
 
 
 def _store(target: Target, access: S3Access | None, as_of: float | None) -> Store:

@@ -1,11 +1,8 @@
 """The planner that imports the objects of one bucket. See docs/design/bulk-changes.md."""
 
-import secrets
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
-from contextlib import suppress
-from posixpath import commonpath, dirname
 from threading import Lock
 from typing import Final, NamedTuple
 
@@ -14,11 +11,11 @@ from msgspec.structs import replace
 
 from dws.access.readers import Reach
 from dws.access.replaced_pages import is_public
+from dws.backup.hiding import hide, reveal
 from dws.bulk.executor import execute
 from dws.bulk.plan import Plan
 from dws.bulk.record import BulkChange
 from dws.bulk.review import NewGuards, Review
-from dws.errors import BadName, NotInForce
 from dws.importing.applied_rules import AppliedRule
 from dws.importing.key_plan import OTHER_SOURCE, Drop, KeyPlan, Wanted, Write
 from dws.importing.key_reader import KeyReader
@@ -33,7 +30,6 @@ from dws.runtime.spill import SpilledList
 from dws.sdk.calls import ClientCalls
 from dws.sdk.client import Client
 from dws.tenancy.config import is_in_site
-from dws.tenancy.passwords import checked_prefix
 from dws.tenancy.records import ENABLED, SUSPENDED
 
 _READER_THREADS: Final = 8
@@ -50,36 +46,7 @@ _WIPE: Final = (
 )
 
 _USER: Final = "dws-import"
-#: More pages than this share the password of their common folder, because each password is a setting.
-_PASSWORDS_MAX: Final = 8
 _RULES_MAX_BYTES: Final = 4 * MIB
-
-
-def hide(client: Client, names: Iterable[str], by: str) -> None:
-    """Give pages a password that nobody knows. It outlasts a kill, and does not affect signed requests."""
-    paths: list[str] = []
-    for number, name in enumerate(names):
-        paths = [*paths, name] if number < _PASSWORDS_MAX else [commonpath([*paths, name])]
-    for prefix in set(map(_password_prefix, paths)):
-        with suppress(NotInForce):  # a host that lacks the password also lacks the pages that follow it
-            client.set_password(prefix, _USER, secrets.token_urlsafe(), by=by)
-
-
-def reveal(client: Client, bucket: str, by: str, prefix: str = "") -> None:
-    """Remove the passwords that `hide` has set below a bucket's prefix, in this run or an earlier one."""
-    folder = _password_prefix(f"/{bucket}/{prefix}".removesuffix("/"))
-    for password in client.passwords():
-        if password.user == _USER and password.prefix.startswith(folder):
-            client.remove_password(password.prefix, _USER, by=by, allow_public=True)
-
-
-def _password_prefix(path: str) -> str:
-    """Return the longest prefix that covers a path and can have a password."""
-    try:
-        is_valid = path.count("/") == 1 or checked_prefix(f"{path}/") == f"{path}/"
-    except BadName:
-        is_valid = False
-    return f"{path}/" if is_valid else _password_prefix(dirname(path))
 
 
 def objection(keys: KeyReader, plan: KeyPlan) -> str:
@@ -297,10 +264,10 @@ class _ImportPlan(Plan[_Batch]):
                     yield stage
         self._rule_files.clear()
         yield _batches(self._ordinary_plans(), self._admit_or_defer)
-        hide(keys.client, self._hidden, by)
+        hide(keys.client, _USER, self._hidden, by)
         for stage in self._versioned_stages(self._deferred, self._needs_versioning, self._admit):
             yield stage
-        reveal(keys.client, keys.bucket.name, by, keys.source.prefix)
+        reveal(keys.client, _USER, f"/{keys.bucket.name}/{keys.source.prefix}", by)
         if is_kept := is_wipe(len(self._removals), self._remaining_keys):
             keys.omit(f"/{keys.bucket.name}/", _WIPE)
         else:

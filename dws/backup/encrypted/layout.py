@@ -51,6 +51,12 @@ def is_object(name: str) -> bool:
     return _NAME.fullmatch(name) is not None
 
 
+def is_saved_object(path: str) -> bool:
+    """Return True for the path of a pack, a list or a snapshot, below any prefix."""
+    name = "/".join(path.split("/")[-2:])
+    return name.startswith((PACKS, LISTS, SNAPSHOTS)) and is_object(name)
+
+
 def is_leftover(name: str) -> bool:
     """Return True for the temporary file of an interrupted write to a directory."""
     return name.endswith(".new") and is_object(name.removesuffix(".new"))

@@ -15,18 +15,29 @@ from dws.backup.base.manifest import BackupFooter
 from dws.backup.base.retention import Retention
 from dws.backup.create import BackupResult, back_up, prune
 from dws.backup.results import record_run
-from dws.backup.targets import Target, check_libraries, is_encrypted, is_new_directory, open_writer
+from dws.backup.stores.s3_access import S3Access, S3Location
+from dws.backup.targets import (
+    Target,
+    check_libraries,
+    has_backups_nearby,
+    is_encrypted,
+    is_new_directory,
+    open_writer,
+)
 from dws.cli import exits, output
 from dws.cli.backups.backup_key import cluster_keys
-from dws.cli.backups.options import TARGET
+from dws.cli.backups.options import TARGET, check_endpoint
 from dws.cli.backups.takeover import offer_takeover, takeover_options
 from dws.cli.option_groups import CLIENT_GROUPS, grouped
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.doctor.rules.backup_bucket import bucket_warnings
-from dws.errors import ConfigError, DwsError, NotAllowed, Unreachable
+from dws.errors import ConfigError, DwsError, ErrorReason, NotAllowed, Unreachable
+from dws.hazards import ALLOW_LOSSES, Hazard, Unsafe
 from dws.protocol.names import BACKUP_KEY_PAGE
+from dws.protocol.roles import ADMIN
 from dws.sdk.client import Client
+from dws.tenancy.records.backup_results import MANUAL_RESULTS_PAGE
 
 if TYPE_CHECKING:
     from dws.backup.encrypted.keys import WriteKey
@@ -72,12 +83,13 @@ Examples:
 )
 @click.option("--prune-only", is_flag=True, help="With --keep: make no backup, and only delete old ones.")
 @click.option("--verify", is_flag=True, help="First verify the checksums of all data already in TARGET.")
+@click.option("--allow-losses", is_flag=True, help="Go on even if TARGET is a bucket of this cluster.")
 @takeover_options
 @client_command
 def backup(
     session: Session, /, target: Target, encrypt: bool | None, keep: int | None, keep_daily: int | None,
     keep_weekly: int | None, keep_monthly: int | None, force_prune: bool, prune_only: bool, verify: bool,
-    take_over: bool, yes: bool, with_versions: bool,
+    take_over: bool, yes: bool, with_versions: bool, allow_losses: bool,
 ) -> int:  # fmt: skip
     """Back up every page of a running cluster.
 
@@ -123,6 +135,8 @@ def backup(
     with session.client() as client, ExitStack() as stack:
         if encrypt is None:
             encrypt = is_new_directory(target) and _can_encrypt(session, client)
+        if isinstance(target, S3Location):
+            _check_new_endpoint(session, client, target)
         open_target = partial(open_writer, target, partial(_write_key, session, client), encrypt=encrypt)
         if retention and prune_only:
             archive = stack.enter_context(open_target(only_prunes=True))
@@ -134,6 +148,11 @@ def backup(
         started_at = time.time()
         try:
             archive = stack.enter_context(open_target())
+            if isinstance(target, S3Location) and archive.is_stored_in(client):
+                text = f"{target} is in this cluster, and would be lost with it"
+                hazard = Hazard(ErrorReason.LOSS, text, remedy="use another store", option=ALLOW_LOSSES)
+                if not (allow_losses or has_backups_nearby(target)):  # A running job must not start to fail.
+                    raise Unsafe([hazard])
             if not offer_takeover(client, standing_of(client, archive), take_over=take_over, yes=yes):
                 return exits.FAILED
             with ProgressBar("backup") as bar:
@@ -155,6 +174,18 @@ def backup(
     elif retention and result.loss and not result.is_prune_refused:
         output.warn(f"{result.loss}; old backups are kept until you run once with --force-prune")
     return exits.CONFLICT if result.problems else exits.OK
+
+
+def _check_new_endpoint(session: Session, client: Client, target: S3Location) -> None:
+    """Refuse plain HTTP, unless a job already backs up to this store and so must not start to fail."""
+    check_libraries()
+    try:
+        check_endpoint(session, S3Access.from_environment())
+    except ConfigError as error:
+        # Asking the store takes a request, so the cluster is asked first. Only an admin's runs are recorded.
+        may_have_run = (session.key and session.key.role != ADMIN) or any(client.stat([MANUAL_RESULTS_PAGE]))
+        if error.reason != ErrorReason.SECRET or not (may_have_run and has_backups_nearby(target)):
+            raise
 
 
 def _prune(client: Client, archive: BackupWriter, keep: Retention, command: str, *, force: bool) -> int:

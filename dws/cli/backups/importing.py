@@ -10,6 +10,7 @@ import msgspec
 from dws.backup.encrypted.scratch import scratch_database
 from dws.backup.stores.s3_access import S3Access, S3Location
 from dws.cli import exits, output, prompts
+from dws.cli.backups.options import check_endpoint
 from dws.cli.local_path import LocalPath
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
@@ -57,6 +58,7 @@ def import_(
     """
     location, export = _location_in(url), read_export(iam) if iam else None
     access, asks = S3Access.from_environment(), not (yes or dry_run)
+    check_endpoint(session, access)
     flags = {"--decrypt": decrypt, "--allow-public": allow_public, f"--iam={iam and iam.absolute()}": iam}
     prefix = location.prefix and f"{location.prefix}/"
     with (

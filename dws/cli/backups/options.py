@@ -6,10 +6,11 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from dws.backup.stores.s3_access import S3Location
+from dws.auth.sending import check_encrypted
+from dws.backup.stores.s3_access import S3Access, S3Location
 from dws.cli import times
 from dws.cli.local_path import LocalPath
-from dws.cli.session import stacked
+from dws.cli.session import Session, stacked
 from dws.cli.tenancy.credential_files import credential_text
 from dws.runtime.variables import BACKUP_KEY_VARIABLE
 
@@ -66,6 +67,12 @@ reading_options = stacked(
         help="Read a bucket with Object Lock as it was at this time (UTC), before its backups were deleted.",
     ),
 )  # fmt: skip
+
+
+def check_endpoint(session: Session, access: S3Access) -> None:
+    """Raise ConfigError if requests to a store would leave this computer unencrypted, without consent."""
+    if not session.settings.get("allow_http"):
+        check_encrypted(access.endpoint, "the session token" if access.session_token else "each S3 request")
 
 
 def recovery_key(file: Path | None) -> "RecoveryKey | None":

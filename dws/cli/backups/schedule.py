@@ -17,6 +17,7 @@ from dws.backup.targets import check_libraries, survey_bucket
 from dws.balancer.backup_scheduler import next_start
 from dws.cli import exits, output, prompts
 from dws.cli.backups.backup_key import require_cluster_keys
+from dws.cli.backups.options import check_endpoint
 from dws.cli.backups.takeover import offer_takeover, takeover_options
 from dws.cli.moments import parse_daily_time
 from dws.cli.session import Decorator, Session, client_command
@@ -98,6 +99,8 @@ def set_schedule(
     with session.client() as client:
         status = client.status()
         before = control.read_state(client, status.cluster).schedule or _DEFAULT
+        if before.target != str(location):  # A schedule that is in use must be able to get new credentials.
+            check_endpoint(session, access)
         schedule = replace(before, target=str(location), set_at=time.time(), cluster=status.cluster, **given)
         has_versions = given.get("with_versions", before.has_versions)
         schedule = replace(schedule, with_versions=has_versions, without_versions=not has_versions)

@@ -175,9 +175,10 @@ def test_a_new_cluster_gets_each_version_with_its_own_lock(
 
 
 @pytest.mark.parametrize("way", ["public", "domain"])
-def test_older_versions_are_withheld_where_visitors_would_get_them(
-    source: NodeCluster, target: NodeCluster, old: Client, new: Client, tmp_path: Path, way: str
-) -> None:
+def test_visitors_never_get_an_older_version_that_is_being_restored(
+    source: NodeCluster, target: NodeCluster, old: Client, new: Client, tmp_path: Path, way: str,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:  # fmt: skip
     bucket = f"seen-{way}"
     for client in (old, new):
         client.create_bucket(bucket, public=way == "public")
@@ -188,10 +189,15 @@ def test_older_versions_are_withheld_where_visitors_would_get_them(
         old.put({f"/{bucket}/a": content})
     dws(source, "backup", tmp_path)
     arguments = tmp_path, f"/{bucket}", "--merge-bucket", bucket
-    assert restore(target, *arguments, code=5)["withheld"] == 1
-    assert versions_in(new, bucket) == {"a": [(b"final", None)]}
-    assert restore(target, *arguments, "--overwrite", "--allow-public")["stored_versions"] == 1
-    assert new.get(f"/{bucket}/a") == b"final"
+    assert restore(target, *arguments, code=5, role=WRITE)["withheld"] == 1
+    with monkeypatch.context() as patch:
+        patch.setattr(Client, "put", interrupting(Client.put, count(), 0))
+        assert dws(target, "restore", *arguments, "--overwrite", "--allow-public").exit_code
+    assert new.get(f"/{bucket}/a") == b"mistake"
+    assert [it.prefix for it in new.passwords()] == [f"/{bucket}/a/"]
+    restore(target, *arguments, "--overwrite")
+    assert (new.get(f"/{bucket}/a"), new.passwords()) == (b"final", [])
+    assert sorted(content for content, _ in versions_in(new, bucket)["a"]) == [b"final", b"mistake"]
 
 
 @pytest.mark.parametrize("is_live", [pytest.param(False, marks=pytest.mark.release), True])

@@ -333,7 +333,7 @@ def test_tags_and_settings_outlast_a_restart_and_a_backup(tmp_path) -> None:
         cluster.command("backup", tmp_path / "backup")
         assert "Traceback" not in cluster.output
     with launch(tmp_path / "second") as cluster:
-        cluster.command("restore", tmp_path / "backup", "/media/", "--allow-public")
+        cluster.command("restore", tmp_path / "backup", "/media/")
         check(cluster)
 
 
