@@ -90,6 +90,8 @@ _BY_NAME: Final = [
 _PAGE_NAME: Final = re.compile(
     r"\.(x?html?|mdx?|markdown|rst|adoc|ipynb|[cm]?js|json|map|css|xml|svg)(\.txt)?\Z|/_sources/|/llms[^/]*\Z"
 )
+_MEDIA_TYPES: Final = ("image/", "audio/", "video/", "font/", "application/pdf")
+_ARCHIVE_NAME: Final = re.compile(r"\.(deb|rpm|apk|whl|jar|zip|tar\.gz|tgz|xz|zst|bz2|br|iso|wasm)\Z")
 _SUPERVISOR_LOCK: Final = "supervisor.lock"
 _SAMPLE_NAME: Final = re.compile(r"\b(example|sample|template|dist)\b[^/]*\Z")
 _ENV_FILE: Final = re.compile(rb"(\s*+(#|(export +)?\w+=)[^\n]*+)++\s*")
@@ -116,12 +118,23 @@ def secret_in(name: str, head: bytes) -> Secret | None:
     return Secret.OWN if Secret.OWN in found else next(iter(found), None)
 
 
+def is_opaque(name: str, content_type: str) -> bool:
+    """Return True for media and archives, in which `secret_in` finds nothing unless their type is wrong."""
+    name = f"/{name.lower()}"
+    is_binary = content_type.startswith(_MEDIA_TYPES) or _ARCHIVE_NAME.search(name)
+    return bool(is_binary) and not any(names.search(name) for _, names, _ in _BY_NAME)
+
+
 def secret_hazards(files: Iterable[tuple[str, bytes]]) -> list[Hazard]:
     """Return the hazards of publishing some files, given as in `secret_in`."""
+    return hazards_by_kind(((name, secret_in(name, head)) for name, head in files), "leave these files out")
+
+
+def hazards_by_kind(files: Iterable[tuple[str, Secret | None]], remedy: str) -> list[Hazard]:
     names: dict[Secret, list[str]] = {kind: [] for kind in Secret}
     supervised = []
-    for name, head in files:
-        if kind := secret_in(name, head):
+    for name, kind in files:
+        if kind:
             names[kind].append(name)
         elif name.endswith(_SUPERVISOR_LOCK):
             supervised.append(name.removesuffix(_SUPERVISOR_LOCK))
@@ -130,7 +143,7 @@ def secret_hazards(files: Iterable[tuple[str, bytes]]) -> list[Hazard]:
     names[Secret.STORE] = sorted({next(filter(it.startswith, supervised), it) or "./" for it in stores})
     return [
         Hazard(
-            ErrorReason.SECRET, f"this would publish {kind.value}", names[kind], "leave these files out",
+            ErrorReason.SECRET, f"this would publish {kind.value}", names[kind], remedy,
             "" if kind in (Secret.STORE, Secret.OWN) else ALLOW_SECRET,
         )
         for kind in Secret

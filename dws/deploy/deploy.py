@@ -173,6 +173,7 @@ class Contents:
                     yield path, head
 
         self.hazards = file_hazards(site, add_files(), files)
+        self.secrets = Consent().including(self.hazards).secrets
         check_count(len(files))
         if len(files) > ANY_CASE_MAX_FILES and any(it != it.lower() for it in files if it.endswith(".html")):
             self.warnings.append(

@@ -4,17 +4,20 @@ A release hides them. Neither a deploy nor a rollback publishes those that were 
 """
 
 import secrets
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Container
 
 from dws.access.replaced_pages import is_among, is_public, public_prefixes, was_public
+from dws.access.secret_files import is_opaque
 from dws.access.visibility import visibility
 from dws.errors import Refused
+from dws.hazards import Hazard
 from dws.primitives.plurals import counted
 from dws.protocol.messages import Record
 from dws.protocol.namespace import FILES
 from dws.protocol.releases import Release, SiteState
 from dws.sdk.all_calls import AllCalls
 from dws.sdk.paging import pages_of
+from dws.sdk.secret_search import FILES_MAX, StoredFile, secret_hazards_among
 
 
 class OrdinaryPages:
@@ -49,6 +52,14 @@ class OrdinaryPages:
                 count, first = count + 1, first or record.name
         warning = f"this publishes {counted(count, 'file')} that a release hid, such as {first}"
         return [warning] if count else []
+
+    async def secret_hazards(self, served: Container[bytes]) -> list[Hazard]:
+        """Return the secrets among the public pages, apart from those whose digests are `served` now."""
+        folder, files = f"{self._site}/", dict[str, StoredFile]()
+        async for it in self.public():
+            if len(files) <= FILES_MAX and not (it.digest in served or is_opaque(it.name, it.content_type)):
+                files[it.name.removeprefix(folder)] = StoredFile.of(it)
+        return await secret_hazards_among(self._client, folder, files.items())
 
     async def first_private(self) -> str:
         """Return the name of a page that visitors cannot read, or ""."""

@@ -21,12 +21,10 @@ from dws.hazards import ALLOW_LOSSES, ALLOW_PUBLIC, Hazard, describe
 from dws.protocol.names import folders_above
 from dws.protocol.releases import Release
 from dws.protocol.urls import is_rules_file
-from dws.sdk.inputs.name_order import unusual_first
+from dws.sdk.secret_search import StoredFile, secret_hazards_among
 
-#: Every gateway reads the site's release list, so the edited paths in it must stay short.
-_EDITED_MAX_CHARS: Final = 500
-#: The most files of a release that are read from the cluster for a review. Unusual ones come first.
-_READ_FILES_MAX: Final = 100
+#: Every gateway reads the site's release list, so the lists of paths in it must stay short.
+_RECORD_MAX_CHARS: Final = 500
 
 
 class Review(Struct):
@@ -35,11 +33,11 @@ class Review(Struct):
     Attributes:
         live: The number of the active release, or 0.
         changed: The paths that are added, replaced or removed. It is empty for a site without a release.
-        added: Those of them that the live release lacks.
+        removes: True if any of them is removed.
         replaced_edits: Those of them that were edited since the last deploy.
         unblocked: The public paths that lose a rule such as `/drafts/* /404.html 404!`.
         exposes: True if anyone can read something that needed a password.
-        protects: True if something that visitors could read gets a password, or another one.
+        protects: True if something that visitors could read is blocked, or gets another password.
         is_open: True if the new release is known to have no passwords.
         incomplete: The reason why the comparison failed, or "".
         paths: All paths of the new release. Only `Site.review` fills this in.
@@ -52,7 +50,7 @@ class Review(Struct):
 
     live: int
     changed: Collection[str] = ()
-    added: Collection[str] = ()
+    removes: bool = False
     replaced_edits: list[str] = []
     lost: list[str] = []
     unprotected: list[str] = []
@@ -147,17 +145,25 @@ def head_bytes(path: str) -> int:
     return FILE_MAX_BYTES + 1 if may_set_passwords(path) else HEAD_BYTES
 
 
+def secret_record(paths: Iterable[str]) -> tuple[str, ...] | None:
+    """Return the value of `Release.secret_files`, given all paths that a review has found to be secrets."""
+    record = tuple(sorted(f"/{it}" for it in paths))
+    return record if sum(map(len, record)) <= _RECORD_MAX_CHARS else None
+
+
 async def stored_file_hazards(
-    versions: SiteVersions, manifest: bytes, new: Collection[str] | None
+    versions: SiteVersions, release: Release, new: Collection[str] | None
 ) -> list[Hazard]:
-    """Return the `file_hazards` of a stored release. `new` has the paths to read, or is None for all."""
-    if not manifest or (new is not None and not new):
+    """Return the `file_hazards` of a stored release. `new` has the paths to examine, or is None for all."""
+    if new is not None and not new:
         return []
-    files = await versions.blobs.files(manifest)
-    paths = unusual_first(files if new is None else (it for it in new if it in files))
-    chosen = [it for it in sorted(paths, key=may_set_passwords, reverse=True) if files[it].size]
-    heads = [(it, await versions.head(files[it], head_bytes(it))) for it in chosen[:_READ_FILES_MAX]]
-    hazards = file_hazards(versions.site, heads, files)
+    site, files = versions.site, await versions.blobs.files(release.manifest)
+    paths = files.keys() if new is None else files.keys() & new
+    rules = await versions.read(release.manifest, lambda path: path in paths and may_set_passwords(path))
+    hazards = file_hazards(site, ((it.removeprefix(site), data) for it, data in rules.items()), files)
+    unread = (it for it in paths if release.may_be_secret(it) and not is_rules_file(it))
+    stored = ((it[1:], StoredFile.in_release(site, files[it])) for it in unread if site + it not in rules)
+    hazards += await secret_hazards_among(versions.client, f"{site}/", stored)
     return without_protected(hazards, await versions.protected(open_folders(hazards)))
 
 
@@ -188,7 +194,7 @@ async def review_activation(
             added = set[str]()
             written, removed = await versions.blobs.difference(old, manifest, added.add)
             review.summary = Changes(sorted(added), sorted(written.keys() - added), sorted(removed)).summary()
-            review.changed, review.added = written.keys() | removed.keys(), added
+            review.changed, review.removes = written.keys() | removed.keys(), bool(removed)
             if live.edited and old_paths is None and not is_preview:
                 review.replaced_edits = edits_among(review.changed, live.edited)
             if old_paths is None:
@@ -199,6 +205,7 @@ async def review_activation(
                 old_paths = {path: origins[file] for path, file in written.items() if file in origins}
             if old_paths or "/_redirects" in review.changed:
                 review.unblocked = await versions.unblocked(old, manifest, old_paths)
+                review.protects = not is_preview and bool(await versions.unblocked(manifest, old, {}))
         has_same_rules = bool(old and manifest) and not any(map(is_password_file, review.changed))
         was_open = live is not None and live.is_open
         review.is_open = (has_same_rules and was_open) or await _is_open(versions, manifest)
@@ -210,7 +217,7 @@ async def review_activation(
             review.changes_password = found.changes_password
         if not (has_same_rules or review.is_open or is_preview):
             back = await versions.compare(manifest, old) if old else None
-            review.protects = back is None or bool(back.exposed) or back.replaces_password
+            review.protects |= back is None or bool(back.exposed) or back.replaces_password
     except UNREADABLE as error:
         # A damaged release can be replaced, with consent or behind a password setting.
         if not setting_for(await versions.config(), f"{versions.site}/"):
@@ -221,7 +228,7 @@ async def review_activation(
 def edit_record(paths: Iterable[str]) -> tuple[str, ...]:
     """Return the value of `Release.edited`. If there are too many paths, their folders stand for them."""
     record = set(paths)
-    while sum(map(len, record)) > _EDITED_MAX_CHARS:
+    while sum(map(len, record)) > _RECORD_MAX_CHARS:
         depth = max(it[:-1].count("/") for it in record)
         record = {it[: it.rindex("/", 0, -1) + 1] if it[:-1].count("/") == depth else it for it in record}
     return tuple(sorted(record))

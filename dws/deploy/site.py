@@ -3,7 +3,7 @@
 import logging
 import secrets
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cached_property, partial
 from pathlib import Path
@@ -63,6 +63,7 @@ from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, PlannedFile, names_text
 from dws.sdk.inputs.ignore_patterns import PatternUse
 from dws.sdk.inputs.name_order import unusual_first
 from dws.sdk.inputs.signatures import checked_methods
+from dws.sdk.secret_search import spellings
 from dws.sdk.transport.hosts_behind import not_in_force
 from dws.sdk.transport.thread_runner import complete
 from dws.tenancy.records import Domain
@@ -189,7 +190,7 @@ class Site:
             dry_run: Store nothing, and return the expected result. The quota is not checked.
             allow_public: Accept that protected files become readable.
             allow_losses: Accept that the release replaces edits, hides another site or lacks a front page.
-            allow_secret: The paths in the site of files to publish although they look like secrets.
+            allow_secret: The files to publish although they look like secrets, by local or published path.
         """
         client = self._client("adding a domain") if domains else None
         if not isinstance(source, list):
@@ -201,7 +202,8 @@ class Site:
                 )  # fmt: skip
         if include_hidden:
             raise ConfigError("include_hidden does not apply to a list of files; pass it to `scan` instead")
-        contents, consent = Contents(self.prefix, source), _consent(allow_public, allow_losses, allow_secret)
+        contents = Contents(self.prefix, source)
+        consent = self._consent(allow_public, allow_losses, allow_secret, source)
         hazards = self._file_hazards(contents)
         # A new domain must not serve the files of releases that were private.
         ends_grace = client is not None and not is_site_public(client, self.prefix)
@@ -216,7 +218,7 @@ class Site:
         fields = (secret, self._by, contents.manifest, bool(preview), keep, grace_s, ends_grace)
         name = checked_preview_name(preview) if isinstance(preview, str) else ""
         step = PublishLabeled(*fields, message, name) if message or name else PublishRelease(*fields)
-        _validate(step := replace(step, consent=consent))
+        _validate(step := replace(step, consent=consent._replace(secrets=contents.secrets)))
         if client is not None and prepare_domains(client, self.prefix, dry_run=dry_run):
             created = "would create" if dry_run else "created"
             self._notify(f"{created} a private bucket for {self.prefix}/; `dws bucket set` gives it a quota")
@@ -267,11 +269,12 @@ class Site:
             contents = edited_contents(
                 client, self.prefix, base, changes or {}, Path(directory), include_hidden=include_hidden
             )
-            consent = _consent(allow_public, allow_losses, allow_secret)
+            consent = self._consent(allow_public, allow_losses, allow_secret, contents.sources.values())
             confirming(partial(require_accepted, self._file_hazards(contents)), consent, confirm)
             step = PublishEdit(
                 secrets.token_hex(16), self._by, contents.manifest, ends_grace=bool(remove or old_paths),
-                message=message, based_on=state.shown, old_paths=old_paths, consent=consent,
+                message=message, based_on=state.shown, old_paths=old_paths,
+                consent=consent._replace(secrets=contents.secrets),
             )  # fmt: skip
             return self._publish(contents, step, lambda progress: None, confirm)
 
@@ -341,7 +344,7 @@ class Site:
         allow_public: bool = False, allow_losses: bool = False, allow_secret: Sequence[str] = (),
     ) -> Activation:  # fmt: skip
         """Activate a preview or any kept release, with its own passwords. See `deploy` for the options."""
-        consent = _consent(allow_public, allow_losses, allow_secret)
+        consent = self._consent(allow_public, allow_losses, allow_secret)
         return self._activate(self.state(), Show(number, by=self._by, consent=consent), confirm)
 
     def rollback(
@@ -361,7 +364,7 @@ class Site:
         # Resolve the number once, so that a retried request does not roll back further.
         number = before.rolled_back(None, time.time()).shown if number is None else number
         step = Show(number, True, grace_s, self._by, keep_passwords)
-        consent = _consent(allow_public, allow_losses, allow_secret)
+        consent = self._consent(allow_public, allow_losses, allow_secret)
         return self._activate(before, replace(step, consent=consent), confirm)
 
     def withdraw(self) -> Activation:
@@ -415,6 +418,11 @@ class Site:
                 for warning in found.warnings if previews - urls.keys() else ():
                     self._notify(warning)
         return [replace(it, preview_url=urls.get(it.number, "")) for it in infos]
+
+    def _consent(
+        self, public: bool, losses: bool, paths: Sequence[str], files: Iterable[PlannedFile] = ()
+    ) -> Consent:
+        return Consent.of(spellings(paths, self.prefix, files), allow_public=public, allow_losses=losses)
 
     def _file_hazards(self, contents: Contents) -> list[Hazard]:
         folders = open_folders(contents.hazards)
@@ -489,6 +497,7 @@ class Site:
                 " them over S3 until `dws rm` removes them"
             )
         if result.hosts_behind:
+            self._notify(f"release {result.state.shown} is active, so do not repeat this command")
             raise not_in_force(result.hosts_behind)
         return Activation(result.state.shown, before.shown, tuple(result.summary))
 
@@ -513,11 +522,6 @@ class Site:
             advice = "connect to the balancer instead (-b, or dws.connect in Python)"
             raise ConfigError(f"{purpose} is not possible through a gateway; {advice}")
         return self._connection
-
-
-def _consent(allow_public: bool, allow_losses: bool, allow_secret: Sequence[str]) -> Consent:
-    paths = (it.removeprefix("./").removeprefix("/") for it in allow_secret)
-    return Consent.of(paths, allow_public=allow_public, allow_losses=allow_losses)
 
 
 def _validate(step: PublishRelease | Show) -> None:

@@ -25,7 +25,7 @@ from dws.deploy.blobs import ReleaseBlobs
 from dws.deploy.changes import Changes
 from dws.deploy.ordinary_pages import OrdinaryPages
 from dws.deploy.preview_links import preview_links
-from dws.deploy.review import Review, edit_record, review_activation, stored_file_hazards
+from dws.deploy.review import Review, edit_record, review_activation, secret_record, stored_file_hazards
 from dws.deploy.rollback import Switch, passwords_not_kept, plan_rollback
 from dws.deploy.rule_files import RULE_PATHS, check_passwords_kept, lost_section_warnings
 from dws.deploy.versions import UNREADABLE, SiteVersions
@@ -143,6 +143,7 @@ class _Step(Struct, frozen=True, tag=True):
 class _Activating(_Step, frozen=True, kw_only=True):
     """A step that can activate a release. It raises Unsafe unless `consent` covers its hazards.
 
+    A deploy's consent names exactly the secrets that the client has found among the new files.
     A client of 0.7.0 sends no consent, and has not reviewed its files. A gateway of 0.7.0 ignores it, but
     with `asks` it replies with `questions` instead of making a harmful change.
     """
@@ -288,7 +289,7 @@ class StepResult(Struct, frozen=True):
     `warnings` are other messages for the user about a new or activated release.
     `questions` comes only from a gateway of 0.7.0; see `_Activating`. `reviews` is True in the replies to
     `Look` and `Show`, which clients of 0.7.0 check. `hosts_behind` has the warnings about hosts that lack a
-    new password.
+    new protection, or a rollback that removes files.
     `summary` names the first files that differ from the replaced release.
     """
 
@@ -465,12 +466,14 @@ class ReleaseStore:
         hazards = [] if step.is_preview else review.hazards
         if step.consent is None and fence is not None:
             unread = review.changed if before.hides_pages and not review.incomplete else None
-            hazards += await stored_file_hazards(self._versions(), step.manifest, unread)
+            hazards += await stored_file_hazards(self._versions(), new, unread)
         if not before.with_secret(step.secret):  # A repeated step finds the release that it has made itself.
             require_accepted(hazards, step.consent or Consent())
-        new = replace(new, is_open=review.is_open)
+        found = secret_record(step.consent.secrets) if step.consent else None
         if isinstance(step, PublishEdit) and before.current:
             new = replace(new, edited=edit_record([*before.current.edited, *review.changed]))
+            found = found if before.current.secret_files == () and not old_paths else None
+        new = replace(new, is_open=review.is_open, secret_files=found)
 
         def published(state: SiteState) -> SiteState:
             _check_base(step, state)  # A rollback does not wait for the deploy lock.
@@ -610,7 +613,8 @@ class ReleaseStore:
             switch = await plan_rollback(versions, before, release)
         review = Review(before.shown)
         if switch.release is not before.current:
-            review = await _review_switch(versions, before, release, step)
+            review = await self._review_switch(versions, before, release, step)
+        review.protects |= step.grace_s == 0
         now = time.time()
 
         def shown(state: SiteState) -> SiteState:
@@ -638,6 +642,32 @@ class ReleaseStore:
         warnings, summary = revealed + switch.notices + review.notices(), review.summary
         behind = await self._hosts_behind(review)
         return StepResult(state, warnings=warnings, reviews=True, summary=summary, hosts_behind=behind)
+
+    async def _review_switch(
+        self, versions: SiteVersions, state: SiteState, release: Release, step: Show
+    ) -> Review:
+        """Review the activation of a stored release. Raises Unsafe unless the step accepts its hazards."""
+        live, consent = state.current, step.consent or Consent()
+        review = await review_activation(versions, live, release.manifest)
+        is_compared = state.hides_pages and not review.incomplete
+        if step.is_rollback:
+            # Undoing later changes is the purpose of a rollback, and a damaged open site must not prevent it.
+            review.replaced_edits, review.lost_front_page = [], False
+            review.incomplete = "" if live and live.is_open else review.incomplete
+            review.protects |= review.removes or not release.manifest
+            if not step.keeps_passwords:
+                consent = consent._replace(options=consent.options | {ALLOW_PUBLIC})
+        try:
+            if release.manifest:
+                changed = review.changed if is_compared else None
+                review.file_hazards = await stored_file_hazards(versions, release, changed)
+            elif live and live.manifest:
+                known = await self._blobs.files(live.manifest) if is_compared else {}
+                review.file_hazards = await self._pages.secret_hazards({it.digest for it in known.values()})
+        except UNREADABLE as error:
+            review.incomplete = str(error)
+        require_accepted(review.hazards, consent)
+        return review
 
     async def _sweep(self, *new_manifests: bytes) -> list[bytes]:
         state, _ = await self._state()
@@ -700,26 +730,6 @@ class ReleaseStore:
 
     def _busy(self) -> TryAgain:
         return TryAgain(f"another deploy is changing the releases of {self._site}/; retry later")
-
-
-async def _review_switch(versions: SiteVersions, state: SiteState, release: Release, step: Show) -> Review:
-    """Review the activation of a stored release. Raises Unsafe unless the step accepts its hazards."""
-    live, consent = state.current, step.consent or Consent()
-    review = await review_activation(versions, live, release.manifest)
-    if step.is_rollback:
-        # Undoing later changes is the purpose of a rollback, and a damaged open site must not prevent it.
-        review.replaced_edits, review.lost_front_page = [], False
-        review.incomplete = "" if live and live.is_open else review.incomplete
-        review.protects = False  # A script that repeats a failed rollback would go back further.
-        if not step.keeps_passwords:
-            consent = consent._replace(options=consent.options | {ALLOW_PUBLIC})
-    try:
-        added = review.added if state.hides_pages else None
-        review.file_hazards = await stored_file_hazards(versions, release.manifest, added)
-    except UNREADABLE as error:
-        review.incomplete = str(error)
-    require_accepted(review.hazards, consent)
-    return review
 
 
 def _check_base(step: PublishRelease, state: SiteState) -> None:

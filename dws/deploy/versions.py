@@ -4,7 +4,7 @@ A version is named by its release's manifest. An empty manifest stands for the s
 serves a folder of an outer site's release, or else its ordinary pages.
 """
 
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from itertools import islice
 from typing import Final
 
@@ -19,7 +19,7 @@ from dws.errors import IntegrityError, NotFound, OverBound, Unavailable
 from dws.protocol.limits import MIB
 from dws.protocol.names import site_of
 from dws.protocol.namespace import FILES
-from dws.protocol.releases import FRONT_PAGES, File, blob_name, read_state, state_name
+from dws.protocol.releases import FRONT_PAGES, read_state, state_name
 from dws.sdk.all_calls import AllCalls
 from dws.sdk.paging import pages_of
 from dws.tenancy.config import ClusterConfig, is_in_site
@@ -39,12 +39,12 @@ class SiteVersions:
         self.blobs = blobs
         self.page_versions: dict[str, int] = {}
         """The versions of the ordinary password files that were read."""
-        self._client = client
+        self.client = client
         self._config: ClusterConfig | None = None
         self._headers: dict[bytes, PasswordFiles] = {}
 
     async def config(self) -> ClusterConfig:
-        self._config = self._config or await self._client.internal.config()
+        self._config = self._config or await self.client.internal.config()
         return self._config
 
     async def compare(
@@ -64,7 +64,7 @@ class SiteVersions:
         if not change.had_blocking_rules:
             return []
         paths = {it async for it in self._paths(new) if change.opens_file(it, old_paths.get(it, it))}
-        paths.update(change.opened_app_paths(await self._client.internal.app_paths(self.site)))
+        paths.update(change.opened_app_paths(await self.client.internal.app_paths(self.site)))
         if not paths:
             return []
         config = await self.config()
@@ -74,18 +74,21 @@ class SiteVersions:
     async def password_files(self, manifest: bytes) -> PasswordFiles:
         """Return the password files in a version."""
         if manifest not in self._headers:
-            files, size_bytes = {}, 0
-            async for path in self._paths(manifest):
-                if is_password_file(name := self.site + path):
-                    files[name] = await (self.blobs.head(manifest, path) if manifest else self._served(name))
-                    size_bytes += len(files[name])
-                    if len(files) > _HEADERS_FILES_MAX or size_bytes > _HEADERS_MAX_BYTES:
-                        limit = f"{_HEADERS_FILES_MAX:,} files and {_HEADERS_MAX_BYTES:,} bytes"
-                        raise OverBound(
-                            f"too many _headers and netlify.toml files to compare (limit: {limit})"
-                        )
-            self._headers[manifest] = files
+            self._headers[manifest] = await self.read(manifest, is_password_file)
         return self._headers[manifest]
+
+    async def read(self, manifest: bytes, is_wanted: Callable[[str], bool]) -> dict[str, bytes]:
+        """Return the content of some rule files by name. `is_wanted` chooses them by their paths."""
+        files, size_bytes = {}, 0
+        async for path in self._paths(manifest):
+            if is_wanted(path):
+                name = self.site + path
+                files[name] = await (self.blobs.head(manifest, path) if manifest else self._served(name))
+                size_bytes += len(files[name])
+                if len(files) > _HEADERS_FILES_MAX or size_bytes > _HEADERS_MAX_BYTES:
+                    limit = f"{_HEADERS_FILES_MAX:,} files and {_HEADERS_MAX_BYTES:,} bytes"
+                    raise OverBound(f"too many _headers and netlify.toml files to compare (limit: {limit})")
+        return files
 
     async def assume(self, manifest: bytes, written: PasswordFiles) -> None:
         """Let later comparisons see a version with the password files that a rollback will write."""
@@ -95,7 +98,7 @@ class SiteVersions:
         """Return True if a release, or else the ordinary pages, have an index page or a redirect for `/`."""
         paths = [f"/{name}" for name in FRONT_PAGES]
         if not manifest:
-            return any(await self._client.stat([self.site + path for path in paths]))
+            return any(await self.client.stat([self.site + path for path in paths]))
         if await self.blobs.has_any(manifest, paths):
             return True
         rules = Rules.parse(redirects=await self.blobs.rule_file(manifest, "/_redirects"))
@@ -104,9 +107,6 @@ class SiteVersions:
             # A catch-all rule for a missing index.html or for an error page gives no front page.
             return target.status == 200 and target.path not in paths
         return target is not None
-
-    async def head(self, file: File, size_bytes: int) -> bytes:
-        return await self._client.get(blob_name(self.site, file.digest), end=size_bytes)
 
     async def protected(self, folders: list[str]) -> list[str]:
         """Return those of some folders in this site that have a password setting."""
@@ -129,8 +129,8 @@ class SiteVersions:
         inner = (it for it in domains if it.prefix.startswith(folder) and it.prefix != folder)
         for domain in islice(inner, _INNER_DOMAINS_MAX):
             states = [it for it in states_above(domain.prefix) if len(it) > len(state_name(self.site))]
-            if not any(await self._client.stat(states)):
-                if (await self._client.listing(domain.prefix, limit=1, kinds=FILES)).records:
+            if not any(await self.client.stat(states)):
+                if (await self.client.listing(domain.prefix, limit=1, kinds=FILES)).records:
                     hosts.append(domain.host)
         return hosts
 
@@ -140,9 +140,9 @@ class SiteVersions:
             names = (self.site + path async for path in self.blobs.paths(manifest))
         elif outer := await self._outer_release(folder):
             site, manifest = outer
-            names = (site + path async for path in ReleaseBlobs(self._client, site).paths(manifest))
+            names = (site + path async for path in ReleaseBlobs(self.client, site).paths(manifest))
         else:
-            names = (it.name async for it in pages_of(self._client, folder, FILES).records())
+            names = (it.name async for it in pages_of(self.client, folder, FILES).records())
         async for name in names:
             if name.startswith(folder):
                 yield name.removeprefix(self.site)
@@ -154,18 +154,18 @@ class SiteVersions:
         """Return the password file that applies under a name outside this site's releases, or b""."""
         if outer := await self._outer_release(name):
             site, manifest = outer
-            return await ReleaseBlobs(self._client, site).head(manifest, name.removeprefix(site))
-        [page] = await self._client.stat([name])
+            return await ReleaseBlobs(self.client, site).head(manifest, name.removeprefix(site))
+        [page] = await self.client.stat([name])
         if page is None or not is_in_site((await self.config()).buckets, name):
             return b""
         self.page_versions[name] = page.record.version
-        return await self._client.get(name, end=FILE_MAX_BYTES + 1)
+        return await self.client.get(name, end=FILE_MAX_BYTES + 1)
 
     async def _outer_release(self, name: str) -> tuple[str, bytes] | None:
         """Return the prefix and the manifest of the nearest outer site whose release covers a name."""
         states = [it for it in states_above(name) if len(it) < len(state_name(self.site))]
-        for page in filter(None, await self._client.stat(states)):
-            active = read_state(await self._client.get(page.record.name)).current
+        for page in filter(None, await self.client.stat(states)):
+            active = read_state(await self.client.get(page.record.name)).current
             if active and active.manifest:
                 return site_of(page.record.name), active.manifest
         return None

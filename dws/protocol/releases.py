@@ -164,6 +164,11 @@ class Release(Struct, frozen=True, omit_defaults=True):
     """True if the release's `_headers` files are known to have no passwords."""
     copy_of: int = 0
     """The number of the release that a rollback has copied, in order to keep the live passwords."""
+    secret_files: tuple[str, ...] | None = None
+    """The only paths that look like secrets, according to the deploy's review. None if that is not known."""
+
+    def may_be_secret(self, path: str) -> bool:
+        return self.secret_files is None or path in self.secret_files
 
     @property
     def link_secret(self) -> str:

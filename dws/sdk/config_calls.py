@@ -25,6 +25,7 @@ from dws.sdk.bucket_reuse import back_in_use, closing_apps, reopen_apps
 from dws.sdk.calls import ClientCalls
 from dws.sdk.paging import pages_of, versions_of
 from dws.sdk.publication import bucket_hazards, domain_hazards
+from dws.sdk.secret_search import spellings
 from dws.sdk.transport.hosts_behind import require_in_force
 from dws.tenancy import audit, bucket_history, records, validation
 from dws.tenancy.audit import AuditEntry
@@ -181,7 +182,7 @@ class ConfigCalls(ClientCalls):
             history_s = await self._new_history_s(name, history_of(before, name).keep_s, may_shorten)
         bucket = bucket_history.changed(bucket, replace(asked, history_s=history_s), before, now)
         hazards = await bucket_hazards(self, before.get(name), bucket, opens=bool(public) or is_site is False)
-        require_accepted(hazards, Consent.of(allow_secret, allow_public=allow_public))
+        require_accepted(hazards, Consent.of(spellings(allow_secret, f"/{name}"), allow_public=allow_public))
         detail = _bucket_text(public, quota_bytes or None, is_site, asked)
         await self._change(bucket, version, by, "bucket create", name, detail)
         if protects:
@@ -247,7 +248,7 @@ class ConfigCalls(ClientCalls):
             bucket = replace(bucket, quota_bytes=_checked_quota(quota_bytes))
         bucket = bucket_history.changed(bucket, change, before, now)
         hazards = await bucket_hazards(self, before.get(name), bucket, opens=bool(public) or is_site is False)
-        require_accepted(hazards, Consent.of(allow_secret, allow_public=allow_public))
+        require_accepted(hazards, Consent.of(spellings(allow_secret, f"/{name}"), allow_public=allow_public))
         detail = _bucket_text(public, quota_bytes, is_site, change)
         await self._change(bucket, version, by, "bucket set", name, detail)
         if public is False:
@@ -418,7 +419,7 @@ class ConfigCalls(ClientCalls):
         domain, version = await self._planned_domain(host, to, redirect_to, previews)
         if version is not None:
             if not is_reviewed:
-                consent = Consent.of(allow_secret, allow_public=allow_public)
+                consent = Consent.of(spellings(allow_secret, domain.prefix), allow_public=allow_public)
                 require_accepted(await domain_hazards(self, domain), consent)
             # In the same write, so that the domain never serves the site without its passwords.
             changes = [(domain, version), *await self._as_site(top_folder(domain.prefix))]

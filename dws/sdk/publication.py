@@ -1,21 +1,20 @@
 """The review of a setting that publishes existing files: a new domain, a public bucket or a removed proxy."""
 
-import logging
 import re
 import shlex
-import time
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Collection, Sequence
 from copy import copy
+from os.path import commonprefix
 from typing import Final, NamedTuple
 
 from dws.access.exposure import is_password_file
 from dws.access.password_settings import setting_for
-from dws.access.replaced_pages import is_public
-from dws.access.secret_files import HEAD_BYTES, secret_hazards
+from dws.access.public_access import PublicAccess
+from dws.access.replaced_pages import is_public, public_prefixes
 from dws.access.visibility import opened_examples, visibility
 from dws.errors import ErrorReason, IntegrityError, NotFound, Refused, Unavailable
 from dws.hazards import Hazard, exposure
+from dws.primitives.grouping import grouped
 from dws.protocol import releases
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import List
@@ -26,20 +25,14 @@ from dws.sdk.calls import ClientCalls
 from dws.sdk.inputs.file_scan import hidden_among
 from dws.sdk.inputs.name_order import unusual_first
 from dws.sdk.paging import Pager
+from dws.sdk.secret_search import FILES_MAX, StoredFile, secret_hazards_among
 from dws.sdk.stored_guards import GuardReader
 from dws.tenancy.config import DEFAULTS, ClusterConfig, is_in_site, top_folder
 from dws.tenancy.proxy_domains import password_prefix
 from dws.tenancy.records import ROOT, Bucket, Domain, Proxy
 
-_log = logging.getLogger("dws.client")
-
-#: The count ends at whichever of these limits it reaches first.
-_COUNT_MAX_S: Final = 5.0
-_NAMES_MAX: Final = 20_000
-#: How many parts of a release's file list are read. Each has about a hundred names.
-_PARTS_MAX: Final = 128
-#: How many files are searched for secrets.
-_READS_MAX: Final = 1_000
+#: How many parts of a release's file list are decoded in one go.
+_PARTS_AT_ONCE: Final = 32
 _REPOSITORY: Final = re.compile(r".*?/\.(git|hg|svn)/")
 #: The index of an apt or RPM repository, which takes the place of a home page.
 _PACKAGE_INDEX: Final = re.compile(r"/(InRelease|Release|Packages(\.[gx]z)?|repodata/repomd\.xml)\Z")
@@ -47,48 +40,54 @@ _PACKAGE_INDEX: Final = re.compile(r"/(InRelease|Release|Packages(\.[gx]z)?|repo
 _LATER_FILE: Final = "-/-"
 
 
-class Published(NamedTuple):
-    """The files that anyone can read after a change. Rule files are not considered.
+class Served:
+    """The files below a prefix that visitors get if they may read it.
 
     Attributes:
-        files: The name of the stored page for each file. The two differ for the file of a release.
-        private: The `files` that nobody could read without a key before.
-        is_complete: False if the count reached a limit, so that there may be more.
+        hidden: The stored pages that a release covers.
+        reviewed: The files in which their deploy has found no secret.
+        unlisted: The reason why there may be more files, or "".
     """
 
-    prefix: str
-    files: Mapping[str, str]
-    private: list[str]
-    is_complete: bool = True
+    def __init__(self) -> None:
+        self.files: dict[str, StoredFile] = {}
+        self.hidden: dict[str, StoredFile] = {}
+        self.reviewed: set[str] = set()
+        self.unlisted = ""
 
-    @property
-    def text(self) -> str:
-        """The count for a sentence, such as `214 private files in /invoices/`."""
-        if not (self.files or self.is_complete):
-            return f"an unknown number of files in {self.prefix}"
-        count, kind = (len(self.private), "private") if self.private else (len(self.files), "existing")
-        start = "" if self.is_complete else "at least "
-        return f"{start}{count:,} {kind} file{'' if count == 1 else 's'} in {self.prefix}"
+    def is_stored(self, name: str) -> bool:
+        """Return True for an ordinary page, and False for the file of a release."""
+        return self.files[name].page == name
+
+
+class Published(NamedTuple):
+    """The files that anyone can read on a new domain, and those of them that were private until then."""
+
+    served: Served
+    files: list[str]
+    private: list[str]
 
 
 async def files_published_by(
     client: ClientCalls, config: ClusterConfig, domain: Domain, *, is_deploying: bool = False
 ) -> Published:
-    """Return the files that a new domain would serve. This takes a few seconds at most.
+    """Return the files that a new domain would serve. Rule files are not considered.
 
     Args:
         is_deploying: Leave out what a new release at the domain's prefix replaces. Sites below it remain.
     """
     existing = config.domains.get(domain.host)
-    if not (prefix := domain.prefix) or (existing and not existing.is_for_proxies):
-        return Published(prefix, {}, [])
+    if not domain.prefix or (existing and not existing.is_for_proxies):
+        return Published(Served(), [], [])
     after = copy(config)
     after.domains = {domain.host: domain}
-    names, is_complete = await served_names(client, prefix, is_deploying=is_deploying)
-    files = {it: page for it, page in names.items() if _is_open(after, it, domain.host)}
-    return Published(
-        prefix, files, unusual_first(it for it in files if not is_public(config, it)), is_complete
-    )
+    served = await served_files(client, domain.prefix, is_deploying=is_deploying)
+
+    def compare() -> Published:
+        files = [it for it in served.files if _is_open(after, it, domain.host)]
+        return Published(served, files, unusual_first(it for it in files if not is_public(config, it)))
+
+    return await client.internal.runner.offload(compare)
 
 
 async def domain_hazards(client: ClientCalls, domain: Domain, *, is_deploying: bool = False) -> list[Hazard]:
@@ -97,10 +96,10 @@ async def domain_hazards(client: ClientCalls, domain: Domain, *, is_deploying: b
     if not prefix or setting_for(config, prefix) or is_public(config, prefix + _LATER_FILE):
         return []
     found = await files_published_by(client, config, domain, is_deploying=is_deploying)
-    hazards = await _secret_hazards(client, prefix, found.files, found.private)
+    hazards = await _content_hazards(client, prefix, found.served, found.private)
     bucket = config.buckets.get(top_folder(prefix), DEFAULTS)
     if bucket.is_site is False:
-        hazards += await _ignored_passwords(client, found.files, found.private)
+        hazards += await _ignored_passwords(client, found.served, found.private)
     # Django and Flask keep the files that everyone may read in static/.
     private = [it for it in found.private if not (is_rules_file(it) or it.startswith(f"{prefix}static/"))]
     narrower = "give the domain a folder that has only public files"
@@ -140,20 +139,32 @@ async def bucket_hazards(
                 "also make it public or private",
             )
         ]
-    if not opens:
+    was_site = is_in_site(before.buckets, prefix)
+    ends_site = was_site and not bucket.is_site and bool(public_prefixes(after, prefix[:-1]))
+    opened_keys = [] if visibility(before, prefix).is_open else _opened_keys(old or DEFAULTS, bucket)
+    if not (opens and (opened_keys or ends_site)):
         return []
-    hidden: dict[str, str] = {}
-    names, _ = await served_names(client, prefix, hidden=hidden)
-    opened = [it for it in names if _is_open(after, it) and not is_public(before, it)]
-    # Over S3, a public bucket also serves the stored pages that a release hides on the site.
-    over_s3 = [it for it in hidden if _is_open(after, it) and not visibility(before, it).is_open]
-    hazards = await _secret_hazards(client, prefix, names, opened)
-    hazards += await _secret_hazards(client, prefix, hidden, over_s3)
+    start = "" if ends_site else commonprefix(opened_keys).partition("*")[0]  # noqa: RUF071 (not paths)
+    served = await served_files(client, prefix + start)
+
+    def compare() -> tuple[list[str], list[str]]:
+        opened = [it for it in served.files if _is_open(after, it) and not is_public(before, it)]
+        # Over S3, a public bucket also serves the stored pages that a release hides on the site.
+        return opened, [it for it in served.hidden if _is_open(after, it) and not _is_open(before, it)]
+
+    opened, over_s3 = await client.internal.runner.offload(compare)
+    hazards = await _content_hazards(client, prefix, served, opened, over_s3)
     if not bucket.is_site:
-        read = [it for it in names if is_public(after, it) and not setting_for(after, it)]
-        was_site = is_in_site(before.buckets, prefix)
-        hazards += await _ignored_passwords(client, names, read if was_site else opened)
+        rules = filter(is_password_file, served.files if ends_site else opened)
+        readable = [it for it in rules if is_public(after, it) and not setting_for(after, it)]
+        hazards += await _ignored_passwords(client, served, readable)
     return hazards
+
+
+def _opened_keys(old: Bucket, new: Bucket) -> list[str]:
+    """Return the keys, with wildcards, that a bucket's new settings open and its old policy does not."""
+    keys, known = ["*"] if new.public else PublicAccess.of_policy(new).resources, PublicAccess.of_policy(old)
+    return [it for it in keys if not (it in known.patterns or it.startswith(known.readable))]
 
 
 async def proxy_removal_hazards(client: ClientCalls, proxy: Proxy) -> list[Hazard]:
@@ -163,9 +174,9 @@ async def proxy_removal_hazards(client: ClientCalls, proxy: Proxy) -> list[Hazar
     if not (domain and domain.prefix) or any(proxy.path.startswith(f"{it.path}/") for it in others):
         return []
     inner = tuple(password_prefix(domain, it.path) for it in others if it.path != proxy.path)
-    names, _ = await served_names(client, password_prefix(domain, proxy.path))
+    served = await served_files(client, password_prefix(domain, proxy.path))
     # The files of a release are meant for visitors.
-    stored = (it for it, page in names.items() if it == page and not it.startswith(inner))
+    stored = (it for it in served.files if served.is_stored(it) and not it.startswith(inner))
     private = [it for it in stored if _is_open(config, it, domain.host) and not _is_open(config, it)]
     text = f"without the proxy, {domain.host} would publish the private files at its path"
     return [exposure(text, "move or remove them first", unusual_first(private))] if private else []
@@ -180,7 +191,7 @@ async def misplaced_password_hazards(client: ClientCalls, config: ClusterConfig,
         meant, other = {domain.prefix + path}, "; for a proxy that replaces the site, remove the domain first"
     else:
         tops, other = {f"/{host}/", f"/{host.lower()}/"}, ""
-        names = [f"{name}/" for top in tops for name in (await served_names(client, top))[0]]
+        names = [f"{name}/" for top in tops for name in (await served_files(client, top)).files]
         meant = {it[: len(prefix)] for it in names if it.lower().startswith(prefix.lower())}
     if not meant or prefix in meant:
         return []
@@ -193,33 +204,29 @@ def _is_open(config: ClusterConfig, name: str, host: str = "") -> bool:
 
 
 async def _has_site(client: ClientCalls, prefix: str) -> bool:
-    return any(await client.stat([f"{prefix}index.html", f"{prefix}index.htm"])) or bool(
-        await _active_parts(client, prefix[:-1])
-    )
+    has_front_page = any(await client.stat(prefix + it for it in releases.FRONT_PAGES))
+    return has_front_page or await _active_release(client, prefix[:-1]) is not None
 
 
-async def _secret_hazards(
-    client: ClientCalls, prefix: str, pages: Mapping[str, str], names: list[str]
+async def _content_hazards(
+    client: ClientCalls, prefix: str, served: Served, names: list[str], hidden: Sequence[str] = ()
 ) -> list[Hazard]:
-    """Return the secrets among files, by their paths below `prefix`. Unusual files are read first."""
-    heads, deadline = [], time.monotonic() + _COUNT_MAX_S
-    for name in unusual_first(names)[:_READS_MAX]:
-        # Skip a file that is damaged or was just removed, because visitors cannot download it.
-        with suppress(IntegrityError, NotFound, Unavailable):
-            heads.append((name.removeprefix(prefix), await client.get(pages[name], end=HEAD_BYTES)))
-        if time.monotonic() >= deadline:
-            break
-    hazards = [it._replace(remedy="remove these files first") for it in secret_hazards(heads)]
-    # A release has hidden files only if its deploy asked for them.
-    if hidden := hidden_among((it for it in names if pages[it] == it or _REPOSITORY.match(it)), prefix):
-        hazards.append(exposure("this would publish hidden files", "remove them first", hidden))
+    """Return the secrets and dotfiles among some of the `files` and of the `hidden` pages of a prefix."""
+    files = [(it, served.files[it]) for it in names if it not in served.reviewed]
+    files += ((it, served.hidden[it]) for it in hidden)
+    relative = ((name.removeprefix(prefix), file) for name, file in files)
+    hazards = await secret_hazards_among(client, prefix, relative, unlisted=served.unlisted)
+    # A release has dotfiles only if its deploy asked for them. An empty one, such as `.keep`, tells nothing.
+    stored = [name for name, file in files if file.page == name and file.size]
+    if dotfiles := hidden_among([*stored, *filter(_REPOSITORY.match, names)], prefix):
+        hazards.append(exposure("this would publish hidden files", "remove them first", dotfiles))
     return hazards
 
 
-async def _ignored_passwords(client: ClientCalls, pages: Mapping[str, str], names: list[str]) -> list[Hazard]:
+async def _ignored_passwords(client: ClientCalls, served: Served, names: list[str]) -> list[Hazard]:
     """Return a hazard if stored files among `names` have passwords. Their bucket must not be a site."""
     # The rules of a release apply in every bucket.
-    found = await client.stat([it for it in names if is_password_file(it) and pages[it] == it])
+    found = await client.stat([it for it in names if is_password_file(it) and served.is_stored(it)])
     guards = await GuardReader(client, {}).read({it.record.name: it.record.version for it in found if it})
     if not (files := sorted(guards.password_rules)):
         return []
@@ -229,56 +236,56 @@ async def _ignored_passwords(client: ClientCalls, pages: Mapping[str, str], name
     return [exposure(text, f"run `dws bucket set {shlex.quote(top_folder(files[0]))} --site`", files)]
 
 
-async def served_names(
-    client: ClientCalls, prefix: str, *, is_deploying: bool = False, hidden: dict[str, str] | None = None
-) -> tuple[dict[str, str], bool]:
-    """Return the stored or deployed files that are served below a prefix, and False if there may be more.
-
-    Each name is mapped to its stored page. The pages that a release covers are added to `hidden`.
-    """
-    names: dict[str, str] = {}
-    deadline = time.monotonic() + _COUNT_MAX_S
-    sites = {folder[:-1] for folder in folders_above(prefix)}
+async def served_files(client: ClientCalls, prefix: str, *, is_deploying: bool = False) -> Served:
+    """Return the stored or deployed files that are served below a prefix."""
+    served, sites = Served(), {folder[:-1] for folder in folders_above(prefix)}
     request = List(prefix, "", LIST_MAX_ENTRIES)
     pager = Pager(client.internal.call, request, FILES, lambda folder: sites.add(site_of(folder)))
-    while pager.more and len(names) < _NAMES_MAX and time.monotonic() < deadline:
-        names.update((it.name, it.name) for it in await pager.next_records())
-    is_complete = not pager.more
+    while pager.more and len(served.files) <= FILES_MAX:
+        served.files.update((it.name, StoredFile.of(it)) for it in await pager.next_records())
+    too_many = f"the limit is {FILES_MAX:,} files"
+    served.unlisted = too_many if pager.more else ""
     # An outer site comes first, because the release of an inner site hides its files.
     for site in sorted(sites):
-        if time.monotonic() >= deadline or len(names) >= 2 * _NAMES_MAX:
-            is_complete = False
-            break
         if is_deploying and site == prefix[:-1]:
-            names.clear()
+            served.files.clear()
+        elif len(served.files) > FILES_MAX:
+            served.unlisted = too_many
         else:
-            is_complete &= await _apply_release(client, site, names, {} if hidden is None else hidden)
-    return {name: page for name, page in names.items() if name.startswith(prefix)}, is_complete
+            try:
+                await _apply_release(client, site, prefix, served)
+            except (IntegrityError, NotFound, Refused, Unavailable) as error:
+                served.unlisted = f"the release of {site}/ cannot be read: {error}"
+    return served
 
 
-async def _apply_release(
-    client: ClientCalls, site: str, names: dict[str, str], hidden: dict[str, str]
-) -> bool:
-    """Replace a site's names with those of its active release. Return False if some are unknown."""
-    try:
-        if parts := await _active_parts(client, site):
-            wanted = {releases.blob_name(site, it) for it in parts[:_PARTS_MAX]}
-            blobs = await client.get_many(list(wanted))
-            hidden.update((it, names.pop(it)) for it in list(names) if it.startswith(f"{site}/"))
-            files = (it for blob in blobs.values() for it in releases.read_part(blob).items())
-            names.update((site + path, releases.blob_name(site, file.digest)) for path, file in files)
-    except (IntegrityError, NotFound, Refused, Unavailable) as error:
-        # A damaged site must still be able to get a domain.
-        _log.warning("cannot count the files of %a: %s", f"{site}/", error)
-        return False
-    return len(parts) <= _PARTS_MAX
+async def served_names(client: ClientCalls, prefix: str) -> tuple[Collection[str], bool]:
+    """Return the names of the `served_files`, and False if there may be more."""
+    served = await served_files(client, prefix)
+    return served.files.keys(), not served.unlisted
 
 
-async def _active_parts(client: ClientCalls, site: str) -> tuple[bytes, ...]:
-    """Return the digests of the file list of a site's active release, or () if it has none."""
+async def _apply_release(client: ClientCalls, site: str, prefix: str, served: Served) -> None:
+    """Replace a site's files below a prefix with those of its active release, if it has one."""
+    if (release := await _active_release(client, site)) is None:
+        return
+    for name in [it for it in served.files if it.startswith(f"{site}/")]:
+        served.reviewed.discard(name)
+        if (file := served.files.pop(name)).page == name:
+            served.hidden[name] = file
+    manifest = releases.read_manifest(await client.get(releases.blob_name(site, release.manifest)))
+    for parts in grouped(manifest.parts, _PARTS_AT_ONCE):
+        for part in (await client.get_many([releases.blob_name(site, it) for it in parts])).values():
+            for path, entry in releases.read_part(part).items():
+                if (name := site + path).startswith(prefix):
+                    served.files[name] = StoredFile.in_release(site, entry)
+                    if not release.may_be_secret(path):
+                        served.reviewed.add(name)
+
+
+async def _active_release(client: ClientCalls, site: str) -> releases.Release | None:
+    """Return the release that hides a site's ordinary pages, if any."""
     if not any(await client.stat([releases.state_name(site)])):
-        return ()
-    release = releases.read_state(await client.get(releases.state_name(site))).current
-    if not (release and release.manifest):
-        return ()
-    return releases.read_manifest(await client.get(releases.blob_name(site, release.manifest))).parts
+        return None
+    state = releases.read_state(await client.get(releases.state_name(site)))
+    return state.current if state.hides_pages else None

@@ -38,6 +38,9 @@ def check_that_protections_name_the_absent_host(host: Host, client, directory: P
     assert fails(deploy, **job)
     (directory / "index.html").write_text("two")
     assert not fails(deploy, **job)
+    assert not fails("rollback /www")
+    (directory / "mistake.csv").write_text("1")
+    assert not fails(deploy) and fails("rollback /www", **job)
     put = f"put {directory}/_headers --to /docs/team/"
     client.set_bucket("docs", is_site=True)
     assert (fails(put), fails(put)) == (True, False)

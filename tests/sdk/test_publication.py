@@ -1,15 +1,21 @@
 """The commands, Python and the console all refuse a setting that would publish something protected."""
 
+import json
 import shlex
 from collections.abc import Callable
 from typing import NamedTuple
 
 import pytest
+from botocore.exceptions import ClientError
 
 import dws
 from dws.cli import exits
+from dws.primitives.grouping import grouped
+from dws.sdk import secret_search
 from tests.support.launcher.launch import launch
 from tests.web.console.api_client import Api, tree
+from tests.web.s3.boto import connect
+from tests.web.s3.sender import Credentials, Sender
 
 pytestmark = pytest.mark.slow
 
@@ -85,8 +91,8 @@ HAZARDS = {
 
 def prepared(cluster, files, prepare):
     name = cluster.bucket()
-    if files:
-        cluster.admin.put({f"/{name}/{path}": content for path, content in files.items()})
+    for some in grouped(files, 1000):
+        cluster.admin.put({f"/{name}/{path}": files[path] for path in some})
     if prepare:
         prepare(cluster.admin, name)
     return name
@@ -145,6 +151,105 @@ def test_domain_does_not_publish_a_secret_of_a_release(shared_cluster, tmp_path)
     dws.Site(admin, f"/{name}").deploy(tree(tmp_path, HOME | {"a.txt": KEY}), allow_secret=["a.txt"])
     with pytest.raises(dws.Unsafe, match=r"a\.txt"):
         ADD_DOMAIN.call(admin, name)
+
+
+def test_secret_among_many_files_is_found_and_equal_files_are_read_once(shared_cluster, monkeypatch):
+    notes = {f"{number}.txt": b"%d" % (number % 600) for number in range(1200)}
+    name = prepared(shared_cluster, HOME | notes | {"z.txt": KEY, "a.jpg": b"a"}, None)
+    read = record_reads(monkeypatch)
+    with pytest.raises(dws.Unsafe, match=r"private keys: z\.txt"):
+        ADD_DOMAIN.call(shared_cluster.admin, name)
+    assert len(read) == 602
+
+
+@pytest.mark.parametrize("limit", ["publication.FILES_MAX", "secret_search._READ_MAX_BYTES"])
+def test_search_beyond_a_limit_is_refused_until_its_folder_is_named(shared_cluster, monkeypatch, limit):
+    files = {f"{number}.txt": b"%d" % number for number in range(1001)}
+    admin, name = shared_cluster.admin, prepared(shared_cluster, files | {"0.pem": KEY}, None)
+    monkeypatch.setattr(f"dws.sdk.{limit}", 500)
+    with pytest.raises(dws.Unsafe, match=rf"not all files .* pass allow_secret=\['/{name}/'\]"):
+        admin.set_bucket(name, public=True, allow_public=True, allow_secret=["0.pem"])
+    with pytest.raises(dws.Unsafe, match="private keys"):
+        admin.set_bucket(name, public=True, allow_secret=[f"/{name}/"])
+    admin.set_bucket(name, public=True, allow_secret=[f"/{name}/", f"/{name}/0.pem"])
+    admin.set_bucket(name, public=True)
+
+
+def test_file_that_cannot_be_read_does_not_count_as_searched(shared_cluster, monkeypatch):
+    async def unavailable(client, batch):
+        raise dws.Unavailable("its host is down")
+
+    name = prepared(shared_cluster, HOME, None)
+    monkeypatch.setattr(secret_search, "_starts", unavailable)
+    with pytest.raises(dws.Unsafe, match="its host is down"):
+        ADD_DOMAIN.call(shared_cluster.admin, name)
+
+
+def record_reads(monkeypatch):
+    read, starts = [], secret_search._starts
+    monkeypatch.setattr(secret_search, "_starts", lambda it, batch: read.extend(batch) or starts(it, batch))
+    return read
+
+
+def test_files_that_a_deploy_has_reviewed_are_not_read_again(shared_cluster, tmp_path, monkeypatch):
+    admin, name, read = shared_cluster.admin, shared_cluster.bucket(), record_reads(monkeypatch)
+    site = dws.Site(admin, f"/{name}")
+    site.deploy(tree(tmp_path / "one", HOME | {"a.txt": b"a"}))
+    site.edit({"/b.txt": b"b"})
+    site.deploy(tree(tmp_path / "two", {"index.html": b"two"}), allow_losses=True)
+    site.rollback()
+    ADD_DOMAIN.call(admin, name)
+    assert not read
+
+
+@pytest.mark.parametrize("earlier", ["release", "edited release", "unreviewed release", "stored pages"])
+def test_rollback_finds_a_secret_whose_content_was_replaced(shared_cluster, tmp_path, monkeypatch, earlier):
+    admin, name = shared_cluster.admin, shared_cluster.bucket(public=True)
+    site, files = dws.Site(admin, f"/{name}"), {f"{number}.txt": b"%d" % number for number in range(200)}
+    if earlier == "unreviewed release":
+        monkeypatch.setattr("dws.deploy.store.secret_record", lambda paths: None)
+    if earlier == "stored pages":
+        admin.put({f"/{name}/{path}": content for path, content in (files | {"z.txt": KEY}).items()})
+    else:
+        site.deploy(tree(tmp_path / "one", files | {"z.txt": KEY}), allow_secret=[f"{tmp_path}/one/z.txt"])
+    if earlier == "edited release":
+        site.edit({"/0.txt": b"edited"})
+    site.deploy(tree(tmp_path / "two", {"z.txt": b"no key"}), allow_losses=True)
+    with pytest.raises(dws.Unsafe, match=r"private keys: z\.txt"):
+        site.rollback()
+    site.rollback(allow_secret=[f"/{name}/z.txt"])
+
+
+def test_console_predicts_exactly_the_refusal_of_a_domain(shared_cluster):
+    api = Api(shared_cluster.console, shared_cluster.admin.create_access_key("predicting", admin=True).token)
+    for files, needs_consent in ((HOME, False), (HOME | {"a.txt": KEY}, True)):
+        name = prepared(shared_cluster, files, None)
+        found = api.ok("GET", "domain-files", host=f"{name}.test", site=f"/{name}/")
+        assert (found["private"], found["needs_consent"]) == (len(files), needs_consent)
+
+
+def test_s3_policy_and_acl_get_the_same_review(shared_cluster):
+    files = {"media/a.jpg": b"a", "media/.keep": b"", "tls/a.txt": KEY, "notes/.history": b"ls"}
+    name = prepared(shared_cluster, files, None)
+    key = shared_cluster.admin.create_access_key(name, write=[f"/{name}"])
+    s3 = connect(Sender(shared_cluster.s3.removeprefix("http://"), Credentials(key.key.id, key.secret)))
+
+    def open_keys(*keys, sid=""):
+        resources = [f"arn:aws:s3:::{name}/{it}" for it in keys]
+        allow = {"Sid": sid, "Effect": "Allow", "Principal": "*", "Action": "s3:GetObject"}
+        policy = {"Version": "2012-10-17", "Statement": [allow | {"Resource": resources}]}
+        s3.put_bucket_policy(Bucket=name, Policy=json.dumps(policy))
+
+    with pytest.raises(ClientError, match=r"private keys: tls/a\.txt.*--allow-secret"):
+        s3.put_bucket_acl(Bucket=name, ACL="public-read")
+    with pytest.raises(ClientError, match=r"private keys: tls/a\.txt"):
+        open_keys("tls/*", sid="DwsAllowPublic")
+    with pytest.raises(ClientError, match=r"hidden files.*Sid DwsAllowPublic"):
+        open_keys("media/*", "notes/*")
+    assert not shared_cluster.admin.internal.config().buckets[name].opened_prefixes
+    open_keys("media/*")
+    open_keys("media/*", "notes/*", "tls/a.txt", sid="DwsAllowPublic")
+    open_keys("*")
 
 
 def test_domain_for_the_root_starts_and_stops_serving_folders_only_on_request(tmp_path):

@@ -192,12 +192,13 @@ def test_edit_preview_and_deploy_ask_before_they_lose_a_password(signed_in, site
     assert visit(MEMBERS).status == 200
 
 
-def test_script_drops_a_password_only_if_it_allows_losses(cluster, customer, site, bucket):
+def test_script_drops_a_password_only_if_it_allows_exposure(cluster, customer, site, bucket):
     site.edit({"/_headers": PROTECTED["_headers"]})
     api, body = Api(cluster.console, customer.token), deploy_body({MEMBERS: b"members"})
-    refused = api.send("POST", "deploys", body, site=bucket)
+    refused = api.send("POST", "deploys", body, site=bucket, allow_losses="true")
     assert (refused.status, refused.json["option"], site.state().shown) == (409, "allow_public", 2)
-    assert api.ok("POST", "deploys", body, site=bucket, allow_losses="true")["release"] == 3
+    accepted = {"allow_losses": "true", "allow_public": "true"}
+    assert api.ok("POST", "deploys", body, site=bucket, **accepted)["release"] == 3
 
 
 def test_rollback_keeps_the_live_passwords_and_offers_the_old_ones(signed_in, site, bucket, visit, tmp_path):

@@ -10,10 +10,12 @@ from dws.deploy.domains import url_on_domain
 from dws.deploy.preview_links import at_gateway
 from dws.deploy.site import Activation, ReleaseInfo, Site
 from dws.errors import BadRequest
+from dws.hazards import ALLOW_LOSSES, ALLOW_PUBLIC, ALLOW_SECRET
+from dws.primitives.plurals import counted
 from dws.protocol.names import SITE_DEPTH_MAX
 from dws.protocol.releases import PREVIEW
 from dws.protocol.traffic import INTERVAL_S
-from dws.sdk.publication import files_published_by
+from dws.sdk.publication import domain_hazards, files_published_by
 from dws.sdk.site_calls import SiteInfo, sites_in
 from dws.tenancy.certificates import (
     CertificateInfo,
@@ -49,15 +51,13 @@ class SiteChange(SiteName, kw_only=True):
     """The parameters of a request that may activate a release."""
 
     allow_public: bool = False
-    allow_losses: bool | None = None
+    allow_losses: bool = False
     allow_secret: tuple[str, ...] = ()
 
     @property
     def accepted(self) -> dict[str, Any]:
-        """The arguments for `Site`. In this API, `allow_losses` also accepts the loss of a password."""
-        losses = bool(self.allow_losses)
-        public = self.allow_public or losses
-        return {"allow_public": public, "allow_losses": losses, "allow_secret": self.allow_secret}
+        """The arguments for `Site`."""
+        return {name: getattr(self, name) for name in (ALLOW_PUBLIC, ALLOW_LOSSES, ALLOW_SECRET)}
 
 
 class _Activation(SiteChange):
@@ -139,8 +139,6 @@ async def activate_release(call: Call) -> Document:
 
     def activate(site: Site) -> Activation:
         if site.state().kept_release(wanted.release).shown_at:
-            if wanted.old_passwords and wanted.allow_losses is False:
-                raise BadRequest("`old_passwords` may lose passwords, so `allow_losses` cannot be false")
             return site.rollback(wanted.release, keep_passwords=not wanted.old_passwords, **wanted.accepted)
         if wanted.old_passwords:
             raise BadRequest("`old_passwords` applies only to a rollback, not to a preview")
@@ -180,9 +178,12 @@ async def count_domain_files(call: Call) -> Document:
     new = call.query(_NewDomain)
     domain = await call.client.check_domain(new.host, to=new.site)
     found = await files_published_by(call.client, await call.client.internal.config(), domain)
+    hazards, is_complete = await domain_hazards(call.client, domain), not found.served.unlisted
+    count = counted(len(found.private or found.files), "private file" if found.private else "existing file")
     return {
-        "files": len(found.files), "private": len(found.private), "is_complete": found.is_complete,
-        "needs_consent": bool(found.private) or not found.is_complete, "summary": found.text,
+        "files": len(found.files), "private": len(found.private), "is_complete": is_complete,
+        "summary": f"{'' if is_complete else 'at least '}{count} in {domain.prefix}",
+        "needs_consent": bool(hazards), "hazards": [it.document() for it in hazards],
     }  # fmt: skip
 
 

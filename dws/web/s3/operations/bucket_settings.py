@@ -53,11 +53,13 @@ async def change_settings(
 
 
 async def store_settings(
-    storage: Storage, request: S3Request, plan: Callable[[Bucket], Bucket], detail: str
-) -> None:
+    storage: Storage, request: S3Request, plan: Callable[[Bucket], Bucket], detail: str,
+    review: Callable[[Bucket, Bucket], Awaitable[None]] | None = None,
+) -> None:  # fmt: skip
     """Store what `plan` makes of the bucket's current settings. `detail` describes that in the audit log.
 
-    Changes that affect the bucket's history need `change_settings` instead.
+    `review` gets the old and the new settings, and raises to refuse them. Changes that affect the bucket's
+    history need `change_settings` instead.
     """
     name, page = request.bucket, bucket_page(request.bucket)
 
@@ -70,6 +72,8 @@ async def store_settings(
         check_bucket_size(wanted, "the settings are too large")
         version, by_owner = record.version if record else ABSENT, request.permissions.owns(name)
         wanted = await back_in_use(storage.client, wanted, version, by_owner=by_owner)
+        if review:
+            await review(stored, wanted)
         entry = AuditEntry(now, request.sender.author, "bucket set", name, detail)
         await write_records(storage.client, [RecordWrite.of(wanted, version)], entry)
 

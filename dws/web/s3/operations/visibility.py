@@ -8,6 +8,9 @@ from typing import Final
 from dws.access.principal import Action
 from dws.access.public_access import PublicAccess
 from dws.access.visibility import is_closed
+from dws.errors import Refused
+from dws.hazards import Consent, Hazard, describe, unaccepted
+from dws.sdk.publication import bucket_hazards
 from dws.tenancy.records import Bucket
 from dws.web.s3.context.request import S3Request
 from dws.web.s3.context.storage import Storage
@@ -16,6 +19,8 @@ from dws.web.s3.wire.errors import S3Error
 
 #: What the bucket ACL `public-read` grants.
 PUBLIC_READ: Final = PublicAccess(("",), ("",))
+#: S3 has no parameter with which to accept a hazard, so a statement of the policy gets this Sid.
+_CONSENT_SID: Final = "DwsAllowPublic"
 
 
 async def publish(storage: Storage, request: S3Request, access: PublicAccess, policy: str = "") -> None:
@@ -36,7 +41,21 @@ async def publish(storage: Storage, request: S3Request, access: PublicAccess, po
             permissions.check(Action.CHANGE_VISIBILITY, request.bucket, settings=settings)
         return wanted
 
-    await store_settings(storage, request, plan, str(access))
+    async def review(old: Bucket, new: Bucket) -> None:
+        hazards = await bucket_hazards(storage.client, old, new, opens=True)
+        # A policy that names an object is meant to publish it. The Sid also accepts an incomplete search.
+        named = Consent.of(access.patterns)
+        wide = Consent.of([*access.patterns, f"/{request.bucket}/"], allow_public=True)
+        if left := unaccepted(hazards, wide if f'"{_CONSENT_SID}"' in policy else named):
+            raise Refused(describe(left, lambda it: _as_s3_option(request.bucket, it, wide)))
+
+    await store_settings(storage, request, plan, str(access), review)
+
+
+def _as_s3_option(bucket: str, hazard: Hazard, with_sid: Consent) -> str:
+    if unaccepted([hazard], with_sid):
+        return f"--allow-secret with each path to `dws bucket set {bucket} --public`"
+    return f"the Sid {_CONSENT_SID} in a bucket policy"
 
 
 async def make_private(storage: Storage, request: S3Request) -> None:
