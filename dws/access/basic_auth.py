@@ -11,7 +11,7 @@ import hashlib
 import hmac
 import unicodedata
 from collections.abc import Mapping, Sequence
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from typing import Final, NamedTuple
 
 from dws.access.path_patterns import Pattern, RuleIndex
@@ -60,35 +60,55 @@ class AuthRule(NamedTuple):
         return NEEDS_PASSWORD
 
 
-class Passwords:
-    """The Basic-Auth rules of one `_headers` file, in file order. A None rule means no password."""
+class _Entry(NamedTuple):
+    """A rule of one file. Of two entries that match a path, the greater one applies.
 
-    def __init__(self, rules: Sequence[tuple[Pattern, AuthRule | None]] = ()) -> None:
+    The deepest folder wins, and then the last rule, so that a later `/*` cannot expose `/admin/*`.
+    """
+
+    length: int
+    number: int
+    path: Pattern
+    rule: AuthRule | None
+    where: str
+
+
+class Passwords:
+    """The Basic-Auth rules of one `_headers` file, in file order, each with its path and its line.
+
+    A None rule means no password.
+    """
+
+    def __init__(self, rules: Sequence[tuple[Pattern, AuthRule | None, str]] = ()) -> None:
         #: The literal start of each path that has a password.
-        self.folders = {pattern.folder: rule for pattern, rule in rules if rule}
+        self.folders = {path.folder: rule for path, rule, _ in rules if rule}
         #: If True, a rule also applies if it matches the path in lower case.
         self.ignores_case = False
-        self._rules = RuleIndex(
-            (pattern, (NAME_MAX_BYTES if rule and rule.overrides else len(pattern.folder), index, rule))
-            for index, (pattern, rule) in enumerate(rules)
-        )
+        self._entries = [
+            _Entry(NAME_MAX_BYTES if rule and rule.overrides else len(path.folder), number, path, rule, where)
+            for number, (path, rule, where) in enumerate(rules)
+        ]
+        self._rules = RuleIndex((it.path, it) for it in self._entries)
 
     @classmethod
     def closed(cls, reason: str, file: str = HEADERS) -> "Passwords":
         """Return rules that deny all access (fail closed), used when a `_headers` file cannot be trusted."""
-        return cls([(Pattern("/*"), AuthRule(error=reason, file=file))])
+        return cls([(Pattern("/*"), AuthRule(error=reason, file=file), file)])
 
     def rule_for(self, path: str) -> AuthRule | None:
         """Return the Basic-Auth rule that applies to `path`, or None if the path needs no password."""
-        return self.match(path)[1]
+        entry = self.match(path)
+        return entry.rule if entry else None
 
-    def match(self, path: str) -> tuple[int, AuthRule | None]:
-        """Return the length of the folder in the rule that applies to `path`, and that rule."""
+    def match(self, path: str, in_any_case: bool = False) -> _Entry | None:
+        """Return the entry that applies to `path`, or None."""
+        rules, path = (self._lowered_rules, path.lower()) if in_any_case else (self._rules, path)
         paths = _spellings(path) | _spellings(path.lower()) if self.ignores_case else _spellings(path)
-        found = [rule for each in paths for rule, _ in self._rules.matching(each)]
-        # The deepest folder wins, and then the last rule, so that a later `/*` cannot expose `/admin/*`.
-        length, _, rule = max(found, default=(0, 0, None))
-        return length, rule
+        return max((entry for each in paths for entry, _ in rules.matching(each)), default=None)
+
+    @cached_property
+    def _lowered_rules(self) -> RuleIndex[_Entry]:
+        return RuleIndex((it.path.lowered(), it) for it in self._entries)
 
 
 NO_PASSWORDS: Final = Passwords()
@@ -97,7 +117,28 @@ NO_PASSWORDS: Final = Passwords()
 AuthFiles = Mapping[str, Passwords]
 
 
+class FileRule(NamedTuple):
+    """A Basic-Auth rule with its `path`, which is relative to the `folder` of its file."""
+
+    rule: AuthRule
+    folder: str
+    path: Pattern
+    source: str
+
+    def is_replaced_by(self, prefix: str) -> bool:
+        """Return True if the rule is valid, and no narrower than a prefix that covers the same page."""
+        is_partial = self.path.match(self.path.folder or "/") is None  # such as `/*.pdf`
+        depth = f"{self.folder}{self.path.folder}/".count("/") + is_partial
+        return depth <= prefix.count("/") and not self.rule.error
+
+
 def auth_rule_for(name: str, auth: AuthFiles) -> AuthRule | None:
+    """Return the Basic-Auth rule for a page or folder, or None."""
+    found = file_rule_for(name, auth)
+    return found.rule if found else None
+
+
+def file_rule_for(name: str, auth: AuthFiles, in_any_case: bool = False) -> FileRule | None:
     """Return the Basic-Auth rule for a page or folder, from the nearest folder whose files have one.
 
     Between the two files of a folder, the rule with the deeper path wins, and then that of `_headers`.
@@ -105,9 +146,11 @@ def auth_rule_for(name: str, auth: AuthFiles) -> AuthRule | None:
     best, best_rank = None, (-1, 0)
     for file in filter(auth.__contains__, password_files_for(name)):
         if (passwords := auth[file]) is not NO_PASSWORDS and (start := file.rfind("/")) >= best_rank[0]:
-            length, rule = passwords.match(name[start:])
-            if rule and (start, length) > best_rank:
-                best, best_rank = rule, (start, length)
+            entry = passwords.match(name[start:], in_any_case)
+            if entry and entry.rule and (rank := (start, entry.length)) > best_rank:
+                # The passwords of a TOML file are parsed as a `_headers` file, which has other lines.
+                source = f"{file[:start]}/{entry.where}" if file.endswith(HEADERS) else file
+                best, best_rank = FileRule(entry.rule, file[:start], entry.path, source), rank
     return best
 
 
@@ -169,10 +212,14 @@ def _spellings(path: str) -> set[str]:
     page = uncompressed(path)
     folder, _, last = page.rpartition("/")
     paths = {path, page, page.removesuffix(".html"), f"{folder}/" if last in INDEXES else page}
+    return paths if path.isascii() else {form for it in paths for form in unicode_forms(it)}
+
+
+def unicode_forms(path: str) -> list[str]:
+    """Return a path and its other Unicode forms. A Mac may store a name in another form than a rule has."""
     if path.isascii():
-        return paths
-    # A Mac may store a folder's name in another Unicode form than the editor gives the rule.
-    return paths | {unicodedata.normalize(form, it) for form in ("NFC", "NFD") for it in paths}
+        return [path]
+    return list(dict.fromkeys([path, unicodedata.normalize("NFC", path), unicodedata.normalize("NFD", path)]))
 
 
 def credentials_of(authorization: Sequence[str]) -> str:

@@ -1,21 +1,43 @@
-"""Finds the password that a page requires. A setting from `dws password` overrides passwords in files."""
+"""Finds the passwords that a page requires, from `dws password` and from the rule files above it."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
 
-from dws.access.basic_auth import AuthFiles, AuthRule, auth_rule_for
+from dws.access.basic_auth import AuthFiles, AuthRule, FileRule, file_rule_for, unicode_forms
 from dws.protocol.limits import NAME_MAX_BYTES
 from dws.protocol.names import folders_above
 from dws.protocol.urls import uncompressed
 from dws.tenancy.config import ClusterConfig, PasswordSetting
+from dws.tenancy.records.proxies import DOMAIN_SCOPES
 
 Protection = PasswordSetting | AuthRule
+#: Password settings by their prefix, and by whether they are only for previews.
+Settings = Mapping[tuple[str, bool], PasswordSetting]
 
 
-def protection_of(
+@dataclass(frozen=True, slots=True)
+class Password:
+    """A guard that asks a visitor for a user name and password. `source` tells where it was set."""
+
+    protection: Protection
+    source: str = field(compare=False)
+
+
+def passwords_for(
     config: ClusterConfig, name: str, auth: AuthFiles, is_preview: bool = False
-) -> Protection | None:
-    """Return the passwords that a page or folder requires, given the rule files above it, or None."""
-    return setting_for(config, name, is_preview) or (auth_rule_for(name, auth) if auth else None)
+) -> tuple[Password, ...]:
+    """Return all passwords that a page or folder requires, given the rule files above it."""
+    return combined(setting_for(config, name, is_preview), file_rule_for(name, auth) if auth else None)
+
+
+def combined(setting: PasswordSetting | None, of_file: FileRule | None) -> tuple[Password, ...]:
+    """Return the passwords of a page. A setting replaces a file's rule, unless that rule is narrower."""
+    found = []
+    if setting:
+        found.append(Password(setting, f"dws password set {setting.prefix.removeprefix(DOMAIN_SCOPES)}"))
+    if of_file and not (setting and of_file.is_replaced_by(setting.prefix)):
+        found.append(Password(of_file.rule, of_file.source))
+    return tuple(found)
 
 
 def setting_for(config: ClusterConfig, name: str, is_preview: bool = False) -> PasswordSetting | None:
@@ -23,9 +45,14 @@ def setting_for(config: ClusterConfig, name: str, is_preview: bool = False) -> P
 
     In a preview, a setting for previews takes the place of the ordinary one with the same prefix.
     """
-    if settings := config.passwords:
-        for prefix in _covering_prefixes(name):
-            if found := settings.get((prefix, is_preview)) or settings.get((prefix, False)):
+    return setting_among(config.passwords, name, is_preview)
+
+
+def setting_among(settings: Settings, name: str, is_preview: bool = False) -> PasswordSetting | None:
+    """Like `setting_for`, but choose among the given settings."""
+    for prefix in _covering_prefixes(name) if settings else ():
+        for form in unicode_forms(prefix):
+            if found := settings.get((form, is_preview)) or settings.get((form, False)):
                 return found
     return None
 

@@ -20,6 +20,7 @@ quotes it. A line with an invalid byte is skipped too. If it protects pages, it 
 
 import re
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from itertools import takewhile
 from typing import Final, NamedTuple
@@ -85,20 +86,29 @@ _IN_PATH: Final = "/:@!$&'()*+,;="
 _IN_URL: Final = _IN_PATH + "%?[]"
 
 
-class Redirect(NamedTuple):
-    """A redirect response. `location` is a path or absolute URL in ASCII, ready for the Location header."""
+@dataclass(frozen=True, slots=True)
+class _Outcome:
+    """What a rule does with one request. `source` is the rule's file and line, relative to its site."""
 
     status: int
+    source: str = field(default="", compare=False, kw_only=True)
+    turns_away: bool = field(default=False, compare=False, kw_only=True)
+
+
+@dataclass(frozen=True, slots=True)
+class Redirect(_Outcome):
+    """A redirect response. `location` is a path or absolute URL in ASCII, ready for the Location header."""
+
     location: str
 
 
-class Rewrite(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class Rewrite(_Outcome):
     """An instruction to serve another page of the same site. `path` is decoded, like a page name.
 
     `query` is the target's own query string, which only an app can use.
     """
 
-    status: int
     path: str
     query: str = ""
 
@@ -120,6 +130,7 @@ class _RedirectRule(NamedTuple):
     forced: bool
     origin: str  # the scheme and domain that the rule is limited to, or ""
     sample: str  # a path that the rule matches, because a wildcard matches itself
+    where: str = ""  # the file and line
 
     def captures(self, query: dict[str, str]) -> dict[str, str] | None:
         """Match a query against this redirect rule's `name=:value` parameters. Return the values, or None."""
@@ -145,7 +156,7 @@ class _RedirectRule(NamedTuple):
             return None
         own_query = _fill(self.target.query, captures, kept="/")
         if self.status not in REDIRECTS:
-            return Rewrite(self.status, page, own_query)
+            return Rewrite(self.status, page, own_query, source=self.where, turns_away=self.turns_away())
         stays_here = self.target.origin.lower() in ("", origin)
         if stays_here and self._would_loop(path, page, captures, page_exists):
             return None
@@ -155,7 +166,7 @@ class _RedirectRule(NamedTuple):
             location += "?" + own
         if self.target.fragment:
             location += "#" + _fill(self.target.fragment, captures)
-        return Redirect(self.status, location)
+        return Redirect(self.status, location, source=self.where, turns_away=self.turns_away())
 
     def applies_to_app(self, prefix: str) -> bool:
         """Return False for a rule that is meant for pages, such as the catch-all of a single-page site."""
@@ -268,11 +279,11 @@ class Rules:
         if not self._redirects:
             return None
         exact = _first_for_app(self._redirects, path, query, prefix, origin)
-        if exact is None or exact[0].status == 200:
+        if exact is None or exact.status == 200:
             loose = _first_for_app(self._lowered_redirects, lenient_path(path), query, prefix.lower(), origin)
-            if loose and loose[0].turns_away():
-                return loose[1]
-        return exact[1] if exact else None
+            if loose and loose.turns_away:
+                return loose
+        return exact
 
     def closing_status(self, path: str, query: str, prefix: str, host: str) -> int:
         """Return the status with which a rule within an app's `prefix` denies a path on `host`, or 0."""
@@ -355,10 +366,13 @@ class FolderRules(Rules):
 
     def _outward(self, target: Redirect | Rewrite | None) -> Redirect | Rewrite | None:
         """Return a target of the nested site with the path that it has in the outer site."""
+        if target is None:
+            return None
+        target = replace(target, source=f"{self._folder}/{target.source}"[1:])
         if isinstance(target, Rewrite):
-            return target._replace(path=self._folder + target.path)
-        if target is not None and target.location.startswith("/"):
-            return Redirect(target.status, quote(self._folder, _IN_PATH) + target.location)
+            return replace(target, path=self._folder + target.path)
+        if target.location.startswith("/"):
+            return replace(target, location=quote(self._folder, _IN_PATH) + target.location)
         return target
 
     def block_for(self, path: str, within: str | None = None) -> _Block:
@@ -391,10 +405,10 @@ def _matching(
 
 def _first_for_app(
     rules: RuleIndex[_RedirectRule], path: str, query: str, prefix: str, origin: str
-) -> tuple[_RedirectRule, Redirect | Rewrite] | None:
+) -> Redirect | Rewrite | None:
     for rule, captures in _matching(rules, path, query, origin):
         if rule.applies_to_app(prefix) and (outcome := rule.outcome(path, query, captures, False, origin)):
-            return rule, outcome
+            return outcome
     return None
 
 
@@ -408,10 +422,10 @@ def _parse_redirects(data: bytes, errors: _Errors) -> list[_RedirectRule]:
     for where, line in _lines("_redirects", data, errors, lines_left=RULES_MAX):
         try:
             if not UNREADABLE.search(rule := line.partition(" #")[0]):
-                rules.append(_parse_redirect(line))
+                rules.append(_parse_redirect(line)._replace(where=where))
             elif (status := _DENIAL.search(rule)) and ":splat" not in rule:
                 errors.append(f"{where}: the rule may protect pages, so all that it may mean are blocked")
-                rules.append(_denial(rule.strip(_BLANKS), is_forced="!" in status[0]))
+                rules.append(_denial(rule.strip(_BLANKS), is_forced="!" in status[0])._replace(where=where))
         except ValueError as error:
             errors.append(f"{where}: {error}")
     return rules
@@ -500,6 +514,7 @@ class _HeadersFile:
         self._errors = errors
         self._block: _Block | None = None
         self._auth_rules: dict[Pattern, AuthRule | None] = {}
+        self._auth_lines: dict[Pattern | None, str] = {}
         self._path: Pattern | None = None  # the path for the next password; None if it is ambiguous
         self._is_path_uncertain = False  # True if the path's line has an invalid byte
         self._blocked = ""  # the reason why all pages are blocked, if they are
@@ -529,7 +544,8 @@ class _HeadersFile:
     def passwords(self) -> Passwords:
         if self._blocked:
             return Passwords.closed(self._blocked)
-        return Passwords(list(self._auth_rules.items())) if self._auth_rules else NO_PASSWORDS
+        rules = [(path, rule, self._auth_lines[path]) for path, rule in self._auth_rules.items()]
+        return Passwords(rules) if rules else NO_PASSWORDS
 
     def _parse_line(self, where: str, line: str) -> None:
         text = line.strip()
@@ -556,6 +572,7 @@ class _HeadersFile:
     def _parse_password(self, where: str, text: str) -> None:
         name, _, value = text.partition(":")
         name = "".join(name.lower().split())
+        self._auth_lines.setdefault(self._path, where)
         if self._path is None or "/" in name:
             self._blocked = f"{where}: Basic-Auth does not follow a valid path, so all pages are blocked"
             self._errors.append(self._blocked)

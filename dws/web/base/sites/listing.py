@@ -7,7 +7,6 @@ from typing import Final
 
 from msgspec import Struct
 
-from dws.access.basic_auth import AuthFiles, auth_rule_for
 from dws.primitives.printable import escape_controls
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import List, Record
@@ -62,16 +61,14 @@ def list_release_folder(files: Mapping[str, File], prefix: str, modified: float)
     return found
 
 
-def hide_protected(
-    folder: Folder, name: str, auth: AuthFiles, rule_for: Callable[[str, AuthFiles], object] = auth_rule_for
-) -> None:
+def hide_protected(folder: Folder, name: str, passwords_of: Callable[[str], tuple[object, ...]]) -> None:
     """Remove from a directory listing the rule files, and entries that need a password of their own."""
     above = name.rstrip("/")
-    allowed = (None, rule_for(f"{above}/{INDEX}", auth))
+    allowed = ((), passwords_of(f"{above}/{INDEX}"))
     folder.files = [
-        each for each in folder.files if not is_rules_file(each.name) and rule_for(each.name, auth) in allowed
+        each for each in folder.files if not is_rules_file(each.name) and passwords_of(each.name) in allowed
     ]
-    folder.folders = [each for each in folder.folders if rule_for(f"{above}/{each}/", auth) in allowed]
+    folder.folders = [each for each in folder.folders if passwords_of(f"{above}/{each}/") in allowed]
 
 
 def render_listing(path: str, folder: Folder) -> str:

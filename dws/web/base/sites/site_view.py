@@ -16,7 +16,6 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from dws.access.basic_auth import PASSWORD_FILES, AuthFiles, auth_rule_for, names_above, states_above
-from dws.access.password_settings import Protection, protection_of
 from dws.access.replaced_pages import was_served
 from dws.access.site_rules import NO_RULES, FolderRules, Rules
 from dws.client.lookup import LocatedPage, Lookup
@@ -156,10 +155,10 @@ class SiteView:
         found = await self._files.with_capitals(choice.site, choice.release, name) if choice else None
         return found if found and found.startswith(f"{self._root}/") else None
 
-    def protection(self, name: str, auth: AuthFiles) -> Protection | None:
-        """Return the passwords that a located page or folder requires in the release that this view shows."""
-        choice = self._choice(name) if self._config.passwords else None
-        return protection_of(self._config, name, auth, choice is not None and not choice.release.shown_at)
+    def shows_preview(self, name: str) -> bool:
+        """Return True if a located page or folder belongs to a release that has never been active."""
+        choice = self._choice(name)
+        return choice is not None and not choice.release.shown_at
 
     async def locate(self, names: Sequence[str]) -> Found:
         """Look up a request's candidate pages, with their passwords, `_redirects` and `_headers`."""

@@ -10,7 +10,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from dws.access.basic_auth import AuthFiles
-from dws.access.password_settings import protection_of, setting_for
+from dws.access.password_settings import passwords_for, setting_for
 from dws.access.site_rules import NO_RULES, Redirect, Rules
 from dws.access.visibility import visibility
 from dws.client.lookup import LocatedPage
@@ -147,7 +147,7 @@ class Resolver:
         if not (kind_of(name).is_listed and visibility(self._link.watch.config, name).is_open):
             return True
         auth = self._link.site_files.last_seen_passwords(name)
-        return protection_of(self._link.watch.config, name, auth) is not None
+        return bool(passwords_for(self._link.watch.config, name, auth))
 
     async def _site_url(
         self, key: RouteKey, name: str, view: SiteView, route: Route, ignores_case: bool
@@ -279,7 +279,8 @@ class Resolver:
         elif seen(name_of(name)).is_open:
             # A policy such as `*.html` opens the missing index page, but not the names in its folder.
             self._builder.require_access(view, route, prefix, auth, key.host)
-        hide_protected(folder, name, auth, view.protection)
+        config = self._link.watch.config
+        hide_protected(folder, name, lambda it: passwords_for(config, it, auth, view.shows_preview(it)))
         if not folder.files and not folder.folders:
             return None
         route.listed = prefix

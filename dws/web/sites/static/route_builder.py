@@ -3,6 +3,7 @@
 from typing import Final
 
 from dws.access.basic_auth import AuthFiles
+from dws.access.password_settings import passwords_for
 from dws.access.site_rules import Rules
 from dws.access.visibility import visibility
 from dws.client.lookup import LocatedPage
@@ -43,10 +44,9 @@ class RouteBuilder:
         # A request has only one Authorization header, so the operator's token overrides the site's password.
         if not visibility(self._link.watch.config, name, host).is_open:
             route.is_private = True
-        elif (rule := view.protection(name, auth)) is not None:
+        elif found := passwords_for(self._link.watch.config, name, auth, view.shows_preview(name)):
             route.is_private = True
-            if rule not in route.passwords:
-                route.passwords = (*route.passwords, rule)
+            route.passwords = [*route.passwords, *(it.protection for it in found)]
 
     async def page(
         self, key: RouteKey, view: SiteView, route: Route, rules: Rules, found: Found, name: str, status: int,

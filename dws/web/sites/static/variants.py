@@ -10,7 +10,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from dws.access.basic_auth import names_above
-from dws.access.password_settings import protection_of
+from dws.access.password_settings import passwords_for
 from dws.access.site_rules import NO_RULES
 from dws.access.visibility import visibility
 from dws.client.download import replaced
@@ -120,7 +120,7 @@ class VariantSelector:
             if page is None or not page.holders or (may_compress and page.size > max(record.size, PAGE_MAX)):
                 continue
             readers = {
-                (visibility(config, it, key.host).is_open, protection_of(config, it, target.auth))
+                (visibility(config, it, key.host).is_open, passwords_for(config, it, target.auth))
                 for it in (own, name)
             }
             if len(readers) == 1:
