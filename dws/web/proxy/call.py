@@ -51,7 +51,7 @@ class Call:
         self._timeout_s = timeout_s
         self._deadline: float | None = None
         """When the upstream must have answered, or accepted more. None while the visitor is awaited."""
-        self._upload: asyncio.Task[None] | None = None
+        self._upload: asyncio.Task[bool | None] | None = None
 
     async def send(self, connection: UpstreamConnection, head: bytes) -> None:
         """Send the request, and wait for the head of the response. Raises UpstreamError."""
@@ -66,8 +66,10 @@ class Call:
             self._upload = asyncio.create_task(self._send_body(connection))
         await connection.response()
         request.data = b""
-        if connection.status == SWITCHING_PROTOCOLS and (request.more or not request.websocket):
-            raise UpstreamError("it switched protocols unexpectedly")
+        if connection.status == SWITCHING_PROTOCOLS:
+            # The new protocol begins after the request's body (RFC 9110, 7.8).
+            if not request.websocket or (self._upload is not None and not await self._upload):
+                raise UpstreamError("it switched protocols unexpectedly")
         self.is_stream = connection.status == SWITCHING_PROTOCOLS or (
             not connection.is_complete and is_event_stream(connection.headers)
         )
@@ -118,7 +120,8 @@ class Call:
         if self.is_stream and self.connection is not None and can_reconnect(self.request):
             self.connection.abort()
 
-    async def _send_body(self, connection: UpstreamConnection) -> None:
+    async def _send_body(self, connection: UpstreamConnection) -> bool:
+        """Return True if the whole body was sent."""
         is_chunked = self.request.size < 0
         try:
             while await connection.drained():
@@ -127,11 +130,12 @@ class Call:
                 self._deadline = monotonic() + self._timeout_s
                 connection.write((_chunk(part) or _LAST_CHUNK) if is_chunked else part)
                 if not part:
-                    return
+                    return True
                 del part
         except Exception as error:
             # The reader raises this error, and the upstream never gets a body that looks complete.
             connection.abort(error)
+        return False
 
     async def _send_plain_bytes(self, connection: UpstreamConnection) -> None:
         try:

@@ -7,8 +7,7 @@ a part waits for its consumer, so a connection holds about one part however larg
 import asyncio
 import os
 import select
-import socket
-import struct
+import ssl
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, cast
@@ -18,10 +17,10 @@ import httptools
 from dws.protocol.app_streams import PART_MIN_BYTES
 from dws.protocol.limits import HEAD_MAX_BYTES, KIB
 from dws.web.server.headers import WITHOUT_BODY, Headers
+from dws.web.server.tls import Tls
 
 #: Most responses fit into one read of this size, and are then passed on in one piece.
 _FIRST_READ_BYTES: Final = 64 * KIB
-_NO_LINGER: Final = struct.pack("ii", 1, 0)
 SWITCHING_PROTOCOLS: Final = 101
 
 
@@ -46,18 +45,20 @@ class UpstreamConnection(asyncio.BufferedProtocol):
         status: The status of the response, or 0 until its head is complete.
         is_complete: True if the response, or the input of plain bytes, has ended as it should.
         is_reusable: True if nothing so far forbids another request after this response.
-        on_open: Called when an accepted connection has completed its handshake.
+        on_open: Called with the transport of a new connection. `on_close` is called when it has closed.
     """
 
     _transport: asyncio.Transport
     _descriptor: int
 
-    def __init__(self, buffer: memoryview) -> None:
+    def __init__(self, buffer: memoryview, tls: Tls | None = None) -> None:
         self.status = 0
         self.headers: Headers = []
         self.is_complete = self.is_reusable = False
         self.on_open: Callable[[asyncio.BaseTransport], None] | None = None
+        self.on_close: Callable[[], object] | None = None
         self._buffer = buffer
+        self._tls = tls
         self._read_bytes = PART_MIN_BYTES
         self._parser: httptools.HttpResponseParser | None = None
         self._parts: list[bytes] = []
@@ -89,18 +90,31 @@ class UpstreamConnection(asyncio.BufferedProtocol):
 
     def write(self, data: bytes) -> None:
         if not self._transport.is_closing():
-            self._transport.write(data)
+            self._transport.write(self._tls.encrypt(data) if self._tls else data)
 
     async def drained(self) -> bool:
         """Wait until the kernel has taken all output. Return False if the connection has closed instead."""
         if self._writable is not None:
             await asyncio.shield(self._writable)
-        return not self._is_closed
+        return not self._transport.is_closing()
 
     def end_output(self) -> None:
-        """Tell the peer that no more bytes follow. With TLS, that closes the connection."""
-        if not self._transport.is_closing():
-            (self._transport.write_eof if self._transport.can_write_eof() else self._transport.close)()
+        """Tell the peer that no more bytes follow. The input stays open."""
+        if self._transport.is_closing():
+            return
+        if self._tls is None:
+            self._transport.write_eof()
+        else:
+            self._transport.write(self._tls.close_notify())
+
+    async def handshake(self) -> None:
+        """Wait until TLS is established, if the connection uses it. Raises OSError."""
+        try:
+            while self._tls is not None and not self._tls.is_established:
+                await self._wait()
+        except BaseException:
+            self.abort()
+            raise
 
     async def response(self) -> None:
         """Wait for `status` and `headers`. Raises UpstreamError, or the error given to `abort`."""
@@ -122,19 +136,14 @@ class UpstreamConnection(asyncio.BufferedProtocol):
     def close(self) -> None:
         """Close the connection after its output. The input counts as complete."""
         self._finish(None)
+        if self._tls is not None:
+            self.end_output()
         self._transport.close()
 
     def abort(self, error: Exception | None = None) -> None:
         """Drop the connection and its output. A reader gets `error`, or by default the end of the input."""
         self._finish(error)
         self._transport.abort()
-
-    def reset(self) -> None:
-        """Abort with a TCP reset, which the peer cannot take for the end of a body."""
-        if not self._transport.is_closing():
-            its_socket = self._transport.get_extra_info("socket")
-            its_socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
-        self.abort()
 
     async def _wait(self) -> None:
         if self._is_closed:
@@ -157,7 +166,6 @@ class UpstreamConnection(asyncio.BufferedProtocol):
             self._is_closed, self._error, self._parser, self.is_reusable = True, error, None, False
             self.is_complete |= error is None
             self._wake()
-            self.resume_writing()
 
     # -- called by the transport ---------------------------------------------------------------------
 
@@ -165,6 +173,8 @@ class UpstreamConnection(asyncio.BufferedProtocol):
         self._transport = cast(asyncio.Transport, transport)
         self._descriptor = transport.get_extra_info("socket").fileno()
         self._transport.set_write_buffer_limits(PART_MIN_BYTES)
+        if self._tls is not None:
+            self._transport.write(self._tls.pending())
         if self.on_open is not None:
             self.on_open(transport)
 
@@ -172,38 +182,62 @@ class UpstreamConnection(asyncio.BufferedProtocol):
         return self._buffer[: self._read_bytes]
 
     def buffer_updated(self, nbytes: int) -> None:
-        self._receive(self._buffer[:nbytes])
+        self._on_input(self._buffer[:nbytes])
         if self._parts_bytes >= self._read_bytes // 2 and not (self.is_complete or self._is_closed):
             self._is_paused = True
             self._transport.pause_reading()
 
     def eof_received(self) -> None:
-        self._on_end(None)
+        # Only a closure alert ends TLS in order, because a killed peer's socket closes too (RFC 9112, 9.8).
+        self._on_end(is_orderly=self._tls is None)
+        self.resume_writing()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        if self._parser is not None and not self.status and not self._transport.get_extra_info("sslcontext"):
+        if not self._is_closed:
             # An upstream that refuses an upload closes early, so a write fails before its response is read.
             with suppress(OSError):
-                self._receive(os.read(self._descriptor, _FIRST_READ_BYTES))
-        self._on_end(exc)
+                self._on_input(os.read(self._descriptor, _FIRST_READ_BYTES))
+        self._on_end(is_orderly=False)
+        self.resume_writing()
+        if self.on_close is not None:
+            self.on_close()
 
     def pause_writing(self) -> None:
-        if not self._is_closed:
-            self._writable = asyncio.get_running_loop().create_future()
+        self._writable = asyncio.get_running_loop().create_future()
 
     def resume_writing(self) -> None:
         if self._writable is not None:
             self._writable.set_result(None)
             self._writable = None
 
-    def _on_end(self, cause: Exception | None) -> None:
-        if self._parser is not None and not self.status:
+    def _on_end(self, *, is_orderly: bool) -> None:
+        if self._tls is not None and not self._tls.is_established:
+            self._finish(ConnectionResetError())
+        elif self._parser is not None and not self.status:
             kind = UpstreamError if self._framing_bytes else ClosedEarly
             self._finish(kind("it closed the connection without a response"))
-        elif self.is_complete or (cause is None and (self._parser is None or self._ends_with_close)):
+        elif self.is_complete or (is_orderly and (self._parser is None or self._ends_with_close)):
             self._finish(None)
         else:
             self._finish(UpstreamError("its response body is incomplete"))
+
+    def _on_input(self, data: bytes | memoryview) -> None:
+        if (tls := self._tls) is None:
+            self._receive(data)
+            return
+        was_established = tls.is_established
+        try:
+            data = tls.decrypt(data)
+        except ssl.SSLError as error:
+            self.abort(UpstreamError(f"TLS failed: {error.reason}") if was_established else error)
+            return
+        if (output := tls.pending()) and not self._transport.is_closing():
+            self._transport.write(output)
+        if data:
+            self._receive(data)
+        if tls.has_ended:
+            self._on_end(is_orderly=True)
+        self._wake()
 
     def _receive(self, data: bytes | memoryview) -> None:
         if self._is_closed:

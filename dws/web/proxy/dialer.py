@@ -15,6 +15,7 @@ from dws.runtime.keepalive import keep_alive
 from dws.runtime.tls_client import WRONG_NAME_CODES, client_context
 from dws.tenancy.upstreams import UNIX, Upstream
 from dws.web.proxy.connection import UpstreamConnection, UpstreamError
+from dws.web.server.tls import Tls
 from patterns.address import is_ip
 
 CONNECT_TIMEOUT_S: Final = 5.0
@@ -40,8 +41,8 @@ class Dialer:
         # A mapping takes memory only as far as it is used.
         self._buffer = memoryview(mmap.mmap(-1, PART_MAX_BYTES, mmap.MAP_PRIVATE))
 
-    def new_connection(self) -> UpstreamConnection:
-        return UpstreamConnection(self._buffer)
+    def new_connection(self, tls: Tls | None = None) -> UpstreamConnection:
+        return UpstreamConnection(self._buffer, tls)
 
     async def connect(
         self, upstream: Upstream, guard: Guard = lambda address, port: "", *, verify_tls: bool = True
@@ -79,10 +80,11 @@ class Dialer:
         self, address: str, port: int, tls: ssl.SSLContext | None, name: str
     ) -> UpstreamConnection:
         transport, connection = await asyncio.get_running_loop().create_connection(
-            self.new_connection, address, port, ssl=tls, server_hostname=name if tls else None
+            lambda: self.new_connection(Tls(tls, name) if tls else None), address, port
         )
         if not transport.is_closing():
             keep_alive(transport.get_extra_info("socket"))
+        await connection.handshake()
         return connection
 
 

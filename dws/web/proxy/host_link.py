@@ -3,14 +3,20 @@
 Both sides use TLS with certificates that they derive from the cluster's node keys. The caller sends a JSON
 line with the proxy's name and the upstream's URL, and the other host answers with a line that holds an
 `UpstreamReport`. If its state is `up`, all further bytes are those of the connection to the upstream.
+
+A closure alert of TLS passes on the end of one direction, and the caller then closes the connection. If the
+upstream fails or its gateway ends, the caller gets a reset, which it cannot take for the end of a body.
 """
 
 import asyncio
 import logging
+import socket
 import ssl
 import subprocess
 from collections.abc import Awaitable, Callable
-from contextlib import closing
+from contextlib import closing, suppress
+from functools import partial
+from math import inf
 from time import monotonic
 from typing import Final, TypeVar
 
@@ -29,6 +35,8 @@ from dws.tenancy.upstreams import Upstream
 from dws.web.proxy.connection import UpstreamConnection, UpstreamError
 from dws.web.proxy.dialer import CONNECT_TIMEOUT_S, Dialer, NotConnected
 from dws.web.server.budget import Claim, SharedBudget
+from dws.web.server.connection import NO_LINGER
+from dws.web.server.tls import Tls
 from patterns.address import Address
 
 _log = logging.getLogger("dws.proxy")
@@ -42,6 +50,8 @@ _CONNECTION_BYTES: Final = 32 * KIB
 #: A replaced gateway exits once no connection has carried bytes for this long.
 _QUIET_S: Final = 20.0
 _RETRY_S: Final = 5.0
+#: A reset discards unsent output, such as the refusal of an upload, so it waits this long.
+_FLUSH_S: Final = 0.05
 
 _T = TypeVar("_T")
 _Contexts = tuple[ssl.SSLContext, ssl.SSLContext]
@@ -125,11 +135,9 @@ class HostLink:
         loop, logged = asyncio.get_running_loop(), ""
         while True:
             try:
+                accept = partial(self._accept, (await self._contexts())[1])
                 # A gateway's successor listens before its predecessor has stopped.
-                server = await loop.create_server(
-                    self._accept, address.host, address.port, ssl=(await self._contexts())[1],
-                    reuse_port=True, ssl_handshake_timeout=CONNECT_TIMEOUT_S,
-                )  # fmt: skip
+                server = await loop.create_server(accept, address.host, address.port, reuse_port=True)
             except (OSError, NotConnected) as error:
                 if logged != str(error):
                     _log.error("other hosts cannot reach this host's upstreams at %s: %s", address, error)
@@ -137,22 +145,30 @@ class HostLink:
                 await asyncio.sleep(_RETRY_S)
             else:
                 with closing(server):
-                    for listener in server.sockets:
-                        keep_alive(listener)
                     await loop.create_future()
 
-    def _accept(self) -> UpstreamConnection:
+    def _accept(self, context: ssl.SSLContext) -> UpstreamConnection:
         def on_open(transport: asyncio.BaseTransport) -> None:
+            keep_alive(its_socket := transport.get_extra_info("socket"))
+            its_socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, NO_LINGER)
             self._served.add(task := asyncio.create_task(self._serve(peer)))
             task.add_done_callback(self._served.discard)
+            task.add_done_callback(lambda _: peer.abort())
+            peer.on_close = task.cancel
 
-        peer = self._dialer.new_connection()
+        peer = self._dialer.new_connection(Tls(context))
         peer.on_open = on_open
         return peer
 
     async def _serve(self, peer: UpstreamConnection) -> None:
+        try:
+            async with asyncio.timeout(CONNECT_TIMEOUT_S):
+                await peer.handshake()
+        except OSError as error:
+            _log.debug("TLS with another host failed: %r", error)
+            return
         self._active_at = monotonic()
-        with closing(peer), Claim(self._budget, 0, "other hosts") as claim:
+        with Claim(self._budget, 0, "other hosts") as claim:
             try:
                 name, url = await _read_line(peer, tuple[str, str])
                 if not claim.try_add(_CONNECTION_BYTES):
@@ -160,27 +176,29 @@ class HostLink:
                 upstream = await self._connect_own(name, url)
             except NotConnected as error:
                 peer.write(msgspec.json.encode(error.report) + b"\n")
+                await asyncio.sleep(CONNECT_TIMEOUT_S)  # the caller closes first
                 return
             peer.write(msgspec.json.encode(UpstreamReport(UP)) + b"\n")
             requests = asyncio.create_task(self._copy(peer, upstream))
-            requests.add_done_callback(lambda _: upstream.close())
             try:
-                await self._copy(upstream, peer)
-            except asyncio.CancelledError:
-                peer.reset()  # a close would look like the end of a response without a length
-                raise
+                is_complete = await self._copy(upstream, peer)
+                upstream.abort()
+                await asyncio.sleep(inf if is_complete else _FLUSH_S)
             finally:
                 requests.cancel()
+                upstream.abort()
 
-    async def _copy(self, source: UpstreamConnection, target: UpstreamConnection) -> None:
-        try:
+    async def _copy(self, source: UpstreamConnection, target: UpstreamConnection) -> bool:
+        """Pass on the input and its end. Return False if the source has failed instead."""
+        with suppress(UpstreamError):
             while part := await source.read(_PART_BYTES):
                 self._active_at = monotonic()
                 target.write(part)
                 del part
                 await target.drained()
-        except UpstreamError:
-            target.reset()
+            target.end_output()
+            return True
+        return False
 
 
 async def _read_line(connection: UpstreamConnection, kind: type[_T]) -> _T:

@@ -119,7 +119,7 @@ class Proxies:
             request.headers = [it for it in request.headers if it[0] != "authorization"]
         query = f"?{request.query}" if request.query or exchange.has_empty_query else ""
         request.target = route.target or exchange.raw_path + query
-        if exchange.known.upgrade and (not request.size or exchange.is_received):
+        if exchange.known.upgrade:
             request.upgrade = upgrade_of(exchange)
             request.websocket = bool(request.upgrade)
         try:

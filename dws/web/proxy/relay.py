@@ -3,7 +3,7 @@
 Guarantees
   - A request that could not connect goes to the next upstream.
   - A request that an upstream may have received is not repeated. The exception is a GET, HEAD or OPTIONS
-    request without a body whose reused connection closes before any response (RFC 9112, 9.3.1).
+    request without a body whose connection closes before any response (RFC 9112, 9.3.1).
   - Bodies are streamed at the speed of the slower side, and a truncated body never looks complete.
   - A change of the settings interrupts no request.
 """
@@ -166,12 +166,14 @@ class Relay:
         NotConnected only if no upstream has received the request. Without `may_wait`, that is raised at once.
         """
         call = Call(request, visitor, self.proxy.timeout_s)
+        dropped_by: list[_Server] = []
         self._calls.add(call)
         if self._wake_at > (now := monotonic()) + CHECK_EVERY_S:
             self._schedule(now)
         try:
             for _ in range(len(self.proxy.upstreams) + _SPARE_TRIES):
-                if await self._try(call, await self._choose(call, may_wait)):
+                other = self._upstreams.other_than(dropped_by) if dropped_by else None
+                if await self._try(call, other or await self._choose(call, may_wait), dropped_by):
                     return
             raise self._outage()
         finally:
@@ -221,7 +223,7 @@ class Relay:
         causes = (f"{it.upstream.label}: {report.text}" for it, report in self._upstreams.reports.items())
         return NotConnected(f"no upstream is available ({'; '.join(causes)})", status=503)
 
-    async def _try(self, call: Call, server: _Server) -> bool:
+    async def _try(self, call: Call, server: _Server, dropped_by: list[_Server]) -> bool:
         """Send a request to one upstream. Return False if it should be sent again."""
         request, proxy, is_reused = call.request, self.proxy, False
         is_safe = request.method in SAFE_METHODS and not request.size
@@ -251,6 +253,10 @@ class Relay:
                 self._upstreams.suspect(server, monotonic())
                 if is_reused and is_safe:
                     _close_idle(server, inf)
+                    return False
+                # Only the probe decides on its health, because this request may be the cause.
+                dropped_by.append(server)
+                if is_safe and self._upstreams.other_than(dropped_by):
                     return False
             text = f"the upstream {server.upstream.label} failed: {error}"
             raise UpstreamError(text, error.status) from None

@@ -8,7 +8,7 @@ Guarantees
   - Each upstream has at most one probe in progress.
 """
 
-from collections.abc import Hashable, Sequence
+from collections.abc import Container, Hashable, Sequence
 from math import inf
 from typing import Final, Generic, TypeVar
 
@@ -59,6 +59,11 @@ class UpstreamSet(Generic[Request, Server]):
         """Assign a request to an upstream, or let it wait for one. Call `ended` unless the request fails."""
         deadline = inf if self._down_since is None else self._down_since + RESTART_S
         return self._pool.submit(request, deadline, now) if now < deadline else [Fail(request, LATE)]
+
+    def other_than(self, tried: Container[Server]) -> Server | None:
+        """Return a healthy upstream for a request that others have dropped. It does not count as load."""
+        usable = (server for server, report in self.reports.items() if report.state in _USABLE)
+        return next((it for it in usable if it not in tried), None)
 
     def ended(self, request: Request, now: float) -> None:
         """Stop counting a request towards its upstream's load. It may then be submitted again."""

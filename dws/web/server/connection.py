@@ -21,7 +21,7 @@ _log = logging.getLogger("dws.http.connection")
 #: How long input is discarded after the last response, which a TCP reset could destroy (RFC 9112, 9.6).
 LINGER_S: Final = 5.0
 _SHUTDOWN_LINGER_S: Final = 0.5
-_NO_LINGER: Final = struct.pack("ii", 1, 0)
+NO_LINGER: Final = struct.pack("ii", 1, 0)
 _PLAIN_HTTP: Final = "plain HTTP request sent to an HTTPS port; use a URL that starts with https://"
 
 
@@ -220,7 +220,7 @@ class Connection(asyncio.BufferedProtocol):
     def reset(self) -> None:
         """Abort with a TCP reset, which the client sees as an error rather than as the end of a body."""
         if not self._transport.is_closing():
-            self._transport.get_extra_info("socket").setsockopt(SOL_SOCKET, SO_LINGER, _NO_LINGER)
+            self._transport.get_extra_info("socket").setsockopt(SOL_SOCKET, SO_LINGER, NO_LINGER)
         self.abort()
 
     def _pause(self, is_paused: bool) -> None:

@@ -1,7 +1,7 @@
 """TLS for one connection, using OpenSSL with in-memory buffers.
 
 The event loop's own TLS is not used because it hides the first bytes, which are needed to detect plain HTTP,
-and it cuts off a client that reads the last response slowly.
+and it loses the last bytes of a connection that is read slowly or is reset. It also has no half-close.
 """
 
 import ssl
@@ -16,12 +16,21 @@ _STEP_BYTES: Final = 2 * _RECORD_BYTES
 
 
 class Tls:
-    def __init__(self, context: ssl.SSLContext) -> None:
+    """The server's side, or the client's side of a connection to `server_name`."""
+
+    def __init__(self, context: ssl.SSLContext, server_name: str | None = None) -> None:
         self.is_begun = False
         self.has_ended = False
-        """True once the client has sent close_notify."""
+        """True once the peer has sent close_notify."""
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-        self._session = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
+        self._session = context.wrap_bio(self._incoming, self._outgoing, server_name is None, server_name)
+        if server_name is not None:
+            with suppress(ssl.SSLWantReadError):
+                self._session.do_handshake()
+
+    @property
+    def is_established(self) -> bool:
+        return self._session.version() is not None
 
     @property
     def is_http2(self) -> bool:
@@ -31,7 +40,7 @@ class Tls:
     def decrypt(self, data: bytes | memoryview) -> bytes:
         """Decrypt received bytes and advance the TLS handshake. Raises ssl.SSLError.
 
-        This may produce TLS output, which the caller must take from `pending()` and send to the client.
+        This may produce TLS output, which the caller must take from `pending()` and send to the peer.
         """
         self.is_begun = True
         parts = []
@@ -43,6 +52,8 @@ class Tls:
                     self.has_ended = not parts[-1]
             except ssl.SSLWantReadError:
                 pass  # the rest of the record comes later
+            except ssl.SSLZeroReturnError:
+                self.has_ended = True  # after this side's own close_notify
         return b"".join(parts)
 
     def encrypt(self, data: bytes | memoryview) -> bytes:
@@ -56,7 +67,7 @@ class Tls:
         return self._outgoing.read()
 
     def close_notify(self) -> bytes:
-        """Return the close_notify alert (empty during the handshake), without waiting for the client's."""
+        """Return the close_notify alert (empty during the handshake), without waiting for the peer's."""
         with suppress(ssl.SSLError):
             self._session.unwrap()
         return self.pending()

@@ -1,28 +1,37 @@
-"""The relay, between a visitor without a socket and upstreams that each test plays."""
+"""The relay, between a visitor without a socket and upstreams that each test plays.
+
+Each test runs twice: with direct connections, and through the link to the gateway of the upstreams' host.
+"""
 
 import asyncio
+import os
 import socket
 import ssl
 import struct
 from contextlib import suppress
-from functools import wraps
-from inspect import signature
+from functools import cache, wraps
+from inspect import Parameter, signature
+from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace
 
+from dws.host.etcd.authority import issue
 from dws.protocol.limits import KIB, MIB
 from dws.protocol.messages import AppRequest
 from dws.runtime.tls_client import client_context
 from dws.tenancy.records import Proxy, ProxyUpstream
 from dws.tenancy.upstreams import parse_upstream
+from dws.web.proxy import host_link, upstream_set
 from dws.web.proxy import relay as relay_module
-from dws.web.proxy import upstream_set
 from dws.web.proxy.connection import UpstreamError
 from dws.web.proxy.dialer import Dialer, NotConnected
 from dws.web.proxy.relay import Relay, probe
+from dws.web.server.budget import SharedBudget
 from dws.web.server.server import run_loop
 from dws.web.server.writer import ClientGone
+from patterns.address import Address
+from tests.support.ports import free_port
 from tests.web.certificates.issuing import Issued
 from tests.web.sites.certificates import made
 
@@ -30,6 +39,7 @@ OK = b"HTTP/1.1 200 OK\r\n"
 EMPTY = OK + b"Content-Length: 0\r\n\r\n"
 CHUNKED = OK + b"Transfer-Encoding: chunked\r\n\r\n"
 SWITCH = b"HTTP/1.1 101 OK\r\nUpgrade: tcp\r\nConnection: Upgrade\r\n\r\n"
+link_contexts = cache(host_link._issue)
 
 
 @pytest.fixture(autouse=True)
@@ -37,6 +47,21 @@ def timing(monkeypatch):
     monkeypatch.setattr(relay_module, "REUSE_S", 60.0)
     monkeypatch.setattr(relay_module, "CHECK_EVERY_S", 0.02)
     monkeypatch.setattr(upstream_set, "RESTART_S", 60.0)
+    monkeypatch.setattr(host_link, "issue_in_child", lambda secret, *names: issue(secret.decode(), *names))
+    monkeypatch.setattr(host_link, "_issue", link_contexts)
+    monkeypatch.setattr(host_link.HostLink, "_secrets", lambda _: (b"node key",))
+
+
+@pytest.fixture(scope="module")
+def server_context(tmp_path_factory):
+    context, folder = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), made(tmp_path_factory.mktemp("tls"))
+    context.load_cert_chain(folder / "one.pem", folder / "one.key")
+    return context
+
+
+@pytest.fixture(params=["http", "https"])
+def tls(request, server_context):
+    return server_context if request.param == "https" else None
 
 
 class Upstream:
@@ -51,6 +76,7 @@ class Upstream:
 
     async def start(self, tls=None):
         self.server = await asyncio.start_server(self.accept, sock=self.socket.dup(), ssl=tls)
+        self.url = self.url.replace("http", "https") if tls else self.url
         return self
 
     async def accept(self, reader, writer):
@@ -103,46 +129,76 @@ class Visitor:
 
 class Stage:
     def __init__(self):
-        self.dialer, self.closing = Dialer(), []
+        self.dialer, self.closing, self.link = Dialer(), [], None
+        self.proxy, self.guard = None, lambda address, port: ""
+
+    async def add_link(self):
+        """Let one `HostLink` be both gateways."""
+        self.host = SimpleNamespace(id="two", proxy_link=Address("127.0.0.1", free_port()))
+        self.link = host_link.HostLink(None, "two", self.dialer, SharedBudget(MIB, ""), self.connect_own)
+        self.closing.append(self.link)
+        self.link.listen_at(self.host.proxy_link)
+        await until(lambda: is_listening(self.host.proxy_link))
 
     def upstream(self):
         self.closing.append(upstream := Upstream())
         return upstream
 
     async def connect(self, proxy, upstream):
-        address = parse_upstream(upstream.url, tls_name=proxy.tls_name)
-        return await self.dialer.connect(address, verify_tls=proxy.verify_tls)
+        self.proxy = proxy
+        if self.link is None:
+            return await self.connect_own(proxy.name, upstream.url)
+        return await self.link.connect(self.host, proxy.name, upstream.url)
+
+    async def connect_own(self, name, url):
+        address = parse_upstream(url, tls_name=self.proxy.tls_name)
+        return await self.dialer.connect(address, self.guard, verify_tls=self.proxy.verify_tls)
 
     def relay(self, *upstreams, **settings):
         proxy = Proxy("", upstreams=tuple(ProxyUpstream(it.url) for it in upstreams), **settings)
         self.closing.append(relay := Relay(proxy, self.connect))
         return relay
 
-    async def pair(self, **settings):
-        upstream = await self.upstream().start()
-        return self.relay(upstream, **settings), upstream
+    async def pair(self, tls=None, **settings):
+        upstream = await self.upstream().start(tls)
+        return self.relay(upstream, verify_tls=False, **settings), upstream
+
+
+def is_listening(address):
+    with socket.socket() as trial:
+        return trial.connect_ex((address.host, address.port)) == 0
 
 
 def staged(test):
     """Run an async test on the server's event loop, with a `Stage` as its first argument."""
 
     @wraps(test)
-    def run(**arguments):
+    def run(way, **arguments):
         async def main():
             stage = Stage()
             try:
+                if way == "link":
+                    await asyncio.wait_for(stage.add_link(), 30)
                 await asyncio.wait_for(test(stage, **arguments), 30)
             finally:
                 for each in reversed(stage.closing):
                     each.close()
                 while others := asyncio.all_tasks() - {asyncio.current_task()}:
-                    await asyncio.wait(others)
+                    for task in (await asyncio.wait(others, timeout=1))[1]:
+                        task.cancel()
                 await asyncio.sleep(0.002)  # for the connections that were being accepted
 
         run_loop(main())
 
-    run.__signature__ = signature(test).replace(parameters=list(signature(test).parameters.values())[1:])
-    return run
+    _, *parameters = signature(test).parameters.values()
+    way = Parameter("way", Parameter.POSITIONAL_OR_KEYWORD)
+    run.__signature__ = signature(test).replace(parameters=[way, *parameters])
+    return pytest.mark.parametrize("way", ["direct", "link"])(run)
+
+
+def shut_down(transport, how):
+    with socket.socket(fileno=os.dup(transport.get_extra_info("socket").fileno())) as its_socket:
+        its_socket.shutdown(how)
 
 
 async def until(condition):
@@ -198,7 +254,7 @@ async def test_surplus_bytes_never_reach_the_next_visitor(stage, surplus):
 @staged
 async def test_broken_response_is_502_and_its_request_is_not_repeated(stage, response, reason):
     first, second = await stage.upstream().start(), await stage.upstream().start()
-    visitor = Visitor(stage.relay(first, second))
+    visitor = Visitor(stage.relay(first, second), "GET" if response else "POST")
     (await first.answer(response))[1].close()
     with pytest.raises(UpstreamError, match=reason) as failure:
         await visitor.done
@@ -231,12 +287,49 @@ async def test_incomplete_body_raises(stage, start, end):
 
 
 @staged
-async def test_body_without_a_length_ends_with_its_connection(stage):
-    relay, upstream = await stage.pair()
+async def test_body_without_a_length_ends_with_its_connection(stage, tls):
+    relay, upstream = await stage.pair(tls)
     visitor = Visitor(relay)
     (await upstream.answer(b"HTTP/1.0 200 OK\r\n\r\na"))[1].close()
     await visitor.done
     assert visitor.body == b"a"
+
+
+@staged
+async def test_body_without_a_length_is_incomplete_without_the_closure_alert_of_tls(stage, server_context):
+    relay, upstream = await stage.pair(server_context)
+    visitor = Visitor(relay)
+    _, writer = await upstream.answer(b"HTTP/1.0 200 OK\r\n\r\na")
+    await until(lambda: visitor.body == b"a")
+    writer.transport.abort()
+    with pytest.raises(UpstreamError, match="incomplete"):
+        await visitor.done
+
+
+@staged
+async def test_download_is_incomplete_if_the_connection_is_cut_on_its_way(stage, server_context):
+    relay, upstream = await stage.pair(None if stage.link else server_context)
+    visitor = Visitor(relay)
+    await upstream.answer(b"HTTP/1.0 200 OK\r\n\r\na")
+    await until(lambda: visitor.body == b"a")
+    [call] = relay._calls
+    shut_down(call.connection._transport, socket.SHUT_RD)  # this reads like the socket of a killed process
+    with pytest.raises(UpstreamError, match="incomplete"):
+        await visitor.done
+
+
+@staged
+async def test_slow_visitor_gets_the_end_of_a_response_whose_connection_has_closed(stage, tls):
+    relay, upstream = await stage.pair(tls)
+    visitor = Visitor(relay)
+    visitor.accepts.clear()
+    _, writer = await upstream.answer(OK + b"Content-Length: 150000\r\n\r\n" + bytes(150_000))
+    await until(lambda: visitor.status)
+    shut_down(writer, socket.SHUT_WR)
+    await asyncio.sleep(0.02)
+    visitor.accepts.set()
+    await visitor.done
+    assert len(visitor.body) == 150_000
 
 
 @staged
@@ -290,6 +383,31 @@ async def test_only_a_safe_request_is_repeated_after_a_reused_connection_closes(
 
 
 @staged
+async def test_safe_request_tries_each_upstream_that_closes_without_a_response_once(stage):
+    first, second = await stage.upstream().start(), await stage.upstream().start()
+    relay = stage.relay(first, second)
+    visitor = Visitor(relay)
+    for upstream in (first, second):
+        (await upstream.answer(b""))[1].close()
+    with pytest.raises(UpstreamError, match="without a response") as failure:
+        await visitor.done
+    assert (failure.value.status, [it.state for it in relay.reports()].count("down")) == (502, 0)
+
+
+@staged
+async def test_safe_request_leaves_a_restarting_container_for_a_busier_upstream(stage):
+    busy, restarting = await stage.upstream().start(), await stage.upstream().start()
+    relay = stage.relay(busy, restarting)
+    slow = Visitor(relay)
+    await busy.answer(b"")
+    visitor = Visitor(relay)
+    (await restarting.answer(b""))[1].close()
+    await asyncio.gather(busy.answer(EMPTY), visitor.done)
+    assert visitor.status == 200
+    slow.done.cancel()
+
+
+@staged
 async def test_both_bodies_stream_at_the_same_time(stage):
     relay, upstream = await stage.pair()
     visitor = Visitor(relay, "POST", size=-1, more=True)
@@ -316,14 +434,16 @@ async def test_interrupted_upload_never_looks_complete(stage):
 
 
 @staged
-async def test_early_refusal_of_an_upload_reaches_the_visitor(stage):
-    relay, upstream = await stage.pair()
+async def test_early_refusal_of_an_upload_reaches_the_visitor(stage, tls):
+    relay, upstream = await stage.pair(tls)
     visitor = Visitor(relay, "PUT", size=-1, more=True)
     for _ in range(64):
         visitor.upload.put_nowait(bytes(256 * KIB))
-    (await upstream.answer(b"HTTP/1.1 413 No\r\nContent-Length: 0\r\n\r\n"))[1].close()
+    _, writer = await upstream.answer(b"HTTP/1.1 413 No\r\nContent-Length: 2\r\n\r\nno")
+    await until(lambda: not writer.transport.get_write_buffer_size())
+    writer.transport.abort()
     await visitor.done
-    assert visitor.status == 413
+    assert (visitor.status, visitor.body) == (413, b"no")
 
 
 @staged
@@ -379,6 +499,22 @@ async def test_upgraded_connection_carries_plain_bytes_and_a_half_close(stage):
     assert (visitor.headers, visitor.body) == ([("upgrade", "tcp")], b"early late")
 
 
+@pytest.mark.parametrize("waits_for_body", [True, False])
+@staged
+async def test_protocol_switches_after_the_body_of_its_request(stage, waits_for_body):
+    relay, upstream = await stage.pair()
+    visitor = Visitor(relay, "POST", websocket=True, upgrade="tcp", size=2, more=True)
+    reader, writer = await upstream.answer(b"" if waits_for_body else SWITCH)
+    await asyncio.sleep(0.005)
+    assert visitor.status == 0
+    for part in (b"{}", b"", b"raw"):
+        visitor.upload.put_nowait(part)
+    assert await reader.readexactly(2) == b"{}"
+    writer.write(SWITCH if waits_for_body else b"")
+    assert (await reader.readexactly(3), visitor.status) == (b"raw", 101)
+    visitor.done.cancel()
+
+
 @staged
 async def test_change_of_upstreams_interrupts_no_request_and_a_stop_ends_event_streams(stage):
     relay, old = await stage.pair()
@@ -427,11 +563,8 @@ async def test_port_that_closes_each_connection_is_down(stage):
 
 
 @staged
-async def test_certificate_is_verified_unless_the_proxy_says_otherwise(stage, tmp_path):
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(made(tmp_path) / "one.pem", tmp_path / "one.key")
-    upstream = await stage.upstream().start(context)
-    upstream.url = upstream.url.replace("http", "https")
+async def test_certificate_is_verified_unless_the_proxy_says_otherwise(stage, server_context):
+    upstream = await stage.upstream().start(server_context)
     with pytest.raises(NotConnected, match="certificate verify failed"):
         await stage.connect(Proxy(""), ProxyUpstream(upstream.url))
     visitor = Visitor(stage.relay(upstream, verify_tls=False))
@@ -448,7 +581,6 @@ async def test_tls_name_is_sent_and_verified(stage, tmp_path, monkeypatch):
     context.sni_callback = lambda _, name, __: asked.append(name)
     monkeypatch.setattr("dws.web.proxy.dialer._client_context", lambda _: client_context(ca_pem=root.pem))
     upstream = await stage.upstream().start(context)
-    upstream.url = upstream.url.replace("http", "https")
     for name in ("", "other.internal"):
         with pytest.raises(NotConnected, match="--tls-name"):
             await stage.connect(Proxy("", tls_name=name), ProxyUpstream(upstream.url))
@@ -463,9 +595,10 @@ async def test_tls_name_is_sent_and_verified(stage, tmp_path, monkeypatch):
 @staged
 async def test_guard_sees_resolved_addresses_and_the_paths_of_sockets(stage):
     seen = []
+    stage.guard = lambda *it: seen.append(it) or "not that one"
     for text in ("localhost:1", "/no/such.sock"):
         with pytest.raises(NotConnected) as failure:
-            await stage.dialer.connect(parse_upstream(text), lambda *it: seen.append(it) or "not that one")
+            await stage.connect(Proxy(""), ProxyUpstream(text))
         assert failure.value.report.state == "forbidden"
     assert seen[0] in [("127.0.0.1", 1), ("::1", 1)]
     assert seen[1] == ("/no/such.sock", 0)
