@@ -1,6 +1,6 @@
 """Compares who can read a site's paths before and after the activation of a release, without I/O."""
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from functools import partial
 
 from dws.access.exposure import Guards, guarded_prefix, is_headers_file
@@ -9,6 +9,8 @@ from dws.access.password_lines import sample_paths, with_passwords_of
 from dws.access.password_settings import setting_for
 from dws.access.replaced_pages import is_public
 from dws.access.site_rules import FILE_MAX_BYTES
+from dws.errors import ErrorReason
+from dws.hazards import ALLOW_LOSSES, Hazard
 from dws.primitives.pasted import decode_text
 from dws.protocol.names import folders_above
 from dws.protocol.urls import HEADERS, is_rules_file
@@ -100,6 +102,24 @@ def is_unprotected(config: ClusterConfig, guards: Guards, name: str) -> bool:
     """Return True if anyone can read a page, without a key or a password."""
     is_guarded = guards.rule_for(name) or guards.hiding_state(name) or setting_for(config, name)
     return not (is_guarded or is_rules_file(name)) and is_public(config, name)
+
+
+def password_folders(files: Mapping[str, bytes | None]) -> set[str]:
+    """Return the prefixes, such as `/shop/members/`, at which the paths of these files' passwords start."""
+    rules = Guards(files).password_rules
+    return {f"{guarded_prefix(file)[:-1]}{it.rstrip('/')}/" for file in rules for it in rules[file]}
+
+
+def under_two_passwords(config: ClusterConfig, files: Mapping[str, bytes | None]) -> set[str]:
+    """Return the prefixes that need a file's password as well as the wider one of a setting."""
+    found = ((it, setting_for(config, it[:-1])) for it in password_folders(files))
+    return {it for it, outer in found if outer and it != outer.prefix and it.startswith(outer.prefix)}
+
+
+def second_password_hazards(prefixes: Collection[str]) -> list[Hazard]:
+    text = "a visitor sends only one password, but would need that of a rule file and a wider one for"
+    remedy = "first give each of these its own password with `dws password set`"
+    return [Hazard(ErrorReason.OUTAGE, text, sorted(prefixes), remedy, ALLOW_LOSSES)] if prefixes else []
 
 
 def as_headers(files: PasswordFiles) -> dict[str, bytes]:

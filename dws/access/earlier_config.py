@@ -15,7 +15,7 @@ _VISIBILITY_DETAILS: Final = ("public", "private", "no public", "listable")
 
 def affected_prefix(entry: AuditEntry) -> str:
     """Return the folder whose domain, password or visibility an audit entry is about, or ""."""
-    if entry.action in ("domain add", "domain rm") and entry.detail.startswith("/"):
+    if entry.action in ("domain add", "domain set", "domain rm") and entry.detail.startswith("/"):
         return entry.detail.removesuffix(", with its certificate")
     if entry.action in ("password set", "password rm") and not entry.detail.endswith("previews only"):
         return entry.target
@@ -25,7 +25,7 @@ def affected_prefix(entry: AuditEntry) -> str:
 
 
 def opens(entry: AuditEntry) -> bool:
-    return entry.action in ("domain add", "password rm") or entry.detail.startswith("public")
+    return entry.action in ("domain add", "domain set", "password rm") or entry.detail.startswith("public")
 
 
 def rewound(
@@ -42,7 +42,7 @@ def rewound(
     for entry in reversed(later):
         target, before = entry.target, last.get((entry.action.split()[0], entry.target))
         match entry.action:
-            case "domain add":
+            case "domain add" | "domain set":
                 then.domains.pop(target, None)
             case "domain rm":
                 then.domains[target] = Domain(target, affected_prefix(entry))

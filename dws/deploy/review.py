@@ -9,6 +9,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from dws.access.comparison import second_password_hazards, under_two_passwords
 from dws.access.exposure import Guards, is_password_file
 from dws.access.password_lines import ineffective_passwords, may_set_passwords
 from dws.access.password_settings import setting_for
@@ -36,6 +37,7 @@ class Review(Struct):
         removes: True if any of them is removed.
         replaced_edits: Those of them that were edited since the last deploy.
         unblocked: The public paths that lose a rule such as `/drafts/* /404.html 404!`.
+        doubled: The folders that get a file's password in addition to a wider one of `dws password`.
         exposes: True if anyone can read something that needed a password.
         protects: True if something that visitors could read is blocked, or gets another password.
         is_open: True if the new release is known to have no passwords.
@@ -55,6 +57,7 @@ class Review(Struct):
     lost: list[str] = []
     unprotected: list[str] = []
     unblocked: list[str] = []
+    doubled: set[str] = set()
     exposes: bool = False
     changes_password: bool = False
     protects: bool = False
@@ -105,7 +108,8 @@ class Review(Struct):
                 "check that it is made from the right directory", ALLOW_LOSSES,
             ),
         )  # fmt: skip
-        return self.file_hazards + [it for it in found if isinstance(it, Hazard)]
+        own = [it for it in found if isinstance(it, Hazard)]
+        return self.file_hazards + own + second_password_hazards(self.doubled)
 
     def notices(self, *, is_preview: bool = False) -> list[str]:
         """Return the differences that do no harm yet."""
@@ -218,6 +222,9 @@ async def review_activation(
         if not (has_same_rules or review.is_open or is_preview):
             back = await versions.compare(manifest, old) if old else None
             review.protects |= back is None or bool(back.exposed) or back.replaces_password
+            config = await versions.config()
+            if doubled := under_two_passwords(config, await versions.password_files(manifest)):
+                review.doubled = doubled - under_two_passwords(config, await versions.password_files(old))
     except UNREADABLE as error:
         # A damaged release can be replaced, with consent or behind a password setting.
         if not setting_for(await versions.config(), f"{versions.site}/"):

@@ -51,11 +51,12 @@ def check_app_buckets(client: Client, status: ClusterStatus, config: ClusterConf
     prefixes = {reserved_app_prefix(it.name) for it in client.list(RESERVATIONS_PREFIX)}
     prefixes |= {app.prefix for app in status.apps}
     writers = app_buckets.writable_folders(config, time.time())
-    domains = (it for it in config.domains.values() if it.prefix in prefixes - {ROOT})
+    # Beside `dws serve proxy`, a domain serves no private file.
+    roots = prefixes - {ROOT, *(it.prefix for it in status.apps if is_upstream(it.app))}
+    domains = (it for it in config.domains.values() if it.prefix in roots)
     for domain in islice((it for it in domains if not visibility(config, it.prefix).is_open), _PREFIXES_MAX):
         files = app_buckets.published_files(config, domain, prefixes, _sample(client, domain.prefix, writers))
-        urls = {it.app for it in status.apps if it.prefix == domain.prefix and is_upstream(it.app)}
-        yield from app_buckets.app_bucket_findings(domain, _unguarded(client, files), writers, sorted(urls))
+        yield from app_buckets.app_bucket_findings(domain, _unguarded(client, files), writers)
 
 
 def _sample(client: Client, root: str, writable: Iterable[str]) -> list[str]:

@@ -11,10 +11,17 @@ def is_at_least(dws_version: str, wanted: tuple[int, int]) -> bool:
     return found is not None and (int(found[1]), int(found[2])) >= wanted
 
 
-def old_peer_refusal(peer: str, dws_version: str, reason: str = ErrorReason.OLD_NODE) -> Refused | None:
-    """Return an error if this release cannot work with a peer. Pass "" for an old peer of unknown version."""
-    if is_at_least(dws_version, (0, 7)):
+def old_peer_refusal(
+    peer: str, dws_version: str, reason: str = ErrorReason.OLD_NODE, *, feature: str = ""
+) -> Refused | None:
+    """Return an error if this release, or a `feature` that is new in it, cannot work with a peer.
+
+    Pass "" for an old peer of unknown version.
+    """
+    major, minor = (0, 8) if feature else (0, 7)
+    if is_at_least(dws_version, (major, minor)):
         return None
     release = f"dws {dws_version:.40}" if dws_version else "an old release of dws"
-    text = f"{peer} runs {release}, which this release cannot work with; upgrade it to 0.7.0 first"
+    problem = f"cannot serve {feature}" if feature else "this release cannot work with"
+    text = f"{peer} runs {release}, which {problem}; upgrade it to {major}.{minor}.0 first"
     return Refused(text, reason=reason)

@@ -14,8 +14,10 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from dws.access.visibility import published_at, visibility
-from dws.errors import BadName, BadRequest, ConfigError, Conflict, NotConfigured, Refused
-from dws.hazards import Consent, require_accepted
+from dws.errors import BadName, BadRequest, ConfigError, Conflict, ErrorReason, NotConfigured, Refused
+from dws.hazards import Consent, Hazard, Unsafe, require_accepted
+from dws.primitives.printable import shell_word
+from dws.primitives.versions import old_peer_refusal
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import ANY, ClusterStatus, SpaceUse, Versions, View
 from dws.protocol.names import AUDIT_PREFIX, IMPORT_LEDGERS, KEY_USE_PREFIX, S3_BUCKETS, checked_site
@@ -24,6 +26,7 @@ from dws.sdk.audited import RecordWrite, author_of, write_records
 from dws.sdk.bucket_reuse import back_in_use, closing_apps, reopen_apps
 from dws.sdk.calls import ClientCalls
 from dws.sdk.paging import pages_of, versions_of
+from dws.sdk.password_review import covers_anything, follow_domain
 from dws.sdk.publication import bucket_hazards, domain_hazards
 from dws.sdk.secret_search import spellings
 from dws.sdk.transport.hosts_behind import require_in_force
@@ -40,7 +43,7 @@ from dws.tenancy.history import (
     history_of,
 )
 from dws.tenancy.preview_hosts import check_preview_domain
-from dws.tenancy.proxy_domains import check_may_get_folder, check_no_upstream
+from dws.tenancy.proxy_domains import check_no_upstream
 from dws.tenancy.records import ROOT, AccessKey, Bucket, Domain, LifecycleRule, LockSettings, Setting
 from dws.tenancy.records.access_keys import AUTHOR_PREFIX
 from dws.tenancy.redirects import redirects_by_folder
@@ -410,30 +413,35 @@ class ConfigCalls(ClientCalls):
         `host` may contain Unicode, or start with `*.` for any one label. Raises Refused if it is taken. The
         prefix's bucket becomes a site, unless `set_bucket` has said that it is none. With `previews`, the
         wildcard `host` instead gives each preview of every site its own host name. A domain that has only
-        proxies for some paths can get a prefix for the other paths.
+        proxies can get a prefix too, and a name that was removed gets its passwords back.
 
-        Raises Unsafe if the domain would publish more than a site, such as `/`, unless `allow_public` is set.
-        `allow_secret` names the secret files that it may publish, by their paths below the prefix. Only
-        a deploy, which reviews its domains before it starts, passes `is_reviewed`.
+        Raises Unsafe if the domain would publish more than a site, such as `/`, or would lose a password,
+        unless `allow_public` is set. `allow_secret` names the secret files that it may publish, by their
+        paths below the prefix. Only a deploy, which reviews the files before it starts, passes `is_reviewed`.
         """
         domain, version = await self._planned_domain(host, to, redirect_to, previews)
         if version is not None:
-            if not is_reviewed:
-                consent = Consent.of(spellings(allow_secret, domain.prefix), allow_public=allow_public)
-                require_accepted(await domain_hazards(self, domain), consent)
-            # In the same write, so that the domain never serves the site without its passwords.
-            changes = [(domain, version), *await self._as_site(top_folder(domain.prefix))]
-            if not await self._is_for_proxies(domain.host):
-                # A client before 0.7.0 removes a domain without its proxies, which must not return.
-                changes += await self._proxy_removals(domain.host, domain.created_at)
-            await self._change_all(
-                changes, AuditEntry(time.time(), by, "domain add", domain.host, domain.target)
-            )
+            entry = AuditEntry(time.time(), by, "domain add", domain.host, domain.target)
+            consent = Consent.of(spellings(allow_secret, domain.prefix), allow_public=allow_public)
+            await self._point(domain, version, entry, consent, is_reviewed)
         return domain
 
-    async def _is_for_proxies(self, host: str) -> bool:
-        domain, _ = await self.internal.setting(records.DOMAINS + host, Domain)
-        return bool(domain and domain.is_for_proxies and not domain.removed_at)
+    async def _point(
+        self, domain: Domain, version: int, entry: AuditEntry, consent: Consent, is_reviewed: bool = False
+    ) -> None:
+        """Store a new or moved domain, in one write with all that it needs to keep its guards."""
+        config = await self.internal.config()
+        if any(not it.path for it in config.proxies.get(domain.host, ())):
+            check_serves_pages_before_proxy(await self.status())
+        old, _ = await self.internal.setting(records.page_of(domain), Domain)
+        passwords, hazards = await follow_domain(self, config, old, domain)
+        hazards += [] if is_reviewed else await domain_hazards(self, domain)
+        require_accepted(hazards, consent)
+        changes = [(domain, version), *await self._as_site(top_folder(domain.prefix))]
+        if domain.host not in config.domains:
+            # A client before 0.7.0 removes a domain without its proxies, which must not return.
+            changes += await self._proxy_removals(domain.host, domain.created_at)
+        await self._change_all([*changes, *((it, ANY) for it in passwords)], entry)
 
     async def _proxy_removals(self, host: str, now: float) -> list[tuple[Setting, int]]:
         proxies = await self.internal.settings(f"{records.PROXIES}{host}/", records.Proxy)
@@ -466,9 +474,7 @@ class ConfigCalls(ClientCalls):
             check_preview_domain(host)
             domain = Domain(host, created_at=now)
         elif to:
-            check_no_upstream(host, to)
-            [prefix] = validation.checked_prefixes([to])
-            domain = Domain(host, f"{checked_site(prefix)}/", created_at=now)
+            domain = Domain(host, _domain_prefix(host, to), created_at=now)
         else:
             domain = Domain(host, "", validation.checked_redirect(redirect_to), now)
             if urlsplit(domain.redirect_to).hostname == host:
@@ -478,23 +484,42 @@ class ConfigCalls(ClientCalls):
             check_unreserved(host, await self.status())
             return domain, version
         if existing.is_for_proxies and to:
-            check_may_get_folder(await self.internal.config(), host, domain.prefix)
             return replace(domain, hsts_s=existing.hsts_s), version
         if existing.target != domain.target:
             advice = f"remove it first with `dws domain rm {host}`"
+            if to and not existing.is_for_previews:
+                advice = f"move it with `dws domain set {host} --to {shell_word(domain.prefix)}`"
             raise Refused(f"the domain {host} already leads to {existing.target}; {advice}")
         return existing, None
 
-    async def set_domain(self, host: str, *, hsts_s: int, by: str = "") -> Domain:
-        """Make browsers insist on HTTPS for a domain, for `hsts_s` seconds after each visit; 0 ends that.
+    async def set_domain(
+        self, host: str, *, hsts_s: int | None = None, by: str = "", to: str = "", allow_public: bool = False,
+        allow_secret: Iterable[str] = (),
+    ) -> Domain:  # fmt: skip
+        """Change the given settings of a domain. Raises NotFound, and Unsafe like `add_domain`.
 
-        Raises NotFound.
+        Args:
+            hsts_s: How long browsers insist on HTTPS after each visit. 0 ends that.
+            to: The prefix to serve from now on. The domain keeps its proxies, and the prefix gets its
+                passwords, unless that would change who can read the prefix at another address.
         """
-        if type(hsts_s) is not int or not 0 <= hsts_s <= _HSTS_MAX_S:
+        if (hsts_s is not None or not to) and (type(hsts_s) is not int or not 0 <= hsts_s <= _HSTS_MAX_S):
             raise BadRequest(f"HSTS must last a whole number of seconds from 0 to ten years, got {hsts_s!r}")
-        domain, version = await self._existing_domain(host)
-        domain = replace(domain, hsts_s=hsts_s)
-        await self._change(domain, version, by, "domain set", domain.host, f"HSTS {hsts_s} s")
+        old, version = await self._existing_domain(host)
+        host, hsts_s, now = old.host, old.hsts_s if hsts_s is None else hsts_s, time.time()
+        if not to or (prefix := _domain_prefix(host, to)) == old.prefix:
+            if (domain := replace(old, hsts_s=hsts_s)) != old:
+                await self._change(domain, version, by, "domain set", host, f"HSTS {hsts_s} s")
+            return domain
+        if old.is_for_previews:
+            raise Refused(f"the domain {host} serves previews; remove it first with `dws domain rm`")
+        if not await covers_anything(self, await self.internal.config(), prefix):
+            text = f"{host} would serve nothing, because {prefix} has no files"
+            raise Unsafe([Hazard(ErrorReason.OUTAGE, text, (), "deploy the site there first")])
+        domain = Domain(host, prefix, created_at=now, hsts_s=hsts_s)
+        consent = Consent.of(spellings(allow_secret, prefix), allow_public=allow_public)
+        await self._point(domain, version, AuditEntry(now, by, "domain set", host, prefix), consent)
+        await require_in_force(self._runner)
         return domain
 
     async def remove_domain(self, host: str, *, by: str = "", with_certificate: bool = False) -> Domain:
@@ -543,6 +568,21 @@ class ConfigCalls(ClientCalls):
     async def _change_all(self, changes: Sequence[tuple[Setting, int]], entry: AuditEntry) -> None:
         """Store records atomically with an audit entry, provided that their pages have these versions."""
         await write_records(self, [RecordWrite.of(*change) for change in changes], entry)
+
+
+def _domain_prefix(host: str, to: str) -> str:
+    check_no_upstream(host, to)
+    [prefix] = validation.checked_prefixes([to])
+    return f"{checked_site(prefix)}/"
+
+
+def check_serves_pages_before_proxy(status: ClusterStatus) -> None:
+    """Raise Refused if a gateway, even one that is down, would pass a site's pages to a proxy at its root."""
+    servers = [it for it in status.servers if it.http_endpoint]
+    for it in (*status.front_ends, *servers):
+        feature = "a site in front of a proxy"
+        if refusal := old_peer_refusal(f"the node {it.name}", it.dws_version, feature=feature):
+            raise refusal
 
 
 def check_unreserved(host: str, status: ClusterStatus) -> None:

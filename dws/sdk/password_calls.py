@@ -11,13 +11,13 @@ from dws.primitives.grouping import grouped
 from dws.protocol.names import CONFIG_PREFIX
 from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.calls import ClientCalls
-from dws.sdk.publication import misplaced_password_hazards
+from dws.sdk.password_review import meant_prefix, new_password_hazards, password_time
 from dws.sdk.transport.hosts_behind import require_in_force
 from dws.tenancy import passwords
 from dws.tenancy.audit import AuditEntry
-from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
+from dws.tenancy.config import ClusterConfig
 from dws.tenancy.passwords import PasswordInfo
-from dws.tenancy.proxy_domains import check_target, resolved_prefix
+from dws.tenancy.proxy_domains import check_target, host_and_path, resolved_prefix
 from dws.tenancy.records import SitePassword, page_of
 
 _BATCH_RECORDS: Final = 500
@@ -27,32 +27,36 @@ class PasswordCalls(ClientCalls):
     """Changes need the admin role, and are in force at every gateway unless NotInForce is raised."""
 
     async def set_password(
-        self, prefix: str, user: str, password: str, *, previews: bool = False, by: str = ""
-    ) -> PasswordInfo:
+        self, prefix: str, user: str, password: str, *, previews: bool = False, by: str = "",
+        allow_public: bool = False, allow_losses: bool = False,
+    ) -> PasswordInfo:  # fmt: skip
         """Add a user to a prefix, or change that user's password.
 
         Visitors then need a password for the files, releases, previews and apps below the prefix, or with
-        `previews` only for its previews. The longest prefix with passwords decides, and passwords in files
-        are ignored there. For a domain that has proxies, `prefix` may also be `HOST` or `HOST/PATH`. Raises
-        BadName, BadRequest, Unsafe if another folder is clearly meant, or Refused if a node is too old.
+        `previews` only for its previews. The longest prefix with passwords decides. `prefix` is a folder, or
+        an address such as `HOST/PATH` or a URL. Raises BadName or BadRequest.
+
+        Raises Unsafe if the prefix covers nothing and looks like a typo, unless `allow_public` is set, or if
+        a rule file has a password for a narrower path, unless `allow_losses` is set.
         """
         check_target(prefix)
         user = passwords.checked_user(user)
         password, salt = passwords.checked_password(password), os.urandom(passwords.SALT_BYTES)
         hashed = await self._runner.offload(passwords.hash_password, password, salt)
-        config = ClusterConfig(await self.internal.records(CONFIG_PREFIX))
+        config, is_address = await self.internal.config(), bool(host_and_path(prefix)[0])
         prefix = resolved_prefix(config, prefix)
         if previews and not passwords.is_folder_prefix(prefix):
             raise BadRequest("a proxy has no previews; leave out --previews")
         if passwords.is_folder_prefix(prefix) and (prefix, previews) not in config.passwords:
-            require_accepted(await misplaced_password_hazards(self, config, prefix), Consent())
-        bucket = config.buckets.get(top_folder(prefix), DEFAULTS)
-        # A slow clock must not make this look like a password of an earlier bucket of the same name.
-        set_at = max(time.time(), bucket.grants_since)
-        record = SitePassword(prefix, user, bool(previews), salt, hashed, set_at)
+            meant = await meant_prefix(self, config, prefix)
+            # A deployed site also answers an address in another letter case.
+            prefix = meant if is_address and meant.lower() == prefix.lower() else prefix
+            hazards = await new_password_hazards(self, config, prefix, meant, previews)
+            require_accepted(hazards, Consent.of(allow_public=allow_public, allow_losses=allow_losses))
+        record = SitePassword(prefix, user, bool(previews), salt, hashed, password_time(config, prefix))
         _, version = await self.internal.setting(page_of(record), SitePassword)
         mark = "" if (prefix, record.previews) in config.passwords else passwords.FIRST_MARK
-        info = PasswordInfo.of(record)
+        info = PasswordInfo.of(record, config)
         entry = AuditEntry(record.set_at, by, "password set", info.prefix, mark + _detail(user, previews))
         await write_records(self, [RecordWrite.of(record, version)], entry)
         await require_in_force(self._runner)

@@ -12,7 +12,8 @@ from dws.protocol.limits import PROXY_TIMEOUT_S
 from dws.protocol.messages import ABSENT, FORBIDDEN, Record
 from dws.protocol.names import CONFIG_PREFIX, ROSTER_PAGE
 from dws.sdk.audited import RecordWrite, write_records
-from dws.sdk.config_calls import check_unreserved
+from dws.sdk.config_calls import check_serves_pages_before_proxy, check_unreserved
+from dws.sdk.password_review import follow_domain
 from dws.sdk.publication import proxy_removal_hazards
 from dws.sdk.site_calls import SiteCalls
 from dws.tenancy import proxies
@@ -20,7 +21,7 @@ from dws.tenancy.audit import AuditEntry
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.passwords import shown_prefix
 from dws.tenancy.proxies import HeaderRules
-from dws.tenancy.proxy_domains import check_keeps_protection, domain_for, early_passwords
+from dws.tenancy.proxy_domains import domain_for
 from dws.tenancy.proxy_health import ProxyInfo, proxy_info
 from dws.tenancy.records import DOMAINS, PROXIES, Domain, Proxy, ProxyUpstream, Setting, page_of
 from dws.tenancy.records.proxies import HIDDEN
@@ -70,12 +71,13 @@ class ProxyCalls(SiteCalls):
         timeout_s: float = PROXY_TIMEOUT_S, strip_prefix: bool = False, compress: bool = True,
         body_max_bytes: int = 0, request_headers: HeaderRules | None = None,
         response_headers: HeaderRules | None = None, verify_tls: bool = True, error_page: bytes = b"",
-        tls_name: str = "", default_host: str = "", by: str = "",
+        tls_name: str = "", default_host: str = "", by: str = "", allow_public: bool = False,
     ) -> ProxyInfo:  # fmt: skip
         """Pass the requests for a domain, or for a path of it, to HTTP servers. A new domain is added too.
 
         Returns what the gateways found when they tried the upstreams, after 8 s at most. An upstream that is
         down is no error. Raises Refused if the name is taken, or if dws refuses an upstream's address.
+        Without a path, a proxy on a site's domain gets the requests that no file or rule answers.
 
         Args:
             upstreams: Addresses such as `localhost:3000`, `https://10.0.0.7` or `unix:/run/app.sock`.
@@ -89,6 +91,7 @@ class ProxyCalls(SiteCalls):
             error_page: The HTML, in UTF-8, that visitors get when no upstream answers.
             tls_name: The name in the certificates of `https://` upstreams, if their addresses lack it.
             default_host: The name of the host of local addresses, if `on` is empty.
+            allow_public: Do not raise Unsafe if the domain loses passwords or rules of its former site.
         """
         host, path = proxies.checked_name(name)
         parsed = proxies.checked_upstreams(upstreams, host)
@@ -110,13 +113,17 @@ class ProxyCalls(SiteCalls):
                 raise Refused(f"the proxy {proxy.name} already exists with other settings; {advice}")
             # Encrypted values cannot be compared, so they are stored again.
             return await self.set_proxy(name, request_headers=request_headers, by=by)
-        return await self._create(stored, proxy, error_page, by)
+        return await self._create(stored, proxy, error_page, by, Consent.of(allow_public=allow_public))
 
-    async def _create(self, stored: _Stored, proxy: Proxy, error_page: bytes, by: str) -> ProxyInfo:
+    async def _create(
+        self, stored: _Stored, proxy: Proxy, error_page: bytes, by: str, consent: Consent
+    ) -> ProxyInfo:
         config, notices = stored.config, []
         domain = domain_for(config, proxy)
         # Even an unchanged domain is written, so that its concurrent removal is a conflict.
         records: list[Setting] = [domain]
+        if domain.prefix and not proxy.path:
+            check_serves_pages_before_proxy(await self.status())
         if domain.host not in config.domains:
             check_unreserved(domain.host, await self.status())
             # A client before 0.7.0 removes a domain without its proxies, which must not return.
@@ -125,20 +132,19 @@ class ProxyCalls(SiteCalls):
             if wildcard := config.domain_of(domain.host):
                 taken_from = f"the wildcard {wildcard.host}, which leads to {wildcard.target}"
                 notices.append(f"the proxy took over {domain.host} from {taken_from}")
-        copies = list(early_passwords(config, domain, proxy))
-        if domain.host not in config.domains and not copies:
             removed, _ = await self.internal.setting(page_of(domain), Domain)
-            if removed is not None:
-                check_keeps_protection(config, removed, proxy)
-        notices += (f"the password of {it.user} now protects {shown_prefix(it.prefix)}" for it in copies)
-        writes = [stored.write_of(proxy, error_page), *map(stored.write_of, (*records, *copies))]
+            passwords, hazards = await follow_domain(self, config, removed, domain, proxy.path)
+            require_accepted(hazards, consent)
+            records += passwords
+            kept = (it for it in passwords if not it.removed_at)
+            notices += (f"the password of {it.user} now protects {shown_prefix(it.prefix)}" for it in kept)
+        writes = [stored.write_of(proxy, error_page), *map(stored.write_of, records)]
         await write_records(self, writes, _entry("proxy add", proxy, by))
         info = await self._tried(proxy)
         if reason := _forbidden(info):
             if (stored := await self._stored()).find(proxy.host, proxy.path) == proxy:
                 entry = AuditEntry(time.time(), by, "proxy rm", proxy.name, reason)
-                undone = (stored.write_of(replace(it, scrypt=b"", removed_at=entry.at)) for it in copies)
-                await write_records(self, [*stored.removal(proxy, entry.at), *undone], entry)
+                await write_records(self, stored.removal(proxy, entry.at), entry)
             raise Refused(f"{reason}. The proxy was not added")
         return replace(info, notices=tuple(notices))
 

@@ -2,7 +2,7 @@
 
 import re
 import shlex
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from copy import copy
 from os.path import commonprefix
 from typing import Final, NamedTuple
@@ -28,7 +28,7 @@ from dws.sdk.paging import Pager
 from dws.sdk.secret_search import FILES_MAX, StoredFile, secret_hazards_among
 from dws.sdk.stored_guards import GuardReader
 from dws.tenancy.config import DEFAULTS, ClusterConfig, is_in_site, top_folder
-from dws.tenancy.proxy_domains import password_prefix
+from dws.tenancy.passwords import password_prefix
 from dws.tenancy.records import ROOT, Bucket, Domain, Proxy
 
 #: How many parts of a release's file list are decoded in one go.
@@ -77,7 +77,7 @@ async def files_published_by(
         is_deploying: Leave out what a new release at the domain's prefix replaces. Sites below it remain.
     """
     existing = config.domains.get(domain.host)
-    if not domain.prefix or (existing and not existing.is_for_proxies):
+    if not domain.prefix or (existing and existing.prefix == domain.prefix):
         return Published(Served(), [], [])
     after = copy(config)
     after.domains = {domain.host: domain}
@@ -171,7 +171,11 @@ async def proxy_removal_hazards(client: ClientCalls, proxy: Proxy) -> list[Hazar
     """Return a hazard if the site would serve private files in the place of a proxy."""
     config = await client.internal.config()
     domain, others = config.domains.get(proxy.host), config.proxies.get(proxy.host, ())
-    if not (domain and domain.prefix) or any(proxy.path.startswith(f"{it.path}/") for it in others):
+    # A proxy at a site's root hides no file.
+    others = [it for it in others if it.path]
+    if not (domain and domain.prefix and proxy.path):
+        return []
+    if any(proxy.path.startswith(f"{it.path}/") for it in others):
         return []
     inner = tuple(password_prefix(domain, it.path) for it in others if it.path != proxy.path)
     served = await served_files(client, password_prefix(domain, proxy.path))
@@ -180,23 +184,6 @@ async def proxy_removal_hazards(client: ClientCalls, proxy: Proxy) -> list[Hazar
     private = [it for it in stored if _is_open(config, it, domain.host) and not _is_open(config, it)]
     text = f"without the proxy, {domain.host} would publish the private files at its path"
     return [exposure(text, "move or remove them first", unusual_first(private))] if private else []
-
-
-async def misplaced_password_hazards(client: ClientCalls, config: ClusterConfig, prefix: str) -> list[Hazard]:
-    """Return a hazard if a folder has no files, and its name is a site's address or differs only in case."""
-    host, path = prefix[1:].split("/", 1)
-    if not host or (await client.listing(prefix, limit=1)).records:
-        return []
-    if (domain := config.domains.get(host.lower())) and domain.prefix and top_folder(domain.prefix) != host:
-        meant, other = {domain.prefix + path}, "; for a proxy that replaces the site, remove the domain first"
-    else:
-        tops, other = {f"/{host}/", f"/{host.lower()}/"}, ""
-        names = [f"{name}/" for top in tops for name in (await served_files(client, top)).files]
-        meant = {it[: len(prefix)] for it in names if it.lower().startswith(prefix.lower())}
-    if not meant or prefix in meant:
-        return []
-    text = f"a password for {prefix} would protect nothing"
-    return [Hazard(ErrorReason.NO_EFFECT, text, (), f"set it for {min(meant)}{other}")]
 
 
 def _is_open(config: ClusterConfig, name: str, host: str = "") -> bool:
@@ -257,12 +244,6 @@ async def served_files(client: ClientCalls, prefix: str, *, is_deploying: bool =
             except (IntegrityError, NotFound, Refused, Unavailable) as error:
                 served.unlisted = f"the release of {site}/ cannot be read: {error}"
     return served
-
-
-async def served_names(client: ClientCalls, prefix: str) -> tuple[Collection[str], bool]:
-    """Return the names of the `served_files`, and False if there may be more."""
-    served = await served_files(client, prefix)
-    return served.files.keys(), not served.unlisted
 
 
 async def _apply_release(client: ClientCalls, site: str, prefix: str, served: Served) -> None:

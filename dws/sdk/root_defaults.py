@@ -16,6 +16,7 @@ from dws.protocol.messages import FrontEndStatus
 from dws.protocol.namespace import FILES, RELEASES
 from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.calls import ClientCalls
+from dws.sdk.password_review import apply_addressed_passwords
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.bucket_history import HistoryChange, changed
 from dws.tenancy.config import ClusterConfig
@@ -31,8 +32,10 @@ async def store_root_defaults(client: ClientCalls, public: bool = False, has_his
     """Store the visibility and the history of `/`, each unless it has one. Return the settings of `/`.
 
     If the result lacks either, it is too early, and the caller must try again later. Raises Conflict if
-    another client changes the settings at the same time.
+    another client changes the settings at the same time. Every start calls this, so it also upgrades the
+    passwords of 0.7.0.
     """
+    await apply_addressed_passwords(client, ROOT_AUTHOR)
     before, version = await client.internal.bucket_settings(ROOT)
     now = time.time()
     root = before.get(ROOT) or Bucket(ROOT, created_at=now)

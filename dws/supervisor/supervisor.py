@@ -26,7 +26,8 @@ from dws.runtime.files.atomic_files import retire, write_atomic
 from dws.runtime.files.store_directory import CATALOG_NAME
 from dws.runtime.processes import STANDARD_OUTPUT, Backoff, NodeProcess, exit_text
 from dws.sdk.client import Client, connect
-from dws.sdk.root_defaults import contradiction, store_root_defaults
+from dws.sdk.password_review import apply_addressed_passwords
+from dws.sdk.root_defaults import ROOT_AUTHOR, contradiction, store_root_defaults
 from dws.stores.etcd.address import NO_PEERS
 from dws.supervisor import balancer_catalogs, etcd_members
 from dws.supervisor.node_group import (
@@ -136,8 +137,7 @@ class Supervisor:
             self._renew_cluster_file()
             self._watcher = threading.Thread(target=self._watch, name="supervisor")
             self._watcher.start()
-            if self.keys:
-                self._store_root_defaults()
+            self._store_root_defaults()
             if self.options.site is not None:
                 self._upload_site(self.options.site)
         except BaseException:
@@ -333,7 +333,10 @@ class Supervisor:
         """Make `/` private, or public if it is to hold the initial site, and turn its history on."""
         try:
             with self.client() as client:
-                client.internal.run(store_root_defaults, self.options.site is not None)
+                if self.keys:
+                    client.internal.run(store_root_defaults, self.options.site is not None)
+                else:
+                    client.internal.run(apply_addressed_passwords, ROOT_AUTHOR)
         except DwsError as error:
             # A cluster whose disks are full must start, so that files can be removed.
             self._say(f"/ keeps no history until a later start can store its settings: {error}")

@@ -1,6 +1,7 @@
 """A snapshot of the cluster's configuration: its buckets and keys, and where each host name leads."""
 
 from collections.abc import Iterable, Iterator, Mapping
+from copy import copy
 from functools import cached_property
 from itertools import dropwhile
 from math import inf
@@ -127,6 +128,13 @@ class ClusterConfig:
         """The certificates in use. That of a removed domain is used again if the domain is added again."""
         has_private_bucket = any(it.public is False for it in self.buckets.values())
         self.has_private = bool(self.private or self.withheld or has_private_bucket)
+
+    def changed(self, **indexes: object) -> "ClusterConfig":
+        """Return a copy with other indexes, such as `domains`, for the review of a change."""
+        after = copy(self)
+        vars(after).pop("domains_by_folder", None)
+        vars(after).update(indexes)
+        return after
 
     def in_use(self, record_type: type[_Setting]) -> list[_Setting]:
         """Return the records of one type, except those that are removed or revoked."""

@@ -10,7 +10,7 @@ from dws.tenancy.config import ClusterConfig, top_folder
 from dws.tenancy.records import Domain
 
 #: Browsers give up after this many redirects.
-_HOPS_MAX: Final = 20
+HOPS_MAX: Final = 20
 
 
 class Redirect(NamedTuple):
@@ -48,7 +48,7 @@ def redirecting_to(redirects: Iterable[Redirect], folder: str, hosts: Collection
 
 def _followed(config: ClusterConfig, start: Domain) -> Redirect | None:
     target, path = start.redirect_to, ""
-    for hops in range(1, _HOPS_MAX + 1):
+    for hops in range(1, HOPS_MAX + 1):
         url = urlsplit(target)
         if (domain := config.domain_of(url.hostname or "")) is None:
             break

@@ -137,15 +137,6 @@ def test_ordinary_change_needs_no_consent(shared_cluster, files, prepare, change
     assert len(shared_cluster.admin.audit_log()) == len(changes) + 1
 
 
-def test_password_for_a_clearly_mistaken_folder_is_refused(shared_cluster):
-    admin, name = shared_cluster.admin, prepared(shared_cluster, HOME | {"staff/a": b"a"}, with_proxy)
-    admin.remove_proxy(f"{name}.test/api")
-    for mistaken in (f"/{name}/Staff", f"/{name.upper()}/staff", f"{name}.test/staff"):
-        with pytest.raises(dws.Unsafe, match=f"set it for /{name}/staff/"):
-            admin.set_password(mistaken, "ann", "secret")
-    assert admin.set_password(f"/{name}/later", "ann", "secret").prefix == f"/{name}/later/"
-
-
 def test_domain_does_not_publish_a_secret_of_a_release(shared_cluster, tmp_path):
     admin, name = shared_cluster.admin, shared_cluster.bucket()
     dws.Site(admin, f"/{name}").deploy(tree(tmp_path, HOME | {"a.txt": KEY}), allow_secret=["a.txt"])

@@ -1,12 +1,17 @@
 """Proxies share domains with sites and passwords, and take none of them silently."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from dws.errors import BadName, Refused
 from dws.protocol.limits import PROXIES_MAX
+from dws.protocol.messages import ALIVE, DEAD, FrontEndStatus
+from dws.sdk.config_calls import check_serves_pages_before_proxy
+from dws.sdk.password_review import is_typo
 from dws.tenancy import proxy_domains
 from dws.tenancy.passwords import password_infos, protected_prefixes
-from dws.tenancy.records import Bucket, Domain, Proxy, SitePassword
+from dws.tenancy.records import Domain, Proxy, SitePassword
 from dws.tenancy.records.proxies import domain_scope
 from tests.tenancy.test_config import config_of
 
@@ -17,6 +22,7 @@ CONFIG = config_of(
     Domain("old.test", redirect_to="https://shop.test"), Domain("*.sites.test", "/any/"),
     Domain("*.apps.test", is_for_proxies=True), Proxy("*.apps.test"), Domain("*.previews.test"),
     SitePassword(domain_scope("gone.test", "/admin"), "bob"), SitePassword(domain_scope("blog.test"), "bob"),
+    Domain("loop.test", redirect_to="https://loop.test/a"), Domain("dotted.test", "/dotted.test/public/"),
 )  # fmt: skip
 
 
@@ -28,6 +34,7 @@ CONFIG = config_of(
         ("api.test", "", "proxies"),
         ("blog.test", "/api", "/blog/"),
         ("a.sites.test", "", "proxies"),
+        ("shop.test", "", "/shop/"),
     ],
 )
 def test_proxy_gets_a_domain(host, path, target):
@@ -38,7 +45,6 @@ def test_proxy_gets_a_domain(host, path, target):
 @pytest.mark.parametrize(
     ("host", "path", "remedy"),
     [
-        ("shop.test", "", "dws domain rm shop.test`, which also removes the proxies shop.test/api. The pass"),
         ("old.test", "/api", "dws domain rm old.test"),
         ("*.previews.test", "", "leads to previews"),
         ("a.sites.test", "/api", "dws domain add a.sites.test --to /any/"),
@@ -50,17 +56,19 @@ def test_proxy_that_would_displace_something_is_refused(host, path, remedy):
         proxy_domains.domain_for(CONFIG, Proxy(host, path))
 
 
+@pytest.mark.parametrize("state", [ALIVE, DEAD])
+def test_site_in_front_of_a_proxy_waits_for_the_upgrade_of_every_gateway(state):
+    old, new = (FrontEndStatus(it, "gateway", "", "", (), it, state, 0.0) for it in ("0.7.0", "0.8.0"))
+    check_serves_pages_before_proxy(SimpleNamespace(front_ends=[new], servers=[]))
+    with pytest.raises(Refused, match=r"runs dws 0\.7\.0, .* upgrade it to 0\.8\.0") as raised:
+        check_serves_pages_before_proxy(SimpleNamespace(front_ends=[new, old], servers=[]))
+    assert raised.value.reason == "old-node"
+
+
 def test_number_of_proxies_is_limited():
     config = config_of(GIT, *(Proxy("git.test", f"/{number}") for number in range(PROXIES_MAX)))
     with pytest.raises(Refused, match=f"limit: {PROXIES_MAX}"):
         proxy_domains.domain_for(config, Proxy("new.test"))
-
-
-def test_domain_gets_no_folder_that_a_proxy_hides_or_that_ends_a_password():
-    proxy_domains.check_may_get_folder(CONFIG, "api.test", "/docs/")
-    for host, remedy in (("git.test", "dws proxy rm"), ("gone.test", "dws password rm")):
-        with pytest.raises(Refused, match=remedy):
-            proxy_domains.check_may_get_folder(CONFIG, host, "/docs/")
 
 
 @pytest.mark.parametrize("to", ["localhost:3000", ":3000", "http://10.0.0.7", "unix:/run/app.sock"])
@@ -81,11 +89,18 @@ def test_address_in_place_of_a_folder_points_to_the_proxy_command(to):
         ("blog.test", "/blog/", domain_scope("blog.test")),
         ("/git.test", "/git.test/", ""),
         ("s3://git.test", "/git.test/", ""),
-        ("old.test/a", "/old.test/a/", ""),
+        ("old.test/a", "/shop/a/", ""),
+        ("Blog.Test./a b", "/blog/a b/", ""),
+        ("HTTPS://blog.test:8443/caf%C3%A9/?page=2#top", "/blog/café/", ""),
+        ("blog.test/a/*", "/blog/a/", ""),
+        ("*.sites.test/a", "/any/a/", ""),
+        ("https://dotted.test/a", "/dotted.test/public/a/", ""),
+        ("https://Later.test/a", "/later.test/a/", ""),
+        ("loop.test", "/loop.test/", ""),
         ("shop", "/shop/", ""),
     ],
 )
-def test_password_target_means_a_domain_only_if_that_has_proxies(text, for_set, for_removal):
+def test_password_target_is_a_folder_or_an_address(text, for_set, for_removal):
     assert proxy_domains.resolved_prefix(CONFIG, text) == for_set
     assert proxy_domains.resolved_prefix(CONFIG, text, is_removal=True) == (for_removal or for_set)
 
@@ -98,17 +113,31 @@ def test_passwords_of_a_domain_cannot_be_named_as_a_folder():
     assert protected_prefixes(infos) == protected_prefixes(CONFIG.in_use(SitePassword)) == ["/shop/members/"]
 
 
-@pytest.mark.parametrize(
-    ("domain", "path", "others", "prefixes"),
-    [
-        (GIT, "/api", [], [domain_scope("git.test", "/api"), domain_scope("git.test", "/b")]),
-        (GIT, "/api", [GIT], [domain_scope("git.test", "/api")]),
-        (GIT, "", [SitePassword(domain_scope("git.test", "/api"), "bob")], [domain_scope("git.test", "/b")]),
-        (GIT, "", [Bucket("git.test"), SitePassword("/", "bob")], []),
-        (SHOP, "/api", [SHOP], ["/shop/api/"]),
-    ],
-)
-def test_password_that_was_set_before_the_proxy_protects_it(domain, path, others, prefixes):
-    early = (SitePassword(f"/{domain.host}/{folder}/", "ann", scrypt=b"hash") for folder in ("api", "b"))
-    copies = list(proxy_domains.early_passwords(config_of(*early, *others), domain, Proxy(domain.host, path)))
-    assert [(it.prefix, it.scrypt) for it in copies] == [(it, b"hash") for it in prefixes]
+def test_name_of_both_a_folder_and_an_address_is_refused():
+    with pytest.raises(BadName, match=r"write /dotted.test/public/ or https://dotted.test/public"):
+        proxy_domains.resolved_prefix(CONFIG, "dotted.test/public")
+
+
+@pytest.mark.parametrize(("prefix", "urls"), [
+    ("/shop/a/b/", ("inner.test/b/", "shop.test/a/b/")), ("/shop/", ("inner.test/", "shop.test/")),
+    ("/", ("git.test/", "inner.test/", "shop.test/")), (domain_scope("git.test", "/a"), ("git.test/a/",)),
+    ("/shopping/", ()), (domain_scope("shop.test"), ()),
+])  # fmt: skip
+def test_password_lists_the_addresses_that_it_covers(prefix, urls):
+    config = config_of(GIT, SHOP, Domain("inner.test", "/shop/a/"), SitePassword(prefix, "ann"))
+    assert [it.urls for it in password_infos(config)] == [urls]
+
+
+def test_slip_of_the_hand_is_a_typo_but_a_series_of_names_is_not():
+    assert all(
+        is_typo("/members/", f"/{it}/") for it in ("Members", "member", "memebrs", "membors", "mmembers")
+    )
+    for names in (
+        "shop shop2",
+        "client-a client-b",
+        "v1 v2",
+        "git.a.org www.a.org",
+        "shop shop-new",
+        "ab/c abc",
+    ):
+        assert not is_typo(*(f"/{it}/" for it in names.split())), names

@@ -1,6 +1,7 @@
 """The `dws proxy` commands, which put HTTP servers behind a domain."""
 
 from collections.abc import Iterable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypedDict, Unpack
 
@@ -17,9 +18,8 @@ from dws.primitives.units import is_off
 from dws.protocol.limits import ERROR_PAGE_MAX_BYTES, PROXY_TIMEOUT_S
 from dws.protocol.messages import UNKNOWN, UP
 from dws.tenancy.config import ClusterConfig
-from dws.tenancy.passwords import shown_prefix
+from dws.tenancy.passwords import password_prefix, shown_prefix
 from dws.tenancy.proxies import TIMEOUT_MAX_S, describe_options
-from dws.tenancy.proxy_domains import password_prefix
 from dws.tenancy.proxy_health import ProxyInfo
 from dws.tenancy.records import Domain, Proxy, view_of
 
@@ -122,8 +122,11 @@ Examples:
 )
 @click.argument("name")
 @click.argument("upstreams", metavar="UPSTREAM...", nargs=-1, required=True)
+@prompts.allow_public_option
 @_options
-def add(session: Session, /, name: str, upstreams: tuple[str, ...], **given: Unpack[_Options]) -> None:
+def add(
+    session: Session, /, name: str, upstreams: tuple[str, ...], allow_public: bool, **given: Unpack[_Options]
+) -> None:
     """Pass the requests for a domain, or for a path of it, to HTTP servers.
 
     An UPSTREAM is a URL, HOST:PORT, :PORT, a container's name or unix:PATH. Several upstreams take turns. The
@@ -134,14 +137,18 @@ def add(session: Session, /, name: str, upstreams: tuple[str, ...], **given: Unp
     from dws.cli.deploys.site_urls import SiteUrls
 
     with session.client() as client:
-        info = client.add_proxy(
-            name, upstreams, on=given["on"], health_path=given["health"] or "",
+        add_proxy = partial(
+            client.add_proxy, name, upstreams, on=given["on"], health_path=given["health"] or "",
             timeout_s=given["timeout"] or PROXY_TIMEOUT_S, strip_prefix=bool(given["strip_prefix"]),
             compress=given["compress"] is not False, body_max_bytes=given["max_body"] or 0,
             request_headers=_rules(given["request_header"], given["remove_request_header"]),
             response_headers=_rules(given["response_header"], given["remove_response_header"]),
             verify_tls=given["verify_tls"] is not False, error_page=_html(given["error_page"]) or b"",
             tls_name=given["tls_name"] or "", default_host=_own_host(session),
+        )  # fmt: skip
+        info = prompts.with_consent(
+            lambda it: add_proxy(allow_public=ALLOW_PUBLIC in it.options),
+            Consent.of(allow_public=allow_public), may_ask=not session.json,
         )  # fmt: skip
         _report(info)
         _report_surroundings(client, client.internal.config(), info.proxy)
@@ -277,14 +284,16 @@ def _report(info: ProxyInfo) -> None:
 
 def _report_surroundings(client: "Client", config: ClusterConfig, added: Proxy) -> None:
     """Say which password applies to a new proxy, and which stored files it hides."""
-    from dws.sdk.publication import served_names
+    from dws.sdk.publication import served_files
 
     if (domain := config.domains.get(added.host)) is None:
         return
     prefix = password_prefix(domain, added.path)
     if setting := setting_for(config, prefix):
         output.say(output.printable(f"visitors need a password of {shown_prefix(setting.prefix)}"))
-    if domain.prefix and (names := client.internal.run(served_names, prefix)[0]):
+    if domain.prefix and not added.path:
+        output.say(output.printable(f"the files in {prefix} are served first, and the proxy gets the rest"))
+    elif domain.prefix and (names := client.internal.run(served_files, prefix).files):
         output.warn(output.printable(f"the proxy hides the stored files in {prefix}, such as {min(names)}"))
 
 

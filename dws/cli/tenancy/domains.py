@@ -64,6 +64,9 @@ def add(
 
     The command refuses to publish secrets, hidden files, `/`, or a whole private bucket with no home page.
     """
+    # Imported late, so that `--help` does not load the client.
+    from dws.sdk.password_review import covers_anything
+
     if bool(to) + bool(redirect_to) + previews != 1:
         raise click.UsageError("pass either --to PREFIX or --redirect-to URL or --previews")
     with session.client() as client:
@@ -79,18 +82,10 @@ def add(
         output.say(f"{_host_text(added)} {output.printable(_target_text(added))}")
         running = client.status().apps if added.prefix else ()
         apps = sorted({it.prefix for it in running if it.prefix.startswith(added.prefix)})
-        if added.prefix and not (apps or _has_pages(client, added.prefix)):
+        if added.prefix and not client.internal.run(covers_anything, client.internal.config(), added.prefix):
             output.warn(f"there are no pages under {output.printable(added.prefix)} yet")
         for app in apps:
             output.say(output.printable(f"it also publishes the app at {app}"))
-
-
-def _has_pages(client: "Client", prefix: str) -> bool:
-    """Return True if a prefix has stored pages, or files in the release of a site above it."""
-    # Imported late, so that `--help` does not load the client.
-    from dws.sdk.publication import served_names
-
-    return bool(client.listing(prefix, limit=1).records or client.internal.run(served_names, prefix)[0])
 
 
 @domain.command(epilog="\b\nExamples:\n  dws domain ls\n")
@@ -125,23 +120,41 @@ def _hsts_seconds(text: str) -> int:
     "set",
     epilog="""\b
 Examples:
+  dws domain set shop.example.org --to /shop-2
   dws domain set shop.example.org --hsts 1y
   dws domain set shop.example.org --hsts off
 """,
 )
 @click.argument("host")
+@click.option("--to", metavar="PREFIX", type=windows.page_prefix, help="Serve another folder.")
 @click.option(
-    "--hsts", metavar="TIME|off", required=True, type=_hsts_seconds,
+    "--hsts", metavar="TIME|off", type=_hsts_seconds,
     help="Make browsers refuse plain HTTP for this host, for this long after each visit.",
 )  # fmt: skip
+@prompts.allow_public_option
+@prompts.allow_secret_option
 @client_command
-def set_(session: Session, /, host: str, hsts: int) -> None:
-    """Change the settings of a domain."""
+def set_(
+    session: Session, /, host: str, to: str | None, hsts: int | None, allow_public: bool,
+    allow_secret: tuple[str, ...],
+) -> None:  # fmt: skip
+    """Change the folder or the settings of a domain. It keeps its proxies, passwords and certificate."""
+    if to is None and hsts is None:
+        raise click.UsageError("nothing to change: pass --to PREFIX or --hsts TIME")
     with session.client() as client:
-        changed = client.set_domain(host, hsts_s=hsts)
+        changed = prompts.with_consent(
+            lambda it: client.set_domain(
+                host, to=to or "", hsts_s=hsts, allow_public=ALLOW_PUBLIC in it.options,
+                allow_secret=it.secrets,
+            ),
+            Consent.of(allow_secret, allow_public=allow_public), may_ask=not session.json,
+        )  # fmt: skip
     if session.json:
         output.emit_json(view_of(changed))
-    output.say(f"HSTS for {_host_text(changed)}: {_hsts_text(changed)}")
+    if to:
+        output.say(f"{_host_text(changed)} {output.printable(_target_text(changed))}")
+    if hsts is not None:
+        output.say(f"HSTS for {_host_text(changed)}: {_hsts_text(changed)}")
 
 
 @domain.command(epilog="\b\nExamples:\n  dws domain rm shop.example.org\n")

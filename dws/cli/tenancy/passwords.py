@@ -1,24 +1,19 @@
 """The `dws password` commands, which protect a prefix with user names and passwords."""
 
 import sys
-from typing import TYPE_CHECKING
 
 import click
 
-from dws.access.password_settings import setting_for
 from dws.access.replaced_pages import public_prefixes
 from dws.cli import output, prompts, windows
 from dws.cli.session import Session, client_command
 from dws.cli.tenancy.credential_files import credential_text
-from dws.hazards import ALLOW_PUBLIC, Consent
+from dws.hazards import ALLOW_LOSSES, ALLOW_PUBLIC, Consent
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
 from dws.tenancy.passwords import PasswordInfo, checked_user, is_folder_prefix, password_infos, shown_prefix
 from dws.tenancy.proxy_domains import check_target, covers_proxy, resolved_prefix
 from dws.tenancy.records.views import default_view
 from dws.tenancy.validation import could_be_domain
-
-if TYPE_CHECKING:
-    from dws.sdk.client import Client
 
 _prefix_argument = click.argument("prefix", type=windows.page_prefix)
 
@@ -43,41 +38,51 @@ def password() -> None:
 Examples:
   dws password set /shop/members ann
   dws password set /shop reviewer --previews
-  dws password set git.example.org/admin ann
+  dws password set shop.example.org/admin ann
 """,
 )
 @_prefix_argument
 @click.argument("user")
 @click.option("--previews", is_flag=True, help="Protect only the previews, and not the live site.")
+@prompts.allow_public_option
+@prompts.allow_losses_option
 @client_command
-def set_(session: Session, /, prefix: str, user: str, previews: bool) -> None:
-    """Add a user to a prefix, or change the user's password.
+def set_(
+    session: Session, /, prefix: str, user: str, previews: bool, allow_public: bool, allow_losses: bool
+) -> None:
+    """Add a user to a folder or an address, or change the user's password.
 
-    The password is read from a prompt, or from standard input. It covers the files, releases, previews and
-    apps below PREFIX under every host name. No deploy or rollback changes it. For a domain that has proxies,
-    PREFIX may also be HOST or HOST/PATH.
+    PREFIX is a folder, or an address such as HOST, HOST/PATH or a URL. The password is read from a prompt, or
+    from standard input. It covers the files, releases, previews, apps and proxies there, under every host
+    name. No deploy or rollback changes it.
     """
+    # Imported late, so that `--help` does not load the client.
+    from dws.sdk.password_review import covers_anything
+
     check_target(prefix)
     user = checked_user(user)
     secret = _read_password(user)
     with session.client() as client:
-        info = client.set_password(prefix, user, secret, previews=previews)
+        info = prompts.with_consent(
+            lambda it: client.set_password(
+                prefix, user, secret, previews=previews, allow_public=ALLOW_PUBLIC in it.options,
+                allow_losses=ALLOW_LOSSES in it.options,
+            ),
+            Consent.of(allow_public=allow_public, allow_losses=allow_losses), may_ask=not session.json,
+        )  # fmt: skip
         config = client.internal.config()
-        prefix = resolved_prefix(config, prefix)
-        is_proxied = covers_proxy(config, prefix)
-        is_used = is_proxied or (is_folder_prefix(prefix) and _has_content(client, config, info))
+        prefix = resolved_prefix(config, info.prefix)
+        is_used = client.internal.run(covers_anything, config, prefix)
     if session.json:
         output.emit_json(default_view(info))
     output.say(output.printable(f"set the password of {user}; visitors need a password for {_scope(info)}"))
-    for url in [] if previews or not is_folder_prefix(prefix) else _urls(config, prefix):
+    for url in info.urls:
         output.say(output.printable(f"  {url}"))
-    if is_folder_prefix(prefix):
-        output.say("it takes the place of any passwords of outer folders, and of those in _headers files")
-    if is_proxied:
+    if is_proxied := covers_proxy(config, prefix):
         output.say("an application behind it cannot use the Authorization header, as Git and many APIs do")
     if not is_used:
         host = top_folder(prefix)
-        later = f", or go on with `dws proxy add {host} URL`" if could_be_domain(host) else ""
+        later = f", or add the domain or proxy {host}" if could_be_domain(host) else ""
         output.warn(output.printable(f"nothing is served under {info.prefix} yet; check its spelling{later}"))
     elif not (is_proxied or public_prefixes(config, prefix[:-1])):
         advice = "a password does not open it, so publish it with `dws domain add`"
@@ -90,30 +95,10 @@ def _read_password(user: str) -> str:
     return credential_text(sys.stdin.buffer, "the standard input").strip("\n")
 
 
-def _has_content(client: "Client", config: ClusterConfig, info: PasswordInfo) -> bool:
-    """Return False if a password covers no file and no app, as after a typo in its prefix."""
-    # Imported late, so that `--help` does not load the client.
-    from dws.sdk.publication import served_names
-
-    prefix, apps = info.prefix, [it.prefix for it in client.status().apps]
-    if client.listing(prefix, limit=1).records or any(prefix.startswith(it) for it in apps):
-        return True
-    # The prefix may name a file, so its parent folder is searched.
-    names, is_complete = client.internal.run(served_names, prefix[:-1].rpartition("/")[0] + "/")
-    settings = (setting_for(config, name, info.previews) for name in (*names, *apps))
-    return not is_complete or any(it and it.prefix.startswith(prefix) for it in settings)
-
-
-def _urls(config: ClusterConfig, prefix: str) -> list[str]:
-    """Return the addresses of a prefix on the domains that serve all of it."""
-    domains = (it for it in config.domains.values() if it.prefix and prefix.startswith(it.prefix))
-    return [f"{it.host}/{prefix.removeprefix(it.prefix)}" for it in domains]
-
-
 @password.command(epilog="\b\nExamples:\n  dws password ls\n")
 @client_command
 def ls(session: Session, /) -> None:
-    """List the protected prefixes and their users."""
+    """List the protected prefixes, their users, and the addresses that they cover."""
     with session.client() as client:
         infos = password_infos(config := client.internal.config())
     rows = ((it.prefix, it.user, _effect(config, it)) for it in infos)
@@ -158,12 +143,11 @@ def rm(
 
 
 def _effect(config: ClusterConfig, info: PasswordInfo) -> str:
-    if not is_folder_prefix(info.prefix):
-        domain = config.domains.get(info.prefix.partition("/")[0])
-        return "everything" if domain and domain.is_for_proxies else "only future proxies of that domain"
+    if not (is_folder_prefix(info.prefix) or info.urls):
+        return "only future proxies of that domain"
     if config.buckets.get(top_folder(info.prefix), DEFAULTS).removed_at > info.set_at:
         return "only the removed bucket, and no new one"
-    return "previews" if info.previews else "everything"
+    return "previews" if info.previews else " ".join(info.urls) or "no domain yet"
 
 
 def _scope(info: PasswordInfo) -> str:

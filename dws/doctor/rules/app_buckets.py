@@ -34,7 +34,7 @@ def published_files(
     excluded = (
         root + STATIC_FOLDER,
         *(it for it in app_prefixes if len(it) > len(root)),
-        *(f"{root[:-1]}{it.path}/" for it in config.proxies.get(domain.host, ())),
+        *(f"{root[:-1]}{it.path}/" for it in config.proxies.get(domain.host, ()) if it.path),
     )
     return [
         name
@@ -45,7 +45,7 @@ def published_files(
 
 
 def app_bucket_findings(
-    domain: Domain, files: Sequence[str], writers: Mapping[str, str], upstreams: Sequence[str]
+    domain: Domain, files: Sequence[str], writers: Mapping[str, str]
 ) -> Iterator[Finding]:
     """Yield a finding if the files that a domain publishes beside its app look like that app's data.
 
@@ -54,27 +54,21 @@ def app_bucket_findings(
 
     Args:
         writers: The result of `writable_folders`.
-        upstreams: The URLs of `dws serve proxy` at the domain's root. A Python app has none.
     """
     written = [(name, key) for name in files for prefix, key in writers.items() if name.startswith(prefix)]
     is_site = domain.prefix + HOME_PAGE in files
     if not files or (is_site and not written):
         return
     example, key = written[0] if written else (files[0], "")
-    bucket, host = top_folder(example), shlex.quote(domain.host)
+    bucket = top_folder(example)
     text = (
         f"anyone can download the files of the private bucket {bucket} from this domain, without the app's"
         f" login, such as /{example.removeprefix(domain.prefix)}"
     )
     if key:
         text += f"; the access key {key} stores files there"
-    if upstreams:
-        add = f"dws proxy add {host} {shlex.join(upstreams)}"
-        step = f"run `dws domain rm {host}`, then `{add}`, and stop `dws serve proxy`"
-    else:
-        step = "move them to a bucket that has no domain"
     remedy = (
-        f"if they are the app's data, {step}; if the whole bucket is meant for everyone, run"
-        f" `dws bucket set {shlex.quote(bucket)} --public`"
+        "if they are the app's data, move them to a bucket that has no domain; if the whole bucket is meant"
+        f" for everyone, run `dws bucket set {shlex.quote(bucket)} --public`"
     )
     yield (problem if key and not is_site else notice)("app-bucket-published", domain.host, text, remedy)

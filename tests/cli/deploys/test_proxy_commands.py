@@ -52,7 +52,7 @@ def test_proxy_is_added_changed_protected_and_removed(shared_cluster, upstream, 
 
     assert "nothing is served" not in run("password", "set", name, "bob", input="late").stderr
     assert "and its domain" in run("proxy", "rm", name).stderr
-    for target in (name, f"{name}/admin", f"/{name}/admin"):
+    for target in (name, f"{name}/admin"):
         run("password", "rm", target, "--yes")
     actions = [it.action for it in admin.audit_log() if it.target == name]
     assert actions == ["proxy add", *["proxy set"] * 3, "proxy rm"]
@@ -74,18 +74,6 @@ def test_deploy_key_does_not_see_the_paths_of_a_proxy_in_the_log(shared_cluster,
     until(lambda: all(map(log_for(shared_cluster.admin_token).count, paths)), "an admin sees every path")
     shown = log_for(admin.create_access_key(new_name(), deploy=[f"/{bucket}/"]).token)
     assert "hidden" not in shown and "/missing" in shown and len(shown.splitlines()) == len(paths)
-
-
-def test_proxy_cannot_follow_a_protected_site_without_a_password(shared_cluster, upstream):
-    admin, bucket = shared_cluster.admin, shared_cluster.bucket()
-    admin.add_domain(host := f"{bucket}.test", to=f"/{bucket}")
-    admin.set_password(f"/{bucket}", "ann", "secret")
-    admin.remove_domain(host)
-    with pytest.raises(dws.Refused, match=f"dws password set {host} USER"):
-        admin.add_proxy(host, [upstream])
-    admin.set_password(host, "bob", "secret")
-    assert admin.add_proxy(host, [upstream]).notices == (f"the password of bob now protects {host}/",)
-    admin.remove_proxy(host)
 
 
 def test_proxy_shares_a_domain_with_a_site_and_only_admins_change_it(shared_cluster, upstream):

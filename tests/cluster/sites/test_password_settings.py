@@ -101,7 +101,9 @@ def test_typo_in_a_deployed_path_is_reported(host, tmp_path):
     bucket = host.bucket(public=True)
     (tmp_path / "pay.pdf").write_text("pay")
     dws.Site(host.admin, f"/{bucket}").deploy(tmp_path)
-    for path, expected in ("pya.pdf", 200), ("pay.pdf", 401):
+    refused = host.command("password", "set", f"/{bucket}/pya.pdf", "ann", input="1", check=False)
+    assert f"set it for /{bucket}/pay.pdf/" in refused.stderr
+    for path, expected in ("later", 200), ("pay.pdf", 401):
         result = host.command("password", "set", f"/{bucket}/{path}", "ann", input="1")
         assert status(f"{host.gateway}/{bucket}/pay.pdf") == expected
         assert ("check its spelling" in result.stderr) == (expected == 200)

@@ -10,12 +10,12 @@ DOMAIN = Domain("wiki.test", "/wiki/")
 UPLOAD, HOME, STATIC = "/wiki/uploads/salaries.csv", "/wiki/index.html", "/wiki/static/app.css"
 
 
-def findings(names, upstreams=(), **fields):
+def findings(names, **fields):
     config = ClusterConfig()
     config.buckets, config.domains = {"wiki": Bucket("wiki", public=False)}, {DOMAIN.host: DOMAIN}
     vars(config).update(fields)
     files = published_files(config, DOMAIN, ["/wiki/", "/wiki/inner/"], names)
-    return list(app_bucket_findings(DOMAIN, files, writable_folders(config, 1e9), upstreams))
+    return list(app_bucket_findings(DOMAIN, files, writable_folders(config, 1e9)))
 
 
 def keys(**grants):
@@ -34,7 +34,7 @@ CASES = {
     "a site": ([HOME, UPLOAD], {}, ""),
     "a site that a key uploads": ([HOME, UPLOAD], keys(write=("/wiki/",)), "notice"),
     "files that an inner app hides": (["/wiki/inner/a"], {}, ""),
-    "files that a proxy hides": ([UPLOAD], {"proxies": {"wiki.test": [Proxy("wiki.test")]}}, ""),
+    "files that a proxy hides": ([UPLOAD], {"proxies": {"wiki.test": [Proxy("wiki.test", "/uploads")]}}, ""),
     "a public bucket": ([UPLOAD], {"buckets": {"wiki": Bucket("wiki", public=True)}}, ""),
     "a closed prefix": ([UPLOAD], {"private": ("/wiki/uploads/",)}, ""),
     "a password": ([UPLOAD], {"passwords": {("/wiki/", False): PasswordSetting("/wiki/")}}, ""),
@@ -46,7 +46,7 @@ def test_published_files_are_reported_if_they_look_like_the_data_of_an_app(names
     assert "".join(it.level for it in findings(names, **fields)) == level
 
 
-def test_finding_names_a_file_the_key_and_the_commands_for_a_proxy():
-    [finding] = findings([UPLOAD], ["http://127.0.0.1:3000"], **keys(objects=("/wiki/",)))
+def test_finding_names_a_file_the_key_and_the_remedy():
+    [finding] = findings([UPLOAD], **keys(objects=("/wiki/",)))
     assert "such as /uploads/salaries.csv; the access key app stores" in finding.text
-    assert "`dws domain rm wiki.test`, then `dws proxy add wiki.test http://127.0.0.1:3000`" in finding.next
+    assert "move them to a bucket that has no domain" in finding.next

@@ -1,8 +1,9 @@
-"""The API for the passwords that visitors need for a site, a folder or a domain that has only proxies."""
+"""The API for the passwords that visitors need for a site, a folder or an address."""
 
 from dws.access.principal import Action
 from dws.errors import BadName
-from dws.tenancy.passwords import PasswordInfo, checked_prefix, password_infos
+from dws.tenancy.passwords import PasswordInfo, checked_prefix, password_infos, shown_prefix
+from dws.tenancy.proxy_domains import host_and_path, resolved_prefix
 from dws.tenancy.records import ROOT
 from dws.tenancy.records.views import default_view
 from dws.web.console.api.buckets import folder_document
@@ -20,14 +21,17 @@ class _Removal(_User):
     allow_public: bool = False
 
 
-class _NewPassword(_User):
+class _NewPassword(_Removal, kw_only=True):
     password: str
+    allow_losses: bool = False
 
 
 async def list_passwords(call: Call) -> Document:
     """Return the passwords of a folder, and of the folders within and around it."""
     path, caller = call.query(Folder).path, call.caller
-    if not (is_domain := _is_proxied_domain(caller, path)):
+    if _is_address(caller, path):
+        path = shown_prefix(resolved_prefix(caller.config, path))
+    if not (is_domain := _is_address(caller, path)):
         caller.check_folder(path, Action.DEPLOY if caller.may(Action.DEPLOY, path) else Action.LIST)
     found: list[Document] = []
     withheld: set[tuple[str, bool]] = set()
@@ -39,7 +43,7 @@ async def list_passwords(call: Call) -> Document:
             found.append(_document(it))
         elif (it.prefix, it.previews) not in withheld:
             withheld.add((it.prefix, it.previews))
-            found.append(_document(it) | {"user": None, "set_at": None})
+            found.append(_document(it) | {"user": None, "set_at": None, "urls": []})
     may_change = caller.may(Action.CHANGE_PASSWORD, path)
     folder = None if is_domain else folder_document(call, path)
     return {"passwords": found, "may_change": may_change, "folder": folder}
@@ -48,7 +52,12 @@ async def list_passwords(call: Call) -> Document:
 async def set_password(call: Call) -> Document:
     new, by = await call.body(_NewPassword), call.caller.author
     _check_change(call.caller, new.path)
-    info = await call.client.set_password(new.path, new.user, new.password, previews=new.previews, by=by)
+    # The check for typos would name folders that the caller may not see.
+    allow_public = new.allow_public or not call.caller.may(Action.ADMINISTER)
+    info = await call.client.set_password(
+        new.path, new.user, new.password, previews=new.previews, by=by, allow_public=allow_public,
+        allow_losses=new.allow_losses,
+    )  # fmt: skip
     return _document(info)
 
 
@@ -61,14 +70,13 @@ async def remove_password(call: Call) -> Document:
     return _document(info)
 
 
-def _is_proxied_domain(caller: Caller, path: str) -> bool:
-    """Return True if an admin names `HOST/PATH/` of a domain that has no folder. No grant covers that."""
-    domain = caller.config.domains.get(path.partition("/")[0])
-    return bool(domain and domain.is_for_proxies) and path.endswith("/") and caller.may(Action.ADMINISTER)
+def _is_address(caller: Caller, path: str) -> bool:
+    """Return True if an admin names an address, such as `HOST/PATH/`. No grant covers that."""
+    return bool(host_and_path(path)[0]) and caller.may(Action.ADMINISTER)
 
 
 def _check_change(caller: Caller, path: str) -> None:
-    if _is_proxied_domain(caller, path):
+    if _is_address(caller, path):
         return
     caller.check_folder(path, Action.CHANGE_PASSWORD)
     # The client normalizes a prefix, and the grant was checked only for this spelling.

@@ -8,8 +8,7 @@ from msgspec.structs import asdict
 from dws.access.principal import Action
 from dws.protocol.limits import PROXY_TIMEOUT_S
 from dws.tenancy.certificates import CertificateInfo
-from dws.tenancy.passwords import shown_prefix
-from dws.tenancy.proxy_domains import password_prefix
+from dws.tenancy.passwords import password_prefix, shown_prefix
 from dws.tenancy.proxy_health import ProxyInfo
 from dws.tenancy.records import Domain
 from dws.web.console.api.call import Call, Document
@@ -41,6 +40,7 @@ class _NewProxy(_Options, kw_only=True):
     verify_tls: bool = True
     tls_name: str = ""
     error_page: str = ""
+    allow_public: bool = False
 
 
 class _Change(_Options):

@@ -72,6 +72,7 @@ class _NewDomain(SiteName):
 class _AcceptedDomain(_NewDomain):
     allow_public: bool = False
     allow_secret: tuple[str, ...] = ()
+    move: bool = False
 
 
 class _Host(Parameters):
@@ -190,7 +191,7 @@ async def count_domain_files(call: Call) -> Document:
 async def add_domain(call: Call) -> Document:
     call.caller.check(Action.ADMINISTER)
     new, by = await call.body(_AcceptedDomain), call.caller.author
-    added = await call.client.add_domain(
+    added = await (call.client.set_domain if new.move else call.client.add_domain)(
         new.host, to=new.site, by=by, allow_public=new.allow_public, allow_secret=new.allow_secret
     )
     return {"host": added.host}

@@ -6,7 +6,7 @@ import {consent} from "../consent.js";
 import {openDialog} from "../dialog.js";
 import {BUTTONS, table} from "../lists.js";
 import {refresh} from "../routing.js";
-import {actions, button, card, command, el, field, input, link, message, note, notify, pill, siteLink, sub, text} from "../ui.js";
+import {actions, button, card, checkbox, command, el, field, input, link, message, note, notify, pill, siteLink, sub, text} from "../ui.js";
 import {date} from "../wording.js";
 
 export const TONES = {valid: "good", pending: "warn", expiring: "warn", failed: "bad", expired: "bad"};
@@ -40,13 +40,17 @@ async function retry(host) {
 
 function addDialog(site) {
   const host = input("host", {required: true, placeholder: "www.example.org"});
-  const line = () => dws("domain", "add", host.value.trim() || "HOST", "--to", site);
+  const move = input("move", {type: "checkbox"});
+  const line = () => dws("domain", move.checked ? "set" : "add", host.value.trim() || "HOST", "--to", site);
   const asking = consent("allow_public");
   openDialog(`Add a domain to ${site}`, {
-    body: [field("Host name", host, "Point its DNS record at a gateway."), note("A domain publishes the site, even in a private bucket. Passwords apply there too."), asking.box],
+    body: [
+      field("Host name", host, "Point its DNS record at a gateway."), checkbox("Move it here from another folder", move, "It keeps its proxies and passwords."),
+      note("A domain publishes the site, even in a private bucket. Passwords apply there too."), asking.box,
+    ],
     line, submit: "Add",
     run: async () => {
-      const added = await asking.run(answer => post("domains", {host: host.value, site, ...answer}));
+      const added = await asking.run(answer => post("domains", {host: host.value, site, move: move.checked, ...answer}));
       refresh();
       notify(`Added the domain ${added.host}.`, {line: line()});
     },

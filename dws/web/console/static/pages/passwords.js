@@ -2,10 +2,11 @@
 
 import {get, post, remove} from "../api.js";
 import {dws} from "../commands.js";
+import {consent} from "../consent.js";
 import {openDialog} from "../dialog.js";
 import {BUTTONS, DATE, loader, table} from "../lists.js";
 import {refresh} from "../routing.js";
-import {actions, button, card, checkbox, command, el, field, fill, input, message, note, notify, text} from "../ui.js";
+import {actions, button, card, checkbox, command, el, field, fill, input, message, note, notify, sub, text} from "../ui.js";
 import {date, hasVisitors} from "../wording.js";
 
 const COLUMNS = ["Protects", "User", ["Set", DATE], BUTTONS];
@@ -17,7 +18,8 @@ export function passwordsCard(path, {isSite = false, isProxy = false}) {
   const list = loader(() => get("passwords", {path}), ({passwords, folder, may_change: mayChange}) => {
     fill(controls, mayChange && button("Set password", () => setDialog(path, passwords, {isSite, isProxy, isPrivate: !isProxy && !hasVisitors(folder)})));
     const row = each => [
-      text(each.previews ? `${each.path} (only previews)` : each.path), text(each.user ?? "not shown to your key"), each.set_at && date(each.set_at),
+      [text(each.previews ? `${each.path} (only previews)` : each.path), each.urls.map(url => sub(url))],
+      text(each.user ?? "not shown to your key"), each.set_at && date(each.set_at),
       each.user && actions(button("Remove", () => removeDialog(each, passwords), "quiet red", `the password of ${each.user} for ${scopeOf(each)}`)),
     ];
     return passwords.length ? table(COLUMNS, passwords.map(row)) : note("None is set here. ", folder && "Any passwords in _headers or netlify.toml files still apply.");
@@ -31,18 +33,19 @@ function setDialog(path, passwords, {isSite, isProxy, isPrivate}) {
   const isShown = input("show", {type: "checkbox", onchange: () => password.type = isShown.checked ? "text" : "password"});
   const wanted = () => ({path, user: user.value.trim(), previews: previews.checked});
   const line = () => dws("password", "set", path, wanted().user || "USER", previews.checked && "--previews");
+  const asking = consent();
   openDialog(`Set a password for ${path}`, {
     body: [
       el("p", {}, isProxy ? "Visitors will need it for every request to this proxy. The application then cannot use the Authorization header, as Git and many APIs do."
-        : "Visitors will need it for everything in this folder. Deploys and rollbacks keep it. It takes the place of passwords in _headers files and of those for outer folders."),
+        : "Visitors will need it for everything in this folder. Deploys and rollbacks keep it. It takes the place of the other passwords for this folder and for outer ones."),
       isPrivate && message("warn", "This folder is private, and a password does not open it. Visitors can use the password once the folder has a domain or is public."),
       field("User", user, passwords.some(each => each.path === path) && "Enter an existing user to change that user's password."),
       field("Password", password, "It cannot be shown again later."), checkbox("Show the password", isShown),
-      isSite && checkbox("Only for previews", previews, "The live site stays as it is."),
+      isSite && checkbox("Only for previews", previews, "The live site stays as it is."), asking.box,
     ],
     line, submit: "Set password",
     run: async () => {
-      const added = await post("passwords", {...wanted(), password: password.value});
+      const added = await asking.run(answer => post("passwords", {...wanted(), password: password.value, ...answer}));
       refresh();
       notify(`Set the password of ${added.user} for ${scopeOf(added)}.`, {line: line()});
     },

@@ -3,6 +3,7 @@
 import {get, post} from "../api.js";
 import {dws, flagsFor} from "../commands.js";
 import {bytes, count} from "../dashboard/format.js";
+import {consent} from "../consent.js";
 import {openDialog} from "../dialog.js";
 import {NUMBER, loader, table} from "../lists.js";
 import {hrefOf, navigate} from "../routing.js";
@@ -60,14 +61,16 @@ function addDialog(hosts) {
   const name = input("name", {required: true, placeholder: "git.example.org"}), form = upstreamsForm(hosts), options = optionsForm(DEFAULTS);
   const line = () => dws("proxy", "add", name.value.trim() || "NAME", form.upstreams().length ? form.upstreams() : "UPSTREAM",
     flagsFor("--on", form.on()), options.flags());
+  const asking = consent("allow_public");
   openDialog("Add a proxy", {
     body: [
       field("Domain", name, "Point its DNS record at a gateway. To take only a part of a site, add a path, as in shop.example.org/api."),
-      form.body, options.body,
+      form.body, options.body, asking.box,
     ],
     line, submit: "Add",
     run: async () => {
-      const added = await post("proxies", {name: name.value, upstreams: form.upstreams(), on: form.on(), ...await options.parameters()});
+      const wanted = {name: name.value, upstreams: form.upstreams(), on: form.on(), ...await options.parameters()};
+      const added = await asking.run(answer => post("proxies", {...wanted, ...answer}));
       navigate(hrefOf("proxies", {name: added.name}));
       reportTrial(`Added the proxy ${added.name}.`, added, line());
     },

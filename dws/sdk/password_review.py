@@ -1,0 +1,235 @@
+"""Keeps passwords on the URLs that they were meant for, when one is set and when a domain changes."""
+
+import re
+import time
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from os.path import commonprefix
+from typing import Final
+
+from msgspec.structs import replace
+
+from dws.access.basic_auth import password_files_for
+from dws.access.blocking_rules import BlockingChange
+from dws.access.comparison import password_folders, second_password_hazards, under_two_passwords
+from dws.access.exposure import Guards, can_protect
+from dws.access.password_settings import setting_for
+from dws.access.site_rules import FILE_MAX_BYTES
+from dws.access.visibility import published_at, visibility
+from dws.errors import ErrorReason, IntegrityError, NotFound, Unavailable
+from dws.hazards import ALLOW_PUBLIC, Hazard, exposure
+from dws.protocol.messages import ANY
+from dws.protocol.names import folders_above
+from dws.sdk.audited import RecordWrite, write_records
+from dws.sdk.calls import ClientCalls
+from dws.sdk.publication import served_files
+from dws.tenancy.audit import AuditEntry
+from dws.tenancy.config import DEFAULTS, ClusterConfig, PasswordSetting, is_in_site, top_folder
+from dws.tenancy.passwords import is_folder_prefix, overlap, password_prefix, shown_prefix
+from dws.tenancy.proxy_domains import covers_proxy, host_and_path, served_prefix
+from dws.tenancy.records import ROOT, Domain, SitePassword, page_of
+
+#: The most rule files of one folder that a review reads.
+_RULE_FILES_MAX: Final = 1_000
+
+
+async def covers_anything(client: ClientCalls, config: ClusterConfig, prefix: str) -> bool:
+    """Return False if a password for a prefix would cover no file, no app and no proxy."""
+    apps = await client.internal.app_paths("")
+    if covers_proxy(config, prefix) or any(overlap(prefix, it) for it in apps):
+        return True
+    if not is_folder_prefix(prefix):
+        return False
+    if (await client.listing(prefix, limit=1)).records:
+        return True
+    # The prefix may name a file, so its parent folder is searched.
+    served = await served_files(client, prefix[:-1].rpartition("/")[0] + "/")
+    return bool(served.unlisted) or prefix in _prefixes_of(served.files)
+
+
+def _prefixes_of(names: Iterable[str]) -> set[str]:
+    pages = (it for name in names for it in (name, name.removesuffix(".html")))
+    return {it for page in pages for it in folders_above(f"{page}/")}
+
+
+async def meant_prefix(client: ClientCalls, config: ClusterConfig, prefix: str) -> str:
+    """Return the folder or host name of which a prefix that covers nothing is a typo, or else the prefix."""
+    if await covers_anything(client, config, prefix):
+        return prefix
+    known = {f"/{it}/" for it in (*config.buckets, *config.domains)}
+    known.update((await client.listing(ROOT, delimiter="/")).folders)
+    meant = ROOT
+    for depth, segment in enumerate(prefix.split("/")[1:-1]):
+        if (meant := f"{meant}{segment}/") not in known:
+            meant = min((it for it in known if is_typo(it, meant)), default=meant)
+        if not depth:
+            known = _prefixes_of((await served_files(client, meant)).files)
+    return meant
+
+
+def is_typo(first: str, second: str) -> bool:
+    """Return True if two names differ only in letter case, or by one slip of the hand.
+
+    Names of a series, such as `shop` and `shop2` or `client-a` and `client-b`, are no typos.
+    """
+    names = [first.lower(), second.lower()]
+    if len({tuple(re.findall(r"\d+|\b\w\b|/", it)) for it in names}) > 1:
+        return False
+    for _ in ("start", "end"):
+        names = [it.removeprefix(commonprefix(names))[::-1] for it in names]  # noqa: RUF071 (not paths)
+    return max(map(len, names)) <= 1 or (len(names[0]) == 2 and names[0] == names[1][::-1])
+
+
+async def new_password_hazards(
+    client: ClientCalls, config: ClusterConfig, prefix: str, meant: str, previews: bool
+) -> list[Hazard]:
+    """Return the hazards of a folder's first password. `meant` is the result of `meant_prefix`."""
+    host, path = host_and_path(meant[1:])
+    if (domain := host and config.domain_of(host)) and not await _is_folder(client, config, meant):
+        meant = served_prefix(config, host, path) or password_prefix(domain, path)
+    # A name that resembles a protected folder is that of its new neighbour, or else exposes nothing.
+    if meant != prefix and (meant, previews) not in config.passwords:
+        text = f"a password for {prefix} would protect nothing"
+        return [Hazard(ErrorReason.NO_EFFECT, text, (), f"set it for {shown_prefix(meant)}", ALLOW_PUBLIC)]
+    if previews:
+        return []
+    _, files = await _served_rules(client, config, prefix)
+    after = config.changed(passwords={**config.passwords, (prefix, False): PasswordSetting(prefix)})
+    return second_password_hazards(under_two_passwords(after, files) - under_two_passwords(config, files))
+
+
+async def apply_addressed_passwords(client: ClientCalls, by: str) -> None:
+    """Apply the passwords that dws 0.7.0 stored for a folder although they were given by address."""
+    changes = await _addressed_passwords(client, await client.internal.config())
+    # During a recovery, a later change of these passwords may still be missing.
+    if changes and not (await client.status()).closed:
+        entry = AuditEntry(time.time(), by, "password set", shown_prefix(changes[0].prefix), "by address")
+        await write_records(client, [RecordWrite.of(it, ANY) for it in changes], entry)
+
+
+async def _addressed_passwords(
+    client: ClientCalls, config: ClusterConfig, proxy_host: str = ""
+) -> list[SitePassword]:
+    """Return the changes that move each password from the unused folder `/HOST/PATH/` to that address.
+
+    `proxy_host`, a new domain without a folder, gets a copy even if the folder of its name is in use.
+    """
+    changes: list[SitePassword] = []
+    for (prefix, previews), setting in config.passwords.items():
+        host, path = host_and_path(prefix[1:])
+        if not (target := served_prefix(config, host, path)) or (target, previews) in config.passwords:
+            continue
+        if not await _is_folder(client, config, prefix):
+            copies = _copies(config, setting, target)
+            # A removed record means that the password was applied there before, and has been ended since.
+            olds = (config.records.get(page_of(it)) for it in copies)
+            set_at = max(it.set_at for it in setting.users.values())
+            if not any(isinstance(it, SitePassword) and it.removed_at > set_at for it in olds):
+                changes += copies + _removals(setting)
+        elif host == proxy_host and not setting_for(config, target):
+            changes += _copies(config, setting, target)
+    return changes
+
+
+async def _is_folder(client: ClientCalls, config: ClusterConfig, prefix: str) -> bool:
+    """Return True if a prefix's top-level folder is in use, so that its name is no mistaken address."""
+    name = top_folder(prefix)
+    grants = (it for key in config.keys.values() for each in key.grants.values() for it in each)
+    is_named = name in config.buckets or name in config.domains_by_folder or name in map(top_folder, grants)
+    return is_named or await client.internal.is_folder(name)
+
+
+async def follow_domain(
+    client: ClientCalls, config: ClusterConfig, old: Domain | None, new: Domain, proxy_path: str = ""
+) -> tuple[list[SitePassword], list[Hazard]]:
+    """Return the password records that keep a domain's URLs protected, and the guards that it would lose.
+
+    Args:
+        old: The domain's present record, or that of its removal.
+        proxy_path: The path of the first proxy, if the new domain has no folder.
+    """
+    config = config.changed(domains={**config.domains, new.host: new})
+    changes = await _addressed_passwords(client, config, "" if new.prefix else new.host)
+    if not (old and all(it.prefix or it.is_for_proxies for it in (old, new))) or old.prefix == new.prefix:
+        return changes, []
+    if config.buckets.get(top_folder(old.prefix), DEFAULTS).removed_at:
+        return changes, []
+    source, target = password_prefix(old, ""), password_prefix(new, "")
+    _, old_files = await _served_rules(client, config, old.prefix)
+    names, new_files = await _served_rules(client, config, new.prefix)
+    added = {(it.prefix, it.previews): PasswordSetting(it.prefix) for it in changes if not it.removed_at}
+    after, guards = config.changed(passwords=config.passwords | added), Guards(new_files)
+    own_folders, lost = password_folders(new_files), []
+    for path, setting in _guarded_paths(config, source, old_files).items():
+        prefix = target + path
+        is_covered = setting_for(after, prefix) or (
+            (rule := guards.rule_for(f"{prefix}-")) and not rule.error
+        )
+        if (prefix, False) in after.passwords or (is_covered and not path):
+            continue
+        # A copy must neither close the folder's other addresses, nor take the place of its own passwords.
+        is_shared = new.prefix and (
+            set(published_at(config, prefix)) - {new.host}
+            or any(it.startswith(prefix) and visibility(config, it).is_open for it in names)
+            or any(overlap(prefix, it) for it in own_folders)
+        )
+        if setting and not is_shared:
+            changes += _copies(config, setting, prefix)
+            changes += [] if old.prefix else _removals(setting)
+            after.passwords[prefix, False] = setting
+        elif not (is_covered or (not setting and prefix in own_folders)):
+            lost.append(f"/{path}")
+    proxies = [it.path for it in config.proxies.get(new.host, ())] if new.prefix else [proxy_path]
+    redirects = old_files.get(f"{source}_redirects") or b"", new_files.get(f"{target}_redirects") or b""
+    blocks = BlockingChange(*redirects)
+    paths = (it.removeprefix(target[:-1]) for it in names)
+    opened = [it for it in paths if blocks.opens_file(it, it)]
+    opened += blocks.opened_app_paths(f"{it}/" for it in proxies)
+    lost = [it for it in lost if new.prefix or overlap(it, f"{proxy_path}/")]
+    lost += (it for it in opened if not setting_for(after, target + it[1:]))
+    text = f"{new.host} would lose the passwords or blocking rules that {shown_prefix(source)} has for"
+    remedy = f"first run `dws password set {shown_prefix(target)}{min(lost, default='')[1:]} USER`"
+    return changes, [exposure(text, remedy, sorted(set(lost)))] if lost else []
+
+
+def _guarded_paths(
+    config: ClusterConfig, root: str, files: Mapping[str, bytes | None]
+) -> dict[str, PasswordSetting | None]:
+    """Map the protected paths below `root` to their setting, or to None for a password in a file."""
+    found: dict[str, PasswordSetting | None] = dict.fromkeys(password_folders(files))
+    found |= {prefix: it for (prefix, previews), it in config.passwords.items() if not previews}
+    # All outer prefixes have the path "", and the longest one comes last.
+    return {it[len(root) :]: found[it] for it in sorted(found) if overlap(it, root)}
+
+
+async def _served_rules(
+    client: ClientCalls, config: ClusterConfig, prefix: str
+) -> tuple[Iterable[str], dict[str, bytes | None]]:
+    """Return the files below a prefix, and its password files and `_redirects`. None means unreadable."""
+    if not prefix:
+        return (), {}
+    served = await served_files(client, prefix)
+    pages = {it: file for it, file in served.files.items() if can_protect(it)}
+    for name in password_files_for(prefix[:-1]) if prefix != ROOT else ():
+        pages |= (await served_files(client, name)).files
+    # The rules of a release apply in every bucket.
+    names = (it for it in pages if pages[it].page != it or is_in_site(config.buckets, it))
+    files: dict[str, bytes | None] = dict.fromkeys(names)
+    for name in sorted(files, key=len)[:_RULE_FILES_MAX]:
+        with suppress(IntegrityError, NotFound, Unavailable):
+            files[name] = await client.get(pages[name].page, end=FILE_MAX_BYTES + 1)
+    return served.files.keys(), {f"{prefix}_headers": None} | files if served.unlisted else files
+
+
+def password_time(config: ClusterConfig, prefix: str) -> float:
+    """Return the time for a new password. A slow clock must not date it before its bucket was reused."""
+    return max(time.time(), config.buckets.get(top_folder(prefix), DEFAULTS).grants_since)
+
+
+def _copies(config: ClusterConfig, setting: PasswordSetting, prefix: str) -> list[SitePassword]:
+    return [replace(it, prefix=prefix, set_at=password_time(config, prefix)) for it in setting.users.values()]
+
+
+def _removals(setting: PasswordSetting) -> list[SitePassword]:
+    now = time.time()
+    return [SitePassword(it.prefix, it.user, it.previews, removed_at=now) for it in setting.users.values()]

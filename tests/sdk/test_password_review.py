@@ -1,0 +1,160 @@
+"""A password protects the address that it was given for, and stays there when the domain changes."""
+
+import json
+import time
+
+import pytest
+
+import dws
+from dws.cli import exits
+from dws.sdk.audited import RecordWrite, write_records
+from dws.sdk.password_review import apply_addressed_passwords
+from dws.tenancy.audit import AuditEntry
+from dws.tenancy.passwords import hash_password
+from dws.tenancy.records import SitePassword
+from tests.access.upstream import running_upstream
+from tests.cluster.sites.test_password_settings import status
+from tests.web.console.api_client import Api, tree
+
+pytestmark = pytest.mark.slow
+
+FILES = {"index.html": b"home", "members/list.csv": b"members"}
+LOCKED = FILES | {"_headers": b"/members/*\n  Basic-Auth: ann:file\n"}
+BLOCKED = FILES | {"_redirects": b"/members/* / 404!"}
+
+
+@pytest.fixture(scope="module")
+def upstream():
+    with running_upstream() as url:
+        yield url
+
+
+class Shop:
+    """A deployed site in a private bucket, and its domain."""
+
+    def __init__(self, cluster, directory, files=FILES, has_domain=True):
+        self.cluster, name = cluster, cluster.bucket()
+        self.folder, self.host, self.directory = f"/{name}/", f"{name}.test", directory / name
+        self.deploy(files)
+        if has_domain:
+            cluster.admin.add_domain(self.host, to=self.folder)
+
+    def deploy(self, files, **options):
+        dws.Site(self.cluster.admin, self.folder).deploy(tree(self.directory, files), **options)
+
+    def visit(self, path="/members/list.csv", credentials=""):
+        return status(self.cluster.gateway + path, credentials, Host=self.host)
+
+
+def test_password_is_given_by_address_in_every_front_end(shared_cluster, tmp_path):
+    admin, shop = shared_cluster.admin, Shop(shared_cluster, tmp_path)
+    admin.add_domain(f"www.{shop.host}", redirect_to=f"https://{shop.host}")
+    api = Api(shared_cluster.console, admin.create_access_key(shop.host, admin=True).token)
+    admin.set_password(f"{shop.host.upper()}/Members", "ann", "1")
+    shared_cluster.command("password", "set", f"https://www.{shop.host}/members/?a=b", "bob", input="1")
+    assert api.send("POST", "passwords", path=f"{shop.host}/members", user="cy", password="1").status == 200
+    assert [shop.visit(credentials=it) for it in ("", "ann:1", "bob:1", "cy:1")] == [401, 200, 200, 200]
+    assert shop.visit("/") == 200
+    listed = json.loads(shared_cluster.command("password", "ls", "--json").stdout)
+    assert [it["urls"] for it in listed if shop.folder in it["prefix"]] == [[f"{shop.host}/members/"]] * 3
+    admin.remove_password(f"{shop.host}/members")
+    assert shop.visit() == 200
+
+
+def test_typo_is_refused_but_a_folder_can_be_protected_before_it_is_filled(shared_cluster, tmp_path):
+    admin, shop = shared_cluster.admin, Shop(shared_cluster, tmp_path)
+    typos = (f"{shop.folder}Members", f"{shop.host}/member", f"{shop.folder[:-1].upper()}/members")
+    for typo in (*typos, f"/{shop.host}/members", f"{shop.host[:-1]}/members"):
+        with pytest.raises(dws.Unsafe, match=f"set it for {shop.folder}members/"):
+            admin.set_password(typo, "ann", "1")
+    for later in (f"{shop.folder}staff", f"{shop.folder}members2", f"git.{shop.host}"):
+        admin.set_password(later, "ann", "1")
+    admin.set_password(typos[0], "ann", "1", allow_public=True)
+
+
+def test_password_that_came_before_its_domain_or_from_the_last_release_applies(shared_cluster, tmp_path):
+    admin, shop = shared_cluster.admin, Shop(shared_cluster, tmp_path, has_domain=False)
+    admin.set_password(f"{shop.host}/members", "ann", "1")
+    admin.add_domain(shop.host, to=shop.folder)
+    assert [shop.visit(), shop.visit(credentials="ann:1"), shop.visit("/")] == [401, 200, 200]
+
+    def upgrade(folder):
+        record = SitePassword(folder, "bob", salt=b"salt", scrypt=hash_password("2", b"salt"), set_at=1.0)
+        admin.internal.run(
+            write_records, [RecordWrite.of(record, 0)], AuditEntry(time.time(), "", "password set", "")
+        )
+        admin.internal.run(apply_addressed_passwords, "dws")
+        return shop.visit("/"), shop.visit("/", "bob:2")
+
+    # A folder that has files is no mistaken address.
+    admin.put({f"/{shop.host}/a.txt": b"a"})
+    assert upgrade(f"/{shop.host}/") == (200, 200)
+    admin.remove_password(f"/{shop.host}/")
+    assert upgrade(f"/{shop.host.upper()}/") == (401, 200)
+    assert {it.prefix for it in admin.passwords() if it.user == "bob"} >= {shop.folder}
+
+
+def test_moved_domain_keeps_its_proxies_passwords_and_hsts(shared_cluster, tmp_path, upstream):
+    admin, shop = shared_cluster.admin, Shop(shared_cluster, tmp_path)
+    new = Shop(shared_cluster, tmp_path, FILES | {"new.html": b"new"}, has_domain=False)
+    admin.add_proxy(f"{shop.host}/api", [upstream])
+    admin.set_password(f"{shop.host}/api", "ann", "1")
+    admin.set_domain(shop.host, hsts_s=60)
+    with pytest.raises(dws.Unsafe, match="has no files"):
+        admin.set_domain(shop.host, to=f"{new.folder}typo")
+    shared_cluster.command("domain", "set", shop.host, "--to", new.folder)
+    assert [shop.visit("/new"), shop.visit("/api/"), shop.visit("/api/", "ann:1")] == [200, 401, 200]
+    assert [it.hsts_s for it in admin.domains() if it.host == shop.host] == [60]
+
+    # Without its site, the domain has the password itself, and hands it on to the next folder.
+    admin.remove_domain(shop.host)
+    admin.add_proxy(shop.host, [upstream])
+    assert [shop.visit("/"), shop.visit("/api/"), shop.visit("/api/", "ann:1")] == [200, 401, 200]
+    last = Shop(shared_cluster, tmp_path, has_domain=False)
+    admin.add_domain(shop.host, to=last.folder)
+    assert [shop.visit("/api/"), shop.visit("/api/", "ann:1")] == [401, 200]
+
+
+@pytest.mark.parametrize("files", [LOCKED, BLOCKED, FILES], ids=["password", "block", "shared folder"])
+def test_move_that_would_lose_a_guard_is_refused(shared_cluster, tmp_path, files):
+    admin, shop = shared_cluster.admin, Shop(shared_cluster, tmp_path, files)
+    new = Shop(shared_cluster, tmp_path)
+    if files is FILES:
+        admin.set_password(f"{shop.host}/members", "ann", "1")
+    api = Api(shared_cluster.console, admin.create_access_key(shop.host, admin=True).token)
+    move, closed = {"host": shop.host, "site": new.folder, "move": True}, shop.visit()
+    with pytest.raises(dws.Unsafe, match=f"dws password set {new.folder}members/"):
+        admin.set_domain(shop.host, to=new.folder)
+    assert api.send("POST", "domains", **move).status == 409
+    assert shop.visit() == closed != 200
+    assert api.send("POST", "domains", **move, allow_public=True).status == 200
+    assert shop.visit() == new.visit() == 200
+
+
+@pytest.mark.parametrize("files", [LOCKED, BLOCKED], ids=["password", "block"])
+def test_proxy_does_not_replace_a_site_without_the_guards_of_its_files(
+    shared_cluster, tmp_path, upstream, files
+):
+    admin, shop = shared_cluster.admin, Shop(shared_cluster, tmp_path, files)
+    admin.remove_domain(shop.host)
+    refused = shared_cluster.command("proxy", "add", shop.host, upstream, check=False)
+    assert refused.exit_code == exits.UNSAFE and f"password set {shop.host}/members/" in refused.stderr
+    admin.set_password(f"{shop.host}/members", "ann", "1")
+    admin.add_proxy(shop.host, [upstream])
+    assert [shop.visit(), shop.visit("/")] == [401, 200]
+
+
+def test_wider_password_over_that_of_a_file_is_refused_from_either_side(shared_cluster, tmp_path):
+    admin, shop = shared_cluster.admin, Shop(shared_cluster, tmp_path, LOCKED)
+    with pytest.raises(dws.Unsafe, match=f"{shop.folder}members/") as raised:
+        admin.set_password(shop.host, "client", "1")
+    assert raised.value.reason == "outage"
+    admin.set_password(f"{shop.host}/members", "ann", "1")
+    admin.set_password(shop.host, "client", "1")
+    assert [shop.visit(credentials=it) for it in ("client:1", "ann:1")] == [401, 200]
+
+    wider = LOCKED | {"staff/a": b"a", "staff/_headers": b"/*\n  Basic-Auth: bob:file\n"}
+    with pytest.raises(dws.Unsafe, match=f"{shop.folder}staff/"):
+        shop.deploy(wider)
+    shop.deploy(wider, allow_losses=True)
+    shop.deploy(wider | {"index.html": b"only the deploy that causes it needs the flag"})
