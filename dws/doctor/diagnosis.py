@@ -22,9 +22,10 @@ from dws.doctor.rules.hosts import adapted_to_hosts
 from dws.doctor.rules.proxies import proxy_findings
 from dws.doctor.rules.refusals import refusals_query, refused_key_findings
 from dws.doctor.rules.steadiness import is_steady
-from dws.doctor.rules.tenancy import certificate_findings
+from dws.doctor.rules.tenancy import certificate_findings, refused_visitor_findings
 from dws.doctor.scans import Scans
 from dws.doctor.surveys import Survey
+from dws.doctor.tenancy_survey import closed_folders
 from dws.host.logs.reader import read_logs
 from dws.host.overview.listing import listing_of
 from dws.logs.reading import LogRequest
@@ -49,7 +50,9 @@ def survey_refusals(session: Connection, status: ClusterStatus) -> Iterable[Find
         return ()
     now, connect = time.time(), partial(session.client, timeout_s=_LOGS_TIMEOUT_S, on_silence=None)
     page = read_logs(LogRequest(refusals_query(now)), session.keys, session.host_of_keys, connect)
-    return refused_key_findings(page.entries, now)
+    with connect() as client:
+        closed = closed_folders(client, client.internal.config()) if page.entries else []
+    return [*refused_key_findings(page.entries, now), *refused_visitor_findings(page.entries, closed)]
 
 
 def survey_proxies(client: Client, status: ClusterStatus) -> Iterator[Finding]:

@@ -4,6 +4,7 @@ import time
 from collections.abc import Iterator
 from typing import Final
 
+from dws.access.visibility import published_at, upgrade_hint
 from dws.auth.keys import ClientKey
 from dws.doctor.app_survey import check_app_buckets
 from dws.doctor.rules import tenancy as rules
@@ -13,11 +14,13 @@ from dws.doctor.rules.space import history_finding, is_filled_by_history
 from dws.errors import DwsError
 from dws.protocol.messages import ClusterStatus
 from dws.protocol.names import IGNORED_ACLS, folders_above
-from dws.protocol.namespace import OBJECTS, RELEASES
+from dws.protocol.namespace import FILES, OBJECTS, RELEASES
 from dws.protocol.releases import state_name
+from dws.protocol.urls import INDEX
 from dws.sdk.client import Client
 from dws.sdk.inputs.guessed_types import is_scriptable_guess
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
+from dws.tenancy.history import folder_of
 from dws.tenancy.records import ROOT
 
 #: Time limit for checking the domains, each of which costs a request or two.
@@ -32,7 +35,8 @@ def check_tenancy(client: Client, status: ClusterStatus, key: ClientKey | None) 
         if key is None:
             yield from rules.keyless_findings(config)
         else:
-            yield from rules.root_findings(config.buckets.get(ROOT, DEFAULTS), time.time())
+            sites = _closed_sites(client, status, config)
+            yield from rules.root_findings(config.buckets.get(ROOT, DEFAULTS), time.time(), sites)
         yield from rules.ignored_acl_findings(config, client.list(IGNORED_ACLS), time.time())
         yield from rules.expiring_key_findings(config.keys.values(), time.time())
         yield from rules.foreign_key_findings(
@@ -51,6 +55,25 @@ def check_tenancy(client: Client, status: ClusterStatus, key: ClientKey | None) 
         yield from _empty_domains(client, status, config)
     except DwsError as error:
         yield _unchecked(str(error))
+
+
+def closed_folders(client: Client, config: ClusterConfig) -> list[str]:
+    """Return `/` and those of the first top-level folders that a recent upgrade has closed to visitors."""
+    if not rules.was_closed_recently(config.buckets.get(ROOT, DEFAULTS), time.time()):
+        return []
+    listing = client.listing(ROOT, delimiter="/", kinds=FILES | RELEASES)
+    names = [*listing.folders, *(it.name for it in listing.records)]
+    folders = {ROOT if folder_of(it) == ROOT else it for it in names}
+    return sorted(it for it in folders if upgrade_hint(config, it))
+
+
+def _closed_sites(client: Client, status: ClusterStatus, config: ClusterConfig) -> list[str]:
+    folders = closed_folders(client, config)
+    pages = client.stat(name for it in folders for name in (it + INDEX, state_name(it[:-1])))
+    with_page = {folder_of(it.record.name) for it in pages if it}
+    sites = {it for it in folders if folder_of(it) in with_page}
+    sites |= {it.prefix for it in status.apps if upgrade_hint(config, it.prefix)}
+    return sorted(it for it in sites if not published_at(config, it))
 
 
 def _sandboxed_sites(client: Client, config: ClusterConfig) -> Iterator[Finding]:

@@ -9,9 +9,11 @@ import shlex
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from math import ceil
 from typing import Final
+from urllib.parse import unquote
 
 from dws.access.visibility import CLOSED_REMEDY, stored_visibility, visibility
 from dws.doctor.rules.findings import Finding, notice, problem
+from dws.logs.entries import Entry, RequestEntry
 from dws.protocol.messages import ClusterStatus, Record, SpaceUse
 from dws.protocol.names import IGNORED_ACLS, reserved_app_prefix
 from dws.protocol.public_names import is_reserved_host
@@ -19,7 +21,7 @@ from dws.protocol.temporary_pages import IGNORED_ACL_KEEP_S, UPLOAD_KEY
 from dws.tenancy.audit import time_text
 from dws.tenancy.certificates import CertificateInfo, CertificateState
 from dws.tenancy.config import ClusterConfig, quota_of
-from dws.tenancy.history import history_of
+from dws.tenancy.history import folder_of, history_of
 from dws.tenancy.records import AccessKey, Bucket
 from dws.tenancy.space import breakdown_text, quota_remedy
 
@@ -41,15 +43,32 @@ _CERTIFICATE_TEXTS: Final = {
 }
 
 
-def root_findings(root: Bucket, now: float) -> Iterator[Finding]:
-    """Yield a finding if `/`, in a cluster with keys, lacks its defaults or got them in a recent upgrade."""
+def was_closed_recently(root: Bucket, now: float) -> bool:
+    return not root.public and now < root.closed_at + _CLOSED_DAYS * _DAY_S
+
+
+def root_findings(root: Bucket, now: float, sites: Sequence[str] = ()) -> Iterator[Finding]:
+    """Yield a finding if `/`, in a cluster with keys, lacks its defaults or got them in a recent upgrade.
+
+    `sites` are the folders that the upgrade has closed, and that look like sites.
+    """
     if root.public is None:
         text = "/ has no stored settings, so its folders keep no history, and gateways of 0.7.0 serve them"
         remedy = "finish any upgrade or recovery, or make room on the disks; a restart also tries again"
         yield notice("root-unset", "cluster", text, remedy)
-    elif not root.public and now < root.closed_at + _CLOSED_DAYS * _DAY_S:
+    elif was_closed_recently(root, now):
         text = f"the folders that nobody made public became private at {time_text(root.closed_at)}"
+        text += f"; these look like sites or apps, and have no domain: {_listed(sites)}" if sites else ""
         yield notice("folders-closed", "cluster", text, CLOSED_REMEDY)
+
+
+def refused_visitor_findings(entries: Iterable[Entry], closed: Iterable[str]) -> Iterator[Finding]:
+    """Yield a finding for the `closed` folders at which the logged refusals show visitors without a key."""
+    visits = (it for it in entries if isinstance(it, RequestEntry) and it.status == 401 and not it.key)
+    visited = {folder_of(it.site or unquote(it.path.partition("?")[0])) for it in visits}
+    if names := [it for it in closed if folder_of(it) in visited]:
+        text = f"visitors were refused in the last hour, at folders that the upgrade closed: {_listed(names)}"
+        yield notice("visitors-refused", "cluster", text, CLOSED_REMEDY)
 
 
 def ignored_acl_findings(config: ClusterConfig, notes: Iterable[Record], now: float) -> Iterator[Finding]:
