@@ -13,6 +13,7 @@ from dws.access.basic_auth import DEPTH_MAX
 from dws.access.exposure import Guards, guarded_prefix, is_headers_file, is_password_file
 from dws.access.netlify_toml import NetlifyToml
 from dws.access.rule_sections import joined_sections, split_sections
+from dws.access.site_rules import LINE_MAX, Rules
 from dws.errors import ErrorReason
 from dws.hazards import ALLOW_PUBLIC, Hazard
 from dws.primitives.pasted import decode_text
@@ -21,7 +22,9 @@ from dws.protocol.urls import is_rules_file
 
 _PASSWORD: Final = re.compile(r"[\s!]*basic-auth\s*(:|$)", re.IGNORECASE)
 _NOT_A_PATH: Final = re.compile(r"\s*([#!]|[^\s/:]+\s*:|$)")
-_PASSWORD_FILE: Final = re.compile(r"/(_headers(\.txt)?|netlify\.toml|\.htaccess)\Z", re.IGNORECASE)
+_PASSWORD_FILE: Final = re.compile(r"(?i)/(_(headers|redirects)(\.txt)?|netlify\.toml|\.htaccess)\Z")
+#: A line of `_redirects` with a forced error status, or with one of Netlify's roles. The group is its source.
+_BLOCK: Final = re.compile(r"(?i)\s*(/[^\s=]*)(?=\s)[^#=]*\s(?:4\d\d\s*!|\d{3}!?\s+role=)")
 _APACHE_LOGIN: Final = re.compile(rb"(?im)^[ \t]*require[ \t]+(valid-user|user|group)\b")
 _APACHE_DENIAL: Final = re.compile(
     rb"(?im)^[ \t]*(require[ \t]+(all[ \t]+denied|ip|host|local)|deny[ \t]+from[ \t]+all)\b"
@@ -60,10 +63,21 @@ def restricts_access(name: str, data: bytes) -> bool:
     )
 
 
-def ineffective_passwords(files: Mapping[str, bytes], names: Collection[str]) -> list[Hazard]:
-    """Return a hazard for each password that would not protect the files that it is meant for.
+def skipped_blocks(name: str, data: bytes) -> tuple[str, ...]:
+    """Return the name prefixes that a `_redirects` file means to block, in lines that gateways skip."""
+    folder, _, file = name.rpartition("/")
+    if not file.lower().startswith("_redirects"):
+        return ()
+    rules = Rules.parse(redirects=data if file == "_redirects" else b"")
+    lines = decode_text(data).split("\n") if rules.errors or file != "_redirects" else ()
+    sources = (unquote(found[1]) for it in lines if (found := _BLOCK.match(it[:LINE_MAX])))
+    return tuple(folder + re.split(r"\*|(?<=/):", it)[0] for it in sources if not rules.forced_target(it, ""))
 
-    Each names the one folder that stays open, so that a caller can drop those with a password setting.
+
+def ineffective_passwords(files: Mapping[str, bytes], names: Collection[str]) -> list[Hazard]:
+    """Return a hazard for each password or block that would not protect the files that it is meant for.
+
+    Each names the one folder or file that stays open, so that a caller can drop those with a password.
 
     Args:
         files: The content of the files that `may_set_passwords`, by page name.
@@ -78,6 +92,11 @@ def ineffective_passwords(files: Mapping[str, bytes], names: Collection[str]) ->
             if not all(map(guards.rule_for, inside)):
                 remedy = "first protect it with `dws password set` or in _headers"
                 hazards.append(_left_open(folder, f"dws does not apply {name}", remedy))
+        elif blocks := skipped_blocks(name, data):
+            if pages := [it for it in names if it.startswith(blocks) and not is_rules_file(it)]:
+                text = f"a rule in {name} would be skipped, so it would not block files such as"
+                remedy = "correct the rule, or the name or size of that file"
+                hazards.append(Hazard(ErrorReason.NO_EFFECT, text, pages[:1], remedy, ALLOW_PUBLIC))
         elif "/_headers" in name.lower() and sample_paths(data):
             if not is_headers_file(name):
                 hazards.append(_left_open(folder, f"{name} is misnamed", "rename that file to _headers"))

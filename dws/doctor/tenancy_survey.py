@@ -2,10 +2,12 @@
 
 import time
 from collections.abc import Iterator
+from itertools import islice
 from typing import Final
 
 from dws.access.visibility import published_at, upgrade_hint
 from dws.auth.keys import ClientKey
+from dws.deploy.site import search_sites
 from dws.doctor.app_survey import check_app_buckets
 from dws.doctor.rules import tenancy as rules
 from dws.doctor.rules.findings import Finding, notice
@@ -25,6 +27,8 @@ from dws.tenancy.records import ROOT
 
 #: Time limit for checking the domains, each of which costs a request or two.
 _DOMAINS_MAX_S: Final = 5.0
+#: The search for deployed sites ends after this many requests.
+_SEARCHES_MAX: Final = 20
 
 
 def check_tenancy(client: Client, status: ClusterStatus, key: ClientKey | None) -> Iterator[Finding]:
@@ -68,12 +72,12 @@ def closed_folders(client: Client, config: ClusterConfig) -> list[str]:
 
 
 def _closed_sites(client: Client, status: ClusterStatus, config: ClusterConfig) -> list[str]:
-    folders = closed_folders(client, config)
-    pages = client.stat(name for it in folders for name in (it + INDEX, state_name(it[:-1])))
-    with_page = {folder_of(it.record.name) for it in pages if it}
-    sites = {it for it in folders if folder_of(it) in with_page}
-    sites |= {it.prefix for it in status.apps if upgrade_hint(config, it.prefix)}
-    return sorted(it for it in sites if not published_at(config, it))
+    if not (folders := closed_folders(client, config)):
+        return []
+    sites = {it.record.name.removesuffix(INDEX) for it in client.stat(it + INDEX for it in folders) if it}
+    sites |= {f"{it}/" for found, _ in islice(search_sites(client), _SEARCHES_MAX) for it in found}
+    sites |= {it.prefix for it in status.apps}
+    return sorted(it for it in sites if upgrade_hint(config, it) and not published_at(config, it))
 
 
 def _sandboxed_sites(client: Client, config: ClusterConfig) -> Iterator[Finding]:

@@ -104,6 +104,12 @@ BOILERPLATE = b'<FilesMatch "\\.bak$">\n  Require all denied\n</FilesMatch>\nRew
         ({"/s/team/.htaccess": b"Require valid-user\n", "/s/_headers": RULE}, []),
         ({"/s/empty/.htaccess": b"Require all denied\n"}, []),
         ({"/s/.htaccess": b"Require all granted\n# Require valid-user\n" + BOILERPLATE}, []),
+        ({"/s/_redirects": b"/team/* /404.html 404!\nnonsense\n/x role=:r /y\n"}, []),
+        ({"/s/_redirects": b"/gone/* /404.html 404 !\n"}, []),
+        ({"/s/_redirects": b"/team/* /404.html 404 !\n"}, ["/s/team/a.csv"]),
+        ({"/s/_redirects": b"/team/* 200! Role=staff\n/team/* /login 401\n"}, ["/s/team/a.csv"]),
+        ({"/s/_redirects": b"/a /b\n" * 2000 + b"/team/:file /404.html 403!\n"}, ["/s/team/a.csv"]),
+        ({"/s/_redirects.txt": b"/team/* /404.html 404!\n"}, ["/s/team/a.csv"]),
     ],
 )
 def test_password_file_is_a_hazard_only_if_it_leaves_its_folder_open(files, folders):
