@@ -21,6 +21,7 @@ from dws.primitives.printable import shell_word
 from dws.sdk.audited import log_if_possible
 from dws.sdk.calls import ClientCalls
 from dws.sdk.transport.dispatcher import Task
+from dws.sdk.transport.hosts_behind import require_in_force
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.config import quota_of
 from dws.tenancy.history import folder_of, history_of
@@ -59,6 +60,8 @@ async def committed_batches(client: ClientCalls, plan: Plan[Batch]) -> AsyncGene
             async with aclosing(_pipelined(client, plan, stage)) as batches:
                 async for batch in batches:
                     yield batch
+    if plan.protects:
+        await require_in_force(client.internal.runner)
 
 
 async def _pipelined(

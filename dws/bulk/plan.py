@@ -27,12 +27,14 @@ class Plan(ABC, Generic[Batch]):
         window: The most batches in flight.
         audit: The action and the detail of its audit entry. Without them, only a large change gets an entry.
         undone_to: See `BulkChange.settles`.
+        protects: True if it must end with NotInForce unless every host has it.
         check_claim: Raises Conflict once the change must stop. Work that takes long calls it now and then.
     """
 
     window = 4
     audit: tuple[str, str] | None = None
     undone_to = inf
+    protects = False
 
     def __init__(self, change: BulkChange) -> None:
         self.change = change

@@ -1,9 +1,12 @@
 """The review of changes to ordinary files: what they would expose, publish or fail to do."""
 
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping
-from functools import cache
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import cache, partial
 from itertools import chain, islice
 from typing import Final, NamedTuple, Self
+
+from msgspec import Struct
 
 from dws.access.basic_auth import states_above
 from dws.access.blocking_rules import BlockingChange
@@ -27,9 +30,19 @@ from dws.access.password_lines import (
 from dws.access.readers import Barrier, Exposure, Reach, Readers, exposure_of, reach_of
 from dws.access.replaced_pages import is_public
 from dws.access.secret_files import HEAD_BYTES, secret_hazards, secret_in
-from dws.access.site_rules import FILE_MAX_BYTES
-from dws.errors import ErrorReason
-from dws.hazards import ALLOW_PUBLIC, NAMED_MAX, Hazard, exposure
+from dws.access.site_rules import FILE_MAX_BYTES, Rules
+from dws.access.visibility import opened_examples, published_at
+from dws.errors import ErrorReason, IntegrityError, NotFound, Unavailable
+from dws.hazards import (
+    ALLOW_PUBLIC,
+    NAMED_MAX,
+    Confirm,
+    Consent,
+    Hazard,
+    confirming,
+    exposure,
+    require_accepted,
+)
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import LOCATE_MAX_NAMES
 from dws.protocol.names import folders_above, site_of
@@ -38,14 +51,19 @@ from dws.protocol.releases import is_state
 from dws.protocol.urls import is_netlify_toml, is_rules_file
 from dws.runtime.spill import spilled_set
 from dws.sdk.calls import ClientCalls
+from dws.sdk.inputs.file_scan import PlannedFile
 from dws.sdk.paging import pages_of
 from dws.sdk.stored_guards import GuardReader
+from dws.sdk.transport.hosts_behind import require_in_force
+from dws.sdk.transport.thread_runner import complete
 from dws.tenancy.config import ClusterConfig, is_in_site, top_folder
 
 #: The option that accepts a change which a deployed release hides from visitors.
 ALLOW_UNSEEN: Final = "allow_unseen"
-#: Returns the first bytes of the file that gets a name, at most the given number. It may block.
-ReadStart = Callable[[str, int], bytes]
+#: Returns the first bytes of a file, at most the given number. It may block.
+ReadStart = Callable[[int], bytes]
+#: A removal of up to this many public files is searched for secrets, because it may be meant to end a leak.
+_SEARCHED_REMOVALS_MAX: Final = 10
 
 
 class NewGuards(NamedTuple):
@@ -193,6 +211,34 @@ class Review:
                 return [Hazard(ErrorReason.NO_EFFECT, text, shown, "deploy the site instead", ALLOW_UNSEEN)]
         return []
 
+    async def protects(self) -> bool:
+        """Return True if the change alters passwords, adds a blocking rule or replaces a site's releases."""
+        changed = [it for it in (*self._new.versions, *self._new.uploaded) if self._has_visitors(it)]
+        before, after = await self.transition(changed)
+        old_denials, new_denials = (
+            {(name, it) for name, data in guards.redirects.items() for it in Rules.parse(data).denials}
+            for guards in (before, after)
+        )
+        changes_rules = before.password_rules != after.password_rules or bool(new_denials - old_denials)
+        return changes_rules or any(map(is_state, changed))
+
+    def _has_visitors(self, guard: str) -> bool:
+        config, folder = self.config, protected_folder(guard)
+        return bool(
+            is_public(config, folder) or published_at(config, folder) or opened_examples(config, folder)
+        )
+
+    async def withdraws_secret(self, removed: Iterable[str]) -> bool:
+        """Return True if a removal of a few public files includes a secret."""
+        names = list(islice(self.served(removed), _SEARCHED_REMOVALS_MAX + 1))
+        pages = await self._client.stat(names) if len(names) <= _SEARCHED_REMOVALS_MAX else []
+        for name in (it.record.name for it in pages if it and it.live_copies):
+            # A file that cannot be read must still be removable.
+            with suppress(IntegrityError, NotFound, Unavailable):
+                if secret_in(name, await self._client.get(name, end=HEAD_BYTES)):
+                    return True
+        return False
+
     async def _app_paths(self, guard: str, old: bytes, new: bytes) -> AsyncIterator[Exposure]:
         """Yield the paths of apps that lose the protection of a rule file."""
         site = guard.rpartition("/")[0]
@@ -210,48 +256,90 @@ class Review:
                 yield found
 
 
-async def review_files(
-    client: ClientCalls, stored: Collection[str] = (), read: ReadStart = lambda name, size_bytes: b"",
-    removed: Iterable[str] = (), old_names: Mapping[str, str] = {}, config: ClusterConfig | None = None,
-    left_out: Mapping[str, bytes] = {},
-) -> list[Hazard]:  # fmt: skip
-    """Return the hazards of storing some files and removing others. Only files with visitors are read.
+class FileChange(Struct):
+    """A change that stores, copies or removes ordinary files. Make it inside a `with` or `async with` block.
 
-    Args:
+    Entering the block raises Unsafe unless every hazard is accepted. If the change protects or withdraws
+    something, leaving the block raises NotInForce unless every host has it.
+
+    Attributes:
+        stored: The new content, by page name. Only files with visitors are read.
         removed: These names are iterated several times.
+        copied: The source of each copy, by its new name. Like an upload, a copy is meant to be published.
         old_names: The name that the content of a renamed file had, by its new name.
+        left_out: The hidden files and the configuration that belong to the stored files, but stay behind.
+        is_leaving: Returns True for further removed files, none of which is a guard.
         config: The cluster's configuration, if the caller has it.
-        left_out: The content of the password files that belong to the stored files, but stay behind.
     """
-    offload, config = client.internal.runner.offload, config or await client.internal.config()
-    if not any(can_protect(it) or is_public(config, it) for it in chain(stored, removed)):
-        return []
-    names = (it for it in stored if can_protect(it) or may_set_passwords(it))
-    rules = await offload(lambda: {it: read(it, FILE_MAX_BYTES + 1) for it in names})
-    uploaded = {name: data for name, data in rules.items() if can_protect(name)}
-    new = NewGuards(dict.fromkeys(filter(can_protect, removed), 0), {}, uploaded)
-    review = Review(client, config, await client.internal.app_paths(""), new, Reach.PUBLIC)
-    served = list(review.served(stored))
-    hazards = await offload(secret_hazards, ((it, read(it, HEAD_BYTES)) for it in served))
-    leaving, arriving = cache(lambda: spilled_set(removed)), ((old_names.get(it, it), it) for it in stored)
-    hazards += await exposure_hazards(review.all(arriving, lambda name: name in leaving()))
-    hazards += await review.ineffective({**left_out, **rules}, served)
-    return hazards + await review.unseen(chain(stored, removed))
 
+    client: ClientCalls
+    consent: Consent
+    stored: Mapping[str, ReadStart] = {}
+    removed: Iterable[str] = ()
+    copied: Mapping[str, str] = {}
+    old_names: Mapping[str, str] = {}
+    left_out: Sequence[PlannedFile] = ()
+    is_leaving: Callable[[str], bool] | None = None
+    config: ClusterConfig | None = None
+    confirm: Confirm | None = None
+    _is_accepted: bool = False
+    _protects: bool = False
 
-async def review_copies(client: ClientCalls, targets: Mapping[str, str]) -> list[Hazard]:
-    """Return the hazards of copying stored files, given their new names by their old ones.
+    async def review(self) -> None:
+        """Raise Unsafe as entering the block does, for a dry run or before a question. It reviews once."""
+        if not self._is_accepted:
+            confirming(partial(require_accepted, await self._hazards()), self.consent, self.confirm)
+            self._is_accepted = True
 
-    Like an upload, a copy into a public folder is meant to publish its content, unless that is a secret.
-    """
-    sources = [it.record for it in await client.stat(targets) if it]
-    guards = {targets[it.name]: it for it in sources if can_protect(targets[it.name])}
-    origins = {(name, it.version): it.name for name, it in guards.items()}
-    new = NewGuards({name: it.version for name, it in guards.items()}, origins)
-    review = await Review.start(client, new, Reach.PUBLIC)
-    hazards = await review.copied_secrets((it.name, targets[it.name]) for it in sources)
-    hazards += await exposure_hazards(review.all((), lambda name: False))
-    return hazards + await review.unseen(targets.values())
+    async def __aenter__(self) -> None:
+        await self.review()
+
+    async def __aexit__(self, error_type: object, *_: object) -> None:
+        if error_type is None and self._protects:
+            await require_in_force(self.client.internal.runner)
+
+    def __enter__(self) -> None:
+        complete(self.__aenter__())
+
+    def __exit__(self, *error: object) -> None:
+        complete(self.__aexit__(*error))
+
+    async def _hazards(self) -> list[Hazard]:
+        client, stored, removed, added = self.client, self.stored, self.removed, [*self.stored, *self.copied]
+        config = self.config or await client.internal.config()
+        if not any(can_protect(it) or is_public(config, it) for it in chain(added, removed)):
+            return []
+        rules = await self._rule_files()
+        uploaded = {it: rules[it] for it in added if can_protect(it)}
+        new = NewGuards(dict.fromkeys(filter(can_protect, removed), 0), {}, uploaded)
+        review = Review(client, config, await client.internal.app_paths(""), new, Reach.PUBLIC)
+        self._protects = await review.protects() or (not added and await review.withdraws_secret(removed))
+        served = list(review.served(added))
+        heads = ((it, stored[it](HEAD_BYTES)) for it in served if it in stored)
+        hazards = await client.internal.runner.offload(secret_hazards, heads)
+        hazards += await review.copied_secrets((source, name) for name, source in self.copied.items())
+        leaving, arriving = (
+            cache(lambda: spilled_set(removed)),
+            ((self.old_names.get(it, it), it) for it in added),
+        )
+        hazards += await exposure_hazards(
+            review.all(arriving, self.is_leaving or (lambda it: it in leaving()))
+        )
+        hazards += await review.ineffective(rules, served)
+        return hazards + await review.unseen(chain(added, removed))
+
+    async def _rule_files(self) -> dict[str, bytes]:
+        """Return the content of the files that can protect others, or may be meant to."""
+        local = {name: read for name, read in self.stored.items() if _may_be_rules(name)}
+        local |= {
+            it.name: it.head for it in self.left_out if may_set_passwords(it.name) and it.path.is_file()
+        }
+        rules = await self.client.internal.runner.offload(
+            lambda: {name: read(FILE_MAX_BYTES + 1) for name, read in local.items()}
+        )
+        for name in filter(_may_be_rules, self.copied):
+            rules[name] = await self.client.get(self.copied[name], end=FILE_MAX_BYTES + 1)
+        return rules
 
 
 async def exposure_hazards(exposures: AsyncIterator[Exposure]) -> list[Hazard]:
@@ -264,6 +352,10 @@ async def exposure_hazards(exposures: AsyncIterator[Exposure]) -> list[Hazard]:
     return [
         exposure(f"{it}, which exposes files such as", "", list(first)) for it in islice(first.values(), 1)
     ]
+
+
+def _may_be_rules(name: str) -> bool:
+    return can_protect(name) or may_set_passwords(name)
 
 
 def _means_to_protect(name: str, data: bytes) -> bool:

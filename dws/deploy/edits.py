@@ -4,7 +4,6 @@ from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 
 from dws.deploy.deploy import Contents
-from dws.deploy.file_filter import filter_files
 from dws.deploy.release_files import ReleaseFile
 from dws.errors import BadRequest, NotFound, Refused
 from dws.protocol.names import check_path
@@ -12,6 +11,7 @@ from dws.protocol.releases import File, blob_name
 from dws.protocol.urls import SUFFIXES, is_rules_file
 from dws.sdk.client import Client
 from dws.sdk.inputs.file_scan import PlannedFile, digest_of, hidden_among, names_text
+from dws.sdk.inputs.hidden_files import HiddenFiles
 
 
 def rearranged(
@@ -80,9 +80,9 @@ def edited_contents(
     # The files that the release has were filtered when they were added.
     replacing = [file for file in plan if file.name.removeprefix(site) in kept]
     added = [file for file in plan if file.name.removeprefix(site) not in kept]
-    added, hidden = filter_files(site, added, include_hidden=include_hidden)
-    if hidden:
-        warnings.append(f"left out hidden files: {names_text(hidden)}")
+    hidden = HiddenFiles(include_hidden=include_hidden)
+    added = hidden.without(added, site)
+    hidden.report(warnings.append)
     if not (kept or added):
         raise Refused("nothing was changed, because the site would have no files left")
     for file in (plan := replacing + added):

@@ -12,11 +12,11 @@ from typing import Final
 from dws.access.netlify_toml import NetlifyToml
 from dws.access.password_lines import restricts_access
 from dws.access.site_rules import FILE_MAX_BYTES
-from dws.deploy.file_filter import unwanted_patterns
 from dws.deploy.rule_files import RULE_PATHS, section_of, unapplied
 from dws.errors import BadRequest, DwsError
 from dws.protocol.urls import NETLIFY_TOML
 from dws.sdk.inputs.file_scan import PlannedFile, names_text, scan_tree
+from dws.sdk.inputs.hidden_files import HiddenFiles
 from dws.sdk.inputs.ignore_patterns import IgnorePatterns, PatternUse
 
 _Tell = Callable[[str], None]
@@ -36,24 +36,23 @@ def local_site(
     include_hidden: bool, use: PatternUse | None = None,
 ) -> list[PlannedFile]:  # fmt: skip
     """Return the files to deploy from a directory. `Site.scan` describes the options."""
-    unwanted, left_out = IgnorePatterns(exclude, directory, use), list[str]()
+    unwanted = IgnorePatterns(exclude, directory, use)
     config = None if unwanted.names(NETLIFY_TOML) else _find_config(directory, tell)
     folder = _local_publish_folder(config, follow_links, tell) if config == directory / NETLIFY_TOML else ""
+    hidden = HiddenFiles(IgnorePatterns(exclude, directory / folder).lines, include_hidden=include_hidden)
     plan = scan_tree(
-        directory / folder, f"{site}/", follow_links=follow_links, on_excluded=left_out.append,
-        exclude=unwanted_patterns(exclude, include_hidden=include_hidden), use=use,
+        directory / folder, f"{site}/", follow_links=follow_links, exclude=exclude, use=use,
+        skips_hidden=hidden.skips,
     )  # fmt: skip
     if folder:
         plan = [file for file in plan if not unwanted.covers(folder + file.name.removeprefix(site))]
-    excluded = IgnorePatterns(exclude, directory / folder)
-    if hidden := [path for path in left_out if not excluded.names(path)]:
-        tell(hidden_files_notice(hidden))
+    hidden.report(tell)
     project = config.parent if config else directory.resolve().parent
     beside = [str(project / it) for it in ("vercel.json", _EDGE_FUNCTIONS) if (project / it).exists()]
-    _warn_of_foreign_files([*(str(file.path) for file in plan), *left_out, *beside], tell)
+    _warn_of_foreign_files([*(str(file.path) for file in (*plan, *hidden.files)), *beside], tell)
     if not plan:
         raise DwsError(f"{directory} has no files to deploy; nothing was changed. Did the build fail?")
-    plan += apache_guards(PlannedFile(f"{site}/{it}", directory / folder / it, 0) for it in hidden)
+    plan += apache_guards(hidden.files)
     return _with_config(site, plan, config) if config else plan
 
 
@@ -61,11 +60,6 @@ def apache_guards(hidden: Iterable[PlannedFile]) -> list[PlannedFile]:
     """Return the `.htaccess` files that restrict access. A deploy reviews them, and never stores them."""
     found = (it for it in hidden if it.name.lower().endswith("/.htaccess") and it.path.is_file())
     return sorted(it for it in found if restricts_access(it.name, read_rules(it.path)))
-
-
-def hidden_files_notice(names: Sequence[str]) -> str:
-    advice = "to publish them, use --include-hidden (in Python, include_hidden=True)"
-    return f"left out hidden files: {names_text(names)}; {advice}"
 
 
 def uploaded_site(site: str, plan: list[PlannedFile], tell: _Tell) -> list[PlannedFile]:

@@ -2,16 +2,24 @@
 
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 from dws.access.netlify_toml import NetlifyToml
-from dws.deploy.file_filter import Selection, filter_files, without
-from dws.deploy.project import apache_guards, config_above, hidden_files_notice, read_rules, uploaded_site
+from dws.deploy.project import apache_guards, config_above, read_rules, uploaded_site
 from dws.deploy.rule_files import RULE_PATHS, section_of, unapplied
 from dws.deploy.zip_files import ZipLimits, unpack
 from dws.errors import BadRequest
 from dws.protocol.urls import NETLIFY_TOML
 from dws.sdk.inputs.file_scan import PlannedFile, names_text
+from dws.sdk.inputs.hidden_files import HiddenFiles
 from dws.sdk.inputs.ignore_patterns import IgnorePatterns, PatternUse
+
+
+class Selection(NamedTuple):
+    """The files to deploy, and those that were left out because they are hidden."""
+
+    plan: list[PlannedFile]
+    hidden: HiddenFiles
 
 
 def select_files(
@@ -23,13 +31,20 @@ def select_files(
     `folder` is the local directory that the files came from, if it is known.
     """
     unwanted = IgnorePatterns(exclude, folder, use)
+    hidden = HiddenFiles(unwanted.lines, include_hidden=include_hidden)
+
+    def wanted(files: list[PlannedFile]) -> list[PlannedFile]:
+        return [it for it in files if not unwanted.covers(it.name.removeprefix(f"{site}/"))]
+
     # The patterns apply both to a whole project and to the folder that it publishes.
-    wanted = without(unwanted, site, uploaded_site(site, without(unwanted, site, files), tell))
-    plan, hidden = filter_files(site, wanted, include_hidden=include_hidden, exclude=unwanted.lines)
-    if not plan:
-        reason = f"left out hidden files: {names_text(hidden)}" if hidden else "all of them are excluded"
+    if not (plan := hidden.without(wanted(uploaded_site(site, wanted(files), tell)), site)):
+        reason = (
+            f"left out hidden files: {names_text(hidden.names)}"
+            if hidden.names
+            else "all of them are excluded"
+        )
         raise BadRequest(f"there are no files to deploy: {reason}")
-    return Selection(plan + apache_guards(set(wanted).difference(plan)), hidden)
+    return Selection(plan + apache_guards(hidden.files), hidden)
 
 
 def zipped_site(
@@ -43,8 +58,7 @@ def zipped_site(
     plan, hidden = select_files(
         site, files, tell, include_hidden=include_hidden, exclude=exclude, folder=folder, use=use
     )
-    if hidden:
-        tell(hidden_files_notice(hidden))
+    hidden.report(tell)
     is_settled = IgnorePatterns(exclude, folder, use).names(NETLIFY_TOML) or _has_netlify_rules(site, plan)
     if not is_settled and (config := config_above(source)):
         remedy = f"Add it to the zip, or deploy without it: --exclude {NETLIFY_TOML}"

@@ -2,12 +2,13 @@
 
 import errno
 import io
+import logging
 import os
 import re
 import sys
 from collections.abc import Callable, Collection, Iterator, Sequence
 from datetime import UTC, datetime
-from functools import partial
+from functools import cache, partial
 from glob import has_magic
 from pathlib import Path
 from posixpath import basename, commonpath
@@ -16,7 +17,7 @@ from typing import IO, Any, Final, Literal, NotRequired, TypedDict, cast
 from fsspec import AbstractFileSystem
 from fsspec.callbacks import DEFAULT_CALLBACK, Callback
 from fsspec.core import get_compression
-from fsspec.implementations.local import trailing_sep
+from fsspec.implementations.local import make_path_posix, trailing_sep
 from fsspec.utils import stringify_path
 
 from dws.apps.cluster import shared_client
@@ -27,18 +28,18 @@ from dws.bulk.moves.rules import Move
 from dws.bulk.moves.survey import plan_renames
 from dws.bulk.record import BulkChange
 from dws.bulk.removal.pages import PageRemoval
-from dws.bulk.review import review_copies, review_files
-from dws.bulk.uploads import review_upload, secret_names
+from dws.bulk.review import FileChange
+from dws.bulk.uploads import hidden_files
 from dws.client.results import PutResult
 from dws.errors import BadName
 from dws.filesystem import urls
 from dws.filesystem.os_errors import os_error, os_errors, waiting_while_busy
 from dws.filesystem.reading import PageFile, stale_cache_error
 from dws.filesystem.writing import CompressedWriter, FileWriter, PageTransaction, kept_metadata
-from dws.hazards import Consent, require_accepted
+from dws.hazards import Consent
 from dws.protocol.addresses import is_http_url, split_list
 from dws.protocol.messages import ABSENT, Record, Span
-from dws.protocol.names import name_error
+from dws.protocol.names import folders_above, name_error
 from dws.protocol.namespace import (
     FILES,
     OBJECTS,
@@ -56,7 +57,10 @@ from dws.sdk.inputs.file_scan import PlannedFile
 from dws.sdk.inputs.guessed_types import declaration_for_copy
 from dws.sdk.inputs.local_names import file_identity, windows_name_error
 from dws.sdk.paging import pages_of
+from dws.sdk.secret_search import spellings
 from dws.sdk.transfers import Source
+
+_log = logging.getLogger("dws.client")
 
 #: Arguments with which fsspec and dask tune buffered files. Open pages adapt their read-ahead by themselves.
 _BUFFER_HINTS: Final = ("block_size", "cache_type", "cache_options", "default_cache")
@@ -303,18 +307,45 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
     def put(
         self, lpath: _Paths, rpath: _Paths, recursive: bool = False, callback: Callback = DEFAULT_CALLBACK,
         maxdepth: int | None = None, allow_secret: Sequence[str] = (), allow_public: bool = False,
-        allow_unseen: bool = False, **options: Any,
+        allow_unseen: bool = False, include_hidden: bool = False, **options: Any,
     ) -> None:  # fmt: skip
         """Upload files. Raise PermissionError if that is unsafe; see `Client.upload` for the options."""
         AbstractFileSystem.put(plan := _TransferPlan(self), lpath, rpath, recursive, maxdepth=maxdepth)
-        pairs = ((self._changeable(name), Path(path)) for path, name in plan.pairs)
-        files = [PlannedFile(name, path, 0) for name, path in pairs if path.is_file()]
-        consent = Consent.of(
-            secret_names(allow_secret, files), allow_public=allow_public, allow_unseen=allow_unseen
-        )
         with os_errors(str(rpath)):
-            require_accepted(self._client.internal.run(review_upload, files), consent)
-        super().put(*plan.in_safe_order(), callback=callback, **options)
+            hidden = self._leave_out_hidden(plan, lpath, make_path_posix, include_hidden=include_hidden)
+            pairs = ((self._changeable(name), Path(path)) for path, name in plan.pairs)
+            files = [PlannedFile(name, path, 0) for name, path in pairs if path.is_file()]
+            secrets, stored = (
+                spellings(allow_secret, _folder(rpath), files),
+                {it.name: it.head for it in files},
+            )
+            consent = Consent.of(secrets, allow_public=allow_public, allow_unseen=allow_unseen)
+            with FileChange(calls_of(self._client), consent, stored, left_out=hidden):
+                super().put(*plan.in_safe_order(), callback=callback, **options)
+
+    def _leave_out_hidden(
+        self,
+        plan: "_TransferPlan",
+        given: _Paths,
+        absolute: Callable[[LocalPath], str],
+        *,
+        include_hidden: bool,
+    ) -> list[PlannedFile]:
+        """Take the hidden files out of a plan, unless the caller has named them, and return them."""
+        hidden = hidden_files(cache(self._client.internal.config), include_hidden=include_hidden)
+        # A pattern names everything that precedes its first wildcard, and any dot that starts a segment.
+        paths = (absolute(it) for it in (given if isinstance(given, list) else [given]))
+        named = {_prefix(re.split(r"(?<=/)(?!\.)[^/]*[*?[]", it)[0]) for it in paths}
+
+        def is_wanted(source: LocalPath, target: LocalPath) -> bool:
+            path = _prefix(absolute(source))
+            top = max(named.intersection([path, *folders_above(path)]), key=len, default=path)
+            file = PlannedFile(self._strip_protocol(target), Path(source), 0)
+            return not hidden.skips(path.removeprefix(top).rstrip("/"), file)
+
+        plan.pairs = [it for it in plan.pairs if is_wanted(*it)]
+        hidden.report(_log.warning)
+        return hidden.files
 
     def get(
         self, rpath: _Paths, lpath: _Paths, recursive: bool = False, callback: Callback = DEFAULT_CALLBACK,
@@ -330,15 +361,23 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
     def copy(
         self, path1: _Paths, path2: _Paths, recursive: bool = False, maxdepth: int | None = None,
         on_error: str | None = None, allow_secret: Sequence[str] = (), allow_public: bool = False,
-        allow_unseen: bool = False, **options: Any,
+        allow_unseen: bool = False, include_hidden: bool = False, **options: Any,
     ) -> None:  # fmt: skip
         """Copy pages. Raise PermissionError if that is unsafe; see `Client.upload` for the options."""
         AbstractFileSystem.copy(plan := _TransferPlan(self), path1, path2, recursive, maxdepth)
-        targets = {self._strip_protocol(source): self._changeable(target) for source, target in plan.pairs}
-        consent = Consent.of(allow_secret, allow_public=allow_public, allow_unseen=allow_unseen)
+        consent = Consent.of(
+            spellings(allow_secret, _folder(path2)), allow_public=allow_public, allow_unseen=allow_unseen
+        )
         with os_errors(str(path2)):
-            require_accepted(self._client.internal.run(review_copies, targets), consent)
-        super().copy(*plan.in_safe_order(), recursive=recursive, on_error=on_error, **options)
+            self._leave_out_hidden(plan, path1, self._strip_protocol, include_hidden=include_hidden)
+            sources = {
+                self._changeable(target): self._strip_protocol(source) for source, target in plan.pairs
+            }
+            stats = zip(sources, self._client.stat(list(sources.values())), strict=True)
+            with FileChange(
+                calls_of(self._client), consent, copied={it: sources[it] for it, page in stats if page}
+            ):
+                super().copy(*plan.in_safe_order(), recursive=recursive, on_error=on_error, **options)
 
     def _stage(self, path: LocalPath) -> int:
         return usual_stage(self._strip_protocol(path), is_removal=False)
@@ -452,8 +491,7 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
 
     def _remove(self, change: BulkChange, names: list[str], consent: Consent) -> int:
         plan = PageRemoval(change, set(names) - {self.root_marker})
-        with os_errors(change.prefixes[0]):
-            require_accepted(self._client.internal.run(review_files, removed=plan), consent)
+        with os_errors(change.prefixes[0]), FileChange(calls_of(self._client), consent, removed=plan):
             self._client.internal.run(execute, plan)
         return plan.removed
 
@@ -516,6 +554,11 @@ def _is_exclusive(mode: str) -> bool:
     if mode not in ("create", "overwrite", "w", "wb"):
         raise ValueError(f"mode must be 'overwrite' or 'create', got {mode!r}; to append, use open()")
     return mode == "create"
+
+
+def _folder(target: _Paths) -> str:
+    """Return the folder to which the paths of `allow_secret` are relative."""
+    return "/" if isinstance(target, list) else urls.page_name(target)
 
 
 def _prefix(directory: str) -> str:

@@ -15,12 +15,13 @@ from msgspec.structs import replace
 
 from dws.access.visibility import published_at, visibility
 from dws.errors import BadName, BadRequest, ConfigError, Conflict, ErrorReason, NotConfigured, Refused
-from dws.hazards import Consent, Hazard, Unsafe, require_accepted
+from dws.hazards import ALLOW_LOSSES, NAMED_MAX, Consent, Hazard, Unsafe, require_accepted
 from dws.primitives.printable import shell_word
 from dws.primitives.versions import old_peer_refusal
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import ANY, ClusterStatus, SpaceUse, Versions, View
 from dws.protocol.names import AUDIT_PREFIX, IMPORT_LEDGERS, KEY_USE_PREFIX, S3_BUCKETS, checked_site
+from dws.protocol.namespace import FILES
 from dws.protocol.public_names import is_reserved_host
 from dws.sdk.audited import RecordWrite, author_of, write_records
 from dws.sdk.bucket_reuse import back_in_use, closing_apps, reopen_apps
@@ -44,7 +45,7 @@ from dws.tenancy.history import (
 )
 from dws.tenancy.preview_hosts import check_preview_domain
 from dws.tenancy.proxy_domains import check_no_upstream
-from dws.tenancy.records import ROOT, AccessKey, Bucket, Domain, LifecycleRule, LockSettings, Setting
+from dws.tenancy.records import ENABLED, ROOT, AccessKey, Bucket, Domain, LifecycleRule, LockSettings, Setting
 from dws.tenancy.records.access_keys import AUTHOR_PREFIX
 from dws.tenancy.redirects import redirects_by_folder
 from dws.tenancy.space import space_document, space_of
@@ -208,7 +209,7 @@ class ConfigCalls(ClientCalls):
         object_lock: LockSettings | None = None, lifecycle: Sequence[LifecycleRule] | None = None,
         is_site: bool | None = None, expected: Bucket | None = None, by: str = "",
         allows_compliance: bool | None = None, retention_max_s: int | None = None, by_owner: bool = False,
-        allow_public: bool = False, allow_secret: Iterable[str] = (),
+        allow_public: bool = False, allow_secret: Iterable[str] = (), allow_losses: bool = False,
     ) -> Bucket:  # fmt: skip
         """Change the given settings of a bucket or an existing folder.
 
@@ -230,6 +231,7 @@ class ConfigCalls(ClientCalls):
             by_owner: As for `remove_bucket`.
             allow_public: Do not raise Unsafe if this publishes hidden files, or ignores passwords in files.
             allow_secret: The secret files that may become public, by their paths within the bucket.
+            allow_losses: Do not raise Unsafe if a new rule expires old files that no history keeps.
         """
         name, now = validation.checked_bucket(name), time.time()
         change = HistoryChange(
@@ -251,12 +253,30 @@ class ConfigCalls(ClientCalls):
             bucket = replace(bucket, quota_bytes=_checked_quota(quota_bytes))
         bucket = bucket_history.changed(bucket, change, before, now)
         hazards = await bucket_hazards(self, before.get(name), bucket, opens=bool(public) or is_site is False)
+        if not allow_losses:
+            hazards += await self._expiry_hazards(before, bucket, now)
         require_accepted(hazards, Consent.of(spellings(allow_secret, f"/{name}"), allow_public=allow_public))
         detail = _bucket_text(public, quota_bytes, is_site, change)
         await self._change(bucket, version, by, "bucket set", name, detail)
         if public is False:
             await require_in_force(self._runner)
         return bucket
+
+    async def _expiry_hazards(self, before: dict[str, Bucket], bucket: Bucket, now: float) -> list[Hazard]:
+        """Return a hazard if a new rule would delete old files that no history keeps."""
+        old, new = (history_of(it, bucket.name) for it in (before, before | {bucket.name: bucket}))
+        old_rules, new_rules = (
+            [r for r in it.lifecycle if r.expire_s and not r.has_filter] for it in (old, new)
+        )
+        for rule in () if new.keep_s or new.versioning == ENABLED else new_rules:
+            # A script that repeats its rule must not fail on the files that have just become due.
+            if any(rule.prefix.startswith(it.prefix) and it.expire_s <= rule.expire_s for it in old_rules):
+                continue
+            async for listing in pages_of(self, f"/{bucket.name}/{rule.prefix}", FILES):
+                if due := [it.name for it in listing.records if it.modified <= now - rule.expire_s]:
+                    text = "the bucket has no history, so the rule would delete old files for good, such as"
+                    return [Hazard(ErrorReason.LOSS, text, due[:NAMED_MAX], "add --history 7d", ALLOW_LOSSES)]
+        return []
 
     async def remove_bucket(self, name: str, *, by: str = "", by_owner: bool = False) -> BucketInfo:
         """Remove a bucket that has no pages, S3 versions, unfinished uploads, domains or running apps.

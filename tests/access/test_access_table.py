@@ -104,6 +104,7 @@ REQUESTS = {
     "console POST /api/moves out of a/": '{"source": "/BUCKET/a/moved", "target": "/BUCKET/moved"}',
     "console POST /api/moves into a/": '{"source": "/BUCKET/moved", "target": "/BUCKET/a/back"}',
     "console POST /api/moves to another bucket": '{"source": "/BUCKET/d/f", "target": "/BUCKET-b/f"}',
+    "console POST /api/upload-reviews?path=/BUCKET/a/": deploy_body({"/new": b"x"}).decode(),
     "console DELETE /api/folder?path=/BUCKET/d/": "",
     "console POST /api/deploys?site=/BUCKET/www/": deploy_body({"/index.html": b"x"}).decode(),
     "console PUT /api/site-file?site=/BUCKET/www/&path=/a&based_on=9": "x",

@@ -13,11 +13,11 @@ from dws.access.password_lines import ineffective_passwords
 from dws.access.site_rules import Rules
 from dws.deploy.deploy import Contents
 from dws.deploy.edits import rearranged
-from dws.deploy.file_filter import filter_files
 from dws.deploy.review import edit_record, edits_among
 from dws.deploy.rule_files import check_passwords_kept, joined_sections
 from dws.errors import BadName, BadRequest, NotFound, Refused
 from dws.sdk.inputs.file_scan import PlannedFile
+from dws.sdk.inputs.hidden_files import HiddenFiles
 from dws.tenancy.config import ClusterConfig
 
 PATHS = ("/index.html", "/a.pdf", "/team/index.html", "/team/a.pdf", "/team/hr/pay.html")
@@ -104,7 +104,8 @@ def test_long_record_of_edits_is_shortened_and_still_covers_them():
 
 def test_filter_leaves_out_hidden_files():
     files = [PlannedFile(f"/s/{it}", Path(), 0) for it in ("a.html", ".well-known/a", ".git/a")]
-    assert filter_files("/s", files, include_hidden=False) == (files[:-1], ["/s/.git/"])
+    hidden = HiddenFiles()
+    assert (hidden.without(files, "/s"), hidden.names) == (files[:-1], ["/s/.git/"])
 
 
 @pytest.mark.parametrize(

@@ -5,6 +5,7 @@ refusal, or "" if it has made the change.
 """
 
 import shutil
+import time
 from collections.abc import Callable
 from pathlib import Path
 from tempfile import mkdtemp
@@ -19,9 +20,11 @@ from dws.deploy.deploy import Contents, Deploy
 from dws.deploy.http_client import GatewayLink
 from dws.deploy.store import PublishRelease
 from dws.filesystem import DwsFileSystem
+from dws.protocol.names import format_version
+from dws.sdk.inputs.file_scan import scan_tree
 from tests.cluster.actions import write_tree
 from tests.support.launcher.launch import Cluster, launch
-from tests.web.console.api_client import deploy_body, fetch
+from tests.web.console.api_client import Api, deploy_body, fetch
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -31,6 +34,8 @@ OPEN = {"index.html": b"home", "members/list.csv": b"members"}
 RULE = b"/members/*\n  Basic-Auth: ann:sesame\n"
 DATABASE = {"data/app.db": b"SQLite format 3\0"}
 PUBLIC, LOSSES, NAMED = {"allow_public": True}, {"allow_losses": True}, {"allow_secret": ["data/app.db"]}
+UNSEEN = {"allow_unseen": True}
+NOT_IN_FORCE = "may not be in force everywhere"
 
 
 class Scene:
@@ -40,6 +45,7 @@ class Scene:
         self.cluster, self.directory = cluster, directory
         self.name = cluster.bucket(public=True, is_site=True)
         self.prefix = f"/{self.name}/www"
+        self.undone = f"{self.prefix}/"
         self.site = dws.Site(cluster.admin, self.prefix)
         self.token = cluster.admin.create_access_key(
             self.name, deploy=[self.prefix], write=[self.prefix]
@@ -69,20 +75,24 @@ class Scene:
         reply = fetch(f"{self.cluster.gateway}{self.prefix}/{path}")
         return reply.body if reply.status == 200 else reply.status
 
-    def command(self, *words, accepted: dict, via_gateway: bool = False) -> str:
+    def command(self, *words, accepted: dict, via_gateway: bool = False, **options) -> str:
         """Run a command with --yes where it has that flag, which must accept nothing."""
         flags = [] if words[0] in ("rollback", "mv") else ["--yes"]
         for name, value in accepted.items():
             flag = "--" + name.replace("_", "-")
             flags += [flag] if value is True else [f"{flag}={it}" for it in value]
         ci = {"DWS_KEYS": "", "DWS_GATEWAY": self.cluster.gateway, "DWS_TOKEN": self.token}
-        result = self.cluster.command(*words, *flags, env=ci if via_gateway else {}, check=False)
+        result = self.cluster.command(*words, *flags, env=ci if via_gateway else {}, check=False, **options)
+        if result.exit_code == 1 and NOT_IN_FORCE in result.stderr:
+            return NOT_IN_FORCE
         assert result.exit_code in (0, 8), result.output
         return result.stderr if result.exit_code else ""
 
     def console(self, method: str, route: str, body: bytes, **query) -> str:
         url = f"{self.cluster.console}/api/{route}?{urlencode(query, doseq=True)}"
         reply = fetch(url, method, body, {"Authorization": f"Bearer {self.token}"})
+        if reply.status == 504 and NOT_IN_FORCE in reply.json["error"]:
+            return NOT_IN_FORCE
         assert reply.status in (200, 201, 204, 409), reply.body
         if reply.status != 409:
             return ""
@@ -98,6 +108,8 @@ def reason_of(change: Callable[[], object]) -> str:
         return error.reason
     except PermissionError as error:
         return error.__context__.reason
+    except dws.NotInForce:
+        return NOT_IN_FORCE
     return ""
 
 
@@ -176,6 +188,12 @@ def put_command(scene, files, accepted):
     return scene.command("put", scene.tree(files), "--to", scene.prefix, accepted=accepted)
 
 
+def stdin_command(scene, files, accepted):
+    """Upload the last file, which has the hazard."""
+    path = list(files)[-1]
+    return scene.command("put", "-", "--to", f"{scene.prefix}/{path}", accepted=accepted, input=files[path])
+
+
 def mirror_command(scene, files, accepted):
     return scene.command("put", scene.tree(files), "--to", scene.prefix, "--delete", accepted=accepted)
 
@@ -191,29 +209,63 @@ def mv_command(scene, files, accepted):
 
 def undo_command(scene, files, accepted):
     return scene.command(
-        "undo", scene.prefix, "--to", f"@{scene.first_at}", accepted=without_secrets(accepted)
+        "undo", scene.undone, "--to", f"@{scene.first_at}", accepted=without_secrets(accepted)
     )
 
 
 def undo(scene, files, accepted):
-    return reason_of(
-        lambda: scene.cluster.admin.undo(scene.prefix, scene.first_at, **without_secrets(accepted))
+    options = {"allow_unseen": False} | without_secrets(accepted)
+    return reason_of(lambda: scene.cluster.admin.undo(scene.undone, scene.first_at, **options))
+
+
+def console_undo(scene, files, accepted):
+    query = {"path": scene.undone, "to": scene.first_at, "allow_unseen": False} | accepted
+    if refusal := scene.console("GET", "undo", None, **query):
+        return refusal
+    plan = Api(scene.cluster.console, scene.token).ok("GET", "undo", **without_secrets(query))["plan"]
+    return scene.console("POST", "undo", msgspec.json.encode(query | {"plan": plan}))
+
+
+def first_version(scene, files):
+    page = scene.cluster.admin.version_at(f"{scene.prefix}/{list(files)[-1]}", scene.first_at)
+    return page.name, page.version
+
+
+def restore(scene, files, accepted):
+    options = {"allow_unseen": False} | without_secrets(accepted)
+    return reason_of(lambda: scene.cluster.admin.restore_version(*first_version(scene, files), **options))
+
+
+def restore_command(scene, files, accepted):
+    name, version = first_version(scene, files)
+    return scene.command(
+        "undo", name, "--version", format_version(version), accepted=without_secrets(accepted)
     )
+
+
+def console_restore(scene, files, accepted):
+    name, version = first_version(scene, files)
+    body = {"name": name, "version": format_version(version), "allow_unseen": False} | accepted
+    return scene.console("POST", "versions", msgspec.json.encode(body))
 
 
 def upload(scene, files, accepted):
     return reason_of(lambda: scene.cluster.admin.upload(scene.tree(files), scene.prefix, **accepted))
 
 
+def upload_files(scene, files, accepted):
+    planned = scan_tree(scene.tree(files), scene.prefix)
+    return reason_of(lambda: scene.cluster.admin.upload_files(planned, **scene.by_name(accepted)))
+
+
 def fsspec_put(scene, files, accepted):
-    source = f"{scene.tree(files)}/"
-    return reason_of(lambda: scene.fs.put(source, scene.prefix, recursive=True, **scene.by_name(accepted)))
+    return reason_of(lambda: scene.fs.put(f"{scene.tree(files)}/", scene.prefix, recursive=True, **accepted))
 
 
 def fsspec_copy(scene, files, accepted):
     source = f"/{scene.cluster.bucket(public=False)}/"
     scene.cluster.admin.upload(scene.tree(files), source)
-    return reason_of(lambda: scene.fs.copy(source, scene.prefix, recursive=True, **scene.by_name(accepted)))
+    return reason_of(lambda: scene.fs.copy(source, scene.prefix, recursive=True, **accepted))
 
 
 def fsspec_rm(scene, files, accepted):
@@ -222,8 +274,17 @@ def fsspec_rm(scene, files, accepted):
 
 def console_upload(scene, files, accepted):
     """Upload the last file, which has the hazard."""
-    path, query = list(files)[-1], {"allow_unseen": False} | scene.by_name(accepted)
+    path, query = list(files)[-1], {"allow_unseen": False} | accepted
     return scene.console("PUT", f"files{scene.prefix}/{path}", files[path], **query)
+
+
+def console_folder(scene, files, accepted):
+    """Upload a folder as the browser does: a review of all files, and then each one, rules first."""
+    body = deploy_body({f"/{path}": data for path, data in files.items()})
+    query = {"path": f"{scene.prefix}/", "allow_unseen": False} | accepted
+    if refusal := scene.console("POST", "upload-reviews", body, **query):
+        return refusal
+    return "".join(console_upload(scene, {it: files[it]}, accepted) for it in sorted(files))
 
 
 def console_delete(scene, files, accepted):
@@ -235,9 +296,10 @@ def without_secrets(accepted):
     return {option: value for option, value in accepted.items() if option != "allow_secret"}
 
 
-PUTS = (put_command, mirror_command, upload, fsspec_put)
-UPLOADS = (*PUTS, console_upload)
-REMOVALS = (rm_command, mirror_command, mv_command, fsspec_rm, console_delete, undo_command, undo)
+PUTS = (put_command, mirror_command, upload, upload_files, fsspec_put, console_folder)
+UPLOADS = (*PUTS, fsspec_copy, stdin_command, console_upload)
+UNDOS, RESTORES = (undo_command, undo, console_undo), (restore_command, restore, console_restore)
+REMOVALS = (rm_command, mirror_command, mv_command, fsspec_rm, console_delete, *UNDOS)
 DEPLOYS = (
     command, command_with_zip_at_gateway, python, python_at_gateway, python_with_preview, console,
     console_with_zip,
@@ -324,26 +386,28 @@ CASES = {
         "exposure", OPEN, PUBLIC, REMOVALS, prepare=stored(OPEN, {"_headers": RULE})
     ),
     "replaced password file": Case(
-        "exposure", OPEN | {"_headers": b""}, PUBLIC, (*UPLOADS, fsspec_copy), prepare=stored(LOCKED)
+        "exposure", OPEN | {"_headers": b""}, PUBLIC, UPLOADS, prepare=stored(LOCKED)
     ),
     "stored rule without *": Case(
-        "no-effect", OPEN | {"_headers": RULE.replace(b"*", b"")}, PUBLIC, PUTS, prepare=stored(HOME)
+        "no-effect",
+        OPEN | {"_headers": RULE.replace(b"*", b"")},
+        PUBLIC,
+        (*PUTS, fsspec_copy),
+        prepare=stored(HOME),
     ),
     "stored .htaccess": Case(
         "no-effect", OPEN | {"members/.htaccess": b"Require valid-user\n"}, PUBLIC, PUTS, prepare=stored(HOME)
     ),
-    "stored database": Case(
-        "secret", OPEN | DATABASE, NAMED, (*UPLOADS, fsspec_copy), "data/app.db", stored(HOME)
-    ),
+    "stored database": Case("secret", OPEN | DATABASE, NAMED, UPLOADS, "data/app.db", stored(HOME)),
     "stored token of dws": Case(
         "secret",
         OPEN | {"ci.txt": b"DWS_TOKEN=a1b2c3\n"},
         None,
-        (*UPLOADS, fsspec_copy),
+        UPLOADS,
         "ci.txt",
         stored(HOME),
     ),
-    "file stored under a release": Case("no-effect", OPEN, None, (*UPLOADS, fsspec_copy)),
+    "file stored under a release": Case("no-effect", OPEN, None, UPLOADS),
     "rollback past a blocking rule": Case(
         "exposure", OPEN, PUBLIC, ROLLBACKS, prepare=releases(OPEN, BLOCKED)
     ),
@@ -388,6 +452,82 @@ def test_hazard_stops_every_front_end_until_it_is_accepted(shared_cluster, tmp_p
             case.prepare(scene := Scene(shared_cluster, tmp_path))
         assert front_end(scene, case.files, case.accepted) == "", front_end
         assert scene.visit(case.path) == wanted, front_end
+
+
+@pytest.mark.parametrize("front_end", UNDOS + RESTORES)
+def test_undo_of_a_file_that_a_release_hides_needs_consent(shared_cluster, tmp_path, front_end):
+    scene, path = Scene(shared_cluster, tmp_path), "members/list.csv"
+    stored(OPEN, {path: b"later"})(scene)
+    scene.deploy(OPEN)
+    scene.undone = f"{scene.prefix}/members/"
+    refusal = front_end(scene, OPEN, PUBLIC)
+    assert "pass --allow-unseen" in refusal if "command" in front_end.__name__ else refusal == "no-effect"
+    assert shared_cluster.admin.get(f"{scene.prefix}/{path}") == b"later"
+    assert front_end(scene, OPEN, UNSEEN) == ""
+    assert shared_cluster.admin.get(f"{scene.prefix}/{path}") == OPEN[path]
+
+
+def expire_command(scene, days, accepted):
+    words = ("bucket", "set", scene.name, "--prefix", "www/", "--expire", f"{days}d")
+    return "loss" * ("pass --allow-losses" in scene.command(*words, accepted=accepted))
+
+
+def expire(scene, days, accepted):
+    rules = [dws.LifecycleRule(prefix="www/", expire_s=days * 86_400)]
+    return reason_of(lambda: scene.cluster.admin.set_bucket(scene.name, lifecycle=rules, **accepted))
+
+
+@pytest.mark.parametrize("front_end", [expire_command, expire])
+def test_new_expiry_of_old_files_needs_a_history_or_consent(shared_cluster, tmp_path, front_end):
+    admin, name = shared_cluster.admin, (scene := Scene(shared_cluster, tmp_path)).name
+    admin.set_bucket(name, history_s=0)
+    admin.put({f"/{name}/www/a": b"a"}, modified={f"/{name}/www/a": time.time() - 10 * 86_400})
+    assert front_end(scene, 30, {}) == ""
+    assert front_end(scene, 5, PUBLIC) == "loss"
+    assert admin.history_policy(scene.prefix).lifecycle[0].expire_s == 30 * 86_400
+    assert front_end(scene, 5, LOSSES) == front_end(scene, 5, {}) == front_end(scene, 6, {}) == ""
+    admin.set_bucket(name, history_s=3600)
+    assert front_end(scene, 1, {}) == ""
+
+
+@pytest.mark.parametrize("front_end", [put_command, upload, fsspec_put, fsspec_copy])
+def test_hidden_files_are_published_only_on_request(shared_cluster, tmp_path, front_end):
+    scene, files = Scene(shared_cluster, tmp_path), {".git/HEAD": b"a", "a/.b": b"b", "a/.zarray": b"c"}
+    assert front_end(scene, files, {}) == ""
+    assert list(map(scene.visit, files)) == [404, 404, b"c"]
+    assert front_end(scene, files, {"include_hidden": True}) == ""
+    assert list(map(scene.visit, files)) == list(files.values())
+
+
+@pytest.mark.parametrize(("source", "names"), [
+    ("a/.b", [".b"]), ("a/*", ["c"]), ("a/.*", [".b"]), (".d", [".d/e"]), (".d/*", ["e"]), ("**/c", ["c"]),
+])  # fmt: skip
+def test_fsspec_uploads_the_hidden_files_that_it_is_given_by_name(shared_cluster, tmp_path, source, names):
+    scene = Scene(shared_cluster, tmp_path)
+    tree = scene.tree(dict.fromkeys(("a/.b", "a/c", ".d/e", ".d/.f"), b"x"))
+    scene.fs.put(f"{tree}/{source}", f"{scene.prefix}/", recursive=True)
+    assert scene.surplus({}) == [f"{scene.prefix}/{it}" for it in names]
+
+
+#: The site before a change, the site after it, the front ends, and True if every host must have the change.
+WHILE_A_HOST_IS_AWAY = {
+    "new password": (stored(OPEN), LOCKED, UPLOADS, True),
+    "new blocking rule": (stored(OPEN), BLOCKED, UPLOADS, True),
+    "restored password": (stored(LOCKED, {"_headers": b""}), LOCKED, UNDOS + RESTORES, True),
+    "removed secret": (stored(OPEN | DATABASE), OPEN, (rm_command, fsspec_rm, console_delete), True),
+    "unchanged password": (stored(LOCKED), LOCKED, UPLOADS, False),
+    "ordinary removal": (stored(HOME, OPEN), HOME, REMOVALS, False),
+}
+
+
+def test_only_a_protection_fails_while_a_host_is_away(tmp_path, is_release_run):
+    with launch(tmp_path, hosts=2, copies=1, dead_s=3) as cluster:
+        cluster.hosts[1].kill()
+        cluster.wait_servers(lambda servers: "dead" in {it.state for it in servers.values()}, "a dead server")
+        for turn, (name, (prepare, files, front_ends, protects)) in enumerate(WHILE_A_HOST_IS_AWAY.items()):
+            for front_end in front_ends if is_release_run else front_ends[-1 - turn % 2 :: -4]:
+                prepare(scene := Scene(cluster, tmp_path))
+                assert front_end(scene, files, {}) == NOT_IN_FORCE * protects, (name, front_end)
 
 
 @pytest.mark.parametrize("name", ["dropped password", "failed comparison", "rule without *", ".htaccess"])

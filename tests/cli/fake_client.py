@@ -50,6 +50,9 @@ class FakeCalls:
         self._client = client
         self.internal = self.runner = self
 
+    def on_protection(self) -> None:
+        pass
+
     def sibling(self, group: type) -> "FakeCalls":
         return self
 
@@ -65,7 +68,7 @@ class FakeCalls:
     async def stat(self, names: Sequence[str]) -> Any:
         return self._client.stat(names)
 
-    async def get(self, name: str, *, version: int, end: int) -> bytes:
+    async def get(self, name: str, *, end: int, version: int = 0) -> bytes:
         return self._client.get(name, end=end)
 
     async def get_many(self, names: Sequence[str]) -> dict[str, bytes]:

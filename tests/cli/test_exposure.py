@@ -21,7 +21,7 @@ def test_put_leaves_out_hidden_files_that_visitors_could_read(run: Run, client: 
     assert (result.exit_code, sorted(client.pages)) == (0, ["/.p/.well-known/ok", "/.p/a.b"])
     assert result.stderr == (
         "dws: left out hidden files: /.p/.git/, /.p/.venv, /.p/.well-known/.y, /.p/a/.x;"
-        " --include-hidden publishes them\n"
+        " to publish them, use --include-hidden (in Python, include_hidden=True)\n"
     )
 
 

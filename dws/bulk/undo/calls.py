@@ -8,30 +8,28 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from dws.access.exposure import Stage
+from dws.access.exposure import Stage, can_protect
 from dws.access.readers import Reach
 from dws.bulk.claim import earlier_run
 from dws.bulk.edits import AnyEdit
 from dws.bulk.executor import execute
 from dws.bulk.plan import EditPlan, Stages
 from dws.bulk.record import BulkChange
-from dws.bulk.review import NewGuards, Review
+from dws.bulk.review import ALLOW_UNSEEN, NewGuards, Review
 from dws.bulk.undo.checks import former_apps_of
 from dws.bulk.undo.plan import UndoChange, are_same, change_for, fences_for, schedule_of
 from dws.bulk.undo.survey import UndoReport, UndoResult, UndoSurvey, check_version_restore
 from dws.client.results import OnProgress, Progress
 from dws.errors import Conflict
-from dws.hazards import Consent, require_accepted
+from dws.hazards import ALLOW_PUBLIC, Consent, require_accepted
 from dws.protocol.limits import BATCH_MAX_PAGES
-from dws.protocol.messages import (
-    Action,
-    Step,
-)
+from dws.protocol.messages import Action, Step
 from dws.protocol.names import is_in_releases
 from dws.sdk.bucket_reuse import reserve_again
 from dws.sdk.calls import ClientCalls
 from dws.sdk.history_calls import HistoryCalls, coverage_at, folder_in
 from dws.sdk.inputs.arguments import check_version, checked_time
+from dws.sdk.transport.hosts_behind import require_in_force
 from dws.sdk.version_calls import VersionCalls
 from dws.tenancy.audit import time_text
 from dws.tenancy.records import ROOT
@@ -45,7 +43,7 @@ class _Undo(EditPlan):
         super().__init__(change)
         self.undone_to, self.result, self._survey, self._plan_again = to, result, survey, plan_again
         self.warnings: list[str] = []
-        self.warn = self.warnings.append
+        self.warn, self.protects = self.warnings.append, survey.protects
 
     @property
     def is_large(self) -> bool:
@@ -73,21 +71,40 @@ class _Undo(EditPlan):
                 await client.remove([name], conditions={name: version})
 
 
-async def require_seen(client: ClientCalls, changes: Collection[UndoChange]) -> None:
+async def _require_seen(client: ClientCalls, changes: Collection[UndoChange], consent: Consent) -> None:
     """Raise Unsafe if a release hides some changes from visitors, and no change concerns releases."""
-    if changes and not any(is_in_releases(it.name) for it in changes):
+    if ALLOW_UNSEEN not in consent.options and not any(is_in_releases(it.name) for it in changes):
         review = await Review.start(client, NewGuards(), Reach.PUBLIC)
-        require_accepted(await review.unseen(it.name for it in changes), Consent())
+        require_accepted(await review.unseen(it.name for it in changes), consent)
+
+
+async def run_restore(
+    client: ClientCalls, name: str, version: int, consent: Consent, *, dry_run: bool = False
+) -> None:
+    """Restore a version like `UndoCalls.restore_version`."""
+    check_version(version)
+    versions = client.internal.sibling(VersionCalls)
+    found = await versions.find_version(name, version) if version else None
+    if found is not None and not found.revision.is_current:
+        await check_version_restore(client, found, allow_public=ALLOW_PUBLIC in consent.options)
+        await _require_seen(client, [change_for(found)], consent)
+        if found.record and not dry_run:
+            await reserve_again(client, await former_apps_of(client, name, [change_for(found)]))
+    if not dry_run:
+        guards = NewGuards({name: version} if can_protect(name) else {})
+        protects = guards.versions and await (await Review.start(client, guards, Reach.PUBLIC)).protects()
+        await versions.revise([Step(Action.RESTORE, name, version)])
+        if protects:
+            await require_in_force(client.internal.runner)
 
 
 async def run_undo(
-    client: HistoryCalls, target: str, to: float | datetime, *, dry_run: bool = False, by: str = "",
-    on_progress: OnProgress = None, expected: Collection[UndoChange] | None = None,
-    max_changes: int | None = None, allow_public: bool = False, allow_unseen: bool = True,
-    on_plan: Callable[[UndoReport], None] | None = None,
+    client: HistoryCalls, target: str, to: float | datetime, *, consent: Consent, dry_run: bool = False,
+    by: str = "", on_progress: OnProgress = None, expected: Collection[UndoChange] | None = None,
+    max_changes: int | None = None, on_plan: Callable[[UndoReport], None] | None = None,
 ) -> UndoReport:  # fmt: skip
     """Undo like `UndoCalls.undo`, without holding the changes in memory."""
-    to = checked_time("to", to)
+    to, allow_public = checked_time("to", to), ALLOW_PUBLIC in consent.options
     coverage = await coverage_at(client, to)
     coverage.require(folder_in(target))
     skipped = await client.folders_without_history(to) if target == ROOT else []
@@ -100,8 +117,7 @@ async def run_undo(
         return found
 
     result = await plan()
-    if not allow_unseen:
-        await require_seen(client, result.changes)
+    await _require_seen(client, result.changes, consent)
     if on_plan is not None:
         on_plan(result)
     if dry_run:
@@ -135,7 +151,7 @@ class UndoCalls(HistoryCalls):
         self, target: str, to: float | datetime, *, dry_run: bool = False, by: str = "",
         on_progress: OnProgress = None, expected: Sequence[UndoChange] | None = None,
         max_changes: int | None = None, allow_public: bool = False,
-        on_plan: Callable[[UndoResult], None] | None = None,
+        on_plan: Callable[[UndoResult], None] | None = None, allow_unseen: bool = True,
     ) -> UndoResult:  # fmt: skip
         """Bring a page or folder back to a time: restore what it had, and remove what was added since.
 
@@ -149,27 +165,25 @@ class UndoCalls(HistoryCalls):
             max_changes: Raise OverBound, and change no page, if there are more changes.
             allow_public: Do not raise Refused if a page that was private or protected would be public.
             on_plan: Called before any change, with what a dry run would return.
+            allow_unseen: Pass False to raise Unsafe if visitors get a deployed release instead of the pages.
         """
         report = await run_undo(
             self, target, to, dry_run=dry_run, by=by, on_progress=on_progress,
             expected=None if expected is None else list(expected), max_changes=max_changes,
-            allow_public=allow_public, on_plan=(lambda plan: on_plan(plan.in_memory())) if on_plan else None,
+            consent=Consent.of(allow_public=allow_public, allow_unseen=allow_unseen),
+            on_plan=(lambda plan: on_plan(plan.in_memory())) if on_plan else None,
         )  # fmt: skip
         return report.in_memory()
 
     async def restore_version(
-        self, name: str, version: int, *, dry_run: bool = False, allow_public: bool = False
-    ) -> None:
+        self, name: str, version: int, *, dry_run: bool = False, allow_public: bool = False,
+        allow_unseen: bool = True,
+    ) -> None:  # fmt: skip
         """Make a kept version of a page current again. `dry_run` only checks that this is possible.
 
         Raises NotFound for an unknown version. Raises Refused if no live server has a copy of it, or, without
         `allow_public`, if it would lack the protection that it had when it was last current.
+        `allow_unseen` is as for `undo`.
         """
-        check_version(version)
-        found = await self.internal.sibling(VersionCalls).find_version(name, version) if version else None
-        if found is not None and not found.revision.is_current:
-            await check_version_restore(self, found, allow_public=allow_public)
-            if found.record and not dry_run:
-                await reserve_again(self, await former_apps_of(self, name, [change_for(found)]))
-        if not dry_run:
-            await self.internal.sibling(VersionCalls).revise([Step(Action.RESTORE, name, version)])
+        consent = Consent.of(allow_public=allow_public, allow_unseen=allow_unseen)
+        await run_restore(self, name, version, consent, dry_run=dry_run)

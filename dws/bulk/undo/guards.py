@@ -55,6 +55,9 @@ class UndoGuards:
         """Return the guards of some pages before and after the undo, or None if the undo changes no guard."""
         return await self._review.transition(names) if self._changed else None
 
+    async def protects(self) -> bool:
+        return await self._review.protects()
+
     async def check_restored(
         self, left: Iterable[str], trail: AuditTrail, ended_at: Mapping[str, float]
     ) -> None:

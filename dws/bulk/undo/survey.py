@@ -95,6 +95,7 @@ class UndoSurvey:
         self._expiring: Mapping[str, LifecycleRule] = {}
         self.transition: Transition | None = None
         """The guards before and after the changes that were last found, if those affect any."""
+        self.protects = False
         self.former_apps: list[str] = []
         """The app prefixes that must be reserved again before those changes are made."""
 
@@ -131,6 +132,7 @@ class UndoSurvey:
             await guards.check_live_passwords()
             await guards.check_ended_rules()
         self.transition = await guards.transition(it.name for it in changes)
+        self.protects = await guards.protects()
         if self.transition and (files := self.transition.changed_passwords()):
             warnings.append(f"the passwords in {names_text(files)} end, or go back to those of that time")
         await self._add_deleted_versions(changes, skipped)

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from functools import partial
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any
 
@@ -12,7 +11,7 @@ from dws.cli import exits, output, prompts, times, trees
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.errors import NotFound, Refused
-from dws.hazards import Consent, require_accepted
+from dws.hazards import Consent
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import LOCATE_MAX_NAMES
 from dws.protocol.names import folders_above, format_version
@@ -254,9 +253,11 @@ def rm(
     from dws.bulk.executor import execute
     from dws.bulk.record import BulkChange
     from dws.bulk.removal.pages import PageRemoval
-    from dws.bulk.review import review_files
+    from dws.bulk.review import FileChange
     from dws.cli.files import name_hints
     from dws.cli.files.undo_notes import prepare_note
+    from dws.sdk.client import calls_of
+    from dws.sdk.transport.thread_runner import complete
 
     name_hints.check_names(session, names, recursive)
     if with_releases and not recursive:
@@ -281,16 +282,17 @@ def rm(
         else:
             stored = (name for name, page in _stats(client, dict.fromkeys(names)) if page)
             found = PageRemoval(change, stored, is_recursive=False)
-        with ProgressBar("check the sites"):
-            hazards = client.internal.run(review_files, removed=found)
         consent = Consent.of(allow_public=allow_public, allow_unseen=allow_unseen)
-        prompts.with_consent(partial(require_accepted, hazards), consent, may_ask=not (yes or session.json))
+        with ProgressBar("check the sites") as bar:
+            confirm = prompts.confirmation(may_ask=not (yes or session.json), before_asking=bar.close)
+            reviewed = FileChange(calls_of(client), consent, removed=found, confirm=confirm)
+            complete(reviewed.review())
         question = f"remove {output.pages_text(len(found))} within {', '.join(names)}?"
         if recursive and not (yes or prompts.confirm(question, "nothing was removed")):
             return exits.FAILED
         with ProgressBar("check the history"):
             note = prepare_note(session, client, names, found, earlier)
-        with note.shown_on_failure(), ProgressBar("remove", len(found)) as bar:
+        with reviewed, note.shown_on_failure(), ProgressBar("remove", len(found)) as bar:
             found.warn, found.timeout_s = bar.warn, session.timeout_s or found.timeout_s
             client.internal.run(execute, found, lambda batch: bar.advance(len(batch)))
         existing = set(names if recursive else found)

@@ -28,18 +28,18 @@ from dws.doctor import site_checks
 from dws.doctor.rules.findings import Finding
 from dws.doctor.rules.sites import check_unapplied, may_be_meant_as_site, scripts_blocked
 from dws.errors import DwsError, Refused
-from dws.hazards import Consent, require_accepted
+from dws.hazards import Consent
 from dws.protocol.messages import ABSENT
 from dws.protocol.names import check_name, format_version, parse_version
 from dws.protocol.namespace import check_changeable
 from dws.protocol.urls import NETLIFY_TOML, is_netlify_toml
 from dws.sdk.inputs.content_types import content_type
-from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, PlannedFile, folder_name, names_text, scan
+from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, PlannedFile, folder_name, scan
 from dws.sdk.inputs.ignore_patterns import IgnorePatterns, PatternUse
 from dws.tenancy.config import ClusterConfig, top_folder
 
 if TYPE_CHECKING:
-    from dws.bulk.review import ReadStart
+    from dws.bulk.review import FileChange, ReadStart
     from dws.sdk.client import Client, Progress
 
 #: The options that select which files of a directory are uploaded.
@@ -136,8 +136,8 @@ def put(
     a password off some pages, those are replaced or removed first, so their old content is never public.
     """
     # Imported late, so that `--help` does not load zmq.
-    from dws.bulk.uploads import HiddenFiles, secret_names, sets_password
-    from dws.sdk.transport.hosts_behind import require_in_force
+    from dws.bulk.uploads import hidden_files
+    from dws.sdk.secret_search import spellings
 
     if no_hidden and include_hidden:
         raise click.UsageError("use only one of --no-hidden and --include-hidden")
@@ -159,7 +159,8 @@ def put(
     if "-" in paths:
         if len(paths) > 1:
             raise click.UsageError("- (standard input) must be the only source; set the page name with --to")
-        _put_stdin(session, target, to, condition, options, Consent.of(allow_secret, **accepted))
+        consent = Consent.of(spellings(allow_secret, posixpath.dirname(to)), **accepted)
+        _put_stdin(session, target, to, condition, options, consent)
         return exits.OK
     put_target.check_stray_sources(paths, exclude)
     use = PatternUse(exclude)
@@ -168,10 +169,10 @@ def put(
     if name or put_target.names_file(target, paths, to, may_ask=may_ask):
         name, to = to, to[: to.rindex("/") + 1]
     with_folders = with_folders or put_target.keeps_folders(paths, to, may_ask=may_ask)
-    hidden = HiddenFiles(target.config, to, exclude)
+    hidden = hidden_files(target.config, exclude, include_hidden=include_hidden)
     plan = scan(
         paths, to, follow_links=follow_links, exclude=exclude, use=use, with_folders=with_folders,
-        skips_hidden=None if include_hidden else hidden.skips,
+        skips_hidden=hidden.skips,
     )  # fmt: skip
     plan = [page._replace(name=name) for page in plan] if name else plan
     for page in plan:
@@ -179,24 +180,23 @@ def put(
     if if_version and len(plan) != 1:
         raise click.UsageError(f"--if-version requires exactly one page, got {len(plan):,}")
     patterns = IgnorePatterns(exclude, Path(paths[0]), use)
-    left_out = hidden.password_files
-    if not patterns.names(NETLIFY_TOML):
-        left_out |= _configs_above(paths, to, plan, with_folders=with_folders)
+    configs = (
+        [] if patterns.names(NETLIFY_TOML) else _configs_above(paths, to, plan, with_folders=with_folders)
+    )
     change = mirror.compare(session, plan, paths[0], to, exclude, use) if delete else None
-    files = {it.name: it for it in plan}
-    target.review(
-        {it.name: it.origin for it in plan}, lambda name, size_bytes: files[name].head(size_bytes),
-        Consent.of(secret_names(allow_secret, plan, to), **accepted), left_out, change,
+    reviewed = target.review(
+        {it.name: it.head for it in plan}, {it.name: it.origin for it in plan},
+        Consent.of(spellings(allow_secret, to, plan), **accepted), hidden.files + configs, change,
     )  # fmt: skip
-    _say_what_is_left_out(hidden.names, use, may_ask=may_ask)
+    hidden.report(lambda text: output.say(f"dws: {output.printable(text)}"))
+    _check_patterns(use, may_ask=may_ask)
     if dry_run:
         _show_dry_run(session, plan, change, condition)
         return exits.OK
     if change is not None and not yes and not change.confirm():
         return exits.FAILED
     written = WrittenFiles()
-    with target.client as client:
-        protects = client.internal.run(sets_password, plan)
+    with target.client as client, reviewed:
         upload = partial(_store, client, plan, condition, options, written)
         if change is None:
             info, note = upload(lambda: None), UndoNote()
@@ -210,8 +210,6 @@ def put(
             rules = {file.name: read_rules(file.path) for file in plan if can_protect(file.name)}
             info, note = change.apply(session, arguments, rules, upload)
         put_target.warn_of_clash(client, name or to)
-        if protects:
-            client.internal.run(lambda calls: require_in_force(calls.internal.runner))
     _report(session, info | note.json, keep_s, written)
     if change is not None and not session.json:
         output.data_lines(change.result_lines())
@@ -235,10 +233,7 @@ def _check_target_options(
         trees.check_name_or_prefix(to, is_prefix=True)
 
 
-def _say_what_is_left_out(hidden: Sequence[str], use: PatternUse, *, may_ask: bool) -> None:
-    if hidden:
-        text = f"left out hidden files: {names_text(hidden)}; --include-hidden publishes them"
-        output.say(f"dws: {output.printable(text)}")
+def _check_patterns(use: PatternUse, *, may_ask: bool) -> None:
     # A script passes the same patterns whether or not there is something to exclude.
     if not (confirm := prompts.confirmation(may_ask=may_ask)):
         output.warn_of_each(use.warnings())
@@ -248,13 +243,13 @@ def _say_what_is_left_out(hidden: Sequence[str], use: PatternUse, *, may_ask: bo
 
 def _configs_above(
     paths: Sequence[str], to: str, plan: Sequence[PlannedFile], *, with_folders: bool
-) -> dict[str, bytes]:
-    """Return the `netlify.toml` that a deploy of each source would apply, by its name within the upload."""
-    configs, names = {}, {it.name for it in plan}
+) -> list[PlannedFile]:
+    """Return the `netlify.toml` that a deploy of each source would apply, with its name within the upload."""
+    configs, names = [], {it.name for it in plan}
     for path in (it for it in paths if Path(it, "index.html").is_file()):
         name = posixpath.join(to, folder_name(path) if with_folders else "", NETLIFY_TOML)
         if name not in names and (config := config_above(Path(path))):
-            configs[name] = read_rules(config)
+            configs.append(PlannedFile(name, config, 0))
     return configs
 
 
@@ -270,22 +265,27 @@ class _Target(put_target.Connection):
         return self._config() or ClusterConfig()
 
     def review(
-        self, origins: Mapping[str, str], read: "ReadStart", consent: Consent,
-        left_out: Mapping[str, bytes] = {}, change: mirror.Difference | None = None,
-    ) -> None:  # fmt: skip
+        self, stored: Mapping[str, "ReadStart"], origins: Mapping[str, str], consent: Consent,
+        left_out: Sequence[PlannedFile] = (), change: mirror.Difference | None = None,
+    ) -> "FileChange":  # fmt: skip
         """Raise Unsafe unless the user accepts each hazard. `origins` has the local path of each page."""
-        from dws.bulk.review import review_files
+        from dws.bulk.review import FileChange
+        from dws.sdk.client import calls_of
+        from dws.sdk.transport.thread_runner import complete
 
-        findings = list(self._findings(origins, read, left_out))
-        if config := self._config():
-            removed, old_names = (change.surplus_names, change.old_names()) if change else ((), {})
-            run = self.client.internal.run
-            hazards = run(review_files, origins, read, removed, old_names, config, left_out)
-            prompts.with_consent(partial(require_accepted, hazards), consent, may_ask=self._may_ask)
+        findings = list(self._findings(stored, origins, left_out))
+        reviewed = FileChange(
+            calls_of(self.client), consent, stored, change.surplus_names if change else (),
+            old_names=change.old_names() if change else {}, left_out=left_out, config=self._config(),
+            confirm=prompts.confirmation(may_ask=self._may_ask),
+        )  # fmt: skip
+        if reviewed.config:
+            complete(reviewed.review())
         output.warn_of_each(map(site_checks.line_of, findings))
+        return reviewed
 
     def _findings(
-        self, origins: Mapping[str, str], read: "ReadStart", left_out: Mapping[str, bytes]
+        self, stored: Mapping[str, "ReadStart"], origins: Mapping[str, str], left_out: Sequence[PlannedFile]
     ) -> Iterator[Finding]:
         """Yield the rules and the scripts that will have no effect for visitors."""
         config = self.config()
@@ -293,9 +293,11 @@ class _Target(put_target.Connection):
         for name in filter(site_checks.is_rules_file, origins):
             # A private site may get its domain later.
             if is_public(config, name) or ((bucket := config.bucket(top_folder(name))) and bucket.is_site):
-                yield from site_checks.check_file(name, origins[name], read(name, FILE_MAX_BYTES + 1), sites)
-        for name in (it for it in left_out if is_netlify_toml(it) and is_public(config, it)):
-            yield from check_unapplied(NETLIFY_TOML, left_out[name], is_guard=False)
+                yield from site_checks.check_file(
+                    name, origins[name], stored[name](FILE_MAX_BYTES + 1), sites
+                )
+        for file in (it for it in left_out if is_netlify_toml(it.name) and is_public(config, it.name)):
+            yield from check_unapplied(NETLIFY_TOML, read_rules(file.path), is_guard=False)
         pages = (it for it in origins if it.count("/") > 1 and content_type(it) == "text/html")
         buckets = {top_folder(it) for it in pages if may_be_meant_as_site(config, it)}
         yield from map(scripts_blocked, sorted(buckets))
@@ -391,8 +393,8 @@ def _put_stdin(
     if target.dry_run:
         return output.data(f"- → {output.printable(name)}")
     source, written = _StandardInput(), WrittenFiles()
-    target.review({name: name}, lambda _, size_bytes: source.start[:size_bytes], consent)
-    with target.client as client:
+    reviewed = target.review({name: lambda size_bytes: source.start[:size_bytes]}, {name: name}, consent)
+    with target.client as client, reviewed:
         info = _put_one(client, name, source, condition, options, written)
         put_target.warn_of_clash(client, name)
     _report(session, info, options.get("keep_s"), written)

@@ -1,9 +1,7 @@
 """The options of `dws bucket` for history, S3 versioning, Object Lock and lifecycle rules."""
 
 import re
-import time
 from collections.abc import Iterator
-from itertools import islice
 from math import ceil, inf
 from typing import TYPE_CHECKING, Final
 
@@ -16,7 +14,7 @@ from dws.cli.moments import moment_text
 from dws.cli.session import stacked
 from dws.cli.times import retention_seconds
 from dws.errors import BadRequest, ErrorReason, Refused
-from dws.hazards import ALLOW_LOSSES, NAMED_MAX, Hazard, Unsafe
+from dws.hazards import Hazard, Unsafe
 from dws.primitives.units import is_off, period_text, years_in
 from dws.protocol.messages import COMPLIANCE, LOCK_MODES
 from dws.tenancy import bucket_history
@@ -207,18 +205,6 @@ def check_prefix_matches(client: "Client", flags: RetentionFlags, name: str) -> 
             f" names, put {folder} before the prefix"
         )
     output.warn(f"{problem} yet")
-
-
-def expiry_hazards(client: "Client", flags: RetentionFlags, info: "BucketInfo") -> list[Hazard]:
-    """Return a hazard if --expire would at once delete files that no history keeps."""
-    keep_s = info.history.keep_s if flags.history_s is None else flags.history_s
-    if not flags.expire_s or keep_s or (flags.versioning or info.history.versioning) == ENABLED:
-        return []
-    start, due = f"/{info.name}/", time.time() - flags.expire_s
-    records = client.list(start + (flags.prefix or "").removeprefix(start))
-    old = list(islice((it.name for it in records if it.modified <= due), NAMED_MAX))
-    text = "the bucket has no history, so --expire would at once delete files for good, such as"
-    return [Hazard(ErrorReason.LOSS, text, old, "add --history 7d", ALLOW_LOSSES)] if old else []
 
 
 def confirm_purge(client: "Client", name: str, history_s: float | None, *, yes: bool) -> bool:

@@ -16,7 +16,7 @@ from dws.cli.session import Session, client_command
 from dws.cli.tenancy import bucket_retention, bucket_space
 from dws.cli.tenancy.bucket_retention import RetentionFlags, settings_of
 from dws.errors import NotConfigured
-from dws.hazards import ALLOW_PUBLIC, Consent, require_accepted
+from dws.hazards import ALLOW_LOSSES, ALLOW_PUBLIC, Consent
 from dws.primitives.units import is_off
 from dws.protocol.names import checked_site
 from dws.tenancy.bucket_history import HistoryChange
@@ -184,9 +184,6 @@ def set_(
             info = client.bucket(name)
             change = bucket_retention.change_for(flags, info)
             bucket_retention.check_prefix_matches(client, flags, info.name)
-            # A script that repeats its rule must not fail on the files that have just become due.
-            if not allow_losses and tuple(change.lifecycle or ()) != info.history.lifecycle:
-                require_accepted(bucket_retention.expiry_hazards(client, flags, info), Consent())
             may_purge = bucket_retention.confirm_purge(client, info.name, flags.history_s, yes=yes)
             if not may_purge or not bucket_retention.confirm_lasting(flags, info, yes=yes):
                 return exits.FAILED
@@ -194,8 +191,10 @@ def set_(
             lambda it: client.set_bucket(
                 name, public=visibility, quota_bytes=quota_bytes, is_site=is_site, **asdict(change),
                 allow_public=ALLOW_PUBLIC in it.options, allow_secret=it.secrets,
+                allow_losses=ALLOW_LOSSES in it.options,
             ),
-            Consent.of(allow_secret, allow_public=allow_public), may_ask=not (yes or session.json),
+            Consent.of(allow_secret, allow_public=allow_public, allow_losses=allow_losses),
+            may_ask=not (yes or session.json),
         )  # fmt: skip
         _print_settings(session, client, changed.name, shows_site=is_site is not None)
     return exits.OK

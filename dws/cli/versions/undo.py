@@ -2,14 +2,13 @@
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import click
 from msgspec import Struct
 
 from dws.bulk.record import Busy
-from dws.bulk.review import ALLOW_UNSEEN
-from dws.bulk.undo.calls import require_seen, run_undo
+from dws.bulk.undo.calls import run_restore, run_undo
 from dws.bulk.undo.plan import UndoChange, UndoKind
 from dws.bulk.undo.survey import UndoReport
 from dws.cli import exits, output, prompts, released, times, trees
@@ -17,7 +16,7 @@ from dws.cli.history_text import NAMES_SHOWN, command_text, first_lines, undo_co
 from dws.cli.moments import moment_text
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
-from dws.hazards import ALLOW_PUBLIC, Consent
+from dws.hazards import Consent
 from dws.protocol.names import format_version, site_of
 from dws.protocol.namespace import RELEASES, check_changeable, is_releases_folder, kind_of
 from dws.protocol.releases import is_state
@@ -80,28 +79,27 @@ def undo(
     with session.client() as client:
 
         def run(consent: Consent) -> int:
-            allowed = {it: it in consent.options for it in (ALLOW_PUBLIC, ALLOW_UNSEEN)}
             if to is None:
-                return _to_version(session, client, prefix, version, allowed, yes=yes, dry_run=dry_run)
-            return _to_time(session, client, prefix, to, allowed, yes=yes, dry_run=dry_run)
+                return _to_version(session, client, prefix, version, consent, yes=yes, dry_run=dry_run)
+            return _to_time(session, client, prefix, to, consent, yes=yes, dry_run=dry_run)
 
         given = Consent.of(allow_public=allow_public, allow_unseen=allow_unseen)
         return prompts.with_consent(run, given, may_ask=not (yes or dry_run))
 
 
 def _to_time(
-    session: Session, client: "Client", target: str, to: float, allowed: dict[str, Any], *, yes: bool,
+    session: Session, client: "Client", target: str, to: float, consent: Consent, *, yes: bool,
     dry_run: bool,
 ) -> int:  # fmt: skip
     asks, plan = not (yes or dry_run), None
     if asks or dry_run:
         with ProgressBar("find the changes"):
-            result = plan = client.internal.run(run_undo, target, to, dry_run=True, **allowed)
+            result = plan = client.internal.run(run_undo, target, to, dry_run=True, consent=consent)
         _show_plan(session, target, to, plan, asks=asks)
         if asks and plan.changes and not prompts.confirm("make these changes?"):
             return exits.FAILED
     if plan is None or asks:
-        plan, result = _apply(session, client, target, to, plan, allowed)
+        plan, result = _apply(session, client, target, to, plan, consent)
     document: dict[str, object] = {"to": moment_text(to), "skipped": plan.skipped} | _notes_json(result)
     if not plan.changes:
         if not target.endswith("/"):
@@ -136,7 +134,7 @@ def _show_plan(session: Session, target: str, to: float, plan: UndoReport, *, as
 
 def _apply(
     session: Session, client: "Client", target: str, to: float, shown: UndoReport | None,
-    allowed: dict[str, Any],
+    consent: Consent,
 ) -> tuple[UndoReport, UndoReport]:  # fmt: skip
     """Make the changes, and show their plan unless one was `shown`. Return that plan, and the result."""
     has_begun = False
@@ -151,20 +149,21 @@ def _apply(
     try:
         with ProgressBar("undo") as bar:
             result = client.internal.run(
-                run_undo, target, to, on_progress=bar, expected=expected, on_plan=show, **allowed
+                run_undo, target, to, on_progress=bar, expected=expected, on_plan=show, consent=consent
             )
     except BaseException as error:
         if has_begun and shown and shown.changes and not isinstance(error, Busy):
             resume, reverse = (undo_command(session, target, at) for at in (to, shown.started_at))
             output.say("dws: the undo did not finish, and may have changed some pages")
-            output.say(f"to resume it: {output.printable(resume)}{' --allow-public' * allowed[ALLOW_PUBLIC]}")
+            flags = "".join(f" --{it.replace('_', '-')}" for it in sorted(consent.options))
+            output.say(f"to resume it: {output.printable(resume)}{flags}")
             output.say(f"to reverse it, now or after resuming: {output.printable(reverse)}")
         raise
     return shown or result, result
 
 
 def _to_version(
-    session: Session, client: "Client", name: str, version_id: str, allowed: dict[str, Any], *, yes: bool,
+    session: Session, client: "Client", name: str, version_id: str, consent: Consent, *, yes: bool,
     dry_run: bool,
 ) -> int:  # fmt: skip
     found, asks = client.internal.run(find_by_id, name, version_id), not (yes or dry_run)
@@ -174,11 +173,9 @@ def _to_version(
     document: dict[str, object] = {"to": None, "skipped": []}
     if found.revision.is_current:
         return _finish(session, document, [], dry_run, f"nothing to undo: {wanted} is the current one")
-    version, allow_public = found.version, allowed[ALLOW_PUBLIC]
-    client.restore_version(name, version, dry_run=True, allow_public=allow_public)
+    version = found.version
+    client.internal.run(run_restore, name, version, consent, dry_run=True)
     change = UndoChange(name, version, found.current, found.record.size)
-    if not allowed[ALLOW_UNSEEN]:
-        client.internal.run(require_seen, [change])
     old = format_version(found.current)
     replaced = f", in place of version {old}" if found.current else ""
     size = output.bytes_text(change.size_bytes)
@@ -189,7 +186,7 @@ def _to_version(
         return _finish(session, document, [change], dry_run, "this was a dry run; nothing was changed")
     if asks and not prompts.confirm("make this change?"):
         return exits.FAILED
-    client.restore_version(name, version, allow_public=allow_public)
+    client.internal.run(run_restore, name, version, consent)
     words = ("undo", name, "--version", old) if found.current else ("rm", name)
     reverse = command_text(session, *words)
     return _finish(session, document, [change], dry_run, f"{wanted} is current again", reverse)

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import lru_cache, partial
 from itertools import islice
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from blake3 import blake3
 
@@ -31,8 +31,8 @@ _NAMED_MAX: Final = 10
 #: A pattern that excludes names at any depth, and has no letter or digit.
 _NAME_WILDCARD: Final = re.compile(r"(\*\*/)?[*?._]+/?")
 
-#: Gets the page name and the path of a hidden file or folder, and returns True to leave it out.
-SkipsHidden = Callable[[str, Path], bool]
+#: Gets the relative path of a hidden file or folder and its planned page, and returns True to leave it out.
+SkipsHidden = Callable[[str, "PlannedFile"], bool]
 
 
 class PlannedFile(NamedTuple):
@@ -73,18 +73,11 @@ def names_text(names: Collection[str], limit: int = _NAMED_MAX) -> str:
     return ", ".join(islice(names, limit)) + more
 
 
-def scan_tree(
-    directory: Path, to: str = "/", *, follow_links: bool = False, exclude: Sequence[str] = (),
-    on_excluded: Callable[[str], None] = lambda path: None, use: PatternUse | None = None,
-    skips_hidden: SkipsHidden | None = None,
-) -> list[PlannedFile]:  # fmt: skip
-    """Return every file below `directory`, sorted by page name."""
+def scan_tree(directory: Path, to: str = "/", **options: Any) -> list[PlannedFile]:
+    """Return every file below `directory`, sorted by page name. The options are those of `scan`."""
     if not directory.is_dir():
         raise DwsError(f"{directory} is not a directory")
-    return scan(
-        [f"{directory}/"], to, follow_links=follow_links, exclude=exclude, on_excluded=on_excluded, use=use,
-        skips_hidden=skips_hidden,
-    )  # fmt: skip
+    return scan([f"{directory}/"], to, **options)
 
 
 def folder_name(path: str) -> str:
@@ -95,8 +88,8 @@ def folder_name(path: str) -> str:
 
 def scan(
     paths: Sequence[str], to: str = "/", *, follow_links: bool = False, exclude: Sequence[str] = (),
-    on_excluded: Callable[[str], None] = lambda path: None, use: PatternUse | None = None,
-    with_folders: bool = False, skips_hidden: SkipsHidden | None = None,
+    use: PatternUse | None = None, with_folders: bool = False,
+    skips_hidden: SkipsHidden = lambda relative, file: False,
 ) -> list[PlannedFile]:  # fmt: skip
     """Return the files at these paths, sorted by page name. Raises BadName listing all unusable files.
 
@@ -104,7 +97,6 @@ def scan(
         follow_links: Follow symbolic links. Otherwise a link is an error, unless it is in `paths` with a
             trailing slash.
         exclude: Patterns in .gitignore syntax, relative to each directory. A listed file is matched by name.
-        on_excluded: Receives the relative path of each excluded entry, with a trailing slash for a directory.
         use: Records which patterns have matched.
         with_folders: Put each directory under the prefix by its own name.
         skips_hidden: Is asked about the entries of directories, but not about `paths` themselves.
@@ -112,7 +104,7 @@ def scan(
     prefix = to.rstrip("/")
     if prefix or not to:
         check_name(prefix)
-    scanner = _Scanner(follow_links, exclude, use, on_excluded, skips_hidden)
+    scanner = _Scanner(follow_links, exclude, use, skips_hidden)
     if exclude and (with_folders or len(paths) > 1):
         scanner.match_from_parent_of(paths, with_wildcards=with_folders)
     for path in paths:
@@ -127,9 +119,8 @@ class _Scanner:
     """Collects the files and the errors of a scan."""
 
     def __init__(
-        self, follow_links: bool, exclude: Sequence[str], use: PatternUse | None,
-        on_excluded: Callable[[str], None], skips_hidden: SkipsHidden | None,
-    ) -> None:  # fmt: skip
+        self, follow_links: bool, exclude: Sequence[str], use: PatternUse | None, skips_hidden: SkipsHidden
+    ) -> None:
         self.files: list[PlannedFile] = []
         self.errors: list[str] = []
         self._follow_links = follow_links
@@ -139,7 +130,7 @@ class _Scanner:
         self._excluded = self._excluded_from_parent = IgnorePatterns()
         self._parent: Path | None = None
         self._has_several_sources = False
-        self._on_excluded, self._skips_hidden = on_excluded, skips_hidden
+        self._skips_hidden = skips_hidden
         self._ancestors: dict[tuple[int, int], Path] = {}
         """The directories currently being walked, by (device, inode). Used to detect symlink loops."""
 
@@ -196,13 +187,9 @@ class _Scanner:
             path, name = Path(entry.path), composed(entry.name)
             relative = inside + name + ("/" if self._is_directory(entry) else "")
             if self._excluded.names(relative) or self._is_excluded_from_parent(path, relative.endswith("/")):
-                self._on_excluded(relative)
                 continue
-            skips = self._skips_hidden
-            if (
-                skips
-                and _HIDDEN.search(f"/{relative}")
-                and skips(f"{prefix}/{relative[len(inside) :]}", path)
+            if "/." in f"/{relative}" and self._skips_hidden(
+                relative, PlannedFile(f"{prefix}/{relative[len(inside) :]}", path, 0)
             ):
                 continue
             try:

@@ -11,8 +11,8 @@ If a client disconnects before the response, its write never undoes later writes
 """
 
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import closing
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, closing, nullcontext
 from typing import Final
 from urllib.parse import quote
 
@@ -47,7 +47,8 @@ _log = logging.getLogger("dws.http.uploads")
 _RETRY_AFTER_S: Final = "2"
 _CONDITIONS: Final = ("if-match", "if-none-match", "if-unmodified-since")
 
-_Review = Callable[[bytes], Awaitable[None]]
+#: Gets the first chunk of an upload, or nothing for a removal. The change is made within its context.
+_Review = Callable[[bytes], AbstractAsyncContextManager[None]]
 
 
 class _UploadRequest(Struct):
@@ -84,8 +85,7 @@ class UploadHandler:
     async def handle(self, request: Exchange, name: str = "", review: _Review | None = None) -> None:
         """Handle one PUT or DELETE. `name` is the page name, if it differs from the request path.
 
-        `review` gets the first chunk of an upload before anything is stored. If it raises Unsafe, the caller
-        must respond.
+        If `review` raises Unsafe, the caller must respond.
         """
         reader = BodyReader(request, -1, self._transfers.body_limits)
         headers: tuple[tuple[str, str], ...] = ()
@@ -96,7 +96,7 @@ class UploadHandler:
             try:
                 with self._transfers.admit(request, folder_of(head.name)):
                     if request.method == "DELETE":
-                        await self._remove(head, request)
+                        await self._remove(head, request, review)
                     else:
                         await self._put(head, reader, request, review)
             except Conflict:
@@ -144,15 +144,16 @@ class UploadHandler:
             raise _precondition_failed(head.name)
         return record.version
 
-    async def _remove(self, head: _UploadRequest, request: Exchange) -> None:
+    async def _remove(self, head: _UploadRequest, request: Exchange, review: _Review | None) -> None:
         condition = await self._condition(head)
         missing = HttpError(404, f"no such page: {head.name}")
         if condition == ABSENT:
             # A page that is stored from now on has not been checked against the conditions.
             raise missing
-        result = await self._client.remove(
-            [head.name], conditions={head.name: condition}, is_wanted=request.is_awaited
-        )
+        async with review(b"") if review else nullcontext():
+            result = await self._client.remove(
+                [head.name], conditions={head.name: condition}, is_wanted=request.is_awaited
+            )
         if not result.removed:
             raise missing
         request.response_empty(204, [NO_STORE])
@@ -164,15 +165,14 @@ class UploadHandler:
         digests: list[bytes] = []
         with closing(UploadBuffer(self._transfers, reader, folder_of(head.name))) as buffer:
             if isinstance(source := await buffer.source(head.length), bytes):
-                if review:
-                    await review(source)
                 digests.append(blake3(source).digest())
-                copies, is_new = await self._store(head, source, condition, request)
+                async with review(source) if review else nullcontext():
+                    copies, is_new = await self._store(head, source, condition, request)
             else:
-                stream = HashedStream(
-                    _reviewed(source, review) if review else source, head.length, digests.append
-                )
-                copies, is_new = await self._store(head, stream, condition, request)
+                async with AsyncExitStack() as stack:
+                    chunks = _reviewed(source, review, stack) if review else source
+                    stream = HashedStream(chunks, head.length, digests.append)
+                    copies, is_new = await self._store(head, stream, condition, request)
         headers = [NO_STORE, ("etag", f'"{digests[0].hex()}"'), ("content-location", head.url)]
         if not is_new:
             request.response_empty(204, headers)
@@ -195,8 +195,10 @@ class UploadHandler:
         return result.copies, bool(result.new) if condition == ANY else condition == ABSENT
 
 
-async def _reviewed(chunks: AsyncIterator[bytes], review: _Review) -> AsyncIterator[bytes]:
-    await review(first := await anext(chunks))
+async def _reviewed(
+    chunks: AsyncIterator[bytes], review: _Review, stack: AsyncExitStack
+) -> AsyncIterator[bytes]:
+    await stack.enter_async_context(review(first := await anext(chunks)))
     yield first
     async for chunk in chunks:
         yield chunk

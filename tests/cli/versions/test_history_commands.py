@@ -2,13 +2,11 @@
 
 import time
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 from click.testing import Result
 
 import dws
-from dws.cli.tenancy import bucket_retention
 from dws.client.results import Progress
 from dws.errors import BadRequest
 from dws.protocol.extras import with_former_id
@@ -207,31 +205,6 @@ def test_a_mistyped_lifecycle_prefix_is_refused(sh: Shell, real: dws.Client) -> 
     assert real.history_policy("/typed/").lifecycle == ()
     assert "no page name" in sh("bucket set typed --prefix /typed/typed/ --expire 1d").stderr
     assert "no page name" not in sh("bucket set typed --prefix logs/ --expire 1d").stderr
-
-
-def test_expiry_of_old_files_needs_a_history(sh: Shell, real: dws.Client, monkeypatch) -> None:
-    real.create_bucket("bare", history_s=0)
-    real.put({"/bare/logs/a": b"a"})
-    sh("bucket set bare --prefix logs/ --expire 30d")
-    monkeypatch.setattr(bucket_retention, "time", SimpleNamespace(time=lambda: time.time() + 2 * 86_400))
-    assert "/bare/logs/a; add --history" in sh("bucket set bare --prefix logs/ --expire 1d -y", 8).stderr
-    sh("bucket set bare --prefix logs/ --expire 1d --allow-losses")
-    sh("bucket set bare --prefix logs/ --expire 1d")
-    sh("bucket set bare --expire 1d --history 7d")
-
-
-def test_undo_of_files_that_a_release_hides_needs_consent(sh: Shell, real: dws.Client, tmp_path) -> None:
-    real.create_bucket("covered", public=True)
-    first = format_version(real.put({"/covered/a": b"1"}).version)
-    tree(tmp_path / "site", "a")
-    dws.Site(real, "/covered").deploy(tmp_path / "site")
-    then = time.time()
-    for flag in (f"--to @{then}", f"--version {first}"):
-        real.put({"/covered/a": b"2"})
-        assert "pass --allow-unseen" in sh(f"undo /covered/a {flag} -y", 8).stderr
-        assert real.get("/covered/a") == b"2"
-        sh(f"undo /covered/a {flag} -y --allow-unseen")
-        assert real.get("/covered/a") == b"1"
 
 
 def test_years_are_calendar_years(sh: Shell, real: dws.Client) -> None:

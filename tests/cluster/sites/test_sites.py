@@ -298,7 +298,10 @@ def test_host_rules_apply_among_the_domains_of_a_site(run: Shell, get: Get) -> N
 def test_deploy_leaves_out_hidden_files_unless_they_are_included(run: Shell, client: dws.Client) -> None:
     write_tree("site", dict.fromkeys(["a", ".env", ".git/config", ".well-known/b", ".well-known/.c"], b""))
     site = dws.Site(client, "/dots")
-    assert "left out hidden files: .env, .git/, .well-known/.c;" in run("deploy site --to /dots").stderr
+    assert (
+        "left out hidden files: /dots/.env, /dots/.git/, /dots/.well-known/.c;"
+        in run("deploy site --to /dots").stderr
+    )
     assert [file.path for file in site.files()] == ["/.well-known/b", "/a"]
     assert not site.deploy("site").is_new
     assert "left out" not in run("deploy site --to /dots --no-hidden").stderr

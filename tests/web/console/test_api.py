@@ -81,7 +81,7 @@ FOR_CUSTOMER_B = {
     "POST site-edits": SITE | {"based_on": 1}, "GET domain-files": SITE | {"host": "new.test"},
     "GET passwords": FOLDER, "POST passwords": FOLDER | {"user": "ann", "password": "one"},
     "DELETE passwords": FOLDER | {"user": "ann"},
-    "POST certificate-retries": {"host": "ooo.test"},
+    "POST certificate-retries": {"host": "ooo.test"}, "POST upload-reviews": FOLDER,
     "GET keys": {}, "POST keys": {"name": "evil", "admin": True}, "DELETE keys": {"name": "boss"},
     "GET key-changes": {"name": "boss"},
     "GET audit": {}, "GET backup": {}, "GET contents": {}, "GET doctor": {}, "GET events": {},
@@ -100,7 +100,7 @@ def refusal_of(route):
 
 def send_for_customer_b(api, route):
     method, path = route.split()
-    has_files = route in ("PUT files/", "POST deploys", "POST site-edits")
+    has_files = route in ("PUT files/", "POST deploys", "POST site-edits", "POST upload-reviews")
     content = deploy_body({"/index.html": b"x"}) if has_files else None
     path += "ooo/secret.txt" * path.endswith("/")
     return api.send(method, path, content, **FOR_CUSTOMER_B[route] or {})

@@ -179,6 +179,20 @@ def test_uploads_wait_until_their_folders_password_file_is_stored(
     console.sees("Uploaded 2 of 2 files")
 
 
+def test_folder_is_reviewed_as_a_whole_before_any_file_is_stored(signed_in, client, bucket, tmp_path):
+    client.set_bucket(bucket, public=True, is_site=True)
+    files = {"site/_headers": b"/staff/\n  Basic-Auth: ann:one\n", "site/staff/pay.csv": b"1"}
+    files["site/z.db"] = b"SQLite format 3\0"
+    signed_in.go("files", path=bucket)
+    signed_in.drop(tree(tmp_path / "local", files) / "site")
+    signed_in.sees("does not cover /staff/pay.csv", "would publish databases")
+    assert stored(client, bucket) == {}
+    signed_in.all("dialog [type=checkbox]")[0].click()
+    signed_in.confirm("Upload")
+    signed_in.sees("Uploaded 3 of 3 files")
+    assert stored(client, bucket) == files
+
+
 def test_previews_never_run_a_stored_file(signed_in, client, bucket):
     console = signed_in
     pages = {"a.html": MARKUP.encode(), "a.svg": SVG, "wide.txt": "Grüße".encode("utf-16"), "a.bin": b"\0\1"}

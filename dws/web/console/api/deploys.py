@@ -11,17 +11,16 @@ from typing import Annotated, Final, Literal
 from msgspec import Meta
 
 from dws.access.principal import Action
-from dws.deploy.file_filter import Selection
 from dws.deploy.release_files import ReleaseFile
 from dws.deploy.site import DeployResult, Site
 from dws.deploy.store import MESSAGE_MAX_CHARS, check_active
-from dws.deploy.uploads import select_files
+from dws.deploy.uploads import Selection, select_files
 from dws.doctor import site_checks
 from dws.errors import BadRequest, IntegrityError, NotAllowed, NotFound, OverBound, Unavailable
 from dws.protocol.names import check_path
 from dws.protocol.namespace import FILES
 from dws.protocol.releases import FRONT_PAGES, read_state, state_name
-from dws.sdk.inputs.file_scan import PlannedFile, names_text
+from dws.sdk.inputs.file_scan import PlannedFile
 from dws.web.base.transfers.fair_threads import in_thread
 from dws.web.console.api.call import Call, Document
 from dws.web.console.api.serving import check_no_inner_site
@@ -58,7 +57,7 @@ async def review(call: Call, prefix: str, selection: Selection) -> Document:
         "has_front_page": any(f"/{name}" in found.paths for name in FRONT_PAGES),
         "removed": _sample(sorted(old.difference(found.paths))), "unprotected": _sample(found.unprotected),
         "changes_password": found.changes_password, "incomplete": incomplete or None,
-        "hidden": [name.removeprefix(prefix) for name in selection.hidden[:_LISTED_PATHS]],
+        "hidden": [name.removeprefix(prefix) for name in selection.hidden.names[:_LISTED_PATHS]],
         "replaced_edits": _sample(found.replaced_edits), "needs_consent": found.needs_consent,
         "unblocked": _sample(found.unblocked), "hazards": [it.document() for it in found.hazards],
     }  # fmt: skip
@@ -124,7 +123,7 @@ class _Edits(SiteChange):
 async def deploy(call: Call) -> Document:
     query, warnings = call.query(_Deploy), list[str]()
     prefix = call.caller.checked_site(query.site, Action.DEPLOY)
-    async with _spool(call) as (directory, wait_for_turn):
+    async with spool(call) as (directory, wait_for_turn):
         if query.format == "zip":
             files = await receive_zip(
                 call.reader, prefix[:-1], directory, warnings.append, wait_for_turn, call.in_thread
@@ -139,9 +138,7 @@ async def deploy(call: Call) -> Document:
         await _check_again(call, prefix)
         if query.dry_run:
             return await review(call, prefix, selection) | {"warnings": warnings}
-        if hidden:
-            advice = "to publish them, add include_hidden=true"
-            warnings.append(f"left out hidden files: {names_text(hidden)}; {advice}")
+        hidden.report(warnings.append)
         return await _publish(
             call, prefix, warnings,
             lambda it: it.deploy(plan, message=query.message, preview=query.preview, **query.accepted),
@@ -160,7 +157,7 @@ async def edit_file(call: Call) -> Document:
             **query.accepted,
         )  # fmt: skip
 
-    async with _spool(call) as (directory, wait_for_turn):
+    async with spool(call) as (directory, wait_for_turn):
         local = await receive_file(call.reader, directory)
         await wait_for_turn()
         plan = [PlannedFile(prefix[:-1] + query.path, local, local.stat().st_size)]
@@ -181,7 +178,7 @@ async def edit_files(call: Call) -> Document:
             **query.accepted,
         )  # fmt: skip
 
-    async with _spool(call) as (directory, wait_for_turn):
+    async with spool(call) as (directory, wait_for_turn):
         plan, remove, rename = await receive_edit(call.reader, prefix[:-1], directory)
         await wait_for_turn()
         warnings = await call.in_thread(lambda: site_checks.deploy_warnings(plan, prefix[:-1]))
@@ -206,7 +203,7 @@ async def remove_preview(call: Call) -> Document:
 
 
 @asynccontextmanager
-async def _spool(call: Call) -> AsyncIterator[tuple[Path, Callable[[], Awaitable[None]]]]:
+async def spool(call: Call) -> AsyncIterator[tuple[Path, Callable[[], Awaitable[None]]]]:
     """Yield a temporary directory for the request's body, and a function that waits for the deploy's turn.
 
     A deploy takes its turn only after its upload, so that a slow line delays no other deploy.

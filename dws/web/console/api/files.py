@@ -10,32 +10,28 @@ from msgspec import Meta
 
 from dws.access.exposure import can_protect
 from dws.access.principal import Action
-from dws.access.readers import Reach
 from dws.bulk.executor import committed_batches
 from dws.bulk.removal.pages import FolderRemoval
-from dws.bulk.review import ALLOW_UNSEEN, NewGuards, Review, exposure_hazards, review_files
+from dws.bulk.review import ALLOW_UNSEEN, FileChange
 from dws.errors import BadName, BadRequest, ErrorReason
-from dws.hazards import Consent, Hazard, Unsafe, require_accepted
+from dws.hazards import Consent, Hazard, Unsafe
 from dws.protocol.extras import TAGS
 from dws.protocol.messages import Record
 from dws.protocol.names import format_version
 from dws.protocol.namespace import OBJECTS, kind_of
 from dws.sdk.inputs.content_types import content_type
+from dws.sdk.secret_search import spellings
 from dws.tenancy.records.restrictions import Right
 from dws.web.base.content.reasons import known_bucket
 from dws.web.console.api.buckets import folder_document, password_for
 from dws.web.console.api.call import Call, Document
-from dws.web.console.api.serving import (
-    active_release,
-    has_releases,
-    is_deployed,
-    public_url,
-    why_unseen,
-)
+from dws.web.console.api.deploys import spool
+from dws.web.console.api.serving import active_release, has_releases, is_deployed, public_url, why_unseen
 from dws.web.console.requests.parameters import Parameters, version_in
 from dws.web.console.services.file_sources import Entry, ReleaseFiles
 from dws.web.console.services.folder_pages import Order, Search, first_page, sorted_page
 from dws.web.console.services.links import Download, Link, pack_selection
+from dws.web.console.services.spool import receive_files
 
 FILES: Final = "/api/files"
 LINK_MAX_S: Final = 7 * 86_400
@@ -46,17 +42,20 @@ class Folder(Parameters):
     path: str
 
 
-class _Change(Parameters, kw_only=True):
+class Accepting(Parameters, kw_only=True):
+    """The parameters that accept the hazards of a change of stored files."""
+
     allow_public: bool = False
     allow_unseen: bool = True
     allow_secret: tuple[str, ...] = ()
 
-    def require(self, hazards: list[Hazard]) -> None:
-        options = {"allow_public": self.allow_public, "allow_unseen": self.allow_unseen}
-        require_accepted(hazards, Consent.of(self.allow_secret, **options))
+    def consent(self, target: str) -> Consent:
+        """Return the consent to a change of a file or folder, in which secrets may have relative paths."""
+        secrets = spellings(self.allow_secret, target.rpartition("/")[0])
+        return Consent.of(secrets, allow_public=self.allow_public, allow_unseen=self.allow_unseen)
 
 
-class _Removal(_Change):
+class FolderChange(Accepting):
     path: str
 
 
@@ -129,18 +128,19 @@ async def folder_size(call: Call) -> Document:
 
 async def remove_folder(call: Call) -> Document:
     """Remove the files below a folder, but not the releases of its sites."""
-    path = (query := call.query(_Removal)).path
+    path = (query := call.query(FolderChange)).path
     call.caller.check_folder(path, Action.DELETE)
     call.caller.check(Action.LIST, path)
     # The folder's passwords also apply to the releases of the sites within it.
     guards = [it.name async for it in call.client.list(path, kinds=OBJECTS) if can_protect(it.name)]
-    review = await Review.start(call.client, NewGuards(dict.fromkeys(guards, 0)), Reach.PUBLIC)
-    query.require(await exposure_hazards(review.all((), lambda name: kind_of(name) in OBJECTS)))
+    change = FileChange(
+        call.client, query.consent(path), removed=guards, is_leaving=lambda it: kind_of(it) in OBJECTS
+    )
     is_large = (await call.client.listing(path, kinds=OBJECTS)).more
     plan = FolderRemoval(
         path, call.caller.author, partial(call.caller.check, Action.DELETE), is_large=is_large
     )
-    async with aclosing(committed_batches(call.client, plan)) as batches:
+    async with change, aclosing(committed_batches(call.client, plan)) as batches:
         async for _ in batches:
             if not call.request.is_awaited():
                 break
@@ -166,19 +166,28 @@ async def describe_file(call: Call) -> Document:
 
 async def write_file(call: Call) -> None:
     """Store or remove a file as a PUT or DELETE at a gateway does, but after a review."""
-    query, name, config = call.query(_Change), call.request.path.removeprefix(FILES), call.caller.config
+    query, name, config = call.query(Accepting), call.request.path.removeprefix(FILES), call.caller.config
     call.request.bucket = known_bucket(config, name)
     call.caller.check_file(name, Action.WRITE if call.request.method == "PUT" else Action.DELETE)
 
-    async def review(start: bytes) -> None:
-        query.require(await review_files(call.client, [name], lambda _, size: start[:size], config=config))
+    def review(start: bytes) -> FileChange:
+        if call.request.method == "DELETE":
+            return FileChange(call.client, query.consent(name), removed=[name], config=config)
+        return FileChange(call.client, query.consent(name), {name: lambda size: start[:size]}, config=config)
 
-    # The console shows a site's release in place of its files, even if the site has no visitors yet.
     if not query.allow_unseen and (reason := await why_unseen(call, name)):
         raise Unsafe([Hazard(ErrorReason.NO_EFFECT, reason, option=ALLOW_UNSEEN)])
-    if call.request.method == "DELETE":
-        query.require(await review_files(call.client, removed=[name], config=config))
     await call.services.uploads.handle(call.request, name, review)
+
+
+async def review_upload(call: Call) -> Document:
+    """Review the files of an upload together, given their first bytes, before they are sent one by one."""
+    path = (query := call.query(FolderChange)).path
+    call.caller.check_folder(path, Action.WRITE)
+    async with spool(call) as (directory, _):
+        files = await receive_files(call.reader, path[:-1], directory)
+        await FileChange(call.client, query.consent(path), {it.name: it.head for it in files}).review()
+    return {"files": len(files)}
 
 
 async def create_link(call: Call) -> Document:

@@ -10,7 +10,7 @@ from blake3 import blake3
 from msgspec import Meta
 
 from dws.access.principal import Action
-from dws.bulk.undo.calls import run_undo
+from dws.bulk.undo.calls import run_restore, run_undo
 from dws.bulk.undo.plan import UndoChange
 from dws.bulk.undo.survey import UndoReport
 from dws.errors import BadRequest, Conflict, Refused
@@ -22,7 +22,7 @@ from dws.sdk.paging import versions_of
 from dws.tenancy.records.restrictions import Right
 from dws.web.console.api.buckets import folder_document
 from dws.web.console.api.call import Call, Document
-from dws.web.console.api.files import Folder, file_document
+from dws.web.console.api.files import Accepting, Folder, FolderChange, file_document
 from dws.web.console.api.serving import why_unseen
 from dws.web.console.requests.parameters import Parameters, version_in
 
@@ -38,19 +38,17 @@ class _Versions(Parameters):
     cursor: str = ""
 
 
-class _Version(Parameters):
+class _Version(Accepting):
     name: str
     version: str
-    allow_public: bool = False
 
 
 class _Deleted(Folder):
     cursor: str = ""
 
 
-class _Moment(Folder):
+class _Moment(FolderChange):
     to: Annotated[float, Meta(ge=0, le=TIME_MAX)]
-    allow_public: bool = False
 
 
 class _Undo(_Moment, kw_only=True):
@@ -83,7 +81,7 @@ async def restore_version(call: Call) -> Document:
         raise BadRequest("the version must not be empty")
     call.caller.check_history(wanted.name)
     call.caller.check_version(wanted.name, version)
-    await call.client.restore_version(wanted.name, version, allow_public=wanted.allow_public)
+    await run_restore(call.client, wanted.name, version, wanted.consent(wanted.name))
     reason = await why_unseen(call, wanted.name)
     return {"name": wanted.name, "version": wanted.version, "warnings": [reason] if reason else []}
 
@@ -129,7 +127,7 @@ async def undo(call: Call) -> Document:
         raise Conflict(f"files in {wanted.path} have changed since the preview; nothing was restored")
     result = await run_undo(
         call.client, wanted.path, wanted.to, by=call.caller.author, expected=changes,
-        max_changes=UNDO_MAX_CHANGES, allow_public=wanted.allow_public,
+        max_changes=UNDO_MAX_CHANGES, consent=wanted.consent(wanted.path),
     )  # fmt: skip
     return _undo_document(result)
 
@@ -139,7 +137,7 @@ async def _plan(call: Call, moment: _Moment) -> UndoReport:
     call.caller.check_history(moment.path)
     plan = await run_undo(
         call.client, moment.path, moment.to, dry_run=True, max_changes=UNDO_MAX_CHANGES,
-        allow_public=moment.allow_public,
+        consent=moment.consent(moment.path),
     )  # fmt: skip
     if not all(call.caller.may_see_version(it.name, it.version) for it in plan.changes):
         raise Refused(f"at that time, {moment.path} held files of a removed bucket; choose a later time")

@@ -9,24 +9,21 @@ from dws.bulk.moves.rules import Move, NeedsOption, Option
 from dws.bulk.moves.survey import plan_move
 from dws.bulk.review import ALLOW_UNSEEN
 from dws.errors import ErrorReason
-from dws.hazards import Consent, Hazard, Unsafe
+from dws.hazards import Hazard, Unsafe
 from dws.protocol.error_table import report_of
 from dws.web.console.api.call import Call, Document
+from dws.web.console.api.files import Accepting
 from dws.web.console.api.serving import why_unseen
-from dws.web.console.requests.parameters import Parameters
 from dws.web.console.requests.responses import send_json
 
 _FILES_MAX: Final = 100_000
 
 
-class _Move(Parameters):
+class _Move(Accepting):
     source: str
     target: str
     merge: bool = False
     across_buckets: bool = False
-    allow_public: bool = False
-    allow_unseen: bool = True
-    allow_secret: tuple[str, ...] = ()
 
 
 async def move(call: Call) -> Document | None:
@@ -42,8 +39,12 @@ async def move(call: Call) -> Document | None:
     reason = "" if body.allow_unseen else await why_unseen(call, body.target)
     if reason and not await why_unseen(call, body.source):
         raise Unsafe([Hazard(ErrorReason.NO_EFFECT, reason, option=ALLOW_UNSEEN)])
-    consent = Consent.of(body.allow_secret, allow_public=body.allow_public, allow_unseen=body.allow_unseen)
-    wanted = Move(body.source, body.target, [option for option in Option if getattr(body, option)], consent)
+    wanted = Move(
+        body.source,
+        body.target,
+        [option for option in Option if getattr(body, option)],
+        body.consent(body.target),
+    )
     try:
         plan = await plan_move(call.client, wanted, on_file=check, max_files=_FILES_MAX, by=caller.author)
     except NeedsOption as error:

@@ -34,6 +34,7 @@ ROUTES: Final[dict[str, dict[str, Handler]]] = {
     "/api/folder": {"GET": files.list_folder, "DELETE": files.remove_folder},
     "/api/folder-size": {"GET": files.folder_size},
     f"{files.FILES}/": {"GET": files.describe_file, "PUT": files.write_file, "DELETE": files.write_file},
+    "/api/upload-reviews": {"POST": files.review_upload},
     "/api/moves": {"POST": moves.move},
     "/api/links": {"POST": files.create_link},
     "/api/versions": {"GET": history.list_versions, "POST": history.restore_version},

@@ -48,7 +48,10 @@ def is_deployed(config: ClusterConfig, name: str, active: ActiveRelease) -> bool
 
 
 async def why_unseen(call: Call, name: str) -> str:
-    """Return why visitors of a deployed site do not see a stored file or folder, or ""."""
+    """Return why the console shows a release in place of a stored file or folder, or "".
+
+    Unlike in the review of a change, this includes a site that has no visitors yet.
+    """
     active = await active_release(call.client, name)
     if not (active and is_deployed(call.caller.config, name, active)):
         return ""

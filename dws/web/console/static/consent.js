@@ -36,5 +36,6 @@ export function consent(option = OPTION) {
     ask(error.message, error.hazards);
     throw new Error("Nothing was published yet.");
   });
-  return {box, ask, clear, run, isGiven: () => agreed.checked};
+  const flags = () => agreed.checked && Object.keys(answer).map(each => `--${each.replace("_", "-")}`);
+  return {box, ask, clear, run, flags, isGiven: () => agreed.checked};
 }

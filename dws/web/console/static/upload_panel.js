@@ -1,17 +1,22 @@
 // Shows the progress of uploads on every page, and lets the user retry, replace or skip files.
 
-import {isSigningOut} from "./api.js";
+import {isSigningOut, upload, urlOf} from "./api.js";
 import {dws, localPath} from "./commands.js";
-import {hazardText} from "./consent.js";
+import {consent, hazardText, needsConsent} from "./consent.js";
 import {bytes} from "./dashboard/format.js";
 import {openDialog} from "./dialog.js";
 import {isHidden, topNames} from "./picking.js";
+import {filesBody} from "./site_upload.js";
 import {actions, button, checkbox, command, el, fill, input, message, note, sub, text} from "./ui.js";
 import {UploadQueue} from "./upload_queue.js";
 import {files, recoveryText} from "./wording.js";
 
 const ROWS_MAX = 50;
 const RENDER_EVERY_MS = 200;
+// The review reads the start of each file, and all of a file that may have rules.
+const HEAD_BYTES = 8 << 10;
+const REVIEWED_AT_ONCE = 10_000;
+const RULE_FILE = /(^|\/)(_headers(\.txt)?|_redirects|netlify\.toml|\.htaccess)$/i;
 
 const queue = new UploadQueue(scheduleRender);
 const summary = el("h2", {role: "status"}), controls = el("div"), total = el("progress", {"aria-label": "All files"});
@@ -36,18 +41,42 @@ export function hiddenFilesChoice(picked) {
   };
 }
 
-// With a `warning`, the user is asked first.
-export function startUpload(folder, picked) {
-  const hidden = hiddenFilesChoice(picked);
+// Have the files reviewed together, so that a refusal comes before any is stored. Each upload is reviewed again.
+async function review(folder, picked, accepted, signal) {
+  const hasVisitors = folder.public || [folder.published_at, folder.public_prefixes, folder.public_patterns].some(each => each.length);
+  if (picked.length < 2 || !(hasVisitors || folder.path === "/")) return;
+  const rules = picked.filter(({path}) => RULE_FILE.test(path));
+  const starts = picked.filter(({path}) => !RULE_FILE.test(path)).map(({path, file}) => ({path, file: file.slice(0, HEAD_BYTES)}));
+  // The accepted secrets could be too many for a URL.
+  const {allow_secret: secrets = [], ...options} = accepted;
+  const isAccepted = ({option, names}) => option === "allow_secret" && names.every(name => secrets.includes(name));
+  const url = urlOf("upload-reviews", {path: folder.path, allow_unseen: false, ...options});
+  do {
+    await upload("POST", url, filesBody([...rules, ...starts.splice(0, REVIEWED_AT_ONCE)]), {signal, onProgress() {}})
+      .catch(error => error.hazards?.every(isAccepted) || Promise.reject(error));
+  } while (starts.length);
+}
+
+export async function startUpload(folder, picked) {
+  const hidden = hiddenFilesChoice(picked), asking = consent();
   const line = () => putCommand(folder.path, topNames(picked), hidden.flag());
-  const run = () => {
-    const chosen = hidden.chosen();
+  const start = async (accepted, signal) => {
+    const chosen = hidden.chosen(), isChosen = new Set(chosen);
+    // A hidden .htaccess file that is left out may be meant to protect the others.
+    await review(folder, picked.filter(each => isChosen.has(each) || each.file.name === ".htaccess"), accepted, signal);
     if (queue.items.every(item => ["done", "skipped"].includes(item.state))) queue.clear();
     fill(commandBox, command(line())).className = "loader";
-    queue.add(folder, chosen);
+    queue.add(folder, chosen, accepted);
   };
-  if (hidden.control) openDialog(`Upload to ${folder.path}`, {body: [hidden.control], line, submit: "Upload", run});
-  else run();
+  if (!hidden.control) {
+    try {
+      return await start({}, new AbortController().signal);
+    } catch (error) {
+      if (!needsConsent(error)) throw error;
+      asking.ask(error.message, error.hazards);
+    }
+  }
+  openDialog(`Upload to ${folder.path}`, {body: [hidden.control, asking.box], line, submit: "Upload", run: signal => asking.run(accepted => start(accepted, signal))});
 }
 
 // `dws put` stores the contents of a folder, so each folder needs a command of its own.

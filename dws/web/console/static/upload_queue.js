@@ -23,9 +23,10 @@ export class UploadQueue {
     return this.#sending.size > 0;
   }
 
-  // `folder` is the API's description of the target folder.
-  add(folder, picked) {
+  // `folder` is the API's description of the target folder. `accepted` has the options that the user has given for all files.
+  add(folder, picked, {allow_secret = [], ...accepted} = {}) {
     const items = picked.map(({path, file}) => ({name: folder.path + path, file, folder, replaces: false, sentBytes: 0}));
+    for (const item of items) item.consent = {...accepted, ...allow_secret.includes(item.name) && {allow_secret: item.name}};
     this.items = this.items.concat(items);
     this.#passwordFiles = this.items.filter(setsPasswords);
     this.send(items);

@@ -47,6 +47,7 @@ async def change_settings(
                 request.bucket, versioning=change.versioning, object_lock=change.object_lock,
                 lifecycle=change.lifecycle, expected=settings, by=request.sender.author,
                 by_owner=request.permissions.owns(request.bucket),
+                allow_losses=True,  # an S3 client has no way to accept a hazard
             )  # fmt: skip
 
     await retry_conflicts(storage, request.bucket, attempt)

@@ -117,14 +117,14 @@ const deleteFile = (name, answer) => open(`${fileUrl(name)}?${new URLSearchParam
 // `folder` is given if the restore replaces a current version.
 export function restoreDialog(version, folder) {
   const asking = consent("allow_public");
-  const line = () => dws("undo", version.name, "--version", version.version, asking.isGiven() && "--allow-public");
+  const line = () => dws("undo", version.name, "--version", version.version, asking.flags());
   const restored = `the version of ${exactDate(version.modified_at)} (${bytes(version.size_bytes)})`;
   openDialog(`Restore ${baseName(version.name)}?`, {
     body: [el("p", {class: "text"}, folder ? `This replaces the current content of ${version.name} with ${restored}. ${recoveryText(folder)}`
       : `This brings ${version.name} back, in ${restored}.`), asking.box],
     line, submit: "Restore",
     run: async () => {
-      const {warnings} = await asking.run(answer => post("versions", {name: version.name, version: version.version, ...answer}));
+      const {warnings} = await asking.run(answer => post("versions", {name: version.name, version: version.version, allow_unseen: false, ...answer}));
       refresh();
       notify(`Restored ${version.name}.`, {line: line(), more: warnings});
     },

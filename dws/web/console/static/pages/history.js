@@ -71,13 +71,13 @@ const undoCommand = (path, at, flag) =>
 
 async function undoDialog(folder, to) {
   const {path} = folder, asking = consent("allow_public");
-  const plan = await get("undo", {path, to}).catch(error => {
+  const plan = await get("undo", {path, to, allow_unseen: false}).catch(error => {
     if (!needsConsent(error, "allow_public")) throw error;
-    asking.ask(error.message);
+    asking.ask(error.message, error.hazards);
     return get("undo", {path, to, allow_public: true});
   });
   const total = Object.values(plan.counts).reduce((sum, each) => sum + each, 0);
-  const title = `Restore ${path} to ${exactDate(to)}`, line = () => undoCommand(path, to, asking.isGiven() && "--allow-public");
+  const title = `Restore ${path} to ${exactDate(to)}`, line = () => undoCommand(path, to, asking.flags());
   const skipped = plan.skipped.length > 0 && message("warn", `These folders have no history of that time, and stay as they are: ${plan.skipped.join(", ")}`);
   const notes = warnings([...plan.warnings, ...plan.changed_settings]);
   if (!total && !plan.sites.length) return openDialog(title, {body: [el("p", {}, "Nothing has changed since then."), skipped, notes], line});
@@ -89,7 +89,7 @@ async function undoDialog(folder, to) {
     skipped, notes, folder.may_write && asking.box,
   ];
   const run = async () => {
-    const result = await asking.run(answer => post("undo", {path, to, plan: plan.plan, ...answer}));
+    const result = await asking.run(answer => post("undo", {path, to, plan: plan.plan, allow_unseen: false, ...answer}));
     refresh();
     notify(`Restored ${path} to ${exactDate(to)}.`, {line: line(), more: result.warnings, reverse: () => undoDialog(folder, result.started_at)});
   };
