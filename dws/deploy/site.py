@@ -293,12 +293,12 @@ class Site:
         if follow_links:
             raise ConfigError("links in a zip cannot be followed; unpack it and deploy the folder instead")
         with TemporaryDirectory(prefix="dws-zip-") as directory:
-            with self._checking_patterns(exclude, confirm) as use:
-                plan = zipped_site(
-                    self.prefix, Path(source), Path(directory), self._notify, exclude=exclude,
-                    include_hidden=include_hidden, use=use,
-                )  # fmt: skip
-            yield plan
+            use = PatternUse([it for it in exclude if it not in HIDDEN_PATTERNS])
+            plan = zipped_site(
+                self.prefix, Path(source), Path(directory), self._notify, exclude=exclude,
+                include_hidden=include_hidden, use=use,
+            )  # fmt: skip
+            yield self._checked(plan, use, confirm)
 
     def scan(
         self, directory: str | Path, *, exclude: Sequence[str] = (), follow_links: bool = False,
@@ -308,24 +308,28 @@ class Site:
 
         Args:
             exclude: Patterns in .gitignore syntax, or local paths. `!.htaccess` includes that hidden file.
+                Unsafe is raised for one that matches nothing, but resembles the name of a file.
             include_hidden: Include all names that start with a dot. By default, only `.well-known` is.
             confirm: Is called with the warnings about patterns that match nothing, which are otherwise
                 notices. If it returns False, Refused is raised.
         """
-        with self._checking_patterns(exclude, confirm) as use:
-            return local_site(
-                self.prefix, Path(directory), self._notify, exclude=exclude, follow_links=follow_links,
-                include_hidden=include_hidden, use=use,
-            )  # fmt: skip
+        use = PatternUse([it for it in exclude if it not in HIDDEN_PATTERNS])
+        plan = local_site(
+            self.prefix, Path(directory), self._notify, exclude=exclude, follow_links=follow_links,
+            include_hidden=include_hidden, use=use,
+        )  # fmt: skip
+        return self._checked(plan, use, confirm)
 
-    @contextmanager
-    def _checking_patterns(self, exclude: Sequence[str], confirm: Confirm | None) -> Iterator[PatternUse]:
-        yield (use := PatternUse([it for it in exclude if it not in HIDDEN_PATTERNS]))
+    def _checked(
+        self, plan: list[PlannedFile], use: PatternUse, confirm: Confirm | None
+    ) -> list[PlannedFile]:
+        require_accepted(use.hazards(self.prefix, [it.name for it in plan]), Consent())
         if confirm is None:
             for warning in use.warnings():
                 self._notify(warning)
         elif use.warnings() and not confirm(use.warnings()):
             raise Refused("nothing was deployed")
+        return plan
 
     def releases(self) -> list[ReleaseInfo]:
         """Return the releases that can be activated, oldest first."""

@@ -15,31 +15,67 @@ A pattern may also be a local path into the directory, such as `./drafts`, `site
 import os
 import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
-from dws.errors import ConfigError
+from dws.errors import ConfigError, ErrorReason
+from dws.hazards import Hazard
+from dws.protocol.names import folders_above
 from dws.sdk.inputs.local_names import composed
 
 if TYPE_CHECKING:
     from pathspec import GitIgnoreSpec
+
+#: The parts of a pattern that only say where a name may be, and whether it is a directory.
+_POSITION: Final = re.compile(r"\A(\.?/|\*\*/)+|(/\**)+\Z")
+#: Two names are similar if they have this share of letters in common, as `drafts` and `darfts` do.
+_SIMILAR: Final = 0.83
 
 
 class PatternUse:
     """A record of the user's patterns that have matched nothing so far, or that have two meanings."""
 
     def __init__(self, patterns: Sequence[str] = ()) -> None:
+        self._patterns = patterns
         self.unmatched = set(patterns)
         self.ambiguous: dict[str, str] = {}
         """For each pattern that is also a local path, the pattern that would match that path."""
 
     def warnings(self) -> list[str]:
-        return [f"the exclude pattern {it!r} matches nothing" for it in sorted(self.unmatched)] + [
-            f"the exclude pattern {it!r} matches inside the uploaded directory, so it is not read as a local"
-            f" path; for that path, write {other!r}"
-            for it, other in self.ambiguous.items()
-        ]
+        return [f"the exclude pattern {it!r} matches nothing" for it in sorted(self.unmatched)]
+
+    def hazards(self, folder: str, names: Collection[str]) -> list[Hazard]:
+        """Return the patterns that seem to be meant for some of the pages `names`, which are in `folder`."""
+        hazards, start = [], len(folder.rstrip("/")) + 1
+        for pattern, other in self.ambiguous.items():
+            text = f"the exclude pattern {pattern!r} is both a local path and a path inside the directory"
+            remedy = f"write {other!r} for the first, or {'/' + pattern.lstrip('/')!r} for the second"
+            hazards.append(Hazard(ErrorReason.NO_EFFECT, text, (), remedy))
+        patterns = sorted(it for it in self.unmatched if not it.startswith("!"))
+        paths = {it[:-1] for name in names for it in folders_above(name)}.union(names) if patterns else ()
+        for pattern in patterns:
+            near = (it[start:] for it in _near_misses(pattern, paths) if len(it) > start)
+            if missed := sorted(it for it in near if f"!{it}" not in self._patterns):
+                text = f"the exclude pattern {pattern!r} matches nothing, but it resembles"
+                remedy = f"correct or remove it, or keep each file with a pattern like {'!' + missed[0]!r}"
+                hazards.append(Hazard(ErrorReason.NO_EFFECT, text, missed, remedy))
+        return hazards
+
+
+def _near_misses(pattern: str, paths: Collection[str]) -> Iterator[str]:
+    """Yield the paths that a pattern would match in another letter case, position or spelling."""
+    from difflib import get_close_matches
+    from fnmatch import fnmatchcase
+
+    meant = _POSITION.sub("", composed(pattern)).lower()
+    depth, is_literal = meant.count("/") + 1, re.search(r"[*?[]", meant) is None
+    for path in paths if meant.strip("*") else ():
+        end = "/".join(path.lower().split("/")[-depth:])
+        # A standing pattern such as `*.scss` is no misspelling of `*.css`.
+        may_be_typo = is_literal and abs(len(end) - len(meant)) <= 1
+        if fnmatchcase(end, meant) or (may_be_typo and get_close_matches(meant, [end], 1, _SIMILAR)):
+            yield path
 
 
 class IgnorePatterns:
@@ -115,7 +151,7 @@ def _readings(pattern: str, directory: Path | None, use: PatternUse) -> list[str
         is_only_a_path = not {".", ".."}.isdisjoint(text.split("/"))
         if is_only_a_path or not any(iglob(line.lstrip("/"), root_dir=directory, include_hidden=True)):
             readings.append(local)
-        elif any(iglob(text, include_hidden=True)):
+        elif any(iglob(text, include_hidden=True)) and not pattern.startswith("!"):
             use.ambiguous[pattern] = local
     if sys.platform == "win32" and re.match(r"[A-Za-z]:", text) and not (local or os.path.lexists(text)):
         # Git Bash makes such a path of `/drafts`, and the drafts would be published.

@@ -298,7 +298,8 @@ def test_deploy_excludes_a_local_path_and_asks_about_an_unmatched_pattern(shop: 
     Path("netlify.toml").write_text('[build]\npublish = "site"\n')
     monkeypatch.setattr(prompts, "is_interactive", lambda: True)
     run, line = Shell(shop.cluster), f"deploy {source} --to {shop.prefix} --no-hidden --exclude"
-    assert "'draft' matches nothing" in run(f"{line} draft", 1, stdin="n\n").stderr
+    assert "'logs' matches nothing" in run(f"{line} logs", 1, stdin="n\n").stderr
+    assert "resembles: drafts;" in run(f"{line} draft --yes", 8).stderr
     assert shop.visit() == 404
     for pattern in ("./drafts", "site/drafts/", shop.directory / "site/drafts"):
         assert "drafts" not in run(f"{line} {pattern}").stderr

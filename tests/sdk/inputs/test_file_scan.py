@@ -184,3 +184,20 @@ def test_scan_reports_all_unreadable_files_and_directories(
 def test_line_break_in_a_name_does_not_evade_exclude_patterns(tmp_path: Path) -> None:
     make(tmp_path, "d/a\nb/.env", "d/a\nb/c.bak", "d/a\nb/kept", ".keep", ".keep\n")
     assert names(tmp_path, ".*", "*.bak", "!.keep") == ["/.keep", "/d/a\nb/kept"]
+
+
+@pytest.mark.parametrize(("patterns", "missed"), [
+    ("Drafts", ["blog/drafts"]), ("/drafts", ["blog/drafts"]), ("./drafts/", ["blog/drafts"]),
+    ("draft", ["blog/drafts"]), ("darfts/**", ["blog/drafts"]), ("/shop/blog/drafts", ["blog/drafts"]),
+    ("pay.csv/", ["pay.csv"]), ("*.CSV", ["pay.csv"]), ("/*.css", ["css/site.css"]),
+    ("*.map *.scss node_modules README.md .git logs pay.csv.gz private/*.csv shop empty/* !Drafts", []),
+    ("/drafts !blog/drafts", []), ("Drafts drafts", []),
+])  # fmt: skip
+def test_unmatched_pattern_is_a_hazard_only_if_it_resembles_a_file(tmp_path, patterns, missed):
+    (tmp_path / "empty").mkdir()
+    for path in ("blog/drafts/a.html", "pay.csv", "css/site.css", "README.html", "logo/a.png"):
+        (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / path).touch()
+    use = PatternUse(patterns.split())
+    names = [it.name for it in scan_tree(tmp_path, "/shop", exclude=patterns.split(), use=use)]
+    assert [path for it in use.hazards("/shop", names) for path in it.names] == missed
