@@ -4,7 +4,7 @@ A blob counts as present only if its content matches the digest in its name. The
 depends on how much it differs from the active release, not on the size of the site.
 """
 
-from collections.abc import AsyncIterator, Callable, Container, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Container, Iterable, Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -114,6 +114,18 @@ class ReleaseBlobs:
             files[path] = file
             releases.check_count(len(files))
         return files
+
+    async def parts_beside(
+        self, manifest: bytes, known: Collection[bytes], max_bytes: int
+    ) -> dict[bytes, bytes]:
+        """Return the parts of a file list by digest, up to a total size. Those that are `known` are empty."""
+        digests = await self._parts(manifest)
+        parts = dict.fromkeys(digests.intersection(known), b"")
+        async for data in self._read(digests.difference(known)):
+            if (max_bytes := max_bytes - len(data)) < 0:
+                break
+            parts[blake3(data).digest()] = data
+        return parts
 
     async def paths(self, manifest: bytes) -> AsyncIterator[str]:
         async for path, _ in self._files(await self._parts(manifest)):

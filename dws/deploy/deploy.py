@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
+from itertools import chain
 from math import inf
 from pathlib import Path
 from typing import Final, Protocol
@@ -17,8 +18,7 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from dws.access.exposure import is_password_file
-from dws.access.password_lines import restricts_access
-from dws.access.secret_files import HEAD_BYTES
+from dws.access.password_lines import may_set_passwords, restricts_access
 from dws.access.site_rules import FILE_MAX_BYTES
 from dws.client.batching.spreading import SplitBudget
 from dws.client.results import Progress
@@ -135,7 +135,7 @@ def rehearse(link: Link, contents: "Contents", step: PublishRelease) -> StepResu
 
 
 class Contents:
-    """The files and manifest of a release. The constructor reads every file once, to hash and review it.
+    """The files and manifest of a release. The constructor reads every file once, to hash it.
 
     It also translates `netlify.toml`, and raises BadRequest if that file's protection cannot be applied.
 
@@ -157,23 +157,14 @@ class Contents:
         for path in left_out:
             files.pop(path, None)
         files |= {path: File(blake3(data).digest(), len(data)) for path, data in written.items()}
-
-        def add_files() -> Iterator[tuple[str, bytes]]:
-            """Add the new files to the release, and yield what the review reads."""
-            for path, file in files.items():
-                if is_password_file(path) and (path in written or path not in new):
-                    yield path, written[path] if path in written else _read_kept(file, read)
-            for path, planned in new.items():
-                check_path(site, path)
-                if path not in written and path not in left_out:
-                    head = planned.head(head_bytes(path))
-                    if not restricts_access(path, head):
-                        digest = blake3(head).digest() if len(head) < HEAD_BYTES else digest_of(planned.path)
-                        files[path], self.sources[digest] = File(digest, planned.size), planned
-                    yield path, head
-
-        self.hazards = file_hazards(site, add_files(), files)
-        self.secrets = Consent().including(self.hazards).secrets
+        self._new = {path: it for path, it in new.items() if path not in written and path not in left_out}
+        for path, planned in self._new.items():
+            check_path(site, path)
+            if not (may_set_passwords(path) and restricts_access(path, read_rules(planned.path))):
+                files[path] = File(digest_of(planned.path), planned.size)
+                self.sources[files[path].digest] = planned
+        kept_rules = (it for it in files if is_password_file(it) and it not in self._new)
+        self._rules = {it: written[it] if it in written else _read_kept(files[it], read) for it in kept_rules}
         check_count(len(files))
         if len(files) > ANY_CASE_MAX_FILES and any(it != it.lower() for it in files if it.endswith(".html")):
             self.warnings.append(
@@ -182,10 +173,19 @@ class Contents:
             )
         self.files = files
         self.manifest, blobs = pack_manifest(files)
+        self.parts = [it for it in blobs if it != self.manifest]
         self.manifest_blobs = blobs | {files[path].digest: data for path, data in written.items()}
         """The blobs that are not on disk: the manifest, its parts and the generated rule files."""
         self.metadata = {*blobs, *(file.digest for path, file in files.items() if is_rules_file(path))}
         """The blobs that a gateway needs before it can serve any file."""
+
+    def hazards(self, reviewed: Mapping[str, File]) -> list[Hazard]:
+        """Return the `file_hazards` of the new files, except those that an earlier deploy has reviewed."""
+        heads = (
+            (path, planned.head(head_bytes(path))) for path, planned in self._new.items()
+            if may_set_passwords(path) or reviewed.get(path) != self.files[path]
+        )  # fmt: skip
+        return file_hazards(self.site, chain(self._rules.items(), heads), self.files)
 
     def reviewed_blobs(self) -> dict[bytes, bytes]:
         """Return the blobs that a comparison with the live site reads: the file list and the rule files."""

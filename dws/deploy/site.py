@@ -56,7 +56,7 @@ from dws.primitives.plurals import counted
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import List
 from dws.protocol.names import checked_site, site_of
-from dws.protocol.releases import Release, SiteState, is_state, preview_path, state_name
+from dws.protocol.releases import File, Release, SiteState, is_state, preview_path, read_part, state_name
 from dws.sdk.audited import local_user
 from dws.sdk.client import Client, calls_of
 from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, PlannedFile, names_text
@@ -202,9 +202,11 @@ class Site:
                 )  # fmt: skip
         if include_hidden:
             raise ConfigError("include_hidden does not apply to a list of files; pass it to `scan` instead")
+        name = checked_preview_name(preview) if isinstance(preview, str) else ""
         contents = Contents(self.prefix, source)
         consent = self._consent(allow_public, allow_losses, allow_secret, source)
         hazards = self._file_hazards(contents)
+        sent = _with_secrets_of(hazards, consent)
         # A new domain must not serve the files of releases that were private.
         ends_grace = client is not None and not is_site_public(client, self.prefix)
         if client is not None and preview and not take(self._link(), Look()).state.hides_pages:
@@ -216,9 +218,8 @@ class Site:
         confirming(partial(require_accepted, hazards), consent, confirm)
         secret = secrets.token_hex(16)
         fields = (secret, self._by, contents.manifest, bool(preview), keep, grace_s, ends_grace)
-        name = checked_preview_name(preview) if isinstance(preview, str) else ""
         step = PublishLabeled(*fields, message, name) if message or name else PublishRelease(*fields)
-        _validate(step := replace(step, consent=consent._replace(secrets=contents.secrets)))
+        _validate(step := replace(step, consent=sent))
         if client is not None and prepare_domains(client, self.prefix, dry_run=dry_run):
             created = "would create" if dry_run else "created"
             self._notify(f"{created} a private bucket for {self.prefix}/; `dws bucket set` gives it a quota")
@@ -270,11 +271,12 @@ class Site:
                 client, self.prefix, base, changes or {}, Path(directory), include_hidden=include_hidden
             )
             consent = self._consent(allow_public, allow_losses, allow_secret, contents.sources.values())
-            confirming(partial(require_accepted, self._file_hazards(contents)), consent, confirm)
+            hazards = self._file_hazards(contents)
+            confirming(partial(require_accepted, hazards), consent, confirm)
             step = PublishEdit(
                 secrets.token_hex(16), self._by, contents.manifest, ends_grace=bool(remove or old_paths),
                 message=message, based_on=state.shown, old_paths=old_paths,
-                consent=consent._replace(secrets=contents.secrets),
+                consent=_with_secrets_of(hazards, consent),
             )  # fmt: skip
             return self._publish(contents, step, lambda progress: None, confirm)
 
@@ -429,9 +431,16 @@ class Site:
         return Consent.of(spellings(paths, self.prefix, files), allow_public=public, allow_losses=losses)
 
     def _file_hazards(self, contents: Contents) -> list[Hazard]:
-        folders = open_folders(contents.hazards)
+        reviewed: dict[str, File] = {}
+        found = take(self._link(), Look(new_parts=contents.parts))
+        if live := found.state.current:
+            for digest, part in found.live_parts.items():
+                files = read_part(part or contents.manifest_blobs[digest]).items()
+                reviewed.update(it for it in files if not live.may_be_secret(it[0]))
+        hazards = contents.hazards(reviewed)
+        folders = open_folders(hazards)
         protected = take(self._link(), Look(protected_among=folders)).protected if folders else []
-        return without_protected(contents.hazards, protected)
+        return without_protected(hazards, protected)
 
     def _compare(self, contents: Contents) -> Review:
         calls = calls_of(self._client("reviewing a deploy"))
@@ -528,6 +537,11 @@ class Site:
             advice = "connect to the balancer instead (-b, or dws.connect in Python)"
             raise ConfigError(f"{purpose} is not possible through a gateway; {advice}")
         return self._connection
+
+
+def _with_secrets_of(hazards: list[Hazard], consent: Consent) -> Consent:
+    """Return the consent for a deploy step, which names exactly the secrets that the review has found."""
+    return Consent(consent.options, Consent().including(hazards).secrets)
 
 
 def _validate(step: PublishRelease | Show) -> None:

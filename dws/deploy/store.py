@@ -12,6 +12,7 @@ import re
 import secrets
 import time
 from collections.abc import Callable, Container, Mapping
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Final
@@ -159,6 +160,7 @@ class Look(_Step, frozen=True):
     with_preview_urls: bool = False
     with_redirects: bool = False
     protected_among: list[str] = []  # folders, of which the reply has those with a password setting
+    new_parts: list[Digest] = []  # the file list of a new release; asks for the `live_parts`
 
 
 class TakeTurn(_Step, frozen=True):
@@ -290,6 +292,7 @@ class StepResult(Struct, frozen=True):
     `questions` comes only from a gateway of 0.7.0; see `_Activating`. `reviews` is True in the replies to
     `Look` and `Show`, which clients of 0.7.0 check. `hosts_behind` has the warnings about hosts that lack a
     new protection, or a rollback that removes files.
+    `live_parts` has the active release's file list, as in `parts_beside`, if its deploy has reviewed it.
     `summary` names the first files that differ from the replaced release.
     """
 
@@ -306,6 +309,7 @@ class StepResult(Struct, frozen=True):
     hosts_behind: list[str] = []
     reviews: bool = False
     protected: list[str] = []
+    live_parts: dict[bytes, bytes] = {}
     changes: Changes | None = None
     summary: list[str] = []
 
@@ -403,6 +407,10 @@ class ReleaseStore:
         domains = await self._domains() if step.with_domains else []
         redirects = await self._redirects() if step.with_redirects else []
         state, _ = await self._state()
+        if step.new_parts and (live := state.current) and live.secret_files is not None:
+            with suppress(*UNREADABLE):  # The client then reviews all of its files.
+                parts = await self._blobs.parts_beside(live.manifest, step.new_parts, STORE_MAX_BYTES)
+                return StepResult(state, live_parts=parts)
         if not step.with_preview_urls:
             protected = await self._versions().protected(step.protected_among)
             return StepResult(state, domains=domains, redirects=redirects, protected=protected)

@@ -9,6 +9,7 @@ import pytest
 from botocore.exceptions import ClientError
 
 import dws
+from dws.access import secret_files
 from dws.cli import exits
 from dws.primitives.grouping import grouped
 from dws.sdk import secret_search
@@ -191,6 +192,18 @@ def test_files_that_a_deploy_has_reviewed_are_not_read_again(shared_cluster, tmp
     site.rollback()
     ADD_DOMAIN.call(admin, name)
     assert not read
+
+
+def test_redeploy_reviews_only_what_the_active_release_has_not(shared_cluster, tmp_path, monkeypatch):
+    name, searched, secret_in = shared_cluster.bucket(), [], secret_files.secret_in
+    token = shared_cluster.admin.create_access_key(name, deploy=[f"/{name}"]).token
+    site = dws.Site.via_gateway(shared_cluster.gateway, f"/{name}", token)
+    files = {f"{number}.txt": b"%d" % number for number in range(300)} | {"a.txt": KEY, "a": b"A=1"}
+    site.deploy(tree(tmp_path, files), allow_secret=["a.txt"])
+    monkeypatch.setattr(secret_files, "secret_in", lambda *it: searched.append(it[0]) or secret_in(*it))
+    with pytest.raises(dws.Unsafe, match=r"private keys: 7\.txt, a\.txt.*credentials: a\.env"):
+        site.deploy(tree(tmp_path, {"7.txt": KEY, "a.env": b"A=1"}))
+    assert searched == ["7.txt", "a.env", "a.txt"]
 
 
 @pytest.mark.parametrize("earlier", ["release", "edited release", "unreviewed release", "stored pages"])

@@ -161,7 +161,7 @@ def test_lost_password_needs_consent_only_without_other_protection(shop: Shop):
     assert not inner.review(plan).needs_consent
     admin.add_domain(f"{shop.name}.test", to=shop.prefix, allow_public=True)
     assert inner.review(plan).needs_consent
-    admin.set_password(shop.prefix, "ann", "a setting")
+    admin.set_password(shop.prefix, "ann", "a setting", allow_losses=True)
     assert not inner.review(plan).needs_consent
 
 
