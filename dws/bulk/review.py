@@ -26,6 +26,7 @@ from dws.access.password_lines import (
     protected_names,
     restricts_access,
     sample_paths,
+    skipped_blocks,
 )
 from dws.access.readers import Barrier, Exposure, Reach, Readers, exposure_of, reach_of
 from dws.access.replaced_pages import is_public
@@ -361,7 +362,8 @@ def _may_be_rules(name: str) -> bool:
 def _means_to_protect(name: str, data: bytes) -> bool:
     if is_netlify_toml(name):
         return NetlifyToml(data).may_protect
-    return may_set_passwords(name) and (restricts_access(name, data) or bool(sample_paths(data)))
+    checks = (restricts_access(name, data), skipped_blocks(name, data), sample_paths(data))
+    return may_set_passwords(name) and any(checks)
 
 
 def _protects(name: str, data: bytes) -> bool:

@@ -2,7 +2,7 @@
 
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import Any
 
 from blake3 import blake3
 from msgspec import Struct
@@ -13,24 +13,13 @@ from dws.protocol.messages import ANY, CommitPage, ObjectLock, StagePart
 from patterns.line import Share
 
 
-class PageSource(Protocol):
-    """The source of a page's bytes during an upload."""
-
-    rereadable: bool
-    """True if the source can be read again. If not, the put fails when the receiving server fails."""
-
-    def read(self, offset: int, length: int) -> bytes:
-        """Return `length` bytes at `offset`, or fewer at the end. Only `rereadable` sources must seek.
-
-        The source of a single-page upload may raise BlockingIOError if its bytes are not available yet.
-        """
-
-
 class PutItem(Struct):
     """A page to upload. `size` is -1 and `digest` is empty if they are unknown until the page is read."""
 
     name: str
-    source: Any  # a PageSource or a SpanSource
+    source: Any
+    """A SpanSource, or an object with `rereadable` and `read(offset, length)`. In an upload of a single page,
+    `read` may raise BlockingIOError if the bytes are not available yet."""
     size: int = -1
     digest: bytes = b""
     condition: int = ANY

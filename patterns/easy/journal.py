@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from patterns.easy.feed import FEED_BYTES, RUNS_MAX
+from patterns.zeromq.portable import read_through
 
 _LATER_COLUMNS: Final = {
     "tries": "INTEGER", "start_at": "REAL", "time_limit_s": "REAL", "run": "BLOB", "number": "INTEGER",
@@ -45,10 +46,7 @@ class _File:
         except (sqlite3.DatabaseError, ValueError, _Damaged) as error:
             self._database.close()
             if isinstance(error, _Damaged) or getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_CORRUPT:
-                # SQLite reports a failed read as corruption. Reading the file raises the real error.
-                with open(path, "rb") as file:
-                    while file.read(1 << 20):
-                        pass
+                read_through(path)  # SQLite reports a failed read as corruption.
                 raise ValueError(
                     f"{path} is damaged, or was restored beside a newer {path}-wal. "
                     "Move both files away, and then restore your copy."

@@ -194,6 +194,13 @@ def read_at(descriptor: int, length: int, offset: int) -> bytes:
     return os.read(descriptor, length)
 
 
+def read_through(path: str | os.PathLike[str]) -> None:
+    """Read a whole file, to raise the OSError that a database has reported as damage."""
+    with open(path, "rb") as file:
+        while file.read(1 << 20):
+            pass
+
+
 def lock_file(descriptor: int, *, wait: bool = False) -> None:
     """Lock a file exclusively until it is closed. Raise BlockingIOError if it is already locked.
 

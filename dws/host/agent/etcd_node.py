@@ -18,10 +18,10 @@ from dws.runtime.processes import STEADY_S
 from dws.stores.repairs import report_repair
 from dws.supervisor.etcd_members import installed_version
 from dws.supervisor.node_group import ETCD
+from patterns.zeromq.portable import read_through
 
 #: With less free space, a member that has crashed is not restarted, because each attempt tears its log.
 _RESTART_FREE_BYTES: Final = 16 << 20
-_READ_BYTES: Final = 1 << 20
 
 
 class EtcdNode(RelayedNode):
@@ -115,9 +115,7 @@ class SeatMonitor:
             return SeatState(failure=crash.text)
         try:
             # etcd maps its database, so a read error crashes it in the same way as damage does.
-            with (data / "member/member/snap/db").open("rb") as file:
-                while file.read(_READ_BYTES):
-                    pass
+            read_through(data / "member/member/snap/db")
         except OSError as error:
             node.crashes = 0
             return SeatState(failure=f"its database cannot be read ({error.strerror}); it is being restarted")

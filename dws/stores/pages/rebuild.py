@@ -41,10 +41,10 @@ from dws.stores.pages.recovery import resume, write_checkpoint
 from dws.stores.pages.segment_scan import (
     StoredPage,
     identity_in,
+    noting_read_errors,
     page_count_in,
     read_content,
     readable_pages,
-    skipped,
 )
 from dws.stores.pages.segments import Segments, sizes_in
 from dws.stores.preallocation import is_out_of_space
@@ -128,14 +128,14 @@ def take_back(store: LmdbPageStore) -> None:
     for old in entries_of(store.path / ASIDE_NAME):
         if old.name.isdecimal() and exists(old / "pages") and not exists(old / _TAKEN_BACK):
             try:
-                _take_back(store, old)
+                with noting_read_errors() as read_errors:
+                    _take_back(store, old, read_errors)
             except (OSError, Refused) as error:
                 store.commit([DiscardStaged(list(range(_BATCH_PAGES)))])
                 _log.error("cannot take back the pages in %s; the next start tries again: %s", old, error)
 
 
-def _take_back(store: LmdbPageStore, old: Path) -> None:
-    read_errors = skipped.total()
+def _take_back(store: LmdbPageStore, old: Path, read_errors: list[OSError]) -> None:
     theirs = (found := identity_in(old / STORE_NAME)) or store.identity
     if not store.identity.cluster:
         start = theirs.start_epoch, theirs.start_nonce
@@ -154,7 +154,7 @@ def _take_back(store: LmdbPageStore, old: Path) -> None:
         [result] = store.commit([StoreBatch(blobs, store.identity.incarnation, store.identity.start_epoch)])
         if result.code:
             raise Refused(result.text)
-    if skipped.total() == read_errors:  # otherwise the next start tries again
+    if not read_errors:  # otherwise the next start tries again
         write_atomic(old / _TAKEN_BACK, "")
     gone = f"this server's copies of the pages that were hit ({lost:,})" if lost > 0 else ""
     report_repair(

@@ -5,9 +5,9 @@ import logging
 import mmap
 import os
 import struct
-from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from itertools import groupby
 from operator import attrgetter
 from pathlib import Path
@@ -47,9 +47,7 @@ _PLACE_KEY_BYTES: Final = 24
 _IN_INDEX: Final = struct.Struct(">Q")
 
 _Value = TypeVar("_Value")
-
-skipped: Final = Counter[str]()
-"""Counts the "read errors" in this process. A scan during which it grows may have missed intact pages."""
+_read_errors: Final = ContextVar[list[OSError]]("read_errors")
 
 
 class StoredPage(NamedTuple):
@@ -77,13 +75,23 @@ def slices_at(store: Path, key: bytes, size: int, location: bytes) -> Iterator[F
 
 
 @contextmanager
+def noting_read_errors() -> Iterator[list[OSError]]:
+    """Collect the errors that this thread's scans skip. A scan with any may have missed intact pages."""
+    token = _read_errors.set([])
+    try:
+        yield _read_errors.get()
+    finally:
+        _read_errors.reset(token)
+
+
+@contextmanager
 def _if_readable(path: Path) -> Iterator[None]:
     """Skip the rest of the block if a file at `path` is missing or has a bad sector."""
     try:
         yield
     except OSError as error:
         if error.errno == errno.EIO:
-            skipped["read errors"] += 1
+            _read_errors.get([]).append(error)
             _log.warning("a part of %s cannot be read: %s", path, error)
         elif error.errno != errno.ENOENT:
             raise
@@ -104,12 +112,12 @@ def all_statements(store: Path, scratch: Path | None = None) -> Sorter[PageLocat
     return statements
 
 
-def readable_pages(store: Path, *, scratch: Path | None = None) -> Iterator[StoredPage]:
+def readable_pages(store: Path) -> Iterator[StoredPage]:
     """Yield the intact pages that the segments or the damaged index describe, in key order.
 
     This is for stores whose segments lack metadata. If a deletion was lost, the deleted page is yielded.
     """
-    for _, group in groupby(all_statements(store, scratch), attrgetter("key")):
+    for _, group in groupby(all_statements(store), attrgetter("key")):
         newest_first = list(group)[::-1]
         extents = [each.extent for each in newest_first if each.extent and not each.is_deleted]
         if not newest_first[0].is_deleted:
