@@ -1,6 +1,6 @@
 """Path patterns for site rules, such as `/news/*`, `/blog/:year/:slug` and `/*.css`.
 
-A path is tested only against patterns whose literal prefix it shares, in file order, each in linear time.
+A path is tested only against patterns whose rarest literal it has, in file order, each in linear time.
 Patterns are not regular expressions, because anyone who can upload a page could otherwise write a slow one.
 
 `*` matches anything, including slashes, and `/news/*` also matches `/news`. A placeholder (`:slug`) matches
@@ -13,7 +13,7 @@ refers to `:post` instead, `-id` is a suffix.
 """
 
 import re
-from collections import defaultdict
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from copy import copy
 from operator import itemgetter
@@ -27,6 +27,9 @@ PLACEHOLDER: Final = re.compile(r":(\w+(?:-+\w+)*)")
 _SHORT_PLACEHOLDER: Final = re.compile(r":([A-Za-z]\w*)", re.ASCII)
 
 _ENCODED_SLASH: Final = re.compile("%2f", re.IGNORECASE)
+
+#: A piece of a path: the index of a segment, and the bounds of a slice of that segment.
+_Place = tuple[int, int, int | None]
 
 
 class _Segment(NamedTuple):
@@ -85,6 +88,15 @@ class Pattern:
         new._chunks, new.folder = tuple(map(str.lower, self._chunks)), self.folder.lower()
         return new
 
+    def literals(self) -> list[tuple[_Place, str]]:
+        """Return pieces of text that every matching path has, each with its place."""
+        segments = [*enumerate(self._before), *enumerate(self._after, -len(self._after))]
+        if chunks := self._chunks:
+            segments.append((len(self._before), _Segment(chunks[0], "*")))
+            segments.append((-1 - len(self._after), _Segment("", "*", chunks[-1])))
+        starts = [((at, 0, len(it.start) if it.name else None), it.start) for at, it in segments if it.start]
+        return starts + [((at, -len(it.end), None), it.end) for at, it in segments if it.end]
+
     def is_within(self, folder: str) -> bool:
         """Return True if the pattern starts with a literal folder, which is `folder` or lies below it."""
         return bool(self.folder) and f"{self.folder}/".startswith(f"{folder}/")
@@ -116,25 +128,26 @@ class Pattern:
 
 
 class RuleIndex(Generic[Rule]):
-    """An index that finds the site rules matching a path quickly, by grouping their patterns by folder."""
+    """An index that finds the site rules matching a path quickly, by the rarest literal of each pattern."""
 
     def __init__(self, rules: Iterable[tuple[Pattern, Rule]] = ()) -> None:
-        self._by_folder: dict[str, list[tuple[int, Pattern, Rule]]] = defaultdict(list)
-        for index, (pattern, rule) in enumerate(rules):
-            self._by_folder[pattern.folder].append((index, pattern, rule))
-        self._longest = max(map(len, self._by_folder), default=-1)
+        entries = [(index, pattern, rule) for index, (pattern, rule) in enumerate(rules)]
+        counts = Counter(literal for _, pattern, _ in entries for literal in pattern.literals())
+        self._by_place: dict[_Place, dict[str, list[tuple[int, Pattern, Rule]]]] = {}
+        for entry in entries:
+            place, text = min(entry[1].literals(), key=counts.__getitem__, default=((0, 0, 0), ""))
+            self._by_place.setdefault(place, {}).setdefault(text, []).append(entry)
 
     def __bool__(self) -> bool:
-        return self._longest >= 0
+        return bool(self._by_place)
 
     def matching(self, path: str) -> Iterator[tuple[Rule, dict[str, str]]]:
         """Yield each rule that matches `path`, in file order, with the values of its wildcards."""
         candidates: list[tuple[int, Pattern, Rule]] = []
-        with_slash = path.removesuffix("/") + "/"
-        end = with_slash.find("/")
-        while 0 <= end <= self._longest:
-            candidates += self._by_folder.get(with_slash[:end], ())
-            end = with_slash.find("/", end + 1)
+        segments = path.removeprefix("/").removesuffix("/").split("/")
+        for (at, start, end), by_text in self._by_place.items():
+            if -len(segments) <= at < len(segments):
+                candidates += by_text.get(segments[at][start:end], ())
         candidates.sort(key=itemgetter(0))
         segments = path.removeprefix("/").split("/")
         for _, pattern, rule in candidates:
