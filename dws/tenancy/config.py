@@ -82,11 +82,13 @@ class ClusterConfig:
         records: The pages below CONFIG_PREFIX.
         private: The prefixes of the balancer's `private` setting.
         has_keys: If True, `/` is private unless its record says otherwise.
+        earlier: A configuration of the same cluster, whose unchanged records need not be decoded again.
     """
 
     def __init__(
-        self, records: Iterable[Record] = (), private: Iterable[str] = (), *, has_keys: bool = False
-    ) -> None:
+        self, records: Iterable[Record] = (), private: Iterable[str] = (), *, has_keys: bool = False,
+        earlier: "ClusterConfig | None" = None,
+    ) -> None:  # fmt: skip
         self.private = tuple(private)
         self.unconfirmed = tuple(dropwhile(lambda it: it != UNCONFIRMED, self.private))[1:]
         """The folders that nobody has confirmed since a recovery of the catalog."""
@@ -95,15 +97,20 @@ class ClusterConfig:
         """The readable records by page name, including those that mark a removal."""
         self.withheld: dict[str, str] = {}
         """The prefixes that are not served, each with the page of the required record that is unreadable."""
-        versions = {}
+        self.decoded: dict[str, tuple[int, int, Setting | None]] = {}
+        """The version, the checksum and the record of each page."""
         for record in records:
-            self.checksum ^= checksum_of(record.name, record.version)
-            if (setting := setting_of(record)) is None:
-                self.withheld |= dict.fromkeys(required_prefixes(record.extra), record.name)
+            name, version = record.name, record.version
+            if (decoded := earlier.decoded.get(name) if earlier else None) is None or decoded[0] != version:
+                decoded = version, checksum_of(name, version), setting_of(record)
+            _, checksum, setting = self.decoded[name] = decoded
+            self.checksum ^= checksum
+            if setting is None:
+                self.withheld |= dict.fromkeys(required_prefixes(record.extra), name)
             else:
-                self.records[record.name], versions[record.name] = setting, record.version
+                self.records[name] = setting
         self.buckets = {it.name: it for it in self._all(Bucket)}
-        self.bucket_versions = {name: versions[bucket_page(name)] for name in self.buckets}
+        self.bucket_versions = {name: self.decoded[bucket_page(name)][0] for name in self.buckets}
         """The versions of the pages that store `buckets`."""
         if has_keys and (root := self.buckets.get(ROOT, DEFAULTS)).public is None:
             self.buckets[ROOT] = replace(root, public=False, closed_at=inf)

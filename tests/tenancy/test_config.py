@@ -112,3 +112,12 @@ def test_an_unreadable_bucket_is_private(extra: dict[str, str]) -> None:
 def test_a_valid_key_takes_over_the_id_of_a_revoked_one(order: int) -> None:
     keys = [AccessKey("old", "ID1", revoked_at=1.0), AccessKey("new", "ID1")]
     assert config_of(*keys[::order]).keys["ID1"].name == "new"
+
+
+def test_a_new_configuration_decodes_only_the_records_that_have_changed() -> None:
+    kept, moved, removed = (Domain(f"{name}.example.org", "/old/") for name in "abc")
+    earlier = config_of(kept, moved, removed)
+    records = [stored(kept), stored(replace(moved, prefix="/new/"), version=2)]
+    config, fresh = ClusterConfig(records, earlier=earlier), ClusterConfig(records)
+    assert (config.checksum, config.domains) == (fresh.checksum, fresh.domains)
+    assert config.domains[kept.host] is earlier.domains[kept.host]

@@ -142,7 +142,8 @@ class ConfigWatch:
     async def _read(self, number: int, may_skip: bool) -> None:
         pager = Pager(self._ask_listing, List(CONFIG_PREFIX, "", LIST_MAX_ENTRIES))
         records = [] if may_skip else [record async for record in pager.records()]
-        config = ClusterConfig(records, self._calls.directory.private, has_keys=self._has_keys)
+        private = self._calls.directory.private
+        config = ClusterConfig(records, private, has_keys=self._has_keys, earlier=self.config)
         if not self._is_known(config.checksum, config.private):
             for prefix, page in sorted(config.withheld.items() - self.config.withheld.items()):
                 _log.error("not serving %a, because this version of dws cannot read %a", prefix, page)
