@@ -3,10 +3,11 @@
 from collections.abc import Collection, Mapping
 from functools import partial
 
-from dws.access.exposure import Guards, guarded_prefix, is_headers_file
+from dws.access.basic_auth import auth_rule_for
+from dws.access.exposure import Guards, guarded_prefix, is_headers_file, is_password_file, passwords_in
 from dws.access.netlify_toml import password_headers
 from dws.access.password_lines import sample_paths, with_passwords_of
-from dws.access.password_settings import setting_for
+from dws.access.password_settings import passwords_for, setting_for
 from dws.access.replaced_pages import is_public
 from dws.access.site_rules import FILE_MAX_BYTES
 from dws.errors import ErrorReason
@@ -111,9 +112,13 @@ def password_folders(files: Mapping[str, bytes | None]) -> set[str]:
 
 
 def under_two_passwords(config: ClusterConfig, files: Mapping[str, bytes | None]) -> set[str]:
-    """Return the prefixes that need a file's password as well as the wider one of a setting."""
-    found = ((it, setting_for(config, it[:-1])) for it in password_folders(files))
-    return {it for it, outer in found if outer and it != outer.prefix and it.startswith(outer.prefix)}
+    """Return the paths that need a file's valid password as well as the wider one of a setting."""
+    readable = {name: data for name, data in files.items() if data and is_password_file(name)}
+    auth = {name: passwords_in(name, data) for name, data in readable.items()}
+    rules = as_headers(readable).items()
+    samples = (guarded_prefix(name) + path[1:] for name, data in rules for path in sample_paths(data))
+    valid = (it for it in samples if (rule := auth_rule_for(it, auth)) and not rule.error)
+    return {it.removesuffix("*") for it in valid if len(passwords_for(config, it, auth)) == 2}
 
 
 def second_password_hazards(prefixes: Collection[str]) -> list[Hazard]:

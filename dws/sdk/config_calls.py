@@ -598,10 +598,9 @@ def _domain_prefix(host: str, to: str) -> str:
 
 def check_serves_pages_before_proxy(status: ClusterStatus) -> None:
     """Raise Refused if a gateway, even one that is down, would pass a site's pages to a proxy at its root."""
-    servers = [it for it in status.servers if it.http_endpoint]
-    for it in (*status.front_ends, *servers):
-        feature = "a site in front of a proxy"
-        if refusal := old_peer_refusal(f"the node {it.name}", it.dws_version, feature=feature):
+    versions = {it.name: it.dws_version for it in status.servers if it.http_endpoint}
+    for name, version in (versions | {it.name: it.dws_version for it in status.front_ends}).items():
+        if refusal := old_peer_refusal(f"the node {name}", version, feature="a site in front of a proxy"):
             raise refusal
 
 

@@ -52,6 +52,12 @@ def test_three_hosts_are_upgraded_one_by_one_under_load(hosts, previous, old_dws
         host.start(*(["--join", old_dws(first, "host", "invite").stdout.strip()] if host in others else []))
     first.wait_until_highly_available()
     old_dws(first, "deploy", site(tmp_path, "shop"), "--to", "/shop", "--domain", "shop.test")
+    # This password is stored for the folder /staff.test/, and protects nothing yet.
+    old_dws(first, "deploy", site(tmp_path, "staff"), "--to", "/staff", "--domain", "staff.test")
+    (tmp_path / "password").write_text("secret")
+    with (tmp_path / "password").open() as typed:
+        finish(first.spawn("password", "set", "staff.test", "ann", env=previous, stdin=typed), True)
+    assert get(first.url, host="staff.test").text == "staff"
     assert [host.entry.version for host in members] == [PREVIOUS_VERSION] * 3
 
     with first.client(timeout_s=WITHIN_S) as client:
@@ -72,6 +78,10 @@ def test_three_hosts_are_upgraded_one_by_one_under_load(hosts, previous, old_dws
                 load.wait_for_a_write()
             pages |= {name: name.encode() for name in load.written}
             assert [get(it.url, host="shop.test").text for it in members] == ["shop"] * 3
+            until(lambda: get(others[-1].url, host="staff.test").status_code == 401, "the password to apply")
+            if host is first:
+                with pytest.raises(dws.Refused, match=f"runs dws {PREVIOUS_VERSION}"):
+                    client.add_proxy("shop.test", ["localhost:9"], on=[host.entry.name])
         assert client.get_many(list(pages)) == pages
         assert client.bucket("shop").settings.quota_bytes == 1 << 20
         assert len(client.access_keys()) == 6
@@ -82,6 +92,7 @@ def test_three_hosts_are_upgraded_one_by_one_under_load(hosts, previous, old_dws
         lambda it: {host.version for host in it.hosts} == {dws.__version__}, "the new version"
     )
     assert get(f"{first.url}/shop/").status_code == 401
+    assert get(first.url, host="staff.test", authorization="Basic YW5uOnNlY3JldA==").text == "staff"
     old_dws(first, "deploy", site(tmp_path, "redeployed"), "--to", "/shop")
     assert get(first.url, host="shop.test").text == "redeployed"
     assert "Traceback" not in hosts.output

@@ -157,4 +157,6 @@ def test_wider_password_over_that_of_a_file_is_refused_from_either_side(shared_c
     with pytest.raises(dws.Unsafe, match=f"{shop.folder}staff/"):
         shop.deploy(wider)
     shop.deploy(wider, allow_losses=True)
-    shop.deploy(wider | {"index.html": b"only the deploy that causes it needs the flag"})
+    with pytest.raises(dws.Unsafe, match=r"\.pdf"):
+        shop.deploy(wider | {"a.pdf": b"a", "_headers": b"/*.pdf\n  Basic-Auth: bob:file\n"})
+    shop.deploy(wider | {"index.html": b"later deploys need no flag", "a.pdf": b"a"})
