@@ -12,6 +12,8 @@ from dws.tenancy.upstreams import Upstream
 from dws.web.proxy.connection import SWITCHING_PROTOCOLS, UpstreamConnection, UpstreamError
 from dws.web.proxy.dialer import Dialer, NotConnected
 from dws.web.proxy.relay import Relay
+from dws.web.proxy.request_head import Request
+from dws.web.server.forwarding import Spelling
 from dws.web.server.headers import Headers, HttpError
 from dws.web.server.writer import ClientGone
 
@@ -33,11 +35,11 @@ class _Visitor(HttpCall):
     async def read(self) -> bytes:
         return await self._wait_for_value(self.exchange.receive)
 
-    async def respond(self, status: int, headers: Headers, part: bytes, more: bool) -> None:
+    async def respond(self, status: int, headers: Headers, names: Spelling, part: bytes, more: bool) -> None:
         self.begin(status, *checked_headers(headers))
         await self._send_body(part, more)
 
-    def switch(self, protocol: str, headers: Headers) -> None:
+    def switch(self, protocol: str, headers: Headers, names: Spelling) -> None:
         self.begin(SWITCHING_PROTOCOLS, [("upgrade", protocol), *checked_headers(headers)[0]], -1)
         self.flush()
 
@@ -76,9 +78,13 @@ class RelayLoop(Asgi):
         await send({"type": "lifespan.shutdown.complete"})
 
     async def _respond(self, exchange: AppExchange) -> None:
-        visitor, request = _Visitor(exchange, self._name), exchange.request
+        visitor, it = _Visitor(exchange, self._name), exchange.request
+        request = Request(
+            it.method, it.scheme, it.host, it.client, it.root, it.path, it.headers, Spelling(), it.size,
+            it.target, (it.upgrade or "websocket") if it.websocket else "", more=it.more,
+        )  # fmt: skip
         try:
-            if not (request.more or request.websocket):
+            if not (request.more or request.upgrade):
                 request.data = exchange.receive() or b""
             # A gateway can give a request to another process, unless it has begun to stream its body.
             await self._relay.forward(request, visitor, may_wait=request.more)

@@ -4,10 +4,10 @@ import asyncio
 from time import monotonic
 from typing import Final, Protocol
 
-from dws.protocol.app_streams import can_reconnect, is_event_stream
-from dws.protocol.messages import AppRequest
+from dws.protocol.app_streams import is_event_stream
 from dws.web.proxy.connection import SWITCHING_PROTOCOLS, UpstreamConnection, UpstreamError
-from dws.web.server.forwarding import filter_response_headers
+from dws.web.proxy.request_head import Request
+from dws.web.server.forwarding import Spelling, filter_response_headers
 from dws.web.server.headers import Headers
 from dws.web.server.writer import ClientGone
 
@@ -27,10 +27,10 @@ class Visitor(Protocol):
     async def read(self) -> bytes:
         """Return the next bytes of the request body, or after `switch` of the connection. b"" is the end."""
 
-    async def respond(self, status: int, headers: Headers, part: bytes, more: bool) -> None:
+    async def respond(self, status: int, headers: Headers, names: Spelling, part: bytes, more: bool) -> None:
         """Send the head and the first part, which may be empty."""
 
-    def switch(self, protocol: str, headers: Headers) -> None:
+    def switch(self, protocol: str, headers: Headers, names: Spelling) -> None:
         """Send the status 101."""
 
     async def write(self, part: bytes, more: bool) -> None:
@@ -42,7 +42,7 @@ class Call:
 
     __slots__ = ("_deadline", "_timeout_s", "_upload", "connection", "is_stream", "request", "visitor")
 
-    def __init__(self, request: AppRequest, visitor: Visitor, timeout_s: float) -> None:
+    def __init__(self, request: Request, visitor: Visitor, timeout_s: float) -> None:
         self.request = request
         self.visitor = visitor
         self.connection: UpstreamConnection | None = None
@@ -68,7 +68,7 @@ class Call:
         request.data = b""
         if connection.status == SWITCHING_PROTOCOLS:
             # The new protocol begins after the request's body (RFC 9110, 7.8).
-            if not request.websocket or (self._upload is not None and not await self._upload):
+            if not request.upgrade or (self._upload is not None and not await self._upload):
                 raise UpstreamError("it switched protocols unexpectedly")
         self.is_stream = connection.status == SWITCHING_PROTOCOLS or (
             not connection.is_complete and is_event_stream(connection.headers)
@@ -80,12 +80,12 @@ class Call:
         headers = filter_response_headers(connection.headers, keeps_length=True)
         if connection.status == SWITCHING_PROTOCOLS:
             headers = [it for it in headers if it[0] != "content-length"]
-            visitor.switch(dict(connection.headers)["upgrade"], headers)
+            visitor.switch(dict(connection.headers)["upgrade"], headers, connection.spelling)
             self._upload = asyncio.create_task(self._send_plain_bytes(connection))
             more = True
         else:
             more = not connection.is_complete
-            await visitor.respond(connection.status, headers, connection.take(), more)
+            await visitor.respond(connection.status, headers, connection.spelling, connection.take(), more)
         while more:
             part = await connection.read(visitor.part_bytes)
             more = not connection.is_complete
@@ -116,8 +116,8 @@ class Call:
             connection.abort(UpstreamError(f"it did not respond within {self._timeout_s:g} s", 504))
 
     def end_stream(self) -> None:
-        """End a stream without an error, if its client can reconnect."""
-        if self.is_stream and self.connection is not None and can_reconnect(self.request):
+        """End a stream without an error, if its client can reconnect without repeating any effects."""
+        if self.is_stream and self.connection is not None and self.request.method == "GET":
             self.connection.abort()
 
     async def _send_body(self, connection: UpstreamConnection) -> bool:

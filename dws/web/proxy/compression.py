@@ -60,6 +60,8 @@ class GzipStream:
 
 def compress_whole(request: Exchange, status: int, headers: Headers, body: bytes) -> tuple[Headers, bytes]:
     """Return the headers and the body to send for a response of one part. Header names are in lower case."""
+    if status == 304:
+        return _not_modified(request, headers), body
     headers, encoding = _negotiate(request, status, headers, len(body), ("zstd", "gzip"))
     if encoding:
         body = _ZSTD.compress(body) if encoding == "zstd" else GzipStream().encode_now(body, more=False)
@@ -92,14 +94,30 @@ def _negotiate(
         or any(name == "cache-control" and "no-transform" in value.lower() for name, value in headers)
     ):
         return headers, ""
-    if "accept-encoding" not in fields.get("vary", "").lower():
-        headers = add_vary("Accept-Encoding", headers)
     encoding = next((it for it in accepted_encodings(request.known.accept_encoding) if it in offered), "")
+    headers = _of_variant(headers, encoding)
+    return [*headers, ("content-encoding", encoding)] if encoding else headers, encoding
+
+
+def _not_modified(request: Exchange, headers: Headers) -> Headers:
+    """Return a 304's headers as the client's copy has them, because they replace those (RFC 9110, 15.4.5)."""
+    fields, held = dict(headers), request.headers.get("if-none-match", "")
+    etag = fields.get("etag", '"').removeprefix("W/")
+    accepted = [it for it in accepted_encodings(request.known.accept_encoding) if it in ETAG_SUFFIXES]
+    encoding = next((it for it in accepted if etag[:-1] + ETAG_SUFFIXES[it] in held), "")
+    # A 304 has no media type. Only a plain copy at a client that accepts an encoding rules compression out.
+    may_lose_vary = "vary" in fields and not (accepted and held)
+    return _of_variant(headers, encoding) if encoding or may_lose_vary else headers
+
+
+def _of_variant(headers: Headers, encoding: str) -> Headers:
+    """Return the Vary, the ETag and the other headers for an encoding, or with "" for the plain body."""
+    if not any(name == "vary" and "accept-encoding" in value.lower() for name, value in headers):
+        headers = add_vary("Accept-Encoding", headers)
     if not encoding:
-        return headers, ""
-    kept = [
+        return headers
+    return [
         (name, value[:-1] + ETAG_SUFFIXES[encoding] if name == "etag" and value.endswith('"') else value)
         for name, value in headers
         if name not in _OF_PLAIN_BODY
     ]
-    return [*kept, ("content-encoding", encoding)], encoding

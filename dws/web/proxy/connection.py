@@ -16,6 +16,7 @@ import httptools
 
 from dws.protocol.app_streams import PART_MIN_BYTES
 from dws.protocol.limits import HEAD_MAX_BYTES, KIB
+from dws.web.server.forwarding import Spelling
 from dws.web.server.headers import WITHOUT_BODY, Headers
 from dws.web.server.tls import Tls
 
@@ -54,6 +55,7 @@ class UpstreamConnection(asyncio.BufferedProtocol):
     def __init__(self, buffer: memoryview, tls: Tls | None = None) -> None:
         self.status = 0
         self.headers: Headers = []
+        self.spelling = Spelling()
         self.is_complete = self.is_reusable = False
         self.on_open: Callable[[asyncio.BaseTransport], None] | None = None
         self.on_close: Callable[[], object] | None = None
@@ -84,7 +86,7 @@ class UpstreamConnection(asyncio.BufferedProtocol):
     def send_request(self, data: bytes, *, is_head: bool) -> None:
         """Send the start of a request, and parse the input as its response."""
         self.status, self.headers, self.is_complete, self._framing_bytes = 0, [], False, 0
-        self._is_head, self._read_bytes = is_head, _FIRST_READ_BYTES
+        self._is_head, self._read_bytes, self.spelling = is_head, _FIRST_READ_BYTES, Spelling()
         self._parser = httptools.HttpResponseParser(self)
         self.write(data)
 
@@ -274,7 +276,9 @@ class UpstreamConnection(asyncio.BufferedProtocol):
 
     def on_header(self, name: bytes, value: bytes) -> None:
         if not self.status:  # later fields are trailers
-            self.headers.append((name.decode("latin-1").lower(), value.decode("latin-1").rstrip(" \t")))
+            spelled = name.decode("latin-1")
+            self.spelling[lower := spelled.lower()] = spelled
+            self.headers.append((lower, value.decode("latin-1").rstrip(" \t")))
 
     def on_headers_complete(self) -> None:
         assert self._parser is not None

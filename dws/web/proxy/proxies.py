@@ -3,6 +3,7 @@
 import asyncio
 import logging
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from msgspec import Struct, field
@@ -16,6 +17,7 @@ from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import Proxy, page_of
 from dws.web.base.content import builtin_pages
 from dws.web.base.content.builtin_pages import PAGE_HEADERS, RETRY_AFTER
+from dws.web.base.content.conditional import CACHE_HEADERS
 from dws.web.base.content.reasons import explain
 from dws.web.base.link import ClusterLink
 from dws.web.proxy.connection import UpstreamError
@@ -23,7 +25,8 @@ from dws.web.proxy.connector import Connector
 from dws.web.proxy.dialer import NotConnected
 from dws.web.proxy.memory import AppMemory
 from dws.web.proxy.relay import Relay
-from dws.web.proxy.translate import app_request
+from dws.web.proxy.request_head import HeaderChanges, changed_headers
+from dws.web.proxy.translate import forwarded_request
 from dws.web.proxy.visitor import HttpVisitor, ProxyRoute
 from dws.web.server.exchange import Exchange
 from dws.web.server.forwarding import upgrade_of
@@ -37,6 +40,8 @@ _WARN_EVERY_S: Final = 1.0
 _ERROR_PAGE_RETRY_S: Final = 5.0
 #: A site's page may load its own styles and images, which the policy of the built-in pages would forbid.
 _OWN_PAGE_HEADERS: Final[Headers] = [("content-type", "text/html; charset=utf-8"), NO_STORE, NOSNIFF]
+#: A proxy's rules must not make dws's own response cacheable, misdescribe its body, or disable a login.
+_OWN_NAMES: Final = (*CACHE_HEADERS, "content-type", "content-encoding", "disposition", "www-authenticate")
 _TITLES: Final = {502: "Bad gateway", 503: "Service unavailable", 504: "Gateway timeout"}
 
 
@@ -105,23 +110,25 @@ class Proxies:
         return tuple(ProxyReport(it.proxy.name, it.proxy.changed_at, it.reports()) for it in relays)
 
     def announce(self, exchange: Exchange, name: str) -> None:
-        """Note that a request belongs to a proxy, even if dws then refuses it."""
+        """Give a proxy's response headers to any response that dws itself will send to this request."""
         exchange.is_for_app = True
+        if (record := self._records.get(name)) is not None and record.response_headers:
+            exchange.amend_headers = partial(_own_headers, record.response_headers)
 
     async def serve(self, exchange: Exchange, route: ProxyRoute) -> None:
         """Relay an authorized request. This needs no asyncio task. Raises HttpError or ClientGone."""
         if (record := self._records.get(route.name)) is None:
             _send_error_page(exchange, 503, b"", "the proxy was removed just now")
             return
+        self.announce(exchange, route.name)
         entry, visitor = self._entry(record), None
-        request = app_request(exchange, record.path, route.path, self._own_origins, self._proxies)
+        request = forwarded_request(exchange, record.path, route.path, self._own_origins, self._proxies)
         if route.hides_credentials:
             request.headers = [it for it in request.headers if it[0] != "authorization"]
-        query = f"?{request.query}" if request.query or exchange.has_empty_query else ""
+        query = f"?{exchange.query_string}" if exchange.query_string or exchange.has_empty_query else ""
         request.target = route.target or exchange.raw_path + query
         if exchange.known.upgrade:
             request.upgrade = upgrade_of(exchange)
-            request.websocket = bool(request.upgrade)
         try:
             visitor = HttpVisitor(exchange, route, record, self._memory)
             visitor.take_body(request)
@@ -196,6 +203,10 @@ class Proxies:
             entry.loading = self._link.loop.create_task(load(page_of(record)))
         else:
             entry.error_page = b""
+
+
+def _own_headers(changes: HeaderChanges, headers: Headers) -> Headers:
+    return changed_headers(headers, {it: changes[it] for it in changes if not it.endswith(_OWN_NAMES)})
 
 
 def _warn(entry: _Entry, exchange: Exchange, cause: str) -> None:

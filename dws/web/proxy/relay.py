@@ -20,15 +20,15 @@ from typing import Final, TypeVar
 from msgspec import Struct
 
 from dws.protocol.app_streams import PART_MIN_BYTES
-from dws.protocol.messages import DOWN, UNKNOWN, UP, AppRequest, UpstreamReport
+from dws.protocol.messages import DOWN, UNKNOWN, UP, UpstreamReport
 from dws.tenancy.records import Proxy, ProxyUpstream
 from dws.tenancy.upstreams import parse_upstream
 from dws.web.proxy.call import Call, Visitor
 from dws.web.proxy.connection import ClosedEarly, UpstreamConnection, UpstreamError
 from dws.web.proxy.dialer import NotConnected
-from dws.web.proxy.request_head import request_head
+from dws.web.proxy.request_head import Request, request_head
 from dws.web.proxy.upstream_set import PROBE_EVERY_S, UpstreamSet
-from dws.web.server.forwarding import SAFE_METHODS
+from dws.web.server.forwarding import SAFE_METHODS, Spelling
 from dws.web.server.headers import HttpError, url_path
 from patterns.pool import Effect, Probe, Send
 
@@ -63,7 +63,7 @@ async def probe(proxy: Proxy, upstream: ProxyUpstream, connect: Connect, *, asks
     target = proxy.health_path or ("/" if proxy.strip_prefix else url_path(f"{proxy.path}/"))
     headers = [("user-agent", "dws-probe"), ("connection", "close")]
     host = "" if "*" in proxy.host else proxy.host
-    request = AppRequest(0, "GET", "", host, "", "", "", "", headers, target=target)
+    request = Request("GET", "", host, "", "", "", headers, Spelling(), target=target)
     try:
         address = parse_upstream(upstream.url, tls_name=proxy.tls_name)
         head = request_head(request, address, proxy.request_headers)
@@ -159,7 +159,7 @@ class Relay:
         self._apply(self._upstreams.tick(monotonic()))
         await asyncio.wait(self._tasks)
 
-    async def forward(self, request: AppRequest, visitor: Visitor, *, may_wait: bool = True) -> None:
+    async def forward(self, request: Request, visitor: Visitor, *, may_wait: bool = True) -> None:
         """Relay a request and its response. This needs no asyncio task.
 
         Raises UpstreamError, HttpError for an invalid request, and the visitor's errors. The error is

@@ -5,16 +5,16 @@ from collections.abc import Mapping
 from typing import Final
 from urllib.parse import quote, unquote
 
+from msgspec import Struct
+
 from dws.protocol.addresses import split_netloc
-from dws.protocol.messages import AppRequest
 from dws.tenancy.upstreams import Upstream
+from dws.web.server.forwarding import FORGEABLE, Spelling, folded, usual_spelling
 from dws.web.server.headers import Headers, HttpError
 
 #: The characters that a path may contain without percent-encoding.
 _IN_PATH: Final = "/:@!$&'()*+,;=[]"
 _TARGET: Final = re.compile(r"[!-~]+")
-#: Headers that an upstream trusts because its proxy sets them. CGI and WSGI read "_" and "-" alike.
-_FORGEABLE: Final = re.compile(r"x[-_](forwarded[-_].*|real[-_]ip)")
 #: The headers that are written anew. The gateway has removed the hop-by-hop headers.
 _REPLACED: Final = frozenset({"host", "expect", "content-length", "forwarded", "via"})
 _EXPECT_BODY: Final = frozenset({"POST", "PUT", "PATCH"})
@@ -25,13 +25,32 @@ _HOPS_MAX: Final = 8
 HeaderChanges = Mapping[str, str | None]
 
 
+class Request(Struct):
+    """A visitor's request, without hop-by-hop headers. The attributes are those of an `AppRequest`."""
+
+    method: str
+    scheme: str
+    host: str
+    client: str
+    root: str
+    path: str
+    headers: Headers
+    spelling: Spelling
+    size: int = 0
+    target: str = ""
+    upgrade: str = ""
+    data: bytes = b""
+    more: bool = False
+
+
 def changed_headers(headers: Headers, changes: HeaderChanges) -> Headers:
-    """Return the headers after a proxy's rules. CGI and WSGI read "_" and "-" alike."""
-    kept = [it for it in headers if it[0] not in changes and it[0].replace("_", "-") not in changes]
+    """Return the headers after a proxy's rules, which apply to every spelling of a name."""
+    names = set(map(folded, changes))
+    kept = [it for it in headers if folded(it[0]) not in names]
     return kept + [(name, it) for name, it in changes.items() if it is not None]
 
 
-def upstream_target(request: AppRequest, strip_prefix: bool) -> str:
+def upstream_target(request: Request, strip_prefix: bool) -> str:
     """Return the path and query as the visitor sent them, as far as the gateway has authorized that form."""
     root = request.root
     raw, mark, query = request.target.partition("?")
@@ -49,22 +68,21 @@ def upstream_target(request: AppRequest, strip_prefix: bool) -> str:
     return "/" + (rest if strip_prefix else raw_root + rest).lstrip("/\\") + mark + query
 
 
-def request_head(request: AppRequest, upstream: Upstream, changes: HeaderChanges) -> bytes:
+def request_head(request: Request, upstream: Upstream, changes: HeaderChanges) -> bytes:
     """Serialize a request for an upstream. Raises HttpError if it is invalid, or is in a loop.
 
     The framing is derived from the body's size alone, so the upstream cannot read it differently.
     """
     forwarded, via, has_length = "", [], request.method in _EXPECT_BODY
     kept: Headers = []
-    for field in request.headers:
-        name = field[0]
+    for name, value in request.headers:
         if name not in _REPLACED:
-            if name[0] != "x" or not _FORGEABLE.fullmatch(name):
-                kept.append(field)
+            if name[0] != "x" or not FORGEABLE.fullmatch(name):
+                kept.append((request.spelling[name], value))
         elif name == "forwarded":
-            forwarded = field[1]  # the last one is the gateway's own
+            forwarded = value  # the last one is the gateway's own
         elif name == "via":
-            via.append(field[1])
+            via.append(value)
         elif name == "content-length":
             has_length = True
     hops = ", ".join(via)
@@ -72,22 +90,22 @@ def request_head(request: AppRequest, upstream: Upstream, changes: HeaderChanges
         raise HttpError(502, "an upstream leads back to this proxy; use the application's own address")
     client = split_netloc(request.client)[0]
     own = (
-        ("host", upstream.tls_authority if upstream.scheme == "https" else request.host or upstream.host),
-        ("forwarded", forwarded), ("x-forwarded-for", client), ("x-real-ip", client),
-        ("x-forwarded-host", request.host), ("x-forwarded-proto", request.scheme),
-        ("x-forwarded-prefix", quote(request.root, _IN_PATH) if upstream.strip_prefix else ""),
+        ("Host", upstream.tls_authority if upstream.scheme == "https" else request.host or upstream.host),
+        ("Forwarded", forwarded), ("X-Forwarded-For", client), ("X-Real-IP", client),
+        ("X-Forwarded-Host", request.host), ("X-Forwarded-Proto", request.scheme),
+        ("X-Forwarded-Prefix", quote(request.root, _IN_PATH) if upstream.strip_prefix else ""),
     )  # fmt: skip
     headers = [it for it in own if it[1]] + kept
     if changes:
-        headers = changed_headers(headers, changes)
+        headers = changed_headers(headers, {usual_spelling(name): it for name, it in changes.items()})
     if hops:
-        headers.append(("via", hops))
-    if request.websocket:
-        headers += ("connection", "Upgrade"), ("upgrade", request.upgrade or "websocket")
+        headers.append(("Via", hops))
+    if request.upgrade:
+        headers += ("Connection", "Upgrade"), ("Upgrade", request.upgrade)
     if request.size < 0:
-        headers.append(("transfer-encoding", "chunked"))
+        headers.append(("Transfer-Encoding", "chunked"))
     elif request.size or has_length:
-        headers.append(("content-length", str(request.size)))
+        headers.append(("Content-Length", str(request.size)))
     target = upstream_target(request, upstream.strip_prefix)
     head = "\r\n".join([f"{request.method} {target} HTTP/1.1", *map(": ".join, headers), "\r\n"])
     if not (_TARGET.fullmatch(target) and head.count("\n") == head.count("\r") == len(headers) + 2):

@@ -1,18 +1,20 @@
-"""Translation of an HTTP client's request into a message for an app.
+"""Translates an HTTP client's request for an upstream or an app, as RFC 9110 requires of a proxy."""
 
-Headers are handled as RFC 9110 requires of a proxy, and the app receives the client's address and scheme.
-"""
-
+from functools import lru_cache
 from typing import Final
 
 from dws.protocol.messages import AppRequest
 from dws.web.proxy.compression import ETAG_SUFFIXES
+from dws.web.proxy.request_head import Request
 from dws.web.server.exchange import Exchange
 from dws.web.server.forwarding import (
+    FORGEABLE,
     HOP_BY_HOP,
     PLAIN_OPTIONS,
     SAFE_METHODS,
+    Spelling,
     end_to_end,
+    folded,
     is_websocket_upgrade,
 )
 from dws.web.server.trusted_proxies import TrustedProxies, says_https
@@ -21,17 +23,13 @@ from patterns.address import bracketed
 _VIA: Final = ("via", "1.1 dws")
 
 
-def app_request(
-    request: Exchange,
-    root: str,
-    path: str,
-    own_origins: frozenset[str],
-    proxies: TrustedProxies | None = None,
-) -> AppRequest:
-    """Build the message that forwards an HTTP request to an app. The router sets its request ID later.
+def forwarded_request(
+    request: Exchange, root: str, path: str, own_origins: frozenset[str], proxies: TrustedProxies | None
+) -> Request:
+    """Return a request with the client's address and scheme, and without its target and body.
 
     Args:
-        root: The app's prefix in the client's URL.
+        root: The prefix of the app or the proxy in the client's URL.
         path: The rest of the URL path.
         own_origins: This process's public origins. They reveal that a reverse proxy has terminated HTTPS.
         proxies: The reverse proxies that may report the client's address and scheme.
@@ -39,16 +37,17 @@ def app_request(
     host = connection = ""
     size = 0
     kept = []
+    spelling, dropped = _names(request.header_names, request.http_version)
     for field in request.headers.items():
         name = field[0]
-        if name not in HOP_BY_HOP:
+        if name not in dropped:
             kept.append(field)
             if name == "host":
                 host = field[1]
             elif name == "content-length" and not size:
                 size = int(field[1])
         elif name == "connection":
-            connection = field[1]
+            connection = f"{connection},{field[1]}" if connection else field[1]
         elif name == "transfer-encoding":
             size = -1
     if connection and connection not in PLAIN_OPTIONS:
@@ -63,15 +62,38 @@ def app_request(
     client = _client_behind(proxies, request) if proxies else request.client
     host_part = f';host="{host}"' if host and '"' not in host and "\\" not in host else ""
     kept += (_VIA, ("forwarded", f'for="{client}"{host_part};proto={scheme}'))
+    return Request(request.method, scheme, host, client, root, path, kept, spelling, size)
+
+
+def app_request(
+    request: Exchange, root: str, path: str, own_origins: frozenset[str],
+    proxies: TrustedProxies | None = None,
+) -> AppRequest:  # fmt: skip
+    """Build the message that forwards an HTTP request to an app. The router sets its request ID later."""
+    it = forwarded_request(request, root, path, own_origins, proxies)
     message = AppRequest(
-        0, request.method, scheme, host, client, root, path, request.query_string, kept, size
+        0, it.method, it.scheme, it.host, it.client, root, path, request.query_string, it.headers, it.size
     )
     # /private/../open was authorized as /open, so an app that routes by the raw path must not see it.
     if "/../" not in f"{request.path}/":
         message.raw_path = request.raw_path
-    if connection and connection not in PLAIN_OPTIONS and not size:
+    if request.known.upgrade and not it.size:
         message.websocket = is_websocket_upgrade(request)
     return message
+
+
+# Each kind of client sends the same names in the same order. The cache is small, because keys can be large.
+@lru_cache(64)
+def _names(lines: bytes, http_version: str) -> tuple[Spelling, frozenset[str]]:
+    """Return the spelling of a request's header names, and the lower-case names that are not forwarded.
+
+    A name must not pass for another one, such as a header that a login proxy in front of dws has set.
+    """
+    sent = {name.lower(): name for name in lines.decode().split()}
+    taken = {*sent, *HOP_BY_HOP, "content-length"}
+    aliases = (it for it in sent if folded(it) != it and (folded(it) in taken or FORGEABLE.fullmatch(it)))
+    # HTTP/2 has only lower-case names.
+    return Spelling({} if http_version == "2.0" else sent), HOP_BY_HOP.union(aliases)
 
 
 def _client_behind(proxies: TrustedProxies, request: Exchange) -> str:

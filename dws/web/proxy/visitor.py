@@ -3,15 +3,15 @@
 from typing import NamedTuple
 
 from dws.protocol.app_streams import PART_MAX_BYTES, PART_MIN_BYTES, is_event_stream
-from dws.protocol.messages import AppRequest
 from dws.tenancy.records import Proxy
 from dws.web.proxy.compression import GzipStream, compress_stream, compress_whole
 from dws.web.proxy.header_rules import HeaderRules, ruled_headers
 from dws.web.proxy.memory import BODY_LIMITS, STREAM_BYTES, AppMemory, PartSize
-from dws.web.proxy.request_head import changed_headers
+from dws.web.proxy.request_head import Request, changed_headers
 from dws.web.server.bodies import BodyReader
 from dws.web.server.budget import Claim
 from dws.web.server.exchange import Exchange, Stream
+from dws.web.server.forwarding import Spelling
 from dws.web.server.headers import Headers, HttpError
 from dws.web.server.writer import ClientGone
 
@@ -50,7 +50,7 @@ class HttpVisitor:
         self._memory = memory
         self._claims = [memory.admit(exchange, proxy.name)]
 
-    def take_body(self, request: AppRequest) -> None:
+    def take_body(self, request: Request) -> None:
         """Put a body that has arrived into the request, or prepare to stream it. Raises HttpError."""
         exchange = self._exchange
         self._check_size(max(request.size, exchange.received_bytes))
@@ -84,7 +84,7 @@ class HttpVisitor:
         size.moved(len(part))
         return part
 
-    async def respond(self, status: int, headers: Headers, part: bytes, more: bool) -> None:
+    async def respond(self, status: int, headers: Headers, names: Spelling, part: bytes, more: bool) -> None:
         exchange, compresses = self._exchange, self._proxy.compress
         headers = self._changed(status, headers)
         if status >= 400:
@@ -92,7 +92,7 @@ class HttpVisitor:
         if not more:
             if compresses:
                 headers, part = compress_whole(exchange, status, headers, part)
-            exchange.response_bytes(status, headers, part)
+            exchange.response_bytes(status, self._head(headers, names), part)
             return
         if is_event_stream(headers):
             self._count_as_stream()
@@ -103,12 +103,13 @@ class HttpVisitor:
                 self._download_size.moved(PART_MAX_BYTES)
         if compresses:
             headers, self._encoder = compress_stream(exchange, status, headers, self._proxy.name)
-        self._stream = exchange.response_stream(status, headers)
+        self._stream = exchange.response_stream(status, self._head(headers, names))
         await self.write(part, more)
 
-    def switch(self, protocol: str, headers: Headers) -> None:
+    def switch(self, protocol: str, headers: Headers, names: Spelling) -> None:
         self._count_as_stream()
-        self._stream = self._exchange.switch_protocols(protocol, self._changed(101, headers))
+        headers = self._head(self._changed(101, headers), names)
+        self._stream = self._exchange.switch_protocols(protocol, headers)
         self._is_switched, self.part_bytes = True, 4 * PART_MIN_BYTES
 
     async def write(self, part: bytes, more: bool) -> None:
@@ -125,6 +126,11 @@ class HttpVisitor:
         if changes := self._proxy.response_headers:
             headers = changed_headers(headers, changes)
         return ruled_headers(status, headers, self._route.header_rules, self._route.is_private)
+
+    def _head(self, headers: Headers, names: Spelling) -> Headers:
+        """Return the headers to send, now that the response is the upstream's and not dws's own."""
+        self._exchange.amend_headers = None
+        return [(names[name], value) for name, value in headers]
 
     def _check_size(self, size_bytes: int) -> None:
         if 0 < (limit_bytes := self._proxy.body_max_bytes) < size_bytes:

@@ -7,6 +7,7 @@ complete.
 
 import asyncio
 import logging
+from collections.abc import Callable
 from typing import Final, Protocol, Self
 from urllib.parse import unquote
 
@@ -112,6 +113,7 @@ class Exchange(Struct, eq=False):
         reason: The sentence that tells the owner why the request was refused or failed. Likewise.
         is_for_app: True if the URL belongs to an app or a proxy, even if dws refuses the request. Likewise.
         is_origin_refused: True if the response must not allow every origin, as it otherwise would. Likewise.
+        amend_headers: Changes the headers of the response, unless its head was prepared. Likewise.
     """
 
     connection: Channel
@@ -145,6 +147,7 @@ class Exchange(Struct, eq=False):
     reason: str = ""
     is_for_app: bool = False
     is_origin_refused: bool = False
+    amend_headers: Callable[[Headers], Headers] | None = None
 
     @property
     def headers(self) -> HeaderFields:
@@ -155,6 +158,11 @@ class Exchange(Struct, eq=False):
                 # An absolute URL in the request line replaces the Host header.
                 self._headers["host"] = text_of(self.known.host)
         return self._headers
+
+    @property
+    def header_names(self) -> bytes:
+        """The names of the request's headers as they were sent, one in each line."""
+        return b"\n".join(self._raw_fields[::2])
 
     @property
     def scheme(self) -> str:
@@ -282,11 +290,10 @@ class Exchange(Struct, eq=False):
     def switch_protocols(self, protocol: str, headers: Headers) -> "Stream":
         """Send 101. From then on, the request body and the returned stream carry the connection's raw bytes.
 
-        Raises ValueError for an invalid header, and ClientGone if the client left or did not wait for the
-        101.
+        Raises ValueError for an invalid header, and ClientGone if the client has left.
         """
         connection, service = self.connection, self.connection.service
-        head = response_head(101, (("upgrade", protocol), ("connection", "Upgrade"), *headers), None)
+        head = response_head(101, (("Upgrade", protocol), ("Connection", "Upgrade"), *headers), None)
         if self.is_answered or not connection.switch(self):
             raise ClientGone
         self.keep_alive = self.is_received = False
@@ -326,6 +333,8 @@ class Exchange(Struct, eq=False):
             self.stream.abort()
         if self.is_answered:
             return None
+        if self.amend_headers is not None:
+            headers = self.amend_headers(headers)
         try:
             head = response_head(status, headers, length)
         except ValueError as error:

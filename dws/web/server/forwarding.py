@@ -1,5 +1,6 @@
 """The rules of RFC 9110 for proxies: what is forwarded, and which requests may be repeated."""
 
+import re
 from collections.abc import Iterable
 from typing import Final
 
@@ -16,6 +17,25 @@ PLAIN_OPTIONS: Final = frozenset({"keep-alive", "Keep-Alive", "close"})
 SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 #: After a switch to one of these, further requests would reach the upstream without being authorized.
 _CARRY_HTTP: Final = ("h2", "http", "tls")
+#: The headers that a server trusts because its proxy sets them, in every spelling that `folded` unites.
+FORGEABLE: Final = re.compile(r"x[\W_](forwarded[\W_].*|real[\W_]ip)")
+_FOLDED: Final = "".join(it.lower() if it.isalnum() else "-" for it in map(chr, range(128)))
+
+
+class Spelling(dict[str, str]):
+    """How the sender of a message wrote each lower-case header name. Some devices compare names exactly."""
+
+    def __missing__(self, name: str) -> str:
+        return usual_spelling(name)
+
+
+def usual_spelling(name: str) -> str:
+    return name.title().replace("Websocket", "WebSocket")
+
+
+def folded(name: str) -> str:
+    """Return a header name as CGI, PHP and WSGI may read it. They take any punctuation for a hyphen."""
+    return name.translate(_FOLDED)
 
 
 def upgrade_of(request: Exchange) -> str:
@@ -42,7 +62,7 @@ def filter_response_headers(fields: Iterable[tuple[str, str]], *, keeps_length: 
     for name, value in fields:
         lower = name.lower()
         if lower == "connection":
-            connection = value
+            connection = f"{connection},{value}" if connection else value
         elif lower == "content-length":
             lengths.append((lower, value))
         elif lower not in HOP_BY_HOP:

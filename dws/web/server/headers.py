@@ -18,11 +18,11 @@ TOKEN: Final = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
 _VALUE: Final = re.compile(r"[\t -~\x80-\xff]*")
 #: Header names that most responses have, and that are known to be valid.
 _USUAL_NAMES: Final = frozenset(
-    {
+    spelled for name in (
         "accept-ranges", "access-control-allow-origin", "access-control-expose-headers", "cache-control",
         "content-encoding", "content-type", "etag", "last-modified", "link", "location", "vary",
         "x-content-type-options",
-    }
+    ) for spelled in (name, name.title())
 )  # fmt: skip
 _PHRASES: Final = {status.value: status.phrase for status in HTTPStatus}
 READS: Final = ("GET", "HEAD")
@@ -74,16 +74,18 @@ def is_header(name: str, value: str) -> bool:
 def response_head(status: int, headers: Sequence[tuple[str, str]], length: int | None) -> ResponseHead:
     """Serialize a response head. `length` overrides Content-Length. Raises ValueError for a bad header."""
     lines = [f"HTTP/1.1 {status} {_PHRASES.get(status, '')}\r\n"]
+    length_name = "content-length"
     for name, value in headers:
         if name not in _USUAL_NAMES:
             if not TOKEN.fullmatch(name):
                 raise ValueError(f"the header name {name!a} has a character that HTTP does not allow")
             if (lower := name.lower()) in ("content-length", "date"):
-                length = int(value) if length is None and lower != "date" else length
+                if lower != "date":
+                    length_name, length = name, int(value) if length is None else length
                 continue
         if not (value.isascii() and value.isprintable()) and not _VALUE.fullmatch(value):
             raise ValueError(f"the header field {name!a} has a character that HTTP does not allow")
         lines.append(f"{name}: {value}\r\n")
     if length is not None and status != 204:
-        lines.append(f"content-length: {length}\r\n")
+        lines.append(f"{length_name}: {length}\r\n")
     return ResponseHead("".join(lines).encode("latin-1"), length)

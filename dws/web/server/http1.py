@@ -103,7 +103,11 @@ class Http1:
     def parse(self) -> None:
         """Parse the first slice of input if the connection is between requests. `advance` does the rest."""
         if self.unparsed and self._current is None and not self.parser.requests:
-            self.parser.feed(self.unparsed.popleft())
+            self._feed()
+
+    def _feed(self) -> None:
+        if rest := self.parser.feed(self.unparsed.popleft()):
+            self.unparsed.appendleft(rest)
 
     def advance(self) -> None:
         """Parse buffered input and start each request once the previous one has its response."""
@@ -125,9 +129,9 @@ class Http1:
                     current.keep_alive = False
                 self.service.begin(current)
             elif self.unparsed:
-                if current is not None and _is_full(current):
+                if current is not None and (_is_full(current) or _may_switch(current)):
                     return
-                self.parser.feed(self.unparsed.popleft())
+                self._feed()
             else:
                 if connection.is_at_eof:
                     self.parser.end()
@@ -161,6 +165,10 @@ class Http1:
         self.parser.end()
         self.parser.requests.clear()
         self.unparsed.clear()
+
+
+def _may_switch(exchange: Exchange) -> bool:
+    return exchange.known.upgrade is not None and exchange.is_received
 
 
 def _is_full(exchange: Exchange) -> bool:

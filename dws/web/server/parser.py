@@ -80,19 +80,26 @@ class RequestParser:
         self._parser.feed_data(body)
         return len(body)
 
-    def feed(self, data: bytes) -> None:
-        """Parse more bytes from the client. Invalid input stops parsing and queues an error response."""
+    def feed(self, data: bytes) -> bytes:
+        """Parse more bytes from the client. Invalid input stops parsing and queues an error response.
+
+        Return the bytes after a request that offers an upgrade. Its response decides what they are.
+        """
         if self.is_switched:
             if self.incoming is not None:
                 self.incoming.add_body(data)
-            return
+            return b""
         # curl sends a non-ASCII query unencoded, which httptools would reject.
         while self.incoming is None and not data.isascii() and not self._has_ended:
             line, end, data = data.partition(b"\n")
             if _REQUEST_LINE.match(self._line_start + line):
                 line = quoted_target(line)
             self._parse(line + end)
-        self._parse(data)
+            if self.incoming is None and self.requests and self.requests[-1].known.upgrade:
+                return data
+        if self.incoming is not None and self.incoming.known.upgrade and (taken := self.feed_body(data)):
+            return data[taken:]
+        return self._parse(data)
 
     def switch(self, exchange: Exchange) -> bool:
         """Stop parsing HTTP after a protocol upgrade, and pass all further input on as this request's body.
@@ -105,13 +112,16 @@ class RequestParser:
         self.is_switched = True
         return True
 
-    def _parse(self, data: bytes) -> None:
+    def _parse(self, data: bytes) -> bytes:
         while data and not self._has_ended:
             self._buffered_bytes += len(data)
             try:
                 self._parser.feed_data(data)
             except httptools.HttpParserUpgrade as upgrade:
-                data = self._without_upgrade() + data[upgrade.args[0] :]
+                self._parse(self._without_upgrade())
+                data = data[upgrade.args[0] + self.feed_body(data[upgrade.args[0] :]) :]
+                if self.incoming is None:
+                    return data
             except httptools.HttpParserCallbackError as error:
                 if not isinstance(error.__context__, HttpError):
                     raise
@@ -125,7 +135,8 @@ class RequestParser:
                     self._line_start = (self._line_start + data).rpartition(b"\n")[2][:_METHOD_MAX_BYTES]
                     if self._buffered_bytes + _OVERHEAD_BYTES * len(self._fields) > HEAD_MAX_BYTES:
                         self.refuse(head_too_large())
-                return
+                break
+        return b""
 
     def refuse(self, refusal: HttpError) -> None:
         """Stop parsing and queue an error response. In mid-body, mark the body as truncated instead."""

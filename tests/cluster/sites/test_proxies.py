@@ -82,7 +82,7 @@ def upgraded(url, host):
         head = b""
         while not head.endswith(b"\r\n\r\n"):
             head += peer.recv(1)
-        assert head.startswith(b"HTTP/1.1 101") and b"upgrade: echo" in head
+        assert head.startswith(b"HTTP/1.1 101") and b"Upgrade: echo" in head
         yield peer
 
 
@@ -106,7 +106,7 @@ def test_proxy_applies_its_options_and_passwords_and_serves_no_file(shared_clust
         admin.add_proxy(
             f"{host}/api", [address], strip_prefix=True, body_max_bytes=MIB, error_page=b"<p>later",
             request_headers={"X-Key": "k", "Cookie": None},
-            response_headers={"X-Powered-By": None, "X-A": "b"},
+            response_headers={"X-Powered-By": None, "X-A": "b", "Expires": "0"},
         )  # fmt: skip
         reply = visit("/api/caf%E9?a=%2f", Cookie="c", X_Real_IP="forged", Accept_Encoding="gzip")
         seen = json.loads(gzip.decompress(reply.body))
@@ -116,7 +116,8 @@ def test_proxy_applies_its_options_and_passwords_and_serves_no_file(shared_clust
         assert visit("/api/", "PUT", bytes(MIB)).body == bytes(MIB)
         assert visit("/api/", "LIST", b"any method").body == b"any method"
         assert visit("/other", "LIST").status == 501
-        assert visit("/api/", "PUT", None, Content_Length=str(MIB + 1)).status == 413
+        reply = visit("/api/", "PUT", None, Content_Length=str(MIB + 1))
+        assert (reply.status, reply.headers["x-a"]) == (413, "b")
         assert {visit(it).status for it in (f"/{bucket}/f", "/_dws/", f"/api/../{bucket}/f")} == {404}
 
         admin.set_password(f"{host}/api/admin", "ann", "secret")
@@ -125,11 +126,12 @@ def test_proxy_applies_its_options_and_passwords_and_serves_no_file(shared_clust
             assert visit(target, **LOGIN).headers["cache-control"] == "private, no-cache"
         for target, passes_login in (("/api/admin", False), ("/api/open", True)):
             assert ("authorization" in json.loads(visit(target, **LOGIN).body)["headers"]) == passes_login
-        assert visit("/api/open").headers["cache-control"] == "s-maxage=60"
+        assert ("Cache-Control", "s-maxage=60") in visit("/api/open").headers.items()
         assert json.loads(visit("/x/../api/open").body)["target"] == "/open"
         admin.remove_password(f"{host}/api/admin")
     reply = visit("/api/")
     assert (reply.status, reply.body) == (503, b"<p>later")
+    assert [reply.headers[it] for it in ("x-a", "expires")] == ["b", None]
     admin.remove_proxy(f"{host}/api")
 
 

@@ -14,8 +14,9 @@ from dws.web.server.request_fields import known_fields
 TEXT, JSON = b"a line of text\n" * 100, ("content-type", "application/json")
 
 
-def request(accepted="gzip, deflate, br, zstd"):
-    return SimpleNamespace(known=known_fields({"accept-encoding": accepted}))
+def request(accepted="gzip, deflate, br, zstd", held=""):
+    known = known_fields({"accept-encoding": accepted})
+    return SimpleNamespace(known=known, headers={"if-none-match": held})
 
 
 @pytest.mark.parametrize(("encoding", "decode"), [("gzip", gzip.decompress), ("zstd", zstandard.decompress)])
@@ -45,6 +46,17 @@ def test_other_responses_stay_as_they_are(status, headers, body):
 
 def test_client_that_accepts_no_encoding_gets_plain_text_that_varies():
     assert compress_whole(request(None), 200, [JSON], TEXT) == ([JSON, ("vary", "Accept-Encoding")], TEXT)
+
+
+@pytest.mark.parametrize("etag", ['"7"', 'W/"7"'])
+@pytest.mark.parametrize("accepted", ["gzip", "gzip, zstd", None])
+@pytest.mark.parametrize("media_type", [JSON, ("content-type", "image/png")])
+def test_304_has_the_etag_and_vary_of_the_200(etag, accepted, media_type):
+    given = [("etag", etag), ("vary", "Cookie")]
+    first = dict(compress_whole(request(accepted), 200, [media_type, *given], TEXT)[0])
+    second = dict(compress_whole(request(accepted, f'"6-dws-zstd", {first["etag"]}'), 304, given, b"")[0])
+    # Without an encoding, nothing tells a text from an image, and a needless Vary is the safe error.
+    assert second == {"etag": first["etag"], "vary": first["vary"] if accepted else "Cookie, Accept-Encoding"}
 
 
 def test_each_part_of_a_stream_can_be_decoded_at_once():

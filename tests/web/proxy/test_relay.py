@@ -11,6 +11,7 @@ import struct
 from contextlib import suppress
 from functools import cache, wraps
 from inspect import Parameter, signature
+from threading import Thread
 from types import SimpleNamespace
 
 import pytest
@@ -18,7 +19,6 @@ from msgspec.structs import replace
 
 from dws.host.etcd.authority import issue
 from dws.protocol.limits import KIB, MIB
-from dws.protocol.messages import AppRequest
 from dws.runtime.tls_client import client_context
 from dws.tenancy.records import Proxy, ProxyUpstream
 from dws.tenancy.upstreams import parse_upstream
@@ -27,7 +27,9 @@ from dws.web.proxy import relay as relay_module
 from dws.web.proxy.connection import UpstreamError
 from dws.web.proxy.dialer import Dialer, NotConnected
 from dws.web.proxy.relay import Relay, probe
+from dws.web.proxy.request_head import Request
 from dws.web.server.budget import SharedBudget
+from dws.web.server.forwarding import Spelling
 from dws.web.server.server import run_loop
 from dws.web.server.writer import ClientGone
 from patterns.address import Address
@@ -104,7 +106,7 @@ class Visitor:
         self.status, self.headers, self.body, self.has_left = 0, [], b"", False
         self.upload, self.accepts = asyncio.Queue(), asyncio.Event()
         self.accepts.set()
-        request = AppRequest(0, method, "http", "a.test", "", "", "/", "", [], target="/", **fields)
+        request = Request(method, "http", "a.test", "", "", "/", [], Spelling(), target="/", **fields)
         self.done = asyncio.ensure_future(relay.forward(request, self))
 
     def is_gone(self):
@@ -115,11 +117,11 @@ class Visitor:
             raise part
         return part
 
-    async def respond(self, status, headers, part, more):
-        self.status, self.headers = status, headers
+    async def respond(self, status, headers, names, part, more):
+        self.status, self.headers = status, [(names[name], value) for name, value in headers]
         await self.write(part, more)
 
-    def switch(self, protocol, headers):
+    def switch(self, protocol, headers, names):
         self.status, self.headers = 101, [("upgrade", protocol), *headers]
 
     async def write(self, part, more):
@@ -221,11 +223,20 @@ async def test_complete_response_leaves_its_connection_reusable(stage, method, r
     visitor = Visitor(relay, method)
     reader, writer = await upstream.answer(response)
     await visitor.done
-    assert (visitor.body, [it for it, _ in visitor.headers if it != "content-length"]) == (body, [])
+    assert (visitor.body, [it for it, _ in visitor.headers if it != "Content-Length"]) == (body, [])
     second = Visitor(relay, "POST", size=2, data=b"xy")
     assert (await reader.readuntil(b"\r\n\r\nxy")).startswith(b"POST / ")
     writer.write(EMPTY)
     await second.done
+
+
+@staged
+async def test_response_headers_keep_their_spelling(stage):
+    relay, upstream = await stage.pair()
+    visitor = Visitor(relay)
+    await upstream.answer(OK + b"SID: 1\r\nx-a: 2\r\nCONTENT-LENGTH: 0\r\n\r\n")
+    await visitor.done
+    assert [name for name, _ in visitor.headers] == ["SID", "x-a", "CONTENT-LENGTH"]
 
 
 @pytest.mark.parametrize("surplus", [b"x", EMPTY])
@@ -435,15 +446,31 @@ async def test_interrupted_upload_never_looks_complete(stage):
 
 @staged
 async def test_early_refusal_of_an_upload_reaches_the_visitor(stage, tls):
-    relay, upstream = await stage.pair(tls)
-    visitor = Visitor(relay, "PUT", size=-1, more=True)
-    for _ in range(64):
-        visitor.upload.put_nowait(bytes(256 * KIB))
-    _, writer = await upstream.answer(b"HTTP/1.1 413 No\r\nContent-Length: 2\r\n\r\nno")
-    await until(lambda: not writer.transport.get_write_buffer_size())
-    writer.transport.abort()
-    await visitor.done
-    assert (visitor.status, visitor.body) == (413, b"no")
+    def refuse(plain):
+        with suppress(OSError), tls.wrap_socket(plain, server_side=True) if tls else plain as peer:
+            peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            if peer.recv(KIB) and peer.recv(KIB):  # a probe sends nothing
+                peer.sendall(b"HTTP/1.1 413 No\r\nContent-Length: 2\r\n\r\nno")
+
+    def accept():
+        with suppress(OSError):
+            while True:
+                Thread(target=refuse, args=[upstream.socket.accept()[0]], daemon=True).start()
+
+    upstream = stage.upstream()
+    upstream.url = upstream.url.replace("http", "https") if tls else upstream.url
+    upstream.socket.listen()
+    Thread(target=accept, daemon=True).start()
+    relay = stage.relay(upstream, verify_tls=False)
+    try:
+        for _ in range(8):  # the close races with the writes
+            visitor = Visitor(relay, "PUT", size=16 * MIB, more=True)
+            for part in [bytes(256 * KIB)] * 64:
+                visitor.upload.put_nowait(part)
+            await visitor.done
+            assert (visitor.status, visitor.body) == (413, b"no")
+    finally:
+        upstream.socket.shutdown(socket.SHUT_RDWR)
 
 
 @staged
@@ -488,7 +515,7 @@ async def test_head_that_trickles_times_out_with_504(stage):
 @staged
 async def test_upgraded_connection_carries_plain_bytes_and_a_half_close(stage):
     relay, upstream = await stage.pair()
-    visitor = Visitor(relay, "POST", websocket=True, upgrade="tcp")
+    visitor = Visitor(relay, "POST", upgrade="tcp")
     reader, writer = await upstream.answer(SWITCH + b"early")
     for part in (b"\xffraw", b""):
         visitor.upload.put_nowait(part)
@@ -503,7 +530,7 @@ async def test_upgraded_connection_carries_plain_bytes_and_a_half_close(stage):
 @staged
 async def test_protocol_switches_after_the_body_of_its_request(stage, waits_for_body):
     relay, upstream = await stage.pair()
-    visitor = Visitor(relay, "POST", websocket=True, upgrade="tcp", size=2, more=True)
+    visitor = Visitor(relay, "POST", upgrade="tcp", size=2, more=True)
     reader, writer = await upstream.answer(b"" if waits_for_body else SWITCH)
     await asyncio.sleep(0.005)
     assert visitor.status == 0

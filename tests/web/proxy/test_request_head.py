@@ -4,17 +4,17 @@ from urllib.parse import unquote
 
 import pytest
 
-from dws.protocol.messages import AppRequest
 from dws.protocol.urls import normalize_path
 from dws.tenancy.upstreams import parse_upstream
-from dws.web.proxy.request_head import request_head, upstream_target
+from dws.web.proxy.request_head import Request, request_head, upstream_target
+from dws.web.server.forwarding import Spelling
 from dws.web.server.headers import HttpError
 
 
 def request(target="/", root="", headers=(), method="GET", **fields):
     path = normalize_path(unquote(target.partition("?")[0])).removeprefix(root)
     fields = {"target": target} | fields
-    return AppRequest(0, method, "https", "shop.test", "[::1]:5", root, path, "", list(headers), **fields)
+    return Request(method, "https", "shop.test", "[::1]:5", root, path, list(headers), Spelling(), **fields)
 
 
 def lines(request, upstream="3000", changes=None, strip_prefix=False):
@@ -45,33 +45,34 @@ def test_target_keeps_its_encoding_and_stays_below_the_prefix(target, whole, str
 
 def test_visitor_cannot_forge_the_forwarding_headers():
     forged = ["forwarded", "x-forwarded-for", "x_forwarded_for", "x-forwarded-prefix", "x-real-ip", "expect"]
+    forged += ["x.real.ip", "x-forwarded.for", "x~forwarded+host"]
     headers = [*((name, "forged") for name in forged), ("a", "1"), ("a", "\xc3\xa9"), ("forwarded", "own")]
     assert lines(request("/api/x", "/api", headers), strip_prefix=True) == [
-        "GET /x HTTP/1.1", "host: shop.test", "forwarded: own", "x-forwarded-for: ::1", "x-real-ip: ::1",
-        "x-forwarded-host: shop.test", "x-forwarded-proto: https", "x-forwarded-prefix: /api", "a: 1", "a: é",
+        "GET /x HTTP/1.1", "Host: shop.test", "Forwarded: own", "X-Forwarded-For: ::1", "X-Real-IP: ::1",
+        "X-Forwarded-Host: shop.test", "X-Forwarded-Proto: https", "X-Forwarded-Prefix: /api", "A: 1", "A: é",
     ]  # fmt: skip
 
 
 def test_https_upstream_gets_its_own_host_name():
-    assert "host: api.test" in lines(request(), "https://api.test")
+    assert "Host: api.test" in lines(request(), "https://api.test")
 
 
 def test_rules_set_and_remove_headers_in_every_spelling():
-    headers = [("x-user", "forged"), ("x_user", "forged"), ("cookie", "a")]
+    headers = [("x-user", "forged"), ("x_user", "forged"), ("x.user", "forged"), ("cookie", "a")]
     sent = lines(request(headers=headers), changes={"x-user": "Zoe", "cookie": None, "host": "inner"})
-    assert [it for it in sent[1:] if not it.startswith(("x-forwarded", "x-real"))] == [
-        "x-user: Zoe", "host: inner",
+    assert [it for it in sent[1:] if not it.startswith(("X-Forwarded", "X-Real"))] == [
+        "X-User: Zoe", "Host: inner",
     ]  # fmt: skip
 
 
 @pytest.mark.parametrize(
     ("method", "size", "framing"),
-    [("GET", 0, None), ("POST", 0, "content-length: 0"), ("PUT", -1, "transfer-encoding: chunked")],
+    [("GET", 0, None), ("POST", 0, "Content-Length: 0"), ("PUT", -1, "Transfer-Encoding: chunked")],
 )
 def test_framing_follows_from_the_size_alone(method, size, framing):
     headers = [("content-length", "9")] if size else []
     sent = lines(request(method=method, size=size, headers=headers))
-    assert [it for it in sent if it.startswith(("content-l", "transfer"))] == ([framing] if framing else [])
+    assert [it for it in sent if it.startswith(("Content-L", "Transfer"))] == ([framing] if framing else [])
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,9 @@ from urllib.parse import unquote
 
 import pytest
 
-from dws.web.proxy.translate import app_request, is_retryable
+from dws.tenancy.upstreams import parse_upstream
+from dws.web.proxy.request_head import request_head
+from dws.web.proxy.translate import app_request, forwarded_request, is_retryable
 from dws.web.server.forwarding import filter_response_headers, upgrade_of
 from dws.web.server.request_fields import HeaderFields, header_fields, known_fields
 from dws.web.server.trusted_proxies import TrustedProxies
@@ -18,6 +20,7 @@ def scope(*fields: tuple[str, str], method: str = "GET", raw_path: str = "/") ->
         headers=headers, method=method, scheme="http", client="192.0.2.7:5001", query_string="a=1&a=2",
         raw_path=raw_path, path=unquote(raw_path), known=known_fields(dict(fields)),
         connection=SimpleNamespace(host="192.0.2.7"), http_version="1.1",
+        header_names="\n".join(name for name, _ in fields).encode(),
     )  # fmt: skip
 
 
@@ -46,9 +49,32 @@ def test_hop_by_hop_request_headers_are_removed() -> None:
     fields = [
         ("connection", "Keep-Alive, X-Hop"), ("keep-alive", "timeout=5"), ("x-hop", "1"), ("te", "trailers"),
         ("upgrade", "websocket"), ("proxy-authorization", "Basic eA=="), ("x-kept", "1"),
+        ("connection", "close"),
     ]  # fmt: skip
     request = app_request(scope(*fields), "", "/", frozenset())
     assert [name for name, _ in request.headers] == ["x-kept", "via", "forwarded"]
+
+
+def test_header_that_could_pass_for_another_one_is_removed() -> None:
+    aliases = ["X.Real.IP", "X_Forwarded_Proto", "Remote.User", "Transfer_Encoding", "Content.Length"]
+    fields = [(name, "1") for name in (*aliases, "Remote-User", "my_key", "my.name")]
+    request = app_request(scope(*fields), "", "/", frozenset())
+    assert [name for name, _ in request.headers] == ["remote-user", "my_key", "my.name", "via", "forwarded"]
+
+
+@pytest.mark.parametrize(
+    ("version", "names", "sent"),
+    [
+        ("1.1", ["SOAPAction", "x-a", "Sec-WebSocket-Key"], "SOAPAction: 1|x-a: 1|Sec-WebSocket-Key: 1"),
+        ("2.0", ["authorization", "sec-websocket-key"], "Authorization: 1|Sec-WebSocket-Key: 1"),
+    ],
+)
+def test_upstream_gets_the_visitors_spelling_of_header_names(version, names, sent) -> None:
+    asked = scope(*((name, "1") for name in names))
+    asked.http_version = version
+    request = forwarded_request(asked, "", "/", frozenset(), None)
+    request.target = "/"
+    assert f"|{sent}|" in request_head(request, parse_upstream("3000"), {}).decode().replace("\r\n", "|")
 
 
 @pytest.mark.parametrize(

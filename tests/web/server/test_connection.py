@@ -326,16 +326,23 @@ def test_after_a_switch_of_protocols_nothing_is_parsed(wire: Wire) -> None:
     wire.send(ask("GET /now"), ask("GET /held", UPGRADE))
     [exchange] = wire.app.held
     exchange.switch_protocols("h2c", [])
-    switched = ok("now") + "HTTP/1.1 101 Switching Protocols|upgrade: h2c|connection: Upgrade||"
+    switched = ok("now") + "HTTP/1.1 101 Switching Protocols|Upgrade: h2c|Connection: Upgrade||"
     assert wire.send(ask("GET /now")) == wire.after(2 * IDLE_S) == switched
     assert exchange.unread == ask("GET /now").encode()
 
 
 @pytest.mark.parametrize("early", [NOW, "\x81\x80mask"])
-def test_protocol_switch_fails_if_the_client_sent_data_early(wire: Wire, early: str) -> None:
-    wire.send(ask("GET /held", UPGRADE), early)
-    with pytest.raises(ClientGone):
-        wire.app.held[0].switch_protocols("h2c", [])
+@pytest.mark.parametrize("body", ["", "{}"])
+def test_bytes_that_come_before_a_switch_belong_to_the_new_protocol(wire: Wire, early: str, body: str):
+    whole = ask("POST /held", UPGRADE, f"Content-Length: {len(body)}", body=body) + early
+    for cut in range(len(whole) - len(early) - 8, len(whole)):
+        fresh = Wire(wire.loop)
+        fresh.send(whole[:cut], whole[cut:])
+        [exchange] = fresh.app.held
+        assert (exchange.is_received, exchange.unread) == (True, body.encode())
+        exchange.switch_protocols("tcp", [])
+        fresh.send()
+        assert exchange.unread == (body + early).encode("latin-1")
 
 
 @pytest.mark.parametrize("unread", [b"", b"x" * KIB])
