@@ -60,7 +60,7 @@ class UpstreamConnection(asyncio.BufferedProtocol):
         self.on_open: Callable[[asyncio.BaseTransport], None] | None = None
         self.on_close: Callable[[], object] | None = None
         self._buffer = buffer
-        self._tls = tls
+        self._tls, self._is_in_handshake = tls, tls is not None
         self._read_bytes = PART_MIN_BYTES
         self._parser: httptools.HttpResponseParser | None = None
         self._parts: list[bytes] = []
@@ -112,7 +112,7 @@ class UpstreamConnection(asyncio.BufferedProtocol):
     async def handshake(self) -> None:
         """Wait until TLS is established, if the connection uses it. Raises OSError."""
         try:
-            while self._tls is not None and not self._tls.is_established:
+            while self._is_in_handshake:
                 await self._wait()
         except BaseException:
             self.abort()
@@ -213,7 +213,7 @@ class UpstreamConnection(asyncio.BufferedProtocol):
             self._writable = None
 
     def _on_end(self, *, is_orderly: bool) -> None:
-        if self._tls is not None and not self._tls.is_established:
+        if self._is_in_handshake:
             self._finish(ConnectionResetError())
         elif self._parser is not None and not self.status:
             kind = UpstreamError if self._framing_bytes else ClosedEarly
@@ -227,19 +227,20 @@ class UpstreamConnection(asyncio.BufferedProtocol):
         if (tls := self._tls) is None:
             self._receive(data)
             return
-        was_established = tls.is_established
         try:
             data = tls.decrypt(data)
         except ssl.SSLError as error:
-            self.abort(UpstreamError(f"TLS failed: {error.reason}") if was_established else error)
+            self.abort(error if self._is_in_handshake else UpstreamError(f"TLS failed: {error.reason}"))
             return
+        if self._is_in_handshake and tls.is_established:
+            self._is_in_handshake = False
+            self._wake()
         if (output := tls.pending()) and not self._transport.is_closing():
             self._transport.write(output)
         if data:
             self._receive(data)
         if tls.has_ended:
             self._on_end(is_orderly=True)
-        self._wake()
 
     def _receive(self, data: bytes | memoryview) -> None:
         if self._is_closed:
@@ -282,11 +283,11 @@ class UpstreamConnection(asyncio.BufferedProtocol):
 
     def on_headers_complete(self) -> None:
         assert self._parser is not None
-        status, fields = self._parser.get_status_code(), dict(self.headers)
+        status, fields = self._parser.get_status_code(), self.spelling
         if status < 100 or (status == SWITCHING_PROTOCOLS and not self._parser.should_upgrade()):
             raise ValueError(f"unexpected status {status}")
         if status < 200 and status != SWITCHING_PROTOCOLS:
-            self.headers = []
+            self.headers, self.spelling = [], Spelling()
             return
         if "transfer-encoding" in fields:
             if [it.lower() for name, it in self.headers if name == "transfer-encoding"] != ["chunked"]:
