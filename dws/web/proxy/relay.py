@@ -39,8 +39,6 @@ _log = logging.getLogger("dws.proxy")
 REUSE_S: Final = 1.0
 #: How often requests are checked for their timeout and for a visitor who has left.
 CHECK_EVERY_S: Final = 0.5
-#: A request may try each upstream, and then this many more connections, as after a restart.
-_SPARE_TRIES: Final = 2
 
 _T = TypeVar("_T")
 
@@ -171,7 +169,8 @@ class Relay:
         if self._wake_at > (now := monotonic()) + CHECK_EVERY_S:
             self._schedule(now)
         try:
-            for _ in range(len(self.proxy.upstreams) + _SPARE_TRIES):
+            # Each upstream may fail on a reused connection and on a new one, and then one may restart.
+            for _ in range(2 * len(self.proxy.upstreams) + 1):
                 other = self._upstreams.other_than(dropped_by) if dropped_by else None
                 if await self._try(call, other or await self._choose(call, may_wait), dropped_by):
                     return
