@@ -81,7 +81,7 @@ class RelayLoop(Asgi):
         visitor, it = _Visitor(exchange, self._name), exchange.request
         request = Request(
             it.method, it.scheme, it.host, it.client, it.root, it.path, it.headers, Spelling(), it.size,
-            it.target, (it.upgrade or "websocket") if it.websocket else "", more=it.more,
+            it.target, it.upgrade, more=it.more,
         )  # fmt: skip
         try:
             if not (request.more or request.upgrade):
