@@ -165,6 +165,10 @@ class Exchange(Struct, eq=False):
         return b"\n".join(self._raw_fields[::2])
 
     @property
+    def may_switch(self) -> bool:
+        return self.known.upgrade is not None and self.is_received
+
+    @property
     def scheme(self) -> str:
         return "http" if self.connection.tls is None else "https"
 

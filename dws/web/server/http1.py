@@ -129,7 +129,7 @@ class Http1:
                     current.keep_alive = False
                 self.service.begin(current)
             elif self.unparsed:
-                if current is not None and (_is_full(current) or _may_switch(current)):
+                if current is not None and (_is_full(current) or current.may_switch):
                     return
                 self._feed()
             else:
@@ -165,10 +165,6 @@ class Http1:
         self.parser.end()
         self.parser.requests.clear()
         self.unparsed.clear()
-
-
-def _may_switch(exchange: Exchange) -> bool:
-    return exchange.known.upgrade is not None and exchange.is_received
 
 
 def _is_full(exchange: Exchange) -> bool:

@@ -95,7 +95,7 @@ class RequestParser:
             if _REQUEST_LINE.match(self._line_start + line):
                 line = quoted_target(line)
             self._parse(line + end)
-            if self.incoming is None and self.requests and self.requests[-1].known.upgrade:
+            if self.requests and self.requests[-1].may_switch:
                 return data
         if self.incoming is not None and self.incoming.known.upgrade and (taken := self.feed_body(data)):
             return data[taken:]
