@@ -13,8 +13,7 @@ from dws.web.proxy.connection import SWITCHING_PROTOCOLS, UpstreamConnection, Up
 from dws.web.proxy.dialer import Dialer, NotConnected
 from dws.web.proxy.relay import Relay
 from dws.web.proxy.request_head import Request
-from dws.web.server.forwarding import Spelling
-from dws.web.server.headers import Headers, HttpError
+from dws.web.server.headers import Headers, HttpError, Spelling
 from dws.web.server.writer import ClientGone
 
 #: The worker's own timeout, which answers 504 and logs the request, ends a request before the relay's does.
@@ -80,7 +79,7 @@ class RelayLoop(Asgi):
     async def _respond(self, exchange: AppExchange) -> None:
         visitor, it = _Visitor(exchange, self._name), exchange.request
         request = Request(
-            it.method, it.scheme, it.host, it.client, it.root, it.path, it.headers, Spelling(), it.size,
+            it.method, it.scheme, it.host, it.client, it.root, it.path, it.headers, it.size,
             it.target, it.upgrade, more=it.more,
         )  # fmt: skip
         try:

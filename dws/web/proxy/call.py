@@ -7,8 +7,8 @@ from typing import Final, Protocol
 from dws.protocol.app_streams import is_event_stream
 from dws.web.proxy.connection import SWITCHING_PROTOCOLS, UpstreamConnection, UpstreamError
 from dws.web.proxy.request_head import Request
-from dws.web.server.forwarding import Spelling, filter_response_headers
-from dws.web.server.headers import Headers
+from dws.web.server.forwarding import filter_response_headers
+from dws.web.server.headers import Headers, Spelling
 from dws.web.server.writer import ClientGone
 
 _LAST_CHUNK: Final = b"0\r\n\r\n"

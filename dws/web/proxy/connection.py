@@ -16,8 +16,7 @@ import httptools
 
 from dws.protocol.app_streams import PART_MIN_BYTES
 from dws.protocol.limits import HEAD_MAX_BYTES, KIB
-from dws.web.server.forwarding import Spelling
-from dws.web.server.headers import WITHOUT_BODY, Headers
+from dws.web.server.headers import WITHOUT_BODY, Headers, Spelling
 from dws.web.server.tls import Tls
 
 #: Most responses fit into one read of this size, and are then passed on in one piece.

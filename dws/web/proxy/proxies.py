@@ -123,6 +123,7 @@ class Proxies:
         self.announce(exchange, route.name)
         entry, visitor = self._entry(record), None
         request = forwarded_request(exchange, record.path, route.path, self._own_origins, self._proxies)
+        request.spelling = exchange.spelling
         if route.hides_credentials:
             request.headers = [it for it in request.headers if it[0] != "authorization"]
         query = f"?{exchange.query_string}" if exchange.query_string or exchange.has_empty_query else ""

@@ -28,7 +28,7 @@ from dws.web.proxy.connection import ClosedEarly, UpstreamConnection, UpstreamEr
 from dws.web.proxy.dialer import NotConnected
 from dws.web.proxy.request_head import Request, request_head
 from dws.web.proxy.upstream_set import PROBE_EVERY_S, UpstreamSet
-from dws.web.server.forwarding import SAFE_METHODS, Spelling
+from dws.web.server.forwarding import SAFE_METHODS
 from dws.web.server.headers import HttpError, url_path
 from patterns.pool import Effect, Probe, Send
 
@@ -61,7 +61,7 @@ async def probe(proxy: Proxy, upstream: ProxyUpstream, connect: Connect, *, asks
     target = proxy.health_path or ("/" if proxy.strip_prefix else url_path(f"{proxy.path}/"))
     headers = [("user-agent", "dws-probe"), ("connection", "close")]
     host = "" if "*" in proxy.host else proxy.host
-    request = Request("GET", "", host, "", "", "", headers, Spelling(), target=target)
+    request = Request("GET", "", host, "", "", "", headers, target=target)
     try:
         address = parse_upstream(upstream.url, tls_name=proxy.tls_name)
         head = request_head(request, address, proxy.request_headers)

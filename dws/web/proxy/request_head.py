@@ -5,12 +5,12 @@ from collections.abc import Mapping
 from typing import Final
 from urllib.parse import quote, unquote
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from dws.protocol.addresses import split_netloc
 from dws.tenancy.upstreams import Upstream
-from dws.web.server.forwarding import FORGEABLE, Spelling, folded, usual_spelling
-from dws.web.server.headers import Headers, HttpError
+from dws.web.server.forwarding import FORGEABLE, folded
+from dws.web.server.headers import Headers, HttpError, Spelling, usual_spelling
 
 #: The characters that a path may contain without percent-encoding.
 _IN_PATH: Final = "/:@!$&'()*+,;=[]"
@@ -26,7 +26,7 @@ HeaderChanges = Mapping[str, str | None]
 
 
 class Request(Struct):
-    """A visitor's request, without hop-by-hop headers. The attributes are those of an `AppRequest`."""
+    """A visitor's request, without hop-by-hop headers. Most attributes are as in `AppRequest`."""
 
     method: str
     scheme: str
@@ -35,12 +35,12 @@ class Request(Struct):
     root: str
     path: str
     headers: Headers
-    spelling: Spelling
     size: int = 0
     target: str = ""
     upgrade: str = ""
     data: bytes = b""
     more: bool = False
+    spelling: Spelling = field(default_factory=Spelling)
 
 
 def changed_headers(headers: Headers, changes: HeaderChanges) -> Headers:

@@ -12,7 +12,6 @@ from dws.web.server.forwarding import (
     HOP_BY_HOP,
     PLAIN_OPTIONS,
     SAFE_METHODS,
-    Spelling,
     end_to_end,
     folded,
     is_websocket_upgrade,
@@ -26,7 +25,7 @@ _VIA: Final = ("via", "1.1 dws")
 def forwarded_request(
     request: Exchange, root: str, path: str, own_origins: frozenset[str], proxies: TrustedProxies | None
 ) -> Request:
-    """Return a request with the client's address and scheme, and without its target and body.
+    """Return a request with the client's address and scheme, and without its target, spelling and body.
 
     Args:
         root: The prefix of the app or the proxy in the client's URL.
@@ -37,7 +36,7 @@ def forwarded_request(
     host = connection = ""
     size = 0
     kept = []
-    spelling, dropped = _names(request.header_names, request.http_version)
+    dropped = _not_forwarded(tuple(request.headers))
     for field in request.headers.items():
         name = field[0]
         if name not in dropped:
@@ -62,7 +61,7 @@ def forwarded_request(
     client = _client_behind(proxies, request) if proxies else request.client
     host_part = f';host="{host}"' if host and '"' not in host and "\\" not in host else ""
     kept += (_VIA, ("forwarded", f'for="{client}"{host_part};proto={scheme}'))
-    return Request(request.method, scheme, host, client, root, path, kept, spelling, size)
+    return Request(request.method, scheme, host, client, root, path, kept, size)
 
 
 def app_request(
@@ -84,16 +83,11 @@ def app_request(
 
 # Each kind of client sends the same names in the same order. The cache is small, because keys can be large.
 @lru_cache(64)
-def _names(lines: bytes, http_version: str) -> tuple[Spelling, frozenset[str]]:
-    """Return the spelling of a request's header names, and the lower-case names that are not forwarded.
-
-    A name must not pass for another one, such as a header that a login proxy in front of dws has set.
-    """
-    sent = {name.lower(): name for name in lines.decode().split()}
+def _not_forwarded(sent: tuple[str, ...]) -> frozenset[str]:
+    """Return the hop-by-hop names, and those that could pass for a trusted or another sent header."""
     taken = {*sent, *HOP_BY_HOP, "content-length"}
     aliases = (it for it in sent if folded(it) != it and (folded(it) in taken or FORGEABLE.fullmatch(it)))
-    # HTTP/2 has only lower-case names.
-    return Spelling({} if http_version == "2.0" else sent), HOP_BY_HOP.union(aliases)
+    return HOP_BY_HOP.union(aliases)
 
 
 def _client_behind(proxies: TrustedProxies, request: Exchange) -> str:

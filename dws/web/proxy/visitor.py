@@ -11,8 +11,7 @@ from dws.web.proxy.request_head import Request, changed_headers
 from dws.web.server.bodies import BodyReader
 from dws.web.server.budget import Claim
 from dws.web.server.exchange import Exchange, Stream
-from dws.web.server.forwarding import Spelling
-from dws.web.server.headers import Headers, HttpError
+from dws.web.server.headers import Headers, HttpError, Spelling
 from dws.web.server.writer import ClientGone
 
 

@@ -21,9 +21,17 @@ from dws.web.server.headers import (
     Headers,
     HttpError,
     ResponseHead,
+    Spelling,
     response_head,
 )
-from dws.web.server.request_fields import HeaderFields, KnownFields, RawFields, header_fields, text_of
+from dws.web.server.request_fields import (
+    HeaderFields,
+    KnownFields,
+    RawFields,
+    header_fields,
+    spelling_of,
+    text_of,
+)
 from dws.web.server.tls import Tls
 from dws.web.server.writer import ClientGone, ContentRange
 
@@ -160,9 +168,9 @@ class Exchange(Struct, eq=False):
         return self._headers
 
     @property
-    def header_names(self) -> bytes:
-        """The names of the request's headers as they were sent, one in each line."""
-        return b"\n".join(self._raw_fields[::2])
+    def spelling(self) -> Spelling:
+        """How the client wrote the names of its headers. HTTP/2 gives it no choice."""
+        return spelling_of(b"" if self.http_version == "2.0" else b"\n".join(self._raw_fields[::2]))
 
     @property
     def may_switch(self) -> bool:

@@ -22,17 +22,6 @@ FORGEABLE: Final = re.compile(r"x[\W_](forwarded[\W_].*|real[\W_]ip)")
 _FOLDED: Final = "".join(it.lower() if it.isalnum() else "-" for it in map(chr, range(128)))
 
 
-class Spelling(dict[str, str]):
-    """How the sender of a message wrote each lower-case header name. Some devices compare names exactly."""
-
-    def __missing__(self, name: str) -> str:
-        return usual_spelling(name)
-
-
-def usual_spelling(name: str) -> str:
-    return name.title().replace("Websocket", "WebSocket")
-
-
 def folded(name: str) -> str:
     """Return a header name as CGI, PHP and WSGI may read it. They take any punctuation for a hyphen."""
     return name.translate(_FOLDED)

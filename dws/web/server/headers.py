@@ -38,6 +38,17 @@ TEXT: Final = ("content-type", "text/plain; charset=utf-8")
 TEXT_HEADERS: Final[Headers] = [TEXT, NO_STORE, ANY_ORIGIN, NOSNIFF]
 
 
+class Spelling(dict[str, str]):
+    """How the sender of a message wrote each lower-case header name. Some devices compare names exactly."""
+
+    def __missing__(self, name: str) -> str:
+        return usual_spelling(name)
+
+
+def usual_spelling(name: str) -> str:
+    return name.title().replace("Websocket", "WebSocket")
+
+
 def url_path(path: str) -> str:
     """Percent-encode a path for use in a URL."""
     return quote(path, safe=SAFE_IN_PATH)

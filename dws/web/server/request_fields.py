@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from dws.protocol.addresses import host_name
 from dws.protocol.limits import HEAD_MAX_BYTES
-from dws.web.server.headers import HttpError
+from dws.web.server.headers import HttpError, Spelling
 
 _HOST: Final = re.compile(rb"(\[[\w:.%~-]+\]|[\w.~%!$&'()*+,;=-]*)(:\d*)?")
 _ABSOLUTE: Final = re.compile(rb"https?://([^/?#]+)/?(.*)", re.IGNORECASE)
@@ -133,6 +133,11 @@ def _selector(name_lines: bytes) -> _Selector | None:
     if any(names.count(name) > 1 for name in _KNOWN_NAMES):
         return None
     return itemgetter(*[2 * names.index(name) + 1 if name in names else -1 for name in _KNOWN_NAMES])
+
+
+@lru_cache(64)
+def spelling_of(name_lines: bytes) -> Spelling:
+    return Spelling(zip(_lower_names(name_lines), name_lines.decode().split(), strict=True))
 
 
 def _lower_names(name_lines: bytes) -> list[str]:

@@ -29,7 +29,6 @@ from dws.web.proxy.dialer import Dialer, NotConnected
 from dws.web.proxy.relay import Relay, probe
 from dws.web.proxy.request_head import Request
 from dws.web.server.budget import SharedBudget
-from dws.web.server.forwarding import Spelling
 from dws.web.server.server import run_loop
 from dws.web.server.writer import ClientGone
 from patterns.address import Address
@@ -106,7 +105,7 @@ class Visitor:
         self.status, self.headers, self.body, self.has_left = 0, [], b"", False
         self.upload, self.accepts = asyncio.Queue(), asyncio.Event()
         self.accepts.set()
-        request = Request(method, "http", "a.test", "", "", "/", [], Spelling(), target="/", **fields)
+        request = Request(method, "http", "a.test", "", "", "/", [], target="/", **fields)
         self.done = asyncio.ensure_future(relay.forward(request, self))
 
     def is_gone(self):

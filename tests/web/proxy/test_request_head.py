@@ -7,14 +7,13 @@ import pytest
 from dws.protocol.urls import normalize_path
 from dws.tenancy.upstreams import parse_upstream
 from dws.web.proxy.request_head import Request, request_head, upstream_target
-from dws.web.server.forwarding import Spelling
 from dws.web.server.headers import HttpError
 
 
 def request(target="/", root="", headers=(), method="GET", **fields):
     path = normalize_path(unquote(target.partition("?")[0])).removeprefix(root)
     fields = {"target": target} | fields
-    return Request(method, "https", "shop.test", "[::1]:5", root, path, list(headers), Spelling(), **fields)
+    return Request(method, "https", "shop.test", "[::1]:5", root, path, list(headers), **fields)
 
 
 def lines(request, upstream="3000", changes=None, strip_prefix=False):

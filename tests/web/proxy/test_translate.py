@@ -9,8 +9,9 @@ import pytest
 from dws.tenancy.upstreams import parse_upstream
 from dws.web.proxy.request_head import request_head
 from dws.web.proxy.translate import app_request, forwarded_request, is_retryable
+from dws.web.server.exchange import Exchange
 from dws.web.server.forwarding import filter_response_headers, upgrade_of
-from dws.web.server.request_fields import HeaderFields, header_fields, known_fields
+from dws.web.server.request_fields import NO_FIELDS, HeaderFields, header_fields, known_fields
 from dws.web.server.trusted_proxies import TrustedProxies
 
 
@@ -20,7 +21,6 @@ def scope(*fields: tuple[str, str], method: str = "GET", raw_path: str = "/") ->
         headers=headers, method=method, scheme="http", client="192.0.2.7:5001", query_string="a=1&a=2",
         raw_path=raw_path, path=unquote(raw_path), known=known_fields(dict(fields)),
         connection=SimpleNamespace(host="192.0.2.7"), http_version="1.1",
-        header_names="\n".join(name for name, _ in fields).encode(),
     )  # fmt: skip
 
 
@@ -70,10 +70,10 @@ def test_header_that_could_pass_for_another_one_is_removed() -> None:
     ],
 )
 def test_upstream_gets_the_visitors_spelling_of_header_names(version, names, sent) -> None:
-    asked = scope(*((name, "1") for name in names))
-    asked.http_version = version
+    raw = [it for name in names for it in (name.encode(), b"1")]
+    asked = Exchange(SimpleNamespace(host="", port=1, tls=None), "GET", version, "/", "/", "", NO_FIELDS, raw)
     request = forwarded_request(asked, "", "/", frozenset(), None)
-    request.target = "/"
+    request.target, request.spelling = "/", asked.spelling
     assert f"|{sent}|" in request_head(request, parse_upstream("3000"), {}).decode().replace("\r\n", "|")
 
 
