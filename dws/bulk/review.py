@@ -15,6 +15,7 @@ from dws.access.exposure import (
     Guards,
     Transition,
     can_protect,
+    is_headers_file,
     is_password_file,
     passwords_in,
     protected_folder,
@@ -170,16 +171,23 @@ class Review:
                     secrets.append((new_name, head))
         return secret_hazards(secrets)
 
-    async def ineffective(self, files: Mapping[str, bytes], names: Iterable[str]) -> list[Hazard]:
-        """Return the hazards of `files` that fail to protect the new `names`, or the first stored pages."""
-        if not (files := {name: data for name, data in files.items() if _means_to_protect(name, data)}):
+    async def ineffective(self, files: Mapping[str, bytes], names: Collection[str]) -> list[Hazard]:
+        """Return the hazards of new rule `files` that fail to protect the new `names` or the first stored
+        pages, and of stored `_headers` files that fail to protect the new `names`."""
+        above = await self._reader.current_above(it for it in names if is_in_site(self.config.buckets, it))
+        stored = await self._reader.contents({**above, **self._new.versions}, self._new.uploaded)
+        earlier = {
+            it: data for it, data in stored.items() if data and is_headers_file(it) and sample_paths(data)
+        }
+        files = {name: data for name, data in files.items() if _means_to_protect(name, data)}
+        if not (earlier or files):
             return []
         candidates = set(names)
         for folder in {it[: it.rindex("/") + 1] for it in files}:
             candidates.update(it.name for it in (await self._client.listing(folder, kinds=FILES)).records)
         after = Readers(self.config, (await self.transition(served := sorted(self.served(candidates)))).after)
         exposed = [it for it in served if reach_of(after, it, Barrier.RULE) is Reach.PUBLIC]
-        hazards = ineffective_passwords(files, exposed)
+        hazards = ineffective_passwords({**earlier, **files}, exposed)
         for name in filter(is_password_file, files):
             if not is_in_site(self.config.buckets, name):
                 cause, remedy = "its bucket is not a site", f"run `dws bucket set {top_folder(name)} --site`"

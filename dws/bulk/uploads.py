@@ -1,15 +1,16 @@
 """Uploads of local files, which pass the review first. A target without visitors takes every file."""
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import Final
 
 from dws.access.replaced_pages import is_public
 from dws.bulk.review import FileChange
 from dws.client.results import OnProgress, UploadResult
-from dws.hazards import Consent
+from dws.hazards import Consent, require_accepted
 from dws.sdk.calls import ClientCalls
 from dws.sdk.inputs.arguments import LocalPath, checked_directory
 from dws.sdk.inputs.file_scan import PlannedFile, scan_tree
@@ -30,6 +31,14 @@ def hidden_files(
     """Return an upload's filter, which leaves out hidden files only where visitors could read them."""
     patterns = (*_ZARR_METADATA, *exclude)
     return HiddenFiles(patterns, lambda name: is_public(config(), name), include_hidden=include_hidden)
+
+
+def check_patterns(
+    use: PatternUse, to: str, config: ClusterConfig, files: Iterable[PlannedFile], removed: Iterable[str] = ()
+) -> None:
+    """Raise Unsafe if a pattern seems to be meant for files that would be published or removed."""
+    names = chain((it.name for it in files if is_public(config, it.name)), removed)
+    require_accepted(use.hazards(to, list(names) if use.unmatched else []), Consent())
 
 
 class UploadCalls(ClientCalls):
@@ -69,6 +78,7 @@ class UploadCalls(ClientCalls):
             scan_tree, follow_links=follow_links, exclude=exclude, use=use, skips_hidden=hidden.skips
         )
         files = await self._runner.offload(scan, directory, to)
+        await self._runner.offload(check_patterns, use, to, config, files)
         secrets = spellings(allow_secret, to, files)
         consent = Consent.of(secrets, allow_public=allow_public, allow_unseen=allow_unseen)
         stored = {it.name: it.head for it in files}

@@ -3,16 +3,18 @@
 import errno
 import sys
 from collections.abc import Callable, Iterable
-from typing import TypeVar
+from functools import partial
+from typing import ParamSpec, TypeVar, cast
 
 import click
 
 from dws.cli import output
 from dws.cli.local_path import PATH_TEXT
 from dws.cli.session import Session
-from dws.hazards import Confirm, Consent, confirming
+from dws.hazards import ALLOW_SECRET, Confirm, Consent, Hazard, confirming, require_accepted
 from patterns.zeromq.portable import is_foreground_job
 
+_Arguments = ParamSpec("_Arguments")
 _Result = TypeVar("_Result")
 
 yes_option = click.option("-y", "--yes", is_flag=True, help="Do not prompt for confirmation.")
@@ -74,6 +76,27 @@ def confirm(question: str, if_declined: str = "nothing was changed") -> bool:
 def with_consent(change: Callable[[Consent], _Result], consent: Consent, *, may_ask: bool = True) -> _Result:
     """Make a change. If it is refused as unsafe, ask an interactive user, and repeat it on a yes."""
     return confirming(change, consent, confirmation(may_ask=may_ask))
+
+
+def require_consent(hazards: Iterable[Hazard], *, may_ask: bool = True, **options: bool) -> None:
+    """Raise Unsafe unless the options or an interactive user accept every hazard."""
+    with_consent(partial(require_accepted, list(hazards)), Consent.of((), **options), may_ask=may_ask)
+
+
+def asking(method: Callable[_Arguments, _Result], *, may_ask: bool = True) -> Callable[_Arguments, _Result]:
+    """Wrap a client method like `with_consent`. A yes adds to the method's `allow_` arguments."""
+
+    def call(*arguments: _Arguments.args, **options: _Arguments.kwargs) -> _Result:
+        def attempt(agreed: Consent) -> _Result:
+            given = cast(Iterable[str], options.get(ALLOW_SECRET, ()))
+            options.update(
+                {it: [*given, *agreed.secrets] if it == ALLOW_SECRET else True for it in agreed.options}
+            )
+            return method(*arguments, **options)
+
+        return with_consent(attempt, Consent(), may_ask=may_ask)
+
+    return call
 
 
 def confirmation(*, may_ask: bool, before_asking: Callable[[], None] = lambda: None) -> Confirm | None:

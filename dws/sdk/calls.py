@@ -404,17 +404,23 @@ class ClientCalls(ClientState):
         self, files: list[tuple[str, Path, int]], parts: int, timeout_s: float
     ) -> list[list[tuple[str, Path, int]]]:
         """Split an upload into the files that precede its `_headers` files, those files, and later stages."""
-        from dws.access.exposure import storing_stages
-        from dws.sdk.stored_guards import guards_above, local_guards, upload_transition
+        from dws.access.exposure import Transition, is_password_file, storing_stages
+        from dws.access.site_rules import FILE_MAX_BYTES
+        from dws.sdk.inputs.file_scan import PlannedFile
+        from dws.sdk.stored_guards import GuardReader
 
         fits_one_batch = len(list(upload_batches(files, itemgetter(2)))) == 1
         if fits_one_batch and parts == 1:
             return [files, []]  # A single batch is atomic, so it needs no order.
         early: set[str] = set()
-        if guards := await self._runner.offload(local_guards, files):
-            reader, names = ClientCalls(self._runner, timeout_s=timeout_s), [name for name, _, _ in files]
-            stored = await reader.stat(guards_above(names))
-            change = await upload_transition(stored, guards, reader.get_many, _log.warning)
+        if guards := [PlannedFile(*it) for it in files if is_password_file(it[0])]:
+            new = await self._runner.offload(lambda: {it.name: it.head(FILE_MAX_BYTES + 1) for it in guards})
+            reader, names = (
+                GuardReader(ClientCalls(self._runner, timeout_s=timeout_s), {}),
+                [it[0] for it in files],
+            )
+            stored = await reader.current_above(names)
+            change = Transition(await reader.read(stored), await reader.read(stored, new=new))
             if fits_one_batch and any(map(change.widens, names)):
                 return [files, []]  # Only an atomic change keeps the old content from a new password.
             # A page whose password only changes must wait, or the old password would open its new content.

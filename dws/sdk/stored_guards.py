@@ -1,12 +1,11 @@
 """Reading the guards that protect some pages. `dws.access.exposure` judges them."""
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from itertools import groupby
-from pathlib import Path
-from typing import Final, Protocol
+from typing import Protocol
 
 from dws.access.basic_auth import names_above
-from dws.access.exposure import Guards, Transition, is_headers_file, is_password_file
+from dws.access.exposure import Guards, is_headers_file
 from dws.access.site_rules import FILE_MAX_BYTES
 from dws.errors import IntegrityError, NotFound, Unavailable
 from dws.primitives.grouping import grouped
@@ -17,9 +16,6 @@ from dws.protocol.urls import is_rules_file
 from dws.tenancy.config import is_in_site
 from dws.tenancy.records import Bucket
 
-#: The guards in one download. Each may have up to FILE_MAX_BYTES.
-_READ_AT_ONCE: Final = 64
-
 
 def guards_above(names: Iterable[str]) -> list[str]:
     """Return the names of the rule files and release states that may exist above some pages."""
@@ -27,35 +23,6 @@ def guards_above(names: Iterable[str]) -> list[str]:
     guards = {guard for folder in folders for guard in names_above(folder)}
     redirects = {it.removesuffix("_headers") + "_redirects" for it in guards if is_headers_file(it)}
     return sorted(guards | {it for it in redirects if not name_error(it)})
-
-
-def local_guards(files: Iterable[tuple[str, Path, int]]) -> dict[str, bytes]:
-    """Return the content of the password files among the (page name, path, size) tuples of an upload."""
-    contents = {}
-    for name, path, _ in files:
-        if is_password_file(name):
-            with path.open("rb") as stream:
-                contents[name] = stream.read(FILE_MAX_BYTES + 1)
-    return contents
-
-
-async def upload_transition(
-    stored: Iterable[PageStat | None], uploaded: Mapping[str, bytes],
-    get_many: Callable[[list[str]], Awaitable[dict[str, bytes]]], warn: Callable[[str], None],
-) -> Transition:  # fmt: skip
-    """Return the passwords before and after an upload of password files, given the `stored` guards.
-
-    An unreadable file only causes a warning, because this upload may be the one that repairs it.
-    """
-    pages = {it.record.name: it for it in stored if it and is_password_file(it.record.name)}
-    before: dict[str, bytes | None] = dict.fromkeys(pages)
-    readable = (name for name, it in pages.items() if it.live_copies and it.record.size <= FILE_MAX_BYTES)
-    for names in grouped(readable, _READ_AT_ONCE):
-        try:
-            before.update(await get_many(names))
-        except (IntegrityError, NotFound, Unavailable) as error:
-            warn(f"cannot read a stored _headers file, so its pages count as protected: {error}")
-    return Transition(Guards(before), Guards({**before, **uploaded}))
 
 
 class _Client(Protocol):

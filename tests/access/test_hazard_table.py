@@ -190,7 +190,7 @@ def put_command(scene, files, accepted):
 
 def stdin_command(scene, files, accepted):
     """Upload the last file, which has the hazard."""
-    path = list(files)[-1]
+    path, accepted = list(files)[-1], scene.by_name(accepted)
     return scene.command("put", "-", "--to", f"{scene.prefix}/{path}", accepted=accepted, input=files[path])
 
 
@@ -274,7 +274,7 @@ def fsspec_rm(scene, files, accepted):
 
 def console_upload(scene, files, accepted):
     """Upload the last file, which has the hazard."""
-    path, query = list(files)[-1], {"allow_unseen": False} | accepted
+    path, query = list(files)[-1], {"allow_unseen": False} | scene.by_name(accepted)
     return scene.console("PUT", f"files{scene.prefix}/{path}", files[path], **query)
 
 
@@ -395,6 +395,13 @@ CASES = {
         (*PUTS, fsspec_copy),
         prepare=stored(HOME),
     ),
+    "earlier rule without *": Case(
+        "no-effect",
+        OPEN,
+        PUBLIC,
+        tuple(it for it in UPLOADS if it is not mirror_command),
+        prepare=stored({"_headers": RULE.replace(b"*", b"")}),
+    ),
     "stored .htaccess": Case(
         "no-effect", OPEN | {"members/.htaccess": b"Require valid-user\n"}, PUBLIC, PUTS, prepare=stored(HOME)
     ),
@@ -497,6 +504,15 @@ def test_hidden_files_are_published_only_on_request(shared_cluster, tmp_path, fr
     assert list(map(scene.visit, files)) == [404, 404, b"c"]
     assert front_end(scene, files, {"include_hidden": True}) == ""
     assert list(map(scene.visit, files)) == list(files.values())
+
+
+def test_misspelt_exclude_pattern_stops_only_an_upload_that_visitors_can_read(shared_cluster, tmp_path):
+    scene, admin = Scene(shared_cluster, tmp_path), shared_cluster.admin
+    tree = scene.tree(OPEN)
+    assert "resembles" in scene.command("put", tree, "--to", scene.prefix, "--exclude=member", accepted={})
+    assert reason_of(lambda: admin.upload(tree, scene.prefix, exclude=["member"])) == "no-effect"
+    assert scene.visit("members/list.csv") == 404
+    assert admin.upload(tree, f"/{shared_cluster.bucket(public=False)}", exclude=["member"]).pages == 2
 
 
 @pytest.mark.parametrize(("source", "names"), [

@@ -87,6 +87,17 @@ def test_only_a_yes_at_a_terminal_accepts_hazards(
     assert (len(made), answers) == (is_made, [])
 
 
+def test_yes_at_a_terminal_adds_to_the_arguments_of_a_method(monkeypatch):
+    def method(name, *, allow_secret, allow_public, allow_losses):
+        require_accepted([OPENS, KEYS], Consent.of(allow_secret, allow_public=allow_public))
+        return name, sorted(allow_secret), allow_losses
+
+    monkeypatch.setattr(prompts, "is_interactive", lambda: True)
+    monkeypatch.setattr(prompts, "ask", lambda question: True)
+    result = prompts.asking(method)("a", allow_secret=("c",), allow_public=False, allow_losses=False)
+    assert result == ("a", list(KEYS.names), False)
+
+
 RULE = b"/team/*\n  Basic-Auth: ann:sesame\n"
 BOILERPLATE = b'<FilesMatch "\\.bak$">\n  Require all denied\n</FilesMatch>\nRewriteEngine On\n'
 

@@ -3,7 +3,6 @@
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
-from functools import partial
 from itertools import chain, islice
 from pathlib import Path
 from typing import Final
@@ -25,7 +24,6 @@ from dws.cli.backups.options import TARGET, reading_options, recovery_key
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.errors import IntegrityError
-from dws.hazards import Consent, require_accepted
 from dws.tenancy.validation import checked_bucket
 
 #: The key under which the older versions that were stored are counted.
@@ -188,8 +186,7 @@ def restore(
             arguments=arguments if "".join(arguments).isprintable() else (),
         )  # fmt: skip
         restorer = Restore(job)
-        review = partial(require_accepted, list(restorer.config.hazards()))
-        prompts.with_consent(review, Consent.of(allow_public=allow_public), may_ask=not dry_run)
+        prompts.require_consent(restorer.config.hazards(), may_ask=not dry_run, allow_public=allow_public)
         outcomes = stack.enter_context(closing(restorer.run()))
         try:
             counts = _show(session, outcomes) if dry_run else Counter(map(_counted_as, outcomes))

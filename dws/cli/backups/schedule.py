@@ -2,7 +2,6 @@
 
 import shlex
 import time
-from functools import partial
 from typing import Any, Final
 
 import click
@@ -23,7 +22,6 @@ from dws.cli.moments import parse_daily_time
 from dws.cli.session import Decorator, Session, client_command
 from dws.doctor.rules.backup_bucket import bucket_lines
 from dws.errors import ConfigError
-from dws.hazards import Consent, require_accepted
 from dws.sdk.client import Client
 from dws.tenancy.records import view_of
 from dws.tenancy.records.backup_results import NOT_ONE_MOMENT
@@ -109,8 +107,8 @@ def set_schedule(
         if not take_over:
             standing.check(f"dws backup-schedule set {shlex.quote(schedule.target)}")
         bucket = survey_bucket(location, access)
-        hazards = list(schedule_hazards(bucket, has_keys=keys is not None, is_new=not standing.newest))
-        prompts.with_consent(partial(require_accepted, hazards), Consent.of(allow_public=allow_public))
+        hazards = schedule_hazards(bucket, has_keys=keys is not None, is_new=not standing.newest)
+        prompts.require_consent(hazards, allow_public=allow_public)
         if not offer_takeover(client, standing, take_over=take_over, yes=yes):
             return exits.FAILED
         control.store_schedule(client, schedule, sealed_access)

@@ -1,7 +1,6 @@
 """The `dws proxy` commands, which put HTTP servers behind a domain."""
 
 from collections.abc import Iterable, Iterator
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypedDict, Unpack
 
@@ -12,7 +11,6 @@ from dws.cli import output, prompts, times
 from dws.cli.local_path import LocalPath
 from dws.cli.option_groups import grouped
 from dws.cli.session import Session, client_command, connection_options, json_option, pass_session, stacked
-from dws.hazards import ALLOW_PUBLIC, Consent
 from dws.primitives.pasted import checked_text
 from dws.primitives.units import is_off
 from dws.protocol.limits import ERROR_PAGE_MAX_BYTES, PROXY_TIMEOUT_S
@@ -137,18 +135,14 @@ def add(
     from dws.cli.deploys.site_urls import SiteUrls
 
     with session.client() as client:
-        add_proxy = partial(
-            client.add_proxy, name, upstreams, on=given["on"], health_path=given["health"] or "",
+        info = prompts.asking(client.add_proxy, may_ask=not session.json)(
+            name, upstreams, on=given["on"], health_path=given["health"] or "",
             timeout_s=given["timeout"] or PROXY_TIMEOUT_S, strip_prefix=bool(given["strip_prefix"]),
             compress=given["compress"] is not False, body_max_bytes=given["max_body"] or 0,
             request_headers=_rules(given["request_header"], given["remove_request_header"]),
             response_headers=_rules(given["response_header"], given["remove_response_header"]),
             verify_tls=given["verify_tls"] is not False, error_page=_html(given["error_page"]) or b"",
-            tls_name=given["tls_name"] or "", default_host=_own_host(session),
-        )  # fmt: skip
-        info = prompts.with_consent(
-            lambda it: add_proxy(allow_public=ALLOW_PUBLIC in it.options),
-            Consent.of(allow_public=allow_public), may_ask=not session.json,
+            tls_name=given["tls_name"] or "", default_host=_own_host(session), allow_public=allow_public,
         )  # fmt: skip
         _report(info)
         _report_surroundings(client, client.internal.config(), info.proxy)
@@ -230,10 +224,9 @@ def ls(session: Session, /) -> None:
 def rm(session: Session, /, name: str, allow_public: bool) -> None:
     """Remove a proxy. A domain that serves no folder is removed with its last proxy."""
     with session.client() as client:
-        removed = prompts.with_consent(
-            lambda it: client.remove_proxy(name, allow_public=ALLOW_PUBLIC in it.options),
-            Consent.of(allow_public=allow_public), may_ask=not session.json,
-        )  # fmt: skip
+        removed = prompts.asking(client.remove_proxy, may_ask=not session.json)(
+            name, allow_public=allow_public
+        )
         config = client.internal.config()
     domain = config.domains.get(removed.host)
     if session.json:

@@ -5,7 +5,6 @@ import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager, nullcontext
-from functools import partial
 from io import BufferedIOBase
 from itertools import groupby
 from operator import attrgetter
@@ -23,7 +22,7 @@ from dws.cli.local_path import PATH_TEXT
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_options, pass_session
 from dws.errors import DwsError, ErrorReason, IntegrityError, NotFound, Unavailable
-from dws.hazards import Consent, Hazard, require_accepted
+from dws.hazards import Hazard
 from dws.primitives.printable import shell_word
 from dws.protocol.limits import KIB
 from dws.runtime.spill import Sorter, SpilledList
@@ -130,8 +129,7 @@ def get(
                 bar.begin("check the paths", trees.PASSES * len(pages), unit="check")
                 plan = _checked_plan(Path(to or "."), pages, skip_unfit, bar)._replace(is_named=not recursive)
         if not recursive:
-            check = partial(require_accepted, _read_only_hazards(plan))
-            prompts.with_consent(check, Consent.of(yes=yes))
+            prompts.require_consent(_read_only_hazards(plan), yes=yes)
         missing = _download(client, plan)
         released.note_active_release(client, set(names) - set(missing))
         if not recursive:

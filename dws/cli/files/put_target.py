@@ -29,6 +29,7 @@ from dws.sdk.inputs.local_names import composed
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client
+    from dws.tenancy.config import ClusterConfig
 
 #: How long an optional lookup waits. A dry run also works without a cluster.
 LOOKUP_TIMEOUT_S: Final = 3.0
@@ -41,6 +42,10 @@ class Connection:
 
     def __init__(self, session: Session, *, dry_run: bool) -> None:
         self.session, self.dry_run = session, dry_run
+
+    @cached_property
+    def config(self) -> "ClusterConfig | None":
+        return self.look_up(lambda client: client.internal.config())
 
     @cached_property
     def client(self) -> "Client":

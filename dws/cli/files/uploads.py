@@ -6,7 +6,7 @@ import posixpath
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -28,18 +28,19 @@ from dws.doctor import site_checks
 from dws.doctor.rules.findings import Finding
 from dws.doctor.rules.sites import check_unapplied, may_be_meant_as_site, scripts_blocked
 from dws.errors import DwsError, Refused
-from dws.hazards import Consent
+from dws.hazards import Confirm, Consent
 from dws.protocol.messages import ABSENT
 from dws.protocol.names import check_name, format_version, parse_version
 from dws.protocol.namespace import check_changeable
 from dws.protocol.urls import NETLIFY_TOML, is_netlify_toml
 from dws.sdk.inputs.content_types import content_type
 from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, PlannedFile, folder_name, scan
+from dws.sdk.inputs.hidden_files import HiddenFiles
 from dws.sdk.inputs.ignore_patterns import IgnorePatterns, PatternUse
 from dws.tenancy.config import ClusterConfig, top_folder
 
 if TYPE_CHECKING:
-    from dws.bulk.review import FileChange, ReadStart
+    from dws.bulk.review import FileChange
     from dws.sdk.client import Client, Progress
 
 #: The options that select which files of a directory are uploaded.
@@ -136,7 +137,9 @@ def put(
     a password off some pages, those are replaced or removed first, so their old content is never public.
     """
     # Imported late, so that `--help` does not load zmq.
-    from dws.bulk.uploads import hidden_files
+    from dws.bulk.review import FileChange
+    from dws.bulk.uploads import check_patterns, hidden_files
+    from dws.sdk.client import calls_of
     from dws.sdk.secret_search import spellings
 
     if no_hidden and include_hidden:
@@ -155,7 +158,7 @@ def put(
     options: dict[str, Any] = session.timeout_options() | _copies(session, copies)
     if keep_s is not None:
         options["keep_s"] = keep_s
-    target = _Target(session, dry_run=dry_run, may_ask=may_ask and "-" not in paths)
+    target = put_target.Connection(session, dry_run=dry_run)
     if "-" in paths:
         if len(paths) > 1:
             raise click.UsageError("- (standard input) must be the only source; set the page name with --to")
@@ -169,7 +172,7 @@ def put(
     if name or put_target.names_file(target, paths, to, may_ask=may_ask):
         name, to = to, to[: to.rindex("/") + 1]
     with_folders = with_folders or put_target.keeps_folders(paths, to, may_ask=may_ask)
-    hidden = hidden_files(target.config, exclude, include_hidden=include_hidden)
+    hidden = hidden_files(lambda: target.config or ClusterConfig(), exclude, include_hidden=include_hidden)
     plan = scan(
         paths, to, follow_links=follow_links, exclude=exclude, use=use, with_folders=with_folders,
         skips_hidden=hidden.skips,
@@ -180,16 +183,17 @@ def put(
     if if_version and len(plan) != 1:
         raise click.UsageError(f"--if-version requires exactly one page, got {len(plan):,}")
     patterns = IgnorePatterns(exclude, Path(paths[0]), use)
-    configs = (
-        [] if patterns.names(NETLIFY_TOML) else _configs_above(paths, to, plan, with_folders=with_folders)
-    )
+    configs = [] if patterns.names(NETLIFY_TOML) else _configs_above(paths, to, plan, with_folders)
     change = mirror.compare(session, plan, paths[0], to, exclude, use) if delete else None
-    reviewed = target.review(
-        {it.name: it.head for it in plan}, {it.name: it.origin for it in plan},
-        Consent.of(spellings(allow_secret, to, plan), **accepted), hidden.files + configs, change,
+    removed, old_names = (change.surplus_names, change.old_names()) if change else ((), {})
+    check_patterns(use, to, target.config or ClusterConfig(), plan, removed)
+    reviewed = FileChange(
+        calls_of(target.client), Consent.of(spellings(allow_secret, to, plan), **accepted),
+        {it.name: it.head for it in plan}, removed, old_names=old_names, left_out=hidden.files + configs,
+        config=target.config, confirm=prompts.confirmation(may_ask=may_ask),
     )  # fmt: skip
-    hidden.report(lambda text: output.say(f"dws: {output.printable(text)}"))
-    _check_patterns(use, may_ask=may_ask)
+    _review(session, reviewed, {it.name: it.origin for it in plan})
+    _say_what_is_left_out(hidden, use, reviewed.confirm)
     if dry_run:
         _show_dry_run(session, plan, change, condition)
         return exits.OK
@@ -233,16 +237,17 @@ def _check_target_options(
         trees.check_name_or_prefix(to, is_prefix=True)
 
 
-def _check_patterns(use: PatternUse, *, may_ask: bool) -> None:
+def _say_what_is_left_out(hidden: HiddenFiles, use: PatternUse, confirm: Confirm | None) -> None:
+    hidden.report(lambda text: output.say(f"dws: {output.printable(text)}"))
     # A script passes the same patterns whether or not there is something to exclude.
-    if not (confirm := prompts.confirmation(may_ask=may_ask)):
+    if not confirm:
         output.warn_of_each(use.warnings())
     elif use.warnings() and not confirm(use.warnings()):
         raise Refused("nothing was stored")
 
 
 def _configs_above(
-    paths: Sequence[str], to: str, plan: Sequence[PlannedFile], *, with_folders: bool
+    paths: Sequence[str], to: str, plan: Sequence[PlannedFile], with_folders: bool
 ) -> list[PlannedFile]:
     """Return the `netlify.toml` that a deploy of each source would apply, with its name within the upload."""
     configs, names = [], {it.name for it in plan}
@@ -253,54 +258,31 @@ def _configs_above(
     return configs
 
 
-class _Target(put_target.Connection):
-    """The cluster that an upload goes to, as far as the checks before the upload need it."""
+def _review(session: Session, change: "FileChange", origins: Mapping[str, str]) -> None:
+    """Raise Unsafe unless the user accepts each hazard. `origins` has the local path of each page."""
+    from dws.sdk.transport.thread_runner import complete
 
-    def __init__(self, session: Session, *, dry_run: bool, may_ask: bool) -> None:
-        super().__init__(session, dry_run=dry_run)
-        self._may_ask = may_ask
-        self._config = cache(lambda: self.look_up(lambda client: client.internal.config()))
+    findings = list(_findings(session, change, origins))
+    if change.config:  # a dry run also works without a cluster
+        complete(change.review())
+    output.warn_of_each(map(site_checks.line_of, findings))
 
-    def config(self) -> ClusterConfig:
-        return self._config() or ClusterConfig()
 
-    def review(
-        self, stored: Mapping[str, "ReadStart"], origins: Mapping[str, str], consent: Consent,
-        left_out: Sequence[PlannedFile] = (), change: mirror.Difference | None = None,
-    ) -> "FileChange":  # fmt: skip
-        """Raise Unsafe unless the user accepts each hazard. `origins` has the local path of each page."""
-        from dws.bulk.review import FileChange
-        from dws.sdk.client import calls_of
-        from dws.sdk.transport.thread_runner import complete
-
-        findings = list(self._findings(stored, origins, left_out))
-        reviewed = FileChange(
-            calls_of(self.client), consent, stored, change.surplus_names if change else (),
-            old_names=change.old_names() if change else {}, left_out=left_out, config=self._config(),
-            confirm=prompts.confirmation(may_ask=self._may_ask),
-        )  # fmt: skip
-        if reviewed.config:
-            complete(reviewed.review())
-        output.warn_of_each(map(site_checks.line_of, findings))
-        return reviewed
-
-    def _findings(
-        self, stored: Mapping[str, "ReadStart"], origins: Mapping[str, str], left_out: Sequence[PlannedFile]
-    ) -> Iterator[Finding]:
-        """Yield the rules and the scripts that will have no effect for visitors."""
-        config = self.config()
-        sites = site_checks.sites_of(config, self.session.settings.get("sites"))
-        for name in filter(site_checks.is_rules_file, origins):
-            # A private site may get its domain later.
-            if is_public(config, name) or ((bucket := config.bucket(top_folder(name))) and bucket.is_site):
-                yield from site_checks.check_file(
-                    name, origins[name], stored[name](FILE_MAX_BYTES + 1), sites
-                )
-        for file in (it for it in left_out if is_netlify_toml(it.name) and is_public(config, it.name)):
-            yield from check_unapplied(NETLIFY_TOML, read_rules(file.path), is_guard=False)
-        pages = (it for it in origins if it.count("/") > 1 and content_type(it) == "text/html")
-        buckets = {top_folder(it) for it in pages if may_be_meant_as_site(config, it)}
-        yield from map(scripts_blocked, sorted(buckets))
+def _findings(session: Session, change: "FileChange", origins: Mapping[str, str]) -> Iterator[Finding]:
+    """Yield the rules and the scripts that will have no effect for visitors."""
+    config = change.config or ClusterConfig()
+    sites = site_checks.sites_of(config, session.settings.get("sites"))
+    for name in filter(site_checks.is_rules_file, origins):
+        # A private site may get its domain later.
+        if is_public(config, name) or ((bucket := config.bucket(top_folder(name))) and bucket.is_site):
+            yield from site_checks.check_file(
+                name, origins[name], change.stored[name](FILE_MAX_BYTES + 1), sites
+            )
+    for file in (it for it in change.left_out if is_netlify_toml(it.name) and is_public(config, it.name)):
+        yield from check_unapplied(NETLIFY_TOML, read_rules(file.path), is_guard=False)
+    pages = (it for it in origins if it.count("/") > 1 and content_type(it) == "text/html")
+    buckets = {top_folder(it) for it in pages if may_be_meant_as_site(config, it)}
+    yield from map(scripts_blocked, sorted(buckets))
 
 
 def _store(
@@ -383,9 +365,12 @@ class _StandardInput:
 
 
 def _put_stdin(
-    session: Session, target: _Target, name: str, condition: int | None, options: dict[str, Any],
-    consent: Consent,
+    session: Session, target: put_target.Connection, name: str, condition: int | None,
+    options: dict[str, Any], consent: Consent,
 ) -> None:  # fmt: skip
+    from dws.bulk.review import FileChange
+    from dws.sdk.client import calls_of
+
     if name.endswith("/"):
         raise click.UsageError("- (standard input) requires a full page name: --to /name")
     check_name(name)
@@ -393,7 +378,9 @@ def _put_stdin(
     if target.dry_run:
         return output.data(f"- → {output.printable(name)}")
     source, written = _StandardInput(), WrittenFiles()
-    reviewed = target.review({name: lambda size_bytes: source.start[:size_bytes]}, {name: name}, consent)
+    stored = {name: lambda size_bytes: source.start[:size_bytes]}
+    reviewed = FileChange(calls_of(target.client), consent, stored, config=target.config)
+    _review(session, reviewed, {name: name})
     with target.client as client, reviewed:
         info = _put_one(client, name, source, condition, options, written)
         put_target.warn_of_clash(client, name)

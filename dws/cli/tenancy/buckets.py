@@ -16,7 +16,6 @@ from dws.cli.session import Session, client_command
 from dws.cli.tenancy import bucket_retention, bucket_space
 from dws.cli.tenancy.bucket_retention import RetentionFlags, settings_of
 from dws.errors import NotConfigured
-from dws.hazards import ALLOW_LOSSES, ALLOW_PUBLIC, Consent
 from dws.primitives.units import is_off
 from dws.protocol.names import checked_site
 from dws.tenancy.bucket_history import HistoryChange
@@ -109,12 +108,9 @@ def create(
         if not bucket_retention.confirm_purge(client, checked_bucket(name), history_s, yes=yes):
             return exits.FAILED
         removed_at = _settings_in_use(client, name).removed_at
-        made = prompts.with_consent(
-            lambda it: client.create_bucket(
-                name, public=visibility, quota_bytes=quota_bytes or 0, history_s=history_s, is_site=is_site,
-                allow_public=ALLOW_PUBLIC in it.options, allow_secret=it.secrets,
-            ),
-            Consent.of(allow_secret, allow_public=allow_public), may_ask=not (yes or session.json),
+        made = prompts.asking(client.create_bucket, may_ask=not (yes or session.json))(
+            name, public=visibility, quota_bytes=quota_bytes or 0, history_s=history_s, is_site=is_site,
+            allow_public=allow_public, allow_secret=allow_secret,
         )  # fmt: skip
         _print_settings(session, client, made.name, shows_site=is_site is not None)
         if removed_at > made.name_reused_at:
@@ -187,14 +183,9 @@ def set_(
             may_purge = bucket_retention.confirm_purge(client, info.name, flags.history_s, yes=yes)
             if not may_purge or not bucket_retention.confirm_lasting(flags, info, yes=yes):
                 return exits.FAILED
-        changed = prompts.with_consent(
-            lambda it: client.set_bucket(
-                name, public=visibility, quota_bytes=quota_bytes, is_site=is_site, **asdict(change),
-                allow_public=ALLOW_PUBLIC in it.options, allow_secret=it.secrets,
-                allow_losses=ALLOW_LOSSES in it.options,
-            ),
-            Consent.of(allow_secret, allow_public=allow_public, allow_losses=allow_losses),
-            may_ask=not (yes or session.json),
+        changed = prompts.asking(client.set_bucket, may_ask=not (yes or session.json))(
+            name, public=visibility, quota_bytes=quota_bytes, is_site=is_site, **asdict(change),
+            allow_public=allow_public, allow_secret=allow_secret, allow_losses=allow_losses,
         )  # fmt: skip
         _print_settings(session, client, changed.name, shows_site=is_site is not None)
     return exits.OK

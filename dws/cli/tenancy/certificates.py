@@ -8,7 +8,6 @@ import click
 from dws.cli import output, prompts
 from dws.cli.local_path import LocalPath
 from dws.cli.session import Session, client_command, client_options, pass_session
-from dws.hazards import ALLOW_LOSSES, Consent
 from dws.tenancy.certificates import CertificateInfo, certificate_document
 
 
@@ -62,12 +61,8 @@ def attach(session: Session, /, host: str, chain: Path, private_key: Path | None
     out if CHAIN contains the key. dws does not renew this certificate: attach its successor in time.
     """
     with session.client() as client:
-        attached = prompts.with_consent(
-            lambda it: client.attach_certificate(
-                host, chain, private_key or chain, allow_losses=ALLOW_LOSSES in it.options
-            ),
-            Consent.of(allow_losses=allow_losses),
-        )
+        attach = prompts.asking(client.attach_certificate)
+        attached = attach(host, chain, private_key or chain, allow_losses=allow_losses)
     until = output.time_text(attached.not_after)
     output.say(f"attached the certificate for {attached.host}, valid until {until}")
     if attached.lacks_chain:

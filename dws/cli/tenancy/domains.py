@@ -9,7 +9,6 @@ from dws.cli import output, prompts, windows
 from dws.cli.session import Session, client_command, client_options, pass_session
 from dws.cli.tenancy.certificates import explain_certificates
 from dws.cli.times import keep_seconds
-from dws.hazards import ALLOW_PUBLIC, Consent
 from dws.primitives.units import is_off
 from dws.tenancy.certificates import CertificateInfo, CertificateState, certificate_document
 from dws.tenancy.config import ClusterConfig
@@ -70,12 +69,9 @@ def add(
     if bool(to) + bool(redirect_to) + previews != 1:
         raise click.UsageError("pass either --to PREFIX or --redirect-to URL or --previews")
     with session.client() as client:
-        added = prompts.with_consent(
-            lambda it: client.add_domain(
-                host, to=to or "", redirect_to=redirect_to or "", previews=previews,
-                allow_public=ALLOW_PUBLIC in it.options, allow_secret=it.secrets,
-            ),
-            Consent.of(allow_secret, allow_public=allow_public), may_ask=not (yes or session.json),
+        added = prompts.asking(client.add_domain, may_ask=not (yes or session.json))(
+            host, to=to or "", redirect_to=redirect_to or "", previews=previews, allow_public=allow_public,
+            allow_secret=allow_secret,
         )  # fmt: skip
         if session.json:
             output.emit_json(view_of(added))
@@ -142,13 +138,8 @@ def set_(
     if to is None and hsts is None:
         raise click.UsageError("nothing to change: pass --to PREFIX or --hsts TIME")
     with session.client() as client:
-        changed = prompts.with_consent(
-            lambda it: client.set_domain(
-                host, to=to or "", hsts_s=hsts, allow_public=ALLOW_PUBLIC in it.options,
-                allow_secret=it.secrets,
-            ),
-            Consent.of(allow_secret, allow_public=allow_public), may_ask=not session.json,
-        )  # fmt: skip
+        change = prompts.asking(client.set_domain, may_ask=not session.json)
+        changed = change(host, to=to or "", hsts_s=hsts, allow_public=allow_public, allow_secret=allow_secret)
     if session.json:
         output.emit_json(view_of(changed))
     if to:

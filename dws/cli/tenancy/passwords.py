@@ -8,7 +8,6 @@ from dws.access.replaced_pages import public_prefixes
 from dws.cli import output, prompts, windows
 from dws.cli.session import Session, client_command
 from dws.cli.tenancy.credential_files import credential_text
-from dws.hazards import ALLOW_LOSSES, ALLOW_PUBLIC, Consent
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
 from dws.tenancy.passwords import PasswordInfo, checked_user, is_folder_prefix, password_infos, shown_prefix
 from dws.tenancy.proxy_domains import check_target, covers_proxy, resolved_prefix
@@ -63,13 +62,9 @@ def set_(
     user = checked_user(user)
     secret = _read_password(user)
     with session.client() as client:
-        info = prompts.with_consent(
-            lambda it: client.set_password(
-                prefix, user, secret, previews=previews, allow_public=ALLOW_PUBLIC in it.options,
-                allow_losses=ALLOW_LOSSES in it.options,
-            ),
-            Consent.of(allow_public=allow_public, allow_losses=allow_losses), may_ask=not session.json,
-        )  # fmt: skip
+        info = prompts.asking(client.set_password, may_ask=not session.json)(
+            prefix, user, secret, previews=previews, allow_public=allow_public, allow_losses=allow_losses
+        )
         config = client.internal.config()
         prefix = resolved_prefix(config, info.prefix)
         is_used = client.internal.run(covers_anything, config, prefix)
@@ -130,12 +125,8 @@ def rm(
             prompts.require_terminal("removing all users")
             if not prompts.confirm(f"End the protection of {shown_prefix(stored)}?"):
                 return
-        removed = prompts.with_consent(
-            lambda it: client.remove_password(
-                prefix, user, previews=previews, allow_public=ALLOW_PUBLIC in it.options
-            ),
-            Consent.of(allow_public=allow_public), may_ask=not session.json,
-        )  # fmt: skip
+        remove = prompts.asking(client.remove_password, may_ask=not session.json)
+        removed = remove(prefix, user, previews=previews, allow_public=allow_public)
     if session.json:
         output.emit_json_list(map(default_view, removed))
     for info in removed:

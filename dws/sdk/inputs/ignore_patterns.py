@@ -72,8 +72,9 @@ def _near_misses(pattern: str, paths: Collection[str]) -> Iterator[str]:
     depth, is_literal = meant.count("/") + 1, re.search(r"[*?[]", meant) is None
     for path in paths if meant.strip("*") else ():
         end = "/".join(path.lower().split("/")[-depth:])
-        # A standing pattern such as `*.scss` is no misspelling of `*.css`.
-        may_be_typo = is_literal and abs(len(end) - len(meant)) <= 1
+        # A standing pattern such as `*.scss` is no misspelling of `*.css`, nor `scss` of `css`.
+        starts_alike = end.lstrip("._")[:1] == meant.lstrip("._")[:1]
+        may_be_typo = is_literal and starts_alike and abs(len(end) - len(meant)) <= 1
         if fnmatchcase(end, meant) or (may_be_typo and get_close_matches(meant, [end], 1, _SIMILAR)):
             yield path
 

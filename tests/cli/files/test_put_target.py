@@ -25,9 +25,16 @@ CASES = [
     (f"-r {GLOB} --with-folders", "", KEPT, None),
     ("site/css/. site/index.html", "", MERGED, None),
     (f"{GLOB} --with-folders --exclude css", "", "/index.html", None),
-    (f"{GLOB} --with-folders --exclude /a.css", "", KEPT, KEPT),
+    (f"{GLOB} --with-folders --exclude /b.css", "", KEPT, KEPT),
     ("site --exclude scss", "", KEPT, KEPT),
 ]
+
+
+def test_anchored_pattern_does_not_apply_inside_a_kept_folder(run, client):
+    tree(Path(), "site/css/a.css", "site/index.html")
+    result = run("put", *GLOB.split(), "--with-folders", "--exclude", "/a.css")
+    assert result.exit_code == 8 and "matches nothing, but it resembles: css/a.css" in result.stderr
+    assert not client.pages
 
 
 @pytest.mark.parametrize(("arguments", "stored", "in_script", "if_agreed"), CASES)
