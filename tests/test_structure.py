@@ -61,7 +61,7 @@ PURE_IN_IO_PACKAGES = (
 )  # fmt: skip
 #: The components of `dws`, from the lowest layer up. The components of one layer do not import each other.
 LAYERS = (
-    ("runtime",), ("stores", "tenancy"), ("logs", "installation"), ("access",), ("catalog",),
+    ("runtime",), ("stores", "tenancy"), ("logs", "installation"), ("access",), ("catalog", "routing"),
     ("client", "balancer", "webserver", "auth"),
     ("catalog.disk", "recording", "settings", "sdk", "web.server"), ("bulk",), ("sdk.client",),
     ("sim", "nodes", "deploy", "supervisor", "web.certificates"), ("host",), ("doctor",),

@@ -106,11 +106,13 @@ class Redirect(_Outcome):
 class Rewrite(_Outcome):
     """An instruction to serve another page of the same site. `path` is decoded, like a page name.
 
-    `query` is the target's own query string, which only an app can use.
+    `query` is the target's own query string, which only an app can use. `raw_path` is the encoded path, if it
+    keeps a `%2F` of the request.
     """
 
     path: str
     query: str = ""
+    raw_path: str = field(default="", compare=False)
 
 
 class _Target(NamedTuple):
@@ -285,16 +287,16 @@ class Rules:
                 return loose
         return exact
 
-    def closing_status(self, path: str, query: str, prefix: str, host: str) -> int:
-        """Return the status with which a rule within an app's `prefix` denies a path on `host`, or 0."""
+    def closing_rule(self, path: str, query: str, prefix: str, host: str) -> tuple[int, str] | None:
+        """Return the status and the line of a rule within an app's `prefix` that denies a path on `host`."""
         for rule, _ in _matching(self._lowered_redirects, lenient_path(path), query, ""):
             leads_to_host = rule.target.origin.lower().endswith(f"//{host}")
             if rule.source.is_within(prefix.lower()) and not leads_to_host:
                 if rule.turns_away():
-                    return 403 if rule.status in REDIRECTS else rule.status
+                    return rule.status, rule.where
                 if rule.status == 200:
                     break
-        return 0
+        return None
 
     @property
     def denials(self) -> list[tuple[str, str]]:

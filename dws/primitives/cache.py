@@ -198,6 +198,11 @@ class Section(Generic[Key, Value]):
         if (entry := self._entries.pop(key, None)) is not None:
             self._cache._subtract(entry)
 
+    def clear(self) -> None:
+        """Remove all values. None may be pinned."""
+        for key in list(self._entries):
+            self.drop(key)
+
     def can_pin(self, key: Key, size_bytes: int) -> bool:
         """Return True if the key is pinned already, or if the budget has room for one more pinned value."""
         return (key in self._entries and self._entries[key].pins > 0) or self._cache.can_pin(size_bytes)

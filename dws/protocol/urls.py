@@ -91,6 +91,11 @@ def names_read_by(path: str) -> tuple[str, ...]:
     return (path,)
 
 
+def name_of(path: str) -> str:
+    """Return the name of the page that a path stands for: that of a folder is its index page."""
+    return path + INDEX if path.endswith("/") else path
+
+
 def candidates(name: str) -> list[str]:
     """Return the names of the pages that could be served for a name or directory, best first."""
     names = [name + index for index in INDEXES] if name.endswith("/") else [name, f"{name}.html"]

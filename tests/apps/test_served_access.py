@@ -87,7 +87,7 @@ async def status_without_screening(cluster: Cluster, app: ServedApp) -> int:
     return head.status
 
 
-def test_password_in_a_file_covers_a_proxy_but_no_python_app(cluster: Cluster, tmp_path: Path) -> None:
+def test_password_in_a_file_covers_a_proxy_and_a_python_app(cluster: Cluster, tmp_path: Path) -> None:
     (site := tmp_path / "site").mkdir()
     (site / "_headers").write_text("/*\n  Basic-Auth: ann:secret\n/api/hook\n  ! Basic-Auth\n")
     cluster.admin.create_bucket("staging", public=True)
@@ -102,8 +102,8 @@ def test_password_in_a_file_covers_a_proxy_but_no_python_app(cluster: Cluster, t
         fronts = [(f"{it}/staging", {}) for it in (cluster.gateway, *cluster.http_endpoints().values())]
         for url, host in [*fronts, (cluster.gateway, {"Host": "staging.test"})]:
             visit = partial(status_at, url, **host)
-            until(lambda it=visit: (it("/api/hook"), it("/app/")) == (200, 200), "both apps answer")
-            for method, path in product(("GET", "PUT"), ("/api", "/api/x", "/api/hook/../x")):
+            until(lambda it=visit: it("/api/hook") == it("/app/", Authorization=password) == 200, "both")
+            for method, path in product(("GET", "PUT"), ("/api", "/api/x", "/api/hook/../x", "/app/")):
                 assert visit(path, method) == 401, (url, method, path)
                 assert visit(path, method, Authorization=password) == 200, (url, method, path)
 

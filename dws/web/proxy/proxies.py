@@ -120,7 +120,6 @@ class Proxies:
         if (record := self._records.get(route.name)) is None:
             _send_error_page(exchange, 503, b"", "the proxy was removed just now")
             return
-        self.announce(exchange, route.name)
         entry, visitor = self._entry(record), None
         request = forwarded_request(exchange, record.path, route.path, self._own_origins, self._proxies)
         request.spelling = exchange.spelling

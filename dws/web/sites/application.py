@@ -49,7 +49,6 @@ from dws.web.server.trusted_proxies import TrustedProxies
 from dws.web.server.writer import ClientGone
 from dws.web.sites.apps.reservations import AppReservations
 from dws.web.sites.apps.router import SHUTDOWN_GRACE_S, AppRouter
-from dws.web.sites.apps.routes import proxy_route
 from dws.web.sites.deploys import DeployHandler
 from dws.web.sites.static.pipeline import ONLY_READS, Pipeline, refuse_method
 from dws.web.sites.uploads import UploadHandler
@@ -149,14 +148,14 @@ class Application(FrontEndApp):
             self.link.calls.drop(self.link.calls.balancer)
 
     def begin(self, request: Exchange, _: Exchange) -> bool:
-        """Pass reads of site content and a domain's proxied requests to the pipeline, without a task.
+        """Pass reads of site content and requests for backends to the pipeline, without a task.
 
         Return False for other requests.
         """
         if self._is_local:
             request.is_origin_refused = not is_from_local_page(request.known)
         path = normalize_path(request.path)
-        if not ((request.method in READS and is_content(path)) or self._is_proxied(request, path)):
+        if not ((request.method in READS and is_content(path)) or self._is_for_backend(request, path)):
             return False
         if CHALLENGES in path:
             return False
@@ -166,19 +165,16 @@ class Application(FrontEndApp):
             fallback.watch(request, path, waiting)
         return True
 
-    #: `begin` accepts methods other than GET and HEAD only for proxies, so it suits unknown methods too.
+    #: `begin` accepts methods other than GET and HEAD only for backends, so it suits unknown methods too.
     begin_other_method = begin
 
-    def _is_proxied(self, request: Exchange, path: str) -> bool:
-        """Return True if the newest known configuration gives a request for a domain to a proxy."""
-        config, apps = self.relays.config, self.apps
-        if not (config.proxies or apps) or not request.raw_path.startswith("/"):
-            return False
-        root, host, domain = self.pipeline.site_of(request, config)
-        if domain is None:
-            return False
-        app = proxy_route(config, root, host, path) or apps.route(root, path) or apps.root_route(root, path)
-        return app is not None and app.app.may_be_proxy
+    def _is_for_backend(self, request: Exchange, path: str) -> bool:
+        """Return True if the newest known configuration gives a request to an app or a proxy."""
+        pipeline = (
+            self.fallback.pipeline if self.fallback and not self.link.watch.generation else self.pipeline
+        )
+        backend = pipeline.table_of(request).backend_for(request.method, path)
+        return backend is not None and request.raw_path.startswith("/")
 
     async def __rsgi__(self, request: Exchange, _: Exchange) -> None:
         try:
@@ -199,19 +195,14 @@ class Application(FrontEndApp):
             # A health check must get its answer even if the cluster has never been reached.
             await link.watch.recent()
         pipeline.attribute(request)
-        root, _, domain = pipeline.site_of(request)
-        is_for_site = domain is not None or is_content(path)
-        if is_for_site and not self.apps.are_known:
+        if (pipeline.table_of(request).host or is_content(path)) and not self.apps.are_known:
             # Otherwise an app's data could be served, and a PUT to an app would become a page.
             await self.apps.refresh()
-        if (
-            (method in READS and is_for_site)
-            or (domain and domain.redirect_to)
-            or self._may_be_for_app(request, path)
-        ):
+        table = pipeline.table_of(request)
+        if table.is_for_site(method, path) and request.raw_path.startswith("/"):
             await pipeline.serve(request, path)
-        elif method == "OPTIONS" or domain is not None:
-            refuse_method(request, is_domain=domain is not None)
+        elif method == "OPTIONS" or table.host:
+            refuse_method(request, is_domain=bool(table.host))
         elif is_reserved(path):
             key = await self._authorize(request, path)
             if not any(_matches(route, path) for route in self.routes):
@@ -219,23 +210,9 @@ class Application(FrontEndApp):
             elif not await self.handle_reserved(path, request):
                 await self._shared_route(request, path, key)
         elif method in _WRITES:
-            await self._uploads.handle(request, root + path)
+            await self._uploads.handle(request, table.root + path)
         else:
             refuse_method(request, is_domain=False)
-
-    def _may_be_for_app(self, request: Exchange, path: str) -> bool:
-        """Return True if the path is below an app's prefix, or only an app could handle the method."""
-        config = self.link.watch.config
-        if not (self.apps or config.proxies):
-            return False
-        root, _, domain = self.pipeline.site_of(request)
-        if domain and config.proxies and (domain.host in config.proxies or domain.is_for_previews):
-            return request.raw_path.startswith("/")
-        if domain is None and is_reserved(path):
-            return False
-        # A domain accepts no uploads, so its root app or the target of a rewrite gets those methods too.
-        is_for_pages = domain is None and request.method in (*_WRITES, "OPTIONS")
-        return bool(self.apps.route(root, path) or (not is_for_pages and self.apps.has_app_in(root)))
 
     async def _authorize(self, request: Exchange, path: str) -> AccessKey | None:
         """Check a request for a route below /_dws/, or raise HttpError. Return a write's access key."""

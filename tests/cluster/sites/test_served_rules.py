@@ -213,7 +213,7 @@ def test_lower_case_urls_serve_only_what_the_visitor_may_read(cluster: Cluster) 
     assert site.ask("/guide/").headers["x-guide"] == "yes"
     assert site.ask("/guide?a").headers["location"] == "/guide/?a"
     assert {site.ask(it).status for it in ("/staff/", "/staff", "/board/a", "/old", "/_HEADERS")} == {404}
-    cluster.admin.set_password(site.prefix, "ann", "secret")
+    cluster.admin.set_password(site.prefix, "ann", "secret", allow_losses=True)
     assert [site.ask("/about", **it).status for it in (ANN, {})] == [200, 401]
 
 

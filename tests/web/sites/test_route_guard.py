@@ -49,11 +49,13 @@ def status_of(method: str, keyring: Keyring | None = None, path: str = "/_dws/ne
     link.permission.return_value = Permission(keyring)
     settings = ProcessSettings(name="gateway", balancer="", bind="127.0.0.1", advertise="", port=0)
     application = Careless(link, settings, frozenset())
-    application.apps = Mock()
+    application.apps = Mock(backends=())
     application.pipeline = Pipeline(
-        link, Mock(), application.permission, application.proxies, Mock(), relays=Mock()
+        link, application.apps, application.permission, application.proxies, Mock(), relays=Mock()
     )
-    request = Mock(method=method, path=path, known=NO_FIELDS, headers=Fields(host=HOST, **fields))
+    request = Mock(
+        method=method, path=path, raw_path=path, known=NO_FIELDS, headers=Fields(host=HOST, **fields)
+    )
     asyncio.run(application.__rsgi__(request, request))
     [answer] = request.response_str.call_args_list
     return answer.args[0]

@@ -96,8 +96,11 @@ def not_in_release(path: str) -> str:
     return page("Not found", body, _dashboard("/_dws/"))
 
 
-def bad_name(problem: str) -> str:
-    return page("Invalid page name", f"<p>The page name {html.escape(problem)}.</p>")
+def refused(reason: str) -> str:
+    """Render the page for an invalid URL, or without a reason that for a URL which a rule blocks."""
+    if not reason:
+        return page("Not available", "<p>This URL is not available.</p>")
+    return page("Invalid URL", f"<p>{html.escape(reason[0].upper() + reason[1:])}.</p>")
 
 
 def unavailable(reason: str, dashboard: str = "") -> str:

@@ -46,6 +46,7 @@ from dws.protocol.messages import (
     AppTaken,
     AppTold,
 )
+from dws.routing.table import Backend
 from dws.runtime.memory_budget import own_budget
 from dws.sdk.transport.leader_rpc import LeaderCalls
 from dws.tenancy.accounts import group_of
@@ -104,7 +105,7 @@ class _App:
         self.gone_at = -inf
         """The time at which a process of this app was last removed."""
         self.may_be_proxy = True
-        """False for a known Python app. A password in `_headers` covers such an app only at the root."""
+        """False for a known Python app."""
 
     def is_expected(self, now: float) -> bool:
         """Return True if the app is running, has groups, or stopped so recently that it may be restarting."""
@@ -126,10 +127,10 @@ class _AppCall:
     )  # fmt: skip
 
     def __init__(
-        self, route: AppRoute, exchange: Exchange, request: AppRequest, answered: asyncio.Future[None]
-    ) -> None:
-        assert isinstance(route.app, _App)
-        self.app = route.app
+        self, app: _App, route: AppRoute, exchange: Exchange, request: AppRequest,
+        answered: asyncio.Future[None],
+    ) -> None:  # fmt: skip
+        self.app = app
         self.route = route
         self.exchange = exchange
         self.request = request
@@ -199,8 +200,9 @@ class AppRouter:
     ) -> None:  # fmt: skip
         self.are_known = False
         """True once the balancer has listed the apps. Until then no page is served: an app may own it."""
+        self.backends: tuple[Backend, ...] = ()
+        """The apps, for the route tables. `generation` increases whenever they change."""
         self.generation = 0
-        """Increases when a prefix is added or removed, or changes its kind. Earlier routes are then stale."""
         self._reserve = reserve
         self._reserved: frozenset[str] = frozenset()
         self._serving: set[str] = set()
@@ -210,8 +212,6 @@ class AppRouter:
         self._own_origins = own_origins
         self._proxies = proxies
         self._apps: dict[str, _App] = {}
-        self._prefixes: list[str] = []
-        """The keys of `_apps`, longest first."""
         self._table = 0
         self._is_refreshing = False
         self._visits: dict[int, _AppCall] = {}
@@ -230,9 +230,6 @@ class AppRouter:
             AppPart: self._on_part,
         }
 
-    def __bool__(self) -> bool:
-        return bool(self._apps)
-
     async def refresh(self) -> None:
         """Fetch the list of apps from the balancer now. Raises DwsError if the list remains unknown."""
         try:
@@ -250,9 +247,9 @@ class AppRouter:
         for app in list(self._apps.values()):
             if not app.is_expected(now) and app.prefix not in self._reserved:
                 del self._apps[app.prefix]
-                self._on_prefixes_changed()
                 # Fail the requests that wait for this app. They would otherwise never get a response.
                 self._apply(app, app.dispatcher.tick(now + _QUEUE_TIMEOUT_S))
+        self._publish(now)
         if not self._is_refreshing:
             self._is_refreshing = True
             try:
@@ -267,11 +264,13 @@ class AppRouter:
             if app.groups != groups:
                 app.groups = groups
                 app.dispatcher.retain(groups.groups if groups else ())
+        self._publish(monotonic())
 
     def hide(self, prefixes: frozenset[str]) -> None:
         """Treat these prefixes as reserved too, until the balancer lists the reservations again."""
         if not prefixes <= self._reserved:
             self._set_reserved(self._reserved | prefixes)
+            self._publish(monotonic())
 
     def _on_app_list(self, answer: object) -> None:
         self._is_refreshing = False
@@ -287,6 +286,7 @@ class AppRouter:
             self._table = answer.table if answer.settled else 0
         if answer.reserved is not None:
             self._set_reserved(frozenset(answer.reserved))
+        self._publish(monotonic())
 
     def _set_reserved(self, reserved: frozenset[str]) -> None:
         for prefix in self._reserved - reserved:
@@ -314,9 +314,7 @@ class AppRouter:
         proxied = {ref.prefix for ref in refs if ref.is_proxy}
         for ref in refs:
             app = self._app_at(ref.prefix)
-            if app.may_be_proxy != (ref.prefix in proxied):
-                app.may_be_proxy = ref.prefix in proxied
-                self.generation += 1
+            app.may_be_proxy = ref.prefix in proxied
             group = groups[ref.prefix, ref.endpoint]
             process = app.processes.get(ref.endpoint) or self._connect(app, ref.endpoint, group)
             if ref.draining:
@@ -327,12 +325,14 @@ class AppRouter:
     def _app_at(self, prefix: str) -> _App:
         if prefix not in self._apps:
             self._apps[prefix] = _App(prefix, self._memory.queued_max)
-            self._on_prefixes_changed()
         return self._apps[prefix]
 
-    def _on_prefixes_changed(self) -> None:
-        self._prefixes = sorted(self._apps, key=len, reverse=True)
-        self.generation += 1
+    def _publish(self, now: float) -> None:
+        apps = self._apps.values()
+        backends = tuple(Backend(it.prefix, None, it.may_be_proxy, not it.is_expected(now)) for it in apps)
+        if backends != self.backends:
+            self.backends = backends
+            self.generation += 1
 
     def _connect(self, app: _App, endpoint: str, group: str) -> AppConnection:
         process = app.processes[endpoint] = AppConnection(
@@ -341,37 +341,11 @@ class AppRouter:
         )  # fmt: skip
         return process
 
-    def route(self, site: str, path: str) -> AppRoute | None:
-        """Return the route to the app whose URL prefix is the longest match for `path`, or None.
-
-        `site` is the folder that the requested host name maps to, and `path` must have no dot segments. An
-        app at the site's root is not matched here, because pages take precedence over it: see `root_route`.
-        """
-        directory = f"{site}{path}/"
-        for prefix in self._prefixes:
-            if directory.startswith(prefix) and len(prefix) > len(site) + 1:
-                root = prefix[len(site) : -1]
-                return AppRoute(self._apps[prefix], root, path[len(root) :])
-        return None
-
-    def has_app_in(self, site: str) -> bool:
-        """Return True if an app is at a site's root or below it."""
-        return any(prefix.startswith(f"{site}/") for prefix in self._prefixes)
-
-    def reserved_root_route(self, site: str, path: str) -> AppRoute | None:
-        """Return the route to the app for which a site's root is reserved, however long it has been down."""
-        return AppRoute(self._apps[f"{site}/"], "", path) if f"{site}/" in self._reserved else None
-
-    def root_route(self, site: str, path: str) -> AppRoute | None:
-        """Return the route to the app at the site's root, or None if there is no such app."""
-        app = self._apps.get(f"{site}/")
-        return AppRoute(app, "", path) if app is not None and app.is_expected(monotonic()) else None
-
     def serve(self, request: Exchange, route: AppRoute, *, hides_token: bool = False) -> asyncio.Future[None]:
         """Start to forward a request. Return a future that is done when the app has no more to send."""
         answered = self._loop.create_future()
         message = route.request(request, self._own_origins, self._proxies, hides_token)
-        visit = _AppCall(route, request, message, answered)
+        visit = _AppCall(self._app_at(route.app.prefix), route, request, message, answered)
         try:
             visit.claim = self._memory.admit(request, visit.app.bucket)
             if asks_for_stream(message):

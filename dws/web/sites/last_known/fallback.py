@@ -1,8 +1,8 @@
 """Hands a visit over to the last known state when the balancer does not answer.
 
 A second instance of the request pipeline resolves the visit, so the site's rules have one implementation.
-It takes the visit over only if the result is public, or is a proxy that needs no token. Until then the visit
-keeps waiting for the balancer.
+It takes the visit over only if the result is public, or is a backend that needs no token. Until then the
+visit keeps waiting for the balancer.
 """
 
 import asyncio
@@ -10,11 +10,11 @@ import logging
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from dws.access.visibility import visibility
 from dws.errors import DwsError, TryAgain, Unreachable
 from dws.host.directory import HostDirectory
 from dws.protocol.messages import Locate, Located
 from dws.protocol.names import CONFIG_PREFIX, ROSTER_PAGE
+from dws.routing.guards import Token
 from dws.runtime.log_format import LimitedLog
 from dws.tenancy.config import ClusterConfig
 from dws.web.base.auth.permission import Permission, authorization
@@ -83,7 +83,7 @@ class LastKnownFallback:
             await ordinary.serve(request, path)
 
     async def serve(self, request: Exchange, path: str, rival: EagerRun | None = None) -> bool:
-        """Respond to an anonymous read of a public page on a domain, or to a request for one of its proxies.
+        """Respond to an anonymous read of a public page on a domain, or to a request for an app or a proxy.
 
         Return False for any other request.
 
@@ -95,19 +95,19 @@ class LastKnownFallback:
         )
         if request.is_forwarded or not await self.refresh():
             return False
-        root, host, domain = self.pipeline.site_of(request)
-        if domain is None or domain.is_for_previews:
+        table = self.pipeline.table_of(request)
+        domain = table.domain
+        if domain.is_for_previews if domain else not table.backend_for(request.method, path):
             return False
-        if domain.is_for_proxies and self._link.watch.generation:
+        if domain and domain.is_for_proxies and self._link.watch.generation:
             return False  # the ordinary pipeline needs no balancer for it, and may know a later password
         is_taken = False
 
         def take(route: Route) -> None:
             nonlocal is_taken
-            is_proxied = isinstance(route.target, AppRoute) and route.target.app.may_be_proxy
-            is_allowed = is_proxied or (is_anonymous_read and self._is_page_for_all(route, root))
-            is_open = all(visibility(self._state.config, name, host).is_open for name in route.names)
-            if _has_response(request) or not (is_allowed and is_open):
+            is_page_for_all = domain and is_anonymous_read and self._is_page_for_all(route, table.root)
+            is_allowed = isinstance(route.target, AppRoute) or is_page_for_all
+            if _has_response(request) or not is_allowed or any(type(it) is Token for it in route.guards):
                 raise Unreachable("this page needs a balancer")
             is_taken = True
             if rival is not None:
@@ -125,7 +125,7 @@ class LastKnownFallback:
         return is_taken
 
     def _is_page_for_all(self, route: Route, root: str) -> bool:
-        if route.passwords or not isinstance(route.target, PageTarget | Reply):
+        if route.guards or not isinstance(route.target, PageTarget | Reply):
             return False
         may_be_for_app = not self._apps.are_known and f"{root}/" in self._state.app_prefixes
         return not (route.target.status == 404 and may_be_for_app)

@@ -6,22 +6,26 @@ A site is named by its prefix with a trailing slash, such as `/shop/`. The empty
 from dws.access.basic_auth import states_above
 from dws.access.principal import deployable_sites
 from dws.protocol.names import site_of
+from dws.routing.table import RouteTable
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.validation import unicode_host
 from dws.web.base.sites.domains import hosts_by_prefix
-from dws.web.sites.static.routes import PageTarget, Route, RouteKey
+from dws.web.sites.apps.routes import AppRoute
+from dws.web.sites.static.routes import PageTarget, Route
 
 
-def site_of_host(root: str, host: str) -> str:
-    """Return the site that a request's host name leads to. The arguments are those of RouteKey."""
-    return f"{root}/" if root or host else ""
+def site_of_host(table: RouteTable) -> str:
+    """Return the site that a request's host name leads to."""
+    is_redirect = table.domain is not None and table.domain.redirect_to
+    return f"{table.root}/" if (table.root or table.host) and not is_redirect else ""
 
 
-def assign_site(key: RouteKey, route: Route, config: ClusterConfig) -> None:
+def assign_site(table: RouteTable, path: str, route: Route) -> None:
     """Set the site of a newly resolved route and of its page, so that no request has to work it out."""
     page = route.target if type(route.target) is PageTarget else None
-    name = page.name if page else key.path
-    route.site = site_of_host(key.root, key.host) or _released_site(name, route) or domain_site(name, config)
+    name, route.site = page.name if page else path, site_of_host(table)
+    if not (table.root or table.host or type(route.target) is AppRoute):
+        route.site = _released_site(name, route) or domain_site(name, table.config)
     if page:
         page.site = route.site
 

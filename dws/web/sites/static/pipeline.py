@@ -1,7 +1,7 @@
 """The request pipeline of gateways and web servers. Every request for content takes these steps, in order:
 
-    1. resolve     host and path -> a reply, an app or a page version, and the credentials that it takes
-    2. authorize   the request's token or password, against the resolved route
+    1. resolve     host and path -> the guards, and a reply, an app or a page version (dws/routing/)
+    2. authorize   the request against each guard
     3. select      the representation of the page for the encodings that the client accepts
     4. evaluate    the request's preconditions and range
     5. send        the head, and the body from memory, from the local disk or from a web server
@@ -20,12 +20,11 @@ last known state (dws/web/sites/last_known/).
 import asyncio
 import logging
 import re
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from time import monotonic, time
 from typing import Final, Protocol
 
-from msgspec.structs import replace
-
+from dws.access.password_settings import Password
 from dws.client.download import Replaced
 from dws.client.lookup import NotInSync
 from dws.errors import DwsError, TimedOut, TryAgain, Unavailable, Unreachable, WrongCluster
@@ -33,13 +32,12 @@ from dws.primitives.cache import Section
 from dws.protocol.error_table import FAILED_READ_STATUS
 from dws.protocol.public_names import is_local_name
 from dws.protocol.releases import DEPLOY, Release, state_name
-from dws.protocol.urls import STATE, VERSIONS, is_content, is_reserved, is_rules_file, normalize_path
+from dws.protocol.urls import STATE, is_content, is_reserved, is_rules_file, normalize_path
+from dws.routing.guards import Block, Guard, Token
+from dws.routing.table import RouteTable
 from dws.runtime.log_format import LimitedLog
-from dws.tenancy.config import ClusterConfig
 from dws.tenancy.history import folder_of
 from dws.tenancy.preview_hosts import SECRET_FIELD, PreviewHost, parse_preview_host
-from dws.tenancy.records import Domain
-from dws.tenancy.records.proxies import DOMAIN_SCOPES
 from dws.tenancy.validation import could_be_domain
 from dws.web.base.auth.password_checks import PasswordChecks
 from dws.web.base.auth.permission import Permission, authorization, has_access_key, send_error
@@ -50,7 +48,6 @@ from dws.web.base.content.encodings import accepted_encodings
 from dws.web.base.content.reasons import explain, internal_reason, known_bucket, refuse, s3_hint
 from dws.web.base.content.release_affinity import Visitor, in_preview, visitor_of
 from dws.web.base.link import ClusterLink
-from dws.web.base.sites.domains import redirect_domain
 from dws.web.base.transfers.resources import WRITE_TIMEOUT_S
 from dws.web.proxy.proxies import Proxies
 from dws.web.proxy.visitor import ProxyRoute
@@ -70,8 +67,8 @@ from dws.web.server.request_fields import NO_FIELDS, host_of
 from dws.web.server.trusted_proxies import TrustedProxies, says_https
 from dws.web.server.writer import ClientGone
 from dws.web.sites.apps.router import AppRouter
-from dws.web.sites.apps.routes import AppRoute, MountedProxy
-from dws.web.sites.static.attribution import assign_site, configured_site, site_of_host
+from dws.web.sites.apps.routes import AppRoute
+from dws.web.sites.static.attribution import configured_site, site_of_host
 from dws.web.sites.static.resolver import Resolver
 from dws.web.sites.static.routes import (
     PageTarget,
@@ -96,7 +93,6 @@ _SITE_FILES_STALE_S: Final = 0.5
 #: Warnings are rate-limited, because every request fails for the same reason while the balancer is down.
 _WARN_EVERY_S: Final = 1.0
 ONLY_READS: Final = ("allow", "GET, HEAD, OPTIONS")
-_DOMAIN_REDIRECT: Final = Route(Reply(301, []))
 _REFUSALS: Final = {412: "precondition failed: the page has changed", 416: "range not satisfiable"}
 
 #: Maps (encoded URL path, query, numbers of the page's servers) to redirect headers. None: serve it here.
@@ -222,7 +218,7 @@ class Pipeline:
         relays: Proxies,
     ) -> None:  # fmt: skip
         self.visits = VisitLog(metrics.observe, metrics.visited)
-        self.resolver = Resolver(link, apps, listings=listings, url=url)
+        self.resolver = Resolver(link, apps, sites=sites or {}, hostname=hostname, listings=listings, url=url)
         self.fallback: Callable[[Exchange, str], Awaitable[bool]] | None = None
         """Gets the requests that the cluster cannot serve now, and returns True if it has responded."""
         self._selector = VariantSelector(link)
@@ -242,47 +238,30 @@ class Pipeline:
         self._hostname = hostname
         self._failure_log = LimitedLog(_log, _WARN_EVERY_S)
 
-    def site_of(
-        self, request: Exchange, config: ClusterConfig | None = None
-    ) -> tuple[str, str, Domain | None]:
-        """Return the page name prefix that a request's host name maps to, that name, and its domain.
-
-        The name is "" unless it is one of the cluster's domains. The prefix is "" for all pages. A domain
-        that has only proxies gets a prefix below which no page can exist.
-        """
-        config = config or self._watch.config
-        if not (config.domains or self._sites):
-            return "", "", None
-        host = host_of(request.known)
-        if (domain := config.domain_of(host)) and host != self._hostname:
-            if domain.is_for_proxies:
-                return DOMAIN_SCOPES + domain.host, host, domain
-            if not domain.prefix and (preview := parse_preview_host(config, host)):
-                return preview.root, host, domain
-            return domain.prefix[:-1], host, domain
-        return self._sites.get(host, ""), "", None
+    def table_of(self, request: Exchange) -> RouteTable:
+        """Return the route table of a request's host name."""
+        return self.resolver.table_for(
+            host_of(request.known) if self._watch.config.domains or self._sites else ""
+        )
 
     def attribute(self, request: Exchange) -> None:
         """Set the site and the bucket of a request for the logs, as far as the configuration tells them."""
-        root, host, domain = self.site_of(request)
-        path, config = normalize_path(request.path), self._watch.config
-        if domain is not None or not is_reserved(path):
-            app = self.resolver.app_at(root, host, path) or self._apps.root_route(root, path)
-            request.is_for_app = app is not None
-        if domain is None:
-            name = path.removeprefix(DEPLOY) if is_reserved(path) else root + path
-            request.site = request.site or configured_site(name, config) or site_of_host(root, host)
-            request.bucket = known_bucket(config, name)
-        elif domain.prefix or domain.is_for_proxies:
+        table, path = self.table_of(request), normalize_path(request.path)
+        request.is_for_app = table.backend_for("GET", path) is not None
+        if table.domain is None:
+            name = path.removeprefix(DEPLOY) if is_reserved(path) else table.root + path
+            request.site = request.site or configured_site(name, table.config) or site_of_host(table)
+            request.bucket = known_bucket(table.config, name)
+        elif not table.domain.is_for_previews:
             # The host name of a preview can spell a site that does not exist.
-            request.site = request.site or site_of_host(root, host)
+            request.site = request.site or site_of_host(table)
 
     def _hint(self, request: Exchange) -> str:
         """Return the start of the reason for a request that seems to be at the wrong address, or ""."""
         if hint := s3_hint(request):
             return hint
         host = host_of(request.known)
-        is_known = self.site_of(request)[2] or host in self._sites or host in self._permission.own_hosts
+        is_known = self.table_of(request).host or host in self._sites or host in self._permission.own_hosts
         if is_known or host == self._hostname or is_local_name(host) or not could_be_domain(host):
             return ""
         return f"{host} is not a domain of this cluster; "
@@ -290,23 +269,24 @@ class Pipeline:
     async def update_config(self, request: Exchange, path: str) -> None:
         """Bring the buckets, access keys and domains up to date for a request. Raises DwsError.
 
-        If the balancer is unreachable, apps, paths below /_dws/ and pages that may be stale use the last
+        If the balancer is unreachable, backends, paths below /_dws/ and pages that may be stale use the last
         known configuration. A request with a named access key fails instead, because the key may be revoked.
         """
-        root, host, _ = self.site_of(request)
-        is_page = (bool(host) or not is_reserved(path)) and not self.resolver.app_at(root, host, path)
+        table = self.table_of(request)
+        root, host = table.root, table.host
+        is_page = table.has_folder and (bool(host) or not is_reserved(path)) and not table.backend_at(path)
         if (is_page and self._directory.locations is None) or has_access_key(request):
             is_write = is_page and not host and request.method in ("PUT", "DELETE")
             await self._watch.current_within(WRITE_TIMEOUT_S if is_write else 0.0)
         elif self._watch.generation or not (is_content(path) or self._permission.has_keys):
             await self._watch.recent()
-            if self.site_of(request)[:2] != (root, host):
+            if (table := self.table_of(request)).root != root or table.host != host:
                 await self._watch.current()
         else:
             await self._watch.current()
 
     async def serve(self, request: Exchange, path: str, gate: Callable[[Route], None] | None = None) -> None:
-        """Respond to a GET or HEAD request, or to any request for an app. `path` has no dot segments.
+        """Respond to a request for a site, with any method. `path` has no dot segments.
 
         A `gate` sees the route before anything is sent, and may refuse it with an error. All errors are then
         raised to the caller.
@@ -320,7 +300,8 @@ class Pipeline:
                 # Otherwise an app's data could be served.
                 await apps.refresh()
             while True:
-                root, host, domain = self.site_of(request)
+                table, method = self.table_of(request), request.method
+                host, domain = table.host, table.domain
                 fields, is_https = request.known, request.connection.tls is not None
                 if (proto := fields.x_forwarded_proto) and self._proxies.trusts(request.connection.host):
                     is_https = says_https(proto)
@@ -328,12 +309,7 @@ class Pipeline:
                 if domain is not None:
                     if is_https and domain.hsts_s is not None and not request.extra_lines:
                         request.extra_lines = b"strict-transport-security: max-age=%d\r\n" % domain.hsts_s
-                    if domain.redirect_to:
-                        if gate:
-                            gate(_DOMAIN_REDIRECT)
-                        redirect_domain(request, domain)
-                        return
-                    if not (domain.prefix or domain.is_for_proxies):
+                    if not domain.prefix and domain.is_for_previews:
                         # The check takes the secret out of the query, so a retry must not repeat it.
                         if previewer is None:
                             previewer = await self._admit_to_preview(request, path, visitor)
@@ -341,17 +317,21 @@ class Pipeline:
                             refuse_method(request, is_domain=True)
                             return
                         visitor = previewer
-                has_root_app = apps.generation > 0 and apps.root_route(root, path) is not None
-                is_api_call = has_root_app and b"text/html" not in (fields.accept or b"")
+                is_preflight = method == "OPTIONS" and "access-control-request-method" in request.headers
+                is_api_call = table.root_backend is not None and b"text/html" not in (fields.accept or b"")
                 key = RouteKey(
-                    root, host, path, query, visitor, request.method in READS, has_root_app,
-                    apps.generation, watch.generation, is_api_call, path.isascii() or request.has_utf8_path,
+                    path, request.raw_path, query, is_https, method in READS, is_preflight, is_api_call,
+                    table.root, host, visitor, apps.generation, watch.generation,
                 )  # fmt: skip
                 try:
                     # 1. Resolve.
                     route = self._routes.get(key)
-                    if route is None or time() >= route.expires_at or not self._lease.covers(route.lookups):
-                        route = await self._resolve(request, key, route)
+                    if (
+                        route is None
+                        or time() >= route.expires_at
+                        or (route.lookups and not self._lease.covers(route.lookups))
+                    ):
+                        route = await self._resolve(request, table, key, route)
                     if route.uses_query and query != request.query_string:
                         # Most routes serve every query string, so it becomes part of the key only now.
                         query = request.query_string
@@ -360,7 +340,11 @@ class Pipeline:
                     # 2. Authorize.
                     if gate:
                         gate(route)
-                    await self.authorize(request, route, host)
+                    if type(route.target) is AppRoute and route.target.app.proxy:
+                        self._relays.announce(request, route.target.app.proxy.name)
+                    await self.authorize(request, route.guards, host)
+                    if fields.upgrade:
+                        self._check_websocket(request, table, route, path)
                     target = route.target
                     if type(target) is PageTarget:
                         redirector = self._redirector if target.may_redirect else None
@@ -375,7 +359,7 @@ class Pipeline:
                         refuse_method(request, is_domain=domain is not None)
                     else:
                         assert isinstance(target, AppRoute)
-                        await self._forward(request, key, route, target, gate)
+                        await self._forward(request, key, route, target)
                     return
                 except Unavailable as error:
                     self._routes.drop(key)
@@ -392,76 +376,46 @@ class Pipeline:
             if not (self.fallback and _is_outage(error, bool(target)) and await self.fallback(request, path)):
                 self.send_failure(request, error)
 
-    async def _forward(
-        self, request: Exchange, key: RouteKey, route: Route, app: AppRoute,
-        gate: Callable[[Route], None] | None,
-    ) -> None:  # fmt: skip
-        """Pass a request on to its app or proxy. A proxy's upstream may read the path in other ways."""
-        is_private, has_password, may_be_proxy = route.is_private, bool(route.passwords), app.app.may_be_proxy
-        readings: Iterable[str] = ()
-        if may_be_proxy:
-            app, readings = app.with_readings(request)
-        for reading in readings:
-            other = await self._resolve(request, replace(key, path=reading, query=request.query_string), None)
-            if gate:
-                gate(other)
-            await self.authorize(request, other, key.host)
-            is_private |= other.is_private
-            has_password |= bool(other.passwords)
-            if isinstance(other.target, Reply | PageTarget) and other.target.status >= 400:
-                reason = f"the upstream could read the path as {reading}: {other.target.reason}"
-                raise HttpError(other.target.status, "this URL is not available", reason=reason)
-        if is_private:
-            app = app._replace(is_private=True)
+    async def _forward(self, request: Exchange, key: RouteKey, route: Route, app: AppRoute) -> None:
+        """Pass an authorized request on to its app or proxy."""
         # An upstream may be a customer's, and must not learn the operator's token.
-        hides = may_be_proxy and self._permission.has_token(request)
+        hides = app.app.may_be_proxy and self._permission.has_token(request)
         request.is_forwarded = True
         if not key.host:
             request.bucket = known_bucket(self._watch.config, key.root + key.path)
-        if type(app.app) is not MountedProxy:
+        if (proxy := app.app.proxy) is None:
             await self._apps.serve(request, app, hides_token=hides)
         else:
             # Remove dws's password too: it may protect other sites, and the upstream would reject it.
+            hides = hides or any(type(it) is Password for it in route.guards)
             query = app.query or request.query_string
-            target = url_path(app.root + app.path) if app.is_rewritten else request.raw_path
-            target += f"?{query}" if query or request.has_empty_query else ""
-            name, hides = app.app.record.name, hides or has_password
+            target = (app.raw_path or request.raw_path) + (
+                f"?{query}" if query or request.has_empty_query else ""
+            )
             await self._relays.serve(
-                request, ProxyRoute(name, app.path, target, app.header_rules, app.is_private, hides)
+                request, ProxyRoute(proxy.name, app.path, target, app.header_rules, app.is_private, hides)
             )
         request.finish()
 
     async def _admit_to_preview(self, request: Exchange, path: str, visitor: Visitor) -> Visitor | None:
         """Check a preview's secret. If that fails and no app accepts the method either, return None."""
-        root, host, _ = self.site_of(request)
+        table = self.table_of(request)
         try:
-            return await admit_to_preview(self._link, request, host, visitor)
+            return await admit_to_preview(self._link, request, table.host, visitor)
         except HttpError:
-            has_app = self.resolver.app_at(root, host, path) or self._apps.root_route(root, path)
-            if request.method in READS or has_app:
+            if request.method in READS or table.backend_for(request.method, path):
                 raise
             return None
 
-    async def _resolve(self, request: Exchange, key: RouteKey, cached: Route | None) -> Route:
+    async def _resolve(
+        self, request: Exchange, table: RouteTable, key: RouteKey, cached: Route | None
+    ) -> Route:
         """Return the route for a request whose cached route, if there is one, the lease does not cover."""
-        is_version_url = not key.host and key.path.startswith(VERSIONS)
-        app = None if is_version_url else self.resolver.app_at(key.root, key.host, key.path)
-        if key.root.startswith(DOMAIN_SCOPES):
-            return self.resolver.resolve_without_folder(key, app)
-        if app and not app.app.may_be_proxy:
-            route = Route(app, (key.root + key.path,), site=site_of_host(key.root, key.host))
-            access = self.resolver.settings_access(key.root + key.path, key.host)
-            route.passwords, route.is_private = access.passwords, access.is_private
-            return route
         if cached is not None and await self._may_serve_stale(request, cached):
             return cached
-        self._lease.request()
-        if app:
-            route = await self.resolver.resolve_proxy(key, app)
-            route.site = site_of_host(key.root, key.host)
-        else:
-            route = await self.resolver.resolve(key)
-            assign_site(key, route, self._watch.config)
+        if table.has_folder:
+            self._lease.request()
+        route = await self.resolver.resolve(table, key)
         if time() < route.expires_at:
             self._routes.put(key, route, route_bytes(key, route))
         return route
@@ -477,16 +431,23 @@ class Pipeline:
             route.lookups, site_files, _SITE_FILES_STALE_S
         )
 
-    async def authorize(self, request: Exchange, route: Route, host: str = "") -> None:
-        """Raise HttpError unless the request has the token or passwords that its route requires."""
-        if self._watch.config.has_private:
-            self._permission.check_read(request, route.names, host, route.listed)
-        for rule in route.passwords:
-            await self._passwords.check(rule, authorization(request))
-        if request.known.upgrade and is_websocket_upgrade(request):
-            # Browsers let any site open a WebSocket and read from it, and they send the cached password.
-            if route.is_private or any(map(self.resolver.is_private, route.names)):
-                self._permission.check_origin(request, host)
+    async def authorize(self, request: Exchange, guards: tuple[Guard, ...], host: str = "") -> None:
+        """Raise HttpError unless the request passes all guards."""
+        for guard in guards:
+            match guard:
+                case Token():
+                    self._permission.check_read(request, guard.names, host, guard.listed)
+                case Password():
+                    await self._passwords.check(guard.protection, authorization(request))
+                case Block():
+                    reason = f"the upstream could read the path as {guard.path}, which {guard.source} blocks"
+                    raise HttpError(guard.status, "this URL is not available", reason=reason)
+
+    def _check_websocket(self, request: Exchange, table: RouteTable, route: Route, path: str) -> None:
+        """Refuse another site's WebSocket to private content. Browsers would send the cached password."""
+        if route.is_private or (table.has_folder and self.resolver.is_private(table.root + path)):
+            if is_websocket_upgrade(request):
+                self._permission.check_origin(request, table.host)
 
     async def _redirect(
         self, request: Exchange, key: RouteKey, target: PageTarget, redirector: Redirector, began: float
@@ -642,7 +603,7 @@ class Pipeline:
         reason = f"{str(error)[:1].upper()}{str(error)[1:]}."
         if isinstance(error, Unreachable):
             reason = "The cluster's balancer is not responding. It may be starting."
-        body = builtin_pages.unavailable(reason, dashboard="" if self.site_of(request)[1] else "/_dws/")
+        body = builtin_pages.unavailable(reason, dashboard="" if self.table_of(request).host else "/_dws/")
         explain(request, FAILED_READ_STATUS, str(error))
         request.response_str(FAILED_READ_STATUS, [*PAGE_HEADERS, RETRY_AFTER], body)
 

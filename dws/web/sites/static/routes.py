@@ -1,6 +1,5 @@
 """The results of resolving a URL, which the request pipeline caches: routes, targets and variants."""
 
-from collections.abc import Sequence
 from math import inf
 from sys import getsizeof
 from typing import Final
@@ -8,12 +7,12 @@ from typing import Final
 from msgspec import Struct
 
 from dws.access.basic_auth import AuthFiles
-from dws.access.password_settings import Protection
 from dws.access.site_rules import Rules
 from dws.client.lookup import LocatedPage, Lookup
-from dws.protocol.urls import NOT_UTF8, page_name_error
+from dws.routing.guards import Guard, Token
+from dws.routing.matcher import Visit
 from dws.web.base.content.conditional import ConditionResult, Representation
-from dws.web.base.content.release_affinity import Visitor
+from dws.web.base.content.release_affinity import NEW_VISITOR, Visitor
 from dws.web.base.sites.site_view import ReleasedFile
 from dws.web.server.headers import Headers, ResponseHead
 from dws.web.sites.apps.routes import AppRoute
@@ -22,45 +21,22 @@ from dws.web.sites.apps.routes import AppRoute
 _ROUTE_BYTES: Final = 700
 _PAGE_BYTES: Final = 700
 _FIELD_BYTES: Final = 200
-BY_RULE: Final = "a redirect rule of the site gives this URL its status"
+#: The expiry time of a route that depends on more than its lookups, and so cannot be reused.
+UNCACHEABLE: Final = 0.0
 
 
-class RouteKey(Struct, frozen=True, gc=False):
+class RouteKey(Visit, frozen=True, gc=False):
     """Everything about a request that its route depends on. The resolver sees nothing else of the request.
 
-    Attributes:
-        root: The page name prefix that the request's host name maps to.
-        host: The request's host name if it is one of the cluster's domains, otherwise "".
-        path: The decoded URL path, without dot segments.
-        query: The query string, or "" unless the route is known to depend on it.
-        is_read: True for GET and HEAD. Other methods can only reach an app.
-        has_root_app: True if an app receives the requests that match no page.
-        apps_generation: A number that changes when an app takes over a prefix, which hides the pages there.
-        config_generation: A number that changes with the buckets, the domains and the `private` setting.
-        is_api_call: True if there is a root app, and the client does not ask for HTML.
-        is_utf8: False if `path` has replacement characters for bytes that are not valid UTF-8.
+    `query` is "" unless the route is known to depend on it. `root` and `host` are those of the route table,
+    and the generations change whenever the apps or the configuration that it was compiled from do.
     """
 
-    root: str
-    host: str
-    path: str
-    query: str
-    visitor: Visitor
-    is_read: bool
-    has_root_app: bool
-    apps_generation: int
-    config_generation: int
-    is_api_call: bool = False
-    is_utf8: bool = True
-
-    def name_error(self, name: str) -> str | None:
-        """Return the reason why the page name that was made from `path` is invalid, or None."""
-        return page_name_error(name) if self.is_utf8 else NOT_UTF8
-
-    @property
-    def origin(self) -> str:
-        """The request's scheme and domain, or "" if it has no domain."""
-        return f"{'https' if self.visitor.is_https else 'http'}://{self.host}" if self.host else ""
+    root: str = ""
+    host: str = ""
+    visitor: Visitor = NEW_VISITOR
+    apps_generation: int = 0
+    config_generation: int = 0
 
 
 class Reply(Struct, frozen=True, gc=False):
@@ -131,7 +107,7 @@ class PageTarget(Struct, gc=False):
     sent_bytes: int = 0
     demand: int = 0
     rules_path: str = ""
-    reason: str = BY_RULE
+    reason: str = ""
 
     def status_for(self, result: ConditionResult) -> int:
         """Return the response's status, given the outcome of the request's conditions."""
@@ -143,48 +119,54 @@ class PageTarget(Struct, gc=False):
         return self.page.name if self.is_private else self.name
 
 
+Target = Reply | PageTarget | AppRoute
+
+
 class Route(Struct, gc=False):
     """What a URL leads to, who may see it, and how long that remains true.
 
     Attributes:
         target: The response, the page or the app. None if nothing accepts the request's method.
-        names: The names that the response reveals. Each private one requires a token.
-        passwords: The site passwords that the request must satisfy.
+        guards: The checks that the request must pass.
         lookups: The lookups that the route was made from. They list every name that it depends on.
         expires_at: The Unix time after which the route is invalid even if no page has changed.
         is_private: True if the response is not meant for everyone: it is protected, or is a preview.
         uses_query: True if a request with another query string may get another route.
         site: The prefix of the site that the URL belongs to, with a trailing slash, or "" if there is none.
-        listed: The folder whose entries the response shows, or "".
     """
 
-    target: Reply | PageTarget | AppRoute | None
-    names: Sequence[str] = ()
-    passwords: Sequence[Protection] = ()
+    target: Target | None
+    guards: tuple[Guard, ...] = ()
     lookups: list[Lookup] = []
     expires_at: float = inf
     is_private: bool = False
     uses_query: bool = False
     site: str = ""
-    listed: str = ""
 
 
 def route_bytes(key: RouteKey, route: Route) -> int:
     """Estimate the memory of a cached route, including its key, whose size clients control."""
-    size_bytes = _ROUTE_BYTES + getsizeof(key.path) + len(key.host) + len(key.query)
-    size_bytes += _FIELD_BYTES * len(key.visitor.cookies)
-    for lookup in route.lookups:
-        size_bytes += _PAGE_BYTES * len(lookup.pages) + sum(map(getsizeof, lookup.names))
+    size_bytes = _ROUTE_BYTES + getsizeof(key.path) + len(key.raw_path) + len(key.host) + len(key.query)
+    size_bytes += _FIELD_BYTES * len(key.visitor.cookies) + lookups_bytes(route.lookups)
+    for guard in route.guards:
+        size_bytes += _FIELD_BYTES + sum(
+            map(getsizeof, guard.names if type(guard) is Token else [guard.source])
+        )
     if type(route.target) is Reply:
         size_bytes += len(route.target.body) + _headers_bytes(route.target.headers)
     elif type(route.target) is PageTarget:
         size_bytes += len(route.target.page.record.packed_extra)
     elif type(route.target) is AppRoute:
-        size_bytes += getsizeof(route.target.path) + len(route.target.query)
+        size_bytes += getsizeof(route.target.path) + len(route.target.raw_path) + len(route.target.query)
         if rules := route.target.header_rules:
             size_bytes += _ROUTE_BYTES + _FIELD_BYTES * len(rules.removed)
             size_bytes += _headers_bytes([*rules.defaults.items(), *rules.overrides.items()])
     return size_bytes
+
+
+def lookups_bytes(lookups: list[Lookup]) -> int:
+    """Estimate the memory of the lookups that a cached value keeps."""
+    return sum([_PAGE_BYTES * len(it.pages) + sum(map(getsizeof, it.names)) for it in lookups])
 
 
 def variant_bytes(variant: Variant) -> int:

@@ -26,11 +26,13 @@ from dws.protocol.messages import (
     AppTold,
     encode,
 )
+from dws.routing.table import Backend
 from dws.web.proxy.memory import STREAM_BYTES, AppMemory
 from dws.web.server.budget import Claim
 from dws.web.server.exchange import Stream
 from dws.web.server.request_fields import NO_FIELDS
 from dws.web.sites.apps.router import AppRouter
+from dws.web.sites.apps.routes import AppRoute
 from patterns.pool import LOST
 
 ONE, TWO = "tcp://192.0.2.1:7000", "tcp://192.0.2.2:7000"
@@ -134,43 +136,20 @@ def play(test: Callable[[AppRouter, Calls], Awaitable[None]], *endpoints: str, r
 def ask(front: AppRouter, method: str = "GET", body: bytes = b"", **headers: str) -> Visitor:
     visitor = Visitor(method, body)
     visitor.headers |= headers
-    route = front.route("", "/shop/cart")
-    assert route is not None
-    front.serve(visitor, route)
+    front.serve(visitor, AppRoute(Backend("/shop/"), "/shop", "/cart"))
     return visitor
 
 
-def test_router_selects_the_app_with_the_longest_prefix() -> None:
+def test_router_lists_its_apps_and_counts_their_changes() -> None:
     async def test(front: AppRouter, calls: Calls) -> None:
-        refs = [
-            AppRef(prefix, "a:a", "a", ONE, 8, False) for prefix in ("/", "/shop/", "/shop/new/", "/www/x/")
-        ]
-        calls.table = AppsAre(2, refs)
-        front.tick(0.0)
-
-        def found(site: str, path: str) -> tuple[str, str, str] | None:
-            route = front.route(site, path)
-            return route and (route[0].prefix, *route[1:3])
-
-        assert found("", "/shop") == ("/shop/", "/shop", "")
-        assert found("", "/shop/a/b") == ("/shop/", "/shop", "/a/b")
-        assert found("", "/shop/new/") == ("/shop/new/", "/shop/new", "/")
-        assert found("", "/shopping") is None
-        assert found("/www", "/x/1") == ("/www/x/", "/x", "/1")
-        assert found("/docs", "/shop/") is None
-        rest = front.root_route("", "/anything")
-        assert rest is not None and (rest[0].prefix, *rest[1:3]) == ("/", "", "/anything")
-        assert front.root_route("/www", "/anything") is None
+        calls.table = AppsAre(2, [AppRef(prefix, "a:a", "a", ONE, 8, False) for prefix in ("/", "/shop/")])
+        front.tick(monotonic())
+        generation = front.generation
+        assert set(front.backends) == {Backend(it, may_be_proxy=False) for it in ("/", "/shop/")}
+        front.tick(monotonic())
+        assert front.generation == generation > 0
 
     play(test)
-
-
-def test_a_route_by_address_is_not_reused_for_a_host_name() -> None:
-    async def test(front: AppRouter, calls: Calls) -> None:
-        assert front.route("", "/shop/b.html") is not None
-        assert front.route("/shop", "/b.html") is None, "at the root of a site, pages come before the app"
-
-    play(test, ONE)
 
 
 def test_reserved_prefix_without_an_app_returns_503_until_released() -> None:
@@ -179,11 +158,11 @@ def test_reserved_prefix_without_an_app_returns_503_until_released() -> None:
         front.tick(monotonic())
         front.tick(monotonic() + 86_400)
         visitor = ask(front)
-        assert front.root_route("/shop", "/missing") is None, "a site at that prefix gets its own 404 again"
+        assert front.backends == (Backend("/shop/", is_dormant=True),)
         calls.table = AppsAre(2, None, reserved=[])
         front.tick(monotonic())
         front.tick(monotonic())
-        assert front.route("", "/shop/cart") is None
+        assert not front.backends
         assert [status for status, _ in visitor.answers] == [503]
         assert visitor.reason == "the app is not running"
 
@@ -360,12 +339,12 @@ def test_generation_changes_when_a_prefix_is_added_or_removed() -> None:
 
     first = reserve("/shop/")
     assert first > 0 and reserve("/shop/") == first
-    assert router.route("", "/shop/admin/a")[1:3] == ("/shop", "/admin/a")
+    assert [it.prefix for it in router.backends] == ["/shop/"]
     second = reserve("/shop/", "/shop/admin/")
     assert second > first
-    assert router.route("", "/shop/admin/a")[1:3] == ("/shop/admin", "/a")
+    assert {it.prefix for it in router.backends} == {"/shop/", "/shop/admin/"}
     assert reserve("/shop/admin/") > second
-    assert router.route("", "/shop/a") is None
+    assert [it.prefix for it in router.backends] == ["/shop/admin/"]
 
 
 async def open_event_stream(front: AppRouter, calls: Calls, method: str = "GET") -> tuple[Visitor, type]:

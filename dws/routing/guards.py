@@ -1,0 +1,87 @@
+"""The guards, all of which a request must pass before its action runs. Each tells its `source`."""
+
+from msgspec import Struct
+
+from dws.access.basic_auth import AuthFiles, file_rule_for
+from dws.access.password_settings import Password, combined, passwords_for, setting_among, setting_for
+from dws.access.visibility import is_closed, visibility
+from dws.routing.table import RouteTable
+from dws.tenancy.records import ROOT
+
+
+class Token(Struct, frozen=True, gc=False):
+    """Require a token that may look up the first name, which is the URL's, and may read the other names.
+
+    `listed` is the folder whose entries the response shows, or "".
+    """
+
+    names: tuple[str, ...]
+    listed: str = ""
+    source: str = ""
+
+
+class Block(Struct, frozen=True, gc=False):
+    """Refuse every request, because a rule closes a `path` that a backend could take it for."""
+
+    status: int
+    path: str
+    source: str
+
+
+Guard = Token | Password | Block
+
+
+class Guards:
+    """Collects the guards of one request, whose URL has the page name `url`. No method removes a guard."""
+
+    def __init__(self, table: RouteTable, url: str) -> None:
+        self.passwords: list[Password] = []
+        self.blocks: list[Block] = []
+        self.listed = ""
+        self.private = ""
+        """The first name that needs a token, or ""."""
+        self._table = table
+        self._names: list[str] = []
+        self.reveal(url)
+
+    def all(self) -> tuple[Guard, ...]:
+        """Return the guards in the order in which they are checked."""
+        if not self.private:
+            return (*self.passwords, *self.blocks)
+        reason = visibility(self._table.config, self.private, self._table.host).description
+        token = Token(tuple(self._names), self.listed, f"{self.private}: {reason}")
+        return (token, *self.passwords, *self.blocks)
+
+    def reveal(self, name: str, *, is_sent: bool = False) -> bool:
+        """Add a name that the response reveals, or a file that `is_sent`. Return False if it is private."""
+        # The right to look up the URL /a, which a grant for /a/ gives, does not cover a page named /a.
+        if name not in (self._names[1:] if is_sent else self._names):
+            self._names.append(name)
+        table, config = self._table, self._table.config
+        if table.has_folder:
+            is_open = not config.has_private or visibility(config, name, table.host).is_open
+        else:
+            is_open = not (ROOT in config.unconfirmed or config.withheld_by(name))
+        if not (is_open or self.private):
+            self.private = name
+        return is_open
+
+    def cover(self, name: str, auth: AuthFiles, is_preview: bool = False, *, is_sent: bool = False) -> None:
+        """Reveal a name, and add its passwords."""
+        # A request has only one Authorization header, so the operator's token overrides the site's password.
+        if self.reveal(name, is_sent=is_sent):
+            self._add(passwords_for(self._table.config, name, auth, is_preview))
+
+    def cover_in_any_case(self, name: str, auth: AuthFiles, prefix: str) -> None:
+        """Add the guards of a name for a backend that may ignore the letter case below its `prefix`."""
+        config = self._table.config
+        if is_closed(config, name):
+            self.reveal(name)
+        if not self.private:
+            setting = setting_among(self._table.lowered_passwords, name.lower())
+            if setting is None or not setting.prefix.startswith(prefix):
+                setting = setting_for(config, name)
+            self._add(combined(setting, file_rule_for(name, auth, in_any_case=True) if auth else None))
+
+    def _add(self, passwords: tuple[Password, ...]) -> None:
+        self.passwords += [it for it in passwords if it not in self.passwords]

@@ -1,0 +1,506 @@
+"""Classifies a request by its route table, into all the guards that match it and one action.
+
+The first of these that applies is the action:
+
+    1. the redirect of a domain
+    2. a backend below the root, unless a rule for its paths redirects, rewrites or blocks the request
+    3. a forced rule of the site
+    4. the file that the URL names
+    5. any other rule
+    6. the backend at the root, as in step 2
+    7. a listing, or a 404 page
+
+Every name that a step reveals adds its guards, so a rewrite needs the passwords of both paths. A backend may
+read a path differently than dws does, so its guards match every reading of the path, in any letter case.
+
+The matcher is a generator. It yields a question when it needs to know what is stored, and the caller sends
+the answer. It never sees credentials, so its result holds for every client.
+"""
+
+import dataclasses
+from collections.abc import Callable, Generator, Sequence
+from functools import partial
+from typing import Any, Final, TypeVar
+from urllib.parse import quote, unquote
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from dws.access.basic_auth import AuthFiles, unicode_forms
+from dws.access.site_rules import NO_RULES, Redirect, Rewrite, Rules, lenient_path
+from dws.access.url_readings import other_readings
+from dws.access.visibility import Visibility, visibility
+from dws.protocol.addresses import SAFE_IN_PATH
+from dws.protocol.limits import NAME_MAX_BYTES
+from dws.protocol.names import folders_above
+from dws.protocol.namespace import Kind, kind_of
+from dws.protocol.urls import (
+    NOT_UTF8,
+    candidates,
+    is_reserved,
+    name_error_status,
+    name_of,
+    normalize_path,
+    not_found_pages,
+    page_name_error,
+)
+from dws.routing.actions import (
+    Action,
+    Canonical,
+    File,
+    Forward,
+    Listing,
+    NotFound,
+    Refusal,
+    ReleaseData,
+    WrongMethod,
+)
+from dws.routing.guards import Block, Guard, Guards
+from dws.routing.table import Backend, RouteTable
+from dws.tenancy.config import DEFAULTS, top_folder
+from dws.tenancy.records import ROOT
+
+#: Stands for `%2F` while a rule fills in its target. Unicode reserves this character for such internal use.
+_SLASH: Final = "\ufdd0"
+_AMBIGUOUS: Final = Refusal(400, "the path is ambiguous; remove its `..` segments")
+
+
+class Visit(Struct, frozen=True, gc=False):
+    """Everything about a request that the matcher sees.
+
+    Attributes:
+        path: The decoded URL path, without dot segments. `raw_path` is the path as it was sent.
+        is_read: True for GET and HEAD.
+        is_preflight: True for the OPTIONS request that a browser sends before a cross-origin request.
+        is_api_call: True if the client does not ask for HTML. This matters only to a backend at the root.
+    """
+
+    path: str
+    raw_path: str
+    query: str = ""
+    is_https: bool = False
+    is_read: bool = True
+    is_preflight: bool = False
+    is_api_call: bool = False
+
+
+class Match(Struct, frozen=True, gc=False):
+    """What a request gets. `uses_query` is True if another query string may get something else."""
+
+    guards: tuple[Guard, ...]
+    action: Action
+    uses_query: bool = False
+
+
+class Find(Struct, frozen=True, gc=False):
+    """Asks for the first of some `names` that exists, and for the rules at a URL path. The answer is `Files`.
+
+    Attributes:
+        is_live: True to ask about the active releases, whichever release the visitor sees.
+        is_optional: True to skip a file that no web server can supply now.
+    """
+
+    root: str
+    path: str
+    names: Sequence[str] = ()
+    is_live: bool = False
+    is_optional: bool = False
+
+
+class Files(Struct, frozen=True, gc=False):
+    """What is stored for a URL path.
+
+    Attributes:
+        site: The prefix of the innermost site whose `rules` apply, without a trailing slash.
+        page: The name that was found, or "". `is_released` is True if `dws deploy` has published it.
+    """
+
+    question: Find
+    site: str
+    rules: Rules = NO_RULES
+    auth: AuthFiles = {}
+    page: str = ""
+    is_released: bool = False
+    is_preview: bool = False
+
+
+class FindInAnyCase(Struct, frozen=True, gc=False):
+    """Asks for a deployed file whose name is among `names` apart from letter case. Answer: both, or None."""
+
+    path: str
+    names: Sequence[str]
+
+
+class FindEntries(Struct, frozen=True, gc=False):
+    """Asks whether a folder has entries that a listing may show."""
+
+    path: str
+    folder: str
+    auth: AuthFiles
+
+
+_Result = TypeVar("_Result")
+Asking = Generator[Find | FindInAnyCase | FindEntries, Any, _Result]
+_Rule = Redirect | Rewrite
+_RuleAt = Callable[[str], _Rule | None]
+
+
+def match(table: RouteTable, visit: Visit, *, listings: bool = False) -> Asking[Match]:
+    """Classify a request. With `listings`, a folder without an index page gets a directory listing."""
+    if table.domain and (url := table.domain.redirect_to):
+        location = url + visit.raw_path + (f"?{visit.query}" if visit.query else "")
+        status, source = 301 if visit.is_read else 308, f"dws domain add {table.host} --redirect-to {url}"
+        return Match((), Redirect(status, location, source=source), uses_query=True)
+    matcher = _Matcher(table, visit, listings)
+    action = yield from matcher.action()
+    if visit.is_preflight and type(action) is WrongMethod:
+        # A browser sends no credentials with it, and the response is the same for every path.
+        return Match((), action, matcher.uses_query)
+    uses_query = matcher.uses_query or type(action) in (Redirect, Canonical)
+    return Match(matcher.guards.all(), action, uses_query)
+
+
+class _Matcher:
+    """The classification of one request."""
+
+    def __init__(self, table: RouteTable, visit: Visit, listings: bool) -> None:
+        self.guards = Guards(table, name_of(table.root + visit.path))
+        self.uses_query = False
+        self._table = table
+        self._visit = visit
+        self._listings = listings
+        self._origin = table.origin(visit.is_https)
+        self._root_backend = table.root_backend
+
+    def action(self, *, ignores_case: bool = True) -> Asking[Action]:
+        table, visit = self._table, self._visit
+        if backend := table.backend_at(visit.path):
+            return (yield from self._backend(backend))
+        if table.root_backend and table.root_backend.is_dormant:
+            # An app that has been down for long keeps only a domain that has no home page of its own.
+            if not table.host or (yield Find(table.root, "/", [name_of(f"{table.root}/")])).page:
+                self._root_backend = None
+        name = name_of(table.root + visit.path)
+        if not table.has_folder:
+            self.guards.cover(name, {})
+        elif not (problem := self._name_error(name)):
+            return (yield from self._site(name, ignores_case))
+        elif visit.is_read and kind_of(name) in (Kind.RELEASE, Kind.LOCK):
+            return ReleaseData()
+        elif not (self._root_backend and (table.host or not is_reserved(name))):
+            return (
+                Refusal(name_error_status(name), f"the page name {problem}")
+                if visit.is_read
+                else WrongMethod()
+            )
+        return (yield from self._backend(self._root_backend)) if self._root_backend else NotFound()
+
+    def _name_error(self, name: str) -> str | None:
+        raw = self._visit.raw_path
+        is_utf8 = name.isascii() or unquote(raw, errors="ignore") == unquote(raw)
+        return page_name_error(name) if is_utf8 else NOT_UTF8
+
+    # -- Files -------------------------------------------------------------------------------------------
+
+    def _site(self, name: str, ignores_case: bool) -> Asking[Action]:
+        """Return the action for a URL whose page would be `name`."""
+        visit, root, path = self._visit, self._table.root, self._visit.path
+        own = candidates(root + path)
+        # For a directory that was requested without its trailing slash, also try its index page.
+        names = own if path.endswith("/") else own + candidates(f"{name}/")
+        files = yield from self._find(Find(root, path, names))
+        page = files.page
+        # Access is required even to learn that a page does not exist.
+        self.guards.cover(page or name, files.auth, files.is_preview, is_sent=page == name and visit.is_read)
+        if not page and self._table.preview and (short := (yield from self._without_site_name(files))):
+            return short
+        rule = self._site_rule(files)
+        if isinstance(rule, Redirect):
+            return rule
+        if not page and ignores_case and visit.is_read and not self._root_backend:
+            if other := (yield from self._in_other_case(files.rules, names)):
+                return other
+        if rule and (page or not self._is_left_to_proxy(files.rules, rule)):
+            if action := (yield from self._rewrite(files, rule, own)):
+                return action
+        elif page and visit.is_read:
+            return File(page) if page in own else Canonical(f"{path}/")
+        if self._root_backend:
+            return (yield from self._backend(self._root_backend))
+        return (yield from self._missing(files)) if visit.is_read else WrongMethod()
+
+    def _find(self, question: Find) -> Asking[Files]:
+        """Ask for files. Those that a domain must not publish count as missing."""
+        table, backend = self._table, self._root_backend
+        files: Files = (yield question) if table.has_folder else Files(question, table.root)
+        if backend and backend.may_be_proxy and not backend.proxy and files.page and not files.is_released:
+            # The application behind `dws serve proxy` may keep its data in the folder.
+            if visibility(table.config, files.page, table.host) is Visibility.PUBLISHED:
+                return replace(files, page="")
+        return files
+
+    def _site_rule(self, files: Files) -> _Rule | None:
+        """Return the first rule that applies to the URL of a site."""
+        visit, rules, exists = self._visit, files.rules, bool(files.page)
+        self.uses_query |= rules.matches_queries and (rules.has_forced or not (exists and visit.is_read))
+
+        def rule_if(exists: bool) -> _Rule | None:
+            return self._rule(
+                lambda it: rules.target(it, visit.query, page_exists=exists, origin=self._origin)
+            )
+
+        if visit.is_read:
+            return rule_if(exists)
+        # A file cannot accept the request, so it does not stand in the way of a rewrite to a backend.
+        if isinstance(rule := rule_if(False), Rewrite):
+            return rule if self._table.backend_at(rule.path) else None
+        # A browser would give up on a redirected preflight, and never follow the redirect itself.
+        return rule_if(exists) if self._table.host and not visit.is_preflight else None
+
+    def _rule(self, rule_at: _RuleAt) -> _Rule | None:
+        """Return the rule for the request's path. Its target keeps the request's encoded slashes."""
+        rule = self._rule_for(self._visit.path, rule_at)
+        marked = _with_marked_slashes(self._visit.raw_path) if rule else ""
+        if not (rule and marked and (kept := rule_at(marked)) and rule.source.endswith(kept.source)):
+            return rule
+        if isinstance(kept, Redirect):
+            return dataclasses.replace(kept, location=_unmarked(kept.location), source=rule.source)
+        path, raw_path = kept.path.replace(_SLASH, "/"), _unmarked(_encoded(kept.path))
+        return Rewrite(kept.status, path, _unmarked(kept.query), raw_path, source=rule.source)
+
+    def _rule_for(self, path: str, rule_at: _RuleAt) -> _Rule | None:
+        """Return the rule for a path. One that turns visitors away matches either Unicode form of it."""
+        rule = rule_at(path)
+        for other in filter(None, map(rule_at, unicode_forms(path)[1:])):
+            leads_here = isinstance(other, Redirect) and unquote(other.location).partition("?")[0] == path
+            if other.turns_away and not (leads_here or (rule and rule.turns_away)):
+                rule = other
+        return rule and dataclasses.replace(rule, source=f"{self._table.root}/{rule.source}")
+
+    def _backend_rules(self, files: Files, prefix: str, query: str = "") -> _RuleAt:
+        """Return the rules that apply to the paths of the backend at `prefix`."""
+        return partial(
+            files.rules.app_target, query=query or self._visit.query, prefix=prefix, origin=self._origin
+        )
+
+    def _rewrite(self, files: Files, rule: Rewrite, own: Sequence[str] = ()) -> Asking[Action | None]:
+        """Return the file or backend that a rewrite leads to, if any. `own` are the URL's own names."""
+        path = normalize_path(rule.path)
+        if backend := self._table.backend_at(path):
+            return (yield from self._rewrite_to_backend(files, rule, backend)) if rule.status == 200 else None
+        found = yield from self._find(replace(files.question, names=candidates(self._table.root + path)))
+        if not found.page:
+            return None
+        self.guards.cover(found.page, found.auth, found.is_preview, is_sent=True)
+        return File(found.page, rule.status, rule.status != 200 or found.page not in own, rule.source)
+
+    def _without_site_name(self, files: Files) -> Asking[Canonical | None]:
+        """Redirect a page's full name in a preview. A site without a domain links to such names."""
+        preview, root, path = self._table.preview, self._table.root, self._visit.path
+        if not (preview and root and path.startswith(f"{root}/")):
+            return None
+        if preview.domain and preview.domain.prefix != ROOT:
+            return None
+        names = candidates(path) + ([] if path.endswith("/") else candidates(f"{path}/"))
+        found = yield from self._find(replace(files.question, names=names))
+        self.guards.cover(found.page or path, found.auth, found.is_preview)
+        return Canonical(path.removeprefix(root)) if found.page else None
+
+    def _in_other_case(self, rules: Rules, names: list[str]) -> Asking[File | Canonical | None]:
+        """Return a deployed file whose name is among `names` apart from letter case, as Netlify does.
+
+        A file with more protection than the requested path stays hidden. A redirect to the file would loop
+        in browsers that have cached Netlify's permanent redirect to the lower-case URL.
+        """
+        visit, root = self._visit, self._table.root
+        if rules.has_forced and rules.forced_target(visit.path, visit.query, self._origin):
+            return None
+        if not (pair := (yield FindInAnyCase(visit.path, names))):
+            return None
+        added = pair[0].removeprefix(root + visit.path)
+        path = pair[1].removeprefix(root).removesuffix(added.lstrip("/"))
+        other = _Matcher(self._table, replace(visit, path=path, raw_path=_encoded(path)), listings=False)
+        action = yield from other.action(ignores_case=False)
+        self.uses_query |= other.uses_query
+        is_as_open = all(it in self.guards.passwords for it in other.guards.all())
+        if type(action) is not File or action.is_substitute or not is_as_open:
+            return None
+        return Canonical(f"{visit.path}/") if added.startswith("/") else replace(action, proper_path=path)
+
+    def _missing(self, files: Files) -> Asking[Action]:
+        """Return the action for a URL without a page: a listing, `a.html` for `a/`, or else a 404 page."""
+        root, path = self._table.root, self._visit.path
+        if self._listings:
+            folder = f"{root}{path.removesuffix('/')}/"
+            # A policy such as `*.html` opens the missing index page, but not the names in its folder.
+            self.guards.cover(folder, files.auth, files.is_preview)
+            if (yield FindEntries(path, folder, files.auth)):
+                self.guards.listed = folder
+                return Listing(folder) if path.endswith("/") else Canonical(f"{path}/")
+        if path.endswith("/") and path != "/" and not page_name_error(name := f"{root}{path[:-1]}.html"):
+            if (found := (yield from self._find(Find(root, path, [name])))).page:
+                self.guards.cover(name, found.auth, found.is_preview)
+                return Canonical(path[:-1])
+        found = yield from self._find(Find(root, path, not_found_pages(root, path), is_optional=True))
+        if not found.page:
+            return NotFound()
+        self.guards.cover(found.page, found.auth, found.is_preview, is_sent=True)
+        return File(found.page, 404, is_substitute=True)
+
+    # -- Backends ----------------------------------------------------------------------------------------
+
+    def _backend(self, backend: Backend) -> Asking[Action]:
+        """Return the action for a URL that a backend would answer, after the site's rules for its paths."""
+        visit, prefix = self._visit, self._table.path_of(backend)
+        files = yield from self._guard_path(prefix, visit.path)
+        rule = self._rule(self._backend_rules(files, prefix))
+        if rule and (action := (yield from self._instead_of_backend(files, rule))):
+            if visit.is_read or type(action) is not File or action.status != 200:
+                return action
+            # The backend at the root gets all requests that a file cannot accept.
+            if prefix:
+                return WrongMethod(rule.source)
+        elif isinstance(rule, Rewrite) and not (prefix or self._table.backend_at(rule.path)):
+            if action := (yield from self._rewrite_to_backend(files, rule, backend)):
+                return action
+        return (yield from self._forward(Forward(backend, visit.path, "", "", files.rules, backend.source)))
+
+    def _instead_of_backend(self, files: Files, rule: _Rule) -> Asking[Action | None]:
+        """Return where a rule for a backend's path leads. An error status holds even without its page."""
+        if isinstance(rule, Redirect):
+            return rule
+        action = yield from self._rewrite(files, rule)
+        return action or (Refusal(rule.status, source=rule.source) if rule.status != 200 else None)
+
+    def _is_left_to_proxy(self, rules: Rules, rule: Rewrite) -> bool:
+        """Return True if `rule` is a single-page site's catch-all, and the request is for the site's API.
+
+        A proxy at the site's root has no prefix of its own, so only the Accept header tells the two apart.
+        """
+        visit, backend = self._visit, self._root_backend
+        if not (visit.is_api_call and backend and backend.may_be_proxy):
+            return False
+        if self._table.backend_at(rule.path):
+            return False
+        # A catch-all also leads any other path of the same depth to this page.
+        other = rules.target(
+            "/*" * visit.path.count("/"), visit.query, page_exists=False, origin=self._origin
+        )
+        return rule == other and rule != rules.app_target(visit.path, visit.query, "", self._origin)
+
+    def _rewrite_to_backend(self, files: Files, rule: Rewrite, backend: Backend) -> Asking[Action | None]:
+        """Return the action for a rewrite to a backend, or None if the backend belongs to another site."""
+        visit, table, path = self._visit, self._table, normalize_path(rule.path)
+        if not backend.prefix.startswith(f"{files.site}/") or (
+            not files.site and self._is_customers(backend.prefix)
+        ):
+            return None
+        prefix, site = table.path_of(backend), files.site[len(table.root) :]
+        target = yield from self._guard_path(prefix, path)
+        if len(target.site) > len(files.site):
+            return None
+        # A rule such as `/v1/* /api/:splat 200` must not open a path that another rule closes, at either end.
+        closing = self._rule_for(path, self._backend_rules(target, prefix, rule.query))
+        if closing and closing.status != 200:
+            return (yield from self._instead_of_backend(target, closing))
+        requested = yield from self._guard_path(site, visit.path)
+        closing = None if table.backend_at(visit.path) else self._rule(self._backend_rules(requested, ""))
+        if closing and closing.status != 200:
+            return (yield from self._instead_of_backend(requested, closing))
+        if (readings := other_readings(_encoded(visit.path), visit.path)) is None:
+            return _AMBIGUOUS
+        yield from self._guard_readings(site, readings)
+        raw_path = "" if path.rstrip("/") == visit.path.rstrip("/") else rule.raw_path or _encoded(path)
+        source = f"{rule.source}, and {backend.source}"
+        return (yield from self._forward(Forward(backend, path, raw_path, rule.query, files.rules, source)))
+
+    def _forward(self, action: Forward) -> Asking[Forward | Refusal]:
+        """Guard the other readings of the path that a backend gets.
+
+        Only the backend's prefix is published. If a reading leaves it, the backend gets the normalized path.
+        """
+        prefix = self._table.path_of(action.backend)
+        for raw_path in (action.raw_path, _encoded(action.path)):
+            sent = raw_path or self._visit.raw_path
+            readings = other_readings(sent, unquote(sent))
+            if readings is not None and all(f"{it}/".startswith(f"{prefix}/") for it in readings):
+                yield from self._guard_readings(prefix, readings)
+                return replace(action, raw_path=raw_path)
+        return _AMBIGUOUS
+
+    def _guard_readings(self, prefix: str, readings: set[str]) -> Asking[None]:
+        for path in sorted(readings):
+            files = yield from self._guard_path(prefix, path)
+            if (rule := self._rule_for(path, self._backend_rules(files, prefix))) and rule.turns_away:
+                self._block(rule.status, path, rule.source)
+
+    def _guard_path(self, prefix: str, path: str) -> Asking[Files]:
+        """Add the guards of one path of the backend at `prefix`, and return the rules at that path.
+
+        All releases share a backend, so the live rules apply even in a preview.
+        """
+        root, rest = self._table.root, path[len(prefix) :]
+        files = yield from self._guard_name(root + prefix, rest)
+        for folder in folders_above(root) if root and self._table.has_folder else ():
+            # The sites around a domain's folder know the backend at a longer path.
+            outer = folder[:-1]
+            outer_prefix, paths = root[len(outer) :] + prefix, [rest]
+            # The backend sees the visitor's path, so `/api/a` here can be the outer site's `/api/a` too.
+            if (alias := _path_below(outer_prefix, path)) is not None:
+                yield from self._guard_name(root + prefix, alias)
+                paths.append(alias)
+            if outer or not self._is_customers(root):
+                rules = (yield from self._live_rules(outer, folder)).rules
+                for each in (outer_prefix + it for it in paths):
+                    if closing := rules.closing_rule(each, self._visit.query, outer_prefix, self._table.host):
+                        self._block(closing[0], each, folder + closing[1])
+        return files
+
+    def _guard_name(self, prefix: str, rest: str) -> Asking[Files]:
+        """Add the token and the passwords of a path below a backend's prefix of page names."""
+        name = prefix + (rest or "/")
+        files = yield from self._live_rules(self._table.root, name)
+        self.guards.cover(name, files.auth)
+        lenient, other = prefix + lenient_path(rest or "/"), files
+        if lenient.rpartition("/")[0] != name.rpartition("/")[0]:
+            other = yield from self._live_rules(self._table.root, lenient)
+        self.guards.cover_in_any_case(lenient, other.auth, f"{prefix}/")
+        return files
+
+    def _live_rules(self, root: str, name: str) -> Asking[Files]:
+        # A URL need not be a valid page name, but only the folders with valid names can hold rules.
+        folders = folders_above(name[:NAME_MAX_BYTES])
+        folder = next((it for it in folders if not page_name_error(name_of(it))), ROOT)
+        files = yield from self._find(Find(root, folder[len(root) :] or "/", is_live=True))
+        self.uses_query |= files.rules.matches_queries
+        return files
+
+    def _block(self, status: int, path: str, source: str) -> None:
+        self.guards.blocks.append(Block(status if status >= 400 else 403, path, source))
+
+    def _is_customers(self, name: str) -> bool:
+        """Return True if a name is in a bucket of its own, and so is no part of the site at `/`."""
+        folder = top_folder(name)
+        return bool(folder) and self._table.config.buckets.get(folder, DEFAULTS).is_managed
+
+
+def _with_marked_slashes(raw_path: str) -> str:
+    """Return the normalized path with `_SLASH` for each `%2F`, or "" if it has none that can be kept."""
+    parts = raw_path.replace("%2f", "%2F").split("%2F")
+    if len(parts) == 1 or _SLASH in (path := unquote(raw_path)) or {".", ".."} & set(path.split("/")):
+        return ""
+    return normalize_path(_SLASH.join(map(unquote, parts)))
+
+
+def _unmarked(url: str) -> str:
+    return url.replace(quote(_SLASH), "%2F")
+
+
+def _encoded(path: str) -> str:
+    return quote(path, SAFE_IN_PATH)
+
+
+def _path_below(prefix: str, path: str) -> str | None:
+    """Strip `prefix` from a path, ignoring case and `;parameters`. Return None if it does not match."""
+    spellings = (it for it in (path, lenient_path(path)) if f"{it}/".lower().startswith(f"{prefix.lower()}/"))
+    return next((it[len(prefix) :] for it in spellings), None)

@@ -1,0 +1,124 @@
+"""Compiles the settings of one host name into its route table.
+
+A table is immutable. It is compiled again when the configuration or the list of apps changes. The rules in a
+site's files are compiled separately, once for each version of a file, because they differ between folders and
+between releases. The matcher asks for those that apply.
+"""
+
+from collections.abc import Iterable
+from typing import Final
+
+from msgspec import Struct
+
+from dws.access.password_settings import Settings
+from dws.protocol.urls import is_content, is_reserved
+from dws.tenancy.config import ClusterConfig
+from dws.tenancy.preview_hosts import PreviewHost, parse_preview_host
+from dws.tenancy.records import Domain, Proxy
+from dws.tenancy.records.proxies import DOMAIN_SCOPES
+
+_READS: Final = ("GET", "HEAD")
+#: Without a domain, these methods belong to dws's own upload API, except below the prefix of an app.
+_OF_UPLOADS: Final = ("PUT", "DELETE", "OPTIONS")
+
+
+class Backend(Struct, frozen=True, gc=False):
+    """An app or a proxy at a prefix of page names, such as `/shop/api/`.
+
+    Attributes:
+        proxy: The record from `dws proxy add`, or None for the processes of `dws serve`.
+        may_be_proxy: False for a known Python app.
+        is_dormant: True if the prefix is still reserved, but its app has been down for long.
+    """
+
+    prefix: str
+    proxy: Proxy | None = None
+    may_be_proxy: bool = True
+    is_dormant: bool = False
+
+    @property
+    def source(self) -> str:
+        """The command that has put the backend there."""
+        if self.proxy:
+            return f"dws proxy add {self.proxy.name}"
+        return f"dws serve {'proxy' if self.may_be_proxy else 'app'} --at {self.prefix}"
+
+
+class RouteTable(Struct, frozen=True, eq=False):
+    """Everything that the cluster's settings say about the URLs of one host name.
+
+    Attributes:
+        host: The host name if it belongs to a domain, otherwise "".
+        root: The page name prefix of the URLs, without a trailing slash. If the domain has no folder, it is
+            a prefix below which no page can exist.
+        backends: The apps and proxies below the root, the longest prefix first. They hide the files there.
+        root_backend: The app or proxy that gets what no file or rule answers.
+        lowered_passwords: The password settings below the root, by their prefixes in lower case.
+    """
+
+    config: ClusterConfig
+    host: str
+    domain: Domain | None
+    preview: PreviewHost | None
+    root: str
+    has_folder: bool
+    backends: tuple[Backend, ...]
+    root_backend: Backend | None
+    lowered_passwords: Settings
+
+    def origin(self, is_https: bool) -> str:
+        """Return the scheme and the domain that a rule can be limited to, or "" if there is no domain."""
+        return f"{'https' if is_https else 'http'}://{self.host}" if self.host else ""
+
+    def backend_at(self, path: str) -> Backend | None:
+        """Return the backend below the root whose prefix is the longest match for a URL path, or None."""
+        folder = f"{self.root}{path}/"
+        return next((it for it in self.backends if folder.startswith(it.prefix)), None)
+
+    def backend_for(self, method: str, path: str) -> Backend | None:
+        """Return the backend that gets a request unless one of the site's files or rules takes it."""
+        if self.domain is None and is_reserved(path):
+            return None
+        is_upload = self.domain is None and method in _OF_UPLOADS
+        is_running = self.root_backend is not None and not self.root_backend.is_dormant
+        return self.backend_at(path) or (self.root_backend if is_running and not is_upload else None)
+
+    def path_of(self, backend: Backend) -> str:
+        """Return a backend's prefix as a URL path, without the trailing slash."""
+        return backend.prefix[len(self.root) : -1]
+
+    def is_for_site(self, method: str, path: str) -> bool:
+        """Return True if the matcher decides on a request. Uploads and dws's own routes are not for it."""
+        if self.domain is not None:
+            return True
+        if method in _READS:
+            return is_content(path)
+        if method in _OF_UPLOADS or is_reserved(path):
+            return self.backend_for(method, path) is not None
+        return bool(self.backends or self.root_backend)
+
+
+def compile_table(config: ClusterConfig, host: str, apps: Iterable[Backend], folder: str = "") -> RouteTable:
+    """Return the table of a domain's host name. If `host` is "", return that of a `folder` instead."""
+    domain = config.domain_of(host) if host else None
+    preview = parse_preview_host(config, host) if domain else None
+    root, has_folder = folder, domain is None or bool(domain.prefix) or domain.is_for_previews
+    if preview:
+        root = preview.root
+    elif domain:
+        root = domain.prefix[:-1] if has_folder else DOMAIN_SCOPES + domain.host
+
+    by_prefix = {it.prefix: it for it in apps if it.prefix.startswith(f"{root}/")}
+    # All releases of a site share its proxies. A proxy takes the place of an app with the same prefix.
+    owner = preview.domain if preview else domain
+    for proxy in config.proxies.get(owner.host, ()) if owner else ():
+        prefix = f"{root}{proxy.path}/"
+        by_prefix[prefix] = Backend(prefix, proxy)
+    root_backend = by_prefix.pop(f"{root}/", None)
+    backends = tuple(sorted(by_prefix.values(), key=lambda it: len(it.prefix), reverse=True))
+
+    scopes = sorted(it for it in config.passwords if it[0].startswith(f"{root}/"))
+    lowered = {(prefix.lower(), previews): config.passwords[prefix, previews] for prefix, previews in scopes}
+    return RouteTable(
+        config, host if domain else "", domain, preview, root, has_folder, backends, root_backend, lowered
+    )
