@@ -11,7 +11,7 @@ Guarantees
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import closing, suppress
 from math import inf
 from time import monotonic
@@ -30,7 +30,6 @@ from dws.web.proxy.request_head import Request, request_head
 from dws.web.proxy.upstream_set import PROBE_EVERY_S, UpstreamSet
 from dws.web.server.forwarding import SAFE_METHODS
 from dws.web.server.headers import HttpError, url_path
-from patterns.pool import Effect, Probe, Send
 
 _log = logging.getLogger("dws.proxy")
 
@@ -124,10 +123,9 @@ class Relay:
         self._name = name or proxy.name
         self._connect = connect
         self._loop = asyncio.get_running_loop()
-        self._upstreams: UpstreamSet[Call, _Server] = UpstreamSet()
+        self._upstreams: UpstreamSet[_Server] = UpstreamSet()
         self._calls: set[Call] = set()
-        self._assigned: dict[Call, _Server | None] = {}
-        self._waiting: dict[Call, asyncio.Future[None]] = {}
+        self._wait_ended = asyncio.Event()
         self._tasks: set[asyncio.Task[object]] = set()
         self._timer: asyncio.TimerHandle | None = None
         self._wake_at = inf
@@ -145,7 +143,7 @@ class Relay:
         self._addresses = {
             it.url: parse_upstream(it.url, proxy.strip_prefix, proxy.tls_name) for it in proxy.upstreams
         }
-        self._apply(self._upstreams.configure(servers, monotonic()))
+        self._upstreams.configure(servers, monotonic())
         self._schedule(monotonic())
 
     def reports(self) -> tuple[UpstreamReport, ...]:
@@ -154,7 +152,7 @@ class Relay:
 
     async def first_probes(self) -> None:
         """Wait until the health of each upstream is known. Call this before the first request."""
-        self._apply(self._upstreams.tick(monotonic()))
+        self._start_probes(monotonic())
         await asyncio.wait(self._tasks)
 
     async def forward(self, request: Request, visitor: Visitor, *, may_wait: bool = True) -> None:
@@ -171,13 +169,12 @@ class Relay:
         try:
             # Each upstream may fail on a reused connection and on a new one, and then one may restart.
             for _ in range(2 * len(self.proxy.upstreams) + 1):
-                other = self._upstreams.other_than(dropped_by) if dropped_by else None
-                if await self._try(call, other or await self._choose(call, may_wait), dropped_by):
+                server = self._upstreams.choose(dropped_by) or await self._wait_for_upstream(may_wait)
+                if await self._try(call, server, dropped_by):
                     return
             raise self._outage()
         finally:
             self._calls.discard(call)
-            self._upstreams.ended(call, monotonic())
 
     def end_streams(self) -> None:
         """End the present and future streams whose clients can reconnect, because they would delay a stop."""
@@ -197,25 +194,18 @@ class Relay:
         for call in self._calls:
             if call.connection is not None:
                 call.connection.abort(UpstreamError("the proxy has stopped", 503))
-        for waiting in self._waiting.values():
-            if not waiting.done():
-                waiting.set_result(None)
+        self._wait_ended.set()
 
     @property
     def is_busy(self) -> bool:
         return bool(self._calls)
 
-    async def _choose(self, call: Call, may_wait: bool) -> _Server:
-        self._apply(self._upstreams.submit(call, now := monotonic()))
-        if call not in self._assigned and may_wait and self._wake_at > -inf:
-            self._waiting[call] = self._loop.create_future()
-            self._schedule(now)
-            try:
-                await self._waiting[call]
-            finally:
-                del self._waiting[call]
-        if (server := self._assigned.pop(call, None)) is None:
-            raise self._outage()
+    async def _wait_for_upstream(self, may_wait: bool) -> _Server:
+        while (server := self._upstreams.choose()) is None:
+            if not (may_wait and self._wake_at > -inf and self._upstreams.awaits_restart(monotonic())):
+                raise self._outage()
+            self._wait_ended.clear()
+            await self._wait_ended.wait()
         return server
 
     def _outage(self) -> NotConnected:
@@ -236,7 +226,7 @@ class Relay:
             server.responded_at = monotonic()
             if call.is_stream:
                 # An idle stream is no load, and must not turn all other requests away from its upstream.
-                self._upstreams.ended(call, monotonic())
+                self._upstreams.ended(server)
                 if self._is_ending:
                     call.end_stream()
             await call.relay_response(connection)
@@ -255,27 +245,23 @@ class Relay:
                     return False
                 # Only the probe decides on its health, because this request may be the cause.
                 dropped_by.append(server)
-                if is_safe and self._upstreams.other_than(dropped_by):
+                if is_safe and self._upstreams.usable(dropped_by):
                     return False
             text = f"the upstream {server.upstream.label} failed: {error}"
             raise UpstreamError(text, error.status) from None
         finally:
-            self._upstreams.ended(call, now := monotonic())
+            if not call.is_stream:
+                self._upstreams.ended(server)
             used = call.connection
             if call.finish() and used is not None:
-                server.idle.append((used, now + REUSE_S))
+                server.idle.append((used, monotonic() + REUSE_S))
                 if server not in self._upstreams.reports or self._wake_at == -inf:
                     _close_idle(server, inf)
         return True
 
-    def _apply(self, effects: Sequence[Effect[Call, _Server]]) -> None:
-        for effect in effects:
-            if isinstance(effect, Probe):
-                self._start(self._probe(effect.worker))
-                continue
-            self._assigned[effect.request] = effect.worker if isinstance(effect, Send) else None
-            if (waiting := self._waiting.get(effect.request)) is not None and not waiting.done():
-                waiting.set_result(None)
+    def _start_probes(self, now: float) -> None:
+        for server in self._upstreams.due_probes(now):
+            self._start(self._probe(server))
 
     async def _probe(self, server: _Server) -> None:
         # Only `dws proxy` shows the first response. `dws serve proxy` has no `host`, and does not ask.
@@ -288,7 +274,7 @@ class Relay:
             server.answer = report.text or server.answer
             report = UpstreamReport(UP, server.answer)
         self._log_change(server, report)
-        self._apply(self._upstreams.probed(server, report, now := monotonic()))
+        self._upstreams.probed(server, report, now := monotonic())
         self._schedule(now)
 
     def _log_change(self, server: _Server, report: UpstreamReport) -> None:
@@ -306,6 +292,8 @@ class Relay:
         return task
 
     def _schedule(self, now: float) -> None:
+        if not self._upstreams.awaits_restart(now):
+            self._wait_ended.set()
         is_in_use = self._calls or any(it.idle for it in self._upstreams.reports)
         wake_at = min(self._upstreams.wake_at(), now + CHECK_EVERY_S if is_in_use else inf)
         if wake_at < self._wake_at:
@@ -315,7 +303,7 @@ class Relay:
 
     def _tick(self) -> None:
         now, self._wake_at = monotonic(), inf
-        self._apply(self._upstreams.tick(now))
+        self._start_probes(now)
         for call in self._calls:
             call.check(now)
         for server in self._upstreams.reports:

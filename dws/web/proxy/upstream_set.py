@@ -14,7 +14,6 @@ from typing import Final, Generic, TypeVar
 
 from dws.protocol.limits import UPSTREAM_TEXT_MAX
 from dws.protocol.messages import UNKNOWN, UP, UpstreamReport
-from patterns.pool import LATE, Effect, Fail, Pool, Probe
 
 #: How long requests wait for the restart of a proxy's last upstream.
 RESTART_S: Final = 5.0
@@ -22,56 +21,47 @@ RESTART_S: Final = 5.0
 PROBE_EVERY_S: Final = 5.0
 _DOWN_PROBE_EVERY_S: Final = 1.0
 _RESTART_PROBE_EVERY_S: Final = 0.2
-#: The caller's memory budget limits the requests, so the pool does not.
-_UNLIMITED: Final = 1 << 30
 _USABLE: Final = (UP, UNKNOWN)
 
-Request = TypeVar("Request", bound=Hashable)
 Server = TypeVar("Server", bound=Hashable)
 
 
-class UpstreamSet(Generic[Request, Server]):
-    """The upstreams of one proxy. The caller answers each `Probe` effect with a call of `probed`."""
+class UpstreamSet(Generic[Server]):
+    """The upstreams of one proxy. The caller reports the result of each due probe to `probed`."""
 
     def __init__(self) -> None:
         self.reports: dict[Server, UpstreamReport] = {}
         """The health of each upstream, in the configured order."""
-        # An HTTP server may be silent for as long as a request takes, so the pool never probes by itself.
-        self._pool: Pool[Request, Server] = Pool(_UNLIMITED, probe_after_s=inf, lost_after_s=inf)
+        self._loads: dict[Server, int] = {}
+        """The requests in progress, with the upstream whose turn is next first."""
         self._probe_at: dict[Server, float] = {}
         """When each upstream's next probe is due. An upstream has no entry during a probe."""
         self._down_since: float | None = None
 
-    def configure(self, servers: Sequence[Server], now: float) -> list[Effect[Request, Server]]:
-        """Replace the upstreams. Requests in progress continue, and those that stay keep their health."""
-        for server in self.reports.keys() - set(servers):
-            self._pool.drain(server)
-            self._probe_at.pop(server, None)
-            if self._pool.is_idle(server):
-                self._pool.remove(server, now)
-        added = [it for it in servers if it not in self.reports]
+    def configure(self, servers: Sequence[Server], now: float) -> None:
+        """Replace the upstreams. Those that stay keep their health and their load."""
+        self._probe_at = {it: at for it, at in self._probe_at.items() if it in servers}
+        self._probe_at |= {it: now for it in servers if it not in self.reports}
         self.reports = {it: self.reports.get(it, UpstreamReport(UNKNOWN)) for it in servers}
-        self._probe_at |= dict.fromkeys(added, now)
+        self._loads = {it: self._loads.get(it, 0) for it in servers}
         self._note_outage(now)
-        return [effect for it in added for effect in self._pool.add(it, _UNLIMITED, now)]
 
-    def submit(self, request: Request, now: float) -> list[Effect[Request, Server]]:
-        """Assign a request to an upstream, or let it wait for one. Call `ended` unless the request fails."""
-        deadline = inf if self._down_since is None else self._down_since + RESTART_S
-        return self._pool.submit(request, deadline, now) if now < deadline else [Fail(request, LATE)]
+    def usable(self, excluded: Container[Server] = ()) -> list[Server]:
+        return [it for it in self._loads if self.reports[it].state in _USABLE and it not in excluded]
 
-    def other_than(self, tried: Container[Server]) -> Server | None:
-        """Return a healthy upstream for a request that others have dropped. It does not count as load."""
-        usable = (server for server, report in self.reports.items() if report.state in _USABLE)
-        return next((it for it in usable if it not in tried), None)
+    def choose(self, excluded: Container[Server] = ()) -> Server | None:
+        """Return the upstream for a request, which counts as its load until `ended`, or None."""
+        if (server := min(self.usable(excluded), key=self._loads.__getitem__, default=None)) is not None:
+            self._loads[server] = self._loads.pop(server) + 1
+        return server
 
-    def ended(self, request: Request, now: float) -> None:
-        """Stop counting a request towards its upstream's load. It may then be submitted again."""
-        server = self._pool.worker_of(request)
-        # No upstream is ever full, so this frees no room for a waiting request.
-        self._pool.ended(request, now)
-        if server is not None and server not in self.reports and self._pool.is_idle(server):
-            self._pool.remove(server, now)
+    def ended(self, server: Server) -> None:
+        if server in self._loads:
+            self._loads[server] -= 1
+
+    def awaits_restart(self, now: float) -> bool:
+        """Return True while no upstream is usable, and requests should wait for one."""
+        return self._down_since is not None and now < self._down_since + RESTART_S
 
     def failed(self, server: Server, report: UpstreamReport, now: float) -> None:
         """Record that a request could not connect to an upstream."""
@@ -84,37 +74,30 @@ class UpstreamSet(Generic[Request, Server]):
         if server in self._probe_at:
             self._probe_at[server] = min(self._probe_at[server], probe_at)
 
-    def probed(self, server: Server, report: UpstreamReport, now: float) -> list[Effect[Request, Server]]:
+    def probed(self, server: Server, report: UpstreamReport, now: float) -> None:
         """Record the result of a probe."""
-        if server not in self.reports:
-            return []
-        self._set_health(server, report, now)
-        if report.state == UP:
-            self._probe_at[server] = now + PROBE_EVERY_S
-            return self._pool.add(server, _UNLIMITED, now)
-        is_awaited = self._down_since is not None and now < self._down_since + RESTART_S
-        self._probe_at[server] = now + (_RESTART_PROBE_EVERY_S if is_awaited else _DOWN_PROBE_EVERY_S)
-        return []
+        if server in self.reports:
+            self._set_health(server, report, now)
+            down_s = _RESTART_PROBE_EVERY_S if self.awaits_restart(now) else _DOWN_PROBE_EVERY_S
+            self._probe_at[server] = now + (PROBE_EVERY_S if report.state == UP else down_s)
 
-    def tick(self, now: float) -> list[Effect[Request, Server]]:
-        """Start the probes that are due, and fail the requests that have waited in vain."""
+    def due_probes(self, now: float) -> list[Server]:
+        """Return the upstreams whose probes must start now."""
         due = [server for server, probe_at in self._probe_at.items() if now >= probe_at]
         for server in due:
             del self._probe_at[server]
-        return [*map(Probe, due), *self._pool.tick(now)]
+        return due
 
     def wake_at(self) -> float:
-        """Return when `tick` is next due."""
-        return min((self._pool.wake_at() or inf, *self._probe_at.values()))
+        """Return when the next probe is due."""
+        return min(self._probe_at.values(), default=inf)
 
     def _set_health(self, server: Server, report: UpstreamReport, now: float) -> None:
         self.reports[server] = UpstreamReport(report.state, report.text[:UPSTREAM_TEXT_MAX])
-        if report.state != UP:
-            self._pool.drain(server)
         self._note_outage(now)
 
     def _note_outage(self, now: float) -> None:
-        if any(it.state in _USABLE for it in self.reports.values()):
+        if self.usable():
             self._down_since = None
         elif self._down_since is None:
             self._down_since = now

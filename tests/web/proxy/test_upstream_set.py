@@ -7,7 +7,6 @@ from hypothesis import strategies as st
 
 from dws.protocol.messages import DOWN, UP, UpstreamReport
 from dws.web.proxy.upstream_set import PROBE_EVERY_S, RESTART_S, UpstreamSet
-from patterns.pool import LATE, Fail, Probe, Send
 
 HEALTHY, REFUSED = UpstreamReport(UP), UpstreamReport(DOWN, "refused")
 STEPS = ["submit", "end", "fail", "pass", "wait"]
@@ -16,16 +15,15 @@ STEPS = ["submit", "end", "fail", "pass", "wait"]
 def healthy(servers):
     upstreams = UpstreamSet()
     upstreams.configure(servers, 0.0)
-    assert upstreams.tick(0.0) == [Probe(it) for it in servers]
+    assert upstreams.due_probes(0.0) == [*servers]
     for server in servers:
         upstreams.probed(server, HEALTHY, 0.0)
     return upstreams
 
 
-def short_request(upstreams, now=1.0):
-    [effect] = upstreams.submit("short", now)
-    upstreams.ended("short", now)
-    return effect.worker
+def short_request(upstreams):
+    upstreams.ended(server := upstreams.choose())
+    return server
 
 
 def test_idle_upstreams_take_turns():
@@ -35,7 +33,7 @@ def test_idle_upstreams_take_turns():
 
 def test_busy_upstream_is_passed_over():
     upstreams = healthy("abc")
-    assert upstreams.submit("long", 1.0) == [Send("long", "a")]
+    assert upstreams.choose() == "a"
     assert [short_request(upstreams) for _ in range(4)] == [*"bcbc"]
 
 
@@ -43,65 +41,66 @@ def test_failed_upstream_gets_no_request_until_a_probe_succeeds():
     upstreams = healthy("ab")
     upstreams.failed("a", REFUSED, 1.0)
     assert {short_request(upstreams) for _ in range(4)} == {"b"}
-    assert (upstreams.wake_at(), upstreams.tick(1.2)) == (1.2, [Probe("a")])
+    assert (upstreams.wake_at(), upstreams.due_probes(1.2)) == (1.2, ["a"])
     upstreams.probed("a", REFUSED, 1.2)
-    assert (upstreams.wake_at(), upstreams.tick(2.2)) == (2.2, [Probe("a")])
+    assert (upstreams.wake_at(), upstreams.due_probes(2.2)) == (2.2, ["a"])
     upstreams.probed("a", HEALTHY, 2.2)
-    assert {short_request(upstreams, 3.0) for _ in range(2)} == {"a", "b"}
+    assert {short_request(upstreams) for _ in range(2)} == {"a", "b"}
     assert upstreams.wake_at() == PROBE_EVERY_S
 
 
 def test_request_waits_for_the_restart_of_the_only_upstream():
     upstreams = healthy("a")
     upstreams.failed("a", REFUSED, 1.0)
-    assert upstreams.submit(1, 2.0) == []
-    assert upstreams.tick(2.0) == [Probe("a")]
-    assert upstreams.probed("a", HEALTHY, 3.0) == [Send(1, "a")]
+    assert (upstreams.choose(), upstreams.awaits_restart(2.0)) == (None, True)
+    assert upstreams.due_probes(2.0) == ["a"]
+    upstreams.probed("a", HEALTHY, 3.0)
+    assert (upstreams.awaits_restart(3.0), upstreams.choose()) == (False, "a")
 
 
 def test_requests_fail_at_once_after_the_wait_for_a_restart():
     upstreams = healthy("a")
     upstreams.failed("a", REFUSED, 1.0)
-    upstreams.submit(1, 2.0)
-    assert upstreams.tick(1.0 + RESTART_S) == [Probe("a"), Fail(1, LATE)]
-    assert upstreams.submit(2, 7.0) == [Fail(2, LATE)]
+    upstreams.probed("a", REFUSED, 2.0)
+    assert (upstreams.choose(), upstreams.awaits_restart(1.0 + RESTART_S)) == (None, False)
+
+
+def test_repeated_request_avoids_the_upstreams_that_dropped_it():
+    upstreams = healthy("ab")
+    assert [upstreams.choose(it) for it in ("a", "a", "ab")] == ["b", "b", None]
 
 
 def test_change_keeps_the_health_of_an_upstream_that_stays():
     upstreams = healthy("ab")
     upstreams.failed("a", REFUSED, 1.0)
-    upstreams.submit("long", 1.0)
+    upstreams.choose()
     upstreams.configure("ac", 1.0)
     assert [it.state for it in upstreams.reports.values()] == ["down", "unknown"]
     assert {short_request(upstreams) for _ in range(3)} == {"c"}
-    assert upstreams.probed("b", HEALTHY, 2.0) == []
+    upstreams.ended("b")
+    upstreams.probed("b", HEALTHY, 2.0)
+    assert (upstreams.usable(), upstreams.due_probes(99.0)) == (["c"], ["a", "c"])
 
 
 @given(st.lists(st.tuples(st.sampled_from(STEPS), st.sampled_from("abc"))))
 def test_each_request_goes_to_a_least_loaded_healthy_upstream_or_fails_in_time(steps):
     upstreams, now, down = healthy("abc"), 0.0, set()
-    running, waiting = {}, {}
-    for number, (step, server) in enumerate(steps):
-        effects = []
-        if step == "submit":
-            waiting[number], effects = now, upstreams.submit(number, now)
+    running, up_at = [], now
+    for step, server in steps:
+        up_at = now if len(down) < 3 else up_at
+        if step == "submit" and len(down) == 3:
+            assert (upstreams.choose(), upstreams.awaits_restart(now)) == (None, now < up_at + RESTART_S)
+        elif step == "submit":
+            loads, chosen = Counter(running), upstreams.choose()
+            assert chosen not in down and loads[chosen] == min(loads[it] for it in set("abc") - down)
+            running.append(chosen)
         elif step == "end" and running:
-            upstreams.ended(running.popitem()[0], now)
+            upstreams.ended(running.pop())
         elif step == "fail":
             down.add(server)
             upstreams.failed(server, REFUSED, now)
         elif step == "pass":
             down.discard(server)
-            effects = upstreams.probed(server, HEALTHY, now)
+            upstreams.probed(server, HEALTHY, now)
         elif step == "wait":
-            effects = upstreams.tick(now := now + 2.0)
-        for effect in (it for it in effects if not isinstance(it, Probe)):
-            del waiting[effect.request]
-            if isinstance(effect, Send):
-                loads = Counter(running.values())
-                assert loads[effect.worker] == min(loads[it] for it in set("abc") - down)
-                assert effect.worker not in down
-                running[effect.request] = effect.worker
-            else:
-                assert len(down) == 3
-        assert all(len(down) == 3 and now < since + RESTART_S for since in waiting.values())
+            now += 2.0
