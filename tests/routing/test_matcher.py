@@ -1,0 +1,233 @@
+"""The route table and its matcher, over files in a dictionary."""
+
+import random
+from functools import cache
+from itertools import product
+from unicodedata import normalize
+from urllib.parse import quote, unquote
+
+import pytest
+
+from dws.access.password_settings import Password
+from dws.access.site_rules import Redirect, Rules
+from dws.protocol.urls import normalize_path
+from dws.routing.actions import Canonical, File, Forward, NotFound, Refusal, WrongMethod
+from dws.routing.guards import Block, Token
+from dws.routing.matcher import Files, Find, Visit, match
+from dws.routing.table import Backend, compile_table
+from dws.tenancy.records import Bucket, Domain, Proxy, SitePassword
+from tests.tenancy.test_config import config_of
+
+HOST = "shop.test"
+SITE = (Bucket("shop", public=False, is_site=True), Domain(HOST, "/shop/"))
+LOGIN = "\n  Basic-Auth: ann:secret\n"
+METHODS = ("GET", "POST")
+parse = cache(lambda redirects, headers: Rules.parse(redirects.encode(), headers.encode()))
+
+
+class Shop:
+    """The site in `/shop`. The names of its `files` are relative to that folder."""
+
+    def __init__(self, *settings, files=(), redirects="", headers="", apps=(), private=(), is_released=True):
+        self.table = compile_table(config_of(*SITE, *settings, private=private), HOST, apps)
+        self.files, self.rules = {f"/shop{it}" for it in files}, parse(redirects, headers)
+        self.is_released = is_released
+
+    def ask(self, raw_path, method="GET", **options):
+        visit = Visit(normalize_path(unquote(raw_path)), raw_path, is_read=method == "GET", **options)
+        asking, answer = match(self.table, visit), None
+        try:
+            while True:
+                question = asking.send(answer)
+                answer = self.find(question) if type(question) is Find else None
+        except StopIteration as end:
+            return end.value
+
+    def find(self, question):
+        page, auth = next(filter(self.files.__contains__, question.names), ""), self.rules.passwords
+        return Files(question, "/shop", self.rules, {"/shop/_headers": auth}, page, self.is_released)
+
+    def sources(self, *request):
+        return [it.source for it in self.ask(*request).guards]
+
+
+#: Each of these guards the folder /in/é.
+GUARDS = {
+    "dws password set /shop/in/é/": (Password, {"settings": [SitePassword("/shop/in/é/", "ann")]}),
+    "/shop/_headers, line 2": (Password, {"headers": f"/in/é/*{LOGIN}"}),
+    "/shop/_headers, line 3": (Password, {"headers": "# An invalid rule\n/in/é/*\n  Basic-Auth: unreadable"}),
+    "private": (Token, {"private": ("/shop/in/",)}),
+}
+#: What answers /in/é/a, with the types of its action for a GET and for a POST.
+PAGES = [normalize(form, "/in/é/a") for form in ("NFC", "NFD")]
+ACTIONS = {
+    "file": ({"files": PAGES}, File, WrongMethod),
+    "folder": ({"files": [f"{it}/index.html" for it in PAGES]}, Canonical, WrongMethod),
+    "missing": ({}, NotFound, WrongMethod),
+    "404.html": ({"files": ["/404.html"]}, File, WrongMethod),
+    "redirect": ({"redirects": "/in/* /new 308"}, Redirect, Redirect),
+    "rewrite to a file": ({"redirects": "/in/* /open 200", "files": ["/open"]}, File, WrongMethod),
+    "rewrite to a proxy": (
+        {"redirects": "/in/* /api/:splat 200", "settings": [Proxy(HOST, "/api")]}, Forward, Forward,
+    ),
+    "proxy": ({"settings": [Proxy(HOST, "/in")]}, Forward, Forward),
+    "proxy at the root": ({"settings": [Proxy(HOST)]}, Forward, Forward),
+    "served proxy": ({"apps": [Backend("/shop/in/")]}, Forward, Forward),
+    "app": ({"apps": [Backend("/shop/in/", may_be_proxy=False)]}, Forward, Forward),
+    "app at the root": ({"apps": [Backend("/shop/", may_be_proxy=False)]}, Forward, Forward),
+}  # fmt: skip
+SPELLINGS = ("/in/%C3%A9/a", "/in/e%CC%81/a", "/%69n//%c3%a9/./a", "/in/x/../%C3%A9/a", "/in/%C3%A9%2Fa")
+#: Only a backend may take these for a path in /in/é.
+READINGS = ("/in/%C3%89/a", "/in/%C3%A9;v=1/a", "/in/%C3%A9%5Ca", "/in/x/..;/%C3%A9/a")
+
+
+def shop_with(*parts):
+    options = {name: value for part in parts for name, value in part.items() if name != "settings"}
+    return Shop(*(it for part in parts for it in part.get("settings", ())), **options)
+
+
+@pytest.mark.parametrize("action", ACTIONS)
+def test_every_guard_covers_every_action_method_and_spelling(action):
+    setup, *kinds = ACTIONS[action]
+    paths = SPELLINGS + READINGS * (kinds[0] is Forward)
+    for source, (guard, guarded) in GUARDS.items():
+        shop = shop_with(setup, guarded)
+        for path, (method, kind) in product(paths, zip(METHODS, kinds, strict=True)):
+            found, case = shop.ask(path, method), (source, path, method)
+            assert (type(found.action), [*map(type, found.guards)]) == (kind, [guard]), case
+            assert guard is Token or found.guards[0].source == source, case
+        assert not shop.ask("/open").guards
+
+
+@pytest.mark.parametrize("action", [name for name, it in ACTIONS.items() if Forward in it])
+def test_blocking_rule_covers_every_backend_method_and_spelling(action):
+    setup = ACTIONS[action][0]
+    shop = shop_with(setup, {"redirects": "/in/é/* /gone.html 410!\n" + setup.get("redirects", "")})
+    for path, method in product(SPELLINGS + READINGS, METHODS):
+        found = shop.ask(path, method)
+        [refusal] = [it for it in (found.action, *found.guards) if type(it) in (Refusal, Block)] or [None]
+        if action == "rewrite to a proxy" and refusal is None:
+            assert type(found.action) in (NotFound, WrongMethod), (path, method)
+        else:
+            assert (refusal.status, refusal.source) == (410, "/shop/_redirects, line 1"), (path, method)
+
+
+def test_blocking_rule_covers_a_file_in_the_other_unicode_form():
+    shop = Shop(files=[*PAGES, "/gone.html"], redirects="/in/é/* /gone.html 410!")
+    assert {shop.ask(quote(it)).action.status for it in PAGES} == {410}
+
+
+def test_redirect_to_the_other_unicode_form_does_not_loop():
+    shop = Shop(files=PAGES[1:], redirects=f"{PAGES[0]} {PAGES[1]} 301!")
+    assert [type(shop.ask(quote(it)).action) for it in PAGES] == [Redirect, File]
+
+
+@pytest.mark.parametrize(
+    ("prefix", "rule", "is_replaced"),
+    [
+        ("/shop/", "/*", True), ("/shop/team/", "/*", True), ("/shop/team/", "/team/*", True),
+        ("/shop/team/a.pdf/", "/*.pdf", True), ("/shop/", "/team/*", False), ("/shop/", "/*.pdf", False),
+        ("/", "/*", False),
+    ],
+)  # fmt: skip
+def test_setting_replaces_only_a_file_password_that_is_no_narrower(prefix, rule, is_replaced):
+    shop = Shop(SitePassword(prefix, "bob"), files=["/team/a.pdf"], headers=rule + LOGIN)
+    of_file = [] if is_replaced else ["/shop/_headers, line 2"]
+    assert shop.sources("/team/a.pdf") == [f"dws password set {prefix}", *of_file]
+
+
+def test_site_files_neither_lift_a_setting_nor_open_an_unreadable_rule():
+    setting = SitePassword("/shop/", "bob")
+    assert Shop(setting, headers="/*\n  ! Basic-Auth").sources("/a") == ["dws password set /shop/"]
+    guards = Shop(setting, headers="Basic-Auth: ann:secret").ask("/a").guards
+    assert guards[-1].protection.refusal([]).status == 403
+
+
+def test_rules_keep_an_encoded_slash():
+    rules = "/v1/* /api/:splat 200\n/old/* /new/:splat 301\n/dl/* /files/:splat 200"
+    shop = Shop(Proxy(HOST, "/api"), redirects=rules, files=["/files/a/b", "/secret"])
+    forward = shop.ask("/v1/a%2Fb/c%20d").action
+    assert (forward.path, forward.raw_path) == ("/api/a/b/c d", "/api/a%2Fb/c%20d")
+    assert shop.ask("/old/https:%2f%2fa").action.location == "/new/https:%2F%2Fa"
+    assert shop.ask("/dl/a%2Fb").action.name == "/shop/files/a/b"
+    assert shop.ask(quote("/dl/..\ufdd0secret")).action == NotFound()
+
+
+def test_redirect_spares_a_preflight_and_yields_to_a_file_for_every_method():
+    shop = Shop(files=["/page"], redirects="/* https://new.test/:splat 307", headers=f"/*{LOGIN}")
+    assert shop.ask("/hook", "POST").action == Redirect(307, "https://new.test/hook")
+    assert shop.ask("/page", "POST").action == WrongMethod()
+    preflight = shop.ask("/hook", "OPTIONS", is_preflight=True)
+    assert (preflight.guards, preflight.action) == ((), WrongMethod())
+
+
+@pytest.mark.parametrize(
+    ("backend", "is_released", "kind"),
+    [
+        ({"apps": [Backend("/shop/")]}, False, Forward),
+        ({"apps": [Backend("/shop/", is_dormant=True)]}, False, Forward),
+        ({"apps": [Backend("/shop/")]}, True, File),
+        ({"apps": [Backend("/shop/", may_be_proxy=False)]}, False, File),
+        ({"settings": [Proxy(HOST)]}, False, File),
+    ],
+)
+def test_domain_does_not_publish_the_bucket_behind_a_served_proxy(backend, is_released, kind):
+    shop = shop_with(backend, {"files": ["/a.pdf"], "redirects": "/b /a.pdf 200", "is_released": is_released})
+    assert [type(shop.ask(it).action) for it in ("/a.pdf", "/b")] == [kind, kind]
+    assert type(shop.ask("/a.pdf", "POST").action) is Forward
+
+
+def test_domain_without_a_site_is_matched_without_a_question():
+    password = SitePassword("/_dws/domains/git.test/api/admin/", "ann")
+    domains = Domain("git.test", is_for_proxies=True), Domain("old.test", redirect_to="https://git.test")
+    config = config_of(*domains, Proxy("git.test", "/api"), password)
+
+    def ask(host, path):
+        with pytest.raises(StopIteration) as end:
+            next(match(compile_table(config, host, ()), Visit(path, path, "q", is_read=False)))
+        return end.value.value
+
+    found = ask("git.test", "/api/Admin")
+    assert [it.source for it in (*found.guards, found.action)] == [
+        "dws password set git.test/api/admin/", "dws proxy add git.test/api",
+    ]  # fmt: skip
+    assert ask("git.test", "/other").action == NotFound()
+    assert ask("old.test", "/a").action == Redirect(308, "https://git.test/a?q")
+
+
+def test_table_leaves_uploads_and_reserved_paths_to_dws_unless_it_has_a_domain():
+    apps = [Backend("/"), Backend("/shop/api/")]
+    own, domain = (compile_table(config_of(*SITE), host, apps) for host in ("", HOST))
+    for request, is_for_site in {
+        ("GET", "/a"): True, ("POST", "/a"): True, ("PUT", "/shop/api"): True, ("PUT", "/shop/apis"): False,
+        ("GET", "/_dws/metrics"): False, ("POST", "/health"): False,
+    }.items():  # fmt: skip
+        assert (own.is_for_site(*request), domain.is_for_site(*request)) == (is_for_site, True), request
+
+
+def test_matcher_agrees_with_a_model_of_prefixes(seed):
+    rng = random.Random(seed)
+
+    def paths(count):
+        return {"".join(rng.choices(["/a", "/b"], k=rng.randint(0, 3))) for _ in range(count)}
+
+    def longest(prefixes, path):
+        return max((it for it in prefixes if f"{path}/".startswith(f"{it}/")), key=len, default=None)
+
+    for _ in range(40):
+        settings, rules, proxies, files = paths(2), sorted(paths(2)), paths(2), paths(4) - {""}
+        records = [SitePassword(f"/shop{it}/", "bob") for it in settings] + [
+            Proxy(HOST, it) for it in proxies
+        ]
+        shop = Shop(*records, files=files, headers="".join(f"{it}/*{LOGIN}" for it in rules))
+        for path in sorted(paths(6) - {""}):
+            setting, rule, proxy = (longest(it, path) for it in (settings, rules, proxies))
+            expected = [] if setting is None else [f"dws password set /shop{setting}/"]
+            if rule is not None and (setting is None or len(rule) > len(setting)):
+                expected.append(f"/shop/_headers, line {2 * rules.index(rule) + 2}")
+            assert shop.sources(path) == expected
+            action = shop.ask(path).action
+            if path in files and not proxy:
+                assert action == File(f"/shop{path}")
+            else:
+                assert action.source == ("" if proxy is None else f"dws proxy add {HOST}{proxy}")
