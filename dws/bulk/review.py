@@ -1,7 +1,6 @@
 """The review of changes to ordinary files: what they would expose, publish or fail to do."""
 
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from functools import cache, partial
 from itertools import chain, islice
 from typing import Final, NamedTuple, Self
@@ -31,10 +30,10 @@ from dws.access.password_lines import (
 )
 from dws.access.readers import Barrier, Exposure, Reach, Readers, exposure_of, reach_of
 from dws.access.replaced_pages import is_public
-from dws.access.secret_files import HEAD_BYTES, secret_hazards, secret_in
+from dws.access.secret_files import HEAD_BYTES, secret_hazards
 from dws.access.site_rules import FILE_MAX_BYTES, Rules
 from dws.access.visibility import opened_examples, published_at
-from dws.errors import ErrorReason, IntegrityError, NotFound, Unavailable
+from dws.errors import ErrorReason
 from dws.hazards import (
     ALLOW_PUBLIC,
     NAMED_MAX,
@@ -47,6 +46,7 @@ from dws.hazards import (
 )
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import LOCATE_MAX_NAMES
+from dws.protocol.messages import Record
 from dws.protocol.names import folders_above, site_of
 from dws.protocol.namespace import FILES, Kind, kind_of
 from dws.protocol.releases import is_state
@@ -55,10 +55,12 @@ from dws.runtime.spill import spilled_set
 from dws.sdk.calls import ClientCalls
 from dws.sdk.inputs.file_scan import PlannedFile
 from dws.sdk.paging import pages_of
+from dws.sdk.secret_search import StoredFile, secret_hazards_among
 from dws.sdk.stored_guards import GuardReader
 from dws.sdk.transport.hosts_behind import require_in_force
 from dws.sdk.transport.thread_runner import complete
 from dws.tenancy.config import ClusterConfig, is_in_site, top_folder
+from dws.tenancy.records import ROOT
 
 #: The option that accepts a change which a deployed release hides from visitors.
 ALLOW_UNSEEN: Final = "allow_unseen"
@@ -162,14 +164,11 @@ class Review:
         """Yield the names that visitors can read, unless a password, a release or a rule stops them."""
         return filter(Readers(self.config, Guards({}), self._apps).serves, names)
 
-    async def copied_secrets(self, copies: Iterable[tuple[str, str]]) -> list[Hazard]:
-        """Return the secrets that stored files would publish under new names, given as (old, new) pairs."""
-        secrets = []
-        for name, new_name in copies:
-            if any(self.served([new_name])) and not any(self.served([name])):
-                if secret_in(new_name, head := await self._client.get(name, end=HEAD_BYTES)):
-                    secrets.append((new_name, head))
-        return secret_hazards(secrets)
+    async def copied_secrets(self, copies: Iterable[tuple[Record, str]], folder: str) -> list[Hazard]:
+        """Return the secrets that some stored files would publish under their new names in a folder."""
+        opened = (it for it in copies if any(self.served([it[1]])) and not any(self.served([it[0].name])))
+        files = ((new_name, StoredFile.of(record)) for record, new_name in opened)
+        return await secret_hazards_among(self._client, folder, files)
 
     async def ineffective(self, files: Mapping[str, bytes], names: Collection[str]) -> list[Hazard]:
         """Return the hazards of new rule `files` that fail to protect the new `names` or the first stored
@@ -241,12 +240,8 @@ class Review:
         """Return True if a removal of a few public files includes a secret."""
         names = list(islice(self.served(removed), _SEARCHED_REMOVALS_MAX + 1))
         pages = await self._client.stat(names) if len(names) <= _SEARCHED_REMOVALS_MAX else []
-        for name in (it.record.name for it in pages if it and it.live_copies):
-            # A file that cannot be read must still be removable.
-            with suppress(IntegrityError, NotFound, Unavailable):
-                if secret_in(name, await self._client.get(name, end=HEAD_BYTES)):
-                    return True
-        return False
+        files = [(it.record.name, StoredFile.of(it.record)) for it in pages if it and it.live_copies]
+        return bool(await secret_hazards_among(self._client, ROOT, files))
 
     async def _app_paths(self, guard: str, old: bytes, new: bytes) -> AsyncIterator[Exposure]:
         """Yield the paths of apps that lose the protection of a rule file."""
@@ -326,7 +321,8 @@ class FileChange(Struct):
         served = list(review.served(added))
         heads = ((it, stored[it](HEAD_BYTES)) for it in served if it in stored)
         hazards = await client.internal.runner.offload(secret_hazards, heads)
-        hazards += await review.copied_secrets((source, name) for name, source in self.copied.items())
+        sources = zip(await client.stat(self.copied.values()), self.copied, strict=True)
+        hazards += await review.copied_secrets(((it.record, name) for it, name in sources if it), ROOT)
         leaving, arriving = (
             cache(lambda: spilled_set(removed)),
             ((self.old_names.get(it, it), it) for it in added),

@@ -1,4 +1,4 @@
-"""The review of a setting that publishes existing files: a new domain, a public bucket or a removed proxy."""
+"""The review of a setting that publishes existing files: a domain, a public bucket or a removed guard."""
 
 import re
 import shlex
@@ -129,16 +129,10 @@ async def bucket_hazards(
     after = copy(before)
     after.buckets = {**before.buckets, bucket.name: bucket}
     was_public, will_be_public = (is_public(it, prefix + _LATER_FILE) for it in (before, after))
-    if bucket.public is None and was_public != will_be_public:
+    if bucket.public is None and (old or DEFAULTS).public is None and was_public != will_be_public:
         text = f"the domain for / would then {'stop' if was_public else 'start'} serving {prefix}"
-        return [
-            Hazard(
-                ErrorReason.OUTAGE if was_public else ErrorReason.EXPOSURE,
-                text,
-                (),
-                "also make it public or private",
-            )
-        ]
+        reason = ErrorReason.OUTAGE if was_public else ErrorReason.EXPOSURE
+        return [Hazard(reason, text, (), "also make it public or private")]
     was_site = is_in_site(before.buckets, prefix)
     ends_site = was_site and not bucket.is_site and bool(public_prefixes(after, prefix[:-1]))
     opened_keys = [] if visibility(before, prefix).is_open else _opened_keys(old or DEFAULTS, bucket)
@@ -167,6 +161,15 @@ def _opened_keys(old: Bucket, new: Bucket) -> list[str]:
     return [it for it in keys if not (it in known.patterns or it.startswith(known.readable))]
 
 
+async def password_removal_hazards(client: ClientCalls, after: ClusterConfig, prefix: str) -> list[Hazard]:
+    """Return the secrets and dotfiles that a folder's password has kept private. `after` lacks it."""
+    if setting_for(after, prefix) or not public_prefixes(after, prefix[:-1]):
+        return []
+    served = await served_files(client, prefix)
+    opened = (it for it in served.files if is_public(after, it) and not setting_for(after, it))
+    return await _content_hazards(client, prefix, served, await client.internal.runner.offload(list, opened))
+
+
 async def proxy_removal_hazards(client: ClientCalls, proxy: Proxy) -> list[Hazard]:
     """Return a hazard if the site would serve private files in the place of a proxy."""
     config = await client.internal.config()
@@ -178,12 +181,15 @@ async def proxy_removal_hazards(client: ClientCalls, proxy: Proxy) -> list[Hazar
     if any(proxy.path.startswith(f"{it.path}/") for it in others):
         return []
     inner = tuple(password_prefix(domain, it.path) for it in others if it.path != proxy.path)
-    served = await served_files(client, password_prefix(domain, proxy.path))
+    served = await served_files(client, prefix := password_prefix(domain, proxy.path))
     # The files of a release are meant for visitors.
     stored = (it for it in served.files if served.is_stored(it) and not it.startswith(inner))
     private = [it for it in stored if _is_open(config, it, domain.host) and not _is_open(config, it)]
     text = f"without the proxy, {domain.host} would publish the private files at its path"
-    return [exposure(text, "move or remove them first", unusual_first(private))] if private else []
+    hazards = [exposure(text, "move or remove them first", unusual_first(private))] if private else []
+    files = ((it, served.files[it]) for it in private)
+    secrets = await secret_hazards_among(client, prefix, files, unlisted=served.unlisted if private else "")
+    return hazards + [it._replace(remedy="move or remove these files first", option="") for it in secrets]
 
 
 def _is_open(config: ClusterConfig, name: str, host: str = "") -> bool:

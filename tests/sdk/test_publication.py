@@ -2,6 +2,7 @@
 
 import json
 import shlex
+import time
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -51,6 +52,9 @@ REMOVE_USER = Change(
     lambda client, name: client.remove_password(f"/{name}", "ann"),
     ("DELETE", "passwords", {"path": "/NAME/", "user": "ann"}),
 )
+END_PASSWORD = Change(
+    "password rm /NAME --yes", lambda client, name: client.remove_password(f"/{name}"), None
+)
 REMOVE_PROXY = Change(
     "proxy rm NAME.test/api",
     lambda client, name: client.remove_proxy(f"{name}.test/api"),
@@ -64,6 +68,11 @@ def with_password(client, name):
 
 def with_domain(client, name):
     client.add_domain(f"www.{name}.test", to=f"/{name}")
+
+
+def with_protected_domain(client, name):
+    with_password(client, name)
+    with_domain(client, name)
 
 
 def as_storage(client, name):
@@ -86,6 +95,7 @@ HAZARDS = {
     "public without its password": (PROTECTED, None, MAKE_PUBLIC, "protect nothing", ""),
     "end of a site's passwords": (PROTECTED, with_domain, END_SITE, "protect nothing", ""),
     "last user": ({}, with_password, REMOVE_USER, "would need no password", ""),
+    "secret behind a password": ({"a.txt": KEY}, with_protected_domain, END_PASSWORD, "a.txt", "a.txt"),
     "files behind a proxy": (HOME | {"api/a.pdf": b"a"}, with_proxy, REMOVE_PROXY, "/api/a.pdf", ""),
 }  # fmt: skip
 
@@ -222,6 +232,28 @@ def test_rollback_finds_a_secret_whose_content_was_replaced(shared_cluster, tmp_
     with pytest.raises(dws.Unsafe, match=r"private keys: z\.txt"):
         site.rollback()
     site.rollback(allow_secret=[f"/{name}/z.txt"])
+
+
+@pytest.mark.parametrize("is_deployed", [False, True])
+def test_undo_does_not_publish_a_withdrawn_secret_again(shared_cluster, tmp_path, is_deployed):
+    admin, name = shared_cluster.admin, shared_cluster.bucket(public=True, history_s=3600)
+    site = dws.Site(admin, f"/{name}")
+    if is_deployed:
+        site.deploy(tree(tmp_path / "one", HOME | {"a.txt": KEY}), allow_secret=["a.txt"])
+    else:
+        admin.put({f"/{name}/a.txt": KEY})
+    before = time.time()
+    site.deploy(tree(tmp_path / "two", HOME)) if is_deployed else admin.remove([f"/{name}/a.txt"])
+    with pytest.raises(dws.Unsafe, match=rf"private keys: /{name}/a\.txt"):
+        admin.undo(f"/{name}", before, allow_public=True)
+    shared_cluster.command("undo", f"/{name}", "--to", f"@{before}", "--yes", "--allow-secret", "a.txt")
+
+
+def test_removal_of_a_proxy_never_uncovers_a_secret(shared_cluster):
+    name = prepared(shared_cluster, HOME, with_proxy)
+    shared_cluster.admin.put({f"/{name}/api/a.txt": KEY})
+    with pytest.raises(dws.Unsafe, match="private keys"):
+        shared_cluster.admin.remove_proxy(f"{name}.test/api", allow_public=True)
 
 
 def test_console_predicts_exactly_the_refusal_of_a_domain(shared_cluster):

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from dws.access.readers import Reach
 from dws.bulk.claim import earlier_run
+from dws.bulk.edits import Copy
 from dws.bulk.executor import fit_to_quota
 from dws.bulk.moves import rules
 from dws.bulk.moves.plan import Plan
@@ -128,14 +129,16 @@ async def _check_target(client: ConfigCalls, move: Move) -> None:
 
 
 async def _check(client: ConfigCalls, plan: Plan, review: Review, is_moved: Callable[[str], bool]) -> None:
+    folder = plan.move.target.rpartition("/")[0] + "/"
     if ALLOW_PUBLIC in plan.move.consent.options:
-        hazards = await review.copied_secrets(plan.copies())
+        copies = ((it.record, it.name) for it in plan.edits if isinstance(it, Copy))
+        hazards = await review.copied_secrets(copies, folder)
     else:
         hazards = await exposure_hazards(review.all(plan.copies(), is_moved))
     # A file that a release hides already loses nothing by a new name.
     if not await review.unseen(name for name, _ in plan.copies()):
         hazards += await review.unseen(new_name for _, new_name in plan.copies())
-    secrets = spellings(plan.move.consent.secrets, plan.move.target.rpartition("/")[0])
+    secrets = spellings(plan.move.consent.secrets, folder)
     require_accepted(hazards, Consent(plan.move.consent.options, frozenset(secrets)))
     withdrawn = (old for old, new in plan.copies() if not any(review.served([new])))
     plan.protects = any(review.served(withdrawn)) or await review.protects()

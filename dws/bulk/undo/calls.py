@@ -4,7 +4,7 @@ import secrets
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from datetime import datetime
-from itertools import islice
+from itertools import chain, islice
 
 from msgspec.structs import replace
 
@@ -18,17 +18,21 @@ from dws.bulk.record import BulkChange
 from dws.bulk.review import ALLOW_UNSEEN, NewGuards, Review
 from dws.bulk.undo.checks import former_apps_of
 from dws.bulk.undo.plan import UndoChange, are_same, change_for, fences_for, schedule_of
+from dws.bulk.undo.publication import unreviewed_files
 from dws.bulk.undo.survey import UndoReport, UndoResult, UndoSurvey, check_version_restore
 from dws.client.results import OnProgress, Progress
 from dws.errors import Conflict
 from dws.hazards import ALLOW_PUBLIC, Consent, require_accepted
 from dws.protocol.limits import BATCH_MAX_PAGES
 from dws.protocol.messages import Action, Step
-from dws.protocol.names import is_in_releases
+from dws.protocol.names import is_in_releases, site_of
+from dws.protocol.releases import is_state
+from dws.runtime.spill import SpilledMap
 from dws.sdk.bucket_reuse import reserve_again
 from dws.sdk.calls import ClientCalls
 from dws.sdk.history_calls import HistoryCalls, coverage_at, folder_in
 from dws.sdk.inputs.arguments import check_version, checked_time
+from dws.sdk.secret_search import StoredFile, secret_hazards_among, spellings
 from dws.sdk.transport.hosts_behind import require_in_force
 from dws.sdk.version_calls import VersionCalls
 from dws.tenancy.audit import time_text
@@ -71,11 +75,24 @@ class _Undo(EditPlan):
                 await client.remove([name], conditions={name: version})
 
 
-async def _require_seen(client: ClientCalls, changes: Collection[UndoChange], consent: Consent) -> None:
-    """Raise Unsafe if a release hides some changes from visitors, and no change concerns releases."""
+async def _require_harmless(
+    client: ClientCalls, target: str, changes: Collection[UndoChange], consent: Consent
+) -> None:
+    """Raise Unsafe if some changes would publish a secret, or a release would hide them from visitors."""
+    review = await Review.start(client, NewGuards(), Reach.PUBLIC)
+    is_page = any(it.name == target for it in islice(changes, 1))
+    folder = (target.rpartition("/")[0] if is_page else target.removesuffix("/")) + "/"
+    pages = (it for it in changes if it.version and not (it.is_relisted or is_in_releases(it.name)))
+    # A change has no digest, so its name takes that place.
+    files = ((it.name, StoredFile(it.name, it.name.encode(), it.size_bytes, "", it.version)) for it in pages)
+    sites = [site_of(it.name) for it in changes if is_state(it.name) and it.version]
+    planned = SpilledMap(list[tuple[str, int]], ((it.name, it.version) for it in changes)) if sites else {}
+    released = [it for site in sites for it in (await unreviewed_files(client, site, planned)).items()]
+    served = (it for it in chain(files, released) if any(review.served([it[0]])))
+    hazards = await secret_hazards_among(client, folder, served)
     if ALLOW_UNSEEN not in consent.options and not any(is_in_releases(it.name) for it in changes):
-        review = await Review.start(client, NewGuards(), Reach.PUBLIC)
-        require_accepted(await review.unseen(it.name for it in changes), consent)
+        hazards += await review.unseen(it.name for it in changes)
+    require_accepted(hazards, consent._replace(secrets=frozenset(spellings(consent.secrets, folder))))
 
 
 async def run_restore(
@@ -87,7 +104,7 @@ async def run_restore(
     found = await versions.find_version(name, version) if version else None
     if found is not None and not found.revision.is_current:
         await check_version_restore(client, found, allow_public=ALLOW_PUBLIC in consent.options)
-        await _require_seen(client, [change_for(found)], consent)
+        await _require_harmless(client, name, [change_for(found)], consent)
         if found.record and not dry_run:
             await reserve_again(client, await former_apps_of(client, name, [change_for(found)]))
     if not dry_run:
@@ -117,7 +134,7 @@ async def run_undo(
         return found
 
     result = await plan()
-    await _require_seen(client, result.changes, consent)
+    await _require_harmless(client, target, result.changes, consent)
     if on_plan is not None:
         on_plan(result)
     if dry_run:
@@ -152,6 +169,7 @@ class UndoCalls(HistoryCalls):
         on_progress: OnProgress = None, expected: Sequence[UndoChange] | None = None,
         max_changes: int | None = None, allow_public: bool = False,
         on_plan: Callable[[UndoResult], None] | None = None, allow_unseen: bool = True,
+        allow_secret: Sequence[str] = (),
     ) -> UndoResult:  # fmt: skip
         """Bring a page or folder back to a time: restore what it had, and remove what was added since.
 
@@ -166,24 +184,25 @@ class UndoCalls(HistoryCalls):
             allow_public: Do not raise Refused if a page that was private or protected would be public.
             on_plan: Called before any change, with what a dry run would return.
             allow_unseen: Pass False to raise Unsafe if visitors get a deployed release instead of the pages.
+            allow_secret: The files that may be published again although they look like secrets.
         """
         report = await run_undo(
             self, target, to, dry_run=dry_run, by=by, on_progress=on_progress,
             expected=None if expected is None else list(expected), max_changes=max_changes,
-            consent=Consent.of(allow_public=allow_public, allow_unseen=allow_unseen),
+            consent=Consent.of(allow_secret, allow_public=allow_public, allow_unseen=allow_unseen),
             on_plan=(lambda plan: on_plan(plan.in_memory())) if on_plan else None,
         )  # fmt: skip
         return report.in_memory()
 
     async def restore_version(
         self, name: str, version: int, *, dry_run: bool = False, allow_public: bool = False,
-        allow_unseen: bool = True,
+        allow_unseen: bool = True, allow_secret: Sequence[str] = (),
     ) -> None:  # fmt: skip
         """Make a kept version of a page current again. `dry_run` only checks that this is possible.
 
         Raises NotFound for an unknown version. Raises Refused if no live server has a copy of it, or, without
         `allow_public`, if it would lack the protection that it had when it was last current.
-        `allow_unseen` is as for `undo`.
+        The other options are as for `undo`.
         """
-        consent = Consent.of(allow_public=allow_public, allow_unseen=allow_unseen)
+        consent = Consent.of(allow_secret, allow_public=allow_public, allow_unseen=allow_unseen)
         await run_restore(self, name, version, consent, dry_run=dry_run)

@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextlib import suppress
 
 from dws.access.basic_auth import password_files_for
 from dws.access.comparison import Comparison
@@ -15,6 +16,7 @@ from dws.protocol.names import CONFIG_PREFIX
 from dws.protocol.namespace import FILES
 from dws.protocol.releases import (
     GRACE_COMPARED_MAX,
+    File,
     Release,
     SiteState,
     blob_name,
@@ -26,6 +28,7 @@ from dws.protocol.releases import (
 from dws.runtime.spill import SpilledList
 from dws.sdk.calls import ClientCalls
 from dws.sdk.paging import pages_of
+from dws.sdk.secret_search import StoredFile
 from dws.tenancy.config import ClusterConfig, is_in_site
 
 #: Returns the content of a file of a release, given its digest.
@@ -70,9 +73,7 @@ async def opened_paths(
         planned: As in `check_unpublished`.
         read_earlier: Reads the files of the earlier release, if they are not in the cluster.
     """
-
-    async def read(digest: bytes) -> bytes:
-        return await client.get(name := blob_name(site, digest), version=planned.get(name, 0))
+    read = _blob_reader(client, site, planned)
 
     async def stored_password_files(names: Iterable[str]) -> dict[str, bytes]:
         files = (it for it in names if is_password_file(it) and is_in_site(config.buckets, it))
@@ -130,9 +131,32 @@ async def returning_paths(client: ClientCalls, site: str, planned: Mapping[str, 
     return revived | await only_in(await parts_of([earlier.current]), active)
 
 
+async def unreviewed_files(
+    client: ClientCalls, site: str, planned: Mapping[str, int]
+) -> dict[str, StoredFile]:
+    """Return the files that may be secrets in the release that `planned` activates, unless they are live."""
+    earlier = read_state(await client.get(state_name(site), version=planned[state_name(site)])).current
+    if not (earlier and earlier.manifest) or earlier.secret_files == ():
+        return {}
+    read, live = _blob_reader(client, site, planned), dict[str, File]()
+    with suppress(IntegrityError, NotFound, Unavailable):  # The site may be removed or damaged.
+        if (active := read_state(await client.get(state_name(site))).current) and active.manifest:
+            live = await _files_of(active.manifest, read)
+    files = (await _files_of(earlier.manifest, read)).items() - live.items()
+    blobs = ((path, StoredFile.in_release(site, it)) for path, it in files if earlier.may_be_secret(path))
+    return {site + path: it._replace(version=planned.get(it.page, 0)) for path, it in blobs}
+
+
 async def _release_files(site: str, manifest: bytes, read: ReadBlob) -> tuple[list[str], dict[str, bytes]]:
     """Return the names of a release's files, and the content of its password files."""
-    digests: dict[str, bytes] = {}
-    for part in read_manifest(await read(manifest)).parts:
-        digests |= {site + path: file.digest for path, file in read_part(await read(part)).items()}
-    return list(digests), {name: await read(digests[name]) for name in digests if is_password_file(name)}
+    files = {site + path: file for path, file in (await _files_of(manifest, read)).items()}
+    return list(files), {name: await read(files[name].digest) for name in files if is_password_file(name)}
+
+
+async def _files_of(manifest: bytes, read: ReadBlob) -> dict[str, File]:
+    parts = read_manifest(await read(manifest)).parts
+    return {path: file for part in parts for path, file in read_part(await read(part)).items()}
+
+
+def _blob_reader(client: ClientCalls, site: str, planned: Mapping[str, int]) -> ReadBlob:
+    return lambda digest: client.get(name := blob_name(site, digest), version=planned.get(name, 0))

@@ -16,7 +16,8 @@ from dws.cli.history_text import NAMES_SHOWN, command_text, first_lines, undo_co
 from dws.cli.moments import moment_text
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
-from dws.hazards import Consent
+from dws.hazards import ALLOW_SECRET, Consent
+from dws.primitives.printable import shell_word
 from dws.protocol.names import format_version, site_of
 from dws.protocol.namespace import RELEASES, check_changeable, is_releases_folder, kind_of
 from dws.protocol.releases import is_state
@@ -46,13 +47,14 @@ Examples:
 @click.option("--to", metavar="TIME", type=times.moment, help=f"The time to go back to, {times.EXAMPLES}.")
 @click.option("--version", metavar="V", callback=times.version, help="The version of one page to go back to.")
 @prompts.allow_public_option
+@prompts.allow_secret_option
 @prompts.allow_unseen_option
 @prompts.yes_option
 @prompts.dry_run_option
 @client_command
 def undo(
     session: Session, /, prefix: str, to: float | None, version: str, allow_public: bool, allow_unseen: bool,
-    yes: bool, dry_run: bool,
+    allow_secret: tuple[str, ...], yes: bool, dry_run: bool,
 ) -> int:  # fmt: skip
     """Bring a page or folder back to an earlier time.
 
@@ -83,7 +85,7 @@ def undo(
                 return _to_version(session, client, prefix, version, consent, yes=yes, dry_run=dry_run)
             return _to_time(session, client, prefix, to, consent, yes=yes, dry_run=dry_run)
 
-        given = Consent.of(allow_public=allow_public, allow_unseen=allow_unseen)
+        given = Consent.of(allow_secret, allow_public=allow_public, allow_unseen=allow_unseen)
         return prompts.with_consent(run, given, may_ask=not (yes or dry_run))
 
 
@@ -155,7 +157,8 @@ def _apply(
         if has_begun and shown and shown.changes and not isinstance(error, Busy):
             resume, reverse = (undo_command(session, target, at) for at in (to, shown.started_at))
             output.say("dws: the undo did not finish, and may have changed some pages")
-            flags = "".join(f" --{it.replace('_', '-')}" for it in sorted(consent.options))
+            flags = "".join(f" --{it.replace('_', '-')}" for it in sorted(consent.options - {ALLOW_SECRET}))
+            flags += "".join(f" --allow-secret {shell_word(it)}" for it in sorted(consent.secrets))
             output.say(f"to resume it: {output.printable(resume)}{flags}")
             output.say(f"to reverse it, now or after resuming: {output.printable(reverse)}")
         raise

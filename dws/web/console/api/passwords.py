@@ -19,6 +19,7 @@ class _User(Folder, kw_only=True):
 
 class _Removal(_User):
     allow_public: bool = False
+    allow_secret: tuple[str, ...] = ()
 
 
 class _NewPassword(_Removal, kw_only=True):
@@ -65,8 +66,9 @@ async def remove_password(call: Call) -> Document:
     old, by = call.query(_Removal), call.caller.author
     _check_change(call.caller, old.path)
     [info] = await call.client.remove_password(
-        old.path, old.user, previews=old.previews, by=by, allow_public=old.allow_public
-    )
+        old.path, old.user, previews=old.previews, by=by, allow_public=old.allow_public,
+        allow_secret=old.allow_secret,
+    )  # fmt: skip
     return _document(info)
 
 

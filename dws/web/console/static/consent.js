@@ -30,12 +30,16 @@ export function consent(option = OPTION) {
     agreed.checked = false;
     const texts = hazards?.map(hazardText) ?? [`${reason}.`];
     fill(box, texts.map(each => el("p", {class: "text"}, each)), checkbox("I have read the warning. Publish anyway.", agreed)).hidden = false;
+    return answer;
   };
   const run = request => request(agreed.checked ? answer : {}).catch(error => {
     if (!needsConsent(error, option)) throw error;
     ask(error.message, error.hazards);
     throw new Error("Nothing was published yet.");
   });
-  const flags = () => agreed.checked && Object.keys(answer).map(each => `--${each.replace("_", "-")}`);
+  const flags = () => agreed.checked && Object.entries(answer).flatMap(([name, value]) => {
+    const flag = `--${name.replace("_", "-")}`;
+    return value === true ? [flag] : value.flatMap(path => [flag, path]);
+  });
   return {box, ask, clear, run, flags, isGiven: () => agreed.checked};
 }

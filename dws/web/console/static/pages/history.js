@@ -69,13 +69,17 @@ function timeForm(folder) {
 const undoCommand = (path, at, flag) =>
   dws("undo", path, "--to", Number.isInteger(at) ? new Date(at * 1000).toISOString().replace(".000", "") : `@${at.toFixed(6)}`, flag);
 
+const HAZARDS_MAX = 10;
+
 async function undoDialog(folder, to) {
   const {path} = folder, asking = consent("allow_public");
-  const plan = await get("undo", {path, to, allow_unseen: false}).catch(error => {
-    if (!needsConsent(error, "allow_public")) throw error;
-    asking.ask(error.message, error.hazards);
-    return get("undo", {path, to, allow_public: true});
+  // The review checks exposure first, and secrets once that is accepted.
+  const preview = (shown, answer) => get("undo", {path, to, allow_unseen: false, ...answer}).catch(error => {
+    if (!error.hazards || !needsConsent(error) || shown.length > HAZARDS_MAX) throw error;
+    const hazards = [...shown, ...error.hazards];
+    return preview(hazards, asking.ask("", hazards));
   });
+  const plan = await preview([], {});
   const total = Object.values(plan.counts).reduce((sum, each) => sum + each, 0);
   const title = `Restore ${path} to ${exactDate(to)}`, line = () => undoCommand(path, to, asking.flags());
   const skipped = plan.skipped.length > 0 && message("warn", `These folders have no history of that time, and stay as they are: ${plan.skipped.join(", ")}`);

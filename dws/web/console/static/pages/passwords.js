@@ -55,14 +55,16 @@ function setDialog(path, passwords, {isSite, isProxy, isPrivate}) {
 function removeDialog(removed, passwords) {
   const {path, user, previews} = removed, line = () => dws("password", "rm", path, user, previews && "--previews", isLast && "--allow-public");
   const isLast = !passwords.some(each => each !== removed && each.path === path && each.previews === previews);
+  const asking = consent("allow_public");
   openDialog(`Remove the password of ${user}?`, {
     body: [
       el("p", {class: "text"}, `This password will no longer open ${scopeOf(removed)}.`),
       isLast && message("warn", "It is the last one. Whatever is public or has a domain there will be open to anyone, unless another password or a _headers file protects it."),
+      asking.box,
     ],
     line, submit: "Remove", isDestructive: true,
     run: async () => {
-      await remove("passwords", {path, user, previews, allow_public: isLast});
+      await asking.run(answer => remove("passwords", {path, user, previews, allow_public: isLast, ...answer}));
       refresh();
       notify(`Removed the password of ${user} for ${scopeOf(removed)}.`, {line: line()});
     },
