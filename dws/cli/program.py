@@ -90,7 +90,7 @@ _SECTIONS: Final = {
         "logs": ("diagnostics.logs", "Show the recent refused and failed requests, and why."),
         "alert": ("diagnostics.alerts", "Send problems to mail, chat or a webhook."),
         "lost": ("diagnostics.lost", "List the files that have no copy left, and accept their loss."),
-        "why": ("diagnostics.cluster", "Show which server would serve a page, and why."),
+        "why": ("diagnostics.cluster", "Show what answers a URL, or which server serves a page."),
         "trace": ("diagnostics.trace", "Run an operation and show each message that it sends and receives."),
         "sim": ("simulation.sim", "Simulate a cluster in virtual time, or replay a node's recording."),
     },

@@ -185,7 +185,7 @@ class Session:
 
         A command that transfers no content passes `transfers=False`, which saves the tuning of malloc.
         """
-        options = {**self.timeout_options(), **self._credentials(), **options}
+        options = {**self.client_options(), **options}
         if self.place:
             options.setdefault("place", self.place)
         if self._connect is not None:
@@ -205,6 +205,9 @@ class Session:
         _check_hosts_at_exit(client)
         collector.resume()
         return client
+
+    def client_options(self) -> dict[str, Any]:
+        return {**self.timeout_options(), **self._credentials()}
 
     def _credentials(self) -> dict[str, object]:
         if not self.gateway:

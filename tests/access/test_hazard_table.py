@@ -549,7 +549,8 @@ def test_only_a_protection_fails_while_a_host_is_away(tmp_path, is_release_run):
 @pytest.mark.parametrize("name", ["dropped password", "failed comparison", "rule without *", ".htaccess"])
 def test_password_setting_removes_the_hazard(shared_cluster, tmp_path, name):
     CASES[name].prepare(scene := Scene(shared_cluster, tmp_path))
-    shared_cluster.admin.set_password(scene.prefix, "ann", "a setting")
+    for prefix in (f"{scene.prefix}/members", scene.prefix):
+        shared_cluster.admin.set_password(prefix, "ann", "a setting")
     assert python_at_gateway(scene, CASES[name].files, {}) == ""
     assert scene.visit("members/list.csv") == 401
 

@@ -527,15 +527,20 @@ class StatusWatch:
 @click.command(
     epilog="""\b
 Examples:
+  dws why https://shop.example.org/admin/
   dws why /index.html
   dws why --json /index.html | jq .chosen
 """
 )
 @click.argument("name")
+@click.option("--method", metavar="METHOD", default="GET", help="The method of the request for a URL.")
 @client_command
-def why(session: Session, /, name: str) -> None:
-    """Show which server would serve a page, and why.
+def why(session: Session, /, name: str, method: str) -> None:
+    """Show what answers a URL, or which server serves a page.
 
+    For a URL, this lists the guards that a visitor must pass, the action, and where each was set.
+
+    For the name of a page, it shows the choice of a server.
     A server's `load` estimates how long a read would take: rtt + (waiting + assigned) × service / workers.
     `rtt` is its round-trip time, `service` its time per request, and `workers` the requests that it handles
     at once. `waiting` estimates the requests queued at the server, and `assigned` the unfinished requests
@@ -548,6 +553,15 @@ def why(session: Session, /, name: str) -> None:
     With --place, the nearest server is preferred unless it is much busier (see the near_s setting). The
     `upload load` column does not affect reads: it is a separate score that decides where new pages go.
     """
+    if "://" in name or re.match(r"[^/]+\.[^/]", name):
+        # Imported late, because no other command needs the gateway's code.
+        import asyncio
+
+        from dws.cli.diagnostics.routes import explain
+
+        steps = asyncio.run(explain(session, name, method.upper()))
+        rows = ([output.printable(cell) for cell in it] for it in steps)
+        return session.print_list((it._asdict() for it in steps), ("STEP", "EFFECT", "SET BY"), rows, "")
     check_name(name)
     others = candidates(name) + candidates(f"{name}/")
     with session.client() as client:

@@ -61,7 +61,7 @@ class LoopRunner(Dispatcher):
     ) -> None:  # fmt: skip
         super().__init__(calls.balancers, calls.directory, rng or random.Random(), on_silence, key)
         self.loop = calls.loop
-        self._calls = calls
+        self.calls = calls
         self._soon: asyncio.Handle | None = None
         self._timer: asyncio.Handle | None = None
         self._timer_at = inf
@@ -72,7 +72,7 @@ class LoopRunner(Dispatcher):
             for handle in (self._soon, self._timer):
                 if handle is not None:
                     handle.cancel()
-            self._calls.close()
+            self.calls.close()
 
     def check_usable(self) -> None:
         super().check_usable()
@@ -170,15 +170,15 @@ class LoopRunner(Dispatcher):
     def _request(self, pending: PendingRequest, message: Any, timeout_s: float, data: Any = None) -> None:
         reply = _Reply(self, pending)
         try:
-            self._calls.send_once(reply.endpoint, message, timeout_s, reply, data)
+            self.calls.send_once(reply.endpoint, message, timeout_s, reply, data)
         except Unreachable:
             self.loop.call_later(_UNSENT_S, reply, None, None)
 
     def _expire_requests(self, endpoint: str) -> None:
-        self._calls.hasten(endpoint)
+        self.calls.hasten(endpoint)
 
     def _drop(self, endpoint: str) -> None:
-        self._calls.drop(endpoint)
+        self.calls.drop(endpoint)
 
     def _check_key_rejection(self, diagnose: Callable[[], NotAllowed | None]) -> None:
         def found(diagnosis: "asyncio.Future[NotAllowed | None]") -> None:

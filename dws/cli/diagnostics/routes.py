@@ -1,0 +1,105 @@
+"""`dws why URL`, which runs the gateways' matcher on what the caller's own key can read."""
+
+from typing import Final, NamedTuple, cast
+from urllib.parse import quote, unquote, urlsplit
+
+from dws.access.basic_auth import AuthRule
+from dws.access.password_settings import Password
+from dws.access.site_rules import Redirect
+from dws.cli.session import Session
+from dws.errors import BadRequest
+from dws.primitives.cache import Cache, Section
+from dws.protocol.addresses import SAFE_IN_PATH
+from dws.protocol.limits import MIB
+from dws.protocol.messages import DEAD, is_upstream
+from dws.protocol.urls import normalize_path
+from dws.routing import actions
+from dws.routing.guards import Block, Guard, Token
+from dws.routing.matcher import match
+from dws.routing.table import Backend, compile_table
+from dws.sdk.async_client import connect_async
+from dws.sdk.transport.asyncio_runner import LoopRunner
+from dws.sdk.transport.lease_keeper import LeaseKeeper
+from dws.sdk.transport.lookup_batcher import LookupBatcher
+from dws.sdk.transport.page_fetcher import PageFetcher
+from dws.tenancy.config import PasswordSetting
+from dws.tenancy.validation import checked_host, could_be_domain
+from dws.web.base.link import ClusterLink
+from dws.web.base.sites.site_files import SiteFiles
+from dws.web.server.headers import READS
+from dws.web.sites.static.routes import RouteKey
+from dws.web.sites.static.site_reader import SiteReader
+
+_CACHE_BYTES: Final = 64 * MIB
+
+
+class Step(NamedTuple):
+    """A guard or the action of a request, and the command or the file and line that has set it."""
+
+    kind: str
+    text: str
+    source: str
+
+
+class _Link:
+    """The part of a gateway's link to the cluster that reads the files of sites."""
+
+    def __init__(self, runner: LoopRunner, balancer: str) -> None:
+        self.cache = Cache(_CACHE_BYTES)
+        self.lookups, self.lease = LookupBatcher(runner.calls, balancer), LeaseKeeper(runner.calls, balancer)
+        self.lease.release()  # otherwise writers would wait for this command
+        self.site_files = SiteFiles(self.cache, self.lookups, PageFetcher(runner, self.cache))
+
+
+async def explain(session: Session, address: str, method: str) -> list[Step]:
+    """Return the guards and then the action that a browser's first request for a URL gets."""
+    try:
+        url = urlsplit(address if "://" in address else f"https://{address}")
+    except ValueError as error:
+        raise BadRequest(f"invalid URL {address[:80]!r}: {error}") from None
+    host = checked_host(name) if could_be_domain(name := url.hostname or "") else name
+    async with connect_async(session.address, **session.client_options()) as client:
+        config, running = await client.internal.config(), (await client.status()).apps
+        apps = [Backend(it, is_dormant=True) for it in await client.internal.app_paths("")]
+        apps += (Backend(it.prefix, None, is_upstream(it.app)) for it in running if it.state != DEAD)
+        table = compile_table(config, host, apps, session.settings.get("sites").get(host, ""))
+        path = normalize_path(unquote(raw_path := quote(url.path or "/", f"{SAFE_IN_PATH}%")))
+        if not table.is_for_site(method, path) or (table.domain and table.domain.is_for_previews):
+            raise BadRequest("this request is for a preview or for dws itself; give the URL of a live site")
+        is_https, is_read = url.scheme == "https", method in READS
+        key = RouteKey(path, raw_path, url.query, is_https, is_read, root=table.root, host=table.host)
+        link = cast(ClusterLink, _Link(cast(LoopRunner, client.internal.runner), session.address))
+        found = await SiteReader(link, Section(link.cache), table, key).answer(match(table, key))
+    steps = [Step("guard", _guard_text(it), it.source) for it in found.guards]
+    return [*steps, Step("action", _action_text(found.action), found.action.source)]
+
+
+def _guard_text(guard: Guard) -> str:
+    match guard:
+        case Token():
+            return "require an access key, because this host name does not publish the file"
+        case Block():
+            return f"refuse with {guard.status}, because the application may read the path as {guard.path}"
+        case Password(protection=PasswordSetting(users=users)):
+            return f"require the password of {' or '.join(sorted(users))}"
+        case Password(protection=AuthRule(error=error)) if error:
+            return f"refuse with 403: {error}"
+    return "require a password of a rule file"
+
+
+def _action_text(action: actions.Action) -> str:
+    match action:
+        case actions.File():
+            return f"send {action.name} with status {action.status}"
+        case actions.Forward(backend=Backend(proxy=proxy)):
+            targets = " or ".join(it.label for it in proxy.upstreams) if proxy else "the app"
+            return f"pass {action.path} to {targets}"
+        case Redirect():
+            return f"redirect to {action.location} with status {action.status}"
+        case actions.Canonical():
+            return f"redirect to {action.path}"
+        case actions.Refusal():
+            return f"refuse with {action.status}: {action.reason}".removesuffix(": ")
+        case actions.WrongMethod():
+            return "name the methods that files allow"
+    return "refuse with 404, because no file or rule matches"

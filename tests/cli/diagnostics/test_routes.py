@@ -1,0 +1,35 @@
+"""`dws why URL` tells what a gateway does with a request."""
+
+import json
+
+import pytest
+
+from tests.sdk.test_password_review import LOCKED, Shop
+from tests.support.launcher.transports import both_transports
+
+pytestmark = pytest.mark.slow
+
+
+@both_transports
+def test_why_names_the_guards_and_the_action_with_their_sources(shared_cluster, tmp_path):
+    shop = Shop(shared_cluster, tmp_path, LOCKED | {"_redirects": b"# moved\n/old/* /members/:splat 308"})
+    shared_cluster.admin.add_proxy(shop.host, ["localhost:9"])
+    shared_cluster.admin.set_password(f"{shop.host}/api", "bob", "secret")
+
+    def why(url, *flags):
+        printed = shared_cluster.command("why", url, "--json", *flags).stdout
+        assert "secret" not in printed and "ann:file" not in printed
+        return [(it["text"], it["source"]) for it in json.loads(printed)]
+
+    assert why(f"https://{shop.host.upper()}/%6Dembers/list.csv") == [
+        ("require a password of a rule file", f"{shop.folder}_headers, line 2"),
+        (f"send {shop.folder}members/list.csv with status 200", ""),
+    ]
+    assert why(f"{shop.host}/old/a", "--method", "post") == [
+        ("redirect to /members/a with status 308", f"{shop.folder}_redirects, line 2")
+    ]
+    guard, action = why(f"{shop.host}/api/a")
+    assert guard == ("require the password of bob", f"dws password set {shop.folder}api/")
+    assert "localhost:9" in action[0] and action[1] == f"dws proxy add {shop.host}"
+    assert [shop.visit(it) for it in ("/", "/members/list.csv", "/api/a", "/other")] == [200, 401, 401, 503]
+    assert "require an access key" in why(f"http://localhost{shop.folder}")[0][0]
