@@ -24,7 +24,6 @@ from dws.doctor.rules.backup_bucket import bucket_lines
 from dws.errors import ConfigError
 from dws.sdk.client import Client
 from dws.tenancy.records import view_of
-from dws.tenancy.records.backup_results import NOT_ONE_MOMENT
 from dws.tenancy.records.backup_schedule import BackupSchedule, DailyTime, Run, RunOptions
 
 _DEFAULT: Final = BackupSchedule(
@@ -220,5 +219,4 @@ def _run_text(run: Run) -> str:
         text = f"the backup failed on {run.host} at {output.time_text(run.ended_at)}"
     if run.attempt > 1:
         text += f" (attempt {run.attempt})"
-    faults = run.error or (NOT_ONE_MOMENT if run.one_moment is False else "")
-    return output.printable(f"{text}{', but' if run.backup else ':'} {faults}" if faults else text)
+    return output.printable(f"{text}{', but' if run.backup else ':'} {run.error}" if run.error else text)

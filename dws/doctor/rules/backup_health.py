@@ -16,7 +16,6 @@ from dws.primitives.units import period_text
 from dws.protocol.messages import ClusterStatus, PageStat
 from dws.tenancy.records.backup_results import (
     MANUAL_RESULTS_PAGE,
-    NOT_ONE_MOMENT,
     SCHEDULED_RESULTS_PAGE,
     BucketReport,
     LatestResults,
@@ -86,10 +85,6 @@ def backup_findings(health: BackupHealth) -> Iterator[Finding]:
     """Yield the finding of `dws doctor`, unless the backups are in order."""
     level = notice
     match health.state:
-        case BackupState.OK:
-            if health.last and health.last.one_moment is False:
-                yield notice("backup-not-one-moment", "cluster", health.text, "upgrade, and back up again")
-            return
         case BackupState.OVERDUE:
             level, remedy = problem, "read the leading balancer's log, and try `dws backup-schedule run`"
         case BackupState.FAILED if health.is_scheduled:
@@ -100,8 +95,8 @@ def backup_findings(health: BackupHealth) -> Iterator[Finding]:
             )
         case BackupState.FAILED:
             remedy = "remove the cause, and then run `dws backup` again"
-        case BackupState.PENDING:
-            return  # The backup starts by itself, and becomes overdue otherwise.
+        case BackupState.OK | BackupState.PENDING:
+            return  # A pending backup starts by itself, and becomes overdue otherwise.
         case BackupState.NONE | BackupState.OLD:
             remedy = f"{_SET_SCHEDULE}. `dws backup` is recorded too, unless it uses a read or write key"
     yield level(f"backup-{health.state}", "cluster", health.text, remedy)
@@ -152,8 +147,6 @@ def _results_text(noun: str, last: RunResult, last_good: RunResult | None, now: 
     result = f"failed on {last.host}" if last.error else "succeeded"
     text = f"the last {noun}, to {last.target}, {result} {_duration_text(now - last.finished_at)} ago"
     yield f"{text}: {last.error.rstrip('.')}" if last.error else text
-    if last.one_moment is False and not last.error:
-        yield NOT_ONE_MOMENT
     if last_good is None:
         yield f"no {noun} has succeeded yet"
     elif last.error:

@@ -19,11 +19,6 @@ SCHEDULED_RESULTS_PAGE: Final = f"{BACKUP_PREFIX}results/scheduled"
 MANUAL_RESULTS_PAGE: Final = f"{BACKUP_PREFIX}results/manual"
 LINEAGE_PAGE: Final = f"{BACKUP_PREFIX}lineage"
 
-NOT_ONE_MOMENT: Final = (
-    "pages kept changing during the backup, so it is not a snapshot of one moment, and its files may not"
-    " fit together; make another one"
-)
-
 #: With these limits, two runs fit in a page's user metadata even if JSON escapes every character.
 _TARGET_MAX_BYTES: Final = 300
 _HOST_MAX_BYTES: Final = 64

@@ -142,9 +142,3 @@ def test_bucket_report_outlasts_a_failed_run_but_not_a_change_of_the_target():
     assert latest.after(bad(2)).bucket_of("s3://vault/dws") == bucket
     assert latest.bucket_of("s3://other") is None
     assert latest.after(replace(bad(2), target="s3://other")).bucket is None
-
-
-def test_backup_that_is_not_one_moment_is_reported_but_has_not_failed():
-    health = health_at(4, scheduled(replace(good(3), one_moment=False)))
-    assert health.state == "ok" and "not a snapshot of one moment" in health.text
-    assert [it.code for it in backup_findings(health)] == ["backup-not-one-moment"]
