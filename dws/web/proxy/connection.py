@@ -18,6 +18,7 @@ from dws.protocol.app_streams import PART_MIN_BYTES
 from dws.protocol.limits import HEAD_MAX_BYTES, KIB
 from dws.web.server.headers import WITHOUT_BODY, Headers, Spelling
 from dws.web.server.tls import Tls
+from dws.web.server.writer import undelivered_bytes
 
 #: Most responses fit into one read of this size, and are then passed on in one piece.
 _FIRST_READ_BYTES: Final = 64 * KIB
@@ -75,6 +76,9 @@ class UpstreamConnection(asyncio.BufferedProtocol):
     def is_idle(self) -> bool:
         """True if the connection is open, and has neither unread input nor unsent output."""
         return not (self._is_closed or self._parts or self._transport.get_write_buffer_size())
+
+    def has_pending_output(self) -> bool:
+        return not self._transport.is_closing() and undelivered_bytes(self._transport, self._descriptor) > 0
 
     def has_pending_input(self) -> bool:
         """Return True if the kernel has bytes or a close that the event loop has not delivered yet."""
@@ -223,6 +227,8 @@ class UpstreamConnection(asyncio.BufferedProtocol):
             self._finish(UpstreamError("its response body is incomplete"))
 
     def _on_input(self, data: bytes | memoryview) -> None:
+        if self._is_closed:
+            return
         if (tls := self._tls) is None:
             self._receive(data)
             return
@@ -242,8 +248,6 @@ class UpstreamConnection(asyncio.BufferedProtocol):
             self._on_end(is_orderly=True)
 
     def _receive(self, data: bytes | memoryview) -> None:
-        if self._is_closed:
-            return
         if self.is_complete:
             self.abort()  # nothing may follow a response
         elif self._parser is None:

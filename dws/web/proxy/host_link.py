@@ -50,8 +50,7 @@ _CONNECTION_BYTES: Final = 32 * KIB
 #: A replaced gateway exits once no connection has carried bytes for this long.
 _QUIET_S: Final = 20.0
 _RETRY_S: Final = 5.0
-#: A reset discards unsent output, such as the refusal of an upload, so it waits this long.
-_FLUSH_S: Final = 0.05
+_DELIVERY_CHECK_S: Final = 0.05
 
 _T = TypeVar("_T")
 _Contexts = tuple[ssl.SSLContext, ssl.SSLContext]
@@ -183,7 +182,9 @@ class HostLink:
             try:
                 is_complete = await self._copy(upstream, peer)
                 upstream.abort()
-                await asyncio.sleep(inf if is_complete else _FLUSH_S)
+                # The reset must not discard output, which may hold a whole response.
+                while is_complete or peer.has_pending_output():
+                    await asyncio.sleep(inf if is_complete else _DELIVERY_CHECK_S)
             finally:
                 requests.cancel()
                 upstream.abort()

@@ -82,7 +82,7 @@ def app_request(
 
 
 # Each kind of client sends the same names in the same order. The cache is small, because keys can be large.
-@lru_cache(64)
+@lru_cache(32)
 def _not_forwarded(sent: tuple[str, ...]) -> frozenset[str]:
     """Return the hop-by-hop names, and those that could pass for a trusted or another sent header."""
     taken = {*sent, *HOP_BY_HOP, "content-length"}

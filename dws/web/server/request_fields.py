@@ -135,7 +135,7 @@ def _selector(name_lines: bytes) -> _Selector | None:
     return itemgetter(*[2 * names.index(name) + 1 if name in names else -1 for name in _KNOWN_NAMES])
 
 
-@lru_cache(64)
+@lru_cache(32)
 def spelling_of(name_lines: bytes) -> Spelling:
     return Spelling(zip(_lower_names(name_lines), name_lines.decode().split(), strict=True))
 

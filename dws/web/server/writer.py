@@ -62,6 +62,12 @@ class ContentRange:
         return piece
 
 
+def undelivered_bytes(transport: asyncio.WriteTransport, descriptor: int) -> int:
+    """Return the output that the peer has not acknowledged."""
+    in_kernel = int.from_bytes(fcntl.ioctl(descriptor, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
+    return transport.get_write_buffer_size() + in_kernel
+
+
 class ResponseWriter:
     """The output queue of one connection. `socket` is the transport's file descriptor."""
 
@@ -173,8 +179,7 @@ class ResponseWriter:
                 self._checked, self._rate = None, MinimumRate()
             return False
         # Include the kernel's buffer: a slow client can read from it for minutes before writes resume.
-        in_kernel = int.from_bytes(fcntl.ioctl(self._socket, termios.TIOCOUTQ, bytes(4)), sys.byteorder)
-        received_bytes = self._sent_bytes - self._transport.get_write_buffer_size() - in_kernel
+        received_bytes = self._sent_bytes - undelivered_bytes(self._transport, self._socket)
         checked_at, earlier_bytes = self._checked or (now, received_bytes)
         self._checked = now, received_bytes
         return not self._rate.update(now - checked_at, max(0, received_bytes - earlier_bytes))

@@ -92,7 +92,28 @@ class Upstream:
         writer.write(response)
         return reader, writer
 
+    def answer_and_close(self, response, tls):
+        """Serve in threads. Like Python's own server, they close without reading on or a closure alert."""
+
+        def answer(plain):
+            with suppress(OSError), tls.wrap_socket(plain, server_side=True) if tls else plain as peer:
+                peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                if peer.recv(4 * KIB):  # a probe sends nothing
+                    peer.sendall(response)
+
+        def accept():
+            with suppress(OSError):
+                while True:
+                    Thread(target=answer, args=[self.socket.accept()[0]], daemon=True).start()
+
+        self.url = self.url.replace("http", "https") if tls else self.url
+        self.socket.listen()
+        Thread(target=accept, daemon=True).start()
+        return self
+
     def close(self):
+        with suppress(OSError):
+            self.socket.shutdown(socket.SHUT_RDWR)  # this ends a thread's `accept`
         for each in (self.socket, self.server, *self.writers):
             if each is not None:
                 each.close()
@@ -330,16 +351,14 @@ async def test_download_is_incomplete_if_the_connection_is_cut_on_its_way(stage,
 
 @staged
 async def test_slow_visitor_gets_the_end_of_a_response_whose_connection_has_closed(stage, tls):
-    relay, upstream = await stage.pair(tls)
-    visitor = Visitor(relay)
+    response = OK + b"Content-Length: %d\r\n\r\n" % MIB + bytes(MIB)
+    visitor = Visitor(stage.relay(stage.upstream().answer_and_close(response, tls), verify_tls=False))
     visitor.accepts.clear()
-    _, writer = await upstream.answer(OK + b"Content-Length: 150000\r\n\r\n" + bytes(150_000))
     await until(lambda: visitor.status)
-    shut_down(writer, socket.SHUT_WR)
-    await asyncio.sleep(0.02)
+    await asyncio.sleep(0.1)
     visitor.accepts.set()
     await visitor.done
-    assert len(visitor.body) == 150_000
+    assert len(visitor.body) == MIB
 
 
 @staged
@@ -445,31 +464,14 @@ async def test_interrupted_upload_never_looks_complete(stage):
 
 @staged
 async def test_early_refusal_of_an_upload_reaches_the_visitor(stage, tls):
-    def refuse(plain):
-        with suppress(OSError), tls.wrap_socket(plain, server_side=True) if tls else plain as peer:
-            peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            if peer.recv(KIB) and peer.recv(KIB):  # a probe sends nothing
-                peer.sendall(b"HTTP/1.1 413 No\r\nContent-Length: 2\r\n\r\nno")
-
-    def accept():
-        with suppress(OSError):
-            while True:
-                Thread(target=refuse, args=[upstream.socket.accept()[0]], daemon=True).start()
-
-    upstream = stage.upstream()
-    upstream.url = upstream.url.replace("http", "https") if tls else upstream.url
-    upstream.socket.listen()
-    Thread(target=accept, daemon=True).start()
-    relay = stage.relay(upstream, verify_tls=False)
-    try:
-        for _ in range(8):  # the close races with the writes
-            visitor = Visitor(relay, "PUT", size=16 * MIB, more=True)
-            for part in [bytes(256 * KIB)] * 64:
-                visitor.upload.put_nowait(part)
-            await visitor.done
-            assert (visitor.status, visitor.body) == (413, b"no")
-    finally:
-        upstream.socket.shutdown(socket.SHUT_RDWR)
+    response = b"HTTP/1.1 413 No\r\nContent-Length: 2\r\n\r\nno"
+    relay = stage.relay(stage.upstream().answer_and_close(response, tls), verify_tls=False)
+    for _ in range(8):  # the close races with the writes
+        visitor = Visitor(relay, "PUT", size=16 * MIB, more=True)
+        for part in [bytes(256 * KIB)] * 64:
+            visitor.upload.put_nowait(part)
+        await visitor.done
+        assert (visitor.status, visitor.body) == (413, b"no")
 
 
 @staged
