@@ -84,11 +84,12 @@ async def new_password_hazards(
     client: ClientCalls, config: ClusterConfig, prefix: str, meant: str, previews: bool
 ) -> list[Hazard]:
     """Return the hazards of a folder's first password. `meant` is the result of `meant_prefix`."""
+    # A name that resembles a protected folder is that of its new neighbour, or else exposes nothing.
+    is_mistaken = meant != prefix and (meant, previews) not in config.passwords
     host, path = host_and_path(meant[1:])
     if (domain := host and config.domain_of(host)) and not await _is_folder(client, config, meant):
-        meant = served_prefix(config, host, path) or password_prefix(domain, path)
-    # A name that resembles a protected folder is that of its new neighbour, or else exposes nothing.
-    if meant != prefix and (meant, previews) not in config.passwords:
+        is_mistaken, meant = True, served_prefix(config, domain.host, path) or "the site's folder"
+    if is_mistaken:
         text = f"a password for {prefix} would protect nothing"
         return [Hazard(ErrorReason.NO_EFFECT, text, (), f"set it for {shown_prefix(meant)}", ALLOW_PUBLIC)]
     if previews:
@@ -118,6 +119,8 @@ async def _addressed_passwords(
     for (prefix, previews), setting in config.passwords.items():
         host, path = host_and_path(prefix[1:])
         if not (target := served_prefix(config, host, path)) or (target, previews) in config.passwords:
+            continue
+        if previews and not is_folder_prefix(target):
             continue
         if not await _is_folder(client, config, prefix):
             copies = _copies(config, setting, target)
@@ -169,7 +172,8 @@ async def follow_domain(
             continue
         # A copy must neither close the folder's other addresses, nor take the place of its own passwords.
         is_shared = new.prefix and (
-            set(published_at(config, prefix)) - {new.host}
+            new.prefix == ROOT
+            or set(published_at(config, prefix)) - {new.host}
             or any(it.startswith(prefix) and visibility(config, it).is_open for it in names)
             or any(overlap(prefix, it) for it in own_folders)
         )
@@ -198,6 +202,8 @@ def _guarded_paths(
     """Map the protected paths below `root` to their setting, or to None for a password in a file."""
     found: dict[str, PasswordSetting | None] = dict.fromkeys(password_folders(files))
     found |= {prefix: it for (prefix, previews), it in config.passwords.items() if not previews}
+    if root == ROOT:  # such a domain serves no customer's bucket, and no other domain's proxies
+        found = {it: found[it] for it in found if is_folder_prefix(it) and not config.bucket(top_folder(it))}
     # All outer prefixes have the path "", and the longest one comes last.
     return {it[len(root) :]: found[it] for it in sorted(found) if overlap(it, root)}
 

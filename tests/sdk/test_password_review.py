@@ -70,6 +70,9 @@ def test_typo_is_refused_but_a_folder_can_be_protected_before_it_is_filled(share
     for later in (f"{shop.folder}staff", f"{shop.folder}members2", f"git.{shop.host}"):
         admin.set_password(later, "ann", "1")
     admin.set_password(typos[0], "ann", "1", allow_public=True)
+    admin.add_domain(f"*.{shop.host}", to=shop.folder)
+    with pytest.raises(dws.Unsafe, match=f"set it for {shop.folder}staff/"):
+        admin.set_password(f"any.{shop.host}/staff", "bob", "1")
 
 
 def test_password_that_came_before_its_domain_or_from_the_last_release_applies(shared_cluster, tmp_path):
@@ -102,6 +105,8 @@ def test_moved_domain_keeps_its_proxies_passwords_and_hsts(shared_cluster, tmp_p
     admin.set_domain(shop.host, hsts_s=60)
     with pytest.raises(dws.Unsafe, match="has no files"):
         admin.set_domain(shop.host, to=f"{new.folder}typo")
+    with pytest.raises(dws.Unsafe, match="would lose the passwords"):
+        admin.set_domain(shop.host, to="/")
     shared_cluster.command("domain", "set", shop.host, "--to", new.folder)
     assert [shop.visit("/new"), shop.visit("/api/"), shop.visit("/api/", "ann:1")] == [200, 401, 200]
     assert [it.hsts_s for it in admin.domains() if it.host == shop.host] == [60]
