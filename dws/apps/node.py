@@ -196,7 +196,7 @@ class _AppCall(AppExchange):
     @property
     def ends_early(self) -> bool:
         """True for an event stream that should end now. A WebSocket sends its own close frame."""
-        return self.is_draining and self.status != 101 and can_reconnect(self.request)
+        return self.is_draining and self.status != 101 and can_reconnect(self.request.method)
 
     def next_part(self) -> tuple[bytes, bool]:
         """Return the next response data, and whether more follows."""

@@ -20,7 +20,7 @@ _EVENTS: Final = "text/event-stream"
 
 def asks_for_stream(request: AppRequest) -> bool:
     """Return True for a WebSocket handshake, and for the request of a browser's EventSource."""
-    return request.websocket or (("accept", _EVENTS) in request.headers and can_reconnect(request))
+    return request.websocket or (("accept", _EVENTS) in request.headers and can_reconnect(request.method))
 
 
 def is_event_stream(headers: Sequence[tuple[str, str]]) -> bool:
@@ -30,6 +30,6 @@ def is_event_stream(headers: Sequence[tuple[str, str]]) -> bool:
     return media_type in (_EVENTS, "multipart/x-mixed-replace") and "content-length" not in fields
 
 
-def can_reconnect(request: AppRequest) -> bool:
-    """Return True if the client can open this stream again. Repeating a POST would repeat its effects."""
-    return request.method == "GET"
+def can_reconnect(method: str) -> bool:
+    """Return True if the client can open a stream again. Repeating a POST would repeat its effects."""
+    return method == "GET"

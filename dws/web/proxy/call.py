@@ -4,7 +4,7 @@ import asyncio
 from time import monotonic
 from typing import Final, Protocol
 
-from dws.protocol.app_streams import is_event_stream
+from dws.protocol.app_streams import can_reconnect, is_event_stream
 from dws.web.proxy.connection import SWITCHING_PROTOCOLS, UpstreamConnection, UpstreamError
 from dws.web.proxy.request_head import Request
 from dws.web.server.forwarding import filter_response_headers
@@ -116,8 +116,8 @@ class Call:
             connection.abort(UpstreamError(f"it did not respond within {self._timeout_s:g} s", 504))
 
     def end_stream(self) -> None:
-        """End a stream without an error, if its client can reconnect without repeating any effects."""
-        if self.is_stream and self.connection is not None and self.request.method == "GET":
+        """End a stream without an error, if its client can reconnect."""
+        if self.is_stream and self.connection is not None and can_reconnect(self.request.method):
             self.connection.abort()
 
     async def _send_body(self, connection: UpstreamConnection) -> bool:

@@ -64,8 +64,7 @@ class Proxies:
         self, link: ClusterLink, own_origins: frozenset[str], proxies: TrustedProxies, memory: AppMemory,
         count: Callable[[str, int], None],
     ) -> None:  # fmt: skip
-        self.config = ClusterConfig()
-        """The newest known configuration, which may be from the host's last known state."""
+        self._config = ClusterConfig()
         self._link = link
         self._own_origins = own_origins
         self._proxies = proxies
@@ -81,10 +80,10 @@ class Proxies:
     def watch_all(self) -> None:
         """Probe all proxies, and serve other hosts. Otherwise a relay starts with its first request."""
         self._watches_all = True
-        self.configure(self.config)
+        self.configure(self._config)
 
     def configure(self, config: ClusterConfig) -> None:
-        self.config = config
+        self._config = config
         self._records.clear()
         self._records |= {it.name: self._unsealed(it) for each in config.proxies.values() for it in each}
         for name, entry in list(self._entries.items()):
@@ -122,11 +121,9 @@ class Proxies:
             return
         entry, visitor = self._entry(record), None
         request = forwarded_request(exchange, record.path, route.path, self._own_origins, self._proxies)
-        request.spelling = exchange.spelling
+        request.target, request.spelling = route.target, exchange.spelling
         if route.hides_credentials:
             request.headers = [it for it in request.headers if it[0] != "authorization"]
-        query = f"?{exchange.query_string}" if exchange.query_string or exchange.has_empty_query else ""
-        request.target = route.target or exchange.raw_path + query
         if exchange.known.upgrade:
             request.upgrade = upgrade_of(exchange)
         try:

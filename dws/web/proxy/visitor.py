@@ -21,8 +21,8 @@ class ProxyRoute(NamedTuple):
     name: str
     path: str
     """The normalized and decoded URL path below the proxy's own path."""
-    target: str = ""
-    """The percent-encoded path and query to send, or "" for those of the request."""
+    target: str
+    """The percent-encoded path and query to send."""
     header_rules: HeaderRules | None = None
     is_private: bool = False
     """True if dws has required a password or a token for the request."""

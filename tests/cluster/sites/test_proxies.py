@@ -127,6 +127,7 @@ def test_proxy_applies_its_options_and_passwords_and_serves_no_file(shared_clust
         for target, passes_login in (("/api/admin", False), ("/api/open", True)):
             assert ("authorization" in json.loads(visit(target, **LOGIN).body)["headers"]) == passes_login
         assert ("Cache-Control", "s-maxage=60") in visit("/api/open").headers.items()
+        assert visit("/api/admin").headers["x-a"] == "b"
         assert json.loads(visit("/x/../api/open").body)["target"] == "/open"
         admin.remove_password(f"{host}/api/admin")
     reply = visit("/api/")

@@ -516,7 +516,7 @@ class AppRouter:
 
     def _end_stream(self, visit: _AppCall) -> None:
         """End an event stream without an error, if its client can reconnect."""
-        if can_reconnect(visit.request):
+        if can_reconnect(visit.request.method):
             self._leave(visit, AppPart(visit.request.call, b"", more=False))
 
     def _on_held(self, visit: _AppCall, _: AppHeld) -> None:
