@@ -252,8 +252,9 @@ class Process(ABC, Generic[_Settings]):
             front_end.access_log, front_end.request_log = access_log, request_log
             link.listeners = [it.getsockname()[:2] for it in (listener, *self.extra_listeners.values())]
             if self.keyring is None and is_loopback(settings.bind):
-                ports = [port for _, port in link.listeners]
-                front_end.admits = HostGuard(link.watch, settings.own_names, ports).admits
+                guard = HostGuard(link.watch, settings.own_names, [port for _, port in link.listeners])
+                for label in ("", *self.extra_listeners):
+                    front_end.for_port(label).admits = guard.admits
             redirects = RedirectApplication(
                 link.client, lambda host: bool(certificate or https.context_for(host)),
                 self.public_port(port), front_end.__rsgi__, access_log,
@@ -261,7 +262,7 @@ class Process(ABC, Generic[_Settings]):
             extra_ports = []
             for label, each in self.extra_listeners.items():
                 app = redirects if label == REDIRECT_PORT else front_end.for_port(label)
-                app.access_log, app.request_log, app.admits = access_log, request_log, front_end.admits
+                app.access_log, app.request_log = access_log, request_log
                 extra_ports.append(ExtraPort(label, each, app, label in self.tls_labels))
 
             def on_ending() -> None:
