@@ -27,6 +27,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.access.basic_auth import AuthFiles, unicode_forms
+from dws.access.password_settings import passwords_for
 from dws.access.site_rules import NO_RULES, Redirect, Rewrite, Rules, lenient_path
 from dws.access.url_readings import other_readings
 from dws.access.visibility import Visibility, visibility
@@ -158,6 +159,19 @@ def match(table: RouteTable, visit: Visit, *, listings: bool = False) -> Asking[
         return Match((), action, matcher.uses_query)
     uses_query = matcher.uses_query or type(action) in (Redirect, Canonical)
     return Match(matcher.guards.all(), action, uses_query)
+
+
+def is_left_to_files(table: RouteTable, visit: Visit, rules: Rules, auth: AuthFiles) -> bool:
+    """Return True only if a request has no guard, and its action is the URL's file or else step 7."""
+    path, name = visit.path, name_of(table.root + visit.path)
+    if not (visit.is_read and path.isascii()) or page_name_error(name):
+        return False
+    if table.preview or table.root_backend or (table.backends and table.backend_at(path)):
+        return False
+    if Guards(table, name).private or passwords_for(table.config, name, auth):
+        return False
+    origin = table.origin(visit.is_https)
+    return rules is NO_RULES or rules.target(path, visit.query, page_exists=False, origin=origin) is None
 
 
 class _Matcher:

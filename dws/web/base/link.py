@@ -22,6 +22,7 @@ from dws.web.base.content.local_segments import LocalSegments
 from dws.web.base.local_calls import LocalCalls
 from dws.web.base.settings import ProcessSettings
 from dws.web.base.sites.site_files import SiteFiles
+from dws.web.base.sites.snapshots import Snapshots
 from dws.web.base.transfers.local_files import LocalFiles
 from dws.web.base.transfers.resources import WRITE_TIMEOUT_S, Transfers
 from dws.web.base.uptime import UptimeCheck
@@ -62,7 +63,8 @@ class ClusterLink:
         self.bodies = Bodies(self.cache, self.lookups, self.fetcher, self._local_files, self.transfers)
         self._segments = self.bodies.segments = LocalSegments(self.cache, self.calls.data_directory)
         self.calls.directory.own_host = self._segments
-        self.site_files = SiteFiles(self.cache, self.lookups, self.fetcher)
+        self.site_files = SiteFiles(self.cache, self.lease, self.lookups, self.fetcher.whole)
+        self.snapshots = Snapshots(self.cache, self.lease, self.lookups, self.site_files)
         self.key_use = KeyUseLog(self.client)
         self.uptime = UptimeCheck(settings.keys)
 
@@ -80,6 +82,7 @@ class ClusterLink:
 
     def close(self) -> None:
         self._poll_timer.cancel()
+        self.snapshots.close()
         self.uptime.close()
         self.balancers.close()
         self._local_files.close()

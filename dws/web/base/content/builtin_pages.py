@@ -75,9 +75,8 @@ def not_found(name: str, dashboard: str = "/_dws/") -> str:
     return page("Not found", body, _dashboard(dashboard))
 
 
-def not_on_domain(path: str) -> str:
-    """Render the 404 page of a domain. Its visitors are not the operator, so it says nothing about dws."""
-    return page("Not found", f"<p>This site has no page {code(path)}.</p>")
+#: The visitors of a domain are not the operator, so its 404 page says nothing about dws.
+NOT_ON_DOMAIN: Final = page("Not found", "<p>This site has no page at this address.</p>")
 
 
 def switching_release(location: str) -> str:

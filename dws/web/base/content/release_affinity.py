@@ -110,6 +110,11 @@ def is_navigation(visitor: Visitor, path: str) -> bool:
     return path.endswith(_HTML) or "." not in path.rpartition("/")[2]
 
 
+def gets_active_release(visitor: Visitor, path: str) -> bool:
+    """Return True if `releases_for` offers no other release for a request, whatever the site's state."""
+    return not visitor.cookies and (visitor.navigates is True or not _is_asset(path))
+
+
 def releases_for(visitor: Visitor, path: str, site: str, state: SiteState, now: float) -> list[Release]:
     """Return the deployed versions of a site in which to look for `path`, in order; [] if none is active."""
     cookie = _cookie_of(visitor, site)

@@ -81,7 +81,7 @@ class ReleasedFile(Struct, frozen=True, gc=False):
     is_hashed: bool = False
 
 
-class _Choice(NamedTuple):
+class Choice(NamedTuple):
     """The site release chosen for a request, and the `current` one: the active release, or one in preview."""
 
     site: str
@@ -106,7 +106,7 @@ class SiteView:
         self._visitor = visitor
         self._root = root
         self._name = name
-        self._choices: dict[str, _Choice | None] = {}
+        self._choices: dict[str, Choice | None] = {}
         """The release chosen for each site, keyed by the name of the file that lists the site's releases."""
         self.lookups: list[Lookup] = []
         """The lookups that this view's results depend on."""
@@ -255,7 +255,7 @@ class SiteView:
                 return headers
         return None
 
-    async def _choose(self, stored: Pages, name: str) -> _Choice | None:
+    async def _choose(self, stored: Pages, name: str) -> Choice | None:
         site, state = name.removesuffix(STATE), await self._files.state(stored[name])
         releases = releases_for(self._visitor, self._name, site, state, now := time.time())
         self.expires_at = min(self.expires_at, choice_expiry(state, now))
@@ -279,11 +279,11 @@ class SiteView:
                         or was_served(self._config, state, release, self._name, page.version)
                     )
                 if has_it:
-                    return _Choice(site, release, current, state)
+                    return Choice(site, release, current, state)
             if page is not None and not releases[0].manifest:
                 # The page was private, or was uploaded after a release replaced the ordinary pages.
-                return _Choice(site, current, current, state)
-        return _Choice(site, releases[0], current, state)
+                return Choice(site, current, current, state)
+        return Choice(site, releases[0], current, state)
 
     async def _is_withdrawn(self, site: str, state: SiteState, release: Release, current: Release) -> bool:
         """Return True if a rollback has taken away the file that the request would get from a release."""
@@ -297,11 +297,11 @@ class SiteView:
                 return not await blob_of(site, current, name)
         return False
 
-    def _choice(self, name: str) -> _Choice | None:
+    def _choice(self, name: str) -> Choice | None:
         """Return the chosen release of the innermost deployed site that contains `name`, or None."""
         return next((each for each in self._above(name) if each.release.manifest), None)
 
-    def _above(self, name: str) -> Iterator[_Choice]:
+    def _above(self, name: str) -> Iterator[Choice]:
         return filter(None, map(self._choices.get, states_above(name)))
 
     def _released_folder(self) -> str:

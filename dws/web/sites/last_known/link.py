@@ -18,6 +18,7 @@ from dws.sdk.transport.config_watch import ConfigWatch
 from dws.sdk.transport.lease_keeper import LeaseKeeper
 from dws.sdk.transport.lookup_batcher import LookupBatcher
 from dws.web.base.link import ClusterLink
+from dws.web.base.sites.snapshots import Snapshots
 from dws.web.sites.last_known.state import HostState
 
 _ASK_EVERY_S: Final = 0.3
@@ -38,6 +39,7 @@ def last_known_link(link: ClusterLink, state: HostState) -> ClusterLink:
     other.watch = _GivenConfig(link.calls, link.balancer, lookups, has_keys=True)
     other.bodies = link.bodies.with_lookups(lookups)
     other.site_files = link.site_files.with_lookups(lookups, fetch)
+    other.snapshots = Snapshots(link.cache, other.lease, lookups, other.site_files)
     return other
 
 

@@ -92,6 +92,8 @@ _SYNC_WAIT_S: Final = 0.3
 _SITE_FILES_STALE_S: Final = 0.5
 #: Warnings are rate-limited, because every request fails for the same reason while the balancer is down.
 _WARN_EVERY_S: Final = 1.0
+#: The share of the cache that remembers which missing URLs were requested once.
+_MISSED_SHARE: Final = 1 / 128
 ONLY_READS: Final = ("allow", "GET, HEAD, OPTIONS")
 _REFUSALS: Final = {412: "precondition failed: the page has changed", 416: "range not satisfiable"}
 
@@ -223,6 +225,7 @@ class Pipeline:
         """Gets the requests that the cluster cannot serve now, and returns True if it has responded."""
         self._selector = VariantSelector(link)
         self._routes: Section[RouteKey, Route] = Section(link.cache)
+        self._missed: Section[int, bool] = Section(link.cache.split_off(_MISSED_SHARE))
         self._link = link
         # Every cached request uses these three, so they are kept one attribute lookup away.
         self._lease, self._watch, self._bodies = link.lease, link.watch, link.bodies
@@ -244,9 +247,9 @@ class Pipeline:
             host_of(request.known) if self._watch.config.domains or self._sites else ""
         )
 
-    def attribute(self, request: Exchange) -> None:
+    def attribute(self, request: Exchange, table: RouteTable | None = None) -> None:
         """Set the site and the bucket of a request for the logs, as far as the configuration tells them."""
-        table, path = self.table_of(request), normalize_path(request.path)
+        table, path = table or self.table_of(request), normalize_path(request.path)
         request.is_for_app = table.backend_for("GET", path) is not None
         if table.domain is None:
             name = path.removeprefix(DEPLOY) if is_reserved(path) else table.root + path
@@ -256,13 +259,13 @@ class Pipeline:
             # The host name of a preview can spell a site that does not exist.
             request.site = request.site or site_of_host(table)
 
-    def _hint(self, request: Exchange) -> str:
+    def _hint(self, request: Exchange, table: RouteTable) -> str:
         """Return the start of the reason for a request that seems to be at the wrong address, or ""."""
-        if hint := s3_hint(request):
+        if (hint := s3_hint(request)) or table.host:
             return hint
         host = host_of(request.known)
-        is_known = self.table_of(request).host or host in self._sites or host in self._permission.own_hosts
-        if is_known or host == self._hostname or is_local_name(host) or not could_be_domain(host):
+        is_known = host in self._sites or host in self._permission.own_hosts or host == self._hostname
+        if is_known or is_local_name(host) or not could_be_domain(host):
             return ""
         return f"{host} is not a domain of this cluster; "
 
@@ -326,12 +329,8 @@ class Pipeline:
                 try:
                     # 1. Resolve.
                     route = self._routes.get(key)
-                    if (
-                        route is None
-                        or time() >= route.expires_at
-                        or (route.lookups and not self._lease.covers(route.lookups))
-                    ):
-                        route = await self._resolve(request, table, key, route)
+                    if route is None or not self._is_current(route):
+                        key, route = await self._resolve(request, table, key, route)
                     if route.uses_query and query != request.query_string:
                         # Most routes serve every query string, so it becomes part of the key only now.
                         query = request.query_string
@@ -351,10 +350,7 @@ class Pipeline:
                         if not (redirector and await self._redirect(request, key, target, redirector, began)):
                             await self._send_page(request, key, route, target, began)
                     elif type(target) is Reply:
-                        if target.reason:
-                            self.attribute(request)
-                            request.reason = self._hint(request) + target.reason
-                        request.response_bytes(target.status, target.headers, target.body)
+                        self._send_reply(request, table, target)
                     elif target is None:
                         refuse_method(request, is_domain=domain is not None)
                     else:
@@ -375,6 +371,15 @@ class Pipeline:
                 raise
             if not (self.fallback and _is_outage(error, bool(target)) and await self.fallback(request, path)):
                 self.send_failure(request, error)
+
+    def _send_reply(self, request: Exchange, table: RouteTable, reply: Reply) -> None:
+        if reply.reason:
+            self.attribute(request, table)
+            request.reason = self._hint(request, table) + reply.reason
+        if reply.head:
+            request.response_prepared(reply.status, reply.head, reply.body)
+        else:
+            request.response_bytes(reply.status, reply.headers, reply.body)
 
     async def _forward(self, request: Exchange, key: RouteKey, route: Route, app: AppRoute) -> None:
         """Pass an authorized request on to its app or proxy."""
@@ -407,16 +412,30 @@ class Pipeline:
                 raise
             return None
 
+    def _is_current(self, route: Route) -> bool:
+        return time() < route.expires_at and (not route.lookups or self._lease.covers(route.lookups))
+
     async def _resolve(
         self, request: Exchange, table: RouteTable, key: RouteKey, cached: Route | None
-    ) -> Route:
-        """Return the route for a request whose cached route, if there is one, the lease does not cover."""
+    ) -> tuple[RouteKey, Route]:
+        """Return the route, with its key, for a request that has no current one under its own key."""
+        if other := self.resolver.stand_in(table, key):
+            if (route := self._routes.get(other)) is None or not self._is_current(route):
+                route = await self._new_route(table, other)
+            if route.is_missing and not route.is_private:
+                return other, route
         if cached is not None and await self._may_serve_stale(request, cached):
-            return cached
+            return key, cached
+        return key, await self._new_route(table, key)
+
+    async def _new_route(self, table: RouteTable, key: RouteKey) -> Route:
         if table.has_folder:
             self._lease.request()
         route = await self.resolver.resolve(table, key)
-        if time() < route.expires_at:
+        if route.is_missing and hash(key) not in self._missed:
+            # Most such URLs are a crawler's guesses, which never come again and must not evict anything.
+            self._missed.put(hash(key), True, 0)
+        elif time() < route.expires_at:
             self._routes.put(key, route, route_bytes(key, route))
         return route
 
@@ -589,7 +608,8 @@ class Pipeline:
         self.attribute(request)
         if isinstance(error, HttpError):
             if error.status == 401:
-                error = HttpError(401, error.text, error.headers, reason=self._hint(request) + error.reason)
+                reason = self._hint(request, self.table_of(request)) + error.reason
+                error = HttpError(401, error.text, error.headers, reason=reason)
             send_error(request, error)
             return
         self._metrics.failed()

@@ -15,30 +15,32 @@ from dws.access.visibility import visibility
 from dws.client.lookup import LocatedPage
 from dws.errors import Unreachable
 from dws.primitives.cache import Section
+from dws.protocol.names import folders_above
 from dws.protocol.namespace import kind_of
 from dws.protocol.urls import (
     INDEX,
     VERSIONS,
     WHY,
     is_rules_file,
+    name_of,
     names_read_by,
     page_name_error,
     parse_version_path,
 )
 from dws.routing.actions import Action, Canonical, File, Forward, Listing, NotFound, Refusal, ReleaseData
 from dws.routing.guards import Guard, Guards
-from dws.routing.matcher import Match, Visit, match
+from dws.routing.matcher import Match, Visit, is_left_to_files, match
 from dws.routing.table import RouteTable, compile_table
 from dws.tenancy.history import folder_of, history_of
 from dws.web.base.content import builtin_pages
 from dws.web.base.content.builtin_pages import PAGE_HEADERS
 from dws.web.base.content.conditional import private_headers
-from dws.web.base.content.release_affinity import NEW_VISITOR, Visitor
+from dws.web.base.content.release_affinity import NEW_VISITOR, Visitor, is_navigation
 from dws.web.base.link import ClusterLink
 from dws.web.base.sites.listing import render_listing
 from dws.web.base.sites.site_view import Found, SiteView
 from dws.web.proxy.header_rules import header_rules
-from dws.web.server.headers import ANY_ORIGIN, NO_STORE, Headers, url_path
+from dws.web.server.headers import ANY_ORIGIN, NO_STORE, Headers, response_head, url_path
 from dws.web.sites.apps.router import AppRouter
 from dws.web.sites.apps.routes import AppRoute
 from dws.web.sites.static.attribution import assign_site
@@ -129,6 +131,29 @@ class Resolver:
         assign_site(table, key.path, route)
         return route
 
+    def stand_in(self, table: RouteTable, key: RouteKey) -> RouteKey | None:
+        """Return the key of a fixed URL in the same deployed site, if a URL on a domain is simply missing.
+
+        If the fixed URL is missing and public too, its route serves both. So a crawler needs no new routes.
+        """
+        path, visitor, name = key.path, key.visitor, name_of(key.root + key.path)
+        current = self._link.snapshots.find(table.config, key.root, name) if key.host else None
+        if current is None or self._listings:
+            return None
+        site = current[0]
+        if site.index.may_have(name) or site.other_releases(visitor, name):
+            return None
+        if (special := site.index.special_files(name)) and any(map(is_rules_file, special)):
+            return None
+        if is_rules_file(name) or not is_left_to_files(table, key, site.rules, site.found.auth):
+            return None
+        # The response with a 404.html depends on the URL's header rules, and on whether it sets a cookie.
+        folder = next(folders_above(special[0])) if special else site.folder
+        other = folder[len(key.root) :] + ("missing" if is_navigation(visitor, name) else "missing.txt")
+        if site.rules is not NO_RULES and site.rules.block_for(path) != site.rules.block_for(other):
+            return None
+        return replace(key, path=other, raw_path=other)
+
     async def as_shown(self, name: str, url: str = "") -> tuple[LocatedPage | None, Guards]:
         """Return the page that a new visitor gets under a name, if any, and the guards of a URL for it."""
         view, guards = self._view(name), Guards(self.table_for(""), url or name)
@@ -180,8 +205,8 @@ class Resolver:
                 if redirect := await reader.view(key.path).preview(key.path, key.query):
                     route.uses_query = True
                     return _switch_release(key.visitor, redirect)
-                render = builtin_pages.not_on_domain if key.host else builtin_pages.not_found
-                return _html(404, render(key.path), _RELEASE_DATA)
+                text = builtin_pages.NOT_ON_DOMAIN if key.host else builtin_pages.not_found(key.path)
+                return _html(404, text, _RELEASE_DATA)
             case Refusal(status, reason):
                 return _html(status, builtin_pages.refused(reason), reason or _BY_RULE)
         return Reply(405, [("allow", "GET, HEAD"), NO_STORE], reason=_ONLY_READ) if action.source else None
@@ -205,13 +230,14 @@ class Resolver:
             route.is_private, file.status == 200 and not stays_here, rules_path=file.proper_path,
         )  # fmt: skip
         if file.status != 200:
+            route.is_missing = not file.source
             target.reason = _BY_RULE if file.source else _why_missing(table, key, reader)
         return target
 
     async def _not_found(self, table: RouteTable, key: RouteKey, reader: SiteReader, route: Route) -> Reply:
-        reason = _why_missing(table, key, reader)
+        reason, route.is_missing = _why_missing(table, key, reader), True
         if key.host:
-            return _html(404, builtin_pages.not_on_domain(key.path), reason)
+            return _html(404, builtin_pages.NOT_ON_DOMAIN, reason)
         if reader.view(key.path).is_deployed:
             return _html(404, builtin_pages.not_in_release(key.path), reason)
         if key.path != "/":
@@ -276,4 +302,5 @@ def _switch_release(visitor: Visitor, redirect: Headers) -> Reply:
 
 
 def _html(status: int, text: str, reason: str = "") -> Reply:
-    return Reply(status, PAGE_HEADERS, text.encode(), reason)
+    body = text.encode()
+    return Reply(status, PAGE_HEADERS, body, reason, response_head(status, PAGE_HEADERS, len(body)))

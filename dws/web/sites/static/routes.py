@@ -42,13 +42,14 @@ class RouteKey(Visit, frozen=True, gc=False):
 class Reply(Struct, frozen=True, gc=False):
     """A response that needs no stored page, such as a redirect, a folder listing or a built-in error page.
 
-    An error has a `reason` for the logs.
+    An error has a `reason` for the logs. A built-in page has its serialized `head`.
     """
 
     status: int
     headers: Headers
     body: bytes = b""
     reason: str = ""
+    head: ResponseHead | None = None
 
 
 class Variant(Struct, gc=False):
@@ -133,6 +134,7 @@ class Route(Struct, gc=False):
         is_private: True if the response is not meant for everyone: it is protected, or is a preview.
         uses_query: True if a request with another query string may get another route.
         site: The prefix of the site that the URL belongs to, with a trailing slash, or "" if there is none.
+        is_missing: True if the response is a 404 because no file, rule or backend answers the URL.
     """
 
     target: Target | None
@@ -142,6 +144,7 @@ class Route(Struct, gc=False):
     is_private: bool = False
     uses_query: bool = False
     site: str = ""
+    is_missing: bool = False
 
 
 def route_bytes(key: RouteKey, route: Route) -> int:

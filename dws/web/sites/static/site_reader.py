@@ -82,10 +82,7 @@ class SiteReader:
                     answer = await self._list(question)
 
     def _new_view(self, visitor: Visitor, root: str, path: str, lookups: list[Lookup]) -> SiteView:
-        link = self._link
-        view = SiteView(
-            link.lookups, link.site_files, self._table.config, visitor, root, name_of(root + path)
-        )
+        view = self._link.snapshots.view(self._table.config, visitor, root, name_of(root + path))
         view.lookups = lookups
         return view
 

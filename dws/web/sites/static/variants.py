@@ -106,8 +106,9 @@ class VariantSelector:
         blobs = target.released.precompressed if target.released else None
         own = target.name
         names = {encoding: own + end for encoding, end in SUFFIXES.items() if not page_name_error(own + end)}
-        config = self._link.watch.config
-        if target.is_exact or not names or (blobs is None and not is_in_site(config.buckets, own)):
+        # A 404 page is not worth another lookup for each missing URL.
+        config, is_wanted = self._link.watch.config, names and not (target.is_exact or route.is_missing)
+        if not is_wanted or (blobs is None and not is_in_site(config.buckets, own)):
             return {}
         if blobs is not None:
             located = await self._link.site_files.locate_blobs(list(blobs.values()))
@@ -130,11 +131,13 @@ class VariantSelector:
     async def _locate_beside(self, route: Route, target: PageTarget, names: list[str]) -> Pages:
         """Look up more pages of a target's folder. Raises Unavailable if its passwords have changed since."""
         site_files = names_above(target.name)
-        lookup = await self._link.lookups.locate(names[0], (*names[1:], *site_files))
+        wanted = (*names, *site_files)
+        lookup = next((it for it in route.lookups if set(it.names).issuperset(wanted)), None)
+        if lookup is None:
+            route.lookups.append(lookup := await self._link.lookups.locate(wanted[0], wanted[1:]))
         for earlier in route.lookups:
             if any(lookup.version(it) != earlier.version(it) for it in site_files if it in earlier.names):
                 raise replaced(target.name)
-        route.lookups.append(lookup)
         return lookup.pages
 
 

@@ -289,11 +289,11 @@ def test_a_rewrite_needs_the_password_that_was_stored_with_its_target(
     play: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def story(bench: Bench) -> None:
-        await bench.client.put({"/race/index.html": b"open", "/race/_redirects": b"/* /index.html 200!"})
+        await bench.client.put({"/race/app.html": b"open", "/race/_redirects": b"/* /app.html 200!"})
         get, rules = bench.gateway(sites={"h": "/race"}), SiteView.rules
 
         async def protect_and_read_rules(*arguments: Any) -> Any:
-            await bench.client.put({"/race/index.html": b"secret", "/race/_headers": PASSWORD})
+            await bench.client.put({"/race/app.html": b"secret", "/race/_headers": PASSWORD})
             return await rules(*arguments)
 
         monkeypatch.setattr(SiteView, "rules", protect_and_read_rules)

@@ -1,0 +1,226 @@
+"""New URLs cost no lookup in a deployed site and one in a plain folder, and no change is ever missed."""
+
+import asyncio
+from functools import partial
+from itertools import count, product
+
+import pytest
+
+import dws
+from dws.protocol.messages import List, Locate
+from dws.protocol.releases import preview_path
+from dws.web.base.sites import snapshots
+from tests.web.sites.static import test_pipeline
+from tests.web.sites.static.test_pipeline import PASSWORD, TEXT, reads
+
+pytestmark = pytest.mark.slow
+
+cluster, play, sent = test_pipeline.cluster, test_pipeline.play, test_pipeline.sent
+
+NUMBERS = count()
+FORMS = ("/new{}", "/new{}/", "/new{}.js", "/a{}/b/c/d/e/f/g/h/i/j.php")
+SCRIPT = "Sec-Fetch-Dest: script"
+
+
+@pytest.fixture(autouse=True)
+def no_pause(monkeypatch):
+    monkeypatch.setattr(snapshots, "_RECOMPILE_S", 0.0)
+
+
+async def change(bench, prefix, action):
+    """Change a site in a thread, because the gateways must go on confirming invalidations meanwhile."""
+
+    def run():
+        with bench.cluster.client() as client:
+            return action(dws.Site(client, prefix))
+
+    return await asyncio.to_thread(run)
+
+
+@pytest.fixture
+def deploy(tmp_path):
+    async def run(bench, prefix, files, **options):
+        folder = tmp_path / str(next(NUMBERS))
+        for name, content in ({"index.html": b"home"} | files).items():
+            (folder / name).parent.mkdir(parents=True, exist_ok=True)
+            (folder / name).write_bytes(content)
+        return await change(bench, prefix, lambda site: site.deploy(folder, allow_public=True, **options))
+
+    return run
+
+
+async def without_lookups(get, sent, folder="", *fields):
+    """Ask for new URLs until they need no lookup, and so use a snapshot. Return the last answers."""
+    while True:
+        reads(sent)
+        answers = [await get(folder + form.format(next(NUMBERS)), *fields) for form in FORMS]
+        if not reads(sent)[Locate]:
+            return answers
+        await asyncio.sleep(0.01)
+
+
+def test_new_urls_of_deployed_sites_need_no_lookup(play, sent, deploy):
+    async def story(bench):
+        await deploy(bench, "/free", {"own/404.html": b"own", "team/_headers": PASSWORD, "a.png": b"a"})
+        await deploy(bench, "/free/inner", {"404.html": b"old"})
+        await deploy(bench, "/free/inner", {"404.html": b"inner", "_redirects": b"/app/* /index.html 200"})
+        expected = {
+            "": (404, b"<!doc"), "/own": (404, b"own"), "/team": (401, b"this "), "/inner": (404, b"inner"),
+            "/inner/app": (200, b"home"),
+        }  # fmt: skip
+        for root, get in ("", bench.gateway(sites={"h": "/free"})), ("/free", bench.gateway()):
+            for folder, answer in expected.items():
+                answers = await without_lookups(get, sent, root + folder, SCRIPT)
+                assert {(it.status, it.body[:5]) for it in answers} == {answer}, (root, folder)
+            await without_lookups(get, sent, root)
+            assert (await get(f"{root}/a.png")).body == b"a" and reads(sent)[Locate] == 1
+
+    play(story)
+
+
+def test_the_next_request_after_a_change_does_not_use_the_old_snapshot(play, sent, deploy):
+    async def story(bench):
+        await deploy(bench, "/outer/site", {"a.txt": b"one"})
+        get = bench.gateway(sites={"h": "/outer/site"})
+
+        async def after(action, path):
+            await without_lookups(get, sent)
+            await action
+            answer = await get(path)
+            return answer.body if answer.status == 200 else answer.status
+
+        assert await after(deploy(bench, "/outer/site", {"b.txt": b"two"}), "/b.txt") == b"two"
+        assert await after(change(bench, "/outer/site", dws.Site.rollback), "/a.txt") == b"one"
+        assert await after(deploy(bench, "/outer/site/x/y", {"c.txt": b"inner"}), "/x/y/c.txt") == b"inner"
+        await without_lookups(get, sent)
+        assert (await get("/x/y")).status == 302
+        rewriting = {"_redirects": b"/c /x/y/c.txt 200", "x/y/c.txt": b"hidden", "d/e/_headers": PASSWORD}
+        assert await after(deploy(bench, "/outer/site", rewriting), "/d/e/f/g") == 401
+        await without_lookups(get, sent)
+        assert (await get("/c")).body == b"inner"
+
+        assert await after(bench.client.put({"/outer/_headers": PASSWORD}), "/new") == 401
+        assert await after(bench.client.remove(["/outer/_headers"]), "/new") == 404
+        await without_lookups(get, sent)
+        bench.gateways[0][0].link.lease.release()
+        await bench.client.put({"/outer/_headers": PASSWORD})
+        assert (await get("/without-lease")).status == 401
+
+    play(story)
+
+
+@pytest.mark.release
+def test_an_error_page_around_a_site_is_served_until_it_expires(play, sent, deploy):
+    async def story(bench):
+        await deploy(bench, "/around/site", {})
+        get = bench.gateway()
+        await without_lookups(get, sent, "/around/site")
+        await bench.client.put({"/around/404.html": b"around"}, keep_s=1.0)
+        assert (await get("/around/site/first")).body == b"around"
+        while any(await bench.client.stat(["/around/404.html"])):
+            await without_lookups(get, sent, "/around/site")
+            await asyncio.sleep(0.05)
+        assert (await get("/around/site/last")).body != b"around"
+
+    play(story)
+
+
+def test_previews_and_replaced_releases_are_served_beside_a_snapshot(play, sent, deploy):
+    async def story(bench):
+        await bench.client.put({"/tabs/plain.js": b"plain"})
+        await deploy(bench, "/tabs", {"old.js": b"old", "both.css": b"old"})
+        get = bench.gateway()
+        earlier = f"Cookie: {(await get('/tabs/')).header('set-cookie').partition(';')[0]}"
+        await deploy(bench, "/tabs", {"both.css": b"live"})
+        draft = await deploy(bench, "/tabs", {"both.css": b"draft", "draft.html": b"draft"}, preview=True)
+        entered = await get(preview_path("/tabs", draft.after.releases[-1]))
+        preview = f"Cookie: {entered.header('set-cookie')}"
+        await without_lookups(get, sent, "/tabs")
+        for name, fields, body in (
+            ("both.css", [], b"live"), ("both.css", [earlier], b"old"), ("both.css", [preview], b"draft"),
+            ("old.js", [], b"old"), ("plain.js", [], b"plain"), ("draft.html", [preview], b"draft"),
+        ):  # fmt: skip
+            assert (await get(f"/tabs/{name}", SCRIPT, *fields)).body == body, (name, fields)
+        assert (await get("/tabs/draft.html")).status == 404
+
+    play(story)
+
+
+@pytest.mark.release
+def test_inner_sites_beyond_the_listed_ones_are_found(play, sent, deploy, monkeypatch):
+    async def story(bench):
+        for folder in ("", "/x", "/y"):
+            await deploy(bench, f"/many{folder}", {"name.txt": folder.encode()})
+        get = bench.gateway()
+        sent.clear()
+        for _ in range(20):
+            await get(f"/many/new{next(NUMBERS)}")
+            await asyncio.sleep(0.005)
+        assert any(type(it) is List and it.prefix == "/many/" for it in sent)
+        assert (await get("/many/y/name.txt")).body == b"/y"
+
+    monkeypatch.setattr(snapshots, "LIST_MAX_ENTRIES", 2)
+    play(story)
+
+
+def test_a_new_url_of_a_plain_folder_needs_one_lookup(play, sent):
+    async def story(bench):
+        pages = ("404.html", "a.html", "b/index.html", "c/index.html", "d.html", "e.png")
+        await bench.client.put({f"/plain/{name}": TEXT for name in pages})
+        get = bench.gateway()
+        await get("/plain/first")
+        paths = {"/a": 200, "/b": 302, "/c/": 200, "/d/": 302, "/e.png": 200}
+        for path, status in (paths | {form.format(0): 404 for form in FORMS}).items():
+            reads(sent)
+            assert (await get(f"/plain{path}", "Accept-Encoding: gzip")).status == status
+            looked_up = [it for it in sent if type(it) is Locate and "/plain/_headers" in it.names]
+            assert len(looked_up) == 1, path
+
+    play(story)
+
+
+@pytest.mark.parametrize("error_page", [pytest.param({}, marks=pytest.mark.release), {"404.html": b"gone"}])
+def test_missing_urls_share_a_route_only_if_they_get_the_same_response(play, sent, deploy, error_page):
+    files = error_page | {
+        "Mixed.html": b"mixed", "docs/index.htm": b"docs", "own/a/404.html": b"own",
+        "team/_headers": PASSWORD,
+        "_headers": b"/*\n  X-All: 1\n/marked/*\n  X-Marked: 1\n/closed*\n  Basic-Auth: ann:one\n",
+        "_redirects": b"/:lang/old /new 302\n/find id=:id /docs/:id\n/gone/* /index.html 410\n",
+    }  # fmt: skip
+    paths = (
+        "/none", "/none/", "/a/b/none.php", "/none.js", "/mixed", "/MIXED.html/", "/docs", "/docs/",
+        "/own/none", "/own/a/b/none", "/team/none", "/marked/none", "/closed-none", "/de/old", "/find",
+        "/find?id=1", "/gone/none", "/staff/none", "/inner", "/inner/none", "/inner/a.txt",
+        "/_headers", "/%00", "/missing",
+    )  # fmt: skip
+
+    async def story(bench):
+        host = f"{(site := f'shared{len(error_page)}')}.example.org"
+        await deploy(bench, f"/{site}", files, domains=[host])
+        await deploy(bench, f"/{site}/inner", {"a.txt": b"a", "_redirects": b"/:name /a.txt 302"})
+        await bench.client.set_password(f"/{site}/staff/", "bob", "a long password")
+        get, plain = partial(bench.gateway(), host=host), partial(bench.gateway(), host=host)
+        bench.gateways[1][0].link.snapshots.request = lambda *_: None
+        await without_lookups(get, sent, "/inner/deep")
+        await without_lookups(get, sent)
+        for path, method, fields in product(paths, ("GET", "HEAD", "POST"), ([], [SCRIPT])):
+            expected = await plain(path, *fields, method=method)
+            assert await get(path, *fields, method=method) == expected, (path, method, fields)
+
+    play(story)
+
+
+def test_a_crawler_does_not_fill_the_cache(play, sent, deploy):
+    async def story(bench):
+        await deploy(bench, "/crawled", {}, domains=["crawled.example.org"])
+        await deploy(bench, "/nameless", {})
+        get, cache = bench.gateway(), bench.gateways[0][0].link.cache
+        for host, folder in ("crawled.example.org", ""), ("h", "/nameless"), ("h", "/no-site"):
+            if folder != "/no-site":
+                await without_lookups(partial(get, host=host), sent, folder)
+            used_bytes = cache.used_bytes
+            for number in range(50):
+                assert (await get(f"{folder}/guess{number}/a.php", host=host)).status == 404
+            assert cache.used_bytes - used_bytes < 20_000
+
+    play(story)
