@@ -46,6 +46,7 @@ class UpstreamConnection(asyncio.BufferedProtocol):
         status: The status of the response, or 0 until its head is complete.
         is_complete: True if the response, or the input of plain bytes, has ended as it should.
         is_reusable: True if nothing so far forbids another request after this response.
+        is_closed: True if no more input can arrive.
         on_open: Called with the transport of a new connection. `on_close` is called when it has closed.
     """
 
@@ -56,7 +57,7 @@ class UpstreamConnection(asyncio.BufferedProtocol):
         self.status = 0
         self.headers: Headers = []
         self.spelling = Spelling()
-        self.is_complete = self.is_reusable = False
+        self.is_complete = self.is_reusable = self.is_closed = False
         self.on_open: Callable[[asyncio.BaseTransport], None] | None = None
         self.on_close: Callable[[], object] | None = None
         self._buffer = buffer
@@ -67,7 +68,7 @@ class UpstreamConnection(asyncio.BufferedProtocol):
         self._parts_bytes = 0
         self._framing_bytes = 0
         """The bytes received since the last part of a body. httptools buffers a header until it ends."""
-        self._is_head = self._ends_with_close = self._is_paused = self._is_closed = False
+        self._is_head = self._ends_with_close = self._is_paused = False
         self._error: Exception | None = None
         self._readable: asyncio.Future[None] | None = None
         self._writable: asyncio.Future[None] | None = None
@@ -75,7 +76,7 @@ class UpstreamConnection(asyncio.BufferedProtocol):
     @property
     def is_idle(self) -> bool:
         """True if the connection is open, and has neither unread input nor unsent output."""
-        return not (self._is_closed or self._parts or self._transport.get_write_buffer_size())
+        return not (self.is_closed or self._parts or self._transport.get_write_buffer_size())
 
     def has_pending_output(self) -> bool:
         return not self._transport.is_closing() and undelivered_bytes(self._transport, self._descriptor) > 0
@@ -151,7 +152,7 @@ class UpstreamConnection(asyncio.BufferedProtocol):
         self._transport.abort()
 
     async def _wait(self) -> None:
-        if self._is_closed:
+        if self.is_closed:
             raise self._error or UpstreamError("the connection was closed")
         self.resume()
         self._readable = asyncio.get_running_loop().create_future()
@@ -167,8 +168,8 @@ class UpstreamConnection(asyncio.BufferedProtocol):
             self._readable.set_result(None)
 
     def _finish(self, error: Exception | None) -> None:
-        if not self._is_closed:
-            self._is_closed, self._error, self._parser, self.is_reusable = True, error, None, False
+        if not self.is_closed:
+            self.is_closed, self._error, self._parser, self.is_reusable = True, error, None, False
             self.is_complete |= error is None
             self._wake()
 
@@ -188,7 +189,7 @@ class UpstreamConnection(asyncio.BufferedProtocol):
 
     def buffer_updated(self, nbytes: int) -> None:
         self._on_input(self._buffer[:nbytes])
-        if self._parts_bytes >= self._read_bytes // 2 and not (self.is_complete or self._is_closed):
+        if self._parts_bytes >= self._read_bytes // 2 and not (self.is_complete or self.is_closed):
             self._is_paused = True
             self._transport.pause_reading()
 
@@ -198,7 +199,7 @@ class UpstreamConnection(asyncio.BufferedProtocol):
         self.resume_writing()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        if not self._is_closed:
+        if not self.is_closed:
             # An upstream that refuses an upload closes early, so a write fails before its response is read.
             with suppress(OSError):
                 self._on_input(os.read(self._descriptor, _FIRST_READ_BYTES))
@@ -227,7 +228,7 @@ class UpstreamConnection(asyncio.BufferedProtocol):
             self._finish(UpstreamError("its response body is incomplete"))
 
     def _on_input(self, data: bytes | memoryview) -> None:
-        if self._is_closed:
+        if self.is_closed:
             return
         if (tls := self._tls) is None:
             self._receive(data)

@@ -183,8 +183,9 @@ class HostLink:
                 is_complete = await self._copy(upstream, peer)
                 upstream.abort()
                 # The reset must not discard output, which may hold a whole response.
-                while is_complete or peer.has_pending_output():
-                    await asyncio.sleep(inf if is_complete else _DELIVERY_CHECK_S)
+                await asyncio.sleep(inf if is_complete else _DELIVERY_CHECK_S)
+                while peer.has_pending_output():
+                    await asyncio.sleep(_DELIVERY_CHECK_S)
             finally:
                 requests.cancel()
                 upstream.abort()

@@ -222,6 +222,9 @@ class Relay:
             head = request_head(request, address, proxy.request_headers)
             is_reused = (connection := _take_idle(server, checks=not is_safe)) is not None
             connection = connection or await self._start(self._connect(proxy, server.upstream))
+            if connection.is_closed:
+                connection.abort()
+                raise NotConnected("it closes each connection at once")
             await call.send(connection, head)
             server.responded_at = monotonic()
             if call.is_stream:

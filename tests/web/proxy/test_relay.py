@@ -437,6 +437,25 @@ async def test_safe_request_leaves_a_restarting_container_for_a_busier_upstream(
 
 
 @staged
+async def test_any_request_goes_to_the_next_upstream_if_its_connection_closes_before_it_is_sent(stage):
+    async def connect(proxy, address):
+        connection = await connect_as_usual(proxy, address)
+        if address.url == restarting.url:
+            await until(lambda: restarting.writers)
+            while not connection.is_closed:
+                for writer in restarting.writers:
+                    writer.close()
+                await asyncio.sleep(0.002)
+        return connection
+
+    restarting, healthy = await stage.upstream().start(), await stage.upstream().start()
+    connect_as_usual, stage.connect = stage.connect, connect
+    visitor = Visitor(stage.relay(restarting, healthy), "POST")
+    await asyncio.gather(healthy.answer(EMPTY), visitor.done)
+    assert visitor.status == 200
+
+
+@staged
 async def test_both_bodies_stream_at_the_same_time(stage):
     relay, upstream = await stage.pair()
     visitor = Visitor(relay, "POST", size=-1, more=True)
@@ -583,6 +602,7 @@ async def test_port_that_closes_each_connection_is_down(stage):
         connection = await stage.connect(proxy, address)
         await until(lambda: upstream.writers)
         upstream.writers[0].close()
+        await until(lambda: connection.is_closed)
         return connection
 
     upstream = await stage.upstream().start()
