@@ -149,7 +149,10 @@ class Review:
                 folders.add(protected_folder(name))
                 async for found in self._app_paths(name, old, new):
                     yield found
-        affected = (it for it in arriving if it[0] != it[1] or not folders.isdisjoint(folders_above(it[0])))
+        affected = (
+            (old, new) for old, new in arriving
+            if old != new or (folders and not folders.isdisjoint(folders_above(old)))
+        )  # fmt: skip
         async for found in self.pages(affected):
             yield found
         for folder in sorted(it for it in folders if folders.isdisjoint(folders_above(it[:-1]))):
@@ -280,7 +283,7 @@ class FileChange(Struct):
     consent: Consent
     stored: Mapping[str, ReadStart] = {}
     removed: Iterable[str] = ()
-    copied: Mapping[str, str] = {}
+    copied: Mapping[str, Record] = {}
     old_names: Mapping[str, str] = {}
     left_out: Sequence[PlannedFile] = ()
     is_leaving: Callable[[str], bool] | None = None
@@ -314,36 +317,31 @@ class FileChange(Struct):
         if not any(can_protect(it) or is_public(config, it) for it in chain(added, removed)):
             return []
         rules = await self._rule_files()
-        uploaded = {it: rules[it] for it in added if can_protect(it)}
+        uploaded = {it: rules[it] for it in rules.keys() & added if can_protect(it)}
         new = NewGuards(dict.fromkeys(filter(can_protect, removed), 0), {}, uploaded)
         review = Review(client, config, await client.internal.app_paths(""), new, Reach.PUBLIC)
         self._protects = await review.protects() or (not added and await review.withdraws_secret(removed))
         served = list(review.served(added))
         heads = ((it, stored[it](HEAD_BYTES)) for it in served if it in stored)
         hazards = await client.internal.runner.offload(secret_hazards, heads)
-        sources = zip(await client.stat(self.copied.values()), self.copied, strict=True)
-        hazards += await review.copied_secrets(((it.record, name) for it, name in sources if it), ROOT)
-        leaving, arriving = (
-            cache(lambda: spilled_set(removed)),
-            ((self.old_names.get(it, it), it) for it in added),
-        )
-        hazards += await exposure_hazards(
-            review.all(arriving, self.is_leaving or (lambda it: it in leaving()))
-        )
+        hazards += await review.copied_secrets(((it, name) for name, it in self.copied.items()), ROOT)
+        leaving = cache(lambda: spilled_set(removed))
+        is_leaving = self.is_leaving or (lambda name: name in leaving())
+        arriving = ((self.old_names.get(it, it), it) for it in added)
+        hazards += await exposure_hazards(review.all(arriving, is_leaving))
         hazards += await review.ineffective(rules, served)
         return hazards + await review.unseen(chain(added, removed))
 
     async def _rule_files(self) -> dict[str, bytes]:
         """Return the content of the files that can protect others, or may be meant to."""
         local = {name: read for name, read in self.stored.items() if _may_be_rules(name)}
-        local |= {
-            it.name: it.head for it in self.left_out if may_set_passwords(it.name) and it.path.is_file()
-        }
+        left_out = (it for it in self.left_out if may_set_passwords(it.name) and it.path.is_file())
+        local |= {it.name: it.head for it in left_out}
         rules = await self.client.internal.runner.offload(
             lambda: {name: read(FILE_MAX_BYTES + 1) for name, read in local.items()}
         )
         for name in filter(_may_be_rules, self.copied):
-            rules[name] = await self.client.get(self.copied[name], end=FILE_MAX_BYTES + 1)
+            rules[name] = await self.client.get(self.copied[name].name, end=FILE_MAX_BYTES + 1)
         return rules
 
 

@@ -7,6 +7,7 @@ import os
 import re
 import sys
 from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import nullcontext
 from datetime import UTC, datetime
 from functools import cache, partial
 from glob import has_magic
@@ -59,6 +60,7 @@ from dws.sdk.inputs.local_names import file_identity, windows_name_error
 from dws.sdk.paging import pages_of
 from dws.sdk.secret_search import spellings
 from dws.sdk.transfers import Source
+from dws.sdk.transport.thread_runner import complete
 
 _log = logging.getLogger("dws.client")
 
@@ -312,24 +314,19 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
         """Upload files. Raise PermissionError if that is unsafe; see `Client.upload` for the options."""
         AbstractFileSystem.put(plan := _TransferPlan(self), lpath, rpath, recursive, maxdepth=maxdepth)
         with os_errors(str(rpath)):
-            hidden = self._leave_out_hidden(plan, lpath, make_path_posix, include_hidden=include_hidden)
+            hidden = self._leave_out_hidden(plan, lpath, make_path_posix, include_hidden)
             pairs = ((self._changeable(name), Path(path)) for path, name in plan.pairs)
             files = [PlannedFile(name, path, 0) for name, path in pairs if path.is_file()]
-            secrets, stored = (
-                spellings(allow_secret, _folder(rpath), files),
-                {it.name: it.head for it in files},
-            )
+            secrets = spellings(allow_secret, _folder(rpath), files)
             consent = Consent.of(secrets, allow_public=allow_public, allow_unseen=allow_unseen)
-            with FileChange(calls_of(self._client), consent, stored, left_out=hidden):
+            stored = {it.name: it.head for it in files}
+            change = FileChange(calls_of(self._client), consent, stored, left_out=hidden)
+            # A transaction stores its files only when it ends, so no host can have them yet.
+            with nullcontext(complete(change.review())) if self._intrans else change:
                 super().put(*plan.in_safe_order(), callback=callback, **options)
 
     def _leave_out_hidden(
-        self,
-        plan: "_TransferPlan",
-        given: _Paths,
-        absolute: Callable[[LocalPath], str],
-        *,
-        include_hidden: bool,
+        self, plan: "_TransferPlan", given: _Paths, absolute: Callable[[LocalPath], str], include_hidden: bool
     ) -> list[PlannedFile]:
         """Take the hidden files out of a plan, unless the caller has named them, and return them."""
         hidden = hidden_files(cache(self._client.internal.config), include_hidden=include_hidden)
@@ -365,18 +362,14 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
     ) -> None:  # fmt: skip
         """Copy pages. Raise PermissionError if that is unsafe; see `Client.upload` for the options."""
         AbstractFileSystem.copy(plan := _TransferPlan(self), path1, path2, recursive, maxdepth)
-        consent = Consent.of(
-            spellings(allow_secret, _folder(path2)), allow_public=allow_public, allow_unseen=allow_unseen
-        )
+        secrets = spellings(allow_secret, _folder(path2))
+        consent = Consent.of(secrets, allow_public=allow_public, allow_unseen=allow_unseen)
         with os_errors(str(path2)):
-            self._leave_out_hidden(plan, path1, self._strip_protocol, include_hidden=include_hidden)
-            sources = {
-                self._changeable(target): self._strip_protocol(source) for source, target in plan.pairs
-            }
-            stats = zip(sources, self._client.stat(list(sources.values())), strict=True)
-            with FileChange(
-                calls_of(self._client), consent, copied={it: sources[it] for it, page in stats if page}
-            ):
+            self._leave_out_hidden(plan, path1, self._strip_protocol, include_hidden)
+            sources = {self._changeable(new): self._strip_protocol(old) for old, new in plan.pairs}
+            pages = zip(sources, self._client.stat(list(sources.values())), strict=True)
+            copied = {name: page.record for name, page in pages if page}
+            with FileChange(calls_of(self._client), consent, copied=copied):
                 super().copy(*plan.in_safe_order(), recursive=recursive, on_error=on_error, **options)
 
     def _stage(self, path: LocalPath) -> int:

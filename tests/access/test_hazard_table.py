@@ -292,6 +292,17 @@ def console_delete(scene, files, accepted):
     return scene.console("DELETE", f"files{name}", b"", **without_secrets(accepted))
 
 
+def console_delete_folder(scene, files, accepted):
+    [name] = scene.surplus(files)
+    return scene.console("DELETE", "folder", b"", path=name[: name.rindex("/") + 1], **accepted)
+
+
+def fsspec_transaction(scene, files, accepted):
+    with (fs := scene.fs).transaction:
+        fs.put(f"{scene.tree(files)}/", scene.prefix, recursive=True, **accepted)
+    return "" if scene.visit("members/list.csv") == 401 else "not stored"
+
+
 def without_secrets(accepted):
     return {option: value for option, value in accepted.items() if option != "allow_secret"}
 
@@ -525,12 +536,14 @@ def test_fsspec_uploads_the_hidden_files_that_it_is_given_by_name(shared_cluster
     assert scene.surplus({}) == [f"{scene.prefix}/{it}" for it in names]
 
 
+SECRET_REMOVALS = (rm_command, fsspec_rm, console_delete, console_delete_folder)
 #: The site before a change, the site after it, the front ends, and True if every host must have the change.
 WHILE_A_HOST_IS_AWAY = {
     "new password": (stored(OPEN), LOCKED, UPLOADS, True),
     "new blocking rule": (stored(OPEN), BLOCKED, UPLOADS, True),
     "restored password": (stored(LOCKED, {"_headers": b""}), LOCKED, UNDOS + RESTORES, True),
-    "removed secret": (stored(OPEN | DATABASE), OPEN, (rm_command, fsspec_rm, console_delete), True),
+    "removed secret": (stored(OPEN | DATABASE), OPEN, SECRET_REMOVALS, True),
+    "transaction": (stored(OPEN), LOCKED, (fsspec_transaction,), False),
     "unchanged password": (stored(LOCKED), LOCKED, UPLOADS, False),
     "ordinary removal": (stored(HOME, OPEN), HOME, REMOVALS, False),
 }
@@ -541,7 +554,7 @@ def test_only_a_protection_fails_while_a_host_is_away(tmp_path, is_release_run):
         cluster.hosts[1].kill()
         cluster.wait_servers(lambda servers: "dead" in {it.state for it in servers.values()}, "a dead server")
         for turn, (name, (prepare, files, front_ends, protects)) in enumerate(WHILE_A_HOST_IS_AWAY.items()):
-            for front_end in front_ends if is_release_run else front_ends[-1 - turn % 2 :: -4]:
+            for front_end in front_ends if is_release_run else front_ends[turn % len(front_ends) :: 4]:
                 prepare(scene := Scene(cluster, tmp_path))
                 assert front_end(scene, files, {}) == NOT_IN_FORCE * protects, (name, front_end)
 

@@ -133,13 +133,12 @@ async def remove_folder(call: Call) -> Document:
     call.caller.check(Action.LIST, path)
     # The folder's passwords also apply to the releases of the sites within it.
     guards = [it.name async for it in call.client.list(path, kinds=OBJECTS) if can_protect(it.name)]
+    first = await call.client.listing(path, kinds=OBJECTS)
+    removed, check = {*guards, *(it.name for it in first.records)}, partial(call.caller.check, Action.DELETE)
     change = FileChange(
-        call.client, query.consent(path), removed=guards, is_leaving=lambda it: kind_of(it) in OBJECTS
+        call.client, query.consent(path), {}, removed, is_leaving=lambda it: kind_of(it) in OBJECTS
     )
-    is_large = (await call.client.listing(path, kinds=OBJECTS)).more
-    plan = FolderRemoval(
-        path, call.caller.author, partial(call.caller.check, Action.DELETE), is_large=is_large
-    )
+    plan = FolderRemoval(path, call.caller.author, check, is_large=first.more)
     async with change, aclosing(committed_batches(call.client, plan)) as batches:
         async for _ in batches:
             if not call.request.is_awaited():

@@ -39,12 +39,8 @@ async def move(call: Call) -> Document | None:
     reason = "" if body.allow_unseen else await why_unseen(call, body.target)
     if reason and not await why_unseen(call, body.source):
         raise Unsafe([Hazard(ErrorReason.NO_EFFECT, reason, option=ALLOW_UNSEEN)])
-    wanted = Move(
-        body.source,
-        body.target,
-        [option for option in Option if getattr(body, option)],
-        body.consent(body.target),
-    )
+    options = [option for option in Option if getattr(body, option)]
+    wanted = Move(body.source, body.target, options, body.consent(body.target))
     try:
         plan = await plan_move(call.client, wanted, on_file=check, max_files=_FILES_MAX, by=caller.author)
     except NeedsOption as error:
