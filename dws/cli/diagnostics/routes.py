@@ -26,6 +26,7 @@ from dws.tenancy.config import PasswordSetting
 from dws.tenancy.validation import checked_host, could_be_domain
 from dws.web.base.link import ClusterLink
 from dws.web.base.sites.site_files import SiteFiles
+from dws.web.base.sites.snapshots import Snapshots
 from dws.web.server.headers import READS
 from dws.web.sites.static.routes import RouteKey
 from dws.web.sites.static.site_reader import SiteReader
@@ -48,7 +49,9 @@ class _Link:
         self.cache = Cache(_CACHE_BYTES)
         self.lookups, self.lease = LookupBatcher(runner.calls, balancer), LeaseKeeper(runner.calls, balancer)
         self.lease.release()  # otherwise writers would wait for this command
-        self.site_files = SiteFiles(self.cache, self.lookups, PageFetcher(runner, self.cache))
+        read = PageFetcher(runner, self.cache).whole
+        self.site_files = SiteFiles(self.cache, self.lease, self.lookups, read)
+        self.snapshots = Snapshots(self.cache, self.lease, self.lookups, self.site_files)
 
 
 async def explain(session: Session, address: str, method: str) -> list[Step]:
