@@ -62,6 +62,7 @@ class KnownFields(Struct, gc=False):
     if_unmodified_since: bytes | None = None
     if_range: bytes | None = None
     x_forwarded_proto: bytes | None = None
+    authorization: bytes | None = None
 
 
 NO_FIELDS: Final = KnownFields()

@@ -35,7 +35,7 @@ def internal_reason(error: Exception) -> str:
 
 def s3_hint(request: Exchange) -> str:
     """Return the start of the reason for an S3 request at an address that serves sites, or ""."""
-    is_s3 = request.headers.get("authorization", "").startswith("AWS")
+    is_s3 = (request.known.authorization or b"").startswith(b"AWS")
     return "the request is signed for S3, but this address serves sites; " if is_s3 else ""
 
 
