@@ -14,7 +14,7 @@ from dws.protocol.names import CONFIG_PREFIX, ROSTER_PAGE
 from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.config_calls import check_serves_pages_before_proxy, check_unreserved
 from dws.sdk.password_review import follow_domain
-from dws.sdk.publication import proxy_removal_hazards
+from dws.sdk.publication import proxy_removal_hazards, root_proxy_hazards
 from dws.sdk.site_calls import SiteCalls
 from dws.tenancy import proxies
 from dws.tenancy.audit import AuditEntry
@@ -91,7 +91,7 @@ class ProxyCalls(SiteCalls):
             error_page: The HTML, in UTF-8, that visitors get when no upstream answers.
             tls_name: The name in the certificates of `https://` upstreams, if their addresses lack it.
             default_host: The name of the host of local addresses, if `on` is empty.
-            allow_public: Do not raise Unsafe if the domain loses passwords or rules of its former site.
+            allow_public: Do not raise Unsafe if the domain would lose a password or publish private files.
         """
         host, path = proxies.checked_name(name)
         parsed = proxies.checked_upstreams(upstreams, host)
@@ -124,6 +124,7 @@ class ProxyCalls(SiteCalls):
         records: list[Setting] = [domain]
         if domain.prefix and not proxy.path:
             check_serves_pages_before_proxy(await self.status())
+            require_accepted(await root_proxy_hazards(self, config, domain), consent)
         if domain.host not in config.domains:
             check_unreserved(domain.host, await self.status())
             # A client before 0.7.0 removes a domain without its proxies, which must not return.

@@ -17,7 +17,7 @@ from dws.hazards import Hazard, exposure
 from dws.primitives.grouping import grouped
 from dws.protocol import releases
 from dws.protocol.limits import LIST_MAX_ENTRIES
-from dws.protocol.messages import List
+from dws.protocol.messages import List, is_upstream
 from dws.protocol.names import folders_above, site_of
 from dws.protocol.namespace import FILES
 from dws.protocol.urls import is_rules_file
@@ -168,6 +168,20 @@ async def password_removal_hazards(client: ClientCalls, after: ClusterConfig, pr
     served = await served_files(client, prefix)
     opened = (it for it in served.files if is_public(after, it) and not setting_for(after, it))
     return await _content_hazards(client, prefix, served, await client.internal.runner.offload(list, opened))
+
+
+async def root_proxy_hazards(client: ClientCalls, config: ClusterConfig, domain: Domain) -> list[Hazard]:
+    """Return a hazard if a proxy would replace `dws serve proxy`, beside which private files are hidden."""
+    prefix, apps = domain.prefix, (await client.status()).apps
+    if visibility(config, prefix).is_open or any(
+        it.prefix == prefix and not is_upstream(it.app) for it in apps
+    ):
+        return []
+    has_app = any(it.prefix == prefix for it in apps) or prefix in await client.internal.app_paths("")
+    if not has_app or await _active_release(client, prefix[:-1]):
+        return []
+    text = f"in the place of `dws serve proxy`, this proxy would publish the private files in {prefix}"
+    return [exposure(text, f"first run `dws domain rm {shlex.quote(domain.host)}`")]
 
 
 async def proxy_removal_hazards(client: ClientCalls, proxy: Proxy) -> list[Hazard]:

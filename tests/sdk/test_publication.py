@@ -14,8 +14,10 @@ from dws.access import secret_files
 from dws.cli import exits
 from dws.primitives.grouping import grouped
 from dws.sdk import secret_search
+from tests.access.upstream import running_upstream
 from tests.support.launcher.launch import launch
-from tests.web.console.api_client import Api, tree
+from tests.support.waiting import until
+from tests.web.console.api_client import Api, fetch, tree
 from tests.web.s3.boto import connect
 from tests.web.s3.sender import Credentials, Sender
 
@@ -146,6 +148,20 @@ def test_ordinary_change_needs_no_consent(shared_cluster, files, prepare, change
     changes = shared_cluster.admin.audit_log()
     change.call(shared_cluster.admin, name)
     assert len(shared_cluster.admin.audit_log()) == len(changes) + 1
+
+
+def test_proxy_that_replaces_a_process_does_not_publish_the_applications_bucket(tmp_path):
+    with launch(tmp_path) as cluster, running_upstream() as upstream:
+        name = cluster.bucket()
+        cluster.admin.add_domain("app.test", to=f"/{name}")
+        cluster.add("proxy", upstream, "--at", f"/{name}", role="proxy").start()
+        until(
+            lambda: fetch(cluster.gateway, headers={"Host": "app.test"}).status == 200, "the proxy to answer"
+        )
+        cluster.admin.put({f"/{name}/pay.csv": b"private"})
+        with pytest.raises(dws.Unsafe, match=r"dws domain rm app\.test"):
+            cluster.admin.add_proxy("app.test", [upstream])
+        assert fetch(f"{cluster.gateway}/pay.csv", headers={"Host": "app.test"}).body != b"private"
 
 
 def test_domain_does_not_publish_a_secret_of_a_release(shared_cluster, tmp_path):
