@@ -69,15 +69,15 @@ class Guards:
     def cover(self, name: str, auth: AuthFiles, is_preview: bool = False, *, is_sent: bool = False) -> None:
         """Reveal a name, and add its passwords."""
         # A request has only one Authorization header, so the operator's token overrides the site's password.
-        if self.reveal(name, is_sent=is_sent):
+        if self.reveal(name, is_sent=is_sent) and (auth or self._table.config.passwords):
             self._add(passwords_for(self._table.config, name, auth, is_preview))
 
     def cover_in_any_case(self, name: str, auth: AuthFiles, prefix: str) -> None:
         """Add the guards of a name for a backend that may ignore the letter case below its `prefix`."""
         config = self._table.config
-        if is_closed(config, name):
+        if config.has_private and is_closed(config, name):
             self.reveal(name)
-        if not self.private:
+        if (config.passwords or auth) and not self.private:
             setting = setting_among(self._table.lowered_passwords, name.lower())
             if setting is None or not setting.prefix.startswith(prefix):
                 setting = setting_for(config, name)

@@ -154,8 +154,8 @@ def match(table: RouteTable, visit: Visit, *, listings: bool = False) -> Asking[
         return Match((), Redirect(status, location, source=source), uses_query=True)
     matcher = _Matcher(table, visit, listings)
     action = yield from matcher.action()
-    if visit.is_preflight and type(action) is WrongMethod:
-        # A browser sends no credentials with it, and the response is the same for every path.
+    if type(action) is ReleaseData or (visit.is_preflight and type(action) is WrongMethod):
+        # Neither reveals a file. A preview's link has its own secret, and a preflight has no credentials.
         return Match((), action, matcher.uses_query)
     uses_query = matcher.uses_query or type(action) in (Redirect, Canonical)
     return Match(matcher.guards.all(), action, uses_query)
@@ -190,24 +190,24 @@ class _Matcher:
         table, visit = self._table, self._visit
         if backend := table.backend_at(visit.path):
             return (yield from self._backend(backend))
+        if not table.has_folder:
+            if table.root_backend:
+                return (yield from self._backend(table.root_backend))
+            self.guards.cover(table.root + visit.path, {})
+            return NotFound()
         if table.root_backend and table.root_backend.is_dormant:
             # An app that has been down for long keeps only a domain that has no home page of its own.
             if not table.host or (yield Find(table.root, "/", [name_of(f"{table.root}/")])).page:
                 self._root_backend = None
         name = name_of(table.root + visit.path)
-        if not table.has_folder:
-            self.guards.cover(name, {})
-        elif not (problem := self._name_error(name)):
+        if not (problem := self._name_error(name)):
             return (yield from self._site(name, ignores_case))
-        elif visit.is_read and kind_of(name) in (Kind.RELEASE, Kind.LOCK):
+        if visit.is_read and kind_of(name) in (Kind.RELEASE, Kind.LOCK):
             return ReleaseData()
-        elif not (self._root_backend and (table.host or not is_reserved(name))):
-            return (
-                Refusal(name_error_status(name), f"the page name {problem}")
-                if visit.is_read
-                else WrongMethod()
-            )
-        return (yield from self._backend(self._root_backend)) if self._root_backend else NotFound()
+        if self._root_backend and (table.host or not is_reserved(name)):
+            return (yield from self._backend(self._root_backend))
+        refusal = Refusal(name_error_status(name), f"the page name {problem}")
+        return refusal if visit.is_read else WrongMethod()
 
     def _name_error(self, name: str) -> str | None:
         raw = self._visit.raw_path
@@ -246,7 +246,7 @@ class _Matcher:
     def _find(self, question: Find) -> Asking[Files]:
         """Ask for files. Those that a domain must not publish count as missing."""
         table, backend = self._table, self._root_backend
-        files: Files = (yield question) if table.has_folder else Files(question, table.root)
+        files: Files = yield question
         if backend and backend.may_be_proxy and not backend.proxy and files.page and not files.is_released:
             # The application behind `dws serve proxy` may keep its data in the folder.
             if visibility(table.config, files.page, table.host) is Visibility.PUBLISHED:
@@ -367,7 +367,7 @@ class _Matcher:
         """Return the action for a URL that a backend would answer, after the site's rules for its paths."""
         visit, prefix = self._visit, self._table.path_of(backend)
         files = yield from self._guard_path(prefix, visit.path)
-        rule = self._rule(self._backend_rules(files, prefix))
+        rule = None if files.rules is NO_RULES else self._rule(self._backend_rules(files, prefix))
         if rule and (action := (yield from self._instead_of_backend(files, rule))):
             if visit.is_read or type(action) is not File or action.status != 200:
                 return action
@@ -405,9 +405,8 @@ class _Matcher:
     def _rewrite_to_backend(self, files: Files, rule: Rewrite, backend: Backend) -> Asking[Action | None]:
         """Return the action for a rewrite to a backend, or None if the backend belongs to another site."""
         visit, table, path = self._visit, self._table, normalize_path(rule.path)
-        if not backend.prefix.startswith(f"{files.site}/") or (
-            not files.site and self._is_customers(backend.prefix)
-        ):
+        is_own = backend.prefix.startswith(f"{files.site}/")
+        if not is_own or (not files.site and self._is_customers(backend.prefix)):
             return None
         prefix, site = table.path_of(backend), files.site[len(table.root) :]
         target = yield from self._guard_path(prefix, path)
@@ -434,13 +433,17 @@ class _Matcher:
         Only the backend's prefix is published. If a reading leaves it, the backend gets the normalized path.
         """
         prefix = self._table.path_of(action.backend)
-        for raw_path in (action.raw_path, _encoded(action.path)):
-            sent = raw_path or self._visit.raw_path
-            readings = other_readings(sent, unquote(sent))
-            if readings is not None and all(f"{it}/".startswith(f"{prefix}/") for it in readings):
-                yield from self._guard_readings(prefix, readings)
-                return replace(action, raw_path=raw_path)
-        return _AMBIGUOUS
+
+        def readings_within(raw_path: str) -> set[str] | None:
+            found = other_readings(raw_path, unquote(raw_path))
+            return None if found and not all(f"{it}/".startswith(f"{prefix}/") for it in found) else found
+
+        if (readings := readings_within(action.raw_path or self._visit.raw_path)) is None:
+            action = replace(action, raw_path=_encoded(action.path))
+            if (readings := readings_within(action.raw_path)) is None:
+                return _AMBIGUOUS
+        yield from self._guard_readings(prefix, readings)
+        return action
 
     def _guard_readings(self, prefix: str, readings: set[str]) -> Asking[None]:
         for path in sorted(readings):
@@ -482,6 +485,8 @@ class _Matcher:
         return files
 
     def _live_rules(self, root: str, name: str) -> Asking[Files]:
+        if not self._table.has_folder:
+            return Files(Find(root, "/", is_live=True), root)
         # A URL need not be a valid page name, but only the folders with valid names can hold rules.
         folders = folders_above(name[:NAME_MAX_BYTES])
         folder = next((it for it in folders if not page_name_error(name_of(it))), ROOT)
