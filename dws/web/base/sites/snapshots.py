@@ -130,7 +130,7 @@ class Snapshots:
 
     async def _compile(self, config: ClusterConfig, root: str, site: str) -> None:
         try:
-            if snapshot := await self.view(config, NEW_VISITOR, root, f"{site}/{INDEX}").compile(site):
+            if snapshot := await self.view(config, NEW_VISITOR, root, f"{site}/").compile():
                 self._cached.put((root, site), snapshot, snapshot.size_bytes())
         except DwsError as error:
             _log.debug("requests for %a need lookups until its snapshot is compiled: %s", site, error)
@@ -167,11 +167,12 @@ class SnapshotView(SiteView):
     async def rules(self, found: Found) -> Rules:
         return self._snapshot.rules if self._snapshot else await super().rules(found)
 
-    async def compile(self, site: str) -> Snapshot | None:
-        """Return a snapshot of the site whose home page this view shows, or None if it cannot have one."""
-        error_pages = not_found_pages(self._root, self._name[len(self._root) :])
+    async def compile(self) -> Snapshot | None:
+        """Return a snapshot of the site whose folder this view shows, or None if it cannot have one."""
+        folder = self._name
+        error_pages = not_found_pages(self._root, folder[len(self._root) :])
         found = await super().locate(error_pages)
-        if (choice := self._choice(self._name)) is None or self.site != site:
+        if (choice := self._choice(folder)) is None or f"{self.site}/" != folder:
             return None
         # Repair gives a page new copies without any notice.
         for name in filter(found.pages.__contains__, error_pages):
@@ -179,11 +180,11 @@ class SnapshotView(SiteView):
         listed_at, rules = self.lookups[0].shown, await self.rules(found)
         states = {it.removesuffix(STATE): await self._files.state(self._stored[it]) for it in self._choices}
         index = await self._files.index(choice.site, choice.release)
-        inner = await self._batcher.ask(List(f"{site}/", "", LIST_MAX_ENTRIES, suffix=STATE))
+        inner = await self._batcher.ask(List(folder, "", LIST_MAX_ENTRIES, suffix=STATE))
         if not isinstance(inner, Listing) or inner.more:
             return None
         return Snapshot(
-            f"{site}/", self._choices, states, index, found, rules, frozenset(error_pages),
+            folder, self._choices, states, index, found, rules, frozenset(error_pages),
             frozenset(it.name for it in inner.records), listed_at, self.lookups, self.expires_at,
             self._config.checksum,
         )  # fmt: skip
