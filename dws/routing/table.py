@@ -5,7 +5,9 @@ site's files are compiled separately, once for each version of a file, because t
 between releases. The matcher asks for those that apply.
 """
 
+from bisect import bisect_left
 from collections.abc import Iterable
+from functools import lru_cache
 from typing import Final
 
 from msgspec import Struct
@@ -117,8 +119,15 @@ def compile_table(config: ClusterConfig, host: str, apps: Iterable[Backend], fol
     root_backend = by_prefix.pop(f"{root}/", None)
     backends = tuple(sorted(by_prefix.values(), key=lambda it: len(it.prefix), reverse=True))
 
-    scopes = sorted(it for it in config.passwords if it[0].startswith(f"{root}/"))
+    # The character after the slash is `0`, so this is the range of the prefixes below the root.
+    every = _password_scopes(config)
+    scopes = every[bisect_left(every, (f"{root}/",)) : bisect_left(every, (f"{root}0",))]
     lowered = {(prefix.lower(), previews): config.passwords[prefix, previews] for prefix, previews in scopes}
     return RouteTable(
         config, host if domain else "", domain, preview, root, has_folder, backends, root_backend, lowered
     )
+
+
+@lru_cache(1)
+def _password_scopes(config: ClusterConfig) -> list[tuple[str, bool]]:
+    return sorted(config.passwords)
