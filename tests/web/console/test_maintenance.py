@@ -73,7 +73,8 @@ def test_user_can_set_list_and_remove_passwords(signed_in, client, site, bucket,
     console.photograph("edit-consent")
     console.dismiss()
     console.go("sites", site=bucket)
-    assert console.rows("Passwords") == [f"{bucket} (only previews)", f"{bucket}members/"]
+    protected = f"{bucket}members/\n{bucket.strip('/')}.test/members/"
+    assert console.rows("Passwords") == [f"{bucket} (only previews)", protected]
     console.photograph("passwords")
     console.click(f"Remove the password of ann for {bucket}members/")
     console.sees("It is the last one")
