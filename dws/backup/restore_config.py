@@ -186,7 +186,10 @@ class ConfigRestore:
         for entry in job.archive.entries(job.backup):
             self._note(entry)
         private = private_setting(job.archive.end(job.backup).private, self._entries.values())
-        self._saved_config = ClusterConfig(map(record_of, self._entries.values()), private)
+        self._saved_records = list(map(record_of, self._entries.values()))
+        self._saved_config = ClusterConfig(self._saved_records, private)
+        # A temporary password is not restored, so its pages, which may be older versions, are withheld.
+        self._entries = {name: it for name, it in self._entries.items() if not _is_temporary(name)}
         self._saved = self._saved_config.buckets
         self._stored: dict[str, Record] = {}
         """The records that this restore has stored, or in a dry run would have."""
@@ -203,7 +206,7 @@ class ConfigRestore:
         if can_protect(name):
             self._guards.append(entry)
         # A backup that an older release has made includes the pages that are tied to its cluster.
-        if kind_of(name) is Kind.CONFIG and not (is_tied_to_cluster(name) or _is_temporary(name)):
+        if kind_of(name) is Kind.CONFIG and not is_tied_to_cluster(name):
             self._entries[name] = entry
         elif kind_of(name) is Kind.LOG and self._job.is_wanted(name):
             self._logs[next(filter(name.startswith, UNLISTED_PREFIXES))].append(entry)
@@ -252,9 +255,7 @@ class ConfigRestore:
         self._buckets = dict(live.buckets)
         if live.buckets.get(ROOT, DEFAULTS).public and self._saved.get(ROOT, DEFAULTS).public is None:
             # What nobody had made public is private, so it must not inherit this cluster's public `/`.
-            self._saved_config = ClusterConfig(
-                map(record_of, self._entries.values()), self._saved_config.private, has_keys=True
-            )
+            self._saved_config = ClusterConfig(self._saved_records, self._saved_config.private, has_keys=True)
         self._foreign = foreign_buckets(self._job, self._saved_config, live)
         yield from self._protections(current, live)
         self._require_protections(current | self._stored)
@@ -542,7 +543,7 @@ class ConfigRestore:
         same = {name for name, it in self._entries.items() if name in current and _is_same(current[name], it)}
         # The same credential may have been imported, and even revoked, under another name.
         taken_ids = ClusterConfig(record for name, record in current.items() if name not in same).keys
-        is_too_old = may_predate_forgotten(map(record_of, self._entries.values()), current.values())
+        is_too_old = may_predate_forgotten(self._saved_records, current.values())
         actions, keys = {}, {}
         for name, entry in wanted.items():
             setting = setting_of(record_of(entry))

@@ -14,7 +14,9 @@ from typing import Any
 import pytest
 
 from dws.backup.archive import Archive
+from dws.backup.hiding import hide, reveal
 from dws.backup.locked_versions import listed_versions
+from dws.backup.restore_plan import HIDING_USER
 from dws.errors import Refused, TimedOut
 from dws.protocol.limits import MIB
 from dws.protocol.messages import COMPLIANCE, GOVERNANCE, ObjectLock
@@ -198,6 +200,19 @@ def test_visitors_never_get_an_older_version_that_is_being_restored(
     restore(target, *arguments, "--overwrite")
     assert (new.get(f"/{bucket}/a"), new.passwords()) == (b"final", [])
     assert sorted(content for content, _ in versions_in(new, bucket)["a"]) == [b"final", b"mistake"]
+
+
+def test_a_file_that_a_restore_was_hiding_during_the_backup_is_withheld_for_its_password(
+    source: NodeCluster, target: NodeCluster, old: Client, new: Client, tmp_path: Path
+) -> None:
+    old.create_bucket("unfinished", public=True)
+    hide(old, HIDING_USER, ["/unfinished/a"])
+    old.put({"/unfinished/a": b"mistake", "/unfinished/b": b"final"})
+    dws(source, "backup", tmp_path)
+    reveal(old, HIDING_USER, "/unfinished")
+    result = dws(target, "restore", tmp_path, "/unfinished")
+    assert "the password of /unfinished/a/ protected" in result.stderr
+    assert [it.name for it in new.list("/unfinished/")] == ["/unfinished/b"]
 
 
 @pytest.mark.parametrize("is_live", [pytest.param(False, marks=pytest.mark.release), True])
