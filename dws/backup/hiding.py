@@ -14,22 +14,22 @@ from dws.tenancy.passwords import checked_prefix
 _PASSWORDS_MAX: Final = 8
 
 
-def hide(client: Client, user: str, names: Iterable[str], by: str = "") -> None:
+def hide(client: Client, user: str, names: Iterable[str]) -> None:
     """Give pages a password that nobody knows. It outlasts a kill, and does not affect signed requests."""
     paths: list[str] = []
     for number, name in enumerate(names):
         paths = [*paths, name] if number < _PASSWORDS_MAX else [commonpath([*paths, name])]
     for prefix in set(map(_password_prefix, paths)):
         with suppress(NotInForce):  # a host that lacks the password also lacks the pages that follow it
-            client.set_password(prefix, user, secrets.token_urlsafe(), by=by)
+            client.set_password(prefix, user, secrets.token_urlsafe())
 
 
-def reveal(client: Client, user: str, path: str, by: str = "") -> None:
+def reveal(client: Client, user: str, path: str) -> None:
     """Remove the passwords that `hide` has set below a path, in this run or an earlier one."""
     folder = _password_prefix(path)
     for password in client.passwords():
         if password.user == user and password.prefix.startswith(folder):
-            client.remove_password(password.prefix, user, by=by, allow_public=True)
+            client.remove_password(password.prefix, user, allow_public=True)
 
 
 def _password_prefix(path: str) -> str:

@@ -4,7 +4,7 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from heapq import merge
 from itertools import chain
@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from dws.backup.base.manifest import CONTENT_KINDS
 from dws.backup.base.reporter import Reporter
-from dws.backup.locked_versions import lock_time, locked_buckets, versions_to_save
+from dws.backup.locked_versions import lock_time, versions_to_save
 from dws.client.operation import SimpleRequest
 from dws.errors import DwsError, Full, Stale, TimedOut
 from dws.protocol.messages import (
@@ -98,8 +98,7 @@ class LiveListing:
         self._client = client
         self._before = before
         self._with_versions = with_versions
-        self.locked = locked_buckets(client)
-        self.versioned = _versioned(ClusterConfig(client.list(BUCKETS)))
+        self.locked, self.versioned = _locked_and_versioned(client.list(BUCKETS))
 
     def content(self) -> Iterator[SnapshotEntry]:
         """Yield the versions of all pages but the configuration and the logs, by name and oldest first."""
@@ -145,9 +144,7 @@ class Snapshot:
                 elif entry.record.name.startswith(TENANCY_PREFIXES):
                     self._internal.append(entry.record)
         claim.request = replace(claim.request, newest_version=newest_version)
-        config = ClusterConfig(self.internal(BUCKETS))
-        self.locked = {name for name, bucket in config.buckets.items() if bucket.object_lock is not None}
-        self.versioned = _versioned(config)
+        self.locked, self.versioned = _locked_and_versioned(self.internal(BUCKETS))
         self._now = lock_time(client) if self.locked else 0.0
 
     def content(self) -> Iterator[SnapshotEntry]:
@@ -226,5 +223,7 @@ def _ask(client: Client, request: ReadSnapshot) -> SnapshotPart:
     return part
 
 
-def _versioned(config: ClusterConfig) -> set[str]:
-    return {name for name, bucket in config.buckets.items() if bucket.versioning}
+def _locked_and_versioned(records: Iterable[Record]) -> tuple[set[str], set[str]]:
+    buckets = ClusterConfig(records).buckets
+    locked = {name for name, it in buckets.items() if it.object_lock is not None}
+    return locked, {name for name, it in buckets.items() if it.versioning}

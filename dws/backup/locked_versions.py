@@ -12,14 +12,6 @@ from dws.protocol.messages import PageVersion, Versions, View
 from dws.runtime.spill import Sorter
 from dws.sdk.client import Client, calls_of
 from dws.sdk.paging import versions_of
-from dws.tenancy.config import ClusterConfig
-from dws.tenancy.records import BUCKETS
-
-
-def locked_buckets(client: Client) -> set[str]:
-    """Return the names of the buckets that have Object Lock."""
-    buckets = ClusterConfig(client.list(BUCKETS)).buckets
-    return {name for name, bucket in buckets.items() if bucket.object_lock is not None}
 
 
 def listed_versions(

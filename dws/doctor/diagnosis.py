@@ -16,12 +16,11 @@ from dws.doctor.probes import clock_skew_s, probe_servers
 from dws.doctor.release_survey import CHECK_MAX_S
 from dws.doctor.reports import DoctorReport
 from dws.doctor.rules.alerts import receiver_findings
-from dws.doctor.rules.cluster import examine
+from dws.doctor.rules.cluster import examine, is_steady
 from dws.doctor.rules.findings import Diagnosis, Finding, Observations, ServerProbe, is_unchecked, notice
 from dws.doctor.rules.hosts import adapted_to_hosts
 from dws.doctor.rules.proxies import proxy_findings
 from dws.doctor.rules.refusals import refusals_query, refused_key_findings
-from dws.doctor.rules.steadiness import is_steady
 from dws.doctor.rules.tenancy import certificate_findings, refused_visitor_findings
 from dws.doctor.scans import Scans
 from dws.doctor.surveys import Survey
@@ -154,7 +153,9 @@ class Checks:
         """Run the checks, and return the findings with the state of each host. Raises DwsError."""
         diagnosis, status = self.run()
         hosts = listing_of(self._hosts.snapshot).hosts if self._hosts.snapshot else []
-        return DoctorReport.of(diagnosis, status, hosts if self._hosts.on_hosts else None)
+        return DoctorReport(
+            diagnosis, len(status.servers), status.pages, hosts if self._hosts.on_hosts else None
+        )
 
     def _probe_servers(self, status: ClusterStatus) -> Sequence[Finding]:
         self._probes = probe_servers(self._session, status)

@@ -1,13 +1,13 @@
 """What `dws doctor` and `dws host ls` print, in the form in which a gateway sends it to an administrator."""
 
-from typing import Generic, Self, TypeVar
+from typing import Generic, TypeVar
 
 from msgspec import Struct
 
 from dws.doctor.rules.findings import Diagnosis
 from dws.host.overview.listing import HostEntry, HostListing
 from dws.logs.reading import LogPage
-from dws.protocol.messages import ClusterStatus, Error
+from dws.protocol.messages import Error
 
 
 class DoctorReport(Struct):
@@ -17,10 +17,6 @@ class DoctorReport(Struct):
     server_count: int
     page_count: int
     hosts: list[HostEntry] | None = None
-
-    @classmethod
-    def of(cls, diagnosis: Diagnosis, status: ClusterStatus, hosts: list[HostEntry] | None = None) -> Self:
-        return cls(diagnosis, len(status.servers), status.pages, hosts)
 
 
 Report = TypeVar("Report", bound=DoctorReport | HostListing | LogPage | str)

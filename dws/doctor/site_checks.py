@@ -52,14 +52,12 @@ def sites_of(config: ClusterConfig, setting: Mapping[str, str]) -> Sites:
     return Sites(local_sites({**setting, **domains}).roots, config.buckets)
 
 
-def check_file(
-    name: str, origin: str, start: bytes, sites: Sites, is_deploy: bool = False
-) -> Iterator[Finding]:
+def check_file(name: str, origin: str, start: bytes, sites: Sites) -> Iterator[Finding]:
     """Yield the problems in the `start` of a rule file. Raise BadRequest unless it is text."""
     data = start if len(start) <= FILE_MAX_BYTES else None
     if data and is_in_site(sites.buckets, name):
         check_text(name, data, origin)
-    yield from rule_file_findings(name, origin, data, sites, is_deploy)
+    yield from rule_file_findings(name, origin, data, sites)
 
 
 def line_of(finding: Finding) -> str:
@@ -73,9 +71,7 @@ def deploy_warnings(plan: Iterable[PlannedFile], site: str) -> list[str]:
     """Return the problems in a deploy's rule files. Its review checks passwords and `netlify.toml`."""
     sites = local_sites({"": site})
     files = (it for it in plan if is_rules_file(it.name) and not is_netlify_toml(it.name))
-    found = (
-        each for it in files for each in check_file(it.name, it.origin, read_rules(it.path), sites, True)
-    )
+    found = (each for it in files for each in check_file(it.name, it.origin, read_rules(it.path), sites))
     return [line_of(it) for it in found if it.code != "password-misplaced"]
 
 

@@ -188,7 +188,7 @@ class ObjectImport:
         )
 
     def copy(
-        self, arguments: Sequence[str] = (), by: str = "",
+        self, arguments: Sequence[str] = (),
         on_progress: Callable[[int, int], None] = lambda versions, size_bytes: None,
         warn: Callable[[str], None] | None = None,
     ) -> Changes:  # fmt: skip
@@ -197,7 +197,7 @@ class ObjectImport:
             self._count(checks=False)
             self._has_listed_again = True
         # The plan runs even without pending keys, because it also cleans up after a killed run.
-        change = BulkChange("import", (f"/{self._keys.source.name}/",), tuple(arguments), by)
+        change = BulkChange("import", (f"/{self._keys.source.name}/",), tuple(arguments))
         with ThreadPoolExecutor(_READER_THREADS) as pool:
             plan = _ImportPlan(change, self._keys, pool, self._found, on_progress)
             plan.warn = warn or plan.warn
@@ -255,7 +255,7 @@ class _ImportPlan(Plan[_Batch]):
         self._lock = Lock()
 
     async def stages(self, client: ClientCalls) -> AsyncIterator[Iterable[_Batch]]:
-        keys, by = self._keys, self.change.by
+        keys = self._keys
         keys.refresh()
         # Rule files go one at a time, because each is checked against the others.
         for name, wanted in self._rule_files.items():
@@ -264,10 +264,10 @@ class _ImportPlan(Plan[_Batch]):
                     yield stage
         self._rule_files.clear()
         yield _batches(self._ordinary_plans(), self._admit_or_defer)
-        hide(keys.client, _USER, self._hidden, by)
+        hide(keys.client, _USER, self._hidden)
         for stage in self._versioned_stages(self._deferred, self._needs_versioning, self._admit):
             yield stage
-        reveal(keys.client, _USER, f"/{keys.bucket.name}/{keys.source.prefix}", by)
+        reveal(keys.client, _USER, f"/{keys.bucket.name}/{keys.source.prefix}")
         if is_kept := is_wipe(len(self._removals), self._remaining_keys):
             keys.omit(f"/{keys.bucket.name}/", _WIPE)
         else:
@@ -367,7 +367,7 @@ class _ImportPlan(Plan[_Batch]):
     def _set_versioning(self, state: str) -> None:
         keys = self._keys
         # After a kill in between, `BucketImport` suspends versioning again.
-        keys.bucket = keys.client.set_bucket(keys.bucket.name, versioning=state, by=self.change.by)
+        keys.bucket = keys.client.set_bucket(keys.bucket.name, versioning=state)
 
 
 def _batches(plans: Iterable[KeyPlan], admit: Admit) -> Iterator[_Batch]:

@@ -5,6 +5,7 @@ import threading
 from blake3 import blake3
 
 from dws.backup.base.manifest import BackupEntry
+from dws.backup.base.retention import Retention
 from dws.backup.encrypted.keys import RecoveryKey
 from dws.backup.encrypted.opening import reading, writing
 from dws.backup.stores.interface import Lifecycle, LockSettings, StoredObject, StoreError
@@ -115,7 +116,7 @@ def back_up(store, pages, *, keep=0, verify=False, key=KEY):
         writer.set_baseline(writer.finish(*stage(writer, pages)))
         writer.protect(Warnings())
         if keep:
-            writer.keep(keep)
+            writer.keep(Retention(last=keep))
     return writer
 
 

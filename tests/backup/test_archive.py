@@ -9,6 +9,7 @@ import pytest
 from blake3 import blake3
 
 from dws.backup.archive import Archive, BackupEntry, BackupFooter, WritableArchive, writable
+from dws.backup.base.retention import Retention
 from dws.errors import ConfigError, DwsError, IntegrityError
 from tests.stores.interruptions import failing
 
@@ -44,8 +45,8 @@ def test_equal_bytes_are_kept_once_for_all_backups(archive: WritableArchive) -> 
 def test_pruning_keeps_only_the_contents_of_retained_backups(archive: WritableArchive) -> None:
     back_up(archive, ("/a", b"old"), ("/b", b"both"))
     newest = back_up(archive, ("/a", b"new"), ("/b", b"both"))
-    assert archive.keep(2) == 0
-    assert archive.keep(1) == 1
+    assert archive.keep(Retention(last=2)) == 0
+    assert archive.keep(Retention(last=1)) == 1
     assert archive.backups() == [newest]
     assert sorted(archive.digests()) == sorted(blake3(data).hexdigest() for data in (b"new", b"both"))
 
@@ -54,7 +55,7 @@ def test_a_new_backup_is_the_newest_even_if_the_clock_went_back(archive: Writabl
     manifests = archive.directory / "manifests"
     (manifests / f"{back_up(archive)}.jsonl").rename(manifests / "29990101T000000Z.jsonl")
     new = back_up(archive, ("/a", b"new"))
-    archive.keep(1)
+    archive.keep(Retention(last=1))
     assert archive.backups() == [new]
 
 

@@ -3,6 +3,7 @@
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import contextmanager
 from datetime import UTC, datetime, time, timedelta
 from pathlib import Path
 from typing import BinaryIO, Final
@@ -10,7 +11,7 @@ from typing import BinaryIO, Final
 from dws.backup.base.manifest import BackupEntry, BackupFooter, BackupHeader, Dispute
 from dws.backup.base.reporter import Reporter
 from dws.backup.base.retention import Retention
-from dws.backup.base.side_checks import SideChecks
+from dws.backup.stores.interface import StoreError
 from dws.client.download import Page
 from dws.errors import ConfigError, DwsError, IntegrityError
 from dws.primitives.stored_times import is_misdated
@@ -32,6 +33,34 @@ class BackupRunning(ConfigError):
 
 class DamagedManifest(DwsError):
     """A line of a plain backup's manifest cannot be decoded."""
+
+
+class SideChecks:
+    """The failures of the steps that a new backup does not depend on, such as reading back a sample.
+
+    A run with such a failure stores its backup, and prunes nothing.
+
+    Attributes:
+        failed: The first error of each failed step.
+    """
+
+    def __init__(self) -> None:
+        self.failed: dict[str, str] = {}
+
+    @contextmanager
+    def attempt(self, step: str) -> Iterator[None]:
+        """Run a block, and record an error of the store instead of raising it. `step` precedes "failed"."""
+        try:
+            yield
+        except (StoreError, OSError) as error:
+            self.failed.setdefault(step, str(error))
+
+    @property
+    def problems(self) -> tuple[str, ...]:
+        return tuple(
+            f"{step} failed, so the old backups stay beside the new one: {error}"
+            for step, error in self.failed.items()
+        )
 
 
 class Backups(ABC):
@@ -239,14 +268,13 @@ class BackupWriter(Backups):
         """Return the damaged objects that older backups still lack after a new backup."""
         return self.damaged
 
-    def keep(self, retention: Retention | int) -> int:
-        """Delete the backups that `retention` does not keep, or all but the newest N. Return their number.
+    def keep(self, retention: Retention) -> int:
+        """Delete the backups that `retention` does not keep, and return their number.
 
         The last backup that has a page which a kept backup could not read stays too.
         """
         backups = self.backups()
-        rule = Retention(last=retention) if isinstance(retention, int) else retention
-        kept = rule.kept(backups, self.time_of)
+        kept = retention.kept(backups, self.time_of)
         kept |= set(self._last_with_unreadable(kept))
         old = [backup for backup in backups if backup not in kept]
         if old:

@@ -12,10 +12,9 @@ from blake3 import blake3
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.backup.base.interface import BackupRunning, BackupWriter, Download
+from dws.backup.base.interface import BackupRunning, BackupWriter, Download, SideChecks
 from dws.backup.base.manifest import BackupEntry, BackupFooter, BackupHeader, Dispute
 from dws.backup.base.reporter import Reporter
-from dws.backup.base.side_checks import SideChecks
 from dws.backup.encrypted.layout import (
     BASELINE,
     DISPUTE,

@@ -100,6 +100,11 @@ _ACCEPT: Final = (
     f"list the lost files with `dws lost ls`; {_RESTORE}; give up the rest with `dws lost accept`"
 )
 
+#: Notices that time does not turn into other findings. Any other finding, also a new one, gets the pause.
+_LASTING: Final = frozenset({"no-keys", "single-copy", "no-place", "etcd-no-spare", "starved"})
+#: Every node sends a heartbeat or repeats a refused request at least once within this time.
+_HEARD_WITHIN_S: Final = 1.5
+
 
 def failing_proxies(status: ClusterStatus) -> list[AppStatus]:
     """Return the proxy processes whose upstream is down, except those that conflict with another app."""
@@ -237,6 +242,24 @@ def examine(seen: Observations) -> list[Finding]:
         *seen.site_findings, *_places(seen.later), *_no_keys(seen), *_closed(seen),
     ]  # fmt: skip
     return sorted(found, key=lambda finding: finding.level != "problem")
+
+
+def is_steady(status: ClusterStatus, probes: dict[int, ServerProbe]) -> bool:
+    """Return True if there is neither a finding that may change, nor an early sign of one.
+
+    The pause between two status samples shows whether a fault lasts and whether an error counter still rises.
+    A steady cluster does not need that pause.
+    """
+    counters: list[Mapping[str, float]] = [status.counters, *(it.counters for it in probes.values())]
+    nodes = (status.servers, status.front_ends, status.apps)
+    beats = [(it.state, it.last_beat_age_s) for each in nodes for it in each]
+    return not (
+        status.uptime_s < _HEARD_WITHIN_S
+        or any(state != ALIVE or age_s > _HEARD_WITHIN_S for state, age_s in beats)
+        or any(it.failed for it in status.apps)
+        or any(any(refusals_in(it)) for it in counters)
+        or any(it.code not in _LASTING for it in examine(Observations(status, status, probes)))
+    )
 
 
 def _closed(seen: Observations) -> Iterator[Finding]:

@@ -77,9 +77,7 @@ def check_unapplied(
         yield notice("rules-misplaced", where, f"{reason}, so its rules have no effect", advice)
 
 
-def rule_file_findings(
-    name: str, where: str, data: bytes | None, sites: Sites, is_deploy: bool = False
-) -> Iterator[Finding]:
+def rule_file_findings(name: str, where: str, data: bytes | None, sites: Sites) -> Iterator[Finding]:
     """Yield the problems of one rule file. `data` is None if it is too large."""
     folder, _, file = name.rpartition("/")
     proper = file.lower().removesuffix(".txt")
@@ -96,8 +94,7 @@ def rule_file_findings(
         return
     if has_password and file != proper:
         text = "the file is misnamed, so its Basic-Auth protects nothing and visitors can read the password"
-        removal = "deploy again with another password" if is_deploy else f"remove {name}"
-        yield problem("password-misplaced", where, text, f"rename it {proper}, and {removal}")
+        yield problem("password-misplaced", where, text, f"rename it {proper}, and remove {name}")
     elif has_password and folder.count("/") > DEPTH_MAX:
         text = f"the file is more than {DEPTH_MAX} folders deep, so its Basic-Auth protects nothing"
         yield problem("password-misplaced", where, text, "move its rules to a parent folder")

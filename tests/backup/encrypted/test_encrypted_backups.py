@@ -8,6 +8,7 @@ import pytest
 import zstandard
 
 from dws.backup.base.buffers import own_buffers
+from dws.backup.base.retention import Retention
 from dws.backup.encrypted import lists, packer, previous, reader
 from dws.backup.encrypted.keys import RecoveryKey
 from dws.backup.encrypted.opening import reading, writing
@@ -110,7 +111,7 @@ def test_pruning_spares_the_packs_of_an_interrupted_backup():
         back_up(store, {"/a": b"a"})
     store.restart()
     with writing(store, KEY.write_key()) as writer:
-        assert writer.keep(1) == 1
+        assert writer.keep(Retention(last=1)) == 1
     assert back_up(store, {"/a": b"a"}).new_bytes == 0
 
 
@@ -216,7 +217,7 @@ def test_pruning_spares_the_last_backup_of_an_unreadable_page():
         head, end = writer.write_manifest("00", iter([entry_of("/a", b"2")]))
         end.unreadable = 1
         writer.finish(head, end)
-        assert writer.keep(1) == 0
+        assert writer.keep(Retention(last=1)) == 0
     assert restored(store, good) == {"/a": b"1"}
 
 

@@ -82,5 +82,5 @@ def test_a_stalled_writer_neither_publishes_nor_prunes_after_a_takeover():
             store.now += lock.STALE_S
             successor.finish(*stage(successor, {"/a": b"3"}))
         with pytest.raises(BackupRunning, match="another one was written"):
-            stalled.keep(1)
+            stalled.keep(Retention(last=1))
     assert [restored(store, backup)["/a"] for backup in backups_in(store)] == [b"1", b"2", b"3"]

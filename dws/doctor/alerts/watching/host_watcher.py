@@ -19,8 +19,7 @@ from dws.doctor.alerts.state import AlertState
 from dws.doctor.alerts.watching.channel import Channel
 from dws.doctor.alerts.watching.watcher import POLL_S, Watcher
 from dws.doctor.rules.findings import Finding
-from dws.doctor.rules.hosts import no_leader_finding
-from dws.doctor.rules.processes import process_findings
+from dws.doctor.rules.hosts import no_leader_finding, process_findings
 from dws.errors import DwsError, Refused
 from dws.host.agent.output import FailureLog
 from dws.host.directory import HostDirectory, load_document, save_document
