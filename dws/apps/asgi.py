@@ -38,13 +38,11 @@ _SHUTDOWN_S: Final = 10.0
 
 class Asgi:
     """Runs an ASGI app. `name` appears in logs, `server` is the listening host and port, and `threads` is the
-    size of the event loop's default executor. With `cancels`, a disconnect cancels the request's task."""
+    size of the event loop's default executor."""
 
     def __init__(
-        self, app: Callable[..., Awaitable[None]], name: str, server: tuple[str, int], threads: int,
-        *, cancels: bool = False,
-    ) -> None:  # fmt: skip
-        self._cancels = cancels
+        self, app: Callable[..., Awaitable[None]], name: str, server: tuple[str, int], threads: int
+    ) -> None:
         self._app = app
         self._name = name
         self._server = server
@@ -131,9 +129,8 @@ class Asgi:
 
     async def _respond(self, exchange: AppExchange) -> None:
         call = (WebSocketCall if exchange.request.websocket else HttpCall)(exchange, self._name)
-        run = call.run_while_connected if self._cancels else call.run
         try:
-            await run(self._app, self._scope(exchange))
+            await call.run(self._app, self._scope(exchange))
         except BaseException as error:  # including SystemExit, which would stop the loop
             call.fail(error)
 

@@ -20,8 +20,6 @@ Message = dict[str, Any]
 Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
 
-#: In a proxy's scope, a function that returns the size of the response parts that suits the visitor.
-PART_SIZE: Final = "dws.part_size"
 #: How many body messages are ignored after the response has ended. More suggest an endless stream.
 _IGNORED_MAX: Final = 100
 
@@ -39,27 +37,6 @@ class HttpCall(AppResponseWriter):
         """Run the ASGI app for this request. Raises its exception, InvalidResponse or ClientDisconnected."""
         await app(scope, self.receive, self.send_message)
         self._check_end()
-
-    async def run_while_connected(self, app: Callable[..., Awaitable[None]], scope: Message) -> None:
-        """Like `run`, but cancel the app when the request times out or the client disconnects.
-
-        ASGI's own notice follows the request body, so it does not reach an app that has stopped reading.
-        """
-        running = asyncio.current_task()
-        assert running is not None
-
-        async def cancel_when_gone() -> None:
-            await self._wait_for_value(lambda: self.exchange.is_gone or None)
-            running.cancel()
-
-        watching = asyncio.create_task(cancel_when_gone())
-        try:
-            await self.run(app, scope | {PART_SIZE: lambda: self.exchange.room_bytes})
-        except asyncio.CancelledError:
-            if not self.exchange.is_gone:
-                raise
-        finally:
-            watching.cancel()
 
     async def receive(self) -> Message:
         exchange = self.exchange

@@ -225,15 +225,12 @@ class _AppCall(AppExchange):
 
 
 class AppNode:
-    def __init__(
-        self, settings: AppNodeSettings, trouble: Callable[[], str] = str,
-        host_address: Callable[[], str] = str,
-    ) -> None:  # fmt: skip
+    def __init__(self, settings: AppNodeSettings, host_address: Callable[[], str]) -> None:
         self._host_address = host_address
         self.groups: tuple[str, ...] = ()
         """All groups of the app. A worker in a group must know them before it runs."""
-        self.trouble = trouble
-        """Returns why the app cannot serve requests at the moment, or ""."""
+        self.trouble: Callable[[], str] = str
+        """Returns why the app cannot serve requests at the moment, or "". Other workers then get them."""
         self._refusal = ""
         self._settings = settings
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()

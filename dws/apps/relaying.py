@@ -5,7 +5,7 @@ from typing import Final
 from dws.apps.asgi import Asgi
 from dws.apps.asgi_http import HttpCall, Message, Receive, Send
 from dws.apps.exchange import AppExchange, ClientDisconnected
-from dws.apps.reply import UpstreamDown, UpstreamFailed, checked_headers
+from dws.apps.reply import UpstreamFailed, checked_headers
 from dws.protocol.messages import DOWN
 from dws.tenancy.records import Proxy, ProxyUpstream
 from dws.tenancy.upstreams import Upstream
@@ -88,7 +88,10 @@ class RelayLoop(Asgi):
             # A gateway can give a request to another process, unless it has begun to stream its body.
             await self._relay.forward(request, visitor, may_wait=request.more)
         except NotConnected as error:
-            visitor.fail(UpstreamFailed(error) if request.more else UpstreamDown())
+            if request.more:
+                visitor.fail(UpstreamFailed(error))
+            else:
+                exchange.refuse()
         except (UpstreamError, HttpError) as error:
             visitor.fail(UpstreamFailed(error))
         except (ClientGone, ClientDisconnected):

@@ -60,10 +60,6 @@ class UpstreamFailed(Exception):
     """The server behind `dws serve proxy` gave no complete response. The message is for the operator."""
 
 
-class UpstreamDown(Exception):
-    """A proxy could not connect to its upstream, so another proxy should get the request."""
-
-
 class InvalidResponse(Exception):
     """The app's response violates HTTP, WSGI or ASGI. The message is meant for the app's author."""
 
@@ -265,9 +261,6 @@ class AppResponseWriter:
     def fail(self, error: BaseException) -> None:
         """Log an exception from the app, then send an error page or abort the response. Never raises."""
         exchange = self.exchange
-        if isinstance(error, UpstreamDown):
-            exchange.refuse()
-            return
         if (exchange.is_gone or exchange.ended) and _is_disconnect(error):
             _log.debug("%s: the client disconnected before the response ended", self.where)
             return

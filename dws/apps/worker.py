@@ -29,21 +29,17 @@ TASKS: Final = 256
 _JOIN_RETRY_S: Final = 2.0
 
 
-def run_worker(
-    settings: AppNodeSettings, built_in: LoadedApp | None = None, trouble: Callable[[], str] = str,
-    host_address: Callable[[], str] = str,
-) -> int:  # fmt: skip
+def run_worker(settings: AppNodeSettings, host_address: Callable[[], str]) -> int:
     """Serve requests until stopped, and return the exit code. Raises ConfigError if the app cannot start.
 
-    Without a `built_in` app, a proxy is relayed, and any other app is imported by its name. While `trouble`
-    returns a reason, the worker leaves all requests to other workers. It moves to each new `host_address`.
+    The worker moves to each new address that `host_address` returns.
     """
     set_host_cluster(settings.balancer, keyring_of(settings.keys), settings.place)
     collector.resume()
-    loaded = built_in or (None if settings.upstream else load(settings.app))
+    loaded = None if settings.upstream else load(settings.app)
     room = settings.room or (THREADS if loaded and not loaded.is_asgi else TASKS)
     settings = msgspec.structs.replace(settings, room=room)
-    with closing(AppNode(settings, trouble, host_address)) as node:
+    with closing(AppNode(settings, host_address)) as node:
         code = _run(node, loaded, settings)
     if code == STUCK:
         # Exit immediately, without waiting for the stuck app.
@@ -64,7 +60,7 @@ def _run(node: AppNode, loaded: LoadedApp | None, settings: AppNodeSettings) -> 
         loop: Asgi = relay
         node.trouble = relay.trouble
     elif loaded.is_asgi:
-        loop = Asgi(loaded.call, settings.name, server, settings.room, cancels=upstream is not None)
+        loop = Asgi(loaded.call, settings.name, server, settings.room)
     else:
         wsgi = Wsgi(loaded.call, settings.name, server, settings.room)
         return _serve(node, Threads(wsgi.handle, settings.room), settings)
