@@ -8,7 +8,7 @@ import re
 from typing import Final, NamedTuple
 
 from dws.access.site_rules import NO_RULES, Rules
-from dws.web.base.content.conditional import CACHE_HEADERS, add_vary, fallback_headers, private_headers
+from dws.web.base.content.conditional import CACHE_HEADERS, add_vary, fallback_headers
 from dws.web.server.headers import Headers
 
 #: `! Set-Cookie` turns the release cookie off, and must not end the upstream's sessions.
@@ -50,14 +50,6 @@ def header_rules(rules: Rules, path: str, prefix: str, is_private: bool) -> Head
     own = rules.block_for(path, prefix).values
     overrides = {name: own[name] for name, _ in values if name in own and name != "content-encoding"}
     return HeaderRules(dict(fallback_headers(values, [], is_html=True)), overrides, removed, is_private)
-
-
-def ruled_headers(status: int, headers: Headers, rules: HeaderRules | None, is_private: bool) -> Headers:
-    """Return the response headers of an app or an upstream after the site's rules."""
-    if rules is not None:
-        headers = rules.apply(status, headers)
-    # The server does not know of dws's password, and may allow shared caches to store its response.
-    return private_headers(headers) if is_private else headers
 
 
 def _is_personal(headers: Headers) -> bool:

@@ -26,8 +26,8 @@ from dws.web.proxy.dialer import NotConnected
 from dws.web.proxy.memory import AppMemory
 from dws.web.proxy.relay import Relay
 from dws.web.proxy.request_head import HeaderChanges, changed_headers
-from dws.web.proxy.translate import forwarded_request
-from dws.web.proxy.visitor import HttpVisitor, ProxyRoute
+from dws.web.proxy.translate import AppRoute, forwarded_request
+from dws.web.proxy.visitor import HttpVisitor
 from dws.web.server.exchange import Exchange
 from dws.web.server.forwarding import upgrade_of
 from dws.web.server.headers import NO_STORE, NOSNIFF, Headers, HttpError
@@ -114,16 +114,16 @@ class Proxies:
         if (record := self._records.get(name)) is not None and record.response_headers:
             exchange.amend_headers = partial(_own_headers, record.response_headers)
 
-    async def serve(self, exchange: Exchange, route: ProxyRoute) -> None:
+    async def serve(self, exchange: Exchange, name: str, route: AppRoute, *, hides_credentials: bool) -> None:
         """Relay an authorized request. This needs no asyncio task. Raises HttpError or ClientGone."""
-        if (record := self._records.get(route.name)) is None:
+        if (record := self._records.get(name)) is None:
             _send_error_page(exchange, 503, b"", "the proxy was removed just now")
             return
         entry, visitor = self._entry(record), None
-        request = forwarded_request(exchange, record.path, route.path, self._own_origins, self._proxies)
-        request.target, request.spelling = route.target, exchange.spelling
-        if route.hides_credentials:
-            request.headers = [it for it in request.headers if it[0] != "authorization"]
+        request = forwarded_request(
+            exchange, record.path, route.path, self._own_origins, self._proxies, hides_credentials
+        )
+        request.target, request.spelling = route.target(exchange), exchange.spelling
         if exchange.known.upgrade:
             request.upgrade = upgrade_of(exchange)
         try:

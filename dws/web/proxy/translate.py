@@ -1,10 +1,13 @@
 """Translates an HTTP client's request for an upstream or an app, as RFC 9110 requires of a proxy."""
 
 from functools import lru_cache
-from typing import Final
+from typing import Final, NamedTuple
 
 from dws.protocol.messages import AppRequest
+from dws.routing.table import Backend
+from dws.web.base.content.conditional import private_headers
 from dws.web.proxy.compression import ETAG_SUFFIXES
+from dws.web.proxy.header_rules import HeaderRules
 from dws.web.proxy.request_head import Request
 from dws.web.server.exchange import Exchange
 from dws.web.server.forwarding import (
@@ -15,16 +18,48 @@ from dws.web.server.forwarding import (
     end_to_end,
     folded,
     is_websocket_upgrade,
+    upgrade_of,
 )
+from dws.web.server.headers import Headers
 from dws.web.server.trusted_proxies import TrustedProxies, says_https
 from patterns.address import bracketed
 
 _VIA: Final = ("via", "1.1 dws")
 
 
+class AppRoute(NamedTuple):
+    """The app or proxy that handles a URL path, and the path split at its prefix."""
+
+    app: Backend
+    root: str
+    """The app's prefix in the client's URL, without the trailing slash."""
+    path: str
+    """The rest of the URL path."""
+    raw_path: str = ""
+    """The encoded path that the app gets in place of the one that the client requested, or ""."""
+    query: str = ""
+    """The query string that replaces the client's, if a rule has one."""
+    header_rules: HeaderRules | None = None
+    is_private: bool = False
+    """True if dws has required a password or a token for the request."""
+
+    def target(self, request: Exchange) -> str:
+        """Return the percent-encoded path and query to send to an upstream."""
+        query = self.query or request.query_string
+        return (self.raw_path or request.raw_path) + (f"?{query}" if query or request.has_empty_query else "")
+
+    def response_headers(self, status: int, headers: Headers) -> Headers:
+        """Return the response headers of an app or an upstream after the site's rules."""
+        if self.header_rules is not None:
+            headers = self.header_rules.apply(status, headers)
+        # The server does not know of dws's password, and may allow shared caches to store its response.
+        return private_headers(headers) if self.is_private else headers
+
+
 def forwarded_request(
-    request: Exchange, root: str, path: str, own_origins: frozenset[str], proxies: TrustedProxies | None
-) -> Request:
+    request: Exchange, root: str, path: str, own_origins: frozenset[str], proxies: TrustedProxies | None,
+    hides_credentials: bool = False,
+) -> Request:  # fmt: skip
     """Return a request with the client's address and scheme, and without its target, spelling and body.
 
     Args:
@@ -32,11 +67,14 @@ def forwarded_request(
         path: The rest of the URL path.
         own_origins: This process's public origins. They reveal that a reverse proxy has terminated HTTPS.
         proxies: The reverse proxies that may report the client's address and scheme.
+        hides_credentials: True if the Authorization header is meant for dws.
     """
     host = connection = ""
     size = 0
     kept = []
     dropped = _not_forwarded(tuple(request.headers))
+    if hides_credentials:
+        dropped |= {"authorization"}
     for field in request.headers.items():
         name = field[0]
         if name not in dropped:
@@ -65,19 +103,26 @@ def forwarded_request(
 
 
 def app_request(
-    request: Exchange, root: str, path: str, own_origins: frozenset[str],
-    proxies: TrustedProxies | None = None,
+    request: Exchange, route: AppRoute, own_origins: frozenset[str], proxies: TrustedProxies | None = None,
+    hides_credentials: bool = False,
 ) -> AppRequest:  # fmt: skip
-    """Build the message that forwards an HTTP request to an app. The router sets its request ID later."""
-    it = forwarded_request(request, root, path, own_origins, proxies)
+    """Return the message for a request that has been authorized under all readings of its path.
+
+    The router sets its request ID later.
+    """
+    it = forwarded_request(request, route.root, route.path, own_origins, proxies, hides_credentials)
+    query = route.query or request.query_string
     message = AppRequest(
-        0, it.method, it.scheme, it.host, it.client, root, path, request.query_string, it.headers, it.size
+        0, it.method, it.scheme, it.host, it.client, it.root, it.path, query, it.headers, it.size
     )
     # /private/../open was authorized as /open, so an app that routes by the raw path must not see it.
-    if "/../" not in f"{request.path}/":
-        message.raw_path = request.raw_path
+    message.raw_path = route.raw_path or ("" if "/../" in f"{request.path}/" else request.raw_path)
+    if route.app.may_be_proxy:
+        message.target, message.is_screened = route.target(request), True
+    # An app process could not tell a body from the first bytes of the new protocol.
     if request.known.upgrade and not it.size:
-        message.websocket = is_websocket_upgrade(request)
+        message.upgrade = upgrade_of(request) if route.app.may_be_proxy else ""
+        message.websocket = bool(message.upgrade) or is_websocket_upgrade(request)
     return message
 
 

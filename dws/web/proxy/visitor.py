@@ -1,33 +1,16 @@
 """A client of this process as the visitor of a relay, with the proxy's limits and header rules."""
 
-from typing import NamedTuple
-
 from dws.protocol.app_streams import PART_MAX_BYTES, PART_MIN_BYTES, is_event_stream
 from dws.tenancy.records import Proxy
 from dws.web.proxy.compression import GzipStream, compress_stream, compress_whole
-from dws.web.proxy.header_rules import HeaderRules, ruled_headers
 from dws.web.proxy.memory import BODY_LIMITS, STREAM_BYTES, AppMemory, PartSize
 from dws.web.proxy.request_head import Request, changed_headers
+from dws.web.proxy.translate import AppRoute
 from dws.web.server.bodies import BodyReader
 from dws.web.server.budget import Claim
 from dws.web.server.exchange import Exchange, Stream
 from dws.web.server.headers import Headers, HttpError, Spelling
 from dws.web.server.writer import ClientGone
-
-
-class ProxyRoute(NamedTuple):
-    """How an authorized request is to be passed to a proxy."""
-
-    name: str
-    path: str
-    """The normalized and decoded URL path below the proxy's own path."""
-    target: str
-    """The percent-encoded path and query to send."""
-    header_rules: HeaderRules | None = None
-    is_private: bool = False
-    """True if dws has required a password or a token for the request."""
-    hides_credentials: bool = False
-    """True if the Authorization header is meant for dws."""
 
 
 class HttpVisitor:
@@ -42,7 +25,7 @@ class HttpVisitor:
     _download_size: PartSize | None = None
     _is_switched = False
 
-    def __init__(self, exchange: Exchange, route: ProxyRoute, proxy: Proxy, memory: AppMemory) -> None:
+    def __init__(self, exchange: Exchange, route: AppRoute, proxy: Proxy, memory: AppMemory) -> None:
         self._exchange = exchange
         self._route = route
         self._proxy = proxy
@@ -124,7 +107,7 @@ class HttpVisitor:
     def _changed(self, status: int, headers: Headers) -> Headers:
         if changes := self._proxy.response_headers:
             headers = changed_headers(headers, changes)
-        return ruled_headers(status, headers, self._route.header_rules, self._route.is_private)
+        return self._route.response_headers(status, headers)
 
     def _head(self, headers: Headers, names: Spelling) -> Headers:
         """Return the headers to send, now that the response is the upstream's and not dws's own."""

@@ -6,13 +6,17 @@ from urllib.parse import unquote
 
 import pytest
 
+from dws.routing.table import Backend
 from dws.tenancy.upstreams import parse_upstream
 from dws.web.proxy.request_head import request_head
-from dws.web.proxy.translate import app_request, forwarded_request, is_retryable
+from dws.web.proxy.translate import AppRoute, app_request, forwarded_request, is_retryable
 from dws.web.server.exchange import Exchange
 from dws.web.server.forwarding import filter_response_headers, upgrade_of
 from dws.web.server.request_fields import NO_FIELDS, HeaderFields, header_fields, known_fields
 from dws.web.server.trusted_proxies import TrustedProxies
+
+SHOP = Backend("/shop/", may_be_proxy=False)
+ROUTE = AppRoute(Backend("/", may_be_proxy=False), "", "/")
 
 
 def scope(*fields: tuple[str, str], method: str = "GET", raw_path: str = "/") -> Any:
@@ -29,13 +33,13 @@ def scope(*fields: tuple[str, str], method: str = "GET", raw_path: str = "/") ->
     [("/a%2Fb", True), ("/a//..b", True), ("/a/../b", False), ("/a%2f%2E.", False)],
 )
 def test_raw_path_is_forwarded_unless_it_has_dot_segments(raw_path: str, is_told: bool) -> None:
-    request = app_request(scope(raw_path=raw_path), "", "/", frozenset())
+    request = app_request(scope(raw_path=raw_path), ROUTE, frozenset())
     assert request.raw_path == (raw_path if is_told else "")
 
 
 def test_app_request_keeps_client_headers_and_adds_via_and_forwarded() -> None:
     fields = [("host", "www.example.org"), ("accept", "*/*"), ("cookie", "a=1"), ("cookie", "b=2")]
-    request = app_request(scope(*fields), "/shop", "/cart", frozenset())
+    request = app_request(scope(*fields), AppRoute(SHOP, "/shop", "/cart"), frozenset())
     assert (request.method, request.root, request.path) == ("GET", "/shop", "/cart")
     assert (request.query, request.scheme, request.client) == ("a=1&a=2", "http", "192.0.2.7:5001")
     assert request.headers == [
@@ -51,14 +55,14 @@ def test_hop_by_hop_request_headers_are_removed() -> None:
         ("upgrade", "websocket"), ("proxy-authorization", "Basic eA=="), ("x-kept", "1"),
         ("connection", "close"),
     ]  # fmt: skip
-    request = app_request(scope(*fields), "", "/", frozenset())
+    request = app_request(scope(*fields), ROUTE, frozenset())
     assert [name for name, _ in request.headers] == ["x-kept", "via", "forwarded"]
 
 
 def test_header_that_could_pass_for_another_one_is_removed() -> None:
     aliases = ["X.Real.IP", "X_Forwarded_Proto", "Remote.User", "Transfer_Encoding", "Content.Length"]
     fields = [(name, "1") for name in (*aliases, "Remote-User", "my_key", "my.name")]
-    request = app_request(scope(*fields), "", "/", frozenset())
+    request = app_request(scope(*fields), ROUTE, frozenset())
     assert [name for name, _ in request.headers] == ["remote-user", "my_key", "my.name", "via", "forwarded"]
 
 
@@ -91,19 +95,19 @@ def test_upstream_gets_the_visitors_spelling_of_header_names(version, names, sen
 def test_only_a_safe_request_without_a_body_is_retryable(
     method: str, field: tuple[str, str], size: int, simple: bool
 ) -> None:
-    request = app_request(scope(field, method=method), "", "/", frozenset())
+    request = app_request(scope(field, method=method), ROUTE, frozenset())
     assert (request.size, is_retryable(request)) == (size, simple)
 
 
 def test_scheme_is_https_for_a_host_with_a_configured_https_origin() -> None:
     own = frozenset({"www.example.org", "https://www.example.org"})
-    there = app_request(scope(("host", "www.example.org")), "", "/", own)
-    elsewhere = app_request(scope(("host", "10.0.0.1")), "", "/", own)
+    there = app_request(scope(("host", "www.example.org")), ROUTE, own)
+    elsewhere = app_request(scope(("host", "10.0.0.1")), ROUTE, own)
     assert (there.scheme, elsewhere.scheme) == ("https", "http")
 
 
 def test_host_with_a_quote_is_omitted_from_the_forwarded_header() -> None:
-    request = app_request(scope(("host", 'a";for=evil')), "", "/", frozenset())
+    request = app_request(scope(("host", 'a";for=evil')), ROUTE, frozenset())
     assert request.headers[-1] == ("forwarded", 'for="192.0.2.7:5001";proto=http')
 
 
@@ -131,7 +135,7 @@ def test_x_forwarded_for_is_accepted_only_from_a_trusted_proxy(
 ) -> None:
     asked = scope()
     asked.headers = HeaderFields({"x-forwarded-for": forwarded})
-    request = app_request(asked, "", "/", frozenset(), TrustedProxies([proxy]))
+    request = app_request(asked, ROUTE, frozenset(), TrustedProxies([proxy]))
     assert request.client == client
     assert request.headers[-1] == ("forwarded", f'for="{client}";proto=http')
 
@@ -152,7 +156,7 @@ def test_x_forwarded_proto_is_accepted_only_from_a_trusted_proxy(
     fields = {"host": "www.example.org"} | ({"x-forwarded-proto": proto} if proto else {})
     asked = scope(*fields.items())
     asked.headers = HeaderFields(fields)
-    request = app_request(asked, "", "/", frozenset({own_origin}), TrustedProxies([proxy]))
+    request = app_request(asked, ROUTE, frozenset({own_origin}), TrustedProxies([proxy]))
     assert request.scheme == scheme
     assert request.headers[-1][1].endswith(f";proto={scheme}")
 
@@ -173,5 +177,5 @@ def test_any_upgrade_passes_unless_it_would_carry_unchecked_requests(connection,
 
 def test_app_sees_its_own_etags_in_conditions() -> None:
     fields = [("if-match", '"a-dws-gzip"'), ("if-none-match", 'W/"b-dws-zstd", "c"')]
-    headers = app_request(scope(*fields), "", "/", frozenset()).headers
+    headers = app_request(scope(*fields), ROUTE, frozenset()).headers
     assert headers[:2] == [("if-match", '"a"'), ("if-none-match", 'W/"b", "c"')]

@@ -58,7 +58,7 @@ from dws.web.base.content.builtin_pages import PAGE_HEADERS, RETRY_AFTER
 from dws.web.base.content.reasons import explain, refuse
 from dws.web.proxy.compression import compress_stream, compress_whole
 from dws.web.proxy.memory import BODY_LIMITS, STREAM_BYTES, AppMemory, PartSize
-from dws.web.proxy.translate import is_retryable
+from dws.web.proxy.translate import AppRoute, app_request, is_retryable
 from dws.web.server.bodies import BodyReader
 from dws.web.server.budget import Claim
 from dws.web.server.exchange import Exchange
@@ -67,7 +67,6 @@ from dws.web.server.headers import TEXT_HEADERS, HttpError
 from dws.web.server.trusted_proxies import TrustedProxies
 from dws.web.server.writer import ClientGone
 from dws.web.sites.apps.dispatcher import ANY_GROUP, Dispatcher
-from dws.web.sites.apps.routes import AppRoute
 from dws.web.sites.apps.upstream import AppConnection
 from dws.web.sites.apps.websocket_tunnel import Tunnel
 from patterns.pool import FULL, LOST, Effect, Fail, Pool, Probe, Send
@@ -344,7 +343,7 @@ class AppRouter:
     def serve(self, request: Exchange, route: AppRoute, *, hides_token: bool = False) -> asyncio.Future[None]:
         """Start to forward a request. Return a future that is done when the app has no more to send."""
         answered = self._loop.create_future()
-        message = route.request(request, self._own_origins, self._proxies, hides_token)
+        message = app_request(request, route, self._own_origins, self._proxies, hides_token)
         visit = _AppCall(self._app_at(route.app.prefix), route, request, message, answered)
         try:
             visit.claim = self._memory.admit(request, visit.app.bucket)

@@ -20,11 +20,11 @@ from dws.tenancy.config import ClusterConfig
 from dws.web.base.auth.permission import Permission, authorization
 from dws.web.base.content.release_affinity import is_previewing, visitor_of
 from dws.web.base.link import ClusterLink
+from dws.web.proxy.translate import AppRoute
 from dws.web.server.eager import EagerRun, run_eagerly
 from dws.web.server.exchange import Exchange
 from dws.web.server.headers import READS, HttpError
 from dws.web.sites.apps.router import AppRouter
-from dws.web.sites.apps.routes import AppRoute
 from dws.web.sites.last_known.link import last_known_link
 from dws.web.sites.last_known.rules import PROBE_EVERY_S, OutageDetector
 from dws.web.sites.last_known.state import HostState

@@ -10,7 +10,7 @@ from dws.routing.table import RouteTable
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.validation import unicode_host
 from dws.web.base.sites.domains import hosts_by_prefix
-from dws.web.sites.apps.routes import AppRoute
+from dws.web.proxy.translate import AppRoute
 from dws.web.sites.static.routes import PageTarget, Route
 
 

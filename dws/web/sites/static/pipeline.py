@@ -50,7 +50,7 @@ from dws.web.base.content.release_affinity import Visitor, in_preview, visitor_o
 from dws.web.base.link import ClusterLink
 from dws.web.base.transfers.resources import WRITE_TIMEOUT_S
 from dws.web.proxy.proxies import Proxies
-from dws.web.proxy.visitor import ProxyRoute
+from dws.web.proxy.translate import AppRoute
 from dws.web.server.exchange import Exchange
 from dws.web.server.forwarding import is_websocket_upgrade
 from dws.web.server.headers import (
@@ -67,7 +67,6 @@ from dws.web.server.request_fields import NO_FIELDS, host_of
 from dws.web.server.trusted_proxies import TrustedProxies, says_https
 from dws.web.server.writer import ClientGone
 from dws.web.sites.apps.router import AppRouter
-from dws.web.sites.apps.routes import AppRoute
 from dws.web.sites.static.attribution import configured_site, site_of_host
 from dws.web.sites.static.resolver import Resolver
 from dws.web.sites.static.routes import (
@@ -393,13 +392,7 @@ class Pipeline:
         else:
             # Remove dws's password too: it may protect other sites, and the upstream would reject it.
             hides = hides or any(type(it) is Password for it in route.guards)
-            query = app.query or request.query_string
-            target = (app.raw_path or request.raw_path) + (
-                f"?{query}" if query or request.has_empty_query else ""
-            )
-            await self._relays.serve(
-                request, ProxyRoute(proxy.name, app.path, target, app.header_rules, app.is_private, hides)
-            )
+            await self._relays.serve(request, proxy.name, app, hides_credentials=hides)
         request.finish()
 
     async def _admit_to_preview(self, request: Exchange, path: str, visitor: Visitor) -> Visitor | None:

@@ -40,9 +40,9 @@ from dws.web.base.link import ClusterLink
 from dws.web.base.sites.listing import render_listing
 from dws.web.base.sites.site_view import Found, SiteView
 from dws.web.proxy.header_rules import header_rules
+from dws.web.proxy.translate import AppRoute
 from dws.web.server.headers import ANY_ORIGIN, NO_STORE, Headers, response_head, url_path
 from dws.web.sites.apps.router import AppRouter
-from dws.web.sites.apps.routes import AppRoute
 from dws.web.sites.static.attribution import assign_site
 from dws.web.sites.static.routes import UNCACHEABLE, PageTarget, Reply, Route, RouteKey, Target
 from dws.web.sites.static.site_reader import LiveRules, SiteReader

@@ -14,8 +14,8 @@ from dws.routing.matcher import Visit
 from dws.web.base.content.conditional import ConditionResult, Representation
 from dws.web.base.content.release_affinity import NEW_VISITOR, Visitor
 from dws.web.base.sites.site_view import ReleasedFile
+from dws.web.proxy.translate import AppRoute
 from dws.web.server.headers import Headers, ResponseHead
-from dws.web.sites.apps.routes import AppRoute
 
 #: The approximate memory of the Python objects of a route, of a located page, and of a header or cookie.
 _ROUTE_BYTES: Final = 700

@@ -28,11 +28,11 @@ from dws.protocol.messages import (
 )
 from dws.routing.table import Backend
 from dws.web.proxy.memory import STREAM_BYTES, AppMemory
+from dws.web.proxy.translate import AppRoute
 from dws.web.server.budget import Claim
 from dws.web.server.exchange import Stream
 from dws.web.server.request_fields import NO_FIELDS
 from dws.web.sites.apps.router import AppRouter
-from dws.web.sites.apps.routes import AppRoute
 from patterns.pool import LOST
 
 ONE, TWO = "tcp://192.0.2.1:7000", "tcp://192.0.2.2:7000"
