@@ -179,7 +179,7 @@ async def serve_http(
     called before the server waits for the last responses. Each new connection is first offered to `bulk`.
     `is_replaced` tells after the signal whether another process now serves the same ports.
 
-    Raises ConfigError if the certificate is unusable, and any error from `app.__rsgi_init__`.
+    Raises ConfigError if the certificate is unusable.
     """
     loop = asyncio.get_running_loop()
     service = HttpService(app, loop)
@@ -200,8 +200,9 @@ async def serve_http(
     for number in (signal.SIGINT, signal.SIGTERM):
         loop.add_signal_handler(number, ended.set)
     on_listening(listener.getsockname()[1])
-    getattr(app, "__rsgi_init__", lambda _: None)(loop)
-    tune_gc()
+    # Keep the garbage collector from walking the whole heap while the cache fills.
+    gc.freeze()
+    gc.set_threshold(_COLLECT_EVERY)
     try:
         intake = _Intake(loop, services.values(), bulk)
         acceptors = [_Acceptor(loop, *each, intake) for each in services.items()]
@@ -230,13 +231,6 @@ async def serve_http(
     finally:
         if bulk is not None:
             bulk.close()
-        getattr(app, "__rsgi_del__", lambda _: None)(loop)
-
-
-def tune_gc() -> None:
-    """Keep the garbage collector from walking the whole heap while the cache fills."""
-    gc.freeze()
-    gc.set_threshold(_COLLECT_EVERY)
 
 
 def _can_speak_http2() -> bool:

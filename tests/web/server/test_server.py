@@ -17,8 +17,7 @@ import sys
 from dws.web.server.server import listen, run_loop, serve_http
 
 class App:
-    def __rsgi_init__(self, loop): pass
-    def __rsgi_del__(self, loop): print("del", flush=True)
+    def ending(self): print("ending", flush=True)
     async def __rsgi__(self, scope, proto):
         proto.response_str(200, [("content-type", "text/plain")], scope.path)
 
@@ -61,5 +60,5 @@ def test_server_exits_cleanly_on_a_signal_with_a_client_connected(number: signal
         assert client.recv(4096).startswith(b"HTTP/1.1 200 OK")
         app.send_signal(number)
         rest, _ = app.communicate(timeout=30)
-    assert rest.split()[-2:] == ["del", "ended"]
+    assert rest.split()[-2:] == ["ending", "ended"]
     assert app.returncode == 0

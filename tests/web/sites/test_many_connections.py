@@ -23,8 +23,6 @@ from dws.web.server import server
 from patterns.zeromq.process import prepare_process
 
 class App:
-    def __rsgi_init__(self, loop): pass
-    def __rsgi_del__(self, loop): pass
     async def __rsgi__(self, scope, proto): proto.response_str(200, [], "here")
 
 http1.IDLE_S = 3600.0

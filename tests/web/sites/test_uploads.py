@@ -47,7 +47,7 @@ from dws.sdk.transport.leader_rpc import LeaderCalls
 from dws.sdk.transport.asyncio_runner import LoopRunner
 
 class App:
-    def __rsgi_init__(self, loop):
+    def __init__(self, loop):
         bounds = json.loads(sys.argv[2])
         transfers = Transfers()
         transfers.body_limits, transfers.buffer_wait_s = BodyLimits(**bounds.get("body", {})), 5.0
@@ -61,12 +61,18 @@ class App:
         client = AsyncClient(self.runner, timeout_s=bounds.get("ask_s", 45.0))
         self.uploads = UploadHandler(client, "web-1", transfers, Permission())
     def ending(self): self.uploads.ending()
-    def __rsgi_del__(self, loop): self.runner.close()
     async def __rsgi__(self, scope, proto): await self.uploads.handle(scope)
 
 certificate = Certificate(*map(Path, sys.argv[3:])) if sys.argv[3:] else None
 listener = listen("127.0.0.1", 0)
-run_loop(serve_http(App(), listener, lambda port: print(port, flush=True), certificate=certificate))
+
+async def main():
+    import asyncio
+    app = App(asyncio.get_running_loop())
+    await serve_http(app, listener, lambda port: print(port, flush=True), certificate=certificate)
+    app.runner.close()
+
+run_loop(main())
 """
 
 
