@@ -5,10 +5,11 @@ fresh replies, so removed servers leave no stale series.
 """
 
 import os
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from math import isfinite
-from typing import Any, Final
+from typing import Any, Final, TypeVar, cast
 
 import psutil
 from prometheus_client import CONTENT_TYPE_LATEST, ProcessCollector
@@ -48,8 +49,8 @@ from dws.protocol.messages import (
 )
 from dws.tenancy.certificates import CertificateInfo
 from dws.web.base.metrics.exposition import cumulative, render
-from dws.web.monitoring.buckets import BucketSize
 from dws.web.monitoring.counters import GatewayStats
+from dws.web.monitoring.snapshot import BucketSize, StatsSnapshot
 
 CONTENT_TYPE: Final[str] = CONTENT_TYPE_LATEST
 _STATES: Final = (ALIVE, SUSPECT, DEAD, JOINING, CONTESTED, DRAINING)
@@ -122,28 +123,27 @@ _NOT_EVENTS: Final = frozenset(
 )  # fmt: skip
 
 
+_T = TypeVar("_T")
+
+
 def exposition(
-    status: ClusterStatus | None,
-    stats: Sequence[NodeStatsAre],
+    snapshot: StatsSnapshot | None,
     gateway: str,
     redirects: GatewayStats,
     certificate_end_s: float | None = None,
-    buckets: Sequence[BucketSize] = (),
-    certificates: Sequence[CertificateInfo] = (),
-    backups: BackupHealth | None = None,
 ) -> bytes:
-    """Render all metrics as Prometheus text. `status` is None if the balancer did not reply."""
-    text = "1 if the balancer responded to this scrape."
+    """Render all metrics as Prometheus text. `snapshot` is None if the balancer did not reply."""
+    text, stats = "1 if the balancer responded to this scrape.", snapshot.stats if snapshot else []
     families = [
-        GaugeMetricFamily("dws_balancer_up", text, float(status is not None)),
+        GaugeMetricFamily("dws_balancer_up", text, float(snapshot is not None)),
         *_gateway_metrics(gateway, redirects),
-        *(_status_metrics(status, stats) if status is not None else ()),
+        *(_status_metrics(snapshot.status, stats) if snapshot else ()),
         *_site_metrics(stats),
-        *_bucket_metrics(buckets),
+        *_bucket_metrics(snapshot.buckets if snapshot else ()),
         *_node_metrics(stats),
         _certificate_metric(stats, gateway, certificate_end_s),
-        *_host_certificate_metrics(certificates),
-        *(_backup_metrics(backups) if backups else ()),
+        *_host_certificate_metrics(snapshot.certificates if snapshot else ()),
+        *(_backup_metrics(snapshot.backups) if snapshot and snapshot.backups else ()),
         *(
             ProcessCollector(registry=None).collect()
             if redirects.workers == 1
@@ -156,22 +156,17 @@ def exposition(
 def _host_certificate_metrics(infos: Sequence[CertificateInfo]) -> Iterator[Metric]:
     """Yield the state and the expiry of the certificates that are stored in the cluster, by host name."""
     text = "1 for the current state of the host name's certificate, with the cause of any failure."
-    states = GaugeMetricFamily("dws_host_certificate_state", text, labels=["host", "state", "cause"])
+    states = {(it.host, it.state.value, it.cause): 1 for it in infos}
+    yield _gauge("dws_host_certificate_state", text, ["host", "state", "cause"], states)
     text = "Unix time at which the host name's certificate expires."
-    expiries = GaugeMetricFamily("dws_host_certificate_expiry_timestamp_seconds", text, labels=["host"])
-    for info in infos:
-        states.add_metric([info.host, info.state.value, info.cause], 1)
-        if info.certificate is not None:
-            expiries.add_metric([info.host], info.certificate.not_after)
-    yield from (states, expiries)
+    expiries = {(it.host,): it.certificate.not_after for it in infos if it.certificate is not None}
+    yield _gauge("dws_host_certificate_expiry_timestamp_seconds", text, ["host"], expiries)
 
 
 def _backup_metrics(health: BackupHealth) -> Iterator[Metric]:
     """Yield the state and the times of the backups. Metrics may be public, so they include no text."""
     text = "1 for the current state of the cluster's backups, 0 for the other states."
-    states = GaugeMetricFamily("dws_backup_state", text, labels=["state"])
-    _add_states(states, [], BackupState, health.state)
-    yield states
+    yield _states("dws_backup_state", text, [], BackupState, {(): health.state})
     text = "1 if the cluster has a backup schedule. The other backup metrics then ignore manual backups."
     yield GaugeMetricFamily("dws_backup_scheduled", text, float(health.is_scheduled))
     for name, backup, run in (
@@ -222,32 +217,24 @@ def _status_metrics(status: ClusterStatus, stats: Sequence[NodeStatsAre]) -> Ite
         yield from _app_metrics(status.apps)
     if status.app_groups:
         text = "Processes that serve the app group. At 0, its accounts get 503."
-        processes = GaugeMetricFamily("dws_app_group_processes", text, labels=["prefix", "group"])
-        for group in status.app_groups:
-            processes.add_metric([group.prefix, group.name], group.processes)
-        yield processes
+        processes = {(it.prefix, it.name): it.processes for it in status.app_groups}
+        yield _gauge("dws_app_group_processes", text, ["prefix", "group"], processes)
 
 
 def _certificate_metric(stats: Sequence[NodeStatsAre], gateway: str, gateway_end_s: float | None) -> Metric:
     text = "Unix time at which the node's HTTPS certificate expires."
-    family = GaugeMetricFamily("dws_certificate_end_timestamp_seconds", text, labels=["node"])
-    names = [*(each.name for each in stats), gateway]
-    ends = [*(each.counters.get(_CERTIFICATE_END) for each in stats), gateway_end_s]
-    for label, end_s in zip(_unique(names), ends, strict=True):
-        if end_s is not None:
-            family.add_metric([label], end_s)
-    return family
+    ends = _by_name(
+        [*((it.name, it.counters.get(_CERTIFICATE_END)) for it in stats), (gateway, gateway_end_s)]
+    )
+    return _gauge("dws_certificate_end_timestamp_seconds", text, ["node"], ends)
 
 
 def _gateway_metrics(gateway: str, redirects: GatewayStats) -> Iterator[Metric]:
     text = "Time that the gateway took to redirect or serve a page request, including the lookup."
-    times = HistogramMetricFamily("dws_gateway_redirect_seconds", text, labels=["gateway"])
-    _add_times(times, [gateway], redirects.counts, redirects.total_s)
-    yield times
+    times = {(gateway,): (redirects.counts, redirects.total_s)}
+    yield _histogram("dws_gateway_redirect_seconds", text, ["gateway"], times)
     text = "Page requests that the gateway failed to redirect or serve."
-    failed = CounterMetricFamily("dws_gateway_failed_redirects", text, labels=["gateway"])
-    failed.add_metric([gateway], redirects.failures)
-    yield failed
+    yield _counter("dws_gateway_failed_redirects", text, ["gateway"], {(gateway,): redirects.failures})
 
 
 def _cluster_metrics(status: ClusterStatus) -> Iterator[Metric]:
@@ -256,10 +243,8 @@ def _cluster_metrics(status: ClusterStatus) -> Iterator[Metric]:
     for name, text, field in _CLUSTER_GAUGES:
         yield GaugeMetricFamily(name, text, getattr(status, field))
     text = "Number of pages and kept versions, grouped by how many copies they have on live servers."
-    copies = GaugeMetricFamily("dws_pages_by_copies", text, labels=["copies"])
-    for label, count in zip(_COPIES, status.page_copies, strict=True):
-        copies.add_metric([label], count)
-    yield copies
+    copies = {(label,): count for label, count in zip(_COPIES, status.page_copies, strict=True)}
+    yield _gauge("dws_pages_by_copies", text, ["copies"], copies)
     refused_bytes = max([status.refused_bytes, *(server.refused_bytes for server in status.servers)])
     text = "Size of an upload that was recently refused for lack of space, or 0."
     yield GaugeMetricFamily("dws_refused_upload_bytes", text, refused_bytes)
@@ -290,109 +275,75 @@ def _balancer_metrics(balancers: Sequence[BalancerStatus], log_error: str) -> It
     yield GaugeMetricFamily("dws_shared_log_trouble", text, float(bool(log_error)))
     if log_error:
         return
-    text = "1 for the balancer's current state, 0 for the other states."
-    states = GaugeMetricFamily("dws_balancer_state", text, labels=["balancer", "state"])
-    text = "Metadata changes in etcd that this balancer has not applied yet."
-    behind = GaugeMetricFamily("dws_balancer_behind_entries", text, labels=["balancer"])
-    text = "Time since the leading balancer last heard from this balancer."
-    silence = GaugeMetricFamily("dws_balancer_last_heard_age_seconds", text, labels=["balancer"])
     # If two balancers have the same name, the reachable one gets the label without a suffix.
-    balancers = sorted(balancers, key=lambda each: each.state == AWAY)
-    for label, each in zip(_unique(each.name for each in balancers), balancers, strict=True):
-        _add_states(states, [label], _BALANCER_STATES, each.state)
-        behind.add_metric([label], each.behind)
-        silence.add_metric([label], each.heard_age_s)
-    yield from (states, behind, silence)
+    named = _by_name((it.name, it) for it in sorted(balancers, key=lambda each: each.state == AWAY))
+    text = "1 for the balancer's current state, 0 for the other states."
+    yield _states("dws_balancer_state", text, ["balancer"], _BALANCER_STATES, _column(named, "state"))
+    text = "Metadata changes in etcd that this balancer has not applied yet."
+    yield _gauge("dws_balancer_behind_entries", text, ["balancer"], _column(named, "behind"))
+    text = "Time since the leading balancer last heard from this balancer."
+    yield _gauge("dws_balancer_last_heard_age_seconds", text, ["balancer"], _column(named, "heard_age_s"))
 
 
 def _etcd_metrics(members: Sequence[EtcdMemberStatus]) -> Iterator[Metric]:
     text = "Number of further etcd members that can fail before the cluster stops."
     yield GaugeMetricFamily("dws_etcd_spare_members", text, spare_failures(members))
+    named, labels = _by_name((it.name, it) for it in members), ["member"]
     text = "1 for the etcd member's current state, 0 for the other states."
-    states = GaugeMetricFamily("dws_etcd_member_state", text, labels=["member", "state"])
-    sizes = GaugeMetricFamily("dws_etcd_size_bytes", "Size of the member's database.", labels=["member"])
-    quotas = GaugeMetricFamily("dws_etcd_quota_bytes", "Size at which the member is full.", labels=["member"])
-    for label, each in zip(_unique(each.name for each in members), members, strict=True):
-        _add_states(states, [label], MemberState, each.state)
-        sizes.add_metric([label], each.size_bytes)
-        if each.quota_bytes:
-            quotas.add_metric([label], each.quota_bytes)
-    yield from (states, sizes, quotas)
+    yield _states("dws_etcd_member_state", text, labels, MemberState, _column(named, "state"))
+    yield _gauge(
+        "dws_etcd_size_bytes", "Size of the member's database.", labels, _column(named, "size_bytes")
+    )
+    quotas = {names: it.quota_bytes for names, it in named.items() if it.quota_bytes}
+    yield _gauge("dws_etcd_quota_bytes", "Size at which the member is full.", labels, quotas)
 
 
 def _front_end_metrics(front_ends: Sequence[FrontEndStatus]) -> Iterator[Metric]:
     labels = ["front_end", "role", "machine", "url"]
+    named = {(it.name, it.role, it.host, it.url): it for it in front_ends}
     text = "1 for the current state of the gateway or console, 0 for the other states."
-    states = GaugeMetricFamily("dws_front_end_state", text, labels=[*labels, "state"])
-    versions = InfoMetricFamily("dws_front_end", "The dws version of the gateway or console.", labels=labels)
-    for each in front_ends:
-        names = [each.name, each.role, each.host, each.url]
-        _add_states(states, names, _FRONT_END_STATES, each.health)
-        versions.add_metric(names, {"version": each.dws_version})
-    yield from (states, versions)
+    yield _states("dws_front_end_state", text, labels, _FRONT_END_STATES, _column(named, "health"))
+    versions = {names: {"version": it.dws_version} for names, it in named.items()}
+    yield _info("dws_front_end", "The dws version of the gateway or console.", labels, versions)
 
 
 def _server_metrics(servers: Sequence[ServerStatus], stats: Sequence[NodeStatsAre]) -> Iterator[Metric]:
-    named = list(zip(_unique(server.name for server in servers), servers, strict=True))
-    states = GaugeMetricFamily(
-        "dws_server_state", "1 for the server's current state, otherwise 0.", labels=["server", "state"]
-    )
-    places = InfoMetricFamily("dws_server", "The server's place (failure domain).", labels=["server"])
-    for label, server in named:
-        _add_states(states, [label], _STATES, server.state)
-        places.add_metric([label], {"place": server.place})
-    yield from (states, places)
+    named, labels = _by_name((it.name, it) for it in servers), ["server"]
+    text = "1 for the server's current state, otherwise 0."
+    yield _states("dws_server_state", text, labels, _STATES, _column(named, "state"))
+    places = {names: {"place": it.place} for names, it in named.items()}
+    yield _info("dws_server", "The server's place (failure domain).", labels, places)
     for name, text, field in _SERVER_GAUGES:
-        gauge = GaugeMetricFamily(name, text, labels=["server"])
-        for label, server in named:
-            value = getattr(server, field)
-            # A negative value means that the server is not eligible for selection, or is not filling.
-            if isfinite(value) and value >= 0:
-                gauge.add_metric([label], value)
-        yield gauge
+        # A negative value means that the server is not eligible for selection, or is not filling.
+        values = {names: it for names, it in _column(named, field).items() if isfinite(it) and it >= 0}
+        yield _gauge(name, text, labels, values)
     for name, text, field in _SERVER_COUNTERS:
-        counter = CounterMetricFamily(name, text, labels=["server"])
-        for label, server in named:
-            counter.add_metric([label], getattr(server, field))
-        yield counter
+        yield _counter(name, text, labels, _column(named, field))
     text = "The server's response time for page requests."
-    times = HistogramMetricFamily("dws_server_response_seconds", text, labels=["server"])
-    for label, each in zip(_unique(each.name for each in stats), stats, strict=True):
-        _add_times(times, [label], each.response, each.counters.get("response s"))
-    yield times
+    times = _by_name((it.name, (it.response, it.counters.get("response s"))) for it in stats)
+    yield _histogram("dws_server_response_seconds", text, labels, times)
 
 
 def _pair_metric(pairs: Sequence[SilentPair]) -> Metric:
     """Return the metric for pairs of servers that cannot reach each other. Healthy pairs (n²) are omitted."""
     text = "Time since the server got a reply from the other server, although the balancer reaches both."
-    silence = GaugeMetricFamily("dws_pair_silence_seconds", text, labels=["server", "other"])
-    for names, age_s in {(pair.server, pair.other): pair.age_s for pair in pairs}.items():
-        silence.add_metric(names, age_s)
-    return silence
+    silence = {(pair.server, pair.other): pair.age_s for pair in pairs}
+    return _gauge("dws_pair_silence_seconds", text, ["server", "other"], silence)
 
 
 def _app_metrics(apps: Sequence[AppStatus]) -> Iterator[Metric]:
     """Yield app metrics per process. A sum per app would decrease when a process exits, breaking counters."""
     labels = ["app", "prefix", "process"]
     # A restarted process may reuse the address of a dead one. The live process takes precedence.
-    processes = {
-        (each.name, each.prefix, each.endpoint): each
-        for each in sorted(apps, key=lambda each: each.state != DEAD)
-    }
+    named = {(it.name, it.prefix, it.endpoint): it for it in sorted(apps, key=lambda it: it.state != DEAD)}
     text = "1 for the app process's current state, 0 for the other states."
-    states = GaugeMetricFamily("dws_app_state", text, labels=[*labels, "state"])
+    yield _states("dws_app_state", text, labels, _APP_STATES, _column(named, "state"))
     text = "Time until the app process started its response."
-    times = HistogramMetricFamily("dws_app_response_seconds", text, labels=labels)
-    for names, each in processes.items():
-        _add_states(states, names, _APP_STATES, each.state)
-        _add_times(times, names, each.response, each.response_s)
-    yield from (states, times)
-    for kind, families in ((GaugeMetricFamily, _APP_GAUGES), (CounterMetricFamily, _APP_COUNTERS)):
-        for name, text, field in families:
-            family: Any = kind(name, text, labels=labels)
-            for names, each in processes.items():
-                family.add_metric(names, getattr(each, field))
-            yield family
+    times = {names: (it.response, it.response_s) for names, it in named.items()}
+    yield _histogram("dws_app_response_seconds", text, labels, times)
+    for family, table in ((_gauge, _APP_GAUGES), (_counter, _APP_COUNTERS)):
+        for name, text, field in table:
+            yield family(name, text, labels, _column(named, field))
 
 
 def _site_metrics(stats: Sequence[NodeStatsAre]) -> Iterator[Metric]:
@@ -401,67 +352,84 @@ def _site_metrics(stats: Sequence[NodeStatsAre]) -> Iterator[Metric]:
     text = "HTTP requests for the site's pages. Each is counted at one web server."
     requests = CounterMetricFamily("dws_site_requests", text, labels=labels)
     sent = CounterMetricFamily("dws_site_sent_bytes", "Response body bytes of those requests.", labels=labels)
-    for server, each in zip(_unique(each.name for each in stats), stats, strict=True):
-        for site, count, size_bytes in each.sites or ():
-            requests.add_metric([site, server], count)
-            sent.add_metric([site, server], size_bytes)
+    for server, sites in _by_name((it.name, it.sites) for it in stats).items():
+        for site, count, size_bytes in sites or ():
+            requests.add_metric([site, *server], count)
+            sent.add_metric([site, *server], size_bytes)
     yield from (requests, sent)
 
 
 def _bucket_metrics(buckets: Sequence[BucketSize]) -> Iterator[Metric]:
+    named, labels = {(it.name,): it for it in buckets}, ["bucket"]
     text = "Bytes that count towards the bucket's quota."
-    sizes = GaugeMetricFamily("dws_bucket_size_bytes", text, labels=["bucket"])
-    quotas = GaugeMetricFamily("dws_bucket_quota_bytes", "The bucket's quota, if any.", labels=["bucket"])
+    yield _gauge("dws_bucket_size_bytes", text, labels, _column(named, "size_bytes"))
+    quotas = {names: it.quota_bytes for names, it in named.items() if it.quota_bytes}
+    yield _gauge("dws_bucket_quota_bytes", "The bucket's quota, if any.", labels, quotas)
     text = "Number of replaced and removed versions that the bucket keeps."
-    versions = GaugeMetricFamily("dws_bucket_kept_versions", text, labels=["bucket"])
+    yield _gauge("dws_bucket_kept_versions", text, labels, _column(named, "kept_versions"))
     text = "Size of the bucket's kept versions, which is part of dws_bucket_size_bytes."
-    kept = GaugeMetricFamily("dws_bucket_kept_bytes", text, labels=["bucket"])
-    for bucket in buckets:
-        versions.add_metric([bucket.name], bucket.kept_versions)
-        kept.add_metric([bucket.name], bucket.kept_bytes)
-        sizes.add_metric([bucket.name], bucket.size_bytes)
-        if bucket.quota_bytes:
-            quotas.add_metric([bucket.name], bucket.quota_bytes)
-    yield from (sizes, quotas, versions, kept)
+    yield _gauge("dws_bucket_kept_bytes", text, labels, _column(named, "kept_bytes"))
 
 
 def _node_metrics(stats: Sequence[NodeStatsAre]) -> Iterator[Metric]:
-    named = list(zip(_unique(each.name for each in stats), stats, strict=True))
+    named = _by_name((it.name, it.counters) for it in stats)
     for key, (name, text, factor, is_counter) in _PROCESS.items():
-        family: Any = (CounterMetricFamily if is_counter else GaugeMetricFamily)(name, text, labels=["node"])
-        for label, each in named:
-            if key in each.counters:
-                family.add_metric([label], each.counters[key] * factor)
-        yield family
+        values = {names: it[key] * factor for names, it in named.items() if key in it}
+        yield (_counter if is_counter else _gauge)(name, text, ["node"], values)
     text = "Events counted by each node, such as refused requests, malformed frames and retries."
     events = CounterMetricFamily("dws_node_events", text, labels=["node", "event"])
-    for label, each in named:
-        kinds = [key for key in each.counters if key not in _NOT_EVENTS]
+    for names, counters in named.items():
+        kinds = [key for key in counters if key not in _NOT_EVENTS]
         for key in kinds[:_EVENTS_MAX]:
-            events.add_metric([label, key], each.counters[key])
+            events.add_metric([*names, key], counters[key])
     yield events
 
 
-def _add_states(family: GaugeMetricFamily, labels: Sequence[str], known: Iterable[str], current: str) -> None:
-    """Add one series per state, with the value 1 for the current state and 0 for the others."""
-    for state in dict.fromkeys([*known, current]):
-        family.add_metric([*labels, state], float(state == current))
+def _family(
+    kind: Callable[..., Any], name: str, text: str, labels: Sequence[str], values: Mapping[Any, object]
+) -> Metric:
+    """Return a metric with one series for each tuple of label values, unless its value is None."""
+    family = kind(name, text, labels=labels)
+    for names, value in values.items():
+        if value is not None:
+            family.add_metric(names, value)
+    return cast(Metric, family)
 
 
-def _add_times(
-    family: HistogramMetricFamily, labels: Sequence[str], counts: Sequence[int], total_s: float | None
-) -> None:
-    """Add a histogram of response times, unless it is from a version with other buckets."""
-    if len(counts) == len(RESPONSE_BOUNDS_S) + 1:
-        family.add_metric(labels, cumulative(RESPONSE_BOUNDS_S, counts), total_s)
+_gauge: Final = partial(_family, GaugeMetricFamily)
+_counter: Final = partial(_family, CounterMetricFamily)
+_info: Final = partial(_family, InfoMetricFamily)
 
 
-def _unique(names: Iterable[str]) -> list[str]:
+def _states(
+    name: str, text: str, labels: Sequence[str], known: Iterable[str], current: Mapping[Any, str]
+) -> Metric:
+    """Return a gauge with one series per state, whose value is 1 for the current state and else 0."""
+    values = {(*names, it): float(it == state) for names, state in current.items() for it in (*known, state)}
+    return _gauge(name, text, [*labels, "state"], values)
+
+
+def _histogram(
+    name: str, text: str, labels: Sequence[str], times: Mapping[Any, tuple[Sequence[int], float | None]]
+) -> Metric:
+    """Return histograms of response times, except those from a version with other buckets."""
+    family = HistogramMetricFamily(name, text, labels=labels)
+    for names, (counts, total_s) in times.items():
+        if len(counts) == len(RESPONSE_BOUNDS_S) + 1:
+            family.add_metric(names, cumulative(RESPONSE_BOUNDS_S, counts), total_s)
+    return family
+
+
+def _column(named: Mapping[Any, object], field: str) -> dict[Any, Any]:
+    return {names: getattr(it, field) for names, it in named.items()}
+
+
+def _by_name(items: Iterable[tuple[str, _T]]) -> dict[tuple[str], _T]:
     """Add a suffix to duplicate names, because duplicate labels would invalidate the whole scrape."""
-    labels: dict[str, None] = {}
-    for name in names:
+    named: dict[tuple[str], _T] = {}
+    for name, item in items:
         label, number = name, 2
-        while label in labels:
+        while (label,) in named:
             label, number = f"{name} #{number}", number + 1
-        labels[label] = None
-    return list(labels)
+        named[(label,)] = item
+    return named

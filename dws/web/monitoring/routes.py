@@ -15,7 +15,6 @@ from contextlib import suppress
 from typing import Any, Final
 
 import msgspec
-from msgspec import Struct
 
 from dws.doctor.rules.backup_health import HEALTH_PAGES, BackupHealth, backup_health
 from dws.errors import DwsError, Unreachable
@@ -38,10 +37,10 @@ from dws.tenancy.certificates import CertificateInfo
 from dws.tenancy.config import ClusterConfig
 from dws.web.base.content.reasons import refuse
 from dws.web.base.sites.domains import is_published
-from dws.web.monitoring.buckets import BucketSize, query_bucket_sizes
 from dws.web.monitoring.counters import GatewayStats
 from dws.web.monitoring.dashboard_model import FIELDS, DashboardModel
 from dws.web.monitoring.dashboard_page import load_page
+from dws.web.monitoring.snapshot import StatsSnapshot, query_bucket_sizes
 from dws.web.server.exchange import Exchange, Stream
 from dws.web.server.headers import NO_STORE, NOSNIFF, READS, TEXT, Headers
 
@@ -78,17 +77,6 @@ _TEXT: Final[Headers] = [*_FRESH, TEXT]
 _EVENTS: Final[Headers] = [*_FRESH, ("content-type", "text/event-stream; charset=utf-8")]
 
 _json = msgspec.json.Encoder()
-
-
-class StatsSnapshot(Struct):
-    """The cluster status and node statistics from one round of queries."""
-
-    at: float
-    status: ClusterStatus
-    stats: list[NodeStatsAre]
-    buckets: list[BucketSize]
-    certificates: list[CertificateInfo]
-    backups: BackupHealth | None = None
 
 
 class MonitoringRoutes:
@@ -373,12 +361,7 @@ class MonitoringRoutes:
             snapshot: StatsSnapshot | None = await self.snapshot()
         except DwsError:
             snapshot = None
-        status, stats = (snapshot.status, snapshot.stats) if snapshot else (None, [])
-        buckets, certificates = (snapshot.buckets, snapshot.certificates) if snapshot else ([], [])
-        backups = snapshot.backups if snapshot else None
-        body = exposition(
-            status, stats, self.name, self.redirects, self.certificate_end_s, buckets, certificates, backups
-        )
+        body = exposition(snapshot, self.name, self.redirects, self.certificate_end_s)
         request.response_bytes(200, [*_FRESH, ("content-type", CONTENT_TYPE)], body + more)
 
 

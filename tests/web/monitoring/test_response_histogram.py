@@ -6,6 +6,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from dws.protocol.messages import ClusterStatus, NodeStatsAre
 from dws.web.monitoring.counters import GatewayStats, VisitCounter
 from dws.web.monitoring.prometheus import exposition
+from dws.web.monitoring.snapshot import StatsSnapshot
 from dws.webserver.load_stats import LoadStats
 
 NAME = "dws_server_response_seconds"
@@ -14,7 +15,7 @@ STATUS = ClusterStatus(b"c" * 16, 3, 1, "least-load", 2, 0, 0, [0, 0, 0, 0], 0, 
 
 def samples(stats: NodeStatsAre) -> dict[str, float]:
     """Of the histogram, by what follows its name; buckets by their bound."""
-    text = exposition(STATUS, [stats], "gateway", GatewayStats()).decode()
+    text = exposition(StatsSnapshot(0.0, STATUS, [stats], [], []), "gateway", GatewayStats()).decode()
     [family] = [each for each in text_string_to_metric_families(text) if each.name == NAME]
     assert family.type == "histogram"
     return {each.labels.get("le") or each.name.removeprefix(NAME): each.value for each in family.samples}

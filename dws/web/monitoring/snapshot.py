@@ -1,4 +1,4 @@
-"""Bucket sizes and quotas for the metrics, which are public and so omit private buckets without a domain."""
+"""The statistics behind /_dws/status and /_dws/metrics, which are public and so omit private buckets."""
 
 import logging
 from collections.abc import Awaitable, Callable
@@ -6,9 +6,11 @@ from collections.abc import Awaitable, Callable
 from msgspec import Struct
 
 from dws.access.visibility import visibility
+from dws.doctor.rules.backup_health import BackupHealth
 from dws.errors import DwsError
 from dws.protocol.limits import LOCATE_MAX_NAMES
-from dws.protocol.messages import Usage, UsageIs
+from dws.protocol.messages import ClusterStatus, NodeStatsAre, Usage, UsageIs
+from dws.tenancy.certificates import CertificateInfo
 from dws.tenancy.config import ClusterConfig, quota_of, top_folder
 from dws.web.base.sites.domains import hosts_by_prefix, is_published
 
@@ -26,6 +28,17 @@ class BucketSize(Struct, frozen=True):
     quota_bytes: int
     kept_versions: int = 0
     kept_bytes: int = 0
+
+
+class StatsSnapshot(Struct):
+    """The cluster status and node statistics from one round of queries."""
+
+    at: float
+    status: ClusterStatus
+    stats: list[NodeStatsAre]
+    buckets: list[BucketSize]
+    certificates: list[CertificateInfo]
+    backups: BackupHealth | None = None
 
 
 async def query_bucket_sizes(
