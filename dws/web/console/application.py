@@ -16,7 +16,7 @@ from dws.web.base.log_reading import LogReading
 from dws.web.console.api.call import Call, Services
 from dws.web.console.api.routes import handler_for, operation_name
 from dws.web.console.requests.authentication import Authenticator
-from dws.web.console.requests.owners import owner_of
+from dws.web.console.requests.caller import owner_of
 from dws.web.console.requests.responses import INERT, ISOLATED, send_error, send_json
 from dws.web.console.services.downloads import Downloads
 from dws.web.console.services.file_sources import FileSources

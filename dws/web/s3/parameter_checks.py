@@ -5,7 +5,7 @@ write that a newer S3 may take for another operation: `DELETE /bucket/key?new` m
 unknown precondition is refused, because it may be all that protects an object.
 """
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
 from dws.protocol.s3.checksums import CHECKSUM_PREFIX
@@ -14,7 +14,6 @@ from dws.web.s3.operations.unsupported import UNSUPPORTED
 from dws.web.s3.wire.checksums import checksum_fields
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.upload_checks import OBJECT_SIZE
-from dws.web.s3.wire.write_headers import unknown_header
 from dws.web.s3.wire.xml import OWNER_ID
 from dws.web.server.headers import READS
 
@@ -46,6 +45,25 @@ _CONDITION_PREFIXES: Final = ("if-", "x-amz-if-", "x-amz-copy-source-if-")
 #: These are not named like conditions, but a write that ignores them stores the wrong bytes.
 _CONSTRAINTS: Final = frozenset({OBJECT_SIZE, "content-range", "x-amz-copy-source-range"})
 _EXPECTED_OWNERS: Final = ("x-amz-expected-bucket-owner", "x-amz-source-expected-bucket-owner")
+#: The modules that read these families of `x-amz-*` headers check their names.
+_FAMILIES: Final = ("meta-", "checksum-", "grant-", "object-lock-", "if-", "copy-source-if-")
+_APPLIED: Final = (
+    "acl", "bypass-governance-retention", "copy-source", "copy-source-range", "expected-bucket-owner",
+    "metadata-directive", "mp-object-size", "object-annotation-directive", "sdk-checksum-algorithm",
+    "source-expected-bucket-owner", "storage-class", "tagging", "tagging-directive",
+    "website-redirect-location",
+)  # fmt: skip
+#: These describe the signature, the framing of the body or the client. They ask nothing of the object.
+_ABOUT_REQUEST: Final = (
+    "algorithm", "api-version", "content-sha256", "credential", "date", "decoded-content-length", "expires",
+    "request-payer", "security-token", "signature", "signedheaders", "te", "trailer", "user-agent",
+)  # fmt: skip
+#: These have a meaning only in a response. Tools such as s3cmd send them back when they copy an object.
+_ECHOED: Final = (
+    "bucket-region", "expiration", "id-2", "mp-parts-count", "replication-status", "request-id", "restore",
+    "tagging-count", "version-id",
+)  # fmt: skip
+_KNOWN: Final = frozenset({*_APPLIED, *_ABOUT_REQUEST, *_ECHOED})
 
 
 def unknown_parameter(query: Mapping[str, str], parameters: Collection[str], method: str = "DELETE") -> str:
@@ -82,7 +100,7 @@ def check_conditions(request: S3Request, enforced: Collection[str]) -> None:
             if not name.endswith("-match") and len(request.exchange.headers.get_all(name)) > 1:
                 raise S3Error("InvalidArgument", f"the request has more than one {name} header")
     is_upload = bool(request.key) and request.method in ("PUT", "POST")
-    if is_upload and (unknown := unknown_header(headers)):
+    if is_upload and (unknown := _unknown_header(headers)):
         raise _not_supported(unknown)
     if is_upload and CHECKSUM_PREFIX not in enforced and (checksums := checksum_fields(headers)):
         raise _not_supported(checksums[0])
@@ -90,3 +108,16 @@ def check_conditions(request: S3Request, enforced: Collection[str]) -> None:
 
 def _not_supported(header: str) -> S3Error:
     return S3Error("NotImplemented", f"the header {header[:80]} is not supported for this operation")
+
+
+def _unknown_header(names: Iterable[str]) -> str:
+    """Return the first `x-amz-*` header that a write must refuse, or "".
+
+    A client must never rely on a feature that dws lacks, such as encryption or one that S3 adds later. The
+    fields of a form and the parameters of a presigned URL count as headers.
+    """
+    for name in names:
+        rest = name.removeprefix("x-amz-")
+        if rest != name and rest not in _KNOWN and not rest.startswith(_FAMILIES):
+            return name
+    return ""

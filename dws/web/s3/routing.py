@@ -14,19 +14,14 @@ from dws.protocol.s3.checksums import CHECKSUM_PREFIX
 from dws.protocol.temporary_pages import IGNORED_ACL_KEEP_S
 from dws.protocol.version_ids import NULL_ID
 from dws.web.base.auth.timestamps import Timestamps
-from dws.web.s3.auth.permissions import NOT_SIGNED
-from dws.web.s3.auth.rights import needed_right
+from dws.web.s3.auth.permissions import NOT_SIGNED, needed_right
 from dws.web.s3.context.request import S3Request
 from dws.web.s3.context.storage import Storage
 from dws.web.s3.hosts import USE_PATH_STYLE, HostCheck
 from dws.web.s3.minio_extensions import check_minio_options
 from dws.web.s3.operations import (
     acls,
-    attributes,
-    bucket_cors,
-    bucket_lifecycle,
-    bucket_lock,
-    bucket_versioning,
+    bucket_settings,
     buckets,
     copies,
     deletes,
@@ -38,8 +33,7 @@ from dws.web.s3.operations import (
     tagging,
     version_listing,
 )
-from dws.web.s3.operations.form_upload import post_object
-from dws.web.s3.operations.reading import ObjectReader
+from dws.web.s3.operations.reading import ObjectReader, get_attributes
 from dws.web.s3.operations.unsupported import UNSUPPORTED, respond_unsupported
 from dws.web.s3.parameter_checks import READ_SELECTORS, check_conditions, unknown_parameter
 from dws.web.s3.wire.conditions import DELETE_CONDITIONS, READ_CONDITIONS, SOURCE_CONDITIONS, WRITE_CONDITIONS
@@ -122,14 +116,15 @@ OPERATIONS: Final = {
         "HeadObject", None, _READ_PARAMETERS, READ_CONDITIONS, allows_anonymous=True
     ),
     ("GET", "object", "attributes"): Operation(
-        "GetObjectAttributes", attributes.get_attributes, (_VERSION,), READ_CONDITIONS
+        "GetObjectAttributes", get_attributes, (_VERSION,), READ_CONDITIONS
     ),
     ("PUT", "object", ""): Operation(
         "PutObject", objects.put_object, (), (*WRITE_CONDITIONS, CHECKSUM_PREFIX),
         note="Refuses encryption and appending.",
     ),
     ("POST", "form", ""): Operation(
-        "PostObject", post_object, (), (*WRITE_CONDITIONS, CHECKSUM_PREFIX), note="The form must be signed."
+        "PostObject", objects.post_object, (), (*WRITE_CONDITIONS, CHECKSUM_PREFIX),
+        note="The form must be signed.",
     ),
     ("PUT", "copy", ""): Operation(
         "CopyObject", copies.copy_object, (), (*WRITE_CONDITIONS, *SOURCE_CONDITIONS)
@@ -158,24 +153,24 @@ OPERATIONS: Final = {
         (*WRITE_CONDITIONS, CHECKSUM_PREFIX, OBJECT_SIZE),
     ),
     ("DELETE", "object", "uploadId"): Operation("AbortMultipartUpload", multipart.abort_upload),
-    ("GET", "bucket", "versioning"): Operation("GetBucketVersioning", bucket_versioning.get_versioning),
+    ("GET", "bucket", "versioning"): Operation("GetBucketVersioning", bucket_settings.get_versioning),
     ("PUT", "bucket", "versioning"): Operation(
-        "PutBucketVersioning", bucket_versioning.put_versioning, note="Refuses MFA delete."
+        "PutBucketVersioning", bucket_settings.put_versioning, note="Refuses MFA delete."
     ),
     ("GET", "bucket", "object-lock"): Operation(
-        "GetObjectLockConfiguration", bucket_lock.get_lock_configuration
+        "GetObjectLockConfiguration", bucket_settings.get_lock_configuration
     ),
     ("PUT", "bucket", "object-lock"): Operation(
-        "PutObjectLockConfiguration", bucket_lock.put_lock_configuration
+        "PutObjectLockConfiguration", bucket_settings.put_lock_configuration
     ),
     ("GET", "bucket", "lifecycle"): Operation(
-        "GetBucketLifecycle GetBucketLifecycleConfiguration", bucket_lifecycle.get_lifecycle
+        "GetBucketLifecycle GetBucketLifecycleConfiguration", bucket_settings.get_lifecycle
     ),
     ("PUT", "bucket", "lifecycle"): Operation(
-        "PutBucketLifecycle PutBucketLifecycleConfiguration", bucket_lifecycle.put_lifecycle,
+        "PutBucketLifecycle PutBucketLifecycleConfiguration", bucket_settings.put_lifecycle,
         note="Refuses transitions.",
     ),
-    ("DELETE", "bucket", "lifecycle"): Operation("DeleteBucketLifecycle", bucket_lifecycle.delete_lifecycle),
+    ("DELETE", "bucket", "lifecycle"): Operation("DeleteBucketLifecycle", bucket_settings.delete_lifecycle),
     ("GET", "object", "retention"): Operation("GetObjectRetention", retention.get_retention, (_VERSION,)),
     ("PUT", "object", "retention"): Operation(
         "PutObjectRetention", retention.put_retention, (_VERSION,), _CHECKSUMS
@@ -200,9 +195,9 @@ OPERATIONS: Final = {
     ),
     ("DELETE", "bucket", "policy"): Operation("DeleteBucketPolicy", policies.delete_policy),
     ("GET", "bucket", "policyStatus"): Operation("GetBucketPolicyStatus", policies.get_policy_status),
-    ("GET", "bucket", "cors"): Operation("GetBucketCors", bucket_cors.get_cors),
-    ("PUT", "bucket", "cors"): Operation("PutBucketCors", bucket_cors.put_cors),
-    ("DELETE", "bucket", "cors"): Operation("DeleteBucketCors", bucket_cors.delete_cors),
+    ("GET", "bucket", "cors"): Operation("GetBucketCors", bucket_settings.get_cors),
+    ("PUT", "bucket", "cors"): Operation("PutBucketCors", bucket_settings.put_cors),
+    ("DELETE", "bucket", "cors"): Operation("DeleteBucketCors", bucket_settings.delete_cors),
     ("GET", "bucket", "tagging"): Operation("GetBucketTagging", tagging.get_bucket_tags),
     ("PUT", "bucket", "tagging"): Operation("PutBucketTagging", tagging.put_bucket_tags),
     ("DELETE", "bucket", "tagging"): Operation("DeleteBucketTagging", tagging.delete_bucket_tags),
@@ -216,7 +211,9 @@ OPERATIONS: Final = {
 }  # fmt: skip
 SUPPORTED: Final = frozenset(subresource for _, _, subresource in OPERATIONS)
 _SUBRESOURCES: Final = SUPPORTED.union(UNSUPPORTED) - {""}
-_UPLOAD_HANDLERS: Final = (objects.put_object, post_object, copies.copy_object, multipart.create_upload)
+_UPLOAD_HANDLERS: Final = (
+    objects.put_object, objects.post_object, copies.copy_object, multipart.create_upload,
+)  # fmt: skip
 #: The parameters of an object listing that ListBuckets lacks.
 _NEED_BUCKET: Final = frozenset(OPERATIONS["GET", "bucket", ""].parameters) - {*buckets.LIST_PARAMETERS}
 _NO_BUCKET: Final = f"the request needs a bucket in its path, and {USE_PATH_STYLE}"

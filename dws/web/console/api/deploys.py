@@ -25,7 +25,7 @@ from dws.web.base.transfers.fair_threads import in_thread
 from dws.web.console.api.call import Call, Document
 from dws.web.console.api.serving import check_no_inner_site
 from dws.web.console.api.sites import SiteChange, SiteRelease, release_document
-from dws.web.console.requests.owners import owner_of
+from dws.web.console.requests.caller import owner_of
 from dws.web.console.services.spool import (
     DEPLOY_MAX_BYTES,
     SPOOL_OWNER,

@@ -8,6 +8,7 @@ from dws.errors import BadName, NotFound
 from dws.protocol.names import check_path, checked_site, format_version
 from dws.protocol.releases import Release
 from dws.tenancy.config import ClusterConfig
+from dws.tenancy.history import folder_of
 from dws.tenancy.records import ROOT
 from dws.tenancy.records.restrictions import Right
 from dws.web.server.headers import HttpError
@@ -78,3 +79,13 @@ class Caller(Struct, frozen=True):
         if not self.may(Action.DEPLOY, site):
             self.check(action, site)
         return site
+
+
+def owner_of(principal: Principal, name: str = ROOT) -> str:
+    """Return the bucket whose share of the console's limits a caller uses.
+
+    That is the first one granted, so that more keys or grants add no share. A caller with a grant for the
+    whole cluster acts for the bucket of the page `name`.
+    """
+    first = next(iter(principal.folders(Action.READ, Action.DEPLOY)), ROOT)
+    return folder_of(name if first == ROOT else first)

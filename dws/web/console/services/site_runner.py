@@ -7,8 +7,7 @@ from dws.deploy.deploy import ClientLink, Link
 from dws.deploy.site import Site
 from dws.sdk.client import Client
 from dws.web.base.transfers.fair_threads import FairThreads
-from dws.web.console.requests.caller import Caller
-from dws.web.console.requests.owners import owner_of
+from dws.web.console.requests.caller import Caller, owner_of
 from dws.web.console.services.spool import DEPLOY_MAX_BYTES
 from dws.web.server.budget import SharedBudget
 from dws.web.server.exchange import Exchange

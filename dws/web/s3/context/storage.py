@@ -5,12 +5,25 @@ is cached for a second to save a lookup per upload, so an upload into a just-del
 """
 
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager
 from typing import Final, NamedTuple
 
+from dws.client.download import LocatePages, replaced
 from dws.client.results import PutResult
+from dws.errors import NotFound
 from dws.protocol.extras import pack_extra
-from dws.protocol.messages import ANY, NULL_VERSION, ObjectLock, PageVersion, Record, Revision, Step, View
+from dws.protocol.messages import (
+    ANY,
+    NULL_VERSION,
+    ObjectLock,
+    PageVersion,
+    Record,
+    Revision,
+    Span,
+    Step,
+    View,
+)
 from dws.protocol.s3.checksums import ETAG
 from dws.sdk.paging import pages_of
 from dws.sdk.transfers import Source
@@ -20,6 +33,7 @@ from dws.tenancy.lifecycle import Candidate
 from dws.tenancy.records import ENABLED, Bucket
 from dws.web.base.content.conditional import http_date
 from dws.web.base.link import ClusterLink
+from dws.web.base.transfers.download import Download
 from dws.web.base.transfers.resources import WRITE_TIMEOUT_S
 from dws.web.s3.context.request import S3Request
 from dws.web.s3.wire.checksums import CHECKSUM_TYPE, FULL_OBJECT
@@ -35,6 +49,7 @@ RETRY_S: Final = 10.0
 RETRY_PAUSE_S: Final = 0.1
 _BUCKET_CACHE_TTL_S: Final = 1.0
 _BUCKET_CACHE_MAX: Final = 4_096
+_LOOKUP_S: Final = 10.0
 
 
 class StoredObject(NamedTuple):
@@ -246,3 +261,15 @@ def _cache_bucket(cache: dict[str, float], bucket: str) -> None:
     if len(cache) >= _BUCKET_CACHE_MAX:
         cache.clear()
     cache[bucket] = time.monotonic() + _BUCKET_CACHE_TTL_S
+
+
+@asynccontextmanager
+async def open_span(link: ClusterLink, span: Span) -> AsyncIterator[Download]:
+    """Provide a download of the span. Raises Replaced if the version is gone, or DwsError."""
+    runner, deadline = link.runner, time.monotonic() + _LOOKUP_S
+    try:
+        [page] = await runner.result(LocatePages(runner.directory, deadline, [span.name], [span.version]))
+        with link.bodies.download(page, span.start, span.end) as download:
+            yield download
+    except NotFound:
+        raise replaced(span.name) from None

@@ -1,4 +1,4 @@
-"""Reading and changing a bucket's settings for an S3 request.
+"""Changes of a bucket's settings, and the operations on its versioning, Object Lock, lifecycle and CORS.
 
 A folder without settings gets a record that leaves its visibility, quota and history period unset.
 """
@@ -9,22 +9,42 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Final
 
+from msgspec.structs import replace
+
 from dws.access.indirect_deletes import decide_settings
+from dws.access.principal import Action
 from dws.errors import BadRequest, Conflict, NotAllowed, NotFound, Refused
-from dws.protocol.messages import ABSENT
+from dws.protocol.messages import ABSENT, COMPLIANCE
 from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.bucket_reuse import back_in_use
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.bucket_history import HistoryChange
 from dws.tenancy.config import ClusterConfig
-from dws.tenancy.records import Bucket, bucket_page, check_bucket_size, stored_bucket
+from dws.tenancy.records import (
+    ENABLED,
+    Bucket,
+    CorsRule,
+    LifecycleRule,
+    LockSettings,
+    bucket_page,
+    check_bucket_size,
+    stored_bucket,
+)
 from dws.web.s3.auth.permissions import enforce
 from dws.web.s3.context.request import S3Request
+from dws.web.s3.context.responses import respond_xml
 from dws.web.s3.context.storage import Storage, no_such_bucket
 from dws.web.s3.wire.errors import S3Error
+from dws.web.s3.wire.expiration import rule_id
+from dws.web.s3.wire.periods import DAY_S
+from dws.web.s3.wire.settings import cors, lifecycle, lock
+from dws.web.s3.wire.xml import SETTINGS_MAX_BYTES, children, choice, fields, parse_document
 
 _RETRY_S: Final = 30.0
 _PAUSE_MAX_S: Final = 0.1
+_VERSIONING: Final = "VersioningConfiguration"
+#: S3's default for a setting that concerns only transitions. Terraform waits until it reads the value back.
+_MINIMUM_SIZE: Final = ("x-amz-transition-default-minimum-object-size", "all_storage_classes_128K")
 
 
 async def read_settings(storage: Storage, request: S3Request) -> Bucket:
@@ -103,3 +123,106 @@ async def retry_conflicts(
         except Refused as error:
             raise S3Error("InvalidBucketState", str(error)) from None
     raise S3Error("SlowDown", f"too many concurrent changes to the settings of {bucket!r}; retry later")
+
+
+async def get_versioning(storage: Storage, request: S3Request) -> None:
+    settings = await read_settings(storage, request)
+    respond_xml(request, _VERSIONING, fields(Status=settings.versioning.capitalize() or None))
+
+
+async def put_versioning(storage: Storage, request: S3Request) -> None:
+    document = parse_document(await request.body.whole(), _VERSIONING)
+    # The API reference has both spellings.
+    found = children(document, "Status", "MfaDelete", "MFADelete")
+    status = found.pop("Status", None)
+    if any(choice(each, {"Enabled": True, "Disabled": False}) for each in found.values()):
+        raise S3Error("NotImplemented", "MfaDelete is not supported; use Object Lock to protect versions")
+    state = None if status is None else choice(status, lock.VERSIONING_STATES)
+    change = None if state is None else HistoryChange(versioning=state)
+    await change_settings(storage, request, lambda it: None if it.versioning == state else change)
+    request.respond(200)
+
+
+async def get_lock_configuration(storage: Storage, request: S3Request) -> None:
+    found = (await read_settings(storage, request)).object_lock
+    if found is None:
+        text = f"the bucket {request.bucket!r} does not have Object Lock"
+        raise S3Error("ObjectLockConfigurationNotFoundError", text)
+    respond_xml(request, lock.DOCUMENT, fields(ObjectLockEnabled="Enabled"), lock.rule_xml(found))
+
+
+async def put_lock_configuration(storage: Storage, request: S3Request) -> None:
+    wanted = lock.parse_lock(await request.body.whole())
+
+    def plan(settings: Bucket) -> HistoryChange | None:
+        if settings.versioning != ENABLED:
+            raise S3Error("InvalidBucketState", "Object Lock requires versioning: first set it to Enabled")
+        if wanted == settings.object_lock:
+            return None
+        if settings.object_lock is None:
+            request.permissions.check(Action.ENABLE_LOCK, request.bucket, settings=settings)
+        elif _is_weaker(wanted, settings.object_lock):
+            request.permissions.check(Action.UNLOCK, request.bucket)
+        if wanted.mode == COMPLIANCE:
+            request.permissions.check(Action.LOCK_FOR_COMPLIANCE, request.bucket, settings=settings)
+        return HistoryChange(object_lock=wanted)
+
+    await change_settings(storage, request, plan)
+    request.respond(200)
+
+
+def _is_weaker(new: LockSettings, old: LockSettings) -> bool:
+    if new.years and old.calendar_years:
+        is_shorter = new.years < old.calendar_years
+    else:
+        # Calendar years can have one leap day less than `retain_s` includes.
+        is_shorter = new.retain_s - (DAY_S if new.years % 4 else 0) < old.retain_s
+    return is_shorter or (old.mode == COMPLIANCE and new.mode != COMPLIANCE)
+
+
+async def get_lifecycle(storage: Storage, request: S3Request) -> None:
+    rules = (await read_settings(storage, request)).lifecycle
+    if not rules:
+        raise S3Error("NoSuchLifecycleConfiguration", f"the bucket {request.bucket!r} has no lifecycle rules")
+    named = (replace(rule, id=rule_id(rule, rules)) for rule in dict.fromkeys(rules))
+    respond_xml(request, lifecycle.DOCUMENT, *map(lifecycle.rule_xml, named), headers=[_MINIMUM_SIZE])
+
+
+async def put_lifecycle(storage: Storage, request: S3Request) -> None:
+    """Replace the rules. A rule that dws would not apply in full is refused."""
+    header, default = _MINIMUM_SIZE
+    if request.headers.get(header, default) != default:
+        raise S3Error("NotImplemented", f"{header} is not supported, because dws has no storage classes")
+    await _replace_lifecycle(storage, request, lifecycle.parse_rules(await request.body.whole()))
+    request.respond(200, [_MINIMUM_SIZE])
+
+
+async def delete_lifecycle(storage: Storage, request: S3Request) -> None:
+    await _replace_lifecycle(storage, request, ())
+    request.respond(204)
+
+
+async def _replace_lifecycle(storage: Storage, request: S3Request, rules: tuple[LifecycleRule, ...]) -> None:
+    await change_settings(
+        storage, request, lambda it: None if it.lifecycle == rules else HistoryChange(lifecycle=rules)
+    )
+
+
+async def get_cors(storage: Storage, request: S3Request) -> None:
+    if not (rules := (await read_settings(storage, request)).cors):
+        raise S3Error("NoSuchCORSConfiguration", f"the bucket {request.bucket!r} has no CORS rules")
+    respond_xml(request, cors.DOCUMENT, *map(cors.rule_xml, rules))
+
+
+async def put_cors(storage: Storage, request: S3Request) -> None:
+    await _replace_cors(storage, request, cors.parse_rules(await request.body.whole(SETTINGS_MAX_BYTES)))
+    request.respond(200)
+
+
+async def delete_cors(storage: Storage, request: S3Request) -> None:
+    await _replace_cors(storage, request, ())
+    request.respond(204)
+
+
+async def _replace_cors(storage: Storage, request: S3Request, rules: tuple[CorsRule, ...]) -> None:
+    await store_settings(storage, request, lambda it: replace(it, cors=rules), f"CORS rules: {len(rules)}")

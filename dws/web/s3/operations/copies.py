@@ -15,8 +15,7 @@ from dws.protocol.s3.part_layout import PART_CHECKSUMS, PART_SIZES
 from dws.web.s3.context.locks import sent_lock
 from dws.web.s3.context.request import S3Request
 from dws.web.s3.context.responses import Result, respond_when_done
-from dws.web.s3.context.spans import open_span
-from dws.web.s3.context.storage import Storage
+from dws.web.s3.context.storage import Storage, open_span
 from dws.web.s3.operations.objects import new_metadata
 from dws.web.s3.wire.checksums import asked_checksum, checksum_xml, new_hash, typed_checksums
 from dws.web.s3.wire.conditions import check_source

@@ -17,8 +17,7 @@ from dws.web.s3.auth.anonymous import listable_records
 from dws.web.s3.context.request import S3Request
 from dws.web.s3.context.responses import OWNER, respond_xml
 from dws.web.s3.context.storage import Storage
-from dws.web.s3.operations.key_order import in_key_order, name_of_entry
-from dws.web.s3.operations.listing_scan import ListingRange, scan
+from dws.web.s3.operations.listing_scan import ListingRange, in_key_order, name_of_entry, scan
 from dws.web.s3.wire.arguments import key_encoder, limit_of, next_marker, parse_token, token_after
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.metadata import etag_of, stored_metadata

@@ -1,4 +1,4 @@
-"""S3 GetObject and HeadObject. Headers and body always come from one version.
+"""S3 GetObject, HeadObject and GetObjectAttributes. Headers and body always come from one version.
 
 Bytes are sent as stored, never compressed, in constant memory. They come through the same batched lookups,
 batched fetches and cache as the pages of a web site.
@@ -6,6 +6,7 @@ batched fetches and cache as the pages of a web site.
 
 import asyncio
 import time
+from collections.abc import Mapping
 from typing import Final
 
 from dws.client.download import Replaced, replaced
@@ -20,17 +21,19 @@ from dws.web.s3.auth.anonymous import AnonymousReads
 from dws.web.s3.context.locks import withheld_lock_headers
 from dws.web.s3.context.object_cache import ObjectCache, fields_of
 from dws.web.s3.context.request import S3Request
-from dws.web.s3.context.spans import open_span
-from dws.web.s3.context.storage import RETRY_PAUSE_S, RETRY_S, Storage
-from dws.web.s3.wire.arguments import parse_part_number
-from dws.web.s3.wire.checksums import CHECKSUM_TYPE
+from dws.web.s3.context.responses import respond_xml
+from dws.web.s3.context.storage import RETRY_PAUSE_S, RETRY_S, Storage, open_span
+from dws.web.s3.wire.arguments import limit_of, parse_part_number, parse_uint
+from dws.web.s3.wire.checksums import CHECKSUM_TYPE, checksum_xml
 from dws.web.s3.wire.conditions import evaluate_read
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.expiration import EXPIRATION
-from dws.web.s3.wire.metadata import OVERRIDES, checksums_of, overrides_of
+from dws.web.s3.wire.metadata import OVERRIDES, checksums_of, etag_of, overrides_of
 from dws.web.s3.wire.names import name_of
+from dws.web.s3.wire.storage_classes import class_of
 from dws.web.s3.wire.tags import TAG_COUNT
 from dws.web.s3.wire.version_ids import LATEST, VERSION_ID
+from dws.web.s3.wire.xml import element, fields
 from dws.web.server.headers import Headers
 
 #: A read starts again if the object is replaced between the metadata lookup and the data request.
@@ -39,6 +42,9 @@ _IN_304: Final = ("etag", "last-modified", "cache-control", "expires", VERSION_I
 _TYPE_OVERRIDE: Final = "response-content-type"
 #: As in S3, the right to get an object does not reveal its tags or its lock. An expiry can reveal a tag.
 _NOT_FOR_ANONYMOUS: Final = (TAG_COUNT, EXPIRATION, "x-amz-object-lock-")
+_ASKED: Final = "x-amz-object-attributes"
+_MARKER: Final = "x-amz-part-number-marker"
+_ATTRIBUTES: Final = ("ETag", "Checksum", "ObjectParts", "StorageClass", "ObjectSize")
 
 
 class ObjectReader:
@@ -173,3 +179,49 @@ def _select_part(
         checksums = (own if checksum else {}) | {"x-amz-mp-parts-count": str(layout.count)}
     # No Content-Range can describe an empty part.
     return ConditionResult(206 if end > start else 200, start, end), checksums
+
+
+async def get_attributes(storage: Storage, request: S3Request) -> None:
+    asked = set(request.headers.get(_ASKED, "").replace(",", " ").split())
+    if not asked or not asked <= set(_ATTRIBUTES):
+        raise S3Error("InvalidArgument", f"{_ASKED} must list some of {', '.join(_ATTRIBUTES)}")
+    found = await storage.require_object(request.settings, request.key, request.version)
+    record, headers = (
+        found.record,
+        [("last-modified", http_date(found.record.modified)), *found.version_headers],
+    )
+    if evaluate_read(request.headers, record).status == 304:
+        request.respond(304, headers)
+        return
+    # Only here, S3 leaves out the quotes of the ETag and the part count of a composite checksum.
+    checksums = {
+        name: value.partition("-")[0] for name, value in checksums_of(record, with_type=True).items()
+    }
+    elements = {
+        "ETag": fields(ETag=etag_of(record)),
+        "Checksum": element("Checksum", checksum_xml(checksums)) if checksums else "",
+        "ObjectParts": _parts_xml(record, request.headers) if "ObjectParts" in asked else "",
+        "StorageClass": fields(StorageClass=class_of(record)),
+        "ObjectSize": fields(ObjectSize=record.size),
+    }
+    chosen = (text for name, text in elements.items() if name in asked)
+    respond_xml(request, "GetObjectAttributesResponse", *chosen, headers=headers)
+
+
+def _parts_xml(record: Record, headers: Mapping[str, str]) -> str:
+    marker, limit = parse_uint(_MARKER, headers.get(_MARKER) or "0"), limit_of(headers, "x-amz-max-parts")
+    layout, names = PartLayout(record), list(checksums_of(record))
+    if not layout.is_multipart:
+        return ""
+    numbers = range(marker + 1, min(marker + limit, layout.count) + 1)
+    last = numbers[-1] if numbers else marker
+    entries = []
+    for number in numbers:
+        start, end, checksum = layout.part(number)
+        checksums = checksum_xml(dict.fromkeys(names, checksum)) if checksum else ""
+        entries.append(element("Part", fields(PartNumber=number, Size=end - start), checksums))
+    head = fields(
+        PartsCount=layout.count, PartNumberMarker=marker, NextPartNumberMarker=last, MaxParts=limit,
+        IsTruncated=bool(limit) and last < layout.count,
+    )  # fmt: skip
+    return element("ObjectParts", head, *entries)

@@ -12,7 +12,6 @@ from dws.sdk.paging import versions_of
 from dws.web.s3.context.request import S3Request
 from dws.web.s3.context.responses import OWNER, respond_xml
 from dws.web.s3.context.storage import Storage
-from dws.web.s3.operations.key_order import in_key_order, name_of_entry
 from dws.web.s3.operations.listing import (
     folder_xml,
     head_xml,
@@ -21,7 +20,7 @@ from dws.web.s3.operations.listing import (
     object_xml,
     requested_range,
 )
-from dws.web.s3.operations.listing_scan import ListingRange, scan
+from dws.web.s3.operations.listing_scan import ListingRange, in_key_order, name_of_entry, scan
 from dws.web.s3.wire.arguments import key_encoder, next_marker
 from dws.web.s3.wire.errors import S3Error
 from dws.web.s3.wire.names import key_of

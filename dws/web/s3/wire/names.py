@@ -2,7 +2,7 @@
 
 The key `a/b` in the bucket `site` is the page `/site/a/b`. A page name cannot end in a slash as a folder
 marker does, so a space is appended if the last segment is empty or all spaces: `a/` becomes `/site/a/ `,
-which only control characters precede in its folder (see `dws.web.s3.operations.key_order`). Internal pages
+which only control characters precede in its folder (see `dws.web.s3.operations.listing_scan`). Internal pages
 are stored under HIDDEN_PREFIX, outside all buckets.
 """
 

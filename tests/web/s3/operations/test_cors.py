@@ -3,8 +3,8 @@
 import pytest
 
 from dws.tenancy.records import Bucket, CorsRule
-from dws.web.s3.operations.bucket_cors import parse_rules
 from dws.web.s3.wire.errors import S3Error
+from dws.web.s3.wire.settings.cors import parse_rules
 from tests.web.s3.visits import KEYS, Visit, signed
 
 APP = "https://app.example.org"

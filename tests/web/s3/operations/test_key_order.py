@@ -7,8 +7,7 @@ import pytest
 
 from dws.protocol.messages import PageVersion, Revision
 from dws.sdk.transport.thread_runner import complete
-from dws.web.s3.operations.key_order import in_key_order
-from dws.web.s3.operations.listing_scan import ListingRange
+from dws.web.s3.operations.listing_scan import ListingRange, in_key_order
 from dws.web.s3.wire.names import key_of, name_of, span_of
 from dws.web.s3.wire.version_ids import LATEST
 

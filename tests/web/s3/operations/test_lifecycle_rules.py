@@ -3,8 +3,8 @@
 import pytest
 
 from dws.tenancy.records import LifecycleRule
-from dws.web.s3.operations.bucket_lifecycle import parse_rules, rule_xml
 from dws.web.s3.wire.errors import S3Error
+from dws.web.s3.wire.settings.lifecycle import parse_rules, rule_xml
 from dws.web.s3.wire.xml import element
 
 DAY_S = 86_400
