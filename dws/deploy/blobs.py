@@ -145,10 +145,6 @@ class ReleaseBlobs:
                 written[path] = file
         return written, rest
 
-    async def has_any(self, manifest: bytes, paths: list[str]) -> bool:
-        """Return True if a release has a file at one of `paths`. Raises NotFound if its file list is lost."""
-        return bool(await self._files_at(manifest, paths))
-
     async def changed_assets(self, manifest: bytes, state: SiteState) -> list[str]:
         """Return the paths to which a new release gives other content than browsers have cached for good."""
         published = {each.manifest for each in state.releases if each.manifest and each.shown_at}
@@ -174,13 +170,14 @@ class ReleaseBlobs:
 
     async def head(self, manifest: bytes, path: str) -> bytes:
         """Return a release's rule file, or b"". An oversized file is cut off one byte past the limit."""
-        files = await self._files_at(manifest, [path])
+        files = await self.files_at(manifest, [path])
         if not files or not files[0].size:
             return b""
         digest = files[0].digest
         return self._known.get(digest) or await self._client.get(self._name(digest), end=FILE_MAX_BYTES + 1)
 
-    async def _files_at(self, manifest: bytes, paths: list[str]) -> list[File]:
+    async def files_at(self, manifest: bytes, paths: list[str]) -> list[File]:
+        """Return the files that a release has at some paths. Raises NotFound if its file list is lost."""
         [index] = [releases.read_manifest(data) async for data in self._read([manifest])]
         return [file async for path, file in self._files(set(map(index.part_of, paths))) if path in paths]
 

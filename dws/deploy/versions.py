@@ -99,7 +99,7 @@ class SiteVersions:
         paths = [f"/{name}" for name in FRONT_PAGES]
         if not manifest:
             return any(await self.client.stat([self.site + path for path in paths]))
-        if await self.blobs.has_any(manifest, paths):
+        if await self.blobs.files_at(manifest, paths):
             return True
         rules = Rules.parse(redirects=await self.blobs.rule_file(manifest, "/_redirects"))
         target = rules.target("/", "", page_exists=False)

@@ -5,10 +5,10 @@ from math import inf
 import msgspec
 import pytest
 
-from dws.access.earlier_config import affected_prefix, rewound
 from dws.access.exposure import Guards
 from dws.access.readers import Barrier, Reach, Readers, exposure_of
 from dws.bulk.record import BulkChange
+from dws.bulk.undo.audit import affected_prefix, rewound
 from dws.protocol.limits import EXTRA_MAX_BYTES
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.config import ClusterConfig, PasswordSetting
