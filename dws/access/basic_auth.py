@@ -103,7 +103,7 @@ class Passwords:
     def match(self, path: str, in_any_case: bool = False) -> _Entry | None:
         """Return the entry that applies to `path`, or None."""
         rules, path = (self._lowered_rules, path.lower()) if in_any_case else (self._rules, path)
-        paths = _spellings(path) | _spellings(path.lower()) if self.ignores_case else _spellings(path)
+        paths = spellings(path) | spellings(path.lower()) if self.ignores_case else spellings(path)
         return max((entry for each in paths for entry, _ in rules.matching(each)), default=None)
 
     @cached_property
@@ -208,7 +208,8 @@ def _states_from(folder: str) -> tuple[str, ...]:
     return tuple(state for state in states if not name_error(state))
 
 
-def _spellings(path: str) -> set[str]:
+def spellings(path: str) -> set[str]:
+    """Return the URL paths at which the file with this path is served."""
     page = uncompressed(path)
     folder, _, last = page.rpartition("/")
     paths = {path, page, page.removesuffix(".html"), f"{folder}/" if last in INDEXES else page}

@@ -26,7 +26,7 @@ from urllib.parse import quote, unquote
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.access.basic_auth import AuthFiles, unicode_forms
+from dws.access.basic_auth import AuthFiles, spellings, unicode_forms
 from dws.access.password_settings import passwords_for
 from dws.access.site_rules import NO_RULES, Redirect, Rewrite, Rules, lenient_path
 from dws.access.url_readings import other_readings
@@ -228,7 +228,7 @@ class _Matcher:
         self.guards.cover(page or name, files.auth, files.is_preview, is_sent=page == name and visit.is_read)
         if not page and self._table.preview and (short := (yield from self._without_site_name(files))):
             return short
-        rule = self._site_rule(files)
+        rule = self._site_rule(files) or self._withdrawal(files)
         if isinstance(rule, Redirect):
             return rule
         if not page and ignores_case and visit.is_read and not self._root_backend:
@@ -270,6 +270,17 @@ class _Matcher:
             return rule if self._table.backend_at(rule.path) else None
         # A browser would give up on a redirected preflight, and never follow the redirect itself.
         return rule_if(exists) if self._table.host and not visit.is_preflight else None
+
+    def _withdrawal(self, files: Files) -> _Rule | None:
+        """Return a rule that blocks the URL's file at another of its paths, such as `/a.html` for `/a`."""
+        visit, rules = self._visit, files.rules
+        if not (visit.is_read and files.page and rules.has_forced):
+            return None
+        if rules.forced_target(visit.path, visit.query, self._origin):
+            return None  # an earlier rule has made an exception for this URL
+        rule_at = partial(rules.target, query=visit.query, page_exists=True, origin=self._origin)
+        found = (self._rule_for(it, rule_at) for it in sorted(spellings(files.page[len(self._table.root) :])))
+        return next((it for it in found if it and it.status >= 400), None)
 
     def _rule(self, rule_at: _RuleAt) -> _Rule | None:
         """Return the rule for the request's path. Its target keeps the request's encoded slashes."""

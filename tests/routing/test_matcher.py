@@ -117,6 +117,23 @@ def test_blocking_rule_covers_a_file_in_the_other_unicode_form():
     assert {shop.ask(quote(it)).action.status for it in PAGES} == {410}
 
 
+@pytest.mark.parametrize(
+    ("rules", "path", "status"),
+    [
+        ("/a.html /gone.html 410!", "/a", 410), ("/a /gone.html 410!", "/a.html", 410),
+        ("/a.html /gone.html 410!", "/a.html.gz", 410), ("/b/index.html /gone.html 410!", "/b/", 410),
+        ("/b /gone.html 410!", "/b/index.html", 410),
+        ("/a.html /gone.html 410!\n/* /b/index.html 200", "/a", 410),
+        ("/a.html /gone.html 410", "/a", 200), ("/a.html /a 301!", "/a", 200),
+        ("/b/ /b/index.html 200\n/b/* /gone.html 410!", "/b/", 200),
+        ("/a.html /a.html 200\n/* /gone.html 410!", "/a.html", 200),
+    ],
+)  # fmt: skip
+def test_blocking_rule_covers_every_path_of_its_file(rules, path, status):
+    shop = Shop(files=["/a.html", "/a.html.gz", "/b/index.html", "/gone.html"], redirects=rules)
+    assert shop.ask(path).action.status == status
+
+
 def test_redirect_to_the_other_unicode_form_does_not_loop():
     shop = Shop(files=PAGES[1:], redirects=f"{PAGES[0]} {PAGES[1]} 301!")
     assert [type(shop.ask(quote(it)).action) for it in PAGES] == [Redirect, File]
