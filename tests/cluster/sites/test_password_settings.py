@@ -8,6 +8,7 @@ import pytest
 
 import dws
 from tests.access.upstream import running_upstream
+from tests.cluster.sites.test_proxies import upstream
 from tests.support.launcher.launch import launch
 from tests.support.launcher.transports import both_transports
 from tests.support.waiting import until
@@ -81,6 +82,7 @@ def test_password_for_previews_neither_closes_nor_opens_the_live_site(host, tmp_
     (tmp_path / "index.html").write_text("live")
     site.deploy(tmp_path)
     (tmp_path / "index.html").write_text("draft")
+    host.admin.add_domain(f"{bucket}.test", to=f"/{bucket}")
     preview = site.deploy(tmp_path, preview="draft").release
     link = urlsplit(preview.preview_url)
 
@@ -91,6 +93,15 @@ def test_password_for_previews_neither_closes_nor_opens_the_live_site(host, tmp_
 
     host.admin.set_password(bucket, "rev", "1", previews=True)
     assert statuses() == [401, 200, 401] and status(f"{host.gateway}/{bucket}/") == 200
+    with upstream() as address:
+        host.admin.add_proxy(f"{bucket}.test/api", [address])
+        for user, is_passed_on in ("rev", False), ("own", True):
+            headers = {
+                "Host": link.netloc,
+                "Authorization": f"Basic {b64encode(f'{user}:1'.encode()).decode()}",
+            }
+            seen = json.loads(fetch(f"{host.gateway}/api/a?{link.query}", headers=headers).body)["headers"]
+            assert ("authorization" in seen) == is_passed_on
     host.admin.set_password(bucket, "ann", "2")
     site.release(preview.number)
     assert statuses() == [401, 401, 200]

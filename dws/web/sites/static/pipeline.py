@@ -24,7 +24,8 @@ from collections.abc import Awaitable, Callable, Mapping
 from time import monotonic, time
 from typing import Final, Protocol
 
-from dws.access.password_settings import Password
+from dws.access.basic_auth import credentials_of
+from dws.access.password_settings import Password, setting_for
 from dws.client.download import Replaced
 from dws.client.lookup import NotInSync
 from dws.errors import DwsError, TimedOut, TryAgain, Unavailable, Unreachable, WrongCluster
@@ -46,7 +47,7 @@ from dws.web.base.content.builtin_pages import PAGE_HEADERS, PREFLIGHT, RETRY_AF
 from dws.web.base.content.conditional import ConditionResult, content_range, evaluate_conditions, may_be_old
 from dws.web.base.content.encodings import accepted_encodings
 from dws.web.base.content.reasons import explain, internal_reason, known_bucket, refuse, s3_hint
-from dws.web.base.content.release_affinity import Visitor, in_preview, visitor_of
+from dws.web.base.content.release_affinity import Visitor, in_preview, is_previewing, visitor_of
 from dws.web.base.link import ClusterLink
 from dws.web.base.transfers.resources import WRITE_TIMEOUT_S
 from dws.web.proxy.proxies import Proxies
@@ -391,9 +392,20 @@ class Pipeline:
             await self._apps.serve(request, app, hides_token=hides)
         else:
             # Remove dws's password too: it may protect other sites, and the upstream would reject it.
-            hides = hides or any(type(it) is Password for it in route.guards)
+            hides = (
+                hides or any(type(it) is Password for it in route.guards) or self._is_reviewer(request, key)
+            )
             await self._relays.serve(request, proxy.name, app, hides_credentials=hides)
         request.finish()
+
+    def _is_reviewer(self, request: Exchange, key: RouteKey) -> bool:
+        """Return True if a browser sends a preview's password along to a path that does not ask for it."""
+        if not (key.visitor.cookies and is_previewing(key.visitor)):
+            return False
+        setting = setting_for(self._watch.config, key.root + key.path, is_preview=True)
+        return (
+            setting is not None and credentials_of(authorization(request)).partition(":")[0] in setting.users
+        )
 
     async def _admit_to_preview(self, request: Exchange, path: str, visitor: Visitor) -> Visitor | None:
         """Check a preview's secret. If that fails and no app accepts the method either, return None."""
