@@ -63,18 +63,27 @@ def restricts_access(name: str, data: bytes) -> bool:
     )
 
 
-def skipped_blocks(name: str, data: bytes) -> tuple[str, ...]:
-    """Return the name prefixes that a `_redirects` file means to block, in lines that gateways skip."""
+def skipped_blocks(name: str, data: bytes, site: str | None = None) -> tuple[str, ...]:
+    """Return the name prefixes that a `_redirects` file means to block, in lines that gateways skip.
+
+    In the release of a `site`, they skip every line of a file that is not at the root.
+    """
     folder, _, file = name.rpartition("/")
     if not file.lower().startswith("_redirects"):
         return ()
-    rules = Rules.parse(redirects=data if file == "_redirects" else b"")
-    lines = decode_text(data).split("\n") if rules.errors or file != "_redirects" else ()
+    is_read = file == "_redirects" and site in (None, folder)
+    rules = Rules.parse(redirects=data if is_read else b"")
+    lines = decode_text(data).split("\n") if rules.errors or not is_read else ()
     sources = (unquote(found[1]) for it in lines if (found := _BLOCK.match(it[:LINE_MAX])))
-    return tuple(folder + re.split(r"\*|(?<=/):", it)[0] for it in sources if not rules.forced_target(it, ""))
+    paths = [re.split(r"\*|(?<=/):", it)[0] for it in sources if not rules.forced_target(it, "")]
+    # The paths in a misplaced file may start at its own folder, or at the site's root.
+    meant = (root + it for root in (folder, folder if site is None else site) for it in paths)
+    return tuple(dict.fromkeys(it for it in meant if it.startswith(f"{folder}/")))
 
 
-def ineffective_passwords(files: Mapping[str, bytes], names: Collection[str]) -> list[Hazard]:
+def ineffective_passwords(
+    files: Mapping[str, bytes], names: Collection[str], site: str | None = None
+) -> list[Hazard]:
     """Return a hazard for each password or block that would not protect the files that it is meant for.
 
     Each names the one folder or file that stays open, so that a caller can drop those with a password.
@@ -82,8 +91,10 @@ def ineffective_passwords(files: Mapping[str, bytes], names: Collection[str]) ->
     Args:
         files: The content of the files that `may_set_passwords`, by page name.
         names: The pages that are published.
+        site: The prefix of their site, if they are a release.
     """
-    guards = Guards({name: data for name, data in files.items() if is_password_file(name)})
+    root_rules = "" if site is None else f"{site}/_redirects"
+    guards = Guards({it: data for it, data in files.items() if is_password_file(it) or it == root_rules})
     hazards = list(_missed_folders(guards, {it: files[it] for it in filter(is_headers_file, files)}, names))
     for name, data in files.items():
         folder = name[: name.rindex("/") + 1]
@@ -92,10 +103,11 @@ def ineffective_passwords(files: Mapping[str, bytes], names: Collection[str]) ->
             if not all(map(guards.rule_for, inside)):
                 remedy = "first protect it with `dws password set` or in _headers"
                 hazards.append(_left_open(folder, f"dws does not apply {name}", remedy))
-        elif blocks := skipped_blocks(name, data):
-            if pages := [it for it in names if it.startswith(blocks) and not is_rules_file(it)]:
+        elif blocks := skipped_blocks(name, data, site):
+            meant = (it for it in names if it.startswith(blocks) and not is_rules_file(it))
+            if pages := [it for it in meant if not guards.blocking_file(it)]:
                 text = f"a rule in {name} would be skipped, so it would not block files such as"
-                remedy = "correct the rule, or the name or size of that file"
+                remedy = "correct the rule, or the name, folder or size of that file"
                 hazards.append(Hazard(ErrorReason.NO_EFFECT, text, pages[:1], remedy, ALLOW_PUBLIC))
         elif "/_headers" in name.lower() and sample_paths(data):
             if not is_headers_file(name):

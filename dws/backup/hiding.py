@@ -21,7 +21,7 @@ def hide(client: Client, user: str, names: Iterable[str]) -> None:
         paths = [*paths, name] if number < _PASSWORDS_MAX else [commonpath([*paths, name])]
     for prefix in set(map(_password_prefix, paths)):
         with suppress(NotInForce):  # a host that lacks the password also lacks the pages that follow it
-            client.set_password(prefix, user, secrets.token_urlsafe())
+            client.set_password(prefix, user, secrets.token_urlsafe(), allow_public=True, allow_losses=True)
 
 
 def reveal(client: Client, user: str, path: str) -> None:
@@ -29,7 +29,7 @@ def reveal(client: Client, user: str, path: str) -> None:
     folder = _password_prefix(path)
     for password in client.passwords():
         if password.user == user and password.prefix.startswith(folder):
-            client.remove_password(password.prefix, user, allow_public=True)
+            client.remove_password(password.prefix, user, allow_public=True, allow_losses=True)
 
 
 def _password_prefix(path: str) -> str:

@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from dws.access.basic_auth import states_above
 from dws.access.blocking_rules import BlockingChange
-from dws.access.comparison import as_headers
+from dws.access.comparison import as_headers, second_password_hazards, under_two_passwords
 from dws.access.exposure import (
     Guards,
     Transition,
@@ -47,7 +47,7 @@ from dws.hazards import (
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import LOCATE_MAX_NAMES
 from dws.protocol.messages import Record
-from dws.protocol.names import folders_above, site_of
+from dws.protocol.names import RESERVATIONS_PREFIX, folders_above, site_of
 from dws.protocol.namespace import FILES, Kind, kind_of
 from dws.protocol.releases import is_state
 from dws.protocol.urls import is_netlify_toml, is_rules_file
@@ -55,6 +55,7 @@ from dws.runtime.spill import spilled_set
 from dws.sdk.calls import ClientCalls
 from dws.sdk.inputs.file_scan import PlannedFile
 from dws.sdk.paging import pages_of
+from dws.sdk.publication import released_prefix_hazards
 from dws.sdk.secret_search import StoredFile, secret_hazards_among
 from dws.sdk.stored_guards import GuardReader
 from dws.sdk.transport.hosts_behind import require_in_force
@@ -204,6 +205,14 @@ class Review:
             hazards.append(Hazard(ErrorReason.NO_EFFECT, text, missed, remedy, ALLOW_PUBLIC))
         return [it for it in hazards if it.names and any(name.startswith(it.names[0]) for name in exposed)]
 
+    async def second_passwords(self) -> list[Hazard]:
+        """Return a hazard if a new file's password would apply together with a wider one of a setting."""
+        now = await self._reader.current_above(filter(is_password_file, self._new.uploaded))
+        before = await self._reader.contents(now)
+        after = await self._reader.contents({**now, **self._new.versions}, self._new.uploaded)
+        doubled = under_two_passwords(self.config, after) - under_two_passwords(self.config, before)
+        return second_password_hazards(doubled)
+
     async def unseen(self, names: Iterable[str]) -> list[Hazard]:
         """Return a hazard if visitors get a deployed release instead of some of these pages."""
         for group in grouped(names, LOCATE_MAX_NAMES):
@@ -329,7 +338,9 @@ class FileChange(Struct):
         is_leaving = self.is_leaving or (lambda name: name in leaving())
         arriving = ((self.old_names.get(it, it), it) for it in added)
         hazards += await exposure_hazards(review.all(arriving, is_leaving))
-        hazards += await review.ineffective(rules, served)
+        if released := [protected_folder(it) for it in new.versions if it.startswith(RESERVATIONS_PREFIX)]:
+            hazards += await released_prefix_hazards(client, config, released, is_leaving)
+        hazards += await review.ineffective(rules, served) + await review.second_passwords()
         return hazards + await review.unseen(chain(added, removed))
 
     async def _rule_files(self) -> dict[str, bytes]:

@@ -49,6 +49,7 @@ class UploadCalls(ClientCalls):
         copies: int | None = None, keep_s: float | None = None, if_absent: bool = False,
         timeout_s: float = 60.0, on_progress: OnProgress = None, include_hidden: bool = False,
         allow_secret: Sequence[str] = (), allow_public: bool = False, allow_unseen: bool = False,
+        allow_losses: bool = False,
     ) -> UploadResult:  # fmt: skip
         """Store every file below `directory` as a page under the prefix `to`.
 
@@ -65,6 +66,7 @@ class UploadCalls(ClientCalls):
             allow_secret: The secret files, such as private keys, that visitors are meant to read.
             allow_public: Go on even if a password or a blocking rule ends, or misses its files.
             allow_unseen: Store the files although visitors get a deployed release instead.
+            allow_losses: Go on even if visitors would need both a file's password and a wider one.
 
         Raises:
             BadName: Some files cannot be stored. The error lists them all, and nothing was sent.
@@ -80,7 +82,9 @@ class UploadCalls(ClientCalls):
         files = await self._runner.offload(scan, directory, to)
         await self._runner.offload(check_patterns, use, to, config, files)
         secrets = spellings(allow_secret, to, files)
-        consent = Consent.of(secrets, allow_public=allow_public, allow_unseen=allow_unseen)
+        consent = Consent.of(
+            secrets, allow_public=allow_public, allow_unseen=allow_unseen, allow_losses=allow_losses
+        )
         stored = {it.name: it.head for it in files}
         async with FileChange(calls, consent, stored, left_out=hidden.files, config=config):
             for warning in use.warnings():
@@ -95,13 +99,15 @@ class UploadCalls(ClientCalls):
         self, files: Sequence[tuple[str, LocalPath, int]], *, copies: int | None = None,
         keep_s: float | None = None, if_absent: bool = False, timeout_s: float = 60.0,
         on_progress: OnProgress = None, allow_secret: Sequence[str] = (), allow_public: bool = False,
-        allow_unseen: bool = False,
+        allow_unseen: bool = False, allow_losses: bool = False,
     ) -> UploadResult:  # fmt: skip
         """Store files given as (page name, path, size) tuples, hidden or not, and otherwise like `upload`."""
         plan = [PlannedFile(name, Path(path), size) for name, path, size in files]
         calls = ClientCalls(self._runner, timeout_s=timeout_s)
         secrets = spellings(allow_secret, "/", plan)
-        consent = Consent.of(secrets, allow_public=allow_public, allow_unseen=allow_unseen)
+        consent = Consent.of(
+            secrets, allow_public=allow_public, allow_unseen=allow_unseen, allow_losses=allow_losses
+        )
         async with FileChange(calls, consent, {it.name: it.head for it in plan}):
             return await calls.upload_files(
                 plan, copies=copies, keep_s=keep_s, if_absent=if_absent, timeout_s=timeout_s,

@@ -1,7 +1,7 @@
 """A site's domains: what a deploy needs before it can add one, and the URLs on it."""
 
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 from urllib.parse import quote
@@ -11,7 +11,10 @@ from dws.errors import BadName, Conflict, NotAllowed, NotFound, Refused
 from dws.hazards import Hazard
 from dws.protocol.names import CONFIG_PREFIX
 from dws.sdk.audited import put_audited
+from dws.sdk.calls import ClientCalls
 from dws.sdk.client import Client, calls_of
+from dws.sdk.config_calls import check_root_proxy
+from dws.sdk.password_review import follow_domain, with_passwords
 from dws.sdk.publication import domain_hazards
 from dws.sdk.transport.thread_runner import complete
 from dws.tenancy.audit import AuditEntry
@@ -29,11 +32,22 @@ def url_on_domain(domain: Domain, path: str, scheme: str, port: int | None) -> s
     return f"{scheme}://{domain.host}{suffix}{path.removeprefix(quote(domain.prefix[:-1]))}"
 
 
-def review_domains(client: Client, site: str, hosts: Sequence[str], *, is_deploying: bool) -> list[Hazard]:
-    """Return what the domains would publish beside a new release. Raises if one of them cannot be added."""
-    planned = [client.check_domain(host, to=f"{site}/") for host in hosts]
+async def review_domains(
+    client: ClientCalls, domains: Sequence[Domain], release: Mapping[str, bytes | None] | None
+) -> list[Hazard]:
+    """Return the hazards of adding domains after a deploy. Raises if one of them cannot be added.
+
+    `release` is as in `follow_domain`. It is None for a preview, which leaves the live files as they are.
+    """
+    config, hazards = await client.internal.config(), []
+    for domain in domains:
+        await check_root_proxy(client, config, domain.host)
+        passwords, lost = await follow_domain(client, config, domain, release=release)
+        hazards += lost
+        # The next domain finds this one, and the passwords that it has brought along.
+        config = with_passwords(config, passwords).changed(domains={**config.domains, domain.host: domain})
     # All of them serve the same files.
-    return complete(domain_hazards(calls_of(client), planned[0], is_deploying=is_deploying))
+    return hazards + await domain_hazards(client, domains[0], is_deploying=release is not None)
 
 
 def prepare_domains(client: Client, site: str, *, dry_run: bool = False) -> bool:

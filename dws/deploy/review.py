@@ -137,7 +137,7 @@ def file_hazards(site: str, heads: Iterable[tuple[str, bytes]], paths: Collectio
 
     hazards = secret_hazards(other_files())
     if rule_files:
-        hazards += ineffective_passwords(rule_files, [site + it for it in paths])
+        hazards += ineffective_passwords(rule_files, [site + it for it in paths], site)
     for name, rules in Guards(rule_files).password_rules.items():
         if error := next((it.error for it in rules.values() if it.error), ""):
             text = f"an invalid password would block pages for every visitor ({error})"

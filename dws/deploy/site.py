@@ -51,7 +51,7 @@ from dws.deploy.store import (
 )
 from dws.deploy.uploads import zipped_site
 from dws.errors import BadArgument, ConfigError, DwsError, Refused
-from dws.hazards import ALLOW_PUBLIC, Confirm, Consent, Hazard, confirming, require_accepted
+from dws.hazards import Confirm, Consent, Hazard, confirming, require_accepted
 from dws.primitives.plurals import counted
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import List
@@ -212,7 +212,10 @@ class Site:
         if client is not None and preview and not take(self._link(), Look()).state.hides_pages:
             check_no_private_pages(client, self.prefix)
         if client is not None:
-            hazards += review_domains(client, self.prefix, domains, is_deploying=not preview)
+            planned = [client.check_domain(host, to=f"{self.prefix}/") for host in domains]
+            blobs = contents.reviewed_blobs()
+            release = {self.prefix + path: blobs.get(it.digest) for path, it in contents.files.items()}
+            hazards += complete(review_domains(calls_of(client), planned, None if preview else release))
             if not preview and prepare_domains(client, self.prefix, dry_run=True):
                 hazards += self._compare(contents).hazards  # A refusal must not leave a new private bucket.
         confirming(partial(require_accepted, hazards), consent, confirm)
@@ -453,7 +456,7 @@ class Site:
         run = Deploy(self._link(contents.manifest_blobs), contents, self._notify, on_progress, confirm)
         before, _ = run.run(step)
         result = self._result(step, before, run.published)
-        self._add_domains(domains, result.release, step.consent or Consent())
+        self._add_domains(domains, result.release)
         if run.published.hosts_behind:
             raise not_in_force(run.published.hosts_behind)
         if not before.hides_pages or (domains and step.ends_grace):  # all files are new to visitors
@@ -514,12 +517,10 @@ class Site:
             raise not_in_force(result.hosts_behind)
         return Activation(result.state.shown, before.shown, tuple(result.summary))
 
-    def _add_domains(self, hosts: Sequence[str], release: ReleaseInfo, consent: Consent) -> None:
+    def _add_domains(self, hosts: Sequence[str], release: ReleaseInfo) -> None:
         for host in hosts:
             try:
-                self._client("adding a domain").add_domain(
-                    host, to=f"{self.prefix}/", allow_public=ALLOW_PUBLIC in consent.options, is_reviewed=True
-                )
+                self._client("adding a domain").add_domain(host, to=f"{self.prefix}/", is_reviewed=True)
             except DwsError:
                 self._notify(f"release {release.number} was deployed, but adding the domain {host} failed")
                 raise

@@ -309,7 +309,7 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
     def put(
         self, lpath: _Paths, rpath: _Paths, recursive: bool = False, callback: Callback = DEFAULT_CALLBACK,
         maxdepth: int | None = None, allow_secret: Sequence[str] = (), allow_public: bool = False,
-        allow_unseen: bool = False, include_hidden: bool = False, **options: Any,
+        allow_unseen: bool = False, include_hidden: bool = False, allow_losses: bool = False, **options: Any,
     ) -> None:  # fmt: skip
         """Upload files. Raise PermissionError if that is unsafe; see `Client.upload` for the options."""
         AbstractFileSystem.put(plan := _TransferPlan(self), lpath, rpath, recursive, maxdepth=maxdepth)
@@ -318,7 +318,9 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
             pairs = ((self._changeable(name), Path(path)) for path, name in plan.pairs)
             files = [PlannedFile(name, path, 0) for name, path in pairs if path.is_file()]
             secrets = spellings(allow_secret, _folder(rpath), files)
-            consent = Consent.of(secrets, allow_public=allow_public, allow_unseen=allow_unseen)
+            consent = Consent.of(
+                secrets, allow_public=allow_public, allow_unseen=allow_unseen, allow_losses=allow_losses
+            )
             stored = {it.name: it.head for it in files}
             change = FileChange(calls_of(self._client), consent, stored, left_out=hidden)
             # A transaction stores its files only when it ends, so no host can have them yet.
@@ -358,12 +360,14 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
     def copy(
         self, path1: _Paths, path2: _Paths, recursive: bool = False, maxdepth: int | None = None,
         on_error: str | None = None, allow_secret: Sequence[str] = (), allow_public: bool = False,
-        allow_unseen: bool = False, include_hidden: bool = False, **options: Any,
+        allow_unseen: bool = False, include_hidden: bool = False, allow_losses: bool = False, **options: Any,
     ) -> None:  # fmt: skip
         """Copy pages. Raise PermissionError if that is unsafe; see `Client.upload` for the options."""
         AbstractFileSystem.copy(plan := _TransferPlan(self), path1, path2, recursive, maxdepth)
         secrets = spellings(allow_secret, _folder(path2))
-        consent = Consent.of(secrets, allow_public=allow_public, allow_unseen=allow_unseen)
+        consent = Consent.of(
+            secrets, allow_public=allow_public, allow_unseen=allow_unseen, allow_losses=allow_losses
+        )
         with os_errors(str(path2)):
             self._leave_out_hidden(plan, path1, self._strip_protocol, include_hidden)
             sources = {self._changeable(new): self._strip_protocol(old) for old, new in plan.pairs}

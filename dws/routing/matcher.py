@@ -197,7 +197,8 @@ class _Matcher:
             return NotFound()
         if table.root_backend and table.root_backend.is_dormant:
             # An app that has been down for long keeps only a domain that has no home page of its own.
-            if not table.host or (yield Find(table.root, "/", [name_of(f"{table.root}/")])).page:
+            home = Find(table.root, "/", [name_of(f"{table.root}/")])
+            if not table.host or (yield from self._find(home)).page:
                 self._root_backend = None
         name = name_of(table.root + visit.path)
         if not (problem := self._name_error(name)):
@@ -245,10 +246,10 @@ class _Matcher:
 
     def _find(self, question: Find) -> Asking[Files]:
         """Ask for files. Those that a domain must not publish count as missing."""
-        table, backend = self._table, self._root_backend
+        table, backend = self._table, self._table.root_backend
         files: Files = yield question
         if backend and backend.may_be_proxy and not backend.proxy and files.page and not files.is_released:
-            # The application behind `dws serve proxy` may keep its data in the folder.
+            # The application behind `dws serve proxy` may keep its data in the folder, even while it is down.
             if visibility(table.config, files.page, table.host) is Visibility.PUBLISHED:
                 return replace(files, page="")
         return files

@@ -437,7 +437,7 @@ class ConfigCalls(ClientCalls):
 
         Raises Unsafe if the domain would publish more than a site, such as `/`, or would lose a password,
         unless `allow_public` is set. `allow_secret` names the secret files that it may publish, by their
-        paths below the prefix. Only a deploy, which reviews the files before it starts, passes `is_reviewed`.
+        paths below the prefix. Only a deploy, which has reviewed the change, passes `is_reviewed`.
         """
         domain, version = await self._planned_domain(host, to, redirect_to, previews)
         if version is not None:
@@ -451,12 +451,10 @@ class ConfigCalls(ClientCalls):
     ) -> None:
         """Store a new or moved domain, in one write with all that it needs to keep its guards."""
         config = await self.internal.config()
-        if any(not it.path for it in config.proxies.get(domain.host, ())):
-            check_serves_pages_before_proxy(await self.status())
-        old, _ = await self.internal.setting(records.page_of(domain), Domain)
-        passwords, hazards = await follow_domain(self, config, old, domain)
-        hazards += [] if is_reviewed else await domain_hazards(self, domain)
-        require_accepted(hazards, consent)
+        await check_root_proxy(self, config, domain.host)
+        passwords, hazards = await follow_domain(self, config, domain)
+        if not is_reviewed:
+            require_accepted(hazards + await domain_hazards(self, domain), consent)
         changes = [(domain, version), *await self._as_site(top_folder(domain.prefix))]
         if domain.host not in config.domains:
             # A client before 0.7.0 removes a domain without its proxies, which must not return.
@@ -594,6 +592,12 @@ def _domain_prefix(host: str, to: str) -> str:
     check_no_upstream(host, to)
     [prefix] = validation.checked_prefixes([to])
     return f"{checked_site(prefix)}/"
+
+
+async def check_root_proxy(client: ClientCalls, config: ClusterConfig, host: str) -> None:
+    """Raise Refused if a domain cannot get a folder yet, because it has a proxy at its root."""
+    if any(not it.path for it in config.proxies.get(host, ())):
+        check_serves_pages_before_proxy(await client.status())
 
 
 def check_serves_pages_before_proxy(status: ClusterStatus) -> None:

@@ -12,7 +12,7 @@ from dws.primitives.grouping import grouped
 from dws.protocol.names import CONFIG_PREFIX
 from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.calls import ClientCalls
-from dws.sdk.password_review import meant_prefix, new_password_hazards, password_time
+from dws.sdk.password_review import doubling_hazards, meant_prefix, new_password_hazards, password_time
 from dws.sdk.publication import password_removal_hazards
 from dws.sdk.secret_search import spellings
 from dws.sdk.transport.hosts_behind import require_in_force
@@ -71,13 +71,14 @@ class PasswordCalls(ClientCalls):
 
     async def remove_password(
         self, prefix: str, user: str | None = None, *, previews: bool = False, by: str = "",
-        allow_public: bool = False, allow_secret: Sequence[str] = (),
+        allow_public: bool = False, allow_secret: Sequence[str] = (), allow_losses: bool = False,
     ) -> list[PasswordInfo]:  # fmt: skip
         """Remove the password of `user`, or by default of all users, and return the removed entries.
 
         A prefix is no longer protected once its last user is removed, so naming that user raises Unsafe
         unless `allow_public` is set. So does a secret file that `allow_secret` does not name, if it would
-        become public. Raises NotFound.
+        become public. `allow_losses` accepts that visitors then need both a wider password and that of a
+        rule file. Raises NotFound.
         """
         check_target(prefix)
         user = None if user is None else passwords.checked_user(user)
@@ -91,15 +92,18 @@ class PasswordCalls(ClientCalls):
         if not (removed := [it for it in in_scope if user in (None, it.user)]):
             advice = "see `dws password ls`, and pass --previews for one that protects only previews"
             raise NotConfigured(f"no such password: {shown} ({entry.detail}); {advice}")
-        is_last, hazards = len(config.passwords.pop((prefix, previews)).users) == len(removed), []
+        after = config.changed(passwords=dict(config.passwords))
+        is_last, hazards = len(after.passwords.pop((prefix, previews)).users) == len(removed), []
+        outer = setting_for(after, prefix, previews)
         if is_last and user:
-            outer = setting_for(config, prefix, previews)
             need = f"only a password of {passwords.shown_prefix(outer.prefix)}" if outer else "no password"
             text = f"without its last user, visitors of {shown} would need {need}"
             hazards.append(exposure(text, "add another user first"))
         if is_last and not previews and passwords.is_folder_prefix(prefix):
-            hazards += await password_removal_hazards(self, config, prefix)
-        require_accepted(hazards, Consent.of(spellings(allow_secret, prefix), allow_public=allow_public))
+            hazards += await password_removal_hazards(self, after, prefix)
+            hazards += await doubling_hazards(self, config, after, prefix) if outer else []
+        secrets = spellings(allow_secret, prefix)
+        require_accepted(hazards, Consent.of(secrets, allow_public=allow_public, allow_losses=allow_losses))
         marks = (SitePassword(prefix, it.user, it.previews, removed_at=entry.at) for it in removed)
         writes = [RecordWrite.of(it, pages[page_of(it)].version) for it in marks]
         for batch in grouped(writes, _BATCH_RECORDS):

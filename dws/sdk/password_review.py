@@ -94,9 +94,16 @@ async def new_password_hazards(
         return [Hazard(ErrorReason.NO_EFFECT, text, (), f"set it for {shown_prefix(meant)}", ALLOW_PUBLIC)]
     if previews:
         return []
-    _, files = await _served_rules(client, config, prefix)
     after = config.changed(passwords={**config.passwords, (prefix, False): PasswordSetting(prefix)})
-    return second_password_hazards(under_two_passwords(after, files) - under_two_passwords(config, files))
+    return await doubling_hazards(client, config, after, prefix)
+
+
+async def doubling_hazards(
+    client: ClientCalls, before: ClusterConfig, after: ClusterConfig, prefix: str
+) -> list[Hazard]:
+    """Return a hazard if a change of a folder's setting makes visitors need a file's password as well."""
+    _, files = await _served_rules(client, before, prefix)
+    return second_password_hazards(under_two_passwords(after, files) - under_two_passwords(before, files))
 
 
 async def apply_addressed_passwords(client: ClientCalls, by: str) -> None:
@@ -118,7 +125,8 @@ async def _addressed_passwords(
     changes: list[SitePassword] = []
     for (prefix, previews), setting in config.passwords.items():
         host, path = host_and_path(prefix[1:])
-        if not (target := served_prefix(config, host, path)) or (target, previews) in config.passwords:
+        target = served_prefix(config, host, path)
+        if not (target and setting.users) or (target, previews) in config.passwords:
             continue
         if previews and not is_folder_prefix(target):
             continue
@@ -143,14 +151,16 @@ async def _is_folder(client: ClientCalls, config: ClusterConfig, prefix: str) ->
 
 
 async def follow_domain(
-    client: ClientCalls, config: ClusterConfig, old: Domain | None, new: Domain, proxy_path: str = ""
-) -> tuple[list[SitePassword], list[Hazard]]:
+    client: ClientCalls, config: ClusterConfig, new: Domain, proxy_path: str = "",
+    release: Mapping[str, bytes | None] | None = None,
+) -> tuple[list[SitePassword], list[Hazard]]:  # fmt: skip
     """Return the password records that keep a domain's URLs protected, and the guards that it would lose.
 
     Args:
-        old: The domain's present record, or that of its removal.
         proxy_path: The path of the first proxy, if the new domain has no folder.
+        release: The names that a deploy is about to publish in that folder, with its rule files' content.
     """
+    old, _ = await client.internal.setting(page_of(new), Domain)
     config = config.changed(domains={**config.domains, new.host: new})
     changes = await _addressed_passwords(client, config, "" if new.prefix else new.host)
     if not (old and all(it.prefix or it.is_for_proxies for it in (old, new))) or old.prefix == new.prefix:
@@ -159,9 +169,8 @@ async def follow_domain(
         return changes, []
     source, target = password_prefix(old, ""), password_prefix(new, "")
     _, old_files = await _served_rules(client, config, old.prefix)
-    names, new_files = await _served_rules(client, config, new.prefix)
-    added = {(it.prefix, it.previews): PasswordSetting(it.prefix) for it in changes if not it.removed_at}
-    after, guards = config.changed(passwords=config.passwords | added), Guards(new_files)
+    names, new_files = await _served_rules(client, config, new.prefix, release)
+    after, guards = with_passwords(config, changes), Guards(new_files)
     own_folders, lost = password_folders(new_files), []
     for path, setting in _guarded_paths(config, source, old_files).items():
         prefix = target + path
@@ -196,6 +205,12 @@ async def follow_domain(
     return changes, [exposure(text, remedy, sorted(set(lost)))] if lost else []
 
 
+def with_passwords(config: ClusterConfig, changes: Iterable[SitePassword]) -> ClusterConfig:
+    """Return a configuration in which the prefixes of some new passwords are protected too."""
+    added = {(it.prefix, it.previews): PasswordSetting(it.prefix) for it in changes if not it.removed_at}
+    return config.changed(passwords=added | config.passwords)
+
+
 def _guarded_paths(
     config: ClusterConfig, root: str, files: Mapping[str, bytes | None]
 ) -> dict[str, PasswordSetting | None]:
@@ -209,12 +224,12 @@ def _guarded_paths(
 
 
 async def _served_rules(
-    client: ClientCalls, config: ClusterConfig, prefix: str
+    client: ClientCalls, config: ClusterConfig, prefix: str, release: Mapping[str, bytes | None] | None = None
 ) -> tuple[Iterable[str], dict[str, bytes | None]]:
     """Return the files below a prefix, and its password files and `_redirects`. None means unreadable."""
     if not prefix:
         return (), {}
-    served = await served_files(client, prefix)
+    served = await served_files(client, prefix, is_deploying=release is not None)
     pages = {it: file for it, file in served.files.items() if can_protect(it)}
     for name in password_files_for(prefix[:-1]) if prefix != ROOT else ():
         pages |= (await served_files(client, name)).files
@@ -224,7 +239,9 @@ async def _served_rules(
     for name in sorted(files, key=len)[:_RULE_FILES_MAX]:
         with suppress(IntegrityError, NotFound, Unavailable):
             files[name] = await client.get(pages[name].page, end=FILE_MAX_BYTES + 1)
-    return served.files.keys(), {f"{prefix}_headers": None} | files if served.unlisted else files
+    new = release or {}
+    files = {it: new[it] for it in new if can_protect(it)} | files
+    return served.files.keys() | new.keys(), {f"{prefix}_headers": None} | files if served.unlisted else files
 
 
 def password_time(config: ClusterConfig, prefix: str) -> float:

@@ -23,7 +23,7 @@ from dws.tenancy.passwords import shown_prefix
 from dws.tenancy.proxies import HeaderRules
 from dws.tenancy.proxy_domains import domain_for
 from dws.tenancy.proxy_health import ProxyInfo, proxy_info
-from dws.tenancy.records import DOMAINS, PROXIES, Domain, Proxy, ProxyUpstream, Setting, page_of
+from dws.tenancy.records import DOMAINS, PROXIES, Proxy, ProxyUpstream, Setting, page_of
 from dws.tenancy.records.proxies import HIDDEN
 from dws.tenancy.upstreams import Upstream
 
@@ -133,8 +133,7 @@ class ProxyCalls(SiteCalls):
             if wildcard := config.domain_of(domain.host):
                 taken_from = f"the wildcard {wildcard.host}, which leads to {wildcard.target}"
                 notices.append(f"the proxy took over {domain.host} from {taken_from}")
-            removed, _ = await self.internal.setting(page_of(domain), Domain)
-            passwords, hazards = await follow_domain(self, config, removed, domain, proxy.path)
+            passwords, hazards = await follow_domain(self, config, domain, proxy.path)
             require_accepted(hazards, consent)
             records += passwords
             kept = (it for it in passwords if not it.removed_at)

@@ -2,7 +2,7 @@
 
 import re
 import shlex
-from collections.abc import Sequence
+from collections.abc import Callable, Collection, Sequence
 from copy import copy
 from os.path import commonprefix
 from typing import Final, NamedTuple
@@ -11,7 +11,7 @@ from dws.access.exposure import is_password_file
 from dws.access.password_settings import setting_for
 from dws.access.public_access import PublicAccess
 from dws.access.replaced_pages import is_public, public_prefixes
-from dws.access.visibility import opened_examples, visibility
+from dws.access.visibility import opened_examples, published_at, visibility
 from dws.errors import ErrorReason, IntegrityError, NotFound, Refused, Unavailable
 from dws.hazards import Hazard, exposure
 from dws.primitives.grouping import grouped
@@ -21,6 +21,7 @@ from dws.protocol.messages import List, is_upstream
 from dws.protocol.names import folders_above, site_of
 from dws.protocol.namespace import FILES
 from dws.protocol.urls import is_rules_file
+from dws.routing.table import Backend, RouteTable, compile_table
 from dws.sdk.calls import ClientCalls
 from dws.sdk.inputs.file_scan import hidden_among
 from dws.sdk.inputs.name_order import unusual_first
@@ -204,6 +205,29 @@ async def proxy_removal_hazards(client: ClientCalls, proxy: Proxy) -> list[Hazar
     files = ((it, served.files[it]) for it in private)
     secrets = await secret_hazards_among(client, prefix, files, unlisted=served.unlisted if private else "")
     return hazards + [it._replace(remedy="move or remove these files first", option="") for it in secrets]
+
+
+async def released_prefix_hazards(
+    client: ClientCalls, config: ClusterConfig, released: Collection[str], is_leaving: Callable[[str], bool]
+) -> list[Hazard]:
+    """Return a hazard if a domain would serve the private files that some app prefixes have hidden."""
+    apps, private = list(map(Backend, await client.internal.app_paths(""))), set[str]()
+    for prefix in released:
+        for host in published_at(config, prefix):
+            before = compile_table(config, host, apps)
+            after = compile_table(config, host, (it for it in apps if it.prefix not in released))
+            served = await served_files(client, prefix)
+            stored = (it for it in filter(served.is_stored, served.files) if not is_leaving(it))
+            opened = (it for it in stored if _hides(before, it) and not _hides(after, it))
+            private.update(it for it in opened if _is_open(config, it, host) and not _is_open(config, it))
+    text = "without the app's reserved prefix, a domain would publish private files"
+    return [exposure(text, "move or remove them first", unusual_first(private))] if private else []
+
+
+def _hides(table: RouteTable, name: str) -> bool:
+    """Return True if a domain does not serve a private stored page. A proxy record at its root hides none."""
+    is_behind_app = table.root_backend and not table.root_backend.proxy
+    return bool(is_behind_app or is_rules_file(name) or table.backend_at(name.removeprefix(table.root)))
 
 
 def _is_open(config: ClusterConfig, name: str, host: str = "") -> bool:

@@ -194,6 +194,13 @@ def test_domain_does_not_publish_the_bucket_behind_a_served_proxy(backend, is_re
     assert type(shop.ask("/a.pdf", "POST").action) is Forward
 
 
+@pytest.mark.parametrize(("is_released", "kind"), [(False, Forward), (True, File)])
+def test_home_page_does_not_publish_the_bucket_of_a_proxy_that_has_been_down_for_long(is_released, kind):
+    apps = [Backend("/shop/", is_dormant=True)]
+    shop = Shop(files=["/index.html", "/pay.csv"], apps=apps, is_released=is_released)
+    assert [type(shop.ask(it).action) for it in ("/", "/pay.csv")] == [kind, kind]
+
+
 def test_domain_without_a_site_is_matched_without_a_question():
     password = SitePassword("/_dws/domains/git.test/api/admin/", "ann")
     domains = Domain("git.test", is_for_proxies=True), Domain("old.test", redirect_to="https://git.test")

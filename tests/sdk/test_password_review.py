@@ -165,3 +165,69 @@ def test_wider_password_over_that_of_a_file_is_refused_from_either_side(shared_c
     with pytest.raises(dws.Unsafe, match=r"\.pdf"):
         shop.deploy(wider | {"a.pdf": b"a", "_headers": b"/*.pdf\n  Basic-Auth: bob:file\n"})
     shop.deploy(wider | {"index.html": b"later deploys need no flag", "a.pdf": b"a"})
+
+
+def test_put_and_password_rm_do_not_leave_a_folder_under_two_passwords(shared_cluster, tmp_path):
+    admin, folder = shared_cluster.admin, f"/{shared_cluster.bucket()}/"
+    admin.add_domain(f"{folder[1:-1]}.test", to=folder)
+    admin.set_password(folder, "client", "1")
+    put = ("put", str(tree(tmp_path, LOCKED)), "--to", folder)
+    refused = shared_cluster.command(*put, check=False)
+    assert refused.exit_code == exits.UNSAFE and f"{folder}members/" in refused.stderr
+    assert not list(admin.list(folder))
+    shared_cluster.command(*put, "--allow-losses")
+    admin.upload(tree(tmp_path, LOCKED | {"_headers": LOCKED["_headers"] + b"# needs no flag again"}), folder)
+
+    admin.set_password(f"{folder}members", "ann", "1")
+    with pytest.raises(dws.Unsafe, match=f"{folder}members/") as raised:
+        admin.remove_password(f"{folder}members")
+    assert raised.value.reason == "outage"
+    shared_cluster.command("password", "rm", f"{folder}members", "--yes", "--allow-losses")
+
+
+@pytest.mark.parametrize("files", [LOCKED, BLOCKED], ids=["password", "block"])
+def test_deploy_that_would_take_a_guard_from_its_domain_changes_nothing(shared_cluster, tmp_path, files):
+    admin, old = shared_cluster.admin, Shop(shared_cluster, tmp_path, files)
+    admin.remove_domain(old.host)
+    new, changes = dws.Site(admin, f"{old.folder[:-1]}-new"), admin.audit_log()
+    with pytest.raises(dws.Unsafe, match="would lose the passwords"):
+        new.deploy(tree(tmp_path / "open", FILES), domains=[old.host])
+    assert admin.audit_log() == changes and not new.releases()
+    new.deploy(tree(tmp_path / "guarded", files), domains=[old.host])
+    assert old.visit("/") == 200 != old.visit()
+
+
+def test_deploy_hands_a_password_on_to_several_domains(shared_cluster, tmp_path):
+    admin, old = shared_cluster.admin, Shop(shared_cluster, tmp_path)
+    admin.add_domain(f"www.{old.host}", to=old.folder)
+    admin.set_password(f"{old.host}/members", "ann", "1")
+    hosts = [admin.remove_domain(it).host for it in (old.host, f"www.{old.host}")]
+    new = dws.Site(admin, f"/{shared_cluster.bucket()}")
+    # After the first domain, a copy of the password would also close that one's pages.
+    with pytest.raises(dws.Unsafe, match="would lose the passwords"):
+        new.deploy(old.directory, domains=[f"other.{old.host}", old.host])
+    assert not new.releases()
+    new.deploy(old.directory, domains=hosts)
+    assert [old.visit(), old.visit(credentials="ann:1")] == [401, 200]
+
+
+@pytest.mark.parametrize("source", [b"/*", b"/members/*"])
+def test_block_below_the_root_of_a_site_stops_its_deploy(shared_cluster, tmp_path, source):
+    shop, misplaced = Shop(shared_cluster, tmp_path), {"members/_redirects": source + b" / 404!"}
+    with pytest.raises(dws.Unsafe, match=r"would not block files such as: \S+/members/list\.csv"):
+        shop.deploy(FILES | misplaced)
+    shop.deploy(BLOCKED | misplaced)
+    assert shop.visit() == 404
+
+
+@pytest.mark.parametrize("path", ["", "members/"])
+def test_release_of_a_prefix_does_not_publish_the_applications_files(shared_cluster, upstream, path):
+    admin, name = shared_cluster.admin, shared_cluster.bucket()
+    host, marker, data = f"{name}.test", f"/_dws/apps/{name}/{path}".rstrip("/"), f"/{name}/members/pay.csv"
+    admin.add_domain(host, to=f"/{name}")
+    admin.put({marker: b"", data: b"private"})
+    refused = shared_cluster.command("rm", marker, check=False)
+    assert refused.exit_code == exits.UNSAFE and data in refused.stderr and all(admin.stat([marker]))
+    if path:
+        admin.add_proxy(f"{host}/members", [upstream])
+    shared_cluster.command("rm", marker, *([] if path else [data]))

@@ -1,5 +1,6 @@
 """`dws why URL`, which runs the gateways' matcher on what the caller's own key can read."""
 
+from itertools import product
 from typing import Final, NamedTuple, cast
 from urllib.parse import quote, unquote, urlsplit
 
@@ -11,18 +12,19 @@ from dws.errors import BadRequest
 from dws.primitives.cache import Cache, Section
 from dws.protocol.addresses import SAFE_IN_PATH
 from dws.protocol.limits import MIB
-from dws.protocol.messages import DEAD, is_upstream
-from dws.protocol.urls import normalize_path
+from dws.protocol.messages import DEAD, ClusterStatus, is_upstream
+from dws.protocol.public_names import is_local_name, is_reserved_host
+from dws.protocol.urls import VERSIONS, normalize_path
 from dws.routing import actions
 from dws.routing.guards import Block, Guard, Token
-from dws.routing.matcher import match
+from dws.routing.matcher import Match, match
 from dws.routing.table import Backend, compile_table
 from dws.sdk.async_client import connect_async
 from dws.sdk.transport.asyncio_runner import LoopRunner
 from dws.sdk.transport.lease_keeper import LeaseKeeper
 from dws.sdk.transport.lookup_batcher import LookupBatcher
 from dws.sdk.transport.page_fetcher import PageFetcher
-from dws.tenancy.config import PasswordSetting
+from dws.tenancy.config import ClusterConfig, PasswordSetting
 from dws.tenancy.validation import checked_host, could_be_domain
 from dws.web.base.link import ClusterLink
 from dws.web.base.sites.site_files import SiteFiles
@@ -58,21 +60,64 @@ async def explain(session: Session, address: str, method: str) -> list[Step]:
     """Return the guards and then the action that a browser's first request for a URL gets."""
     try:
         url = urlsplit(address if "://" in address else f"https://{address}")
+        port = url.port
     except ValueError as error:
         raise BadRequest(f"invalid URL {address[:80]!r}: {error}") from None
     host = checked_host(name) if could_be_domain(name := url.hostname or "") else name
+    path = normalize_path(unquote(raw_path := quote(url.path or "/", f"{SAFE_IN_PATH}%")))
+    folder = session.settings.get("sites").get(host)
     async with connect_async(session.address, **session.client_options()) as client:
-        config, running = await client.internal.config(), (await client.status()).apps
-        apps = [Backend(it, is_dormant=True) for it in await client.internal.app_paths("")]
-        apps += (Backend(it.prefix, None, is_upstream(it.app)) for it in running if it.state != DEAD)
-        table = compile_table(config, host, apps, session.settings.get("sites").get(host, ""))
-        path = normalize_path(unquote(raw_path := quote(url.path or "/", f"{SAFE_IN_PATH}%")))
-        if not table.is_for_site(method, path) or (table.domain and table.domain.is_for_previews):
-            raise BadRequest("this request is for a preview or for dws itself; give the URL of a live site")
-        is_https, is_read = url.scheme == "https", method in READS
-        key = RouteKey(path, raw_path, url.query, is_https, is_read, root=table.root, host=table.host)
+        config, status = await client.internal.config(), await client.status()
+        host = _routed_host(config, status, host, port, is_site=folder is not None)
+        running = [Backend(it.prefix, None, is_upstream(it.app)) for it in status.apps if it.state != DEAD]
+        reserved, answers = await client.internal.app_paths(""), []
         link = cast(ClusterLink, _Link(cast(LoopRunner, client.internal.runner), session.address))
-        found = await SiteReader(link, Section(link.cache), table, key).answer(match(table, key))
+        # Gateways do not report --listings, or what they remember of a stopped app. So all cases must agree.
+        for listings, may_be_proxy, is_dormant in product((False, True), repeat=3):
+            stopped = [Backend(it, None, may_be_proxy, is_dormant) for it in reserved]
+            table = compile_table(config, host, stopped + running, folder or "")
+            is_version = not table.host and path.startswith(VERSIONS)
+            if is_version or not table.is_for_site(method, path):
+                raise _unknown("it is for dws itself, and not for a site")
+            is_https, is_read = url.scheme == "https", method in READS
+            key = RouteKey(path, raw_path, url.query, is_https, is_read, root=table.root, host=table.host)
+            reader = SiteReader(link, Section(link.cache), table, key)
+            found = await reader.answer(match(table, key, listings=listings))
+            if isinstance(found.action, actions.ReleaseData):
+                raise _unknown("it may be the link to a preview; see `dws releases`")
+            answers.append(_steps(found))
+            if [it.text for it in answers[-1]] != [it.text for it in answers[0]]:
+                cause = "--listings" if listings else "how long its app has been down, and of what kind it is"
+                raise _unknown(f"the gateway's answer depends on {cause}")
+    return answers[-1]
+
+
+def _routed_host(
+    config: ClusterConfig, status: ClusterStatus, host: str, port: int | None, *, is_site: bool
+) -> str:
+    """Return the host name whose route table a gateway uses, or "" for the gateway's own address."""
+    live = [it for it in status.front_ends if not it.is_down]
+    services = [(role, urlsplit(url).port) for it in live for role, url in it.services.items()]
+    if port and {role == "gateway" for role, own in services if own == port} == {False}:
+        raise _unknown("its port is that of S3 or the console")
+    names = [it.reserved_hosts for it in live if it.reserved_hosts]
+    # The first reserved name is the gateway's own, and the others are those of S3 and the console.
+    if any(is_reserved_host(host, it[1:]) for it in names):
+        raise _unknown("--hostname gives its host name to S3 or the console")
+    if any(host == it[0] for it in names):
+        return ""
+    if (domain := config.domain_of(host)) and domain.is_for_previews:
+        raise _unknown("it is for a preview; give the URL of the live site")
+    if not (domain or is_site or is_local_name(host)) and could_be_domain(host):
+        raise _unknown(f"{host} is not a domain of this cluster, so each gateway's own settings decide")
+    return host
+
+
+def _unknown(reason: str) -> BadRequest:
+    return BadRequest(f"cannot tell what this request gets, because {reason}")
+
+
+def _steps(found: Match) -> list[Step]:
     steps = [Step("guard", _guard_text(it), it.source) for it in found.guards]
     return [*steps, Step("action", _action_text(found.action), found.action.source)]
 
@@ -101,6 +146,8 @@ def _action_text(action: actions.Action) -> str:
             return f"redirect to {action.location} with status {action.status}"
         case actions.Canonical():
             return f"redirect to {action.path}"
+        case actions.Listing():
+            return "list the folder"
         case actions.Refusal():
             return f"refuse with {action.status}: {action.reason}".removesuffix(": ")
         case actions.WrongMethod():

@@ -85,6 +85,7 @@ Examples:
 @click.option("--delete", is_flag=True, help="Remove pages under PREFIX that have no local file (prompts).")
 @prompts.yes_option
 @prompts.allow_public_option
+@prompts.allow_losses_option
 @prompts.allow_secret_option
 @prompts.allow_unseen_option
 @click.option("--copies", metavar="N", help="Number of replicas.  [env DWS_COPIES; default: the cluster's]")

@@ -1,6 +1,7 @@
 """The `dws password` commands, which protect a prefix with user names and passwords."""
 
 import sys
+from typing import Any
 
 import click
 
@@ -106,13 +107,13 @@ def ls(session: Session, /) -> None:
 @click.argument("user", required=False)
 @click.option("--previews", is_flag=True, help="Remove a password that was set with --previews.")
 @prompts.allow_public_option
+@prompts.allow_losses_option
 @prompts.allow_secret_option
 @prompts.yes_option
 @client_command
 def rm(
-    session: Session, /, prefix: str, user: str | None, previews: bool, allow_public: bool, yes: bool,
-    allow_secret: tuple[str, ...],
-) -> None:  # fmt: skip
+    session: Session, /, prefix: str, user: str | None, previews: bool, yes: bool, **accepted: Any
+) -> None:
     """Remove one user of a prefix, or all of them.
 
     Without USER, the command ends the protection, after confirmation. Removing the last user would end it
@@ -128,9 +129,7 @@ def rm(
             if not prompts.confirm(f"End the protection of {shown_prefix(stored)}?"):
                 return
         remove = prompts.asking(client.remove_password, may_ask=not session.json)
-        removed = remove(
-            prefix, user, previews=previews, allow_public=allow_public, allow_secret=allow_secret
-        )
+        removed = remove(prefix, user, previews=previews, **accepted)
     if session.json:
         output.emit_json_list(map(default_view, removed))
     for info in removed:

@@ -4,8 +4,11 @@ import json
 
 import pytest
 
+import dws
 from tests.sdk.test_password_review import LOCKED, Shop
+from tests.support.launcher.launch import launch
 from tests.support.launcher.transports import both_transports
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -33,3 +36,22 @@ def test_why_names_the_guards_and_the_action_with_their_sources(shared_cluster, 
     assert "localhost:9" in action[0] and action[1] == f"dws proxy add {shop.host}"
     assert [shop.visit(it) for it in ("/", "/members/list.csv", "/api/a", "/other")] == [200, 401, 401, 503]
     assert "require an access key" in why(f"http://localhost{shop.folder}")[0][0]
+
+
+def test_why_says_when_it_cannot_know_the_answer(tmp_path):
+    with launch(tmp_path / "data", "--hostname", "dws.test") as cluster:
+        until(lambda: any(it.reserved_hosts for it in cluster.status().front_ends), "the gateway's names")
+        shop = Shop(cluster, tmp_path)
+        preview = dws.Site(cluster.admin, shop.folder).deploy(shop.directory, preview=True).release
+        cluster.admin.add_domain("*.dws.test", to=shop.folder)
+        reasons = {
+            f"{shop.host}/members/": "--listings",
+            f"{shop.host}/{preview.preview_path.removeprefix(shop.folder)}": "preview",
+            "console.dws.test/": "--hostname",
+            "typo.test/": "not a domain",
+        }
+        for url, reason in reasons.items():
+            refused = cluster.command("why", url, check=False)
+            assert refused.exit_code and reason in refused.stderr and not refused.stdout
+        assert "refuse with 404" in cluster.command("why", f"{shop.host}/missing").stdout
+        assert "require an access key" in cluster.command("why", f"dws.test{shop.folder}").stdout

@@ -46,13 +46,17 @@ class Accepting(Parameters, kw_only=True):
     """The parameters that accept the hazards of a change of stored files."""
 
     allow_public: bool = False
+    allow_losses: bool = False
     allow_unseen: bool = True
     allow_secret: tuple[str, ...] = ()
 
     def consent(self, target: str) -> Consent:
         """Return the consent to a change of a file or folder, in which secrets may have relative paths."""
         secrets = spellings(self.allow_secret, target.rpartition("/")[0])
-        return Consent.of(secrets, allow_public=self.allow_public, allow_unseen=self.allow_unseen)
+        return Consent.of(
+            secrets, allow_public=self.allow_public, allow_unseen=self.allow_unseen,
+            allow_losses=self.allow_losses,
+        )  # fmt: skip
 
 
 class FolderChange(Accepting):

@@ -19,6 +19,7 @@ class _User(Folder, kw_only=True):
 
 class _Removal(_User):
     allow_public: bool = False
+    allow_losses: bool = False
     allow_secret: tuple[str, ...] = ()
 
 
@@ -67,7 +68,7 @@ async def remove_password(call: Call) -> Document:
     _check_change(call.caller, old.path)
     [info] = await call.client.remove_password(
         old.path, old.user, previews=old.previews, by=by, allow_public=old.allow_public,
-        allow_secret=old.allow_secret,
+        allow_secret=old.allow_secret, allow_losses=old.allow_losses,
     )  # fmt: skip
     return _document(info)
 
