@@ -3,7 +3,6 @@
 import re
 import shlex
 from collections.abc import Callable, Collection, Sequence
-from copy import copy
 from os.path import commonprefix
 from typing import Final, NamedTuple
 
@@ -80,8 +79,7 @@ async def files_published_by(
     existing = config.domains.get(domain.host)
     if not domain.prefix or (existing and existing.prefix == domain.prefix):
         return Published(Served(), [], [])
-    after = copy(config)
-    after.domains = {domain.host: domain}
+    after = config.changed(domains={domain.host: domain})
     served = await served_files(client, domain.prefix, is_deploying=is_deploying)
 
     def compare() -> Published:
@@ -127,8 +125,7 @@ async def bucket_hazards(
     if not (opens or affects_root_domain):
         return []
     before, prefix = await client.internal.config(), ROOT if bucket.name == ROOT else f"/{bucket.name}/"
-    after = copy(before)
-    after.buckets = {**before.buckets, bucket.name: bucket}
+    after = before.changed(buckets={**before.buckets, bucket.name: bucket})
     was_public, will_be_public = (is_public(it, prefix + _LATER_FILE) for it in (before, after))
     if bucket.public is None and (old or DEFAULTS).public is None and was_public != will_be_public:
         text = f"the domain for / would then {'stop' if was_public else 'start'} serving {prefix}"

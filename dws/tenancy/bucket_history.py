@@ -15,8 +15,8 @@ from dws.primitives.units import period_text
 from dws.primitives.years import YEARS_MAX, longest_years_s
 from dws.protocol.limits import NAME_MAX_BYTES, TIME_MAX
 from dws.protocol.messages import COMPLIANCE, LOCK_MODES
+from dws.protocol.names import setting_error
 from dws.tenancy.history import history_of
-from dws.tenancy.lifecycle_prefixes import check_prefix
 from dws.tenancy.records import (
     BY_ADMIN,
     ENABLED,
@@ -205,3 +205,24 @@ def _is_tag(tag: object) -> bool:
 def _check_seconds(what: str, seconds: int) -> None:
     if type(seconds) is not int or not 0 <= seconds <= PERIOD_MAX_S:
         raise BadRequest(f"{what} must be a whole number of seconds up to 100 years, got {seconds!r}")
+
+
+def prefix_problem(prefix: str) -> str | None:
+    """Return why a lifecycle prefix is invalid, as a predicate such as "is a URL", or None if it is valid."""
+    if "://" in prefix:
+        return "is a URL"
+    if prefix.startswith("/"):
+        return "is not relative to the bucket"
+    if "*" in prefix:
+        return "has a *, which is not a wildcard here"
+    # The last segment may be the start of a longer one, as `logs/.` is of `logs/.cache`.
+    return setting_error(f"/b/{prefix}x")
+
+
+def check_prefix(prefix: str) -> None:
+    """Raise BadRequest if a new lifecycle rule may not have this prefix."""
+    if problem := prefix_problem(prefix):
+        raise BadRequest(
+            f"the lifecycle prefix {prefix[:80]!r} {problem}; write only the start of the names within the"
+            " bucket, such as logs/"
+        )

@@ -23,7 +23,7 @@ from dws.protocol.names import (
     record_hash,
     sums_digest,
 )
-from dws.tenancy.lifecycle_prefixes import prefix_problem
+from dws.tenancy.bucket_history import prefix_problem
 from dws.tenancy.passwords import checked_prefix
 from dws.tenancy.proxies import checked_name
 from dws.tenancy.validation import is_bucket

@@ -18,8 +18,7 @@ from dws.hazards import Hazard, Unsafe
 from dws.primitives.units import is_off, period_text, years_in
 from dws.protocol.messages import COMPLIANCE, LOCK_MODES
 from dws.tenancy import bucket_history
-from dws.tenancy.bucket_history import HistoryChange
-from dws.tenancy.lifecycle_prefixes import check_prefix, prefix_problem
+from dws.tenancy.bucket_history import HistoryChange, check_prefix, prefix_problem
 from dws.tenancy.records import ENABLED, ROOT, SUSPENDED, Bucket, LifecycleRule, LockLimits, LockSettings
 
 if TYPE_CHECKING:

@@ -1,7 +1,7 @@
 """The `dws domain` commands, which publish a prefix on a host name or redirect a host name."""
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -53,8 +53,8 @@ Examples:
 @prompts.yes_option
 @client_command
 def add(
-    session: Session, /, host: str, to: str | None, redirect_to: str | None, previews: bool,
-    allow_public: bool, allow_secret: tuple[str, ...], yes: bool,
+    session: Session, /, host: str, to: str | None, redirect_to: str | None, previews: bool, yes: bool,
+    **accepted: Any,
 ) -> None:  # fmt: skip
     """Publish a prefix on a host name, or redirect the host name.
 
@@ -70,9 +70,8 @@ def add(
         raise click.UsageError("pass either --to PREFIX or --redirect-to URL or --previews")
     with session.client() as client:
         added = prompts.asking(client.add_domain, may_ask=not (yes or session.json))(
-            host, to=to or "", redirect_to=redirect_to or "", previews=previews, allow_public=allow_public,
-            allow_secret=allow_secret,
-        )  # fmt: skip
+            host, to=to or "", redirect_to=redirect_to or "", previews=previews, **accepted
+        )
         if session.json:
             output.emit_json(view_of(added))
         output.say(f"{_host_text(added)} {output.printable(_target_text(added))}")
@@ -130,16 +129,13 @@ Examples:
 @prompts.allow_public_option
 @prompts.allow_secret_option
 @client_command
-def set_(
-    session: Session, /, host: str, to: str | None, hsts: int | None, allow_public: bool,
-    allow_secret: tuple[str, ...],
-) -> None:  # fmt: skip
+def set_(session: Session, /, host: str, to: str | None, hsts: int | None, **accepted: Any) -> None:
     """Change the folder or the settings of a domain. It keeps its proxies, passwords and certificate."""
     if to is None and hsts is None:
         raise click.UsageError("nothing to change: pass --to PREFIX or --hsts TIME")
     with session.client() as client:
         change = prompts.asking(client.set_domain, may_ask=not session.json)
-        changed = change(host, to=to or "", hsts_s=hsts, allow_public=allow_public, allow_secret=allow_secret)
+        changed = change(host, to=to or "", hsts_s=hsts, **accepted)
     if session.json:
         output.emit_json(view_of(changed))
     if to:

@@ -47,9 +47,7 @@ Examples:
 @prompts.allow_public_option
 @prompts.allow_losses_option
 @client_command
-def set_(
-    session: Session, /, prefix: str, user: str, previews: bool, allow_public: bool, allow_losses: bool
-) -> None:
+def set_(session: Session, /, prefix: str, user: str, previews: bool, **accepted: Any) -> None:
     """Add a user to a folder or an address, or change the user's password.
 
     PREFIX is a folder, or an address such as HOST, HOST/PATH or a URL. The password is read from a prompt, or
@@ -64,7 +62,7 @@ def set_(
     secret = _read_password(user)
     with session.client() as client:
         info = prompts.asking(client.set_password, may_ask=not session.json)(
-            prefix, user, secret, previews=previews, allow_public=allow_public, allow_losses=allow_losses
+            prefix, user, secret, previews=previews, **accepted
         )
         config = client.internal.config()
         prefix = resolved_prefix(config, info.prefix)

@@ -120,8 +120,6 @@ def token(
     output.say(f"until {until:%Y-%m-%d %H:%M:%S} UTC")
     if secret.used_from > now:
         output.say("the keys were just rotated: hosts reject this token until they get the new key file")
-    if s3:
-        output.say("this key creates buckets that are public over HTTP; `dws bucket create` does not")
 
 
 def _token(grant: Grant, secret: "Secret") -> dict[str, str]:
