@@ -1,8 +1,11 @@
 """New URLs cost no lookup in a deployed site and one in a plain folder, and no change is ever missed."""
 
 import asyncio
+import random
 from functools import partial
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from itertools import count, product
+from threading import Thread
 
 import pytest
 
@@ -10,6 +13,7 @@ import dws
 from dws.protocol.messages import List, Locate
 from dws.protocol.releases import preview_path
 from dws.web.base.sites import snapshots
+from tests.access.test_basic_auth import basic
 from tests.web.sites.static import test_pipeline
 from tests.web.sites.static.test_pipeline import PASSWORD, TEXT, reads
 
@@ -20,6 +24,7 @@ cluster, play, sent = test_pipeline.cluster, test_pipeline.play, test_pipeline.s
 NUMBERS = count()
 FORMS = ("/new{}", "/new{}/", "/new{}.js", "/a{}/b/c/d/e/f/g/h/i/j.php")
 SCRIPT = "Sec-Fetch-Dest: script"
+SEGMENTS = ("/a", "/b", "/docs", "/Up", "/missing")
 
 
 @pytest.fixture(autouse=True)
@@ -39,9 +44,9 @@ async def change(bench, prefix, action):
 
 @pytest.fixture
 def deploy(tmp_path):
-    async def run(bench, prefix, files, **options):
+    async def run(bench, prefix, files, *, home=True, **options):
         folder = tmp_path / str(next(NUMBERS))
-        for name, content in ({"index.html": b"home"} | files).items():
+        for name, content in (({"index.html": b"home"} if home else {}) | files).items():
             (folder / name).parent.mkdir(parents=True, exist_ok=True)
             (folder / name).write_bytes(content)
         return await change(bench, prefix, lambda site: site.deploy(folder, allow_public=True, **options))
@@ -183,7 +188,7 @@ def test_a_new_url_of_a_plain_folder_needs_one_lookup(play, sent):
 def test_missing_urls_share_a_route_only_if_they_get_the_same_response(play, sent, deploy, error_page):
     files = error_page | {
         "Mixed.html": b"mixed", "docs/index.htm": b"docs", "own/a/404.html": b"own",
-        "team/_headers": PASSWORD,
+        "team/_headers": PASSWORD, "bare.html": b"bare",
         "_headers": b"/*\n  X-All: 1\n/marked/*\n  X-Marked: 1\n/closed*\n  Basic-Auth: ann:one\n",
         "_redirects": b"/:lang/old /new 302\n/find id=:id /docs/:id\n/gone/* /index.html 410\n",
     }  # fmt: skip
@@ -191,21 +196,98 @@ def test_missing_urls_share_a_route_only_if_they_get_the_same_response(play, sen
         "/none", "/none/", "/a/b/none.php", "/none.js", "/mixed", "/MIXED.html/", "/docs", "/docs/",
         "/own/none", "/own/a/b/none", "/team/none", "/marked/none", "/closed-none", "/de/old", "/find",
         "/find?id=1", "/gone/none", "/staff/none", "/inner", "/inner/none", "/inner/a.txt",
-        "/_headers", "/%00", "/missing",
+        "/_headers", "/%00", "/missing", "/bare/", "/own/a" + "/x" * 40,
     )  # fmt: skip
 
     async def story(bench):
         host = f"{(site := f'shared{len(error_page)}')}.example.org"
         await deploy(bench, f"/{site}", files, domains=[host])
         await deploy(bench, f"/{site}/inner", {"a.txt": b"a", "_redirects": b"/:name /a.txt 302"})
+        await deploy(bench, f"/{site}/bare", {"a.txt": b"a"}, home=False, allow_losses=True)
         await bench.client.set_password(f"/{site}/staff/", "bob", "a long password")
         get, plain = partial(bench.gateway(), host=host), partial(bench.gateway(), host=host)
         bench.gateways[1][0].link.snapshots.request = lambda *_: None
         await without_lookups(get, sent, "/inner/deep")
+        await without_lookups(get, sent, "/bare")
         await without_lookups(get, sent)
+        print('DBG',await get('/bare/'), await plain('/bare/'), list(bench.gateways[0][0].link.snapshots._cached._entries))
         for path, method, fields in product(paths, ("GET", "HEAD", "POST"), ([], [SCRIPT])):
             expected = await plain(path, *fields, method=method)
             assert await get(path, *fields, method=method) == expected, (path, method, fields)
+
+    play(story)
+
+
+def random_path(rng, least=1, most=2):
+    return "".join(rng.choices(SEGMENTS, k=rng.randint(least, most)))
+
+
+def random_files(rng, site):
+    """Return the files of a release. Every page has a body of its own."""
+    path = partial(random_path, rng)
+    pages = [path() + rng.choice([".html", "/index.html", ".js", "/404.html"]) for _ in range(8)]
+    pages += ["/404.html"] * rng.randint(0, 1)
+    redirects = (
+        f"{path()}/* {path()}/:splat 200", f"{path()} {path()} 302", f"{path()}/* /404.html 404!",
+        f"{path()} id=:id {path()}/:id", f"{path()}/* {rng.choice(pages)} 200", f"{path()}/* /api/:splat 200",
+    )  # fmt: skip
+    headers = (
+        f"{path()}/*\n  X-Folder: {site}", "/*.js\n  X-Script: 1", "/:first\n  X-First: :first",
+        f"{path(2)}*\n  Basic-Auth: ann:one", "/*\n  ! Set-Cookie",
+    )  # fmt: skip
+    return {it[1:]: f"{site} {it} {rng.random()}".encode() for it in pages} | {
+        "_redirects": "\n".join(rng.sample(redirects, rng.randint(0, 3))).encode(),
+        "_headers": "\n".join(rng.sample(headers, rng.randint(0, 2))).encode(),
+        f"{path(2)}/_headers"[1:]: PASSWORD,
+    }
+
+
+class Echo(BaseHTTPRequestHandler):
+    """An upstream that tells which request it got."""
+
+    def do_GET(self):
+        self.wfile.write(f"HTTP/1.0 200 OK\r\nx-got: {self.requestline}\r\ncontent-length: 0\r\n\r\n".encode())
+
+    do_HEAD = do_POST = do_OPTIONS = do_GET
+
+
+@pytest.fixture
+def upstream():
+    with ThreadingHTTPServer(("127.0.0.1", 0), Echo) as server:
+        Thread(target=server.serve_forever, args=(0.01,)).start()
+        yield f"127.0.0.1:{server.server_port}"
+        server.shutdown()
+
+
+@pytest.mark.parametrize("offset", [0, *(pytest.param(it, marks=pytest.mark.release) for it in (1, 2, 3))])
+def test_snapshots_and_shared_routes_change_no_response(play, sent, deploy, upstream, seed, offset):
+    rng, site = random.Random(seed + offset), f"/random{offset}"
+    host, inner_host = f"random{offset}.example.org", f"inner{offset}.example.org"
+    inner = random_path(rng, 1, 1)
+
+    async def story(bench):
+        await deploy(bench, site, random_files(rng, "replaced"), domains=[host])
+        fast, plain = bench.gateway(), bench.gateway()
+        bench.gateways[1][0].link.snapshots.request = lambda *_: None
+        earlier = (await plain("/", host=host)).header("set-cookie").partition(";")[0]
+        await deploy(bench, site, random_files(rng, "outer"), allow_losses=True)
+        await deploy(bench, site + inner, random_files(rng, "inner"), allow_losses=True)
+        await bench.client.add_domain(inner_host, to=f"{site}{random_path(rng)}/", allow_public=True)
+        await bench.client.set_password(f"{site}{random_path(rng, 2)}/", "bob", "long one", allow_losses=True)
+        await bench.client.add_proxy(f"{host}/api", [upstream], allow_public=True)
+        for folder in ("/new", f"{inner}/new"):
+            await without_lookups(partial(fast, host=host), sent, folder)
+        fields = (
+            SCRIPT, "Accept: text/html", f"Cookie: {earlier}", "Accept-Encoding: gzip",
+            f"Authorization: {rng.choice([basic('ann:one'), basic('bob:long one')])}",
+        )  # fmt: skip
+        for _ in range(400):
+            path = random_path(rng, 0, 3) + rng.choice(["", "/", "/none", ".html", ".js", "/x" * 40]) or "/"
+            path = rng.choice([path] * 6 + [path.upper(), f"/api{path}", f"{path}?id=1", f"{path}%2Fa"])
+            name, path = rng.choice([(host, path)] * 3 + [(inner_host, path), ("h", site + path)])
+            options = {"host": name, "method": rng.choice(["GET"] * 6 + ["HEAD", "POST", "OPTIONS"])}
+            request = path, *rng.sample(fields, rng.randint(0, 3))
+            assert await fast(*request, **options) == await plain(*request, **options), (request, options)
 
     play(story)
 
