@@ -27,6 +27,8 @@ def passwords_for(
     config: ClusterConfig, name: str, auth: AuthFiles, is_preview: bool = False
 ) -> tuple[Password, ...]:
     """Return all passwords that a page or folder requires, given the rule files above it."""
+    if not (config.passwords or auth):
+        return ()
     return combined(setting_for(config, name, is_preview), file_rule_for(name, auth) if auth else None)
 
 

@@ -416,7 +416,8 @@ def _first_for_app(
 
 def lenient_path(path: str) -> str:
     """Return a path as a lenient server reads it: without letter case, backslashes and `;parameters`."""
-    return normalize_path(_PATH_PARAMETERS.sub("", path.lower().replace("\\", "/")))
+    path = path.lower().replace("\\", "/")
+    return normalize_path(_PATH_PARAMETERS.sub("", path) if ";" in path else path)
 
 
 def _parse_redirects(data: bytes, errors: _Errors) -> list[_RedirectRule]:

@@ -16,7 +16,7 @@ NETLIFY_TOML: Final = "netlify.toml"
 STATE: Final = state_name("")
 _NOT_FOUND: Final = "404.html"
 #: The maximum number of directories above a missing page that are searched for a 404.html.
-_NOT_FOUND_DEPTH: Final = 32
+NOT_FOUND_DEPTH: Final = 32
 #: The file name suffix of a precompressed page, by encoding.
 SUFFIXES: Final = {"br": ".br", "zstd": ".zst", "gzip": ".gz"}
 #: Why a URL with bytes that are not UTF-8 names no page, although it is decoded to a valid name.
@@ -106,7 +106,7 @@ def not_found_pages(root: str, path: str) -> list[str]:
     """Return the possible 404.html pages for a path, from the nearest directory up to the site's root."""
     names: list[str] = []
     directory = path.rpartition("/")[0]
-    while directory and len(names) < _NOT_FOUND_DEPTH:
+    while directory and len(names) < NOT_FOUND_DEPTH:
         if not page_name_error(name := f"{root}{directory}/{_NOT_FOUND}"):
             names.append(name)
         directory = directory.rpartition("/")[0]

@@ -54,12 +54,14 @@ class Guards:
 
     def reveal(self, name: str, *, is_sent: bool = False) -> bool:
         """Add a name that the response reveals, or a file that `is_sent`. Return False if it is private."""
+        if self._table.is_public:
+            return True
         # The right to look up the URL /a, which a grant for /a/ gives, does not cover a page named /a.
         if name not in (self._names[1:] if is_sent else self._names):
             self._names.append(name)
         table, config = self._table, self._table.config
         if table.has_folder:
-            is_open = not config.has_private or visibility(config, name, table.host).is_open
+            is_open = visibility(config, name, table.host).is_open
         else:
             is_open = not (ROOT in config.unconfirmed or config.withheld_by(name))
         if not (is_open or self.private):
@@ -69,13 +71,13 @@ class Guards:
     def cover(self, name: str, auth: AuthFiles, is_preview: bool = False, *, is_sent: bool = False) -> None:
         """Reveal a name, and add its passwords."""
         # A request has only one Authorization header, so the operator's token overrides the site's password.
-        if self.reveal(name, is_sent=is_sent) and (auth or self._table.config.passwords):
+        if self.reveal(name, is_sent=is_sent):
             self._add(passwords_for(self._table.config, name, auth, is_preview))
 
     def cover_in_any_case(self, name: str, auth: AuthFiles, prefix: str) -> None:
         """Add the guards of a name for a backend that may ignore the letter case below its `prefix`."""
         config = self._table.config
-        if config.has_private and is_closed(config, name):
+        if not self._table.is_public and is_closed(config, name):
             self.reveal(name)
         if (config.passwords or auth) and not self.private:
             setting = setting_among(self._table.lowered_passwords, name.lower())

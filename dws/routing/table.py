@@ -53,6 +53,7 @@ class RouteTable(Struct, frozen=True, eq=False):
         host: The host name if it belongs to a domain, otherwise "".
         root: The page name prefix of the URLs, without a trailing slash. If the domain has no folder, it is
             a prefix below which no page can exist.
+        is_public: True only if no URL needs a token, so that no request has to work that out.
         backends: The apps and proxies below the root, the longest prefix first. They hide the files there.
         root_backend: The app or proxy that gets what no file or rule answers.
         lowered_passwords: The password settings below the root, by their prefixes in lower case.
@@ -64,6 +65,7 @@ class RouteTable(Struct, frozen=True, eq=False):
     preview: PreviewHost | None
     root: str
     has_folder: bool
+    is_public: bool
     backends: tuple[Backend, ...]
     root_backend: Backend | None
     lowered_passwords: Settings
@@ -74,8 +76,10 @@ class RouteTable(Struct, frozen=True, eq=False):
 
     def backend_at(self, path: str) -> Backend | None:
         """Return the backend below the root whose prefix is the longest match for a URL path, or None."""
-        folder = f"{self.root}{path}/"
-        return next((it for it in self.backends if folder.startswith(it.prefix)), None)
+        for backend in self.backends:
+            if f"{self.root}{path}/".startswith(backend.prefix):
+                return backend
+        return None
 
     def backend_for(self, method: str, path: str) -> Backend | None:
         """Return the backend that gets a request unless one of the site's files or rules takes it."""
@@ -124,8 +128,17 @@ def compile_table(config: ClusterConfig, host: str, apps: Iterable[Backend], fol
     scopes = every[bisect_left(every, (f"{root}/",)) : bisect_left(every, (f"{root}0",))]
     lowered = {(prefix.lower(), previews): config.passwords[prefix, previews] for prefix, previews in scopes}
     return RouteTable(
-        config, host if domain else "", domain, preview, root, has_folder, backends, root_backend, lowered
-    )
+        config, host if domain else "", domain, preview, root, has_folder, _is_public(config, domain, root),
+        backends, root_backend, lowered,
+    )  # fmt: skip
+
+
+def _is_public(config: ClusterConfig, domain: Domain | None, root: str) -> bool:
+    """Return True if nothing is private, or if a domain publishes a folder that has no closed part."""
+    if not (domain and root) or domain.is_for_previews:
+        return not config.has_private
+    closed, folder = (*config.private, *config.withheld), f"{root}/"
+    return not any(it.startswith(folder) or folder.startswith(it) for it in closed)
 
 
 @lru_cache(1)

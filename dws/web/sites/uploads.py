@@ -78,10 +78,6 @@ class UploadHandler:
         self._transfers = transfers
         self._name = name
 
-    def ending(self) -> None:
-        """Respond with 503 to the uploads that are still arriving. A process of dws does that by itself."""
-        self._transfers.interrupt_uploads()
-
     async def handle(self, request: Exchange, name: str = "", review: _Review | None = None) -> None:
         """Handle one PUT or DELETE. `name` is the page name, if it differs from the request path.
 

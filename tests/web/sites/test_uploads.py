@@ -60,7 +60,7 @@ class App:
         self.runner = LoopRunner(LeaderCalls(loop, sys.argv[1]))
         client = AsyncClient(self.runner, timeout_s=bounds.get("ask_s", 45.0))
         self.uploads = UploadHandler(client, "web-1", transfers, Permission())
-    def ending(self): self.uploads.ending()
+        self.ending = transfers.interrupt_uploads
     async def __rsgi__(self, scope, proto): await self.uploads.handle(scope)
 
 certificate = Certificate(*map(Path, sys.argv[3:])) if sys.argv[3:] else None

@@ -34,6 +34,7 @@ PREFLIGHT: Final[Headers] = [
 ]
 
 _CODE_MAX_CHARS: Final = 200
+_DASHBOARD: Final = '<a href="/_dws/">Cluster dashboard</a>'
 
 _STYLE: Final = """\
 :root{color-scheme:light dark}
@@ -66,13 +67,13 @@ def code(text: str) -> str:
     return f"<code>{html.escape(printable(truncated))}</code>"
 
 
-def not_found(name: str, dashboard: str = "/_dws/") -> str:
+def not_found(name: str) -> str:
     body = (
         f"<p>There is no page {code(name)} on this cluster.</p>\n"
         "<p>Page names must match exactly, including case and spaces. A directory URL serves its "
         f"{code('index.html')}, if it has one.</p>"
     )
-    return page("Not found", body, _dashboard(dashboard))
+    return page("Not found", body, _DASHBOARD)
 
 
 #: The visitors of a domain are not the operator, so its 404 page says nothing about dws.
@@ -92,7 +93,7 @@ def not_in_release(path: str) -> str:
         "<p>Page names must match exactly, including case and spaces. "
         f"Only {code('dws deploy')} can add pages to this site.</p>"
     )
-    return page("Not found", body, _dashboard("/_dws/"))
+    return page("Not found", body, _DASHBOARD)
 
 
 def refused(reason: str) -> str:
@@ -102,10 +103,10 @@ def refused(reason: str) -> str:
     return page("Invalid URL", f"<p>{html.escape(reason[0].upper() + reason[1:])}.</p>")
 
 
-def unavailable(reason: str, dashboard: str = "") -> str:
+def unavailable(reason: str, *, links_dashboard: bool = False) -> str:
     """Render a 503 page that gives the reason and asks the visitor to retry."""
     body = f"<p>{html.escape(reason)}</p>\n<p>Please try again in a moment.</p>"
-    return page("Service unavailable", body, _dashboard(dashboard))
+    return page("Service unavailable", body, _DASHBOARD if links_dashboard else "")
 
 
 def empty(gateway: str = "") -> str:
@@ -118,7 +119,7 @@ def empty(gateway: str = "") -> str:
         f"<pre><code>{html.escape(put)}</code></pre>\n"
         f"<p>Then reload this page to see your {code('/index.html')}.</p>"
     )
-    return page("Nothing here yet", body, _dashboard("/_dws/"))
+    return page("Nothing here yet", body, _DASHBOARD)
 
 
 def no_index(pages: int) -> str:
@@ -128,8 +129,4 @@ def no_index(pages: int) -> str:
         f"<p>This cluster holds {count}, but no {code('/index.html')} to show here.</p>\n"
         "<p>Request a page by its name, or list all pages:</p>\n<pre><code>dws ls</code></pre>"
     )
-    return page("No front page", body, _dashboard("/_dws/"))
-
-
-def _dashboard(url: str) -> str:
-    return f'<a href="{html.escape(url)}">Cluster dashboard</a>' if url else ""
+    return page("No front page", body, _DASHBOARD)

@@ -19,7 +19,6 @@ from dws.client.lookup import LocatedPage, Lookup
 from dws.errors import OverBound, Unavailable
 from dws.primitives.cache import Cache, Section
 from dws.protocol.limits import ANY_CASE_MAX_FILES, KIB, MIB
-from dws.protocol.names import folders_above
 from dws.protocol.releases import (
     FILES_MAX,
     File,
@@ -75,7 +74,7 @@ class ReleaseIndex:
     def __init__(self, site: str, files: int) -> None:
         self._site, self._ignores_case = site, files <= ANY_CASE_MAX_FILES
         self._buckets = [array("q") for _ in range(1 + min(files, FILES_MAX) // _BUCKET_FILES)]
-        self._special_files: set[str] = set()
+        self._special_files: dict[str, list[str]] = {}
         self.mixed_case: dict[str, str] = {}
         self.size_bytes = KIB + _BUCKET_BYTES * len(self._buckets)
 
@@ -83,8 +82,9 @@ class ReleaseIndex:
         for path in paths:
             self._buckets[(key := _key_of(self._site + path)) % len(self._buckets)].append(key)
             if path.endswith(_SPECIAL_FILES) and path not in _SPECIAL_FILES:
-                self._special_files.add(self._site + path)
-                self.size_bytes += 2 * getsizeof(self._site + path)
+                name = self._site + path
+                self._special_files.setdefault(name.rpartition("/")[0], []).append(name)
+                self.size_bytes += 4 * getsizeof(name)
             if self._ignores_case and (lower := path.lower()) != path:
                 self.mixed_case[lower] = min(path, self.mixed_case.get(lower, path))
                 self.size_bytes += 3 * getsizeof(path)
@@ -95,10 +95,11 @@ class ReleaseIndex:
 
     def special_files(self, name: str) -> list[str]:
         """Return the password files and 404 pages in the site's subfolders above a name, nearest first."""
-        if not self._special_files:
-            return []
-        files = (folder + end[1:] for folder in folders_above(name) for end in _SPECIAL_FILES)
-        return list(filter(self._special_files.__contains__, files))
+        files: list[str] = []
+        while name and self._special_files:
+            name = name.rpartition("/")[0]
+            files += self._special_files.get(name, ())
+        return files
 
 
 class SiteFiles:

@@ -628,7 +628,7 @@ class Pipeline:
         reason = f"{str(error)[:1].upper()}{str(error)[1:]}."
         if isinstance(error, Unreachable):
             reason = "The cluster's balancer is not responding. It may be starting."
-        body = builtin_pages.unavailable(reason, dashboard="" if self.table_of(request).host else "/_dws/")
+        body = builtin_pages.unavailable(reason, links_dashboard=not self.table_of(request).host)
         explain(request, FAILED_READ_STATUS, str(error))
         request.response_str(FAILED_READ_STATUS, [*PAGE_HEADERS, RETRY_AFTER], body)
 

@@ -7,7 +7,7 @@ credentials, so its result holds for every client. The query string has no speci
 from collections.abc import Mapping
 from typing import Final
 
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 from dws.access.password_settings import passwords_for
 from dws.access.site_rules import NO_RULES, Redirect
@@ -15,10 +15,10 @@ from dws.access.visibility import visibility
 from dws.client.lookup import LocatedPage
 from dws.errors import Unreachable
 from dws.primitives.cache import Section
-from dws.protocol.names import folders_above
 from dws.protocol.namespace import kind_of
 from dws.protocol.urls import (
     INDEX,
+    NOT_FOUND_DEPTH,
     VERSIONS,
     WHY,
     is_rules_file,
@@ -29,7 +29,7 @@ from dws.protocol.urls import (
 )
 from dws.routing.actions import Action, Canonical, File, Forward, Listing, NotFound, Refusal, ReleaseData
 from dws.routing.guards import Guard, Guards
-from dws.routing.matcher import Match, Visit, is_left_to_files, match
+from dws.routing.matcher import is_left_to_files, match
 from dws.routing.table import RouteTable, compile_table
 from dws.tenancy.history import folder_of, history_of
 from dws.web.base.content import builtin_pages
@@ -109,14 +109,6 @@ class Resolver:
             self._tables.put(host, table, _TABLE_BYTES + len(host) + _ENTRY_BYTES * entries)
         return table
 
-    async def match(self, table: RouteTable, visit: Visit) -> Match:
-        """Return the guards and the action that a new visitor's request gets."""
-        key = RouteKey(
-            **asdict(visit), root=table.root, host=table.host, config_generation=self._link.watch.generation
-        )
-        reader = SiteReader(self._link, self._live_rules, table, key)
-        return await reader.answer(match(table, key, listings=self._listings))
-
     async def resolve(self, table: RouteTable, key: RouteKey) -> Route:
         """Return the route of a request that `table.is_for_site` accepts."""
         if key.path.startswith(VERSIONS) and not key.host:
@@ -136,19 +128,22 @@ class Resolver:
 
         If the fixed URL is missing and public too, its route serves both. So a crawler needs no new routes.
         """
+        if not (key.host and table.has_folder) or self._listings:
+            return None
         path, visitor, name = key.path, key.visitor, name_of(key.root + key.path)
-        current = self._link.snapshots.find(table.config, key.root, name) if key.host else None
-        if current is None or self._listings:
+        if (current := self._link.snapshots.find(table.config, key.root, name)) is None:
             return None
         site = current[0]
-        if site.index.may_have(name) or site.other_releases(visitor, name):
-            return None
-        if (special := site.index.special_files(name)) and any(map(is_rules_file, special)):
+        # The URL `a/` of an inner site may lead to the outer site's `a.html`.
+        if site.index.may_have(name) or name == site.folder + INDEX or site.other_releases(visitor, name):
             return None
         if is_rules_file(name) or not is_left_to_files(table, key, site.rules, site.found.auth):
             return None
+        special = site.index.special_files(name)
+        if path.count("/") > NOT_FOUND_DEPTH or (special and any(map(is_rules_file, special))):
+            return None
         # The response with a 404.html depends on the URL's header rules, and on whether it sets a cookie.
-        folder = next(folders_above(special[0])) if special else site.folder
+        folder = max(site.folder, special[0].removesuffix("404.html"), key=len) if special else site.folder
         other = folder[len(key.root) :] + ("missing" if is_navigation(visitor, name) else "missing.txt")
         if site.rules is not NO_RULES and site.rules.block_for(path) != site.rules.block_for(other):
             return None

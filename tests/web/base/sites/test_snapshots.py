@@ -210,7 +210,6 @@ def test_missing_urls_share_a_route_only_if_they_get_the_same_response(play, sen
         await without_lookups(get, sent, "/inner/deep")
         await without_lookups(get, sent, "/bare")
         await without_lookups(get, sent)
-        print('DBG',await get('/bare/'), await plain('/bare/'), list(bench.gateways[0][0].link.snapshots._cached._entries))
         for path, method, fields in product(paths, ("GET", "HEAD", "POST"), ([], [SCRIPT])):
             expected = await plain(path, *fields, method=method)
             assert await get(path, *fields, method=method) == expected, (path, method, fields)
