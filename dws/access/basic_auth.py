@@ -159,11 +159,6 @@ def password_files_for(name: str) -> tuple[str, ...]:
     return _password_files_from(_folder_of(name))
 
 
-def headers_files_for(name: str) -> tuple[str, ...]:
-    """Return the names of all possible `_headers` files that could apply to a page, nearest first."""
-    return _files_from(_folder_of(name))
-
-
 def states_above(name: str) -> tuple[str, ...]:
     """Return the names of the `dws deploy` state files that may exist in the folders above a page."""
     return _states_from(_folder_of(name))
@@ -197,7 +192,7 @@ def _files_from(folder: str) -> tuple[str, ...]:
 
 @lru_cache(512)
 def _password_files_from(folder: str) -> tuple[str, ...]:
-    folders = (file.rpartition("/")[0] for file in headers_files_for(f"{folder}/"))
+    folders = (file.rpartition("/")[0] for file in _files_from(folder))
     files = (each + end for each in folders for end in PASSWORD_FILES)
     return tuple(file for file in files if len(file.encode()) <= NAME_MAX_BYTES)
 

@@ -15,8 +15,8 @@ from dws.sdk.transport.config_watch import ConfigWatch
 from dws.sdk.transport.lease_keeper import LeaseKeeper
 from dws.sdk.transport.lookup_batcher import LookupBatcher
 from dws.sdk.transport.page_fetcher import PageFetcher
-from dws.web.base.auth.key_use import KeyUseLog
 from dws.web.base.auth.permission import Permission
+from dws.web.base.auth.timestamps import Timestamps
 from dws.web.base.content.bodies import Bodies
 from dws.web.base.content.local_segments import LocalSegments
 from dws.web.base.local_calls import LocalCalls
@@ -65,14 +65,14 @@ class ClusterLink:
         self.calls.directory.own_host = self._segments
         self.site_files = SiteFiles(self.cache, self.lease, self.lookups, self.fetcher.whole)
         self.snapshots = Snapshots(self.cache, self.lease, self.lookups, self.site_files)
-        self.key_use = KeyUseLog(self.client)
+        self.note_key_use = Timestamps(self.client).note_key_use
         self.uptime = UptimeCheck(settings.keys)
 
     def permission(self, own_hosts: frozenset[str] = frozenset()) -> Permission:
         """Return the token and CSRF checks for a front end that accepts browser writes from `own_hosts`."""
         permission = Permission(self.keyring, own_hosts)
         permission.config = lambda: self.watch.config
-        permission.on_key_use = self.key_use.note
+        permission.on_key_use = self.note_key_use
         return permission
 
     def release_leases(self) -> None:

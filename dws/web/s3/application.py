@@ -14,6 +14,6 @@ def build_gateway(link: ClusterLink, hosts: VirtualHosts, region: str, origins: 
     """Return the handler. Without keys, it accepts browser writes only from `origins`."""
     storage = Storage(link, region)
     operations = Operations(storage, HostCheck(storage, hosts.own_hosts, hosts.is_strict))
-    authenticator = Authenticator(link.keyring, storage.current_config, link.key_use.note)
+    authenticator = Authenticator(link.keyring, storage.current_config, link.note_key_use)
     addressing = Addressing(hosts, storage.has_bucket_now)
     return S3Gateway(operations.handle, authenticator, link.transfers, addressing, origins)

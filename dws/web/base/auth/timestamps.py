@@ -8,7 +8,9 @@ from typing import Final
 
 from dws.errors import DwsError
 from dws.protocol.limits import CONFIG_MAX_PAGES
+from dws.protocol.names import KEY_USE_PREFIX
 from dws.sdk.async_client import AsyncClient
+from dws.tenancy.records import AccessKey
 
 _log = logging.getLogger("dws.keys")
 
@@ -38,6 +40,10 @@ class Timestamps:
             self._due_at[name] = now + _INTERVAL_S
             self._writes.add(write := asyncio.create_task(self._write(name, event, extra or {})))
             write.add_done_callback(self._writes.discard)
+
+    def note_key_use(self, key: AccessKey) -> None:
+        """Record the last use of an access key, so that operators can find the keys that nobody needs."""
+        self.touch(KEY_USE_PREFIX + key.id, f"the use of the access key {key.name}")
 
     async def _write(self, name: str, event: str, extra: Mapping[str, str]) -> None:
         now = time.time()

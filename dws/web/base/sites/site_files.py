@@ -13,7 +13,7 @@ from sys import getsizeof
 from typing import Final, Self, TypeVar
 
 from dws.access.basic_auth import NO_PASSWORDS, PASSWORD_FILES, AuthFiles, Passwords, password_files_for
-from dws.access.netlify_toml import stored_passwords
+from dws.access.exposure import passwords_in
 from dws.access.site_rules import FILE_MAX_BYTES, NO_RULES, Rules, too_large
 from dws.client.lookup import LocatedPage, Lookup
 from dws.errors import OverBound, Unavailable
@@ -72,7 +72,7 @@ class ReleaseIndex:
     """
 
     def __init__(self, site: str, files: int) -> None:
-        self._site, self._ignores_case = site, files <= ANY_CASE_MAX_FILES
+        self.site, self._ignores_case = site, files <= ANY_CASE_MAX_FILES
         self._buckets = [array("q") for _ in range(1 + min(files, FILES_MAX) // _BUCKET_FILES)]
         self._special_files: dict[str, list[str]] = {}
         self.mixed_case: dict[str, str] = {}
@@ -80,9 +80,9 @@ class ReleaseIndex:
 
     def add(self, paths: Iterable[str]) -> None:
         for path in paths:
-            self._buckets[(key := _key_of(self._site + path)) % len(self._buckets)].append(key)
+            self._buckets[(key := _key_of(self.site + path)) % len(self._buckets)].append(key)
             if path.endswith(_SPECIAL_FILES) and path not in _SPECIAL_FILES:
-                name = self._site + path
+                name = self.site + path
                 self._special_files.setdefault(name.rpartition("/")[0], []).append(name)
                 self.size_bytes += 4 * getsizeof(name)
             if self._ignores_case and (lower := path.lower()) != path:
@@ -150,9 +150,8 @@ class SiteFiles:
         file = name.rpartition("/")[2]
 
         async def parse() -> tuple[Passwords, int]:
-            read = (lambda data: Rules.parse(headers=data).passwords) if file == HEADERS else stored_passwords
-            data = await self._fetch(page)
-            return await in_thread(folder_of(page.name), read, data), parsed_bytes(page.size)
+            data, bucket = await self._fetch(page), folder_of(page.name)
+            return await in_thread(bucket, passwords_in, f"/{file}", data), parsed_bytes(page.size)
 
         if page.size > FILE_MAX_BYTES:
             passwords = Passwords.closed(too_large(file, page.size), file)

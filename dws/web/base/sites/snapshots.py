@@ -112,7 +112,9 @@ class Snapshots:
         lookups = [*snapshot.lookups, Lookup(tuple(states), {}, snapshot.listed_at)]
         is_current = snapshot.config_checksum == config.checksum and time.time() < snapshot.expires_at
         if not (is_current and self._lease.covers(lookups)):
-            self._cached.drop((root, folder))
+            # If the lease has only lapsed, as it does between visitors, the next one may cover the snapshot.
+            if self._lease.covers(()):
+                self._cached.drop((root, folder))
             return None
         return (snapshot, lookups) if states and snapshot.inner_states.isdisjoint(states) else None
 
@@ -196,7 +198,8 @@ class SnapshotView(SiteView):
         snapshot, lookups = current
         for site, releases in snapshot.other_releases(self._visitor, self._name).items():
             chosen = releases[0]
-            for release in releases:
+            # Only the site that owns the name falls back to other releases.
+            for release in releases if site == snapshot.index.site else ():
                 if not release.manifest or await self._files.blob_of(site, release, self._name):
                     chosen = release
                     break

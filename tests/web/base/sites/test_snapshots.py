@@ -12,6 +12,7 @@ import pytest
 import dws
 from dws.protocol.messages import List, Locate
 from dws.protocol.releases import preview_path
+from dws.web.base.content import release_affinity
 from dws.web.base.sites import snapshots
 from tests.access.test_basic_auth import basic
 from tests.web.sites.static import test_pipeline
@@ -111,6 +112,20 @@ def test_the_next_request_after_a_change_does_not_use_the_old_snapshot(play, sen
         await bench.client.put({"/outer/_headers": PASSWORD})
         assert (await get("/without-lease")).status == 401
 
+    play(story)
+
+
+def test_a_snapshot_outlasts_a_lease_that_has_lapsed(play, sent, deploy, monkeypatch):
+    async def story(bench):
+        await deploy(bench, "/lapsed", {})
+        get, link = bench.gateway(sites={"h": "/lapsed"}), bench.gateways[0][0].link
+        await without_lookups(get, sent)
+        with monkeypatch.context() as patch:
+            patch.setattr(link.lease, "covers", lambda lookups: False)
+            assert link.snapshots.find(link.watch.config, "/lapsed", "/lapsed/new") is None
+        assert link.snapshots.find(link.watch.config, "/lapsed", "/lapsed/new") is not None
+
+    monkeypatch.setattr(release_affinity, "_LOADING_S", 0.0)
     play(story)
 
 
@@ -245,7 +260,7 @@ class Echo(BaseHTTPRequestHandler):
     """An upstream that tells which request it got."""
 
     def do_GET(self):
-        self.wfile.write(f"HTTP/1.0 200 OK\r\nx-got: {self.requestline}\r\ncontent-length: 0\r\n\r\n".encode())
+        self.wfile.write(b"HTTP/1.0 200 OK\r\nx-got: %bcontent-length: 0\r\n\r\n" % self.raw_requestline)
 
     do_HEAD = do_POST = do_OPTIONS = do_GET
 
@@ -263,14 +278,17 @@ def test_snapshots_and_shared_routes_change_no_response(play, sent, deploy, upst
     rng, site = random.Random(seed + offset), f"/random{offset}"
     host, inner_host = f"random{offset}.example.org", f"inner{offset}.example.org"
     inner = random_path(rng, 1, 1)
+    replaced_files, outer_files, inner_files = (random_files(rng, it) for it in ("old", "outer", "inner"))
+    names = [f"/{it}" for it in replaced_files | outer_files] + [f"{inner}/{it}" for it in inner_files]
+    stems = [it.removesuffix(".html").removesuffix("/index") for it in names]
 
     async def story(bench):
-        await deploy(bench, site, random_files(rng, "replaced"), domains=[host])
+        await deploy(bench, site, replaced_files, domains=[host])
         fast, plain = bench.gateway(), bench.gateway()
         bench.gateways[1][0].link.snapshots.request = lambda *_: None
         earlier = (await plain("/", host=host)).header("set-cookie").partition(";")[0]
-        await deploy(bench, site, random_files(rng, "outer"), allow_losses=True)
-        await deploy(bench, site + inner, random_files(rng, "inner"), allow_losses=True)
+        await deploy(bench, site, outer_files, allow_losses=True)
+        await deploy(bench, site + inner, inner_files, allow_losses=True)
         await bench.client.add_domain(inner_host, to=f"{site}{random_path(rng)}/", allow_public=True)
         await bench.client.set_password(f"{site}{random_path(rng, 2)}/", "bob", "long one", allow_losses=True)
         await bench.client.add_proxy(f"{host}/api", [upstream], allow_public=True)
@@ -280,13 +298,19 @@ def test_snapshots_and_shared_routes_change_no_response(play, sent, deploy, upst
             SCRIPT, "Accept: text/html", f"Cookie: {earlier}", "Accept-Encoding: gzip",
             f"Authorization: {rng.choice([basic('ann:one'), basic('bob:long one')])}",
         )  # fmt: skip
+        statuses = set()
         for _ in range(400):
-            path = random_path(rng, 0, 3) + rng.choice(["", "/", "/none", ".html", ".js", "/x" * 40]) or "/"
+            stem = rng.choice([random_path(rng, 0, 3), rng.choice(stems)])
+            path = stem + rng.choice(["", "", "/", "/none", ".html", ".js", "/x" * 40])
+            path = path if stem else f"/{path}"
             path = rng.choice([path] * 6 + [path.upper(), f"/api{path}", f"{path}?id=1", f"{path}%2Fa"])
             name, path = rng.choice([(host, path)] * 3 + [(inner_host, path), ("h", site + path)])
             options = {"host": name, "method": rng.choice(["GET"] * 6 + ["HEAD", "POST", "OPTIONS"])}
             request = path, *rng.sample(fields, rng.randint(0, 3))
-            assert await fast(*request, **options) == await plain(*request, **options), (request, options)
+            expected = await plain(*request, **options)
+            assert await fast(*request, **options) == expected, (request, options)
+            statuses.add(expected.status)
+        assert {200, 404} <= statuses and 503 not in statuses
 
     play(story)
 
