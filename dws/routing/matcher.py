@@ -469,6 +469,9 @@ class _Matcher:
         All releases share a backend, so the live rules apply even in a preview.
         """
         root, rest = self._table.root, path[len(prefix) :]
+        if self._table.is_public and not (self._table.has_folder or self._table.config.passwords):
+            # Without a folder there are no rule files, so nothing could add a guard.
+            return (yield from self._live_rules(root, path))
         files = yield from self._guard_name(root + prefix, rest)
         for folder in folders_above(root) if root and self._table.has_folder else ():
             # The sites around a domain's folder know the backend at a longer path.
@@ -533,5 +536,7 @@ def _encoded(path: str) -> str:
 
 def _path_below(prefix: str, path: str) -> str | None:
     """Strip `prefix` from a path, ignoring case and `;parameters`. Return None if it does not match."""
-    spellings = (it for it in (path, lenient_path(path)) if f"{it}/".lower().startswith(f"{prefix.lower()}/"))
-    return next((it[len(prefix) :] for it in spellings), None)
+    for spelling in (path, lenient_path(path)):
+        if f"{spelling}/".lower().startswith(f"{prefix.lower()}/"):
+            return spelling[len(prefix) :]
+    return None
