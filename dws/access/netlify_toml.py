@@ -46,6 +46,9 @@ _DEEP_KEY: Final = re.compile(
     r"""(?:^|[{,])[ \t\[]*+(?:(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*+\.[ \t]*+){16}""",
     re.MULTILINE,
 )
+#: These lines enclose the section of a `_headers` or `_redirects` file that a deploy has translated.
+SECTION_BEGIN: Final = "# Start of the rules from netlify.toml. A deploy with that file replaces them.\n"
+SECTION_END: Final = "# End of the rules from netlify.toml.\n"
 
 
 class NetlifyToml:
@@ -315,3 +318,14 @@ def _check(redirects: str = "", headers: str = "") -> None:
         return
     if errors := Rules.parse(redirects.encode(), headers.encode()).errors:
         raise ValueError(_LOCATION_OR_EFFECT.sub("", errors[0]))
+
+
+def split_sections(data: bytes) -> tuple[str, str, str]:
+    """Return the text before, in and after the marked section."""
+    before, _, rest = (decode_text(data).removesuffix("\n") + "\n" if data else "").partition(SECTION_BEGIN)
+    section, _, after = rest.partition(SECTION_END)
+    return before, section, after
+
+
+def joined_sections(before: str, section: str, after: str) -> bytes:
+    return f"{before}{SECTION_BEGIN}{section}{SECTION_END}{after}".encode()

@@ -11,8 +11,7 @@ from urllib.parse import unquote
 
 from dws.access.basic_auth import DEPTH_MAX
 from dws.access.exposure import Guards, guarded_prefix, is_headers_file, is_password_file
-from dws.access.netlify_toml import NetlifyToml
-from dws.access.rule_sections import joined_sections, split_sections
+from dws.access.netlify_toml import NetlifyToml, joined_sections, split_sections
 from dws.access.site_rules import LINE_MAX, Rules
 from dws.errors import ErrorReason
 from dws.hazards import ALLOW_PUBLIC, Hazard

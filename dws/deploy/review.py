@@ -5,9 +5,10 @@
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from typing import Final
+from typing import Final, Self
 
 from msgspec import Struct
+from msgspec.structs import asdict
 
 from dws.access.comparison import second_password_hazards, under_two_passwords
 from dws.access.exposure import Guards, is_password_file
@@ -15,17 +16,35 @@ from dws.access.password_lines import ineffective_passwords, may_set_passwords
 from dws.access.password_settings import setting_for
 from dws.access.secret_files import HEAD_BYTES, secret_hazards
 from dws.access.site_rules import FILE_MAX_BYTES
-from dws.deploy.changes import Changes
 from dws.deploy.versions import UNREADABLE, SiteVersions
 from dws.errors import ErrorReason
 from dws.hazards import ALLOW_LOSSES, ALLOW_PUBLIC, Hazard, describe
 from dws.protocol.names import folders_above
-from dws.protocol.releases import Release
+from dws.protocol.releases import File, Release
 from dws.protocol.urls import is_rules_file
+from dws.sdk.inputs.file_scan import names_text
+from dws.sdk.inputs.name_order import unusual_first
 from dws.sdk.secret_search import StoredFile, secret_hazards_among
 
 #: Every gateway reads the site's release list, so the lists of paths in it must stay short.
 _RECORD_MAX_CHARS: Final = 500
+
+
+class Changes(Struct, frozen=True):
+    """The paths that a release adds to a site, gives other content, and removes. Each list is sorted."""
+
+    added: list[str]
+    changed: list[str]
+    removed: list[str]
+
+    @classmethod
+    def between(cls, old: Mapping[str, File], new: Mapping[str, File]) -> Self:
+        changed = (path for path, file in new.items() if old.get(path, file) != file)
+        return cls(sorted(new.keys() - old.keys()), sorted(changed), sorted(old.keys() - new.keys()))
+
+    def summary(self) -> list[str]:
+        """Return a line with the first few paths for each kind of change."""
+        return [f"{kind}: {names_text(unusual_first(it))}" for kind, it in asdict(self).items() if it]
 
 
 class Review(Struct):

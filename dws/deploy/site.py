@@ -15,7 +15,6 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.client.results import Progress
-from dws.deploy.changes import Changes
 from dws.deploy.deploy import (
     CLEANUP_FAILED,
     ClientLink,
@@ -33,7 +32,7 @@ from dws.deploy.edits import edited_contents, rearranged
 from dws.deploy.preview_links import at_gateway
 from dws.deploy.project import local_site
 from dws.deploy.release_files import ReleaseFile, download_files, list_files
-from dws.deploy.review import Review, open_folders, without_protected
+from dws.deploy.review import Changes, Review, open_folders, without_protected
 from dws.deploy.store import (
     BY_MAX_CHARS,
     Look,
@@ -56,7 +55,17 @@ from dws.primitives.plurals import counted
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import List
 from dws.protocol.names import checked_site, site_of
-from dws.protocol.releases import File, Release, SiteState, is_state, preview_path, read_part, state_name
+from dws.protocol.releases import (
+    File,
+    Release,
+    SiteState,
+    is_state,
+    preview_path,
+    read_part,
+    read_state,
+    state_name,
+)
+from dws.sdk.all_calls import AllCalls
 from dws.sdk.audited import local_user
 from dws.sdk.client import Client, calls_of
 from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, PlannedFile, names_text
@@ -66,7 +75,8 @@ from dws.sdk.inputs.signatures import checked_methods
 from dws.sdk.secret_search import spellings
 from dws.sdk.transport.hosts_behind import not_in_force
 from dws.sdk.transport.thread_runner import complete
-from dws.tenancy.records import Domain
+from dws.tenancy.history import folder_of
+from dws.tenancy.records import ROOT, Domain
 
 _log = logging.getLogger("dws.deploy")
 
@@ -527,7 +537,7 @@ class Site:
 
     @cached_property
     def _by(self) -> str:
-        return local_user().encode(errors="replace").decode()[:BY_MAX_CHARS]
+        return _local_deployer()
 
     def _link(self, known: Mapping[bytes, bytes] | None = None) -> Link:
         connection = self._connection
@@ -554,6 +564,10 @@ def _validate(step: PublishRelease | Show) -> None:
         raise BadArgument(f"{name.rstrip('`')}: {expected.replace('`', '').lower()}") from None
 
 
+def _local_deployer() -> str:
+    return local_user().encode(errors="replace").decode()[:BY_MAX_CHARS]
+
+
 def search_sites(client: Client) -> Iterator[tuple[list[str], str]]:
     """Search all pages for sites that have releases.
 
@@ -563,3 +577,26 @@ def search_sites(client: Client) -> Iterator[tuple[list[str], str]]:
     for reply in calls_of(client).internal.pager(List("/", "", LIST_MAX_ENTRIES, suffix=state_name(""))):
         sites = [site_of(it.name) for it in reply.records if is_state(it.name)]
         yield sites, reply.last if reply.more else ""
+
+
+async def earlier_releases(client: AllCalls, bucket: str) -> dict[str, list[int]]:
+    """Return, for each site in a bucket, the numbers of the releases that were active and no longer are."""
+    prefix = state_name("") if bucket == ROOT else f"/{bucket}/"
+    found: dict[str, list[int]] = {}
+    request = List(prefix, "", LIST_MAX_ENTRIES, suffix=state_name(""))
+    async for page in client.internal.pager(request).records():
+        if is_state(page.name) and folder_of(page.name) == bucket:
+            state = read_state(await client.get(page.name))
+            earlier = (it for it in state.releases if it.manifest and it.shown_at)
+            found[site_of(page.name)] = [it.number for it in earlier if it.number != state.shown]
+    return found
+
+
+def remove_releases(client: Client, site: str, numbers: list[int], notify: Callable[[str], None]) -> None:
+    """Remove these releases of a site, except an active one, and all files that no release uses."""
+    link, by = ClientLink(client, site), _local_deployer()
+    # Without the lock, the cleanup would delete the files that a running deploy has uploaded.
+    with DeployLock(link, notify).held(TakeTurn(secrets.token_hex(16), by)):
+        if numbers:
+            client.internal.run(lambda calls: ReleaseStore(calls, site).remove_releases(numbers, by))
+        take(link, Sweep())

@@ -23,10 +23,16 @@ from msgspec.structs import replace
 
 from dws.access.netlify_toml import NetlifyToml
 from dws.deploy.blobs import ReleaseBlobs
-from dws.deploy.changes import Changes
 from dws.deploy.ordinary_pages import OrdinaryPages
 from dws.deploy.preview_links import preview_links
-from dws.deploy.review import Review, edit_record, review_activation, secret_record, stored_file_hazards
+from dws.deploy.review import (
+    Changes,
+    Review,
+    edit_record,
+    review_activation,
+    secret_record,
+    stored_file_hazards,
+)
 from dws.deploy.rollback import Switch, passwords_not_kept, plan_rollback
 from dws.deploy.rule_files import RULE_PATHS, check_passwords_kept, lost_section_warnings
 from dws.deploy.versions import UNREADABLE, SiteVersions

@@ -20,9 +20,9 @@ from dws.cli.local_path import LocalPath
 from dws.cli.option_groups import CLIENT_GROUPS, grouped
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
-from dws.deploy.changes import Changes
 from dws.deploy.deploy import not_fatal
 from dws.deploy.release_files import ReleaseFile
+from dws.deploy.review import Changes
 from dws.deploy.site import GATEWAY_TIMEOUT_S, Activation, DeployResult, ReleaseInfo, Site
 from dws.doctor import site_checks
 from dws.errors import ConfigError, DwsError, NotAllowed, TimedOut, Unreachable

@@ -137,7 +137,7 @@ def prune_releases(session: Session, /, name: str, dry_run: bool, yes: bool) -> 
     `dws deploy --keep`.
     """
     # Imported late, so that `--help` does not load the client.
-    from dws.deploy.pruning import earlier_releases, remove_releases
+    from dws.deploy.site import earlier_releases, remove_releases
 
     with session.client() as client:
         name = client.bucket(name).name

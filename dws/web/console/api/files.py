@@ -11,10 +11,13 @@ from msgspec import Meta
 from dws.access.exposure import can_protect
 from dws.access.principal import Action
 from dws.bulk.executor import committed_batches
+from dws.bulk.moves.rules import Move, NeedsOption, Option
+from dws.bulk.moves.survey import plan_move
 from dws.bulk.removal.pages import FolderRemoval
 from dws.bulk.review import ALLOW_UNSEEN, FileChange
 from dws.errors import BadName, BadRequest, ErrorReason
 from dws.hazards import Consent, Hazard, Unsafe
+from dws.protocol.error_table import report_of
 from dws.protocol.extras import TAGS
 from dws.protocol.messages import Record
 from dws.protocol.names import format_version
@@ -28,6 +31,7 @@ from dws.web.console.api.call import Call, Document
 from dws.web.console.api.deploys import spool
 from dws.web.console.api.serving import active_release, has_releases, is_deployed, public_url, why_unseen
 from dws.web.console.requests.parameters import Parameters, version_in
+from dws.web.console.requests.responses import send_json
 from dws.web.console.services.file_sources import Entry, ReleaseFiles
 from dws.web.console.services.folder_pages import Order, Search, first_page, sorted_page
 from dws.web.console.services.links import Download, Link, pack_selection
@@ -36,6 +40,7 @@ from dws.web.console.services.spool import receive_files
 FILES: Final = "/api/files"
 LINK_MAX_S: Final = 7 * 86_400
 _COUNTED_FILES_MAX: Final = 100_000
+_MOVED_FILES_MAX: Final = 100_000
 
 
 class Folder(Parameters):
@@ -226,3 +231,40 @@ def _entry_document(file: Entry) -> Document:
         "name": file.name, "size_bytes": file.size_bytes, "content_type": content_type(file.name),
         "modified_at": file.modified_at,
     }  # fmt: skip
+
+
+class _Move(Accepting):
+    source: str
+    target: str
+    merge: bool = False
+    across_buckets: bool = False
+
+
+async def move(call: Call) -> Document | None:
+    body, caller = await call.body(_Move), call.caller
+
+    def check(old_name: str, new_name: str) -> None:
+        for action, name in ((Action.READ, old_name), (Action.DELETE, old_name), (Action.WRITE, new_name)):
+            (caller.check_folder if name.endswith("/") else caller.check_file)(name, action)
+        if old_name.endswith("/"):
+            caller.check(Action.LIST, old_name)
+
+    check(body.source, body.target)
+    reason = "" if body.allow_unseen else await why_unseen(call, body.target)
+    if reason and not await why_unseen(call, body.source):
+        raise Unsafe([Hazard(ErrorReason.NO_EFFECT, reason, option=ALLOW_UNSEEN)])
+    options = [option for option in Option if getattr(body, option)]
+    wanted = Move(body.source, body.target, options, body.consent(body.target))
+    try:
+        plan = await plan_move(
+            call.client, wanted, on_file=check, max_files=_MOVED_FILES_MAX, by=caller.author
+        )
+    except NeedsOption as error:
+        send_json(call.request, {"error": str(error), "option": error.option}, report_of(error).http_status)
+        return None
+    # The move continues if the browser leaves, but not if the key is revoked.
+    async with aclosing(committed_batches(call.client, plan)) as batches:
+        async for _ in batches:
+            caller = await call.services.authenticator.caller_of(call.request)
+            check(body.source, body.target)
+    return {"moved": plan.count, **({"warnings": plan.warnings} if plan.warnings else {})}
