@@ -7,7 +7,7 @@ from typing import Final
 from urllib.parse import quote
 
 from dws.deploy.ordinary_pages import OrdinaryPages
-from dws.errors import BadName, Conflict, NotAllowed, NotFound, Refused
+from dws.errors import Conflict, NotAllowed, NotFound, Refused
 from dws.hazards import Hazard
 from dws.protocol.names import CONFIG_PREFIX
 from dws.sdk.audited import put_audited
@@ -20,7 +20,7 @@ from dws.sdk.transport.thread_runner import complete
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.config import top_folder
 from dws.tenancy.records import Domain
-from dws.tenancy.validation import NEW_BUCKET_RULE, is_dns_bucket
+from dws.tenancy.validation import is_dns_bucket
 
 #: A page that never exists, so a write that requires a version of it always fails.
 _PROBE: Final = f"{CONFIG_PREFIX}probe"
@@ -56,19 +56,14 @@ def prepare_domains(client: Client, site: str, *, dry_run: bool = False) -> bool
     Return True if the bucket is new. A dry run only checks. If a check fails, nothing has changed.
     """
     _check_may_configure(client)
-    if not site:
+    # A folder whose name S3 does not allow gets no bucket, and is as private as `/`.
+    if not is_dns_bucket(name := top_folder(site)):
         return False
-    name = top_folder(site)
     with suppress(NotFound):
         client.bucket(name)
         return False
-    try:
-        if not dry_run:
-            client.create_bucket(name)
-        elif not (is_dns_bucket(name) or complete(calls_of(client).internal.is_folder(name))):
-            raise BadName(f"invalid bucket name {name!r}: it must have {NEW_BUCKET_RULE}")
-    except BadName as error:
-        raise BadName(f"a new site with a domain gets a private bucket, but this is an {error}") from None
+    if not dry_run:
+        client.create_bucket(name)
     return True
 
 

@@ -512,7 +512,7 @@ class ConfigCalls(ClientCalls):
 
     async def set_domain(
         self, host: str, *, hsts_s: int | None = None, by: str = "", to: str = "", allow_public: bool = False,
-        allow_secret: Iterable[str] = (),
+        allow_secret: Iterable[str] = (), allow_losses: bool = False,
     ) -> Domain:  # fmt: skip
         """Change the given settings of a domain. Raises NotFound, and Unsafe like `add_domain`.
 
@@ -520,6 +520,7 @@ class ConfigCalls(ClientCalls):
             hsts_s: How long browsers insist on HTTPS after each visit. 0 ends that.
             to: The prefix to serve from now on. The domain keeps its proxies, and the prefix gets its
                 passwords, unless that would change who can read the prefix at another address.
+            allow_losses: Move the domain although the prefix lacks some of its apps.
         """
         if (hsts_s is not None or not to) and (type(hsts_s) is not int or not 0 <= hsts_s <= _HSTS_MAX_S):
             raise BadRequest(f"HSTS must last a whole number of seconds from 0 to ten years, got {hsts_s!r}")
@@ -535,7 +536,14 @@ class ConfigCalls(ClientCalls):
             text = f"{host} would serve nothing, because {prefix} has no files"
             raise Unsafe([Hazard(ErrorReason.OUTAGE, text, (), "deploy the site there first")])
         domain = Domain(host, prefix, created_at=now, hsts_s=hsts_s)
-        consent = Consent.of(spellings(allow_secret, prefix), allow_public=allow_public)
+        consent = Consent.of(
+            spellings(allow_secret, prefix), allow_public=allow_public, allow_losses=allow_losses
+        )
+        apps = set(await self.internal.app_paths(old.prefix[:-1]) if old.prefix else ())
+        if lost := sorted(apps.difference(await self.internal.app_paths(prefix[:-1]))):
+            text, names = f"{host} would stop serving these apps", [old.prefix + it[1:] for it in lost]
+            remedy = f"first serve each in the new folder, as in `--at {shell_word(prefix + lost[0][1:])}`"
+            require_accepted([Hazard(ErrorReason.OUTAGE, text, names, remedy, ALLOW_LOSSES)], consent)
         await self._point(domain, version, AuditEntry(now, by, "domain set", host, prefix), consent)
         await require_in_force(self._runner)
         return domain

@@ -4,6 +4,7 @@ import re
 import time
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from itertools import islice
 from os.path import commonprefix
 from typing import Final
 
@@ -17,7 +18,8 @@ from dws.access.password_settings import setting_for
 from dws.access.site_rules import FILE_MAX_BYTES
 from dws.access.visibility import published_at, visibility
 from dws.errors import ErrorReason, IntegrityError, NotFound, Unavailable
-from dws.hazards import ALLOW_PUBLIC, Hazard, exposure
+from dws.hazards import ALLOW_PUBLIC, NAMED_MAX, Hazard, exposure
+from dws.primitives.printable import shell_word
 from dws.protocol.messages import ANY
 from dws.protocol.names import folders_above
 from dws.sdk.audited import RecordWrite, write_records
@@ -31,6 +33,7 @@ from dws.tenancy.records import ROOT, Domain, SitePassword, page_of
 
 #: The most rule files of one folder that a review reads.
 _RULE_FILES_MAX: Final = 1_000
+_WILDCARD: Final = re.compile(r"/(:|[^/]*\*).*")
 
 
 async def covers_anything(client: ClientCalls, config: ClusterConfig, prefix: str) -> bool:
@@ -134,8 +137,7 @@ async def _addressed_passwords(
             copies = _copies(config, setting, target)
             # A removed record means that the password was applied there before, and has been ended since.
             olds = (config.records.get(page_of(it)) for it in copies)
-            set_at = max(it.set_at for it in setting.users.values())
-            if not any(isinstance(it, SitePassword) and it.removed_at > set_at for it in olds):
+            if not any(isinstance(it, SitePassword) and it.removed_at > _set_at(setting) for it in olds):
                 changes += copies + _removals(setting)
         elif host == proxy_host and not setting_for(config, target):
             changes += _copies(config, setting, target)
@@ -171,38 +173,65 @@ async def follow_domain(
     _, old_files = await _served_rules(client, config, old.prefix)
     names, new_files = await _served_rules(client, config, new.prefix, release)
     after, guards = with_passwords(config, changes), Guards(new_files)
-    own_folders, lost = password_folders(new_files), []
-    for path, setting in _guarded_paths(config, source, old_files).items():
-        prefix = target + path
-        is_covered = setting_for(after, prefix) or (
-            (rule := guards.rule_for(f"{prefix}-")) and not rule.error
-        )
-        if (prefix, False) in after.passwords or (is_covered and not path):
+    own_folders, guarded = password_folders(new_files), _guarded_paths(config, source, old_files)
+    new_folders = own_folders - {target + it.removeprefix(source) for it in password_folders(old_files)}
+    lost: dict[str, str] = {}
+    changed = []
+    for (path, previews), setting in guarded.items():
+        prefix, own = target + path, after.passwords.get((target + path, previews))
+        current = setting_for(after, prefix, previews)
+        is_covered = current or ((rule := guards.rule_for(f"{prefix}-")) and not rule.error)
+        if (previews and not new.prefix) or (is_covered and not path and setting in (None, current)):
+            continue
+        # A removed domain's passwords give way to those that were set later.
+        if own and (not (setting and own.users) or (old.removed_at and _set_at(own) > _set_at(setting))):
             continue
         # A copy must neither close the folder's other addresses, nor take the place of its own passwords.
         is_shared = new.prefix and (
             new.prefix == ROOT
             or set(published_at(config, prefix)) - {new.host}
             or any(it.startswith(prefix) and visibility(config, it).is_open for it in names)
-            or any(overlap(prefix, it) for it in own_folders)
+            or (not own and any(overlap(prefix, it) for it in new_folders))
         )
         if setting and not is_shared:
+            changes += (it for it in (_removals(own) if own else ()) if it.user not in setting.users)
             changes += _copies(config, setting, prefix)
             changes += [] if old.prefix else _removals(setting)
-            after.passwords[prefix, False] = setting
+            after.passwords[prefix, previews] = setting
+        elif setting and is_covered:
+            changed += [] if _logins(setting) == _logins(current) else [f"/{path}"]
         elif not (is_covered or (not setting and prefix in own_folders)):
-            lost.append(f"/{path}")
+            lost.setdefault(f"/{path}", " --previews" if previews else "")
+    # A password that only the new folder has may be meant for it, or may be one that was revoked.
+    for (path, previews), own in _guarded_paths(config, target, {}).items():
+        if own and (path, previews) not in guarded:
+            before = setting_for(config, source + path, previews)
+            pages = (page_of(it) for it in _copies(config, own, source + path))
+            if (before or any(it in config.records for it in pages)) and _logins(before) != _logins(own):
+                changed.append(f"/{path}")
     proxies = [it.path for it in config.proxies.get(new.host, ())] if new.prefix else [proxy_path]
     redirects = old_files.get(f"{source}_redirects") or b"", new_files.get(f"{target}_redirects") or b""
     blocks = BlockingChange(*redirects)
     paths = (it.removeprefix(target[:-1]) for it in names)
     opened = [it for it in paths if blocks.opens_file(it, it)]
     opened += blocks.opened_app_paths(f"{it}/" for it in proxies)
-    lost = [it for it in lost if new.prefix or overlap(it, f"{proxy_path}/")]
-    lost += (it for it in opened if not setting_for(after, target + it[1:]))
-    text = f"{new.host} would lose the passwords or blocking rules that {shown_prefix(source)} has for"
-    remedy = f"first run `dws password set {shown_prefix(target)}{min(lost, default='')[1:]} USER`"
-    return changes, [exposure(text, remedy, sorted(set(lost)))] if lost else []
+    lost = {it: lost[it] for it in lost if new.prefix or overlap(it, f"{proxy_path}/")}
+    # A password has no wildcards, so it belongs on the folder above the first one.
+    lost |= {_WILDCARD.sub("/", it): "" for it in opened if not setting_for(after, target + it[1:])}
+    source, target = shown_prefix(source), shown_prefix(target)
+    commands = (f"`dws password set {shell_word(target + it[1:])} USER{lost[it]}`" for it in sorted(lost))
+    text = f"{new.host} would lose the passwords or blocking rules that {source} has for"
+    hazards = [exposure(text, f"first run {' and '.join(islice(commands, NAMED_MAX))}", sorted(lost))]
+    text = f"{new.host} would accept other passwords, those of {target}, for"
+    return changes, [it for it in (*hazards, exposure(text, "", sorted(set(changed)))) if it.names]
+
+
+def _logins(setting: PasswordSetting | None) -> dict[str, bytes]:
+    return {user: it.scrypt for user, it in setting.users.items()} if setting else {}
+
+
+def _set_at(setting: PasswordSetting) -> float:
+    return max((it.set_at for it in setting.users.values()), default=0.0)
 
 
 def with_passwords(config: ClusterConfig, changes: Iterable[SitePassword]) -> ClusterConfig:
@@ -213,14 +242,14 @@ def with_passwords(config: ClusterConfig, changes: Iterable[SitePassword]) -> Cl
 
 def _guarded_paths(
     config: ClusterConfig, root: str, files: Mapping[str, bytes | None]
-) -> dict[str, PasswordSetting | None]:
-    """Map the protected paths below `root` to their setting, or to None for a password in a file."""
-    found: dict[str, PasswordSetting | None] = dict.fromkeys(password_folders(files))
-    found |= {prefix: it for (prefix, previews), it in config.passwords.items() if not previews}
+) -> dict[tuple[str, bool], PasswordSetting | None]:
+    """Map each protected path below `root`, and its `previews` flag, to its setting, or None for a file's."""
+    found = {(it, False): None for it in password_folders(files)} | config.passwords
+    keys = sorted(it for it in found if overlap(it[0], root))
     if root == ROOT:  # such a domain serves no customer's bucket, and no other domain's proxies
-        found = {it: found[it] for it in found if is_folder_prefix(it) and not config.bucket(top_folder(it))}
+        keys = [it for it in keys if is_folder_prefix(it[0]) and not config.bucket(top_folder(it[0]))]
     # All outer prefixes have the path "", and the longest one comes last.
-    return {it[len(root) :]: found[it] for it in sorted(found) if overlap(it, root)}
+    return {(it[len(root) :], previews): found[it, previews] for it, previews in keys}
 
 
 async def _served_rules(

@@ -1,12 +1,15 @@
 """A password protects the address that it was given for, and stays there when the domain changes."""
 
 import json
+import re
+import shlex
 import time
 
 import pytest
 
 import dws
 from dws.cli import exits
+from dws.protocol.names import reservation_name
 from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.password_review import apply_addressed_passwords
 from dws.tenancy.audit import AuditEntry
@@ -14,7 +17,7 @@ from dws.tenancy.passwords import hash_password
 from dws.tenancy.records import SitePassword
 from tests.access.upstream import running_upstream
 from tests.cluster.sites.test_password_settings import status
-from tests.web.console.api_client import Api, tree
+from tests.web.console.api_client import Api, fetch, tree
 
 pytestmark = pytest.mark.slow
 
@@ -120,6 +123,60 @@ def test_moved_domain_keeps_its_proxies_passwords_and_hsts(shared_cluster, tmp_p
     assert [shop.visit("/api/"), shop.visit("/api/", "ann:1")] == [401, 200]
 
 
+def test_moving_a_domain_back_revives_no_password(shared_cluster, tmp_path):
+    admin, shop = shared_cluster.admin, Shop(shared_cluster, tmp_path)
+    new, members = Shop(shared_cluster, tmp_path, has_domain=False), f"{shop.host}/members"
+    for user in ("ann", "bob"):
+        admin.set_password(members, user, "old")
+    admin.set_domain(shop.host, to=new.folder)
+    for user in ("ann", "carl"):
+        admin.set_password(members, user, "new")
+    admin.remove_password(members, "bob")
+    admin.set_domain(shop.host, to=shop.folder)
+    logins = ("ann:old", "bob:old", "ann:new", "carl:new")
+    assert [shop.visit(credentials=it) for it in logins] == [401, 401, 200, 200]
+
+    # The passwords of a folder with a second address are not replaced, and equal ones need no flag.
+    admin.add_domain(f"www.{shop.host}", to=new.folder)
+    for folder in (new.folder, shop.folder):
+        admin.set_domain(shop.host, to=folder)
+    for revoked in ("carl", None):
+        admin.remove_password(members, revoked)
+        with pytest.raises(dws.Unsafe, match=r"other passwords.*: /members/"):
+            admin.set_domain(shop.host, to=new.folder)
+
+
+def test_preview_password_follows_the_domain(shared_cluster, tmp_path):
+    admin, shop = shared_cluster.admin, Shop(shared_cluster, tmp_path)
+    new = Shop(shared_cluster, tmp_path)
+    admin.set_password(shop.folder, "rev", "1", previews=True)
+    with pytest.raises(dws.Unsafe, match=f"password set {new.folder} USER --previews"):
+        admin.set_domain(shop.host, to=new.folder)
+    admin.remove_domain(new.host)
+    admin.set_domain(shop.host, to=new.folder)
+    path = dws.Site(admin, new.folder).deploy(new.directory, preview=True).release.preview_path
+    link = fetch(shared_cluster.gateway + path.removeprefix(new.folder[:-1]), headers={"Host": shop.host})
+    headers = {"Host": shop.host, "Cookie": link.headers["set-cookie"].partition(";")[0]}
+    assert [status(f"{shared_cluster.gateway}/", it, **headers) for it in ("", "rev:1")] == [401, 200]
+    assert shop.visit() == 200
+
+
+def test_move_that_would_disconnect_an_app_is_refused(shared_cluster, tmp_path):
+    admin, shop = shared_cluster.admin, Shop(shared_cluster, tmp_path)
+    new = Shop(shared_cluster, tmp_path, has_domain=False)
+    apps = f"{shop.folder}cart", f"{shop.folder}api", f"{new.folder}api"
+    admin.put({reservation_name(it): b"" for it in apps})
+    with pytest.raises(dws.Unsafe, match=f"apps.*: {shop.folder}cart/; .*--at {new.folder}cart/"):
+        admin.set_domain(shop.host, to=new.folder)
+    shared_cluster.command("domain", "set", shop.host, "--to", new.folder, "--allow-losses")
+    assert admin.set_domain(shop.host, to=shop.folder).prefix == shop.folder
+
+
+def test_deploy_gives_a_domain_to_a_folder_whose_name_suits_no_bucket(shared_cluster, tmp_path):
+    shared_cluster.command("deploy", str(tree(tmp_path, FILES)), "--to", "/B", "--domain", "short.test")
+    assert status(f"{shared_cluster.gateway}/", "", Host="short.test") == 200
+
+
 @pytest.mark.parametrize("files", [LOCKED, BLOCKED, FILES], ids=["password", "block", "shared folder"])
 def test_move_that_would_lose_a_guard_is_refused(shared_cluster, tmp_path, files):
     admin, shop = shared_cluster.admin, Shop(shared_cluster, tmp_path, files)
@@ -147,6 +204,16 @@ def test_proxy_does_not_replace_a_site_without_the_guards_of_its_files(
     admin.set_password(f"{shop.host}/members", "ann", "1")
     admin.add_proxy(shop.host, [upstream])
     assert [shop.visit(), shop.visit("/")] == [401, 200]
+
+
+def test_remedy_covers_every_path_that_a_proxy_would_open(shared_cluster, tmp_path, upstream):
+    shop = Shop(shared_cluster, tmp_path, LOCKED | {"_redirects": b"/staff/* / 404!\n/a.txt / 404!"})
+    shared_cluster.admin.remove_domain(shop.host)
+    refused = shared_cluster.command("proxy", "add", shop.host, upstream, check=False)
+    for command in re.findall("`dws (.*?)`", refused.stderr):
+        assert "spelling" not in shared_cluster.command(*shlex.split(command), input="1").stderr
+    shared_cluster.admin.add_proxy(shop.host, [upstream])
+    assert [shop.visit(it) for it in ("/members/a", "/staff/a", "/a.txt", "/")] == [401, 401, 401, 200]
 
 
 def test_wider_password_over_that_of_a_file_is_refused_from_either_side(shared_cluster, tmp_path):

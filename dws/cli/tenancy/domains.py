@@ -128,6 +128,7 @@ Examples:
 )  # fmt: skip
 @prompts.allow_public_option
 @prompts.allow_secret_option
+@prompts.allow_losses_option
 @client_command
 def set_(session: Session, /, host: str, to: str | None, hsts: int | None, **accepted: Any) -> None:
     """Change the folder or the settings of a domain. It keeps its proxies, passwords and certificate."""

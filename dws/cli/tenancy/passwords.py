@@ -12,6 +12,7 @@ from dws.cli.tenancy.credential_files import credential_text
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
 from dws.tenancy.passwords import PasswordInfo, checked_user, is_folder_prefix, password_infos, shown_prefix
 from dws.tenancy.proxy_domains import check_target, covers_proxy, resolved_prefix
+from dws.tenancy.records import DOMAINS
 from dws.tenancy.records.views import default_view
 from dws.tenancy.validation import could_be_domain
 
@@ -74,8 +75,10 @@ def set_(session: Session, /, prefix: str, user: str, previews: bool, **accepted
         output.say(output.printable(f"  {url}"))
     if is_proxied := covers_proxy(config, prefix):
         output.say("an application behind it cannot use the Authorization header, as Git and many APIs do")
-    if not is_used:
-        host = top_folder(prefix)
+    host = top_folder(prefix)
+    if not is_used and DOMAINS + host in config.records and host not in config.domains:
+        output.say(f"it applies when the removed domain {host} gets a folder or a proxy")
+    elif not is_used:
         later = f", or add the domain or proxy {host}" if could_be_domain(host) else ""
         output.warn(output.printable(f"nothing is served under {info.prefix} yet; check its spelling{later}"))
     elif not (is_proxied or public_prefixes(config, prefix[:-1])):

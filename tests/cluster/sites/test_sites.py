@@ -111,14 +111,13 @@ def test_a_deploy_with_a_bad_domain_or_option_changes_nothing(
 
     def stored() -> list[object]:
         # Elsewhere, the locks of earlier tests expire and the gateway records its traffic.
-        prefixes = "/fresh", "/there", "/Not_Valid", CONFIG_PREFIX
+        prefixes = "/fresh", "/there", CONFIG_PREFIX
         return [client.audit_log(), *(list(client.list(it, kinds=ALL_KINDS)) for it in prefixes)]
 
     before, gateway, no_token = stored(), shared_cluster.gateway, {"DWS_TOKEN": ""}
     for line, code, why, settings in (
         ("/fresh --domain ok.test --domain bad_host", 2, "invalid host name", {}),
         ("/fresh --domain taken.test", 1, "already leads to /there/", {}),
-        ("/Not_Valid --domain ok.test", 2, "invalid bucket name", {}),
         ("/fresh --domain ok.test", 6, "requires the admin role", {"role": WRITE}),
         ("/there --domain ok.test", 6, "requires the admin role", {"role": WRITE}),
         (f"/fresh --domain ok.test --gateway {gateway}", 2, "not possible through a gateway", no_token),

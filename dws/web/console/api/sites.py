@@ -1,6 +1,7 @@
 """The API for sites: their domains, releases and traffic."""
 
 import time
+from functools import partial
 from typing import Any, Final
 from urllib.parse import quote, urlsplit
 
@@ -72,6 +73,7 @@ class _NewDomain(SiteName):
 class _AcceptedDomain(_NewDomain):
     allow_public: bool = False
     allow_secret: tuple[str, ...] = ()
+    allow_losses: bool = False
     move: bool = False
 
 
@@ -191,7 +193,8 @@ async def count_domain_files(call: Call) -> Document:
 async def add_domain(call: Call) -> Document:
     call.caller.check(Action.ADMINISTER)
     new, by = await call.body(_AcceptedDomain), call.caller.author
-    added = await (call.client.set_domain if new.move else call.client.add_domain)(
+    move = partial(call.client.set_domain, allow_losses=new.allow_losses)
+    added = await (move if new.move else call.client.add_domain)(
         new.host, to=new.site, by=by, allow_public=new.allow_public, allow_secret=new.allow_secret
     )
     return {"host": added.host}
