@@ -1,8 +1,8 @@
 """The rules for etcd's versions and crashes."""
 
+import builtins
 import errno
 from functools import partial
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -85,7 +85,7 @@ def test_member_is_not_replaced_while_its_database_cannot_be_read(tmp_path, monk
     crash = crash_in("fatal error: fault")
     node = SimpleNamespace(data=data, crash=crash, crashes=9, is_running=lambda: True)
     check = partial(SeatMonitor(directory).check, Roster(id="r", hosts=(host,)), host, node)
-    with failing(Path, "open", errno.EIO):
+    with failing(builtins, "open", errno.EIO):
         assert not check().lost_seat
     assert not check().lost_seat, "the crashes during the errors do not count"
     node.crashes = 2
