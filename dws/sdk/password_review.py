@@ -35,6 +35,9 @@ from dws.tenancy.records import ROOT, Domain, SitePassword, page_of
 _RULE_FILES_MAX: Final = 1_000
 _WILDCARD: Final = re.compile(r"/(:|[^/]*\*).*")
 
+#: The content of rule files, by name. None means unreadable.
+_RuleFiles = Mapping[str, bytes | None]
+
 
 async def covers_anything(client: ClientCalls, config: ClusterConfig, prefix: str) -> bool:
     """Return False if a password for a prefix would cover no file, no app and no proxy."""
@@ -154,7 +157,7 @@ async def _is_folder(client: ClientCalls, config: ClusterConfig, prefix: str) ->
 
 async def follow_domain(
     client: ClientCalls, config: ClusterConfig, new: Domain, proxy_path: str = "",
-    release: Mapping[str, bytes | None] | None = None,
+    release: _RuleFiles | None = None,
 ) -> tuple[list[SitePassword], list[Hazard]]:  # fmt: skip
     """Return the password records that keep a domain's URLs protected, and the guards that it would lose.
 
@@ -169,61 +172,115 @@ async def follow_domain(
         return changes, []
     if config.buckets.get(top_folder(old.prefix), DEFAULTS).removed_at:
         return changes, []
-    source, target = password_prefix(old, ""), password_prefix(new, "")
     _, old_files = await _served_rules(client, config, old.prefix)
     names, new_files = await _served_rules(client, config, new.prefix, release)
-    after, guards = with_passwords(config, changes), Guards(new_files)
-    own_folders, guarded = password_folders(new_files), _guarded_paths(config, source, old_files)
-    new_folders = own_folders - {target + it.removeprefix(source) for it in password_folders(old_files)}
-    lost: dict[str, str] = {}
-    changed = []
-    for (path, previews), setting in guarded.items():
-        prefix, own = target + path, after.passwords.get((target + path, previews))
-        current = setting_for(after, prefix, previews)
-        is_covered = current or ((rule := guards.rule_for(f"{prefix}-")) and not rule.error)
-        if (previews and not new.prefix) or (is_covered and not path and setting in (None, current)):
-            continue
-        # A removed domain's passwords give way to those that were set later.
-        if own and (not (setting and own.users) or (old.removed_at and _set_at(own) > _set_at(setting))):
-            continue
-        # A copy must neither close the folder's other addresses, nor take the place of its own passwords.
-        is_shared = new.prefix and (
-            new.prefix == ROOT
-            or set(published_at(config, prefix)) - {new.host}
-            or any(it.startswith(prefix) and visibility(config, it).is_open for it in names)
-            or (not own and any(overlap(prefix, it) for it in new_folders))
+    move = _DomainMove(config, old, new, names, changes)
+    move.carry_passwords(old_files, new_files)
+    move.compare_blocks(old_files, new_files, proxy_path)
+    return move.changes, move.hazards(proxy_path)
+
+
+class _DomainMove:
+    """The guards of a domain that gets another target. `names` are the files that it will serve."""
+
+    def __init__(
+        self, config: ClusterConfig, old: Domain, new: Domain, names: Iterable[str],
+        changes: list[SitePassword],
+    ) -> None:  # fmt: skip
+        self.changes = changes
+        self._config, self._after = config, with_passwords(config, changes)
+        self._old, self._new, self._names = old, new, names
+        self._source, self._target = password_prefix(old, ""), password_prefix(new, "")
+        self._lost: dict[str, str] = {}
+        """The URL paths that would lose a guard, each with the flags of the command that protects it."""
+        self._changed: set[str] = set()
+        """The URL paths that would accept other passwords."""
+
+    def carry_passwords(self, old_files: _RuleFiles, new_files: _RuleFiles) -> None:
+        """Copy each password setting that can follow the domain, and note the other protected paths."""
+        source, target, after, guards = self._source, self._target, self._after, Guards(new_files)
+        own_folders, guarded = password_folders(new_files), _guarded_paths(self._config, source, old_files)
+        new_folders = own_folders - {target + it.removeprefix(source) for it in password_folders(old_files)}
+        for (path, previews), setting in guarded.items():
+            prefix, own = target + path, after.passwords.get((target + path, previews))
+            current = setting_for(after, prefix, previews)
+            is_covered = current or ((rule := guards.rule_for(f"{prefix}-")) and not rule.error)
+            if (previews and not self._new.prefix) or (
+                is_covered and not path and setting in (None, current)
+            ):
+                continue
+            if own and not (setting and self._may_replace(own, setting)):
+                continue
+            # A copy must not take the place of the passwords in the new folder's own rule files.
+            displaces = not own and any(overlap(prefix, it) for it in new_folders)
+            if setting and not (displaces or self._has_other_address(prefix)):
+                self._copy(setting, own, prefix, previews)
+            elif setting and is_covered:
+                if _logins(setting) != _logins(current):
+                    self._changed.add(f"/{path}")
+            elif not (is_covered or (not setting and prefix in own_folders)):
+                self._lost.setdefault(f"/{path}", " --previews" if previews else "")
+        for (path, previews), own in _guarded_paths(self._config, target, {}).items():
+            if own and (path, previews) not in guarded and self._may_be_revoked(own, path, previews):
+                self._changed.add(f"/{path}")
+
+    def compare_blocks(self, old_files: _RuleFiles, new_files: _RuleFiles, proxy_path: str) -> None:
+        """Note the paths that only the old folder's `_redirects` blocks."""
+        source, target, new = self._source, self._target, self._new
+        proxies = [it.path for it in self._config.proxies.get(new.host, ())] if new.prefix else [proxy_path]
+        redirects = old_files.get(f"{source}_redirects") or b"", new_files.get(f"{target}_redirects") or b""
+        blocks = BlockingChange(*redirects)
+        paths = (it.removeprefix(target[:-1]) for it in self._names)
+        opened = [it for it in paths if blocks.opens_file(it, it)]
+        for path in (*opened, *blocks.opened_app_paths(f"{it}/" for it in proxies)):
+            if not setting_for(self._after, target + path[1:]):
+                # A password has no wildcards, so it belongs on the folder above the first one.
+                self._lost[_WILDCARD.sub("/", path)] = ""
+
+    def hazards(self, proxy_path: str) -> list[Hazard]:
+        host, source, target = self._new.host, shown_prefix(self._source), shown_prefix(self._target)
+        lost = sorted(it for it in self._lost if self._new.prefix or overlap(it, f"{proxy_path}/"))
+        commands = (f"`dws password set {shell_word(target + it[1:])} USER{self._lost[it]}`" for it in lost)
+        remedy = f"first run {' and '.join(islice(commands, NAMED_MAX))}"
+        hazards = (
+            exposure(
+                f"{host} would lose the passwords or blocking rules that {source} has for", remedy, lost
+            ),
+            exposure(
+                f"{host} would accept other passwords, those of {target}, for", "", sorted(self._changed)
+            ),
         )
-        if setting and not is_shared:
-            changes += (it for it in (_removals(own) if own else ()) if it.user not in setting.users)
-            changes += _copies(config, setting, prefix)
-            changes += [] if old.prefix else _removals(setting)
-            after.passwords[prefix, previews] = setting
-        elif setting and is_covered:
-            changed += [] if _logins(setting) == _logins(current) else [f"/{path}"]
-        elif not (is_covered or (not setting and prefix in own_folders)):
-            lost.setdefault(f"/{path}", " --previews" if previews else "")
-    # A password that only the new folder has may be meant for it, or may be one that was revoked.
-    for (path, previews), own in _guarded_paths(config, target, {}).items():
-        if own and (path, previews) not in guarded:
-            before = setting_for(config, source + path, previews)
-            pages = (page_of(it) for it in _copies(config, own, source + path))
-            if (before or any(it in config.records for it in pages)) and _logins(before) != _logins(own):
-                changed.append(f"/{path}")
-    proxies = [it.path for it in config.proxies.get(new.host, ())] if new.prefix else [proxy_path]
-    redirects = old_files.get(f"{source}_redirects") or b"", new_files.get(f"{target}_redirects") or b""
-    blocks = BlockingChange(*redirects)
-    paths = (it.removeprefix(target[:-1]) for it in names)
-    opened = [it for it in paths if blocks.opens_file(it, it)]
-    opened += blocks.opened_app_paths(f"{it}/" for it in proxies)
-    lost = {it: lost[it] for it in lost if new.prefix or overlap(it, f"{proxy_path}/")}
-    # A password has no wildcards, so it belongs on the folder above the first one.
-    lost |= {_WILDCARD.sub("/", it): "" for it in opened if not setting_for(after, target + it[1:])}
-    source, target = shown_prefix(source), shown_prefix(target)
-    commands = (f"`dws password set {shell_word(target + it[1:])} USER{lost[it]}`" for it in sorted(lost))
-    text = f"{new.host} would lose the passwords or blocking rules that {source} has for"
-    hazards = [exposure(text, f"first run {' and '.join(islice(commands, NAMED_MAX))}", sorted(lost))]
-    text = f"{new.host} would accept other passwords, those of {target}, for"
-    return changes, [it for it in (*hazards, exposure(text, "", sorted(set(changed)))) if it.names]
+        return [it for it in hazards if it.names]
+
+    def _may_replace(self, own: PasswordSetting, setting: PasswordSetting) -> bool:
+        # A removed domain's passwords give way to those that were set later.
+        return bool(own.users) and not (self._old.removed_at and _set_at(own) > _set_at(setting))
+
+    def _has_other_address(self, prefix: str) -> bool:
+        """Return True if a password for a prefix would also close files that visitors reach another way."""
+        config, new = self._config, self._new
+        return bool(new.prefix) and (
+            new.prefix == ROOT
+            or any(it != new.host for it in published_at(config, prefix))
+            or any(it.startswith(prefix) and visibility(config, it).is_open for it in self._names)
+        )
+
+    def _copy(
+        self, setting: PasswordSetting, own: PasswordSetting | None, prefix: str, previews: bool
+    ) -> None:
+        if own:
+            self.changes += (it for it in _removals(own) if it.user not in setting.users)
+        self.changes += _copies(self._config, setting, prefix)
+        if not self._old.prefix:
+            self.changes += _removals(setting)
+        self._after.passwords[prefix, previews] = setting
+
+    def _may_be_revoked(self, own: PasswordSetting, path: str, previews: bool) -> bool:
+        """Return True if a password that only the new folder has may be a copy that has been replaced."""
+        config, prefix = self._config, self._source + path
+        before = setting_for(config, prefix, previews)
+        had_one = before or any(page_of(it) in config.records for it in _copies(config, own, prefix))
+        return bool(had_one) and _logins(before) != _logins(own)
 
 
 def _logins(setting: PasswordSetting | None) -> dict[str, bytes]:
@@ -241,7 +298,7 @@ def with_passwords(config: ClusterConfig, changes: Iterable[SitePassword]) -> Cl
 
 
 def _guarded_paths(
-    config: ClusterConfig, root: str, files: Mapping[str, bytes | None]
+    config: ClusterConfig, root: str, files: _RuleFiles
 ) -> dict[tuple[str, bool], PasswordSetting | None]:
     """Map each protected path below `root`, and its `previews` flag, to its setting, or None for a file's."""
     found = {(it, False): None for it in password_folders(files)} | config.passwords
@@ -253,7 +310,7 @@ def _guarded_paths(
 
 
 async def _served_rules(
-    client: ClientCalls, config: ClusterConfig, prefix: str, release: Mapping[str, bytes | None] | None = None
+    client: ClientCalls, config: ClusterConfig, prefix: str, release: _RuleFiles | None = None
 ) -> tuple[Iterable[str], dict[str, bytes | None]]:
     """Return the files below a prefix, and its password files and `_redirects`. None means unreadable."""
     if not prefix:
