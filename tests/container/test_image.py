@@ -149,6 +149,7 @@ def check_backup(project: Project) -> None:
     start("store", "--network=host", *login, "--env=DWS_BUCKETS=backups", "--volume=store:/data", "dws")
     store = S3Server.at(STORE, "admin", project.password)
     access = [f"--env={variable}={value}" for variable, value in store.environment.items()]
+    access.append("--env=DWS_ALLOW_HTTP=1")
     recovery_key = engine.run("podman", "exec", name, "dws", "backup-key").strip()
     engine.run("podman", "exec", *access, name, "dws", "backup-schedule", "set", target)
     engine.run("podman", "exec", name, "dws", "backup-schedule", "run")

@@ -14,7 +14,7 @@ _URL, _USER, _PASSWORD = f"http://{OUTSIDE}:9000", "store", "password-of-the-sto
 
 def with_store(commands: str) -> str:
     """Return the commands of a guide with this store in place of the example's."""
-    commands = commands.replace("https://s3.example.net", _URL)
+    commands = commands.replace("https://s3.example.net", f"{_URL} DWS_ALLOW_HTTP=1")
     return commands.replace("=KEY_ID", f"={_USER}").replace("=SECRET", f"={_PASSWORD}")
 
 

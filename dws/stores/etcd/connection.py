@@ -18,6 +18,7 @@ import msgspec
 from msgspec import Struct
 
 from dws.errors import ConfigError, DwsError, Full, Refused, Unreachable
+from dws.protocol.addresses import is_loopback
 from dws.runtime.tls_client import client_context
 from dws.stores.etcd.address import EtcdAddress
 from patterns.address import Address
@@ -132,7 +133,9 @@ class MemberLink:
 
     def _connect(self, timeout_s: float) -> HTTPConnection:
         host = self.address.host
-        connection = HTTPConnection(host, self.address.port, timeout=timeout_s)
+        # Against DNS rebinding, a local etcd without TLS accepts only a few names, also behind a forwarder.
+        name = "localhost" if is_loopback(host) and not self._cluster.is_secure else host
+        connection = HTTPConnection(name, self.address.port, timeout=timeout_s)
         try:
             connection.sock = _open_socket(self.address, timeout_s)
             connection.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
