@@ -29,7 +29,7 @@ THROUGH_TUNNEL = {
         "password set /shop ann", "put site --to /shop", "rebalance", "releases /blog", "restore {backup}",
         "sites", "stat /shop/a", "status", "trace get /shop/a", "trace put site/index.html", "why /shop/a",
         "proxy ls", "bucket uploads", "bucket abort-uploads shop", "bucket prune-releases blog --yes",
-        "logs", "bucket confirm shop", "proxy add app.test 127.0.0.1:1",
+        "logs", "bucket confirm shop",
     ],
     exits.NOT_FOUND: [
         "access-key revoke none", "alert rm none", "alert test none", "app-group rm /none east",
@@ -41,7 +41,7 @@ THROUGH_TUNNEL = {
     exits.FAILED: [
         "bucket reopen none --yes", "cert retry none.test", "node drain none", "node forget none",
         "node pause none", "node resume none", "release /none 1", "rollback /none",
-        "undo /none --to 1s --yes",
+        "undo /none --to 1s --yes", "proxy add app.test :3000 --on none",
     ],
     exits.USAGE: ["app-group add /none east", "import s3://shop --yes"],
 }  # fmt: skip

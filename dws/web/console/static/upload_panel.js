@@ -1,6 +1,6 @@
 // Shows the progress of uploads on every page, and lets the user retry, replace or skip files.
 
-import {isSigningOut, upload, urlOf} from "./api.js";
+import {isSigningOut, upload, urlOf, withRetries} from "./api.js";
 import {dws, localPath} from "./commands.js";
 import {consent, hazardText, needsConsent} from "./consent.js";
 import {bytes} from "./dashboard/format.js";
@@ -52,7 +52,8 @@ async function review(folder, picked, accepted, signal) {
   const isAccepted = ({option, names}) => option === "allow_secret" && names.every(name => secrets.includes(name));
   const url = urlOf("upload-reviews", {path: folder.path, allow_unseen: false, ...options});
   do {
-    await upload("POST", url, filesBody([...rules, ...starts.splice(0, REVIEWED_AT_ONCE)]), {signal, onProgress() {}})
+    const body = filesBody([...rules, ...starts.splice(0, REVIEWED_AT_ONCE)]);
+    await withRetries(() => upload("POST", url, body, {signal, onProgress() {}}), signal, () => true)
       .catch(error => error.hazards?.every(isAccepted) || Promise.reject(error));
   } while (starts.length);
 }
