@@ -132,13 +132,13 @@ def test_client_waits_for_a_name_and_follows_its_service(dns: NameServer, port: 
 
 
 @pytest.mark.parametrize(("answer", "is_ipv6"), [(["::1"], True), (["::1", OLD], False)])
-def test_connect_chooses_the_family_that_the_name_resolves_to(
+def test_reconsider_chooses_the_family_once_the_name_resolves(
     dns: NameServer, context: zmq.Context, port: int, answer: list[str], is_ipv6: bool
 ) -> None:
     with make_socket(context, zmq.PUSH, frame_max_bytes=1000) as push:
+        assert not endpoints.connect(push, f"tcp://localhost:{port}")
         dns.records["localhost"] = answer
-        until(lambda: resolver.resolve("localhost").addresses, "the name resolves")
-        endpoints.connect(push, f"tcp://localhost:{port}")
+        until(lambda: endpoints.reconsider(push, f"tcp://localhost:{port}"), "the name resolves")
         assert push.ipv6 == is_ipv6
 
 
