@@ -129,6 +129,7 @@ def _listen(host: str, port: int, *, is_shared: bool = False) -> socket.socket:
         if address == "::" and not socket.has_dualstack_ipv6():
             address = "0.0.0.0"
         if inherited := take_inherited(address, port):
+            keep_alive(inherited)
             return inherited
         listener = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_STREAM)
     except OSError as error:
@@ -138,6 +139,7 @@ def _listen(host: str, port: int, *, is_shared: bool = False) -> socket.socket:
             listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, is_shared)
+        keep_alive(listener)
         listener.bind((address, port))
         listener.listen(_BACKLOG)
         listener.setblocking(False)
@@ -350,7 +352,6 @@ class _Acceptor:
     ) -> None:
         self._loop = loop
         self._listener = listener
-        keep_alive(listener)
         self._service = service
         self._intake = intake
         self._resuming = loop.call_soon(self._resume)

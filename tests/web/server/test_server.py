@@ -1,14 +1,12 @@
 """The HTTP server: its port, its end."""
 
-import asyncio
 import signal
 import socket
-from contextlib import closing
 
 import pytest
 
 from dws.errors import ConfigError, Refused
-from dws.web.server.server import _Acceptor, listen
+from dws.web.server.server import listen
 from tests.support.waiting import WITHIN_S
 from tests.web.server.scripts import running_script
 
@@ -37,8 +35,7 @@ def test_free_ports_lie_below_those_of_outgoing_connections() -> None:
 
 
 def test_accepted_connections_send_keepalive_probes() -> None:
-    with listen("127.0.0.1", 0) as listener, closing(asyncio.new_event_loop()) as loop:
-        _Acceptor(loop, listener, None, None)
+    with listen("127.0.0.1", 0) as listener:
         listener.setblocking(True)
         with socket.create_connection(listener.getsockname()), listener.accept()[0] as accepted:
             assert accepted.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
