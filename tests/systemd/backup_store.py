@@ -14,7 +14,9 @@ _URL, _USER, _PASSWORD = f"http://{OUTSIDE}:9000", "store", "password-of-the-sto
 
 def with_store(commands: str) -> str:
     """Return the commands of a guide with this store in place of the example's."""
-    commands = commands.replace("https://s3.example.net", f"{_URL} DWS_ALLOW_HTTP=1")
+    commands = commands.replace("https://s3.example.net", _URL)
+    # Unlike the example's store, this one has no HTTPS.
+    commands = commands.replace("dws backup-schedule set", "DWS_ALLOW_HTTP=1 dws backup-schedule set")
     return commands.replace("=KEY_ID", f"={_USER}").replace("=SECRET", f"={_PASSWORD}")
 
 
