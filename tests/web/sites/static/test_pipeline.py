@@ -117,7 +117,7 @@ class Bench:
 
         def run() -> None:
             with self.cluster.client() as client:
-                dws.Site(client, prefix).deploy(directory)
+                dws.Site(client, prefix).deploy(directory, allow_public=True, allow_losses=True)
 
         await asyncio.to_thread(run)
 
