@@ -103,7 +103,7 @@ class Passwords:
     def match(self, path: str, in_any_case: bool = False) -> _Entry | None:
         """Return the entry that applies to `path`, or None."""
         rules, path = (self._lowered_rules, path.lower()) if in_any_case else (self._rules, path)
-        paths = spellings(path) | spellings(path.lower()) if self.ignores_case else spellings(path)
+        paths = url_paths_of(path) | url_paths_of(path.lower()) if self.ignores_case else url_paths_of(path)
         return max((entry for each in paths for entry, _ in rules.matching(each)), default=None)
 
     @cached_property
@@ -203,7 +203,7 @@ def _states_from(folder: str) -> tuple[str, ...]:
     return tuple(state for state in states if not name_error(state))
 
 
-def spellings(path: str) -> set[str]:
+def url_paths_of(path: str) -> set[str]:
     """Return the URL paths at which the file with this path is served."""
     page = uncompressed(path)
     folder, _, last = page.rpartition("/")
@@ -212,7 +212,7 @@ def spellings(path: str) -> set[str]:
 
 
 def unicode_forms(path: str) -> list[str]:
-    """Return a path and its other Unicode forms. A Mac may store a name in another form than a rule has."""
+    """Return a path with its NFC and NFD forms. macOS may store a name in NFD while a rule uses NFC."""
     if path.isascii():
         return [path]
     return list(dict.fromkeys([path, unicodedata.normalize("NFC", path), unicodedata.normalize("NFD", path)]))

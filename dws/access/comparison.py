@@ -106,7 +106,7 @@ def is_unprotected(config: ClusterConfig, guards: Guards, name: str) -> bool:
 
 
 def password_folders(files: Mapping[str, bytes | None]) -> set[str]:
-    """Return the prefixes, such as `/shop/members/`, at which the paths of these files' passwords start."""
+    """Return the folders, such as `/shop/members/`, in which some rule files set a password."""
     rules = Guards(files).password_rules
     return {f"{guarded_prefix(file)[:-1]}{it.rstrip('/')}/" for file in rules for it in rules[file]}
 

@@ -106,7 +106,7 @@ class LockRestore:
                 self.reveal()
 
     def reveal(self) -> None:
-        """Remove the passwords of `hiding`, also those of an interrupted restore of the same pages."""
+        """Remove the temporary passwords that this restore, or an interrupted one, has set on its pages."""
         if self._job.is_admin and not self._job.dry_run:
             for prefix in self._job.prefixes or ("/",):
                 reveal(self._job.client, HIDING_USER, prefix)

@@ -206,7 +206,7 @@ class Review:
         return [it for it in hazards if it.names and any(name.startswith(it.names[0]) for name in exposed)]
 
     async def second_passwords(self) -> list[Hazard]:
-        """Return a hazard if a new file's password would apply together with a wider one of a setting."""
+        """Return a hazard if visitors would need both a new rule file's password and a password setting."""
         now = await self._reader.current_above(filter(is_password_file, self._new.uploaded))
         before = await self._reader.contents(now)
         after = await self._reader.contents({**now, **self._new.versions}, self._new.uploaded)

@@ -16,7 +16,7 @@ from dws.sdk.inputs.arguments import LocalPath, checked_directory
 from dws.sdk.inputs.file_scan import PlannedFile, scan_tree
 from dws.sdk.inputs.hidden_files import HiddenFiles
 from dws.sdk.inputs.ignore_patterns import PatternUse
-from dws.sdk.secret_search import spellings
+from dws.sdk.secret_search import secret_names
 from dws.tenancy.config import ClusterConfig
 
 _log = logging.getLogger("dws.client")
@@ -81,7 +81,7 @@ class UploadCalls(ClientCalls):
         )
         files = await self._runner.offload(scan, directory, to)
         await self._runner.offload(check_patterns, use, to, config, files)
-        secrets = spellings(allow_secret, to, files)
+        secrets = secret_names(allow_secret, to, files)
         consent = Consent.of(
             secrets, allow_public=allow_public, allow_unseen=allow_unseen, allow_losses=allow_losses
         )
@@ -104,7 +104,7 @@ class UploadCalls(ClientCalls):
         """Store files given as (page name, path, size) tuples, hidden or not, and otherwise like `upload`."""
         plan = [PlannedFile(name, Path(path), size) for name, path, size in files]
         calls = ClientCalls(self._runner, timeout_s=timeout_s)
-        secrets = spellings(allow_secret, "/", plan)
+        secrets = secret_names(allow_secret, "/", plan)
         consent = Consent.of(
             secrets, allow_public=allow_public, allow_unseen=allow_unseen, allow_losses=allow_losses
         )

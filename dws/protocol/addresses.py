@@ -8,7 +8,7 @@ exception for an invalid port.
 import re
 from ipaddress import ip_address
 from typing import Final
-from urllib.parse import urlsplit
+from urllib.parse import quote, urlsplit
 
 from patterns import address
 from patterns.address import Address, bracketed, ipv6_error, is_ipv6, plain_host
@@ -115,6 +115,11 @@ def host_name(netloc: str) -> str:
         return name[1:].partition("]")[0]
     # An IPv6 address without brackets has no port.
     return (name if name.count(":") > 1 else name.partition(":")[0]).removesuffix(".")
+
+
+def url_path(path: str) -> str:
+    """Percent-encode a path for use in a URL."""
+    return quote(path, safe=SAFE_IN_PATH)
 
 
 def idna_name(name: str) -> str:

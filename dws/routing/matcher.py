@@ -26,12 +26,12 @@ from urllib.parse import quote, unquote
 from msgspec import Struct
 from msgspec.structs import replace
 
-from dws.access.basic_auth import AuthFiles, spellings, unicode_forms
+from dws.access.basic_auth import AuthFiles, unicode_forms, url_paths_of
 from dws.access.password_settings import passwords_for
 from dws.access.site_rules import NO_RULES, Redirect, Rewrite, Rules, lenient_path
 from dws.access.url_readings import other_readings
 from dws.access.visibility import Visibility, visibility
-from dws.protocol.addresses import SAFE_IN_PATH
+from dws.protocol.addresses import url_path
 from dws.protocol.limits import NAME_MAX_BYTES
 from dws.protocol.names import folders_above
 from dws.protocol.namespace import Kind, kind_of
@@ -280,7 +280,8 @@ class _Matcher:
         if rules.forced_target(visit.path, visit.query, self._origin):
             return None  # an earlier rule has made an exception for this URL
         rule_at = partial(rules.target, query=visit.query, page_exists=True, origin=self._origin)
-        found = (self._rule_for(it, rule_at) for it in sorted(spellings(files.page[len(self._table.root) :])))
+        paths = url_paths_of(files.page.removeprefix(self._table.root))
+        found = (self._rule_for(it, rule_at) for it in sorted(paths))
         return next((it for it in found if it and it.status >= 400), None)
 
     def _rule(self, rule_at: _RuleAt) -> _Rule | None:
@@ -291,7 +292,7 @@ class _Matcher:
             return rule
         if isinstance(kept, Redirect):
             return dataclasses.replace(kept, location=_unmarked(kept.location), source=rule.source)
-        path, raw_path = kept.path.replace(_SLASH, "/"), _unmarked(_encoded(kept.path))
+        path, raw_path = kept.path.replace(_SLASH, "/"), _unmarked(url_path(kept.path))
         return Rewrite(kept.status, path, _unmarked(kept.query), raw_path, source=rule.source)
 
     def _rule_for(self, path: str, rule_at: _RuleAt) -> _Rule | None:
@@ -345,7 +346,7 @@ class _Matcher:
             return None
         added = pair[0].removeprefix(root + visit.path)
         path = pair[1].removeprefix(root).removesuffix(added.lstrip("/"))
-        other = _Matcher(self._table, replace(visit, path=path, raw_path=_encoded(path)), listings=False)
+        other = _Matcher(self._table, replace(visit, path=path, raw_path=url_path(path)), listings=False)
         action = yield from other.action(ignores_case=False)
         self.uses_query |= other.uses_query
         is_as_open = all(it in self.guards.passwords for it in other.guards.all())
@@ -399,7 +400,7 @@ class _Matcher:
         return action or (Refusal(rule.status, source=rule.source) if rule.status != 200 else None)
 
     def _is_left_to_proxy(self, rules: Rules, rule: Rewrite) -> bool:
-        """Return True if `rule` is a single-page site's catch-all, and the request is for the site's API.
+        """Return True if an API request should skip the catch-all `rule` of a single-page application.
 
         A proxy at the site's root has no prefix of its own, so only the Accept header tells the two apart.
         """
@@ -432,10 +433,10 @@ class _Matcher:
         closing = None if table.backend_at(visit.path) else self._rule(self._backend_rules(requested, ""))
         if closing and closing.status != 200:
             return (yield from self._instead_of_backend(requested, closing))
-        if (readings := other_readings(_encoded(visit.path), visit.path)) is None:
+        if (readings := other_readings(url_path(visit.path), visit.path)) is None:
             return _AMBIGUOUS
         yield from self._guard_readings(site, readings)
-        raw_path = "" if path.rstrip("/") == visit.path.rstrip("/") else rule.raw_path or _encoded(path)
+        raw_path = "" if path.rstrip("/") == visit.path.rstrip("/") else rule.raw_path or url_path(path)
         source = f"{rule.source}, and {backend.source}"
         return (yield from self._forward(Forward(backend, path, raw_path, rule.query, files.rules, source)))
 
@@ -451,7 +452,7 @@ class _Matcher:
             return None if found and not all(f"{it}/".startswith(f"{prefix}/") for it in found) else found
 
         if (readings := readings_within(action.raw_path or self._visit.raw_path)) is None:
-            action = replace(action, raw_path=_encoded(action.path))
+            action = replace(action, raw_path=url_path(action.path))
             if (readings := readings_within(action.raw_path)) is None:
                 return _AMBIGUOUS
         yield from self._guard_readings(prefix, readings)
@@ -528,10 +529,6 @@ def _with_marked_slashes(raw_path: str) -> str:
 
 def _unmarked(url: str) -> str:
     return url.replace(quote(_SLASH), "%2F")
-
-
-def _encoded(path: str) -> str:
-    return quote(path, SAFE_IN_PATH)
 
 
 def _path_below(prefix: str, path: str) -> str | None:

@@ -9,7 +9,7 @@ _INTERVAL_S: Final = 15
 
 
 def keep_alive(connection: socket.socket) -> None:
-    """Turn on the probes of a connection, or of all connections that a listening socket will accept."""
+    """Turn on TCP keepalive for a socket. Accepted connections inherit it from a listening socket."""
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _IDLE_S)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, _INTERVAL_S)

@@ -14,7 +14,7 @@ from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.calls import ClientCalls
 from dws.sdk.password_review import doubling_hazards, meant_prefix, new_password_hazards, password_time
 from dws.sdk.publication import password_removal_hazards
-from dws.sdk.secret_search import spellings
+from dws.sdk.secret_search import secret_names
 from dws.sdk.transport.hosts_behind import require_in_force
 from dws.tenancy import passwords
 from dws.tenancy.audit import AuditEntry
@@ -102,7 +102,7 @@ class PasswordCalls(ClientCalls):
         if is_last and not previews and passwords.is_folder_prefix(prefix):
             hazards += await password_removal_hazards(self, after, prefix)
             hazards += await doubling_hazards(self, config, after, prefix) if outer else []
-        secrets = spellings(allow_secret, prefix)
+        secrets = secret_names(allow_secret, prefix)
         require_accepted(hazards, Consent.of(secrets, allow_public=allow_public, allow_losses=allow_losses))
         marks = (SitePassword(prefix, it.user, it.previews, removed_at=entry.at) for it in removed)
         writes = [RecordWrite.of(it, pages[page_of(it)].version) for it in marks]

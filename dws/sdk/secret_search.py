@@ -41,7 +41,7 @@ class StoredFile(NamedTuple):
         return cls(blob_name(site, file.digest), file.digest, file.size)
 
 
-def spellings(paths: Iterable[str], folder: str, files: Iterable[PlannedFile] = ()) -> set[str]:
+def secret_names(paths: Iterable[str], folder: str, files: Iterable[PlannedFile] = ()) -> set[str]:
     """Return the names of the files that `allow_secret` means, both in full and relative to their folder.
 
     Each path may be a page name, relative to the folder, or the local path of one of `files`.

@@ -15,7 +15,7 @@ from dws.tenancy.redirects import HOPS_MAX
 
 
 def domain_for(config: ClusterConfig, proxy: Proxy) -> Domain:
-    """Return the existing or new domain of a new proxy. Raises Refused if the name has another purpose."""
+    """Return the domain record for a new proxy. Raises Refused if the domain cannot take the proxy."""
     if (count := sum(map(len, config.proxies.values()))) >= PROXIES_MAX:
         raise Refused(
             f"the cluster has {count} proxies (limit: {PROXIES_MAX}); remove one with `dws proxy rm`"

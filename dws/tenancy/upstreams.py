@@ -49,7 +49,7 @@ class Upstream(Struct, frozen=True):
 
     @property
     def tls_authority(self) -> str:
-        """The Host header for an HTTPS server, which expects the name that its certificate must have."""
+        """The Host header for an HTTPS upstream. It has the same name as the TLS handshake (SNI)."""
         if not self.tls_name:
             return self.authority
         return self.tls_name if self.port == 443 else f"{self.tls_name}:{self.port}"

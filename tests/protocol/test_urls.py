@@ -2,9 +2,9 @@
 
 import pytest
 
+from dws.protocol.addresses import url_path
 from dws.protocol.limits import NAME_MAX_BYTES
 from dws.protocol.urls import is_reserved, name_error_status, normalize_path, page_name_error
-from dws.web.server.headers import url_path
 
 
 @pytest.mark.parametrize(

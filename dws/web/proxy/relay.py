@@ -19,6 +19,7 @@ from typing import Final, TypeVar
 
 from msgspec import Struct
 
+from dws.protocol.addresses import url_path
 from dws.protocol.app_streams import PART_MIN_BYTES
 from dws.protocol.messages import DOWN, UNKNOWN, UP, UpstreamReport
 from dws.tenancy.records import Proxy, ProxyUpstream
@@ -29,7 +30,7 @@ from dws.web.proxy.dialer import NotConnected
 from dws.web.proxy.request_head import Request, request_head
 from dws.web.proxy.upstream_set import PROBE_EVERY_S, UpstreamSet
 from dws.web.server.forwarding import SAFE_METHODS
-from dws.web.server.headers import HttpError, url_path
+from dws.web.server.headers import HttpError
 
 _log = logging.getLogger("dws.proxy")
 

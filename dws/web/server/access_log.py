@@ -14,9 +14,8 @@ from typing import Final, Protocol
 import msgspec
 
 from dws.logs.redaction import entry_text, request_entry, without_credentials
-from dws.protocol.addresses import host_name
+from dws.protocol.addresses import host_name, url_path
 from dws.runtime.processes import JSON_FORMAT, AccessLogSettings
-from dws.web.server.headers import url_path
 from dws.web.server.log_file import LogFile
 from dws.web.server.request_fields import HeaderFields
 from dws.web.server.trusted_proxies import TrustedProxies

@@ -7,11 +7,8 @@ import re
 from collections.abc import Sequence
 from http import HTTPStatus
 from typing import Final
-from urllib.parse import quote
 
 from msgspec import Struct
-
-from dws.protocol.addresses import SAFE_IN_PATH
 
 #: An HTTP token (RFC 9110), such as a header name.
 TOKEN: Final = re.compile(r"[\w!#$%&'*+.^`|~-]+", re.ASCII)
@@ -47,11 +44,6 @@ class Spelling(dict[str, str]):
 
 def usual_spelling(name: str) -> str:
     return name.title().replace("Websocket", "WebSocket")
-
-
-def url_path(path: str) -> str:
-    """Percent-encode a path for use in a URL."""
-    return quote(path, safe=SAFE_IN_PATH)
 
 
 class HttpError(Exception):

@@ -8,6 +8,7 @@ from typing import Final
 from msgspec import Struct
 
 from dws.primitives.printable import escape_controls
+from dws.protocol.addresses import url_path
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import List, Record
 from dws.protocol.namespace import FILES
@@ -15,7 +16,6 @@ from dws.protocol.releases import File
 from dws.protocol.urls import INDEX, is_rules_file
 from dws.sdk.paging import Ask, Pager
 from dws.web.base.content import builtin_pages
-from dws.web.server.headers import url_path
 
 #: The maximum number of entries in a listing. A longer listing is truncated and says so.
 _ENTRIES_MAX: Final = 10_000

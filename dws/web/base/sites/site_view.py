@@ -20,6 +20,7 @@ from dws.access.replaced_pages import was_served
 from dws.access.site_rules import NO_RULES, FolderRules, Rules
 from dws.client.lookup import LocatedPage, Lookup
 from dws.deploy.hashed_assets import is_hashed_asset
+from dws.protocol.addresses import url_path
 from dws.protocol.names import name_error
 from dws.protocol.releases import PREVIEW, Release, SiteState, state_name
 from dws.protocol.urls import STATE, SUFFIXES, candidates, is_rules_file
@@ -39,7 +40,7 @@ from dws.web.base.content.release_affinity import (
 )
 from dws.web.base.sites.listing import Folder, list_release_folder
 from dws.web.base.sites.site_files import SiteFiles, rules_files_of
-from dws.web.server.headers import NO_STORE, Headers, url_path
+from dws.web.server.headers import NO_STORE, Headers
 
 Pages = Mapping[str, LocatedPage]
 

@@ -30,6 +30,7 @@ from dws.client.download import Replaced
 from dws.client.lookup import NotInSync
 from dws.errors import DwsError, TimedOut, TryAgain, Unavailable, Unreachable, WrongCluster
 from dws.primitives.cache import Section
+from dws.protocol.addresses import url_path
 from dws.protocol.error_table import FAILED_READ_STATUS
 from dws.protocol.public_names import is_local_name
 from dws.protocol.releases import DEPLOY, Release, state_name
@@ -54,16 +55,7 @@ from dws.web.proxy.proxies import Proxies
 from dws.web.proxy.translate import AppRoute
 from dws.web.server.exchange import Exchange
 from dws.web.server.forwarding import is_websocket_upgrade
-from dws.web.server.headers import (
-    ALLOW,
-    READS,
-    TEXT_HEADERS,
-    Headers,
-    HttpError,
-    ResponseHead,
-    response_head,
-    url_path,
-)
+from dws.web.server.headers import ALLOW, READS, TEXT_HEADERS, Headers, HttpError, ResponseHead, response_head
 from dws.web.server.request_fields import NO_FIELDS, host_of
 from dws.web.server.trusted_proxies import TrustedProxies, says_https
 from dws.web.server.writer import ClientGone

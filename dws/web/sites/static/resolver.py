@@ -15,6 +15,7 @@ from dws.access.visibility import visibility
 from dws.client.lookup import LocatedPage
 from dws.errors import Unreachable
 from dws.primitives.cache import Section
+from dws.protocol.addresses import url_path
 from dws.protocol.namespace import kind_of
 from dws.protocol.urls import (
     INDEX,
@@ -41,7 +42,7 @@ from dws.web.base.sites.listing import render_listing
 from dws.web.base.sites.site_view import Found, SiteView
 from dws.web.proxy.header_rules import header_rules
 from dws.web.proxy.translate import AppRoute
-from dws.web.server.headers import ANY_ORIGIN, NO_STORE, Headers, response_head, url_path
+from dws.web.server.headers import ANY_ORIGIN, NO_STORE, Headers, response_head
 from dws.web.sites.apps.router import AppRouter
 from dws.web.sites.static.attribution import assign_site
 from dws.web.sites.static.routes import UNCACHEABLE, PageTarget, Reply, Route, RouteKey, Target
@@ -214,7 +215,7 @@ class Resolver:
         if page.name == file.name and not key.host:
             self._remember_if_public(route, page)
         if released and files.question.is_live:
-            # The page stands in for a backend, and must not move the visitor out of another release.
+            # This live page replaces a backend's response. Its cookies would switch the visitor's release.
             released = replace(released, cookies=(), cookie_removals=())
         # Clients do not send a token, password or cookie to another host. A browser may also have another
         # release cookie there, and Chromium discards a script cached from here if a redirect leads to a 304.
