@@ -124,7 +124,7 @@ class _Target(NamedTuple):
     fragment: str
 
 
-class _RedirectRule(NamedTuple):
+class RedirectRule(NamedTuple):
     source: Pattern
     parameters: dict[str, str]  # the query must have exactly these parameters
     target: _Target
@@ -217,7 +217,7 @@ class Rules:
 
     def __init__(
         self,
-        redirects: Sequence[_RedirectRule] = (),
+        redirects: Sequence[RedirectRule] = (),
         headers: Sequence[tuple[Pattern, _Block]] = (),
         errors: Sequence[str] = (),
         passwords: Passwords = NO_PASSWORDS,
@@ -304,7 +304,7 @@ class Rules:
         return [(rule.origin, rule.sample) for rule in self._redirect_list if 400 <= rule.status < 500]
 
     @cached_property
-    def _lowered_redirects(self) -> RuleIndex[_RedirectRule]:
+    def _lowered_redirects(self) -> RuleIndex[RedirectRule]:
         rules = (rule._replace(source=rule.source.lowered()) for rule in self._redirect_list)
         return RuleIndex((rule.source, rule) for rule in rules)
 
@@ -395,8 +395,8 @@ def too_large(name: str, size_bytes: int) -> str:
 
 
 def _matching(
-    rules: RuleIndex[_RedirectRule], path: str, query: str, origin: str
-) -> Iterator[tuple[_RedirectRule, dict[str, str]]]:
+    rules: RuleIndex[RedirectRule], path: str, query: str, origin: str
+) -> Iterator[tuple[RedirectRule, dict[str, str]]]:
     """Yield the rules that match a request, in file order, with the values of their placeholders."""
     given = dict(reversed(parse_qsl(query, keep_blank_values=True))) if query else {}
     for rule, captures in () if _forbidden(path) else rules.matching(path):
@@ -406,7 +406,7 @@ def _matching(
 
 
 def _first_for_app(
-    rules: RuleIndex[_RedirectRule], path: str, query: str, prefix: str, origin: str
+    rules: RuleIndex[RedirectRule], path: str, query: str, prefix: str, origin: str
 ) -> Redirect | Rewrite | None:
     for rule, captures in _matching(rules, path, query, origin):
         if rule.applies_to_app(prefix) and (outcome := rule.outcome(path, query, captures, False, origin)):
@@ -420,8 +420,8 @@ def lenient_path(path: str) -> str:
     return normalize_path(_PATH_PARAMETERS.sub("", path) if ";" in path else path)
 
 
-def _parse_redirects(data: bytes, errors: _Errors) -> list[_RedirectRule]:
-    rules: list[_RedirectRule] = []
+def _parse_redirects(data: bytes, errors: _Errors) -> list[RedirectRule]:
+    rules: list[RedirectRule] = []
     for where, line in _lines("_redirects", data, errors, lines_left=RULES_MAX):
         try:
             if not UNREADABLE.search(rule := line.partition(" #")[0]):
@@ -434,7 +434,7 @@ def _parse_redirects(data: bytes, errors: _Errors) -> list[_RedirectRule]:
     return rules
 
 
-def _denial(line: str, *, is_forced: bool) -> _RedirectRule:
+def _denial(line: str, *, is_forced: bool) -> RedirectRule:
     """Return a rule that answers 403 wherever a line with invalid bytes may apply."""
     source, *rest = line.split()
     # Without a readable target after it, the first word may hold more than the source.
@@ -447,7 +447,7 @@ def _denial(line: str, *, is_forced: bool) -> _RedirectRule:
         return _parse_redirect(f"/* {action}")
 
 
-def _parse_redirect(line: str) -> _RedirectRule:
+def _parse_redirect(line: str) -> RedirectRule:
     """Parse a line of the form `source [name=value ...] target [status[!]] [# comment]`."""
     if _PASSWORD.search(line.partition(" #")[0]):
         raise ValueError("Basic-Auth has no effect in _redirects; move it to _headers")
@@ -476,12 +476,20 @@ def _parse_redirect(line: str) -> _RedirectRule:
         if "=" not in word:
             raise ValueError(f"{_quoted(word)} is not a name=value parameter; write a space in a path as %20")
     parameters = dict(parse_qsl("&".join(query_words), keep_blank_values=True))
-    pattern = _pattern(source, used=PLACEHOLDER.findall(target))
+    pattern = path_pattern(source, used=PLACEHOLDER.findall(target))
     parsed_target = _target(target)
     if parsed_target.origin and code not in REDIRECTS:
         raise ValueError(f"status {code} requires a target on this site; use 301 or 302 for an external URL")
     sample = "/" + unquote(source.removeprefix("/"))
-    return _RedirectRule(pattern, parameters, parsed_target, code, bool(status[2]), origin, sample)
+    return RedirectRule(pattern, parameters, parsed_target, code, bool(status[2]), origin, sample)
+
+
+def forced_redirect(path: str, target: str, status: int) -> RedirectRule:
+    """Return the redirect of a domain's rule. Raises ValueError."""
+    if not _TARGET.match(target):
+        raise ValueError(f"{_quoted(target)} must be a path starting with / or a URL starting with https://")
+    pattern = path_pattern(path, used=PLACEHOLDER.findall(target))
+    return RedirectRule(pattern, {}, _target(target), status, True, "", path)
 
 
 def _split_source(text: str) -> tuple[str, str]:
@@ -561,9 +569,9 @@ class _HeadersFile:
             self._block, self._path = _Block({}, set()), None
             self._is_path_uncertain = bool(UNREADABLE.search(text))
             if self._is_path_uncertain:
-                pattern = _pattern(text := _widened(text.lstrip(_BLANKS)))
+                pattern = path_pattern(text := _widened(text.lstrip(_BLANKS)))
             else:
-                self.blocks.append((pattern := _pattern(text), self._block))
+                self.blocks.append((pattern := path_pattern(text), self._block))
             self._path = None if _AMBIGUOUS_PATH.search(text) else pattern
         elif self._block is None:
             raise ValueError("a header must come after the path that it applies to")
@@ -631,7 +639,7 @@ def _add_header(block: _Block, text: str) -> None:
         block.values[name] = whole
 
 
-def _pattern(text: str, used: Sequence[str] = ()) -> Pattern:
+def path_pattern(text: str, used: Sequence[str] = ()) -> Pattern:
     if _TARGET.match(text) and not text.startswith("/"):
         raise ValueError(f"{_quoted(text)}: header rules apply to every host, so use a path instead of a URL")
     pattern = Pattern(text, used)

@@ -21,6 +21,8 @@ from dws.tenancy.validation import checked_host
 HeaderRules = Mapping[str, str | None]
 
 TIMEOUT_MAX_S: Final = 7 * 86_400
+#: What the headers of a domain's rules may refer to.
+PLACEHOLDERS: Final = ("{client_ip}", "{host}", "{scheme}")
 #: The page names of the proxy's record and of its passwords contain this name, and must stay valid.
 _NAME_MAX_BYTES: Final = 512
 #: The record is stored in its page's metadata, and leaves 96 bytes for the other entries.
@@ -67,7 +69,7 @@ def checked_proxy(proxy: Proxy) -> Proxy:
         raise BadRequest(f"{proxy.name} would have {len(upstreams)} upstreams (limit: {UPSTREAMS_MAX})")
     if not proxy.request_headers.get("host", "unchanged"):
         raise BadRequest("every request needs a Host header: you can set it, but not remove it")
-    health_path, tls_name = _checked_health_path(proxy.health_path), _checked_tls_name(proxy)
+    health_path, tls_name = checked_health_path(proxy.health_path), _checked_tls_name(proxy)
     proxy = replace(proxy, upstreams=upstreams, health_path=health_path, tls_name=tls_name)
     if (size_bytes := len(extra_of(proxy)[DOCUMENT].encode())) > _DOCUMENT_MAX_BYTES:
         raise BadRequest(
@@ -88,7 +90,7 @@ def _checked_tls_name(proxy: Proxy) -> str:
     return name
 
 
-def _checked_health_path(text: str) -> str:
+def checked_health_path(text: str) -> str:
     if not (path := text.strip()):
         return ""
     if "://" in path.partition("?")[0] or "#" in path or not path.isprintable():
@@ -96,7 +98,7 @@ def _checked_health_path(text: str) -> str:
     return quote(f"/{path.removeprefix('/')}", safe="/?%:@!$&'()*+,;=")
 
 
-def checked_headers(rules: HeaderRules) -> dict[str, str | None]:
+def checked_headers(rules: HeaderRules, *, has_placeholders: bool = False) -> dict[str, str | None]:
     """Return header rules by lower-case name. The errors never quote a value, which may be a secret."""
     checked: dict[str, str | None] = {}
     for given, value in rules.items():
@@ -106,7 +108,10 @@ def checked_headers(rules: HeaderRules) -> dict[str, str | None]:
             raise BadRequest(f"the header {name} cannot be changed: dws manages it for each connection")
         if value and not (value.isascii() and value.isprintable()):
             raise BadRequest(f"the value of the header {name} must be one line of ASCII text")
-        if value and _CADDY_PLACEHOLDER.search(value):
+        if value and has_placeholders and set(_CADDY_PLACEHOLDER.findall(value)).difference(PLACEHOLDERS):
+            known = ", ".join(PLACEHOLDERS)
+            raise BadRequest(f"the value of the header {name} has an unknown placeholder; use one of {known}")
+        if value and not has_placeholders and _CADDY_PLACEHOLDER.search(value):
             raise BadRequest(
                 f"the value of the header {name} has a placeholder in braces, which dws does not expand;"
                 " X-Real-IP, X-Forwarded-For, X-Forwarded-Host and X-Forwarded-Proto are set already"

@@ -44,7 +44,7 @@ from dws.tenancy.records.buckets import (
     stored_bucket,
 )
 from dws.tenancy.records.certificates import CERTIFICATES, HostCertificate, SealedPair
-from dws.tenancy.records.domains import DOMAINS, Domain
+from dws.tenancy.records.domains import DOMAINS, Domain, Rule
 from dws.tenancy.records.kind import DOCUMENT, Effect
 from dws.tenancy.records.passwords import PASSWORDS, SitePassword, password_in
 from dws.tenancy.records.proxies import PROXIES, Proxy, ProxyUpstream
@@ -64,8 +64,8 @@ __all__ = [
     "KEYS", "PASSWORDS", "PATTERN_MARK", "PROXIES", "ROOT", "SELECTIVE", "SUSPENDED", "TOKEN_PREFIX",
     "UNKNOWN_SERVER", "AccessKey", "AppGroups", "BadToken", "Bucket", "CorsRule", "Domain", "Effect", "Grant",
     "HostCertificate", "Identity", "LifecycleRule", "Lineage", "LockLimits", "LockSettings", "Proxy",
-    "ProxyUpstream", "SealedPair", "Setting", "SitePassword", "alerts", "app_groups_page", "backup_results",
-    "backup_schedule", "bucket_in", "bucket_named_by", "bucket_page", "check_bucket_size", "checksum_of",
-    "extra_of", "key_in", "opaque", "page_of", "password_in", "protects_pages", "record_kind", "setting_of",
-    "stored_bucket", "token_of", "view_of",
+    "ProxyUpstream", "Rule", "SealedPair", "Setting", "SitePassword", "alerts", "app_groups_page",
+    "backup_results", "backup_schedule", "bucket_in", "bucket_named_by", "bucket_page", "check_bucket_size",
+    "checksum_of", "extra_of", "key_in", "opaque", "page_of", "password_in", "protects_pages", "record_kind",
+    "setting_of", "stored_bucket", "token_of", "view_of",
 ]  # fmt: skip

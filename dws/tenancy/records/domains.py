@@ -1,4 +1,4 @@
-"""The record of a domain."""
+"""The record of a domain, with its rules."""
 
 from typing import Annotated, Final
 
@@ -6,8 +6,75 @@ from msgspec import Meta, Struct
 
 from dws.protocol.names import CONFIG_PREFIX
 from dws.tenancy.records.kind import Effect, RecordKind, Words, declare
+from dws.tenancy.records.proxies import ProxyUpstream
 
 DOMAINS: Final = f"{CONFIG_PREFIX}domains/"
+
+
+class Rule(Struct, frozen=True, omit_defaults=True, kw_only=True, forbid_unknown_fields=True):
+    """One rule of a domain. Its fields are the keys in docs/reference/rules.md, apart from the last two.
+
+    A request gets the first matching action, and all matching guards and headers. A node that does not know
+    one of the keys cannot read the domain's record, so it never serves a domain without one of its guards.
+
+    Attributes:
+        match_headers: The values that request headers must have. `*` stands for any text, and "" for a
+            header that is absent.
+        status: The status of a `redirect` or a `block`, or 0 for 301 and 403.
+        passwords: The hash of each user's password.
+        no_password: True to exempt the matching requests from passwords.
+        upstreams: The servers of `proxy` with their hosts, which dws fills in when it stores the rule.
+            `login_upstreams` are those of `forward_auth`.
+    """
+
+    # What the rule matches.
+    path: str = "/*"
+    methods: tuple[str, ...] = ()
+    match_headers: dict[str, str] = {}
+    # Actions.
+    respond: int = 0
+    body: str = ""
+    redirect: str = ""
+    status: int = 0
+    proxy: tuple[str, ...] = ()
+    on: tuple[str, ...] = ()
+    health: str = ""
+    strip_prefix: bool = False
+    timeout: str | float = ""
+    compress: bool = True
+    max_body: str | int = ""
+    verify_tls: bool = True
+    tls_name: str = ""
+    # Headers.
+    request_headers: dict[str, str] = {}
+    remove_request_headers: tuple[str, ...] = ()
+    response_headers: dict[str, str] = {}
+    remove_response_headers: tuple[str, ...] = ()
+    # Guards.
+    block: bool = False
+    allow: tuple[str, ...] = ()
+    deny: tuple[str, ...] = ()
+    forward_auth: str = ""
+    copy_headers: tuple[str, ...] = ()
+    rate_limit: str = ""
+    passwords: dict[str, str] = {}
+    no_password: bool = False
+
+    upstreams: tuple[ProxyUpstream, ...] = ()
+    login_upstreams: tuple[ProxyUpstream, ...] = ()
+
+    @property
+    def has_action(self) -> bool:
+        return bool(self.respond or self.redirect or self.proxy)
+
+    @property
+    def has_guard(self) -> bool:
+        return any((self.block, self.allow, self.deny, self.forward_auth, self.rate_limit, self.passwords))
+
+    @property
+    def all_methods(self) -> frozenset[str]:
+        """The methods that the rule is limited to. GET includes HEAD."""
+        return frozenset((*self.methods, "HEAD") if "GET" in self.methods else self.methods)
 
 
 class Domain(Struct, frozen=True, omit_defaults=True):
@@ -21,7 +88,9 @@ class Domain(Struct, frozen=True, omit_defaults=True):
         prefix: A page name prefix with a trailing slash, or "" for a redirect.
         hsts_s: How long browsers must insist on HTTPS for this host. 0 makes them forget an earlier period,
             and None sends no such header.
-        is_for_proxies: True if the domain has no folder, and only its proxies answer.
+        is_for_proxies: True if the domain has no folder, and only its proxies and rules answer.
+        aliases: Further host names that answer exactly as `host` does.
+        listings: True if a folder without an index page shows its entries.
     """
 
     host: str
@@ -31,6 +100,9 @@ class Domain(Struct, frozen=True, omit_defaults=True):
     removed_at: float = 0.0
     hsts_s: Annotated[int, Meta(ge=0)] | None = None
     is_for_proxies: bool = False
+    rules: tuple[Rule, ...] = ()
+    aliases: tuple[str, ...] = ()
+    listings: bool = False
 
     @property
     def is_for_previews(self) -> bool:

@@ -1,0 +1,196 @@
+"""Validates a domain's rules before they are stored. An error names the rule, its key and the likely fix."""
+
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from difflib import get_close_matches
+from typing import Any, Final
+from urllib.parse import unquote
+
+from msgspec.structs import replace
+
+from dws.access.path_patterns import PLACEHOLDER, Pattern, RuleIndex, matches_wildcards
+from dws.access.site_rules import REDIRECTS, SERVER_HEADERS, forced_redirect, path_pattern
+from dws.errors import BadRequest
+from dws.primitives.units import parse_duration, parse_size
+from dws.tenancy.proxies import TIMEOUT_MAX_S, checked_headers, checked_health_path
+from dws.tenancy.records import Rule
+
+RULES_MAX: Final = 1_000
+_METHODS: Final = (
+    "GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "PROPFIND", "PROPPATCH", "MKCOL", "COPY",
+    "MOVE", "LOCK", "UNLOCK", "REPORT", "SEARCH", "MKCALENDAR", "PURGE", "QUERY",
+)  # fmt: skip
+_DEFAULTS: Final = Rule()
+_MATCHERS: Final = ("path", "methods", "match_headers")
+_ACTIONS: Final = ("respond", "redirect", "proxy")
+_PROXY_KEYS: Final = ("health", "strip_prefix", "timeout", "compress", "max_body", "verify_tls", "tls_name")
+#: The keys that have an effect only together with one of some other keys.
+_NEEDS: Final = {
+    "body": ("respond",), "status": ("redirect", "block"), "copy_headers": ("forward_auth",),
+    "on": ("proxy", "forward_auth"), **dict.fromkeys(_PROXY_KEYS, ("proxy",)),
+}  # fmt: skip
+
+
+class RuleError(BadRequest):
+    """A domain's rule is invalid. `index` counts from 0, and `problem` is the message without the place."""
+
+    def __init__(self, index: int, key: str, problem: str) -> None:
+        super().__init__(f"rule {index + 1}, key `{key}`: {problem}")
+        self.index, self.key, self.problem = index, key, problem
+
+
+@contextmanager
+def blaming(index: int, key: str) -> Iterator[None]:
+    """Turn a ValueError or BadRequest into the RuleError of one key."""
+    try:
+        yield
+    except (ValueError, BadRequest) as error:
+        raise RuleError(index, key, str(error)) from None
+
+
+def checked_rules(rules: Sequence[Rule]) -> tuple[Rule, ...]:
+    """Return the rules with normalized methods and header names. Raises RuleError."""
+    if len(rules) > RULES_MAX:
+        advice = "combine rules with `*` and `:splat`, or move redirects into the site's _redirects"
+        raise RuleError(RULES_MAX, "path", f"a domain may have at most {RULES_MAX:,} rules; {advice}")
+    checked = tuple(_checked_rule(index, rule) for index, rule in enumerate(rules))
+    _check_reachable(checked)
+    return checked
+
+
+def _checked_rule(index: int, rule: Rule) -> Rule:
+    given = [key for key in rule.__struct_fields__ if getattr(rule, key) != getattr(_DEFAULTS, key)]
+    if not set(given).difference(_MATCHERS):
+        raise RuleError(index, "path", "the rule does nothing; add a key such as respond, redirect or proxy")
+    if len(actions := [key for key in (*_ACTIONS, "block") if key in given]) > 1:
+        raise RuleError(index, actions[1], f"the rule already has `{actions[0]}`; keep one of the two")
+    for key in given:
+        if key in _NEEDS and not set(_NEEDS[key]).intersection(given):
+            raise RuleError(index, key, f"it has no effect alone; add `{'` or `'.join(_NEEDS[key])}`")
+        if key in _CHECKS:
+            with blaming(index, key):
+                if (normalized := _CHECKS[key](getattr(rule, key))) is not None:
+                    rule = replace(rule, **{key: normalized})
+    if rule.status and rule.status not in (REDIRECTS if rule.redirect else range(400, 600)):
+        allowed = "301, 302, 303, 307 or 308" if rule.redirect else "400 to 599"
+        raise RuleError(index, "status", f"expected {allowed}, got {rule.status}")
+    if rule.body and rule.respond in (204, 205):
+        raise RuleError(index, "body", f"a response with the status {rule.respond} has no body; use 200")
+    if rule.redirect:
+        with blaming(index, "redirect"):
+            _check_redirect(rule)
+    return rule
+
+
+def _check_path(path: str) -> None:
+    if not path.startswith("/"):
+        raise ValueError(f"{path[:80]!r} must start with a slash, as in /docs/* or /*.php")
+    if re.search(r"[?#\\]|//|/\.\.?(/|$)|\s$", path) or not path.isprintable():
+        raise ValueError(
+            f"{path[:80]!r} can never match; write a plain path without a query, `#`, `//` or `..`, and use"
+            " `*` or `:name` in place of a regular expression"
+        )
+    path_pattern(path)
+
+
+def _checked_methods(given: Sequence[str]) -> tuple[str, ...]:
+    methods = tuple(dict.fromkeys(it.strip().upper() for it in given))
+    for method in (it for it in methods if it not in _METHODS):
+        close = get_close_matches(method, _METHODS, 1)
+        advice = f"did you mean {close[0]}?" if close else 'write a list such as ["GET", "POST"]'
+        raise ValueError(f"the method {method[:80]!r} can never match; {advice}")
+    return methods
+
+
+def _check_status(status: int) -> None:
+    if not 200 <= status <= 599 or 300 <= status < 400:
+        raise ValueError(f"expected 200 to 299 or 400 to 599, got {status}; for a redirect, use `redirect`")
+
+
+def _check_redirect(rule: Rule) -> None:
+    redirect = forced_redirect(rule.path, rule.redirect, rule.status or 301)
+    sample = _samples(rule.path)[-1]
+    captures = redirect.source.match(sample) or {}
+    if ":splat" in rule.redirect and "splat" not in captures:
+        raise ValueError(f":splat stands for the `*` of the path, and {rule.path[:80]!r} has none")
+    if not (redirect.outcome(sample, "", captures, False, "") or "*" in rule.path):
+        raise ValueError(f"{rule.path[:80]!r} would redirect to itself; choose another target")
+
+
+def _checked_response_headers(headers: Mapping[str, str | None]) -> dict[str, str | None]:
+    checked = checked_headers(headers, has_placeholders=True)
+    for name in checked.keys() & {"content-range", "content-encoding", *SERVER_HEADERS} - _CHANGEABLE:
+        raise ValueError(f"the header {name} is controlled by the server; leave it out")
+    return checked
+
+
+def _check_timeout(timeout: str | float) -> None:
+    if not 0 < parse_duration(str(timeout)) <= TIMEOUT_MAX_S:
+        raise ValueError(f"expected a time above 0 s and of at most 7 days, such as 30s, got {timeout!r}")
+
+
+def _check_size(size: str | int) -> None:
+    if parse_size(str(size)) >= 1 << 63:
+        raise ValueError(f"{size!r:.40} is too large for a size")
+
+
+def _checked_removals(names: Sequence[str]) -> tuple[str, ...]:
+    if "host" in (checked := checked_headers(dict.fromkeys(names))):
+        raise ValueError("every request needs a Host header: you can set it, but not remove it")
+    return tuple(checked)
+
+
+#: The headers that an admin's rule may change, although a site's files may not.
+_CHANGEABLE: Final = frozenset({"server", "set-cookie", "alt-svc", "allow", "location"})
+#: The check of each key's value. It raises ValueError or BadRequest, and may return a normalized value.
+_CHECKS: Final[dict[str, Callable[[Any], object]]] = {
+    "path": _check_path,
+    "methods": _checked_methods,
+    "match_headers": checked_headers,
+    "respond": _check_status,
+    "health": checked_health_path,
+    "timeout": _check_timeout,
+    "max_body": _check_size,
+    "request_headers": lambda it: checked_headers(it, has_placeholders=True),
+    "remove_request_headers": _checked_removals,
+    "response_headers": _checked_response_headers,
+    "remove_response_headers": lambda it: tuple(checked_headers(dict.fromkeys(it))),
+}
+
+
+def _check_reachable(rules: Sequence[Rule]) -> None:
+    """Raise RuleError for an action whose requests all go to an earlier action, or to any block."""
+    takers = RuleIndex(
+        (Pattern(it.path), (index, it)) for index, it in enumerate(rules) if it.has_action or it.block
+    )
+    for index, rule in enumerate(rules):
+        samples = _samples(rule.path)
+        for (other, taker), _ in takers.matching(samples[0]) if rule.has_action else ():
+            if (other < index or taker.block) and takes_all(taker, rule):
+                advice = "narrow that rule" if taker.block else "move this rule above it"
+                problem = f"the rule can never match, because rule {other + 1} ({taker.path}) takes"
+                raise RuleError(index, "path", f"{problem} all its requests; {advice}, or remove one of them")
+
+
+def takes_all(wide: Rule, narrow: Rule) -> bool:
+    """Return True if one rule matches every request that another rule matches."""
+    if wide.methods and not (narrow.methods and wide.all_methods >= narrow.all_methods):
+        return False
+    for name, pattern in wide.match_headers.items():
+        value = narrow.match_headers.get(name)
+        if value is None or bool(value) != bool(pattern) or not matches_wildcards(pattern, value):
+            return False
+    redirect = forced_redirect(wide.path, wide.redirect, 301) if wide.redirect else None
+    for sample in _samples(narrow.path):
+        captures = Pattern(wide.path).match(sample)
+        # A redirect leaves out the paths for which it would loop.
+        if captures is None or (redirect and not redirect.outcome(sample, "", captures, False, "")):
+            return False
+    return True
+
+
+def _samples(path: str) -> list[str]:
+    """Return paths that a pattern matches. Only a pattern that is at least as wide matches them all."""
+    named = "/".join(PLACEHOLDER.sub("\0", it, 1) if it.startswith(":") else it for it in path.split("/"))
+    return [unquote(named.replace("*", it)) for it in ("", "\0/\0", "\0")]
