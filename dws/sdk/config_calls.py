@@ -607,14 +607,14 @@ def _domain_prefix(host: str, to: str) -> str:
 async def check_root_proxy(client: ClientCalls, config: ClusterConfig, host: str) -> None:
     """Raise Refused if a domain cannot get a folder yet, because it has a proxy at its root."""
     if any(not it.path for it in config.proxies.get(host, ())):
-        check_serves_pages_before_proxy(await client.status())
+        check_gateways_serve(await client.status(), "a site in front of a proxy")
 
 
-def check_serves_pages_before_proxy(status: ClusterStatus) -> None:
-    """Raise Refused if a gateway, even one that is down, would pass a site's pages to a proxy at its root."""
+def check_gateways_serve(status: ClusterStatus, feature: str) -> None:
+    """Raise Refused if a gateway, even one that is down, is too old for a feature of this release."""
     versions = {it.name: it.dws_version for it in status.servers if it.http_endpoint}
     for name, version in (versions | {it.name: it.dws_version for it in status.front_ends}).items():
-        if refusal := old_peer_refusal(f"the node {name}", version, feature="a site in front of a proxy"):
+        if refusal := old_peer_refusal(f"the node {name}", version, feature=feature):
             raise refusal
 
 

@@ -12,7 +12,7 @@ from dws.protocol.limits import PROXY_TIMEOUT_S
 from dws.protocol.messages import ABSENT, FORBIDDEN, Record
 from dws.protocol.names import CONFIG_PREFIX, ROSTER_PAGE
 from dws.sdk.audited import RecordWrite, write_records
-from dws.sdk.config_calls import check_serves_pages_before_proxy, check_unreserved
+from dws.sdk.config_calls import check_gateways_serve, check_unreserved
 from dws.sdk.password_review import follow_domain
 from dws.sdk.publication import proxy_removal_hazards, root_proxy_hazards
 from dws.sdk.site_calls import SiteCalls
@@ -72,6 +72,7 @@ class ProxyCalls(SiteCalls):
         body_max_bytes: int = 0, request_headers: HeaderRules | None = None,
         response_headers: HeaderRules | None = None, verify_tls: bool = True, error_page: bytes = b"",
         tls_name: str = "", default_host: str = "", by: str = "", allow_public: bool = False,
+        health_body: str = "",
     ) -> ProxyInfo:  # fmt: skip
         """Pass the requests for a domain, or for a path of it, to HTTP servers. A new domain is added too.
 
@@ -83,6 +84,7 @@ class ProxyCalls(SiteCalls):
             upstreams: Addresses such as `localhost:3000`, `https://10.0.0.7` or `unix:/run/app.sock`.
             on: The names of the hosts that run the upstreams. With several hosts, a local address needs it.
             health_path: The path that is requested every 5 s. By default, a probe only connects.
+            health_body: Text that the first 64 KiB of a healthy response contain, as whole words.
             timeout_s: How long an upstream may take to start its response.
             strip_prefix: Remove PATH from the URL that an upstream gets.
             body_max_bytes: The size limit for request bodies, or 0 for none.
@@ -100,9 +102,9 @@ class ProxyCalls(SiteCalls):
         proxy = Proxy(
             host, path, pinned, health_path, timeout_s, strip_prefix, compress, body_max_bytes,
             {}, proxies.checked_headers(response_headers or {}), verify_tls, bool(error_page), now, now,
-            tls_name=tls_name,
+            tls_name=tls_name, health_body=health_body,
         )  # fmt: skip
-        proxy = proxies.checked_proxy(await self._with_request_headers(proxy, request_headers or {}))
+        proxy = await self._checked(await self._with_request_headers(proxy, request_headers or {}))
         if existing := stored.find(host, path):
             same = replace(
                 proxy, created_at=existing.created_at, changed_at=existing.changed_at,
@@ -123,7 +125,7 @@ class ProxyCalls(SiteCalls):
         # Even an unchanged domain is written, so that its concurrent removal is a conflict.
         records: list[Setting] = [domain]
         if domain.prefix and not proxy.path:
-            check_serves_pages_before_proxy(await self.status())
+            check_gateways_serve(await self.status(), "a site in front of a proxy")
             require_accepted(await root_proxy_hazards(self, config, domain), consent)
         if domain.host not in config.domains:
             check_unreserved(domain.host, await self.status())
@@ -155,7 +157,7 @@ class ProxyCalls(SiteCalls):
         body_max_bytes: int | None = None, request_headers: HeaderRules | None = None,
         response_headers: HeaderRules | None = None, forget_headers: Sequence[str] = (),
         verify_tls: bool | None = None, error_page: bytes | None = None, tls_name: str | None = None,
-        default_host: str = "", by: str = "",
+        default_host: str = "", by: str = "", health_body: str | None = None,
     ) -> ProxyInfo:  # fmt: skip
         """Change the given settings of a proxy. See `add_proxy`. Raises NotFound.
 
@@ -166,6 +168,7 @@ class ProxyCalls(SiteCalls):
             request_headers: Rules that are added to the existing ones, as are `response_headers`.
             forget_headers: The headers whose rules end, in both directions.
             error_page: The new error page. An empty one restores the default.
+            health_body: An empty text ends the check of the body, as does an empty `health_path`.
         """
         before = (stored := await self._stored()).existing(name)
         if upstreams is not None and (add or remove):
@@ -179,14 +182,16 @@ class ProxyCalls(SiteCalls):
         added = await self._pinned(parsed, on, default_host, before.upstreams)
         page = await self._error_page(before) if error_page is None else error_page
         proxies.check_error_page(page)
+        if health_path == "":
+            proxy = replace(proxy, health_body="")
         options = {
             "upstreams": (proxy.upstreams if upstreams is None else ()) + added, "health_path": health_path,
             "timeout_s": timeout_s, "strip_prefix": strip_prefix, "compress": compress,
             "body_max_bytes": body_max_bytes, "verify_tls": verify_tls, "tls_name": tls_name,
-            "has_error_page": bool(page),
+            "has_error_page": bool(page), "health_body": health_body,
             "response_headers": proxy.response_headers | proxies.checked_headers(response_headers or {}),
         }  # fmt: skip
-        proxy = proxies.checked_proxy(replace(proxy, **{k: v for k, v in options.items() if v is not None}))
+        proxy = await self._checked(replace(proxy, **{k: v for k, v in options.items() if v is not None}))
         if proxy == before and not error_page:
             return await self._tried(before)
         # The page is replaced below, but an undo needs it.
@@ -222,6 +227,13 @@ class ProxyCalls(SiteCalls):
 
     async def _stored(self) -> _Stored:
         return _Stored(await self.internal.records(CONFIG_PREFIX))
+
+    async def _checked(self, proxy: Proxy) -> Proxy:
+        """Return a proxy with normalized options. Raises Refused if a gateway would ignore one of them."""
+        proxy = proxies.checked_proxy(proxy)
+        if proxy.health_body:
+            check_gateways_serve(await self.status(), "a health check of the response body")
+        return proxy
 
     async def _error_page(self, proxy: Proxy) -> bytes:
         return await self.get(page_of(proxy)) if proxy.has_error_page else b""

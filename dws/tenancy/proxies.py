@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from dws.errors import BadName, BadRequest, Refused
 from dws.primitives.units import period_text
-from dws.protocol.addresses import is_valid_ip
+from dws.protocol.addresses import is_valid_ip, url_path
 from dws.protocol.limits import ERROR_PAGE_MAX_BYTES, EXTRA_MAX_BYTES, MIB, UPSTREAMS_MAX
 from dws.protocol.messages import ALIVE, ClusterStatus
 from dws.protocol.names import setting_error
@@ -69,6 +69,10 @@ def checked_proxy(proxy: Proxy) -> Proxy:
         raise BadRequest(f"{proxy.name} would have {len(upstreams)} upstreams (limit: {UPSTREAMS_MAX})")
     if not proxy.request_headers.get("host", "unchanged"):
         raise BadRequest("every request needs a Host header: you can set it, but not remove it")
+    if not proxy.health_body.isprintable():
+        raise BadRequest(f"invalid health body {proxy.health_body[:80]!r}: expected one line of text")
+    if proxy.health_body and not proxy.health_path.strip():
+        proxy = replace(proxy, health_path="/" if proxy.strip_prefix else url_path(f"{proxy.path}/"))
     health_path, tls_name = checked_health_path(proxy.health_path), _checked_tls_name(proxy)
     proxy = replace(proxy, upstreams=upstreams, health_path=health_path, tls_name=tls_name)
     if (size_bytes := len(extra_of(proxy)[DOCUMENT].encode())) > _DOCUMENT_MAX_BYTES:
@@ -223,6 +227,7 @@ def describe_options(proxy: Proxy) -> list[str]:
     limit = f"{proxy.body_max_bytes:,} bytes" if rest else f"{limit_mib:,} MiB"
     options = {
         f"health check {proxy.health_path}": proxy.health_path,
+        f"expects {proxy.health_body!r}": proxy.health_body,
         f"timeout {timeout}": proxy.timeout_s != Proxy(proxy.host).timeout_s,
         "strips its prefix": proxy.strip_prefix,
         "no compression": not proxy.compress,

@@ -164,6 +164,7 @@ def test_header_rules_are_normalized_hidden_and_forgotten():
         ({"timeout_s": 0}, "timeout"),
         ({"body_max_bytes": -1}, "body limit"),
         ({"health_path": "http://localhost/health"}, "only a path"),
+        ({"health_body": "two\nlines"}, "one line"),
         ({"tls_name": "app.internal"}, "no https:// upstream"),
         ({"tls_name": "app.internal:443", "upstreams": (ProxyUpstream("https://a"),)}, "invalid TLS name"),
         ({"request_headers": {"host": None}}, "not remove"),
@@ -178,6 +179,12 @@ def test_invalid_option_is_refused(changes, reason):
 def test_tls_name_is_normalized():
     given = replace(PROXY, upstreams=(ProxyUpstream("https://10.0.0.7"),), tls_name=" Web_1. ")
     assert proxies.checked_proxy(given).tls_name == "web_1"
+
+
+@pytest.mark.parametrize(("strip_prefix", "health_path"), [(False, "/a%20b/"), (True, "/")])
+def test_health_body_without_a_health_path_checks_the_path_of_the_proxy(strip_prefix, health_path):
+    given = replace(PROXY, path="/a b", strip_prefix=strip_prefix, health_body="ok")
+    assert proxies.checked_proxy(given).health_path == health_path
 
 
 def test_health_path_and_repeated_upstreams_are_normalized():

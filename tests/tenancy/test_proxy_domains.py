@@ -7,7 +7,7 @@ import pytest
 from dws.errors import BadName, Refused
 from dws.protocol.limits import PROXIES_MAX
 from dws.protocol.messages import ALIVE, DEAD, FrontEndStatus
-from dws.sdk.config_calls import check_serves_pages_before_proxy
+from dws.sdk.config_calls import check_gateways_serve
 from dws.sdk.password_review import is_typo
 from dws.tenancy import proxy_domains
 from dws.tenancy.passwords import password_infos, protected_prefixes
@@ -57,11 +57,11 @@ def test_proxy_that_would_displace_something_is_refused(host, path, remedy):
 
 
 @pytest.mark.parametrize("state", [ALIVE, DEAD])
-def test_site_in_front_of_a_proxy_waits_for_the_upgrade_of_every_gateway(state):
+def test_new_feature_waits_for_the_upgrade_of_every_gateway(state):
     old, new = (FrontEndStatus(it, "gateway", "", "", (), it, state, 0.0) for it in ("0.7.0", "0.8.0"))
-    check_serves_pages_before_proxy(SimpleNamespace(front_ends=[new], servers=[]))
+    check_gateways_serve(SimpleNamespace(front_ends=[new], servers=[]), "a feature")
     with pytest.raises(Refused, match=r"runs dws 0\.7\.0, .* upgrade it to 0\.8\.0") as raised:
-        check_serves_pages_before_proxy(SimpleNamespace(front_ends=[new, old], servers=[]))
+        check_gateways_serve(SimpleNamespace(front_ends=[new, old], servers=[]), "a feature")
     assert raised.value.reason == "old-node"
 
 

@@ -30,6 +30,7 @@ class _Options(TypedDict):
 
     on: tuple[str, ...]
     health: str | None
+    health_body: str | None
     timeout: float | None
     strip_prefix: bool | None
     compress: bool | None
@@ -65,6 +66,10 @@ _options = stacked(
     click.option(
         "--health", metavar="PATH|off", type=_health_path,
         help="Request PATH every 5 s, and avoid an upstream that fails.",
+    ),
+    click.option(
+        "--health-body", metavar="TEXT",
+        help="Also avoid an upstream whose response lacks these whole words. '' accepts any response.",
     ),
     click.option(
         "--timeout", metavar="TIME", type=times.seconds_up_to(TIMEOUT_MAX_S, "7 days"),
@@ -143,6 +148,7 @@ def add(
             response_headers=_rules(given["response_header"], given["remove_response_header"]),
             verify_tls=given["verify_tls"] is not False, error_page=_html(given["error_page"]) or b"",
             tls_name=given["tls_name"] or "", default_host=_own_host(session), allow_public=allow_public,
+            health_body=given["health_body"] or "",
         )  # fmt: skip
         _report(info)
         _report_surroundings(client, client.internal.config(), info.proxy)
@@ -195,7 +201,7 @@ def set_(
             request_headers=_rules(given["request_header"], given["remove_request_header"]),
             response_headers=_rules(given["response_header"], given["remove_response_header"]),
             error_page=b"" if no_error_page else _html(given["error_page"]), tls_name=given["tls_name"],
-            default_host=_own_host(session),
+            health_body=given["health_body"], default_host=_own_host(session),
         )  # fmt: skip
     if session.json:
         output.emit_json(info.document)

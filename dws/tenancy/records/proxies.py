@@ -46,6 +46,7 @@ class Proxy(Struct, frozen=True, omit_defaults=True):
         host: The name of a domain. The proxy has no effect without that domain.
         path: The decoded URL prefix without a trailing slash, such as `/api`, or "" for the whole domain.
         health_path: The URL path and query that probes request, or "" if they only connect.
+        health_body: The words that the response to a probe must contain, or "" for any response.
         timeout_s: How long an upstream may take to start its response, or to accept more of a request.
         body_max_bytes: The size limit for request bodies, or 0 for none.
         request_headers: The headers to set, by lower-case name. None removes a header. `response_headers`
@@ -73,6 +74,7 @@ class Proxy(Struct, frozen=True, omit_defaults=True):
     removed_at: float = 0.0
     sealed_headers: dict[str, bytes] = {}
     tls_name: str = ""
+    health_body: str = ""
 
     @property
     def name(self) -> str:

@@ -10,6 +10,7 @@ Guarantees
 
 import asyncio
 import logging
+import re
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import closing, suppress
@@ -21,6 +22,7 @@ from msgspec import Struct
 
 from dws.protocol.addresses import url_path
 from dws.protocol.app_streams import PART_MIN_BYTES
+from dws.protocol.limits import KIB
 from dws.protocol.messages import DOWN, UNKNOWN, UP, UpstreamReport
 from dws.tenancy.records import Proxy, ProxyUpstream
 from dws.tenancy.upstreams import parse_upstream
@@ -47,16 +49,18 @@ _PROBE_TIMEOUT_S: Final = 5.0
 _FIRST_PROBE_TIMEOUT_S: Final = 2.0
 #: Docker accepts connections at the port of a stopped application, and closes them within this time.
 _HOLD_S: Final = 0.1
+#: A proxy's `health_body` is searched in this much of a response.
+_HEALTH_BODY_MAX_BYTES: Final = 64 * KIB
 
 #: Opens a connection to one of a proxy's upstreams, in a task. Raises NotConnected.
 Connect = Callable[[Proxy, ProxyUpstream], Coroutine[object, None, UpstreamConnection]]
 
 
 async def probe(proxy: Proxy, upstream: ProxyUpstream, connect: Connect, *, asks: bool) -> UpstreamReport:
-    """Return an upstream's health: whether its health path has a status below 400, if the proxy has one.
+    """Return an upstream's health: whether its health path has a status below 400 and the expected body.
 
-    Otherwise it is enough that a connection stays open. With `asks`, the report then also describes the
-    answer to a request for the proxy's own path.
+    Without a health path, it is enough that a connection stays open. With `asks`, the report then also
+    describes the answer to a request for the proxy's own path.
     """
     target = proxy.health_path or ("/" if proxy.strip_prefix else url_path(f"{proxy.path}/"))
     headers = [("user-agent", "dws-probe"), ("connection", "close")]
@@ -72,7 +76,7 @@ async def probe(proxy: Proxy, upstream: ProxyUpstream, connect: Connect, *, asks
         return error.report
     with closing(connection):
         if proxy.health_path:
-            status, text = await _ask(connection, head, target, _PROBE_TIMEOUT_S)
+            status, text = await _ask(connection, head, target, _PROBE_TIMEOUT_S, proxy.health_body)
             return UpstreamReport(UP if 0 < status < 400 else DOWN, text)
         await asyncio.sleep(_HOLD_S)
         if not connection.is_idle:
@@ -86,12 +90,16 @@ async def probe(proxy: Proxy, upstream: ProxyUpstream, connect: Connect, *, asks
         return UpstreamReport(UP, text)
 
 
-async def _ask(connection: UpstreamConnection, head: bytes, path: str, timeout_s: float) -> tuple[int, str]:
-    """Return the status of the response, or 0, and a description."""
+async def _ask(
+    connection: UpstreamConnection, head: bytes, path: str, timeout_s: float, words: str = ""
+) -> tuple[int, str]:
+    """Return the status and a description. The status is 0 without a response that contains `words`."""
     began = monotonic()
     connection.send_request(head, is_head=False)
     try:
-        await asyncio.wait_for(connection.response(), timeout_s)
+        async with asyncio.timeout(timeout_s):
+            await connection.response()
+            is_expected = not words or await _body_contains(connection, words)
     except TimeoutError:
         return 0, f"it accepts connections, but did not answer GET {path} within {timeout_s:g} s"
     except UpstreamError as error:
@@ -102,7 +110,18 @@ async def _ask(connection: UpstreamConnection, head: bytes, path: str, timeout_s
         async with asyncio.timeout(_HOLD_S):
             while await connection.read(PART_MIN_BYTES):
                 pass
-    return connection.status, f"it answered GET {path} with status {connection.status} in {took_ms:.0f} ms"
+    text = f"it answered GET {path} with status {connection.status} in {took_ms:.0f} ms"
+    return (connection.status, text) if is_expected else (0, f"{text}, but without {words[:80]!r}")
+
+
+async def _body_contains(connection: UpstreamConnection, words: str) -> bool:
+    """Return True if the start of the body has these whole words: "healthy" is not in "unhealthy"."""
+    body = bytearray()
+    while len(body) < _HEALTH_BODY_MAX_BYTES and (part := await connection.read(PART_MIN_BYTES)):
+        body += part
+    boundary = r"(?:(?<!\w)|(?!\w))"  # anywhere but between two letters or digits
+    text = body[:_HEALTH_BODY_MAX_BYTES].decode(errors="replace")
+    return re.search(boundary + re.escape(words) + boundary, text, re.ASCII) is not None
 
 
 class _Server(Struct, eq=False):
@@ -331,4 +350,4 @@ def _close_idle(server: _Server, now: float) -> None:
 
 
 def _probe_settings(proxy: Proxy) -> object:
-    return proxy.health_path, proxy.verify_tls, proxy.tls_name, proxy.request_headers
+    return proxy.health_path, proxy.health_body, proxy.verify_tls, proxy.tls_name, proxy.request_headers

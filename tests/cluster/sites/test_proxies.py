@@ -150,6 +150,11 @@ def test_upstreams_of_a_host_take_turns_at_every_gateway_even_without_a_balancer
         for url in (first.url, second.url):
             until(lambda url=url: served_by(url) == dict.fromkeys("abc", 2), "three healthy upstreams")
 
+        cluster.command("proxy", "set", "app.test", "--health", "/health", "--health-body", '"server": "b"')
+        until(lambda: served_by(first.url) == {"b": 6}, "the other host's probes to check the body")
+        assert not cluster.admin.set_proxy("app.test", health_path="").proxy.health_body
+        until(lambda: len(served_by(first.url)) == 3, "all upstreams to return")
+
         body = os.urandom(8 * MIB)
         assert fetch(first.url, "PUT", body, {"Host": "app.test"}).body == body
         with upgraded(first.url, "app.test") as peer:

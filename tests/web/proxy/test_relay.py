@@ -587,13 +587,39 @@ async def test_change_of_upstreams_interrupts_no_request_and_a_stop_ends_event_s
     ],
 )
 @staged
-async def test_only_the_status_of_a_health_path_decides_health(stage, health_path, response, state, text):
+async def test_status_decides_health_only_with_a_health_path(stage, health_path, response, state, text):
     upstream, proxy = await stage.upstream().start(), Proxy("a.test", "/api", health_path=health_path)
     probing = asyncio.create_task(probe(proxy, ProxyUpstream(upstream.url), stage.connect, asks=True))
     await upstream.answer(response)
     report = await probing
     assert report.state == state
     assert text in report.text
+
+
+@pytest.mark.parametrize(
+    ("words", "status", "body", "state"),
+    [
+        ("healthy", 200, b'{"status": "healthy"}', "up"),
+        ("healthy", 200, b'{"status": "unhealthy"}', "down"),
+        ("healthy", 503, b"healthy", "down"),
+        ("healthy", 200, b"", "down"),
+        ('"up":1', 200, b'\xff{"up":1}', "up"),
+        ('"up":1', 200, b'{"up":10}', "down"),
+        ("o.", 200, b"ok", "down"),
+        pytest.param("ok", 200, b" " * 65534 + b"ok", "up", id="at the limit"),
+        pytest.param("ok", 200, b" " * 65535 + b"ok", "down", id="beyond the limit"),
+    ],
+)
+@staged
+async def test_health_body_must_be_in_the_response_as_whole_words(stage, words, status, body, state):
+    upstream, proxy = await stage.upstream().start(), Proxy("a.test", health_path="/", health_body=words)
+    probing = asyncio.create_task(probe(proxy, ProxyUpstream(upstream.url), stage.connect, asks=True))
+    # A long body never ends, so a probe that read all of it would time out.
+    length = len(body) if len(body) < 100 else 1 << 40
+    await upstream.answer(b"HTTP/1.1 %d X\r\nContent-Length: %d\r\n\r\n%b" % (status, length, body))
+    report = await probing
+    assert report.state == state
+    assert f"with status {status}" in report.text
 
 
 @staged

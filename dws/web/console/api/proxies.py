@@ -33,6 +33,7 @@ class _Options(_Name):
 class _NewProxy(_Options, kw_only=True):
     upstreams: tuple[str, ...]
     health_path: str = ""
+    health_body: str = ""
     timeout_s: float = PROXY_TIMEOUT_S
     strip_prefix: bool = False
     compress: bool = True
@@ -48,6 +49,7 @@ class _Change(_Options):
     add: tuple[str, ...] = ()
     remove: tuple[str, ...] = ()
     health_path: str | None = None
+    health_body: str | None = None
     timeout_s: float | None = None
     strip_prefix: bool | None = None
     compress: bool | None = None

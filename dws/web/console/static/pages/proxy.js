@@ -73,6 +73,7 @@ function settingsCard(proxy) {
   const headers = (label, rules) => Object.keys(rules).length > 0 && [label, headerLines(rules)];
   return card("Settings", button("Change", change, "", "the settings"), details([
     ["Health check", proxy.health_path || "only connects"],
+    Boolean(proxy.health_body) && ["Healthy responses contain", proxy.health_body],
     proxy.path && ["Prefix", `${proxy.path} is ${proxy.strip_prefix ? "stripped" : "passed on"}`],
     ["Compression", proxy.compress ? "on" : "off"],
     ["Timeout", Number.isInteger(proxy.timeout_s) ? period(proxy.timeout_s) : `${proxy.timeout_s} seconds`],
