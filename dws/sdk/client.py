@@ -275,6 +275,7 @@ class Client(ClientState, ReconnectsAfterFork):
     bucket = _lazy(lambda calls: calls.bucket)
     private_prefixes = _blocking(ClientCalls.private_prefixes)
     create_access_key = _lazy(lambda calls: calls.create_access_key)
+    set_access_key = _lazy(lambda calls: calls.set_access_key)
     revoke_access_key = _lazy(lambda calls: calls.revoke_access_key)
     access_keys = _lazy(lambda calls: calls.access_keys)
     add_domain = _lazy(lambda calls: calls.add_domain)

@@ -6,6 +6,7 @@ admin role. When a method returns, its change is in force at every gateway.
 
 import time
 from collections.abc import Iterable, Sequence
+from itertools import chain
 from math import inf
 from typing import Final
 from urllib.parse import urlsplit
@@ -13,6 +14,8 @@ from urllib.parse import urlsplit
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from dws.access.policy import has_ended
+from dws.access.principal import FrontEnd, Principal
 from dws.access.visibility import published_at, visibility
 from dws.errors import BadName, BadRequest, ConfigError, Conflict, ErrorReason, NotConfigured, Refused
 from dws.hazards import ALLOW_LOSSES, NAMED_MAX, Consent, Hazard, Unsafe, require_accepted
@@ -369,7 +372,7 @@ class ConfigCalls(ClientCalls):
         self, name: str, *, read: Sequence[str] = (), write: Sequence[str] = (), deploy: Sequence[str] = (),
         admin: bool = False, valid_s: float | None = None, imported: tuple[str, str] | None = None,
         objects: Sequence[str] = (), by: str = "", no_delete: bool = False, no_list: bool = False,
-        allow_delete: Sequence[str] = (),
+        allow_delete: Sequence[str] = (), domains: Sequence[str] = (), upstreams: Sequence[str] = (),
     ) -> Credentials:  # fmt: skip
         """Create a key for S3, HTTP and deploys. The cluster must use keys. A revoked name can be reused.
 
@@ -383,11 +386,15 @@ class ConfigCalls(ClientCalls):
             no_delete: Forbid removing pages and versions, except below the prefixes in `allow_delete`. Only
                 a bucket's history protects against overwrites.
             no_list: Forbid listing. Neither this nor `no_delete` can be combined with `admin` or `deploy`.
+            domains: The host names that it may configure with `dws apply`.
+            upstreams: The servers to which the rules of those domains may send requests.
         """
         name, now = validation.checked_key_name(name), time.time()
-        read, write, deploy, objects = map(validation.checked_prefixes, (read, write, deploy, objects))
-        if not (admin or read or write or deploy or objects):
-            raise BadRequest("an access key needs at least one grant: a prefix to read, write or deploy")
+        key = validation.with_grants(
+            AccessKey(name, "", created_at=now), read=read, write=write, deploy=deploy, objects=objects,
+            admin=admin, domains=domains, upstreams=upstreams, no_delete=no_delete, no_list=no_list,
+            allow_delete=allow_delete,
+        )  # fmt: skip
         if valid_s is not None and not 0 < valid_s < float("inf"):
             raise BadRequest(f"valid_s must be None or a positive number of seconds, got {valid_s!r}")
         key_id, secret, sealed, sealed_for = await sealed_credentials(self, imported)
@@ -395,13 +402,32 @@ class ConfigCalls(ClientCalls):
         if existing is not None and not existing.revoked_at:
             raise Refused(f"the access key {name!r} already exists; revoke it first, or choose another name")
         expires_at = now + valid_s if valid_s else 0.0
-        key = AccessKey(
-            name, key_id, sealed, sealed_for, read, write, deploy, admin, now, expires_at, objects=objects
-        )
-        key = validation.with_limits(key, no_delete=no_delete, no_list=no_list, allow_delete=allow_delete)
+        key = replace(key, id=key_id, sealed_secret=sealed, sealed_for=sealed_for, expires_at=expires_at)
         key = await with_maker(self, key, by)
         await self._change(key, version, by, "access-key create", name, key.grants_text)
         return Credentials(key, secret)
+
+    async def set_access_key(
+        self, name: str, *, read: Sequence[str] = (), write: Sequence[str] = (), deploy: Sequence[str] = (),
+        objects: Sequence[str] = (), admin: bool = False, domains: Sequence[str] = (),
+        upstreams: Sequence[str] = (), no_delete: bool | None = None, no_list: bool | None = None,
+        allow_delete: Sequence[str] = (), by: str = "",
+    ) -> AccessKey:  # fmt: skip
+        """Replace all grants of a key, and keep its secret. Raises NotFound. See `create_access_key`.
+
+        The change also applies to the key's presigned URLs and share links. A limit that is None is kept.
+        """
+        old, version = await _existing_key(self, name)
+        key = validation.with_grants(
+            old, read=read, write=write, deploy=deploy, objects=objects, admin=admin, domains=domains,
+            upstreams=upstreams, no_delete=no_delete, no_list=no_list, allow_delete=allow_delete,
+        )  # fmt: skip
+        if key != old:
+            key = reissued(old, key, ClusterConfig(await self.internal.records(records.BUCKETS)), time.time())
+            detail = f"{key.grants_text} (before: {old.grants_text})"
+            await self._change(key, version, by, "access-key set", key.name, detail)
+        await require_in_force(self._runner)
+        return key
 
     async def revoke_access_key(self, name: str, *, by: str = "") -> AccessKey:
         """End an access key, with its token and its presigned URLs. Raises NotFound."""
@@ -687,14 +713,37 @@ async def amend_access_key(
     client: ClientCalls, name: str, changes: dict[str, object], detail: str
 ) -> AccessKey:
     """Change fields of a key that is not revoked. `detail` is for the audit log. Raises NotFound."""
+    key, version = await _existing_key(client, name)
+    if (changed := replace(key, **changes)) != key:
+        entry = AuditEntry(time.time(), "", "access-key set", key.name, detail)
+        await write_records(client, [RecordWrite.of(changed, version)], entry)
+    return changed
+
+
+async def _existing_key(client: ClientCalls, name: str) -> tuple[AccessKey, int]:
     name = validation.checked_key_name(name)
     key, version = await client.internal.setting(records.KEYS + name, AccessKey)
     if key is None or key.revoked_at:
         raise NotConfigured(f"the access key {name} was revoked" if key else f"no such access key: {name}")
-    if (changed := replace(key, **changes)) != key:
-        entry = AuditEntry(time.time(), "", "access-key set", name, detail)
-        await write_records(client, [RecordWrite.of(changed, version)], entry)
-    return changed
+    return key, version
+
+
+def reissued(old: AccessKey, key: AccessKey, config: ClusterConfig, now: float) -> AccessKey:
+    """Return a changed key whose new grants work. Raises Refused if that would revive an ended grant.
+
+    A bucket that reuses the name of a removed one accepts only keys that are newer than the removal.
+    """
+    holder = Principal.of_key(FrontEnd.HTTP, old)
+    ended = {it for it in chain(*key.grants.values()) if has_ended(holder, it, config)}
+    kept = ended.intersection(chain(*old.grants.values()))
+    if ended == kept:
+        return key
+    if kept:
+        raise Refused(
+            f"some grants of the access key {key.name} ended when their bucket was removed; leave out"
+            f" {', '.join(sorted(kept))}, and grant that in a second step if it is meant for the new bucket"
+        )
+    return replace(key, created_at=now)
 
 
 def _with_site(bucket: Bucket, is_site: bool | None) -> Bucket:

@@ -15,6 +15,7 @@ from dws.protocol.addresses import idna_name
 from dws.protocol.names import normalize_prefix, setting_error
 from dws.tenancy.records import ROOT, AccessKey
 from dws.tenancy.records.restrictions import Restriction, Right
+from dws.tenancy.upstreams import parse_upstream
 from patterns.address import bracketed
 
 NEW_BUCKET_RULE: Final = (
@@ -73,23 +74,49 @@ def checked_prefixes(texts: Iterable[str]) -> tuple[str, ...]:
     return tuple(dict.fromkeys(map(_checked_prefix, texts)))
 
 
-def with_limits(key: AccessKey, *, no_delete: bool, no_list: bool, allow_delete: Iterable[str]) -> AccessKey:
-    """Return a new key with the restrictions that these options of `dws access-key create` stand for."""
-    exceptions, option = checked_prefixes(allow_delete), "--no-delete" if no_delete else "--no-list"
-    if key.admin and (no_delete or no_list):
-        raise BadRequest(f"{option} cannot be combined with --admin, which can create keys without the limit")
-    if key.deploy and (no_delete or no_list):
-        reason = "a deploy lists and removes a site's files; create a separate key for deploys"
-        raise BadRequest(f"{option} cannot be combined with --deploy, because {reason}")
+def with_grants(
+    key: AccessKey, *, read: Iterable[str] = (), write: Iterable[str] = (), deploy: Iterable[str] = (),
+    objects: Iterable[str] = (), admin: bool = False, domains: Iterable[str] = (),
+    upstreams: Iterable[str] = (), no_delete: bool | None = None, no_list: bool | None = None,
+    allow_delete: Iterable[str] = (),
+) -> AccessKey:  # fmt: skip
+    """Return a key with exactly these grants. A limit that is None stays as it is."""
+    read, write, deploy, objects = map(checked_prefixes, (read, write, deploy, objects))
+    try:
+        upstreams = tuple(dict.fromkeys(parse_upstream(it).url for it in upstreams))
+    except ValueError as error:
+        raise BadRequest(str(error)) from None
+    key = replace(
+        key, read=read, write=write, deploy=deploy, objects=objects, admin=admin, upstreams=upstreams,
+        domains=tuple(dict.fromkeys(map(checked_host, domains))),
+    )  # fmt: skip
+    if not (admin or read or write or deploy or objects or key.domains):
+        raise BadRequest("an access key needs at least one grant: a prefix to read, write or deploy")
+    if upstreams and not key.domains:
+        raise BadRequest("--upstream applies only to the domains of --domain; pass both")
+    return _with_limits(key, no_delete, no_list, checked_prefixes(allow_delete))
+
+
+def _with_limits(
+    key: AccessKey, no_delete: bool | None, no_list: bool | None, exceptions: tuple[str, ...]
+) -> AccessKey:
     if exceptions and not no_delete:
         raise BadRequest("--allow-delete makes an exception from --no-delete; pass both or neither")
     for prefix in exceptions:
         if not prefix.startswith(key.objects + key.write):
             raise BadRequest(f"--allow-delete {prefix!r} is not within an --objects or --write grant")
-    withheld = [Restriction((Right.LIST,), ())] if no_list else []
-    if no_delete:
-        withheld.append(Restriction((Right.DELETE,), exceptions))
-    return replace(key, withheld=tuple(withheld))
+    limits = {Restriction((Right.LIST,), ()): no_list, Restriction((Right.DELETE,), exceptions): no_delete}
+    replaced = [it.rights for it, is_set in limits.items() if is_set is not None]
+    withheld = [it for it in key.withheld if it.rights not in replaced] + [it for it in limits if limits[it]]
+    option = "--no-delete" if any(Right.DELETE in it.rights for it in withheld) else "--no-list"
+    if key.admin and key.restriction_text:
+        raise BadRequest(f"--admin cannot be given to a restricted key: {key.restriction_text}")
+    if key.admin and withheld:
+        raise BadRequest(f"{option} cannot be combined with --admin, which can create keys without the limit")
+    if key.deploy and any(it.is_basic for it in withheld):
+        reason = "a deploy lists and removes a site's files; create a separate key for deploys"
+        raise BadRequest(f"{option} cannot be combined with --deploy, because {reason}")
+    return key if set(withheld) == set(key.withheld) else replace(key, withheld=tuple(withheld))
 
 
 def _checked_prefix(text: str) -> str:

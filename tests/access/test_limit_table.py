@@ -5,7 +5,7 @@ from urllib.parse import urljoin
 
 import pytest
 
-from dws.errors import BadRequest
+from dws.errors import BadRequest, Refused
 from dws.importing.iam import KeyImport
 from dws.importing.iam_export import read_export
 from dws.protocol.names import format_version
@@ -189,9 +189,54 @@ def test_limit_that_cannot_be_applied_is_refused(cluster, options, cause):
 def test_key_from_the_console_keeps_its_limits_after_unrestrict(cluster):
     name, api = new_name(), Api(cluster.console, cluster.admin_token)
     api.ok("POST", "keys", name=name, objects=["/b/"], no_delete=True, no_list=True, allow_delete=["/b/l/"])
-    assert "cannot be changed" in cluster.command("access-key", "unrestrict", name, check=False).output
+    assert "access-key set" in cluster.command("access-key", "unrestrict", name, check=False).output
     listed = cluster.command("access-key", "ls").output
     assert "objects /b/ (no list; no delete except in /b/l/)" in listed and f"{name} lacks" not in listed
+
+
+def test_narrowed_grants_apply_to_tokens_and_links_that_were_issued_before(cluster):
+    name, kept, lost = new_name(), cluster.bucket(public=False), cluster.bucket(public=False)
+    cluster.admin.put({f"/{kept}/a": b"x", f"/{lost}/a": b"x"})
+    made = cluster.admin.create_access_key(name, read=[f"/{kept}/", f"/{lost}/"])
+    api, s3 = Api(cluster.console, made.token), s3_client(cluster.s3, made.key.id, made.secret)
+    urls = {
+        it: [
+            s3.generate_presigned_url("get_object", {"Bucket": it, "Key": "a"}),
+            urljoin(cluster.console, api.ok("POST", "links", name=f"/{it}/a", valid_s=600)["url"]),
+        ]
+        for it in (kept, lost)
+    }
+
+    def statuses(bucket):
+        with_token = fetch(f"{cluster.gateway}/{bucket}/a", headers=api.headers)
+        return [it.status for it in (with_token, *map(fetch, urls[bucket]))]
+
+    assert statuses(lost) == [200] * 3
+    for _ in range(2):
+        cluster.command("access-key", "set", name, "--read", f"/{kept}/")
+    assert (statuses(kept), statuses(lost)) == ([200] * 3, [403] * 3)
+    entries = [(it.action, it.detail) for it in cluster.admin.audit_log() if it.target == name]
+    assert entries[1:] == [("access-key set", f"read /{kept}/ (before: read /{kept}/, read /{lost}/)")]
+
+
+def test_changed_key_keeps_its_limits_unless_they_are_named(cluster):
+    cluster.admin.create_access_key(name := new_name(), objects=["/b/"], no_delete=True, no_list=True)
+    assert "(no list; no delete)" in cluster.command("access-key", "set", name, "--objects", "/c/").output
+    assert "/c/ (no delete)" in cluster.command("access-key", "set", name, "--objects=/c/", "--list").output
+    with pytest.raises(BadRequest, match="--no-delete cannot be combined with --admin"):
+        cluster.admin.set_access_key(name, admin=True)
+
+
+def test_new_grant_works_for_a_reused_bucket_name_and_revives_no_ended_grant(cluster):
+    name, ended, new = new_name(), cluster.bucket(), cluster.bucket()
+    token = cluster.admin.create_access_key(name, read=[f"/{ended}/"]).token
+    for bucket in (ended, new):
+        cluster.admin.remove_bucket(bucket)
+        cluster.admin.create_bucket(bucket)
+    with pytest.raises(Refused, match=f"leave out /{ended}/"):
+        cluster.admin.set_access_key(name, read=[f"/{ended}/", f"/{new}/"])
+    cluster.admin.set_access_key(name, read=[f"/{new}/"])
+    assert Api(cluster.console, token).send("GET", "folder", path=f"/{new}/").status == 200
 
 
 @pytest.mark.parametrize("history_s", [0, 3600, None])

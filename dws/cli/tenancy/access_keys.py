@@ -1,10 +1,10 @@
-"""The `dws access-key` commands, which create, list and revoke named credentials."""
+"""The `dws access-key` commands, which create, change, list and revoke named credentials."""
 
 import shlex
 import time
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -13,7 +13,7 @@ from dws.access.principal import Action, FrontEnd, Principal
 from dws.cli import output, windows
 from dws.cli.history_text import command_text
 from dws.cli.local_path import LocalPath
-from dws.cli.session import Session, client_command, client_options, pass_session
+from dws.cli.session import Session, client_command, client_options, pass_session, stacked
 from dws.cli.tenancy.credential_files import read_credentials
 from dws.cli.tenancy.revocation import revoke
 from dws.cli.times import keep_seconds
@@ -28,8 +28,32 @@ if TYPE_CHECKING:
     from dws.sdk.config_calls import Credentials
     from dws.tenancy.records import AccessKey
 
-_Prefixes = tuple[str, ...]
 _grant_option = partial(click.option, metavar="PREFIX", type=windows.page_prefix, multiple=True)
+_grant_options = stacked(
+    _grant_option("--read", help="Allow reading under PREFIX; repeatable."),
+    _grant_option("--objects", help="Allow reading, writing and removing under PREFIX. Best for apps."),
+    _grant_option("--write", help="As --objects, and allow changing bucket settings, visibility and locks."),
+    _grant_option("--deploy", help="Allow deploys and rollbacks of sites at or under PREFIX; repeatable."),
+    click.option(
+        "--domain", "domains", metavar="HOST", multiple=True,
+        help="Allow `dws apply` for this domain or alias, with a site that the key may deploy; repeatable.",
+    ),
+    click.option(
+        "--upstream", "upstreams", metavar="ADDRESS", multiple=True,
+        help="Allow those domains to use this server as a proxy's upstream or a login service; repeatable.",
+    ),
+    click.option(
+        "--admin", is_flag=True,
+        help="Allow everything that S3, HTTP, the console and `dws login` offer, including creating keys.",
+    ),
+    click.option(
+        "--no-delete/--delete", default=None,
+        help="Forbid removing files and versions, also through lifecycle rules. The key can still overwrite"
+        " files, and only the bucket's history protects against that.",
+    ),
+    _grant_option("--allow-delete", help="Exempt PREFIX from --no-delete, as for restic; repeatable."),
+    click.option("--no-list/--list", default=None, help="Forbid listing. The key can still read by name."),
+)  # fmt: skip
 
 
 @click.group(
@@ -42,7 +66,7 @@ Examples:
 """,
 )
 def access_key() -> None:
-    """Create, list and revoke access keys for S3, HTTP and deploys.
+    """Create, change, list and revoke access keys for S3, HTTP and deploys.
 
     The cluster must have keys, and changes need its admin key.
     """
@@ -57,22 +81,7 @@ Examples:
 """
 )
 @click.argument("name")
-@_grant_option("--read", help="Allow reading under PREFIX; repeatable.")
-@_grant_option("--objects", help="Allow reading, writing and removing under PREFIX. Best for applications.")
-@_grant_option("--write", help="As --objects, and allow changing bucket settings, visibility and locks.")
-@_grant_option("--deploy", help="Allow deploys and rollbacks of the sites at or under PREFIX; repeatable.")
-@click.option(
-    "--admin",
-    is_flag=True,
-    help="Allow everything that S3, HTTP, the console and `dws login` offer, including creating keys.",
-)
-@click.option(
-    "--no-delete", is_flag=True,
-    help="Forbid removing files and versions, also through lifecycle rules. The key can still overwrite"
-    " files, and only the bucket's history protects against that.",
-)  # fmt: skip
-@_grant_option("--allow-delete", help="Exempt PREFIX from --no-delete, such as restic's locks; repeatable.")
-@click.option("--no-list", is_flag=True, help="Forbid listing. The key can still read a file by its name.")
+@_grant_options
 @click.option(
     "--for", "valid_s", metavar="TIME", type=keep_seconds,
     help="Let the key expire after this time, such as 12h or 90d. By default, it does not expire.",
@@ -84,17 +93,13 @@ Examples:
 )  # fmt: skip
 @client_command
 def create(
-    session: Session, /, name: str, read: _Prefixes, write: _Prefixes, deploy: _Prefixes, admin: bool,
-    objects: _Prefixes, valid_s: float | None, imported: str | None, no_delete: bool, no_list: bool,
-    allow_delete: _Prefixes,
-) -> None:  # fmt: skip
+    session: Session, /, name: str, valid_s: float | None, imported: str | None, **options: Any
+) -> None:
     """Create an access key, and print its secret once.
 
     S3 clients use AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. `dws deploy` and HTTP clients use DWS_TOKEN.
     """
-    if not (read or objects or write or deploy or admin):
-        raise click.UsageError("no access given; pass --read, --objects, --write, --deploy or --admin")
-    credentials, is_from_export = None, False
+    grants, credentials, is_from_export = _given_grants(options), None, False
     if imported is not None and (is_from_export := _is_zip(imported)):
         from dws.importing.iam_export import read_export
 
@@ -103,10 +108,7 @@ def create(
         with click.open_file(imported, "rb") as file:
             credentials = read_credentials(file)
     with session.client() as client:
-        made = client.create_access_key(
-            name, read=read, write=write, deploy=deploy, admin=admin, valid_s=valid_s, imported=credentials,
-            objects=objects, no_delete=no_delete, no_list=no_list, allow_delete=allow_delete,
-        )  # fmt: skip
+        made = client.create_access_key(name, valid_s=valid_s, imported=credentials, **grants)
         key = made.key
         if is_from_export:
             # A later import then notices when the account is deleted in MinIO.
@@ -121,6 +123,33 @@ def create(
         if not is_from_export:
             output.say("save the secret now; it cannot be shown again")
         _warn_of_buckets(session, client, Principal.of_key(FrontEnd.HTTP, key))
+
+
+@access_key.command(
+    "set", epilog="\b\nExamples:\n  dws access-key set app --objects /media/ --read /logos/\n"
+)
+@click.argument("name")
+@_grant_options
+@client_command
+def set_(session: Session, /, name: str, **options: Any) -> None:
+    """Replace all grants of an access key, and keep its secret.
+
+    The change also applies to its presigned URLs and share links. The key keeps --no-delete and --no-list
+    unless you pass --delete or --list.
+    """
+    grants = _given_grants(options)
+    with session.client() as client:
+        key = client.set_access_key(name, **grants)
+        if session.json:
+            output.emit_json(view_of(key))
+        output.say(f"the access key {key.name} has these grants: {output.printable(key.grants_text)}")
+        _warn_of_buckets(session, client, Principal.of_key(FrontEnd.HTTP, key))
+
+
+def _given_grants(options: dict[str, Any]) -> dict[str, Any]:
+    if not any(options[it] for it in ("read", "objects", "write", "deploy", "domains", "admin")):
+        raise click.UsageError("no access given; pass --read, --objects, --write, --deploy or --admin")
+    return {name: value for name, value in options.items() if value is not None}
 
 
 def _is_zip(path: str) -> bool:
@@ -183,8 +212,8 @@ def _kept_restrictions(client: "Client", name: str) -> tuple[Restriction, ...]:
     key = next((it.key for it in client.access_keys() if it.key.name == name and not it.key.revoked_at), None)
     if key and key.withheld and not (key.restriction_text or key.is_unrestricted):
         raise Refused(
-            f"the limits of the access key {key.name} are part of its grants, which cannot be changed:"
-            f" {key.grants_text}. Create another key with `dws access-key create`"
+            f"the limits of the access key {key.name} are part of its grants: {key.grants_text}."
+            " Change them with `dws access-key set`"
         )
     return key.basic_restrictions if key else ()
 

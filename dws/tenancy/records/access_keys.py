@@ -64,6 +64,8 @@ class AccessKey(Struct, frozen=True, omit_defaults=True):
         imported_from: The URL of the MinIO server that has its account, or UNKNOWN_SERVER, or "".
         made_by: The name of the access key that chose its secret. It is empty if the cluster's own keys were
             used, and in keys from before 0.7.0. `made_by_id` tells apart the keys that have had that name.
+        domains: The host names that it may configure with `dws apply`. `*.example.org` covers one label.
+        upstreams: The addresses to which the rules of those domains may send requests.
     """
 
     name: str
@@ -83,6 +85,8 @@ class AccessKey(Struct, frozen=True, omit_defaults=True):
     imported_from: str = ""
     made_by: str = ""
     made_by_id: str = ""
+    domains: tuple[str, ...] = ()
+    upstreams: tuple[str, ...] = ()
 
     @property
     def author(self) -> str:
@@ -101,6 +105,7 @@ class AccessKey(Struct, frozen=True, omit_defaults=True):
             "name": self.name, "id": self.id, **self.grants, "admin": self.admin,
             "created_at": self.created_at, "expires_at": self.expires_at or None,
             "revoked_at": self.revoked_at or None,
+            **({"domains": self.domains, "upstreams": self.upstreams} if self.domains else {}),
             **({"made_by": self.made_by} if self.made_by else {}),
             **({"withheld": msgspec.to_builtins(self.withheld)} if self.withheld else {}),
         }  # fmt: skip
@@ -109,6 +114,7 @@ class AccessKey(Struct, frozen=True, omit_defaults=True):
     def grants_text(self) -> str:
         """The grants for display, such as `objects /shop/, read /logos/ (no delete)`."""
         texts = [f"{verb} {each}" for verb, prefixes in self.grants.items() for each in prefixes]
+        texts += [*(f"domain {it}" for it in self.domains), *(f"upstream {it}" for it in self.upstreams)]
         limits = "; ".join(dict.fromkeys(it.text if it.is_basic else "restricted" for it in self.withheld))
         return ", ".join(["admin"] * self.admin + texts) + f" ({limits})" * bool(limits)
 

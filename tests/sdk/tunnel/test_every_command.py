@@ -37,6 +37,7 @@ THROUGH_TUNNEL = {
         "bucket rm none", "bulk abandon none", "cert renew none.test", "cert rm none.test",
         "domain rm none.test", "mv /shop/none /shop/b", "password rm /none --yes", "rm /shop/none",
         "access-key unrestrict none", "proxy rm none.test", "proxy set none.test :3000",
+        "access-key set none --read /shop",
     ],
     exits.FAILED: [
         "bucket reopen none --yes", "cert retry none.test", "node drain none", "node forget none",

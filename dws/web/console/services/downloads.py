@@ -181,7 +181,9 @@ class Downloads:
         for batch in chain.from_iterable(batches):
             pages = await self._locate(list({file.page for file in batch if file.page}), [])
             # A zip file can take hours, in which its key may be revoked or its bucket given to someone else.
-            await self._links.signer(download.name, download.link)
+            signer = await self._links.signer(download.name, download.link)
+            if signer.principal.key != download.caller.principal.key:
+                raise HttpError(403, "the grants of this link's access key have changed; download it again")
             small = pages if sum(page.size for page in pages) <= _ZIP_BATCH_BYTES else []
             bodies = await asyncio.gather(*map(self._cluster.fetcher.whole, small))
             fetched = {page.name: body for page, body in zip(small, bodies, strict=True)}
