@@ -7,9 +7,11 @@ from typing import Final
 
 import zmq
 
-from patterns.address import PORT_MAX, ipv6_error
+from patterns.address import PORT_MAX, ipv6_error, plain_host
 
 _ENDPOINT: Final = re.compile(r"tcp://(?P<host>[^/\s]+):(?P<port>\d+|\*)|ipc://(?P<path>\S+)")
+#: ZeroMQ binds to an IP address or to the name of a network interface.
+_LOOPBACK: Final = re.compile(r"127(\.\d+){3}|::1|localhost|lo0?")
 
 
 def at_least(name: str, number: object, least: int) -> int:
@@ -29,11 +31,17 @@ def blocking_function(name: str, function: object) -> None:
         raise ValueError(f"{name} must be a function that is not async, got {function!r:.80}")
 
 
-def to_bind(endpoint: object) -> str:
-    """Validate and return an endpoint that a socket can bind to."""
+def to_bind(endpoint: object, key: object, accept_strangers: bool) -> str:
+    """Validate and return a server's endpoint. Other hosts may reach it only with a key or with consent."""
     match = _match(endpoint)
     if match is None or _is_bad_port(match["port"]):
         raise ValueError(f"expected an endpoint such as tcp://*:5555 or ipc:///tmp/name, got {endpoint!r}")
+    is_local = match["host"] is None or _LOOPBACK.fullmatch(plain_host(match["host"]))
+    if key is None and not is_local and accept_strangers is not True:
+        raise ValueError(
+            f"a server at {endpoint} without a key would serve anyone who can reach this host; pass the same"
+            " key=... to the server and its clients, listen at 127.0.0.1, or pass accept_strangers=True"
+        )
     return match.string
 
 

@@ -1,8 +1,8 @@
 """Large file transfer: serve a directory, and download its files in chunks from one or more servers.
 
-    FileServer("tcp://*:5560", "videos").run()
+    FileServer("tcp://127.0.0.1:5560", "videos").run()
 
-    fetch("tcp://files:5560", "holiday.mp4", "here.mp4")
+    fetch("tcp://127.0.0.1:5560", "holiday.mp4", "here.mp4")
 
 Guarantees
   - A download is atomic: the file gets its final name only when it is complete and synced to disk.
@@ -49,9 +49,11 @@ class FileServer(Service):
 
     def __init__(
         self, endpoint: str, directory: str | Path, *, threads: int = 4, grace_s: float = GRACE_S,
-        key: Key = None,
+        key: Key = None, accept_strangers: bool = False,
     ) -> None:  # fmt: skip
-        super().__init__(endpoint, threads=threads, grace_s=grace_s, key=key)
+        super().__init__(
+            endpoint, threads=threads, grace_s=grace_s, key=key, accept_strangers=accept_strangers
+        )
         self._directory = Path(directory).resolve()
         if not self._directory.is_dir():
             raise NotADirectoryError(f"not a directory: {str(directory)!r}")

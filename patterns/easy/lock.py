@@ -1,8 +1,8 @@
 """A distributed lock: named, lease-based mutual exclusion for processes on any number of hosts.
 
-    LockServer("tcp://*:5558").run()
+    LockServer("tcp://127.0.0.1:5558").run()
 
-    lock = Lock("tcp://locks:5558", "the printer")     # in each process that shares it
+    lock = Lock("tcp://127.0.0.1:5558", "the printer")     # in each process that shares it
     with lock as number:
         print_page(number)
 
@@ -182,13 +182,14 @@ class LockServer(Server):
 
     def __init__(
         self, endpoint: str, *, lease_s: float = 5.0, held_max_s: float = 3600.0, grace_s: float = GRACE_S,
-        key: Key = None,
+        key: Key = None, accept_strangers: bool = False,
     ) -> None:  # fmt: skip
         if seconds("lease_s", lease_s) < _LEASE_MIN_S or seconds("held_max_s", held_max_s) < lease_s:
             raise ValueError(
                 f"expected {_LEASE_MIN_S:g} <= lease_s <= held_max_s, got {lease_s} and {held_max_s}"
             )
-        super().__init__(endpoint, lambda address: _LockServerIO(address, lease_s, held_max_s), key, grace_s)
+        work = partial(_LockServerIO, lease_s=lease_s, held_max_s=held_max_s)
+        super().__init__(endpoint, work, key, grace_s, accept_strangers)
 
 
 class _LockIO:

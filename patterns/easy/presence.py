@@ -1,8 +1,8 @@
 """Group membership: every client sees which named members join and leave.
 
-    PresenceServer("tcp://*:5559").run()
+    PresenceServer("tcp://127.0.0.1:5559").run()
 
-    with Presence("tcp://who:5559", "printer 3", {"pages": 120}) as presence:     # omit the name to observe
+    with Presence("tcp://127.0.0.1:5559", "printer 3", {"pages": 120}) as presence:  # or no name, to observe
         print(presence.who())                                                     # names and their values
         for change in presence:
             print(change.name, "is there" if change.is_there else "is gone")
@@ -152,8 +152,10 @@ class _PresenceServerIO(Publishing):
 
 
 class PresenceServer(Server):
-    def __init__(self, endpoint: str, *, grace_s: float = GRACE_S, key: Key = None) -> None:
-        super().__init__(endpoint, _PresenceServerIO, key, grace_s)
+    def __init__(
+        self, endpoint: str, *, grace_s: float = GRACE_S, key: Key = None, accept_strangers: bool = False
+    ) -> None:
+        super().__init__(endpoint, _PresenceServerIO, key, grace_s, accept_strangers)
 
 
 class _PresenceIO(Subscribing):

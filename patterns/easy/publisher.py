@@ -1,9 +1,9 @@
 """Reliable publish/subscribe: numbered updates, and each topic's latest value for late subscribers.
 
-    with Publisher("tcp://*:5557", "prices.sqlite") as publisher:
+    with Publisher("tcp://127.0.0.1:5557", "prices.sqlite") as publisher:
         publisher.publish("gold", 2641.5)
 
-    with Subscriber("tcp://prices:5557", "seen") as subscriber:       # any number
+    with Subscriber("tcp://127.0.0.1:5557", "seen") as subscriber:    # any number
         for update in subscriber:
             print(update.topic, update.value)
 
@@ -244,10 +244,11 @@ class Publisher(Threaded):
         history_max_bytes: int = 64 << 20,
         grace_s: float = GRACE_S,
         key: Key = None,
+        accept_strangers: bool = False,
     ) -> None:
         super().__init__(key, grace_s)
         at_least("history_max_bytes", history_max_bytes, 1)
-        self._work = Publishing(to_bind(endpoint), path, history_max_bytes, initial)
+        self._work = Publishing(to_bind(endpoint, key, accept_strangers), path, history_max_bytes, initial)
         self._start(self._open)
         self.endpoint = self._work.endpoint
 
@@ -277,10 +278,11 @@ class AsyncPublisher(InAsyncio):
         history_max_bytes: int = 64 << 20,
         grace_s: float = GRACE_S,
         key: Key = None,
+        accept_strangers: bool = False,
     ) -> None:
         super().__init__(key, grace_s)
         at_least("history_max_bytes", history_max_bytes, 1)
-        self._work = Publishing(to_bind(endpoint), path, history_max_bytes, initial)
+        self._work = Publishing(to_bind(endpoint, key, accept_strangers), path, history_max_bytes, initial)
         self.endpoint = endpoint
 
     async def publish(self, topic: str, value: object) -> int:

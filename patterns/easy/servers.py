@@ -70,7 +70,11 @@ class _Lifecycle(ABC, Generic[_Loop]):
             self.stop()
         return loop
 
-    async def _run_async(self) -> None:
+    async def run_async(self) -> None:
+        """Serve until Ctrl-C, SIGTERM, `stop` or `close`, and then drain. A signal then ends the program.
+
+        Cancelling this task skips the drain.
+        """
         with stopping_on_signal(self.stop, then_exit=True, signals=self._RUN_SIGNALS):
             async with self:
                 loop = self._loop
@@ -113,10 +117,6 @@ class Threaded(_Lifecycle[ThreadLoop]):
                 loop.begin_closing(0)
                 self.close()
 
-    async def run_async(self) -> None:
-        """Serve in background threads, and wait in asyncio. See `InAsyncio.run`."""
-        await self._run_async()
-
     def close(self, grace_s: float | None = None) -> None:
         """Drain and disconnect. Idempotent. `grace_s` overrides the constructor's, and 0 skips the drain."""
         with self._closing(grace_s) as loop:
@@ -148,11 +148,8 @@ class InAsyncio(_Lifecycle[AsyncioLoop]):
     """The base class of the objects whose sockets are in the caller's asyncio loop."""
 
     async def run(self) -> None:
-        """Serve until Ctrl-C, SIGTERM, `stop` or `close`, and then drain. A signal then ends the program.
-
-        Cancelling this task skips the drain.
-        """
-        await self._run_async()
+        """Serve until the end of the drain. This is the same as `run_async`."""
+        await self.run_async()
 
     async def close(self, grace_s: float | None = None) -> None:
         """Drain and disconnect. Idempotent. `grace_s` overrides the constructor's, and 0 skips the drain."""
@@ -168,10 +165,10 @@ class Server(Threaded):
     """A server that listens at `endpoint`. With port `*`, it binds a free port and updates `endpoint`."""
 
     def __init__(
-        self, endpoint: str, work: Callable[[str], Bound], key: Key = None, grace_s: float = GRACE_S
+        self, endpoint: str, work: Callable[[str], Bound], key: Key, grace_s: float, accept_strangers: bool
     ) -> None:
         super().__init__(key, grace_s)
-        self.endpoint = to_bind(endpoint)
+        self.endpoint = to_bind(endpoint, key, accept_strangers)
         self._make_work = work
 
     def _open(self) -> ThreadLoop:

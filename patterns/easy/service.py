@@ -1,6 +1,6 @@
 """Remote procedure calls: a Service exposes functions, and a Client calls them.
 
-    service = Service("tcp://*:5555")
+    service = Service("tcp://127.0.0.1:5555")
 
     @service.method
     def add(a, b):
@@ -139,9 +139,9 @@ class Service(ThreadHost):
 
     def __init__(
         self, endpoint: str, *, threads: int = 1, waiting_max: int = 1000, grace_s: float = GRACE_S,
-        key: Key = None,
+        key: Key = None, accept_strangers: bool = False,
     ) -> None:  # fmt: skip
-        self.endpoint = to_bind(endpoint)
+        self.endpoint = to_bind(endpoint, key, accept_strangers)
         self._methods = Handlers(self._METHOD)
         at_least("waiting_max", waiting_max, 0)
         work = partial(_ServiceIO, endpoint, self._KIND, waiting_max, weakref.proxy(self))
@@ -158,9 +158,9 @@ class AsyncService(TaskHost):
 
     def __init__(
         self, endpoint: str, *, tasks: int = 100, waiting_max: int = 1000, grace_s: float = GRACE_S,
-        key: Key = None,
+        key: Key = None, accept_strangers: bool = False,
     ) -> None:  # fmt: skip
-        self.endpoint = to_bind(endpoint)
+        self.endpoint = to_bind(endpoint, key, accept_strangers)
         self._methods = Handlers("method")
         at_least("waiting_max", waiting_max, 0)
         work = partial(_ServiceIO, endpoint, Kind.SERVICE, waiting_max, weakref.proxy(self))

@@ -30,6 +30,7 @@ FRAMES_MAX_BYTES: Final = 1024
 _PART: Final = struct.Struct(">cI")
 _BYTES: Final = b"b"
 _JSON: Final = b"j"
+_to_json: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
 
 
 class HandlerError(Exception):
@@ -62,7 +63,8 @@ def pack(values: Iterable[object]) -> bytes:
             kind, content = _BYTES, bytes(value)
         else:
             try:
-                kind, content = _JSON, json.dumps(value, separators=(",", ":")).encode()
+                # UTF-8 has no lone surrogates, and Python's escape for one is also JSON's.
+                kind, content = _JSON, _to_json(value).encode(errors="backslashreplace")
             except (TypeError, ValueError, RecursionError) as error:
                 raise TypeError(f"expected bytes or a JSON value, got {value!r:.80}: {error}") from None
         parts += (_PART.pack(kind, len(content)), content)

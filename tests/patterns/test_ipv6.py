@@ -56,9 +56,9 @@ def test_the_ipv6_wildcard_accepts_both_families(host: str) -> None:
 
 @pytest.mark.parametrize(("host", "bound"), [("*", "0.0.0.0"), ("127.0.0.1", "127.0.0.1")])
 def test_an_ipv4_endpoint_stays_ipv4(host: str, bound: str) -> None:
-    with serving(f"tcp://{host}:*") as service:
+    with serving(f"tcp://{host}:*", KEY) as service:
         assert service.endpoint.startswith(f"tcp://{bound}:")
-        with Client(f"tcp://localhost:{Address.parse(service.endpoint).port}") as client:
+        with Client(f"tcp://localhost:{Address.parse(service.endpoint).port}", key=KEY) as client:
             assert client.call("echo", "hello") == "hello"
 
 

@@ -1,8 +1,8 @@
 """A distributed job queue: producers submit jobs, and workers, which may crash, run them.
 
-    JobQueue("tcp://*:5556", "jobs.sqlite").run()
+    JobQueue("tcp://127.0.0.1:5556", "jobs.sqlite").run()
 
-    worker = Worker("tcp://queue:5556")          # start any number of workers, at any time
+    worker = Worker("tcp://127.0.0.1:5556")          # start any number of workers, at any time
 
     @worker.task
     def square(number):
@@ -10,7 +10,7 @@
 
     worker.run()
 
-    with Producer("tcp://queue:5556") as producer:
+    with Producer("tcp://127.0.0.1:5556") as producer:
         print(producer.submit("square", 7).result())
 
 Guarantees

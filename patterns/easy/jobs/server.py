@@ -305,6 +305,7 @@ class JobQueue(Server):
         overflow_max: int = 30_000,
         grace_s: float = GRACE_S,
         key: Key = None,
+        accept_strangers: bool = False,
     ) -> None:
         make_backlog = partial(
             Backlog,
@@ -316,4 +317,6 @@ class JobQueue(Server):
             at_least("overflow_max", overflow_max, 0),
             at_least("results_max_bytes", results_max_bytes, 1),
         )
-        super().__init__(endpoint, lambda endpoint: _QueueIO(endpoint, path, make_backlog()), key, grace_s)
+        super().__init__(
+            endpoint, lambda address: _QueueIO(address, path, make_backlog()), key, grace_s, accept_strangers
+        )

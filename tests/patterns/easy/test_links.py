@@ -9,7 +9,10 @@ import pytest
 import zmq
 
 from patterns.easy import (
+    AsyncPublisher,
+    AsyncService,
     Client,
+    FileServer,
     HandlerError,
     JobQueue,
     Lock,
@@ -97,3 +100,21 @@ def test_server_keeps_working_after_malformed_requests(
             pass
         use(server)
     # Its end would raise what had ended it before.
+
+
+@pytest.mark.parametrize(
+    "make",
+    [Service, AsyncService, partial(FileServer, directory="."), JobQueue, Publisher, AsyncPublisher,
+     LockServer, PresenceServer],
+)  # fmt: skip
+def test_server_without_a_key_refuses_an_address_that_other_hosts_can_reach(make) -> None:
+    for host in ("*", "0.0.0.0", "[::]", "192.0.2.1", "eth0", "127.0.0.1.example.test"):
+        with pytest.raises(ValueError, match="pass accept_strangers=True"):
+            make(f"tcp://{host}:5555")
+
+
+def test_server_needs_no_consent_on_loopback_or_with_a_key() -> None:
+    for host in ("127.0.0.2", "[::1]", "[::ffff:127.0.0.1]", "lo"):
+        assert Service(f"tcp://{host}:5555").endpoint == f"tcp://{host}:5555"
+    for options in ({"key": "k" * 32}, {"accept_strangers": True}):
+        assert JobQueue("tcp://*:5555", **options).endpoint == "tcp://*:5555"

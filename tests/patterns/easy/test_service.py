@@ -77,6 +77,18 @@ def test_arguments_and_results_are_plain_values_or_bytes(client: Client) -> None
     assert client.call("same", large) == large
 
 
+def test_text_counts_with_its_utf_8_size(client: Client) -> None:
+    for text in ("网" * (3 << 20), "lone \\\udc80 surrogate"):
+        assert client.call("same", text) == text
+
+
+def test_async_service_runs_until_it_is_stopped() -> None:
+    service = AsyncService(ANY_PORT)
+    service.stop()
+    asyncio.run(service.run_async())
+    assert service.endpoint != ANY_PORT
+
+
 def test_handler_error_reaches_the_client_and_the_service_keeps_running(client: Client) -> None:
     with pytest.raises(HandlerError, match="ZeroDivisionError: division by zero") as caught:
         client.call("divide", 1, 0)
