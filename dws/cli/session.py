@@ -202,6 +202,7 @@ class Session:
             output.warn(f"{warning}; trying to connect anyway")
         options.setdefault("on_silence", self._report_silence)
         client = connect(self.address, **options)
+        client.internal.runner.on_warning = lambda text: output.warn(output.printable(text))
         _check_hosts_at_exit(client)
         collector.resume()
         return client

@@ -4,6 +4,7 @@ That writer keeps the fields that a newer version has stored; see `dws.tenancy.r
 """
 
 import getpass
+import logging
 import os
 import secrets
 import socket
@@ -14,13 +15,17 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.errors import DwsError, Full, Refused, TooFewServers
-from dws.protocol.messages import ABSENT, ANY
+from dws.protocol.messages import ABSENT, ANY, Record
+from dws.protocol.names import CONFIG_PREFIX
 from dws.protocol.temporary_pages import AUDIT_KEEP_S
 from dws.sdk.calls import ClientCalls, IsWanted
 from dws.tenancy.audit import AuditEntry, with_records
-from dws.tenancy.records import Setting, extra_of, page_of
-from dws.tenancy.records.registry import check_readable
+from dws.tenancy.records import Setting, extra_of, page_of, setting_of
+from dws.tenancy.records.marks import Mark, mark_in, with_mark
+from dws.tenancy.records.registry import check_readable, removal_time
 from dws.tenancy.rewriting import rewritten
+
+_log = logging.getLogger("dws.client")
 
 
 def local_user() -> str:
@@ -39,17 +44,18 @@ async def author_of(client: ClientCalls, claimed: str = "") -> str:
 
 
 async def put_audited(
-    client: ClientCalls, pages: Mapping[str, bytes], entry: AuditEntry, *,
+    client: ClientCalls, pages: Mapping[str, bytes], entry: AuditEntry, *others: AuditEntry,
     conditions: Mapping[str, int] | None = None, extras: Mapping[str, Mapping[str, str]] | None = None,
     content_types: Mapping[str, str] | None = None, is_wanted: IsWanted = None,
 ) -> None:  # fmt: skip
-    """Store pages and an audit entry in one atomic batch. `author_of` decides the entry's author."""
-    entry = replace(entry, by=await author_of(client, entry.by))
-    name = entry.page(secrets.token_hex(4))
+    """Store pages and audit entries in one atomic batch. `author_of` decides each entry's author."""
+    entries = (entry, *others)
+    log = {it.page(secrets.token_hex(4)): replace(it, by=await author_of(client, it.by)) for it in entries}
     await client.put(
-        {**pages, name: b""}, conditions={**(conditions or {}), name: ABSENT}, modified={name: entry.at},
-        extras={**(extras or {}), name: with_records(entry.extra, pages)},
-        expires={name: entry.at + AUDIT_KEEP_S}, content_types=content_types, is_wanted=is_wanted,
+        {**pages, **dict.fromkeys(log, b"")}, conditions={**(conditions or {}), **dict.fromkeys(log, ABSENT)},
+        extras={**(extras or {}), **{name: with_records(it.extra, pages) for name, it in log.items()}},
+        modified={name: it.at for name, it in log.items()}, content_types=content_types, is_wanted=is_wanted,
+        expires={name: it.at + AUDIT_KEEP_S for name, it in log.items()},
     )  # fmt: skip
 
 
@@ -71,6 +77,7 @@ class RecordWrite(NamedTuple):
 
     Attributes:
         record: The structure that `extra` encodes, or None to replace the page with exactly this metadata.
+        mark: The file that declares the record from now on. With None, the record keeps its mark.
     """
 
     page: str
@@ -78,33 +85,57 @@ class RecordWrite(NamedTuple):
     extra: Mapping[str, str]
     version: int
     content: bytes = b""
+    mark: Mark | None = None
 
     @classmethod
     def of(cls, setting: Setting, version: int, content: bytes = b"") -> "RecordWrite":
         return cls(page_of(setting), setting, extra_of(setting), version, content)
 
 
-async def write_records(client: ClientCalls, writes: Sequence[RecordWrite], entry: AuditEntry) -> None:
-    """Store records and their audit entry atomically. Raises BadRequest, Conflict or Refused."""
-    extras = {it.page: await _extra_for(client, it) for it in writes}
+async def write_records(client: ClientCalls, writes: Sequence[RecordWrite], *entries: AuditEntry) -> None:
+    """Store records and their audit entries atomically. Raises BadRequest, Conflict or Refused."""
+    stored = await _replaced_pages(client, writes)
+    extras = {it.page: _extra_for(it, stored.get(it.page)) for it in writes}
     conditions = {it.page: it.version for it in writes}
     pages = {it.page: it.content for it in writes}
-    await put_audited(client, pages, entry, conditions=conditions, extras=extras)
+    await put_audited(client, pages, *entries, conditions=conditions, extras=extras)
+    for write in writes:
+        page = stored.get(write.page)
+        if write.mark is None and page and (file := _mark_of(page).file) and setting_of(page) != write.record:
+            (client.internal.runner.on_warning or _log.warning)(
+                f"the file {file!r} declares {write.page.removeprefix(CONFIG_PREFIX)}, and will win at the"
+                " next `dws apply`; make this change in that file too"
+            )
 
 
 async def write_status(client: ClientCalls, write: RecordWrite, timeout_s: float) -> int:
     """Store a record that the cluster updates without an audit entry, and return its new version."""
-    pages, extras = {write.page: write.content}, {write.page: await _extra_for(client, write)}
+    stored = await _replaced_pages(client, [write])
+    pages, extras = {write.page: write.content}, {write.page: _extra_for(write, stored.get(write.page))}
     put = await client.put(pages, conditions={write.page: write.version}, extras=extras, timeout_s=timeout_s)
     return put.version
 
 
-async def _extra_for(client: ClientCalls, write: RecordWrite) -> Mapping[str, str]:
+async def _replaced_pages(client: ClientCalls, writes: Sequence[RecordWrite]) -> dict[str, Record]:
+    """Return the pages that some writes replace. With another version, a write fails its condition."""
+    versions = {it.page: it.version for it in writes if it.version != ABSENT}
+    pages = (it.record for it in await client.stat(versions) if it) if versions else ()
+    return {it.name: it for it in pages if versions[it.name] in (ANY, it.version)}
+
+
+def _mark_of(page: Record | None) -> Mark:
+    return Mark() if page is None or removal_time(setting_of(page)) else mark_in(page.extra)
+
+
+def _extra_for(write: RecordWrite, stored: Record | None) -> Mapping[str, str]:
     """Return the metadata to store. Raises BadRequest for an invalid record, or Refused."""
     if write.record is None:
         return write.extra
     check_readable(write.page, write.record)
-    stat = None if write.version == ABSENT else (await client.stat([write.page]))[0]
-    # With another version, the put fails its condition.
-    stored = stat.record if stat and write.version in (ANY, stat.record.version) else None
-    return rewritten(write.page, stored.extra if stored else {}, write.extra, write.record)
+    extra = rewritten(write.page, stored.extra if stored else {}, write.extra, write.record)
+    if (mark := write.mark) is None:
+        mark = _mark_of(stored)
+        # A command may have replaced the secret. That of a revoked key must stay recognizable.
+        if stored and mark.secret and setting_of(stored) != write.record and not removal_time(write.record):
+            mark = replace(mark, secret=b"")
+    return with_mark(extra, mark)

@@ -26,6 +26,7 @@ from dws.tenancy.records import (
     checksum_of,
     setting_of,
 )
+from dws.tenancy.records.marks import mark_in
 from dws.tenancy.records.registry import removal_time, required_prefixes
 
 DEFAULTS: Final = Bucket(ROOT)
@@ -97,13 +98,17 @@ class ClusterConfig:
         """The readable records by page name, including those that mark a removal."""
         self.withheld: dict[str, str] = {}
         """The prefixes that are not served, each with the page of the required record that is unreadable."""
-        self.decoded: dict[str, tuple[int, int, Setting | None]] = {}
-        """The version, the checksum and the record of each page."""
+        self.declared_by: dict[str, str] = {}
+        """The name of the file of `dws apply` that declares a record in use, by the record's page."""
+        self.decoded: dict[str, tuple[int, int, Setting | None, str]] = {}
+        """The version, the checksum, the record and the declaring file of each page."""
         for record in records:
             name, version = record.name, record.version
             if (decoded := earlier.decoded.get(name) if earlier else None) is None or decoded[0] != version:
-                decoded = version, checksum_of(name, version), setting_of(record)
-            _, checksum, setting = self.decoded[name] = decoded
+                decoded = version, checksum_of(name, version), setting_of(record), mark_in(record.extra).file
+            _, checksum, setting, file = self.decoded[name] = decoded
+            if file and not removal_time(setting):
+                self.declared_by[name] = file
             self.checksum ^= checksum
             if setting is None:
                 self.withheld |= dict.fromkeys(required_prefixes(record.extra), name)

@@ -92,6 +92,7 @@ class Dispatcher(ABC):
         self.closed = False
         self.on_balancer_request: Callable[[object], None] | None = None
         self.on_protection: Callable[[], None] | None = None
+        self.on_warning: Callable[[str], None] | None = None
         # Reentrant, because the garbage collector may close a page in a thread that holds the lock.
         self.lock = threading.RLock()
         self.served: Counter[str] = Counter()

@@ -1,0 +1,42 @@
+"""The mark with which a record of any kind remembers the file of `dws apply` that declared it.
+
+The mark is an entry of the page's metadata beside the record's document, so no record type has a field for
+it, and writers of dws 0.7.0 keep it like any other entry that they do not know.
+"""
+
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+from dws.tenancy.records.kind import Extra
+
+_ENTRY: Final = "declared"
+
+
+class Mark(Struct, frozen=True, omit_defaults=True):
+    """Who declared a record. `Mark()` stands for a record that no file declares.
+
+    Attributes:
+        file: The `name` in the file.
+        keys: Those of the file's keys that have no effect unless a file sets them, such as `lifecycle`.
+        secret: A salted hash of the record's secret, by which the next run sees that a variable has changed.
+    """
+
+    file: str = ""
+    keys: tuple[str, ...] = ()
+    secret: bytes = b""
+
+
+def mark_in(extra: Extra) -> Mark:
+    """Return the mark in a page's metadata. An unreadable one counts as none."""
+    try:
+        return msgspec.json.decode(extra[_ENTRY], type=Mark) if _ENTRY in extra else Mark()
+    except msgspec.DecodeError:
+        return Mark()
+
+
+def with_mark(extra: Extra, mark: Mark) -> Extra:
+    """Return a page's metadata with another mark."""
+    others = {entry: text for entry, text in extra.items() if entry != _ENTRY}
+    return others | {_ENTRY: msgspec.json.encode(mark).decode()} if mark.file else others
