@@ -6,6 +6,7 @@
 import secrets
 import sqlite3
 from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -57,6 +58,8 @@ class _File:
         self._database.execute("PRAGMA locking_mode = EXCLUSIVE")
         self._database.execute("PRAGMA journal_mode = WAL")
         self._database.execute("PRAGMA synchronous = FULL")
+        # Some builds overwrite deleted rows with zeros by default, which writes each large row twice.
+        self._database.execute("PRAGMA secure_delete = FAST")
         (found,) = self._database.execute("PRAGMA application_id").fetchone()
         (tables,) = self._database.execute("SELECT count(*) FROM sqlite_schema").fetchone()
         if tables and found != self.application_id:
@@ -70,6 +73,16 @@ class _File:
     def commit(self) -> None:
         if self._database.in_transaction:
             self._database.execute("COMMIT")
+
+    @contextmanager
+    def transaction(self) -> Iterator[None]:
+        """Commit the changes of a block. If the disk fails, discard them all and raise OSError."""
+        try:
+            yield
+            self.commit()
+        except sqlite3.DatabaseError as error:
+            self._database.rollback()
+            raise OSError(str(error)) from error
 
     def close(self) -> None:
         """Close the file, discarding uncommitted changes."""
