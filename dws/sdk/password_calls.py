@@ -1,6 +1,5 @@
 """The client methods for site passwords. Each change is one conditional write with its audit entry."""
 
-import os
 import time
 from collections.abc import Sequence
 from typing import Final
@@ -12,6 +11,7 @@ from dws.primitives.grouping import grouped
 from dws.protocol.names import CONFIG_PREFIX
 from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.calls import ClientCalls
+from dws.sdk.config_calls import check_gateways_serve
 from dws.sdk.password_review import doubling_hazards, meant_prefix, new_password_hazards, password_time
 from dws.sdk.publication import password_removal_hazards
 from dws.sdk.secret_search import secret_names
@@ -30,22 +30,27 @@ class PasswordCalls(ClientCalls):
     """Changes need the admin role, and are in force at every gateway unless NotInForce is raised."""
 
     async def set_password(
-        self, prefix: str, user: str, password: str, *, previews: bool = False, by: str = "",
-        allow_public: bool = False, allow_losses: bool = False,
+        self, prefix: str, user: str, password: str = "", *, previews: bool = False, by: str = "",
+        allow_public: bool = False, allow_losses: bool = False, password_hash: str = "",
     ) -> PasswordInfo:  # fmt: skip
         """Add a user to a prefix, or change that user's password.
 
         Visitors then need a password for the files, releases, previews and apps below the prefix, or with
         `previews` only for its previews. The longest prefix with passwords decides. `prefix` is a folder, or
-        an address such as `HOST/PATH` or a URL. Raises BadName or BadRequest.
+        an address such as `HOST/PATH` or a URL. Raises BadName or BadRequest. In place of the password,
+        `password_hash` takes a bcrypt hash from Caddy or htpasswd, or one from `dws password hash`.
 
         Raises Unsafe if the prefix covers nothing and looks like a typo, unless `allow_public` is set, or if
         a rule file has a password for a narrower path, unless `allow_losses` is set.
         """
         check_target(prefix)
         user = passwords.checked_user(user)
-        password, salt = passwords.checked_password(password), os.urandom(passwords.SALT_BYTES)
-        hashed = await self._runner.offload(passwords.hash_password, password, salt)
+        if not password_hash:
+            hashed = await self._runner.offload(passwords.new_hash, password)
+        elif password:
+            raise BadRequest("give either a password or its hash, but not both")
+        elif not (hashed := passwords.checked_hash(password_hash, user)).startswith("$scrypt$"):
+            check_gateways_serve(await self.status(), "a bcrypt hash")
         config, is_address = await self.internal.config(), bool(host_and_path(prefix)[0])
         prefix = resolved_prefix(config, prefix)
         if previews and not passwords.is_folder_prefix(prefix):
@@ -56,7 +61,8 @@ class PasswordCalls(ClientCalls):
             prefix = meant if is_address and meant.lower() == prefix.lower() else prefix
             hazards = await new_password_hazards(self, config, prefix, meant, previews)
             require_accepted(hazards, Consent.of(allow_public=allow_public, allow_losses=allow_losses))
-        record = SitePassword(prefix, user, bool(previews), salt, hashed, password_time(config, prefix))
+        record = SitePassword(prefix, user, bool(previews), set_at=password_time(config, prefix))
+        record = passwords.with_hash(record, hashed)
         _, version = await self.internal.setting(page_of(record), SitePassword)
         mark = "" if (prefix, record.previews) in config.passwords else passwords.FIRST_MARK
         info = PasswordInfo.of(record, config)

@@ -2,11 +2,16 @@
 
 import hashlib
 import hmac
+import os
+import re
 import unicodedata
-from collections.abc import Iterable
+from base64 import b64decode, b64encode
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from typing import Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from dws.errors import BadRequest
 from dws.protocol.names import check_path
@@ -15,11 +20,19 @@ from dws.tenancy.records import ROOT, Domain, SitePassword
 from dws.tenancy.records.proxies import DOMAIN_SCOPES, domain_scope
 from dws.tenancy.validation import checked_prefixes
 
-SALT_BYTES: Final = 16
 #: The start of the audit detail for a password that protects a prefix which had none.
 FIRST_MARK: Final = "first "
 _USER_MAX_BYTES: Final = 128
 _PASSWORD_MAX_BYTES: Final = 1024
+_SALT_BYTES: Final = 16
+#: A scrypt hash in the PHC string format. The salt and the hash follow in Base64 without padding.
+_SCRYPT_START: Final = "$scrypt$ln=14,r=8,p=1$"
+_SCRYPT: Final = re.compile(re.escape(_SCRYPT_START) + r"([A-Za-z0-9+/]{22})\$([A-Za-z0-9+/]{43})")
+#: The cost is the first group. The last character of the salt has four unused bits.
+_BCRYPT: Final = re.compile(r"\$2[aby]\$([0-9]{2})\$[./A-Za-z0-9]{21}[.Oeu][./A-Za-z0-9]{31}")
+#: The highest is Caddy's default, at which one check takes about a second. Each step doubles the time.
+_BCRYPT_COSTS: Final = range(4, 15)
+_BCRYPT_PASSWORD_MAX_BYTES: Final = 72
 
 
 class PasswordInfo(Struct, frozen=True, order=True):
@@ -102,6 +115,8 @@ def checked_password(text: str) -> str:
     """Return a password as browsers send it. Raises BadRequest."""
     if text.strip() not in ("", text):
         raise BadRequest("a password cannot begin or end with a space or a line break")
+    if _BCRYPT.fullmatch(text.rpartition(":")[2]) or _SCRYPT.fullmatch(text):
+        raise BadRequest("the password is a hash; pass it with --hash, or as `password_hash` in Python")
     return _checked("password", text.strip(), _PASSWORD_MAX_BYTES)
 
 
@@ -121,5 +136,59 @@ def hash_password(password: str, salt: bytes) -> bytes:
 
 
 def matches(record: SitePassword, password: str) -> bool:
-    """Return True if a password is that of a record. This takes as long as `hash_password`."""
-    return hmac.compare_digest(hash_password(password, record.salt), record.scrypt)
+    """Return True if a password is that of a record. This takes up to a second."""
+    if not _is_usable_bcrypt(record.scrypt.decode("latin-1")):
+        return hmac.compare_digest(hash_password(password, record.salt), record.scrypt)
+    import bcrypt  # loaded on demand, because most clusters have no such hash
+
+    return bcrypt.checkpw(password.encode()[:_BCRYPT_PASSWORD_MAX_BYTES], record.scrypt)
+
+
+def new_hash(password: str) -> str:
+    """Return the text of a new, salted hash. Raises BadRequest. This takes as long as `hash_password`."""
+    salt = os.urandom(_SALT_BYTES)
+    return hash_of(SitePassword("", "", salt=salt, scrypt=hash_password(checked_password(password), salt)))
+
+
+def hash_of(record: SitePassword) -> str:
+    """Return a record's hash as the text that `checked_hash` returns."""
+    if not record.salt:
+        return record.scrypt.decode("latin-1")
+    return _SCRYPT_START + "$".join(b64encode(it).decode().rstrip("=") for it in (record.salt, record.scrypt))
+
+
+def with_hash(record: SitePassword, text: str) -> SitePassword:
+    """Return a record with a hash from `checked_hash` or `new_hash`."""
+    if found := _SCRYPT.fullmatch(text):
+        return replace(record, salt=b64decode(f"{found[1]}=="), scrypt=b64decode(f"{found[2]}="))
+    return replace(record, salt=b"", scrypt=text.encode())
+
+
+def checked_hash(text: str, user: str) -> str:
+    """Return a user's hash from dws, from Caddy, or from a line of htpasswd. Raises BadRequest.
+
+    The messages quote nothing, because the text may be a password.
+    """
+    name, _, hashed = text.strip().rpartition(":")
+    with suppress(ValueError):  # Caddy before 2.6 wraps its hashes in Base64
+        hashed = b64decode(hashed, validate=True).decode("ascii")
+    if _SCRYPT.fullmatch(hashed) or _is_usable_bcrypt(hashed):
+        if name and unicodedata.normalize("NFC", name) != user:
+            raise BadRequest(f"the hash must be one line of htpasswd, and that of the user {user}")
+        return hashed
+    if found := _BCRYPT.fullmatch(hashed):
+        problem = f"has the bcrypt cost {found[1]} (limits: {_BCRYPT_COSTS[0]} and {_BCRYPT_COSTS[-1]})"
+    elif hashed.startswith(("$apr1$", "$1$", "$5$", "$6$", "{SHA}", "{SSHA}")):
+        problem = "is an MD5 or SHA hash, which is too quick to guess"
+    else:
+        problem = "is not a whole bcrypt hash or one from dws; in a shell, put it in single quotes"
+    raise BadRequest(f"the hash of {user} {problem}. Make a new one with `dws password hash`")
+
+
+def checked_hashes(hashes: Mapping[str, str]) -> dict[str, str]:
+    """Return the normalized user names and hashes of a domain's rule. Raises BadRequest."""
+    return {checked_user(user): checked_hash(text, checked_user(user)) for user, text in hashes.items()}
+
+
+def _is_usable_bcrypt(text: str) -> bool:
+    return (found := _BCRYPT.fullmatch(text)) is not None and int(found[1]) in _BCRYPT_COSTS

@@ -10,7 +10,14 @@ from dws.cli import output, prompts, windows
 from dws.cli.session import Session, client_command
 from dws.cli.tenancy.credential_files import credential_text
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
-from dws.tenancy.passwords import PasswordInfo, checked_user, is_folder_prefix, password_infos, shown_prefix
+from dws.tenancy.passwords import (
+    PasswordInfo,
+    checked_user,
+    is_folder_prefix,
+    new_hash,
+    password_infos,
+    shown_prefix,
+)
 from dws.tenancy.proxy_domains import check_target, covers_proxy, resolved_prefix
 from dws.tenancy.records import DOMAINS
 from dws.tenancy.records.views import default_view
@@ -40,15 +47,22 @@ Examples:
   dws password set /shop/members ann
   dws password set /shop reviewer --previews
   dws password set shop.example.org/admin ann
+  grep ^ann: .htpasswd | dws password set /shop ann --hash -
 """,
 )
 @_prefix_argument
 @click.argument("user")
 @click.option("--previews", is_flag=True, help="Protect only the previews, and not the live site.")
+@click.option(
+    "--hash", "hashed", metavar="HASH",
+    help="Use this hash from Caddy, `htpasswd -B` or `dws password hash` (- for standard input).",
+)  # fmt: skip
 @prompts.allow_public_option
 @prompts.allow_losses_option
 @client_command
-def set_(session: Session, /, prefix: str, user: str, previews: bool, **accepted: Any) -> None:
+def set_(
+    session: Session, /, prefix: str, user: str, previews: bool, hashed: str | None, **accepted: Any
+) -> None:
     """Add a user to a folder or an address, or change the user's password.
 
     PREFIX is a folder, or an address such as HOST, HOST/PATH or a URL. The password is read from a prompt, or
@@ -60,10 +74,12 @@ def set_(session: Session, /, prefix: str, user: str, previews: bool, **accepted
 
     check_target(prefix)
     user = checked_user(user)
-    secret = _read_password(user)
+    if hashed == "-":
+        hashed = credential_text(sys.stdin.buffer, "the standard input")
+    secret = _read_password(f"Password for {user}") if hashed is None else ""
     with session.client() as client:
         info = prompts.asking(client.set_password, may_ask=not session.json)(
-            prefix, user, secret, previews=previews, **accepted
+            prefix, user, secret, previews=previews, password_hash=hashed or "", **accepted
         )
         config = client.internal.config()
         prefix = resolved_prefix(config, info.prefix)
@@ -86,9 +102,18 @@ def set_(session: Session, /, prefix: str, user: str, previews: bool, **accepted
         output.say(output.printable(f"{prefix} is private; {advice}"))
 
 
-def _read_password(user: str) -> str:
+@password.command("hash", epilog="\b\nExamples:\n  dws password hash\n")
+def hash_() -> None:
+    """Print the hash of a password, for the file of `dws apply`.
+
+    The password is read from a prompt, or from standard input.
+    """
+    output.data(new_hash(_read_password("Password")))
+
+
+def _read_password(prompt: str) -> str:
     if prompts.has_terminal():
-        return str(click.prompt(f"Password for {user}", hide_input=True, confirmation_prompt=True, err=True))
+        return str(click.prompt(prompt, hide_input=True, confirmation_prompt=True, err=True))
     return credential_text(sys.stdin.buffer, "the standard input").strip("\n")
 
 

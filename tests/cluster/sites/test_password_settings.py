@@ -12,6 +12,7 @@ from tests.cluster.sites.test_proxies import upstream
 from tests.support.launcher.launch import launch
 from tests.support.launcher.transports import both_transports
 from tests.support.waiting import until
+from tests.tenancy.test_password_hashes import HTPASSWD
 from tests.web.console.api_client import fetch
 
 pytestmark = pytest.mark.slow
@@ -64,6 +65,15 @@ def test_password_covers_every_address_until_it_is_removed(host, tmp_path):
     assert statuses() == {200}
     actions = [it.action for it in host.admin.audit_log() if "password" in it.action and bucket in it.target]
     assert actions == ["password set", "password set", "password rm"]
+
+
+def test_password_can_be_given_as_a_hash(host):
+    bucket = host.bucket(public=True)
+    host.admin.put({f"/{bucket}/a.txt": b"stored"})
+    host.command("password", "set", bucket, "ann", "--hash", "-", input=f"ann:{HTPASSWD}\n")
+    host.admin.set_password(bucket, "bob", password_hash=host.command("password", "hash", input="b").stdout)
+    logins = ("ann:sécret", "bob:b", "ann:b", "eve:sécret", f"ann:{HTPASSWD}")
+    assert [status(f"{host.gateway}/{bucket}/a.txt", it) for it in logins] == [200, 200, 401, 401, 401]
 
 
 def test_deploy_says_if_no_visitor_can_read_the_site(host, tmp_path):

@@ -56,7 +56,7 @@ REFUSED = [
 #: These commands start nodes on this machine, or manage its files.
 LOCAL = [
     "cluster run", "completion", "host run", "keys init", "login", "logout", "profile", "serve", "setup",
-    "salvage", "sim", "upgrade",
+    "password hash", "salvage", "sim", "upgrade",
 ]  # fmt: skip
 TUNNEL_CODES = {line: code for code, lines in THROUGH_TUNNEL.items() for line in lines}
 
