@@ -2,11 +2,14 @@
 
 import asyncio
 from base64 import b64encode
+from functools import partial
 from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
 
+from dws.access.addresses import address_of
+from dws.access.basic_auth import AuthRule, _digest
 from dws.access.password_settings import setting_for
 from dws.backup.restore_guards import GuardCheck
 from dws.backup.restore_plan import RestoreJob
@@ -97,22 +100,49 @@ def test_invalid_value_is_refused_without_quoting_a_password(check, text, cause)
     assert "secret" not in str(raised.value)
 
 
+async def status_of(checks, protection, credentials, address):
+    try:
+        await checks.check(protection, [f"Basic {b64encode(credentials).decode()}"], address_of(address))
+    except HttpError as error:
+        return error.status
+    return 200
+
+
+@pytest.mark.parametrize(
+    "protection", [setting_for(CONFIG, "/shop/"), AuthRule(frozenset({_digest("ann:right")}))]
+)
+def test_address_that_guesses_learns_nothing_more_and_locks_out_no_known_visitor(monkeypatch, protection):
+    checks, clock = PasswordChecks(Cache(16 * MIB)), [0.0]
+    monkeypatch.setattr("dws.web.base.auth.password_checks.matches", lambda _, text: text == "right")
+    monkeypatch.setattr("dws.web.base.auth.password_checks.monotonic", lambda: clock[0])
+    status = partial(status_of, checks, protection)
+
+    async def visit():
+        assert await status(b"ann:right", "192.0.2.1") == 200
+        assert [await status(b"ann:stale", "192.0.2.2") for _ in range(30)] == [401] * 30
+        for network in ("192.0.2.1", "2001:db8::{}"):
+            guesses = [status(b"ann:%d" % it, network.format(it)) for it in range(22)]
+            assert await asyncio.gather(*guesses) == [401] * 20 + [429] * 2
+        assert await status(b"ann:right", "192.0.2.1") == await status(b"ann:right", "192.0.2.2") == 200
+        assert await status(b"ann:right", "2001:db8::1") == 429
+        clock[0] += 3
+        assert await status(b"ann:right", "2001:db8::1") == 200
+
+    asyncio.run(visit())
+
+
 def test_guessing_is_bounded_and_delays_neither_known_visitors_nor_other_buckets(monkeypatch):
     checks, hashed = PasswordChecks(Cache(16 * MIB)), []
     monkeypatch.setattr(
         "dws.web.base.auth.password_checks.matches", lambda _, text: hashed.append(text) or "right" in text
     )
 
-    async def status(name, credentials):
-        try:
-            await checks.check(setting_for(CONFIG, name), [f"Basic {b64encode(credentials).decode()}"])
-        except HttpError as error:
-            return error.status
-        return 200
+    def status(name, credentials, address="192.0.2.1"):
+        return status_of(checks, setting_for(CONFIG, name), credentials, address)
 
     async def visit():
         assert await asyncio.gather(*[status("/shop/", b"ann:right") for _ in range(300)]) == [200] * 300
-        guesses = [status("/shop/", b"ann:%d" % number) for number in range(WAITING_MAX + 1)]
+        guesses = [status("/shop/", b"ann:%d" % it, f"10.0.0.{it}") for it in range(WAITING_MAX + 1)]
         visits = status("/shop/", b"ann:right"), status("/blog/plan/", b"cy:also right")
         assert await asyncio.gather(*guesses, *visits) == [401] * WAITING_MAX + [429, 200, 200]
 

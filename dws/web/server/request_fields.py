@@ -19,7 +19,7 @@ from dws.web.server.headers import HttpError, Spelling
 _HOST: Final = re.compile(rb"(\[[\w:.%~-]+\]|[\w.~%!$&'()*+,;=-]*)(:\d*)?")
 _ABSOLUTE: Final = re.compile(rb"https?://([^/?#]+)/?(.*)", re.IGNORECASE)
 #: Repeated lines of these fields are joined into one list (RFC 9110, 5.3), so that no handler can miss one.
-_ETAG_LISTS: Final = frozenset({"if-match", "if-none-match"})
+_LISTS: Final = frozenset({"if-match", "if-none-match", "x-forwarded-for"})
 
 
 class HeaderFields(dict[str, str]):
@@ -63,6 +63,7 @@ class KnownFields(Struct, gc=False):
     if_range: bytes | None = None
     x_forwarded_proto: bytes | None = None
     authorization: bytes | None = None
+    x_forwarded_for: bytes | None = None
 
 
 NO_FIELDS: Final = KnownFields()
@@ -88,7 +89,7 @@ def header_fields(raw: RawFields) -> HeaderFields:
     for name, value in zip(_lower_names(b"\n".join(raw[::2])), map(text_of, raw[1::2]), strict=True):
         if name not in fields:
             fields[name] = value
-        elif name in _ETAG_LISTS:
+        elif name in _LISTS:
             # Without a space, which is also how an S3 signature joins them.
             fields[name] += f",{value}"
         else:

@@ -5,7 +5,8 @@ from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
 from typing import Final
 
-from dws.web.server.request_fields import HeaderFields
+from dws.access.addresses import Address, address_of
+from dws.web.server.request_fields import HeaderFields, KnownFields
 
 _CACHE_SIZE: Final = 512
 _HOPS_MAX: Final = 16
@@ -31,14 +32,19 @@ class TrustedProxies:
         has no port, and is "-" if `peer` is invalid.
         """
         forwarded = ",".join(fields.get_all("x-forwarded-for")) if self._networks else ""
-        return self._visitor(peer, forwarded[-_FIELD_MAX_CHARS:])
+        return self._visitor(peer, forwarded[-_FIELD_MAX_CHARS:]).text
+
+    def address(self, peer: str, fields: KnownFields) -> Address:
+        """Like `visitor`, for guards. It is faster, because it decodes no other header."""
+        forwarded = fields.x_forwarded_for
+        return self._visitor(peer, forwarded[-_FIELD_MAX_CHARS:].decode("latin-1") if forwarded else "")
 
     def _trusts(self, peer: str) -> bool:
         """Return True if the address `peer` belongs to a trusted proxy."""
         address = _address(peer)
         return address is not None and any(address in network for network in self._networks)
 
-    def _find_visitor(self, peer: str, forwarded: str) -> str:
+    def _find_visitor(self, peer: str, forwarded: str) -> Address:
         visitor = "-"
         for hop in reversed([*forwarded.split(",")[-_HOPS_MAX:], peer]):
             if (address := _address(hop.strip())) is None:
@@ -46,7 +52,7 @@ class TrustedProxies:
             visitor = str(address)
             if not any(address in network for network in self._networks):
                 break
-        return visitor
+        return address_of(visitor)
 
 
 def says_https(forwarded_proto: bytes) -> bool:

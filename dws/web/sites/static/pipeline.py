@@ -454,7 +454,8 @@ class Pipeline:
                 case Token():
                     self._permission.check_read(request, guard.names, host, guard.listed)
                 case Password():
-                    await self._passwords.check(guard.protection, authorization(request))
+                    address = self._proxies.address(request.connection.host, request.known)
+                    await self._passwords.check(guard.protection, authorization(request), address)
                 case Block():
                     reason = f"the upstream could read the path as {guard.path}, which {guard.source} blocks"
                     raise HttpError(guard.status, "this URL is not available", reason=reason)
