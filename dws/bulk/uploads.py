@@ -16,7 +16,6 @@ from dws.sdk.inputs.arguments import LocalPath, checked_directory
 from dws.sdk.inputs.file_scan import PlannedFile, scan_tree
 from dws.sdk.inputs.hidden_files import HiddenFiles
 from dws.sdk.inputs.ignore_patterns import PatternUse
-from dws.sdk.secret_search import secret_names
 from dws.tenancy.config import ClusterConfig
 
 _log = logging.getLogger("dws.client")
@@ -81,10 +80,9 @@ class UploadCalls(ClientCalls):
         )
         files = await self._runner.offload(scan, directory, to)
         await self._runner.offload(check_patterns, use, to, config, files)
-        secrets = secret_names(allow_secret, to, files)
         consent = Consent.of(
-            secrets, allow_public=allow_public, allow_unseen=allow_unseen, allow_losses=allow_losses
-        )
+            allow_secret, allow_public=allow_public, allow_unseen=allow_unseen, allow_losses=allow_losses
+        ).within(to, files)
         stored = {it.name: it.head for it in files}
         async with FileChange(calls, consent, stored, left_out=hidden.files, config=config):
             for warning in use.warnings():
@@ -104,10 +102,9 @@ class UploadCalls(ClientCalls):
         """Store files given as (page name, path, size) tuples, hidden or not, and otherwise like `upload`."""
         plan = [PlannedFile(name, Path(path), size) for name, path, size in files]
         calls = ClientCalls(self._runner, timeout_s=timeout_s)
-        secrets = secret_names(allow_secret, "/", plan)
         consent = Consent.of(
-            secrets, allow_public=allow_public, allow_unseen=allow_unseen, allow_losses=allow_losses
-        )
+            allow_secret, allow_public=allow_public, allow_unseen=allow_unseen, allow_losses=allow_losses
+        ).within("/", plan)
         async with FileChange(calls, consent, {it.name: it.head for it in plan}):
             return await calls.upload_files(
                 plan, copies=copies, keep_s=keep_s, if_absent=if_absent, timeout_s=timeout_s,

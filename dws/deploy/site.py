@@ -72,7 +72,6 @@ from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, PlannedFile, names_text
 from dws.sdk.inputs.ignore_patterns import PatternUse
 from dws.sdk.inputs.name_order import unusual_first
 from dws.sdk.inputs.signatures import checked_methods
-from dws.sdk.secret_search import secret_names
 from dws.sdk.transport.hosts_behind import not_in_force
 from dws.sdk.transport.thread_runner import complete
 from dws.tenancy.history import folder_of
@@ -441,7 +440,7 @@ class Site:
     def _consent(
         self, public: bool, losses: bool, paths: Sequence[str], files: Iterable[PlannedFile] = ()
     ) -> Consent:
-        return Consent.of(secret_names(paths, self.prefix, files), allow_public=public, allow_losses=losses)
+        return Consent.of(paths, allow_public=public, allow_losses=losses).within(self.prefix, files)
 
     def _file_hazards(self, contents: Contents) -> list[Hazard]:
         reviewed: dict[str, File] = {}

@@ -58,7 +58,6 @@ from dws.sdk.inputs.file_scan import PlannedFile
 from dws.sdk.inputs.guessed_types import declaration_for_copy
 from dws.sdk.inputs.local_names import file_identity, windows_name_error
 from dws.sdk.paging import pages_of
-from dws.sdk.secret_search import secret_names
 from dws.sdk.transfers import Source
 from dws.sdk.transport.thread_runner import complete
 
@@ -317,10 +316,9 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
             hidden = self._leave_out_hidden(plan, lpath, make_path_posix, include_hidden)
             pairs = ((self._changeable(name), Path(path)) for path, name in plan.pairs)
             files = [PlannedFile(name, path, 0) for name, path in pairs if path.is_file()]
-            secrets = secret_names(allow_secret, _folder(rpath), files)
             consent = Consent.of(
-                secrets, allow_public=allow_public, allow_unseen=allow_unseen, allow_losses=allow_losses
-            )
+                allow_secret, allow_public=allow_public, allow_unseen=allow_unseen, allow_losses=allow_losses
+            ).within(_folder(rpath), files)
             stored = {it.name: it.head for it in files}
             change = FileChange(calls_of(self._client), consent, stored, left_out=hidden)
             # A transaction stores its files only when it ends, so no host can have them yet.
@@ -364,10 +362,9 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
     ) -> None:  # fmt: skip
         """Copy pages. Raise PermissionError if that is unsafe; see `Client.upload` for the options."""
         AbstractFileSystem.copy(plan := _TransferPlan(self), path1, path2, recursive, maxdepth)
-        secrets = secret_names(allow_secret, _folder(path2))
         consent = Consent.of(
-            secrets, allow_public=allow_public, allow_unseen=allow_unseen, allow_losses=allow_losses
-        )
+            allow_secret, allow_public=allow_public, allow_unseen=allow_unseen, allow_losses=allow_losses
+        ).within(_folder(path2))
         with os_errors(str(path2)):
             self._leave_out_hidden(plan, path1, self._strip_protocol, include_hidden)
             sources = {self._changeable(new): self._strip_protocol(old) for old, new in plan.pairs}

@@ -32,7 +32,6 @@ from dws.sdk.calls import ClientCalls
 from dws.sdk.paging import pages_of, versions_of
 from dws.sdk.password_review import covers_anything, follow_domain
 from dws.sdk.publication import bucket_hazards, domain_hazards
-from dws.sdk.secret_search import secret_names
 from dws.sdk.transport.hosts_behind import require_in_force
 from dws.tenancy import audit, bucket_history, records, validation
 from dws.tenancy.audit import AuditEntry
@@ -189,7 +188,7 @@ class ConfigCalls(ClientCalls):
             history_s = await self._new_history_s(name, history_of(before, name).keep_s, may_shorten)
         bucket = bucket_history.changed(bucket, replace(asked, history_s=history_s), before, now)
         hazards = await bucket_hazards(self, before.get(name), bucket, opens=bool(public) or is_site is False)
-        consent = Consent.of(secret_names(allow_secret, f"/{name}"), allow_public=allow_public)
+        consent = Consent.of(allow_secret, allow_public=allow_public).within(f"/{name}")
         require_accepted(hazards, consent)
         detail = _bucket_text(public, quota_bytes or None, is_site, asked)
         await self._change(bucket, version, by, "bucket create", name, detail)
@@ -259,7 +258,7 @@ class ConfigCalls(ClientCalls):
         hazards = await bucket_hazards(self, before.get(name), bucket, opens=bool(public) or is_site is False)
         if not allow_losses:
             hazards += await self._expiry_hazards(before, bucket, now)
-        consent = Consent.of(secret_names(allow_secret, f"/{name}"), allow_public=allow_public)
+        consent = Consent.of(allow_secret, allow_public=allow_public).within(f"/{name}")
         require_accepted(hazards, consent)
         detail = _bucket_text(public, quota_bytes, is_site, change)
         await self._change(bucket, version, by, "bucket set", name, detail)
@@ -470,7 +469,7 @@ class ConfigCalls(ClientCalls):
         domain, version = await self._planned_domain(host, to, redirect_to, previews)
         if version is not None:
             entry = AuditEntry(time.time(), by, "domain add", domain.host, domain.target)
-            consent = Consent.of(secret_names(allow_secret, domain.prefix), allow_public=allow_public)
+            consent = Consent.of(allow_secret, allow_public=allow_public)
             await self._point(domain, version, entry, consent, is_reviewed)
         return domain
 
@@ -482,7 +481,7 @@ class ConfigCalls(ClientCalls):
         await check_root_proxy(self, config, domain.host)
         passwords, hazards = await follow_domain(self, config, domain)
         if not is_reviewed:
-            require_accepted(hazards + await domain_hazards(self, domain), consent)
+            require_accepted(hazards + await domain_hazards(self, domain), consent.within(domain.prefix))
         changes = [(domain, version), *await self._as_site(top_folder(domain.prefix))]
         if domain.host not in config.domains:
             # A client before 0.7.0 removes a domain without its proxies, which must not return.
@@ -564,9 +563,7 @@ class ConfigCalls(ClientCalls):
             text = f"{host} would serve nothing, because {prefix} has no files"
             raise Unsafe([Hazard(ErrorReason.OUTAGE, text, (), "deploy the site there first")])
         domain = Domain(host, prefix, created_at=now, hsts_s=hsts_s)
-        consent = Consent.of(
-            secret_names(allow_secret, prefix), allow_public=allow_public, allow_losses=allow_losses
-        )
+        consent = Consent.of(allow_secret, allow_public=allow_public, allow_losses=allow_losses)
         apps = set(await self.internal.app_paths(old.prefix[:-1]) if old.prefix else ())
         if lost := sorted(apps.difference(await self.internal.app_paths(prefix[:-1]))):
             text, names = f"{host} would stop serving these apps", [old.prefix + it[1:] for it in lost]

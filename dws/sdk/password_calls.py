@@ -14,7 +14,6 @@ from dws.sdk.calls import ClientCalls
 from dws.sdk.config_calls import check_gateways_serve
 from dws.sdk.password_review import doubling_hazards, meant_prefix, new_password_hazards, password_time
 from dws.sdk.publication import password_removal_hazards
-from dws.sdk.secret_search import secret_names
 from dws.sdk.transport.hosts_behind import require_in_force
 from dws.tenancy import passwords
 from dws.tenancy.audit import AuditEntry
@@ -108,8 +107,8 @@ class PasswordCalls(ClientCalls):
         if is_last and not previews and passwords.is_folder_prefix(prefix):
             hazards += await password_removal_hazards(self, after, prefix)
             hazards += await doubling_hazards(self, config, after, prefix) if outer else []
-        secrets = secret_names(allow_secret, prefix)
-        require_accepted(hazards, Consent.of(secrets, allow_public=allow_public, allow_losses=allow_losses))
+        consent = Consent.of(allow_secret, allow_public=allow_public, allow_losses=allow_losses)
+        require_accepted(hazards, consent.within(prefix))
         marks = (SitePassword(prefix, it.user, it.previews, removed_at=entry.at) for it in removed)
         writes = [RecordWrite.of(it, pages[page_of(it)].version) for it in marks]
         for batch in grouped(writes, _BATCH_RECORDS):

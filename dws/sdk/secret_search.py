@@ -1,6 +1,5 @@
 """The search of stored files for secrets, before a setting, a rollback, a move or an undo publishes them."""
 
-import os
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final, NamedTuple, Self
@@ -13,7 +12,6 @@ from dws.protocol.messages import Record
 from dws.protocol.releases import File, blob_name
 from dws.sdk.calls import ClientCalls, upload_batches
 from dws.sdk.inputs.content_types import content_type
-from dws.sdk.inputs.file_scan import PlannedFile
 from dws.sdk.inputs.name_order import unusual_first
 
 FILES_MAX: Final = 100_000
@@ -39,18 +37,6 @@ class StoredFile(NamedTuple):
     @classmethod
     def in_release(cls, site: str, file: File) -> Self:
         return cls(blob_name(site, file.digest), file.digest, file.size)
-
-
-def secret_names(paths: Iterable[str], folder: str, files: Iterable[PlannedFile] = ()) -> set[str]:
-    """Return the names of the files that `allow_secret` means, both in full and relative to their folder.
-
-    Each path may be a page name, relative to the folder, or the local path of one of `files`.
-    """
-    folder, names = folder.rstrip("/") + "/", set(paths)
-    local = set(map(os.path.abspath, names))
-    names |= {folder + it.removeprefix("./").removeprefix("/") for it in names}
-    names.update(it.name for it in (files if local else ()) if os.path.abspath(it.path) in local)
-    return names | {it.removeprefix(folder) for it in names}
 
 
 async def secret_hazards_among(

@@ -16,7 +16,7 @@ from dws.bulk.moves.plan import Plan
 from dws.bulk.moves.rules import Move, Option
 from dws.bulk.review import Review, exposure_hazards
 from dws.errors import Conflict, Locked, NotFound, OverBound, Refused
-from dws.hazards import ALLOW_PUBLIC, Consent, require_accepted
+from dws.hazards import ALLOW_PUBLIC, require_accepted
 from dws.primitives.grouping import grouped
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import Record, Versions, View
@@ -26,7 +26,6 @@ from dws.protocol.urls import SUFFIXES, uncompressed
 from dws.sdk.config_calls import ConfigCalls
 from dws.sdk.inputs.content_types import content_type
 from dws.sdk.paging import pages_of, versions_of
-from dws.sdk.secret_search import secret_names
 from dws.tenancy.history import folder_of
 from dws.tenancy.records import ROOT
 
@@ -138,8 +137,7 @@ async def _check(client: ConfigCalls, plan: Plan, review: Review, is_moved: Call
     # A file that a release hides already loses nothing by a new name.
     if not await review.unseen(name for name, _ in plan.copies()):
         hazards += await review.unseen(new_name for _, new_name in plan.copies())
-    secrets = secret_names(plan.move.consent.secrets, folder)
-    require_accepted(hazards, Consent(plan.move.consent.options, frozenset(secrets)))
+    require_accepted(hazards, plan.move.consent.within(folder))
     withdrawn = (old for old, new in plan.copies() if not any(review.served([new])))
     plan.protects = any(review.served(withdrawn)) or await review.protects()
     buckets = review.config.buckets

@@ -32,7 +32,7 @@ from dws.sdk.bucket_reuse import reserve_again
 from dws.sdk.calls import ClientCalls
 from dws.sdk.history_calls import HistoryCalls, coverage_at, folder_in
 from dws.sdk.inputs.arguments import check_version, checked_time
-from dws.sdk.secret_search import StoredFile, secret_hazards_among, secret_names
+from dws.sdk.secret_search import StoredFile, secret_hazards_among
 from dws.sdk.transport.hosts_behind import require_in_force
 from dws.sdk.version_calls import VersionCalls
 from dws.tenancy.audit import time_text
@@ -92,7 +92,7 @@ async def _require_harmless(
     hazards = await secret_hazards_among(client, folder, served)
     if ALLOW_UNSEEN not in consent.options and not any(is_in_releases(it.name) for it in changes):
         hazards += await review.unseen(it.name for it in changes)
-    require_accepted(hazards, consent._replace(secrets=frozenset(secret_names(consent.secrets, folder))))
+    require_accepted(hazards, consent.within(folder))
 
 
 async def run_restore(

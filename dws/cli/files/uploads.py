@@ -141,7 +141,6 @@ def put(
     from dws.bulk.review import FileChange
     from dws.bulk.uploads import check_patterns, hidden_files
     from dws.sdk.client import calls_of
-    from dws.sdk.secret_search import secret_names
 
     if no_hidden and include_hidden:
         raise click.UsageError("use only one of --no-hidden and --include-hidden")
@@ -163,7 +162,7 @@ def put(
     if "-" in paths:
         if len(paths) > 1:
             raise click.UsageError("- (standard input) must be the only source; set the page name with --to")
-        consent = Consent.of(secret_names(allow_secret, posixpath.dirname(to)), **accepted)
+        consent = Consent.of(allow_secret, **accepted).within(posixpath.dirname(to))
         _put_stdin(session, target, to, condition, options, consent)
         return exits.OK
     put_target.check_stray_sources(paths, exclude)
@@ -189,7 +188,7 @@ def put(
     removed, old_names = (change.surplus_names, change.old_names()) if change else ((), {})
     check_patterns(use, to, target.config or ClusterConfig(), plan, removed)
     reviewed = FileChange(
-        calls_of(target.client), Consent.of(secret_names(allow_secret, to, plan), **accepted),
+        calls_of(target.client), Consent.of(allow_secret, **accepted).within(to, plan),
         {it.name: it.head for it in plan}, removed, old_names=old_names, left_out=hidden.files + configs,
         config=target.config, confirm=prompts.confirmation(may_ask=may_ask),
     )  # fmt: skip

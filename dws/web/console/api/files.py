@@ -23,7 +23,6 @@ from dws.protocol.messages import Record
 from dws.protocol.names import format_version
 from dws.protocol.namespace import OBJECTS, kind_of
 from dws.sdk.inputs.content_types import content_type
-from dws.sdk.secret_search import secret_names
 from dws.tenancy.records.restrictions import Right
 from dws.web.base.content.reasons import known_bucket
 from dws.web.console.api.buckets import folder_document, password_for
@@ -57,11 +56,10 @@ class Accepting(Parameters, kw_only=True):
 
     def consent(self, target: str) -> Consent:
         """Return the consent to a change of a file or folder, in which secrets may have relative paths."""
-        secrets = secret_names(self.allow_secret, target.rpartition("/")[0])
         return Consent.of(
-            secrets, allow_public=self.allow_public, allow_unseen=self.allow_unseen,
+            self.allow_secret, allow_public=self.allow_public, allow_unseen=self.allow_unseen,
             allow_losses=self.allow_losses,
-        )  # fmt: skip
+        ).within(target.rpartition("/")[0])  # fmt: skip
 
 
 class FolderChange(Accepting):
