@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final
 
@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from dws.errors import DwsError, IntegrityError, TryAgain
 from dws.protocol.limits import PROXIES_MAX
 from dws.protocol.messages import ProxyReport
+from dws.routing.admission import Login
 from dws.runtime.log_format import LimitedLog
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import Proxy, page_of
@@ -23,6 +24,7 @@ from dws.web.base.link import ClusterLink
 from dws.web.proxy.connection import UpstreamError
 from dws.web.proxy.connector import Connector
 from dws.web.proxy.dialer import NotConnected
+from dws.web.proxy.login import TIMEOUT_S, Answer, question_headers
 from dws.web.proxy.memory import AppMemory
 from dws.web.proxy.relay import Relay
 from dws.web.proxy.request_head import HeaderChanges, changed_headers
@@ -32,6 +34,7 @@ from dws.web.server.exchange import Exchange
 from dws.web.server.forwarding import upgrade_of
 from dws.web.server.headers import NO_STORE, NOSNIFF, Headers, HttpError
 from dws.web.server.trusted_proxies import TrustedProxies
+from dws.web.server.writer import ClientGone
 
 _log = logging.getLogger("dws.proxy")
 
@@ -121,7 +124,13 @@ class Proxies:
             return
         entry, visitor = self._entry(record), None
         request = forwarded_request(
-            exchange, record.path, route.path, self._own_origins, self._proxies, hides_credentials
+            exchange,
+            record.path,
+            route.path,
+            self._own_origins,
+            self._proxies,
+            hides_credentials,
+            route.vouched,
         )
         request.target, request.spelling = route.target(exchange), exchange.spelling
         if exchange.known.upgrade:
@@ -146,6 +155,27 @@ class Proxies:
             if visitor is not None:
                 visitor.close()
             self._count(record.scope, exchange.sent_bytes)
+
+    async def ask(
+        self, exchange: Exchange, login: Login, copied: Iterable[str], *, hides_credentials: bool
+    ) -> dict[str, str]:
+        """Ask a login service about a request, and return the headers that it sets. Raises HttpError."""
+        if (record := self._records.get(login.proxy)) is None:
+            raise HttpError(503, "the site's settings have just changed; retry later", (RETRY_AFTER,))
+        entry, answer, changes = self._entry(record), Answer(exchange), question_headers(exchange, copied)
+        question = forwarded_request(
+            exchange, "", "", self._own_origins, self._proxies, hides_credentials, changes
+        )
+        question.method, question.target, question.size = "GET", login.target, 0
+        try:
+            with self._memory.admit(exchange, record.name):
+                await entry.relay.forward(question, answer)
+        except (UpstreamError, TryAgain, ClientGone) as error:
+            cause = f"it did not respond within {TIMEOUT_S:g} s" if isinstance(error, ClientGone) else error
+            _warn(entry, exchange, reason := f"the login service of {login.source} failed: {cause}")
+            text = "the login service did not respond; retry later"
+            raise HttpError(503, text, (RETRY_AFTER,), reason=reason) from None
+        return answer.admit(login, question)
 
     def ending(self) -> None:
         self._watches_all = False

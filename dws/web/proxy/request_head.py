@@ -1,7 +1,7 @@
 """The request line and the headers with which a visitor's request reaches an upstream. There is no I/O."""
 
 import re
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from typing import Final
 from urllib.parse import quote, unquote
 
@@ -26,7 +26,10 @@ HeaderChanges = Mapping[str, str | None]
 
 
 class Request(Struct):
-    """A visitor's request, without hop-by-hop headers. Most attributes are as in `AppRequest`."""
+    """A visitor's request, without hop-by-hop headers. Most attributes are as in `AppRequest`.
+
+    `vouched` names the headers that dws itself has set, and that an upstream may therefore trust.
+    """
 
     method: str
     scheme: str
@@ -41,6 +44,7 @@ class Request(Struct):
     data: bytes = b""
     more: bool = False
     spelling: Spelling = field(default_factory=Spelling)
+    vouched: Container[str] = ()
 
 
 def changed_headers(headers: Headers, changes: HeaderChanges) -> Headers:
@@ -77,7 +81,7 @@ def request_head(request: Request, upstream: Upstream, changes: HeaderChanges) -
     kept: Headers = []
     for name, value in request.headers:
         if name not in _REPLACED:
-            if name[0] != "x" or not FORGEABLE.fullmatch(name):
+            if name[0] != "x" or not FORGEABLE.fullmatch(name) or name in request.vouched:
                 kept.append((request.spelling[name], value))
         elif name == "forwarded":
             forwarded = value  # the last one is the gateway's own

@@ -8,7 +8,7 @@ from dws.routing.table import Backend
 from dws.web.base.content.conditional import private_headers
 from dws.web.proxy.compression import ETAG_SUFFIXES
 from dws.web.proxy.header_rules import HeaderRules
-from dws.web.proxy.request_head import Request
+from dws.web.proxy.request_head import HeaderChanges, Request, changed_headers
 from dws.web.server.exchange import Exchange
 from dws.web.server.forwarding import (
     FORGEABLE,
@@ -42,6 +42,8 @@ class AppRoute(NamedTuple):
     header_rules: HeaderRules | None = None
     is_private: bool = False
     """True if dws has required a password or a token for the request."""
+    vouched: HeaderChanges | None = None
+    """The headers that only a login service may set, with their values for this one request."""
 
     def target(self, request: Exchange) -> str:
         """Return the percent-encoded path and query to send to an upstream."""
@@ -58,7 +60,7 @@ class AppRoute(NamedTuple):
 
 def forwarded_request(
     request: Exchange, root: str, path: str, own_origins: frozenset[str], proxies: TrustedProxies | None,
-    hides_credentials: bool = False,
+    hides_credentials: bool = False, vouched: HeaderChanges | None = None,
 ) -> Request:  # fmt: skip
     """Return a request with the client's address and scheme, and without its target, spelling and body.
 
@@ -68,6 +70,7 @@ def forwarded_request(
         own_origins: This process's public origins. They reveal that a reverse proxy has terminated HTTPS.
         proxies: The reverse proxies that may report the client's address and scheme.
         hides_credentials: True if the Authorization header is meant for dws.
+        vouched: The headers to set or remove last, so that the client cannot undo it with `Connection`.
     """
     host = connection = ""
     size = 0
@@ -91,6 +94,8 @@ def forwarded_request(
         kept = end_to_end(kept, connection)
     if request.known.if_none_match or request.known.if_match:
         kept = [(name, _own_etags(it) if name in ("if-none-match", "if-match") else it) for name, it in kept]
+    if vouched:
+        kept = changed_headers(kept, vouched)
     scheme = request.scheme
     if proxies and (proto := request.known.x_forwarded_proto) and proxies.trusts(request.connection.host):
         scheme = "https" if says_https(proto) else "http"
@@ -99,7 +104,7 @@ def forwarded_request(
     client = _client_behind(proxies, request) if proxies else request.client
     host_part = f';host="{host}"' if host and '"' not in host and "\\" not in host else ""
     kept += (_VIA, ("forwarded", f'for="{client}"{host_part};proto={scheme}'))
-    return Request(request.method, scheme, host, client, root, path, kept, size)
+    return Request(request.method, scheme, host, client, root, path, kept, size, vouched=vouched or ())
 
 
 def app_request(
@@ -110,7 +115,9 @@ def app_request(
 
     The router sets its request ID later.
     """
-    it = forwarded_request(request, route.root, route.path, own_origins, proxies, hides_credentials)
+    it = forwarded_request(
+        request, route.root, route.path, own_origins, proxies, hides_credentials, route.vouched
+    )
     query = route.query or request.query_string
     message = AppRequest(
         0, it.method, it.scheme, it.host, it.client, it.root, it.path, query, it.headers, it.size

@@ -309,7 +309,7 @@ class Exchange(Struct, eq=False):
         if self.is_answered or not connection.switch(self):
             raise ClientGone
         self.keep_alive = self.is_received = False
-        connection.write(head.lines + service.end_of_head())
+        connection.write(head.lines + self.extra_lines + service.end_of_head())
         if service.access_log is not None:
             service.access_log.record(self, connection.host, 101, None)
         if service.request_log is not None:

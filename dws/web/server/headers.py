@@ -49,17 +49,19 @@ def usual_spelling(name: str) -> str:
 class HttpError(Exception):
     """An error that ends a request, with the status, message and additional headers to send.
 
-    `reason` replaces the message in the logs.
+    `reason` replaces the message in the logs. With a `body`, the response has only that and `headers`.
     """
 
     def __init__(
-        self, status: int, text: str, headers: tuple[tuple[str, str], ...] = (), *, reason: str = ""
-    ) -> None:
+        self, status: int, text: str, headers: tuple[tuple[str, str], ...] = (), *, reason: str = "",
+        body: bytes | None = None,
+    ) -> None:  # fmt: skip
         super().__init__(text)
         self.status = status
         self.text = text
         self.headers = headers
         self.reason = reason or text
+        self.body = body
 
 
 class ResponseHead(Struct, frozen=True, gc=False):

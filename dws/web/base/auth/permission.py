@@ -156,4 +156,8 @@ def authorization(request: Exchange) -> list[str]:
 
 
 def send_error(request: Exchange, error: HttpError) -> None:
-    refuse(request, error.status, [*TEXT_HEADERS, *error.headers], error.text, error.reason)
+    if error.body is None:
+        refuse(request, error.status, [*TEXT_HEADERS, *error.headers], error.text, error.reason)
+    else:
+        request.reason = error.reason
+        request.response_bytes(error.status, [*error.headers], error.body)
