@@ -26,12 +26,17 @@ _VARIANTS: Final = tuple(
 )  # fmt: skip
 
 
+def is_ambiguous(path: str) -> bool:
+    """Return True if servers disagree on a decoded path."""
+    return _AMBIGUOUS.search(path) is not None
+
+
 def other_readings(raw_path: str, path: str) -> set[str] | None:
     """Return the normalized paths that a server could take a path for, apart from its own normalized form.
 
     `path` is `raw_path` after percent-decoding. Return None if there are too many readings to check.
     """
-    if not _AMBIGUOUS.search(path):
+    if not is_ambiguous(path):
         return set()
     if len(raw_path) > _PATH_MAX_CHARS:
         return None

@@ -48,6 +48,14 @@ class Forward(Struct, frozen=True, gc=False):
     source: str
 
 
+class Respond(Struct, frozen=True, gc=False):
+    """Send the fixed response of a rule."""
+
+    status: int
+    body: str
+    source: str
+
+
 class Canonical(Struct, frozen=True, gc=False):
     """Redirect to the path at which a page's relative links work, usually by adding or removing a slash."""
 
@@ -81,4 +89,6 @@ class WrongMethod(Struct, frozen=True, gc=False):
     source: str = ""
 
 
-Action = File | Listing | Forward | Redirect | Canonical | ReleaseData | NotFound | Refusal | WrongMethod
+Action = (
+    File | Listing | Forward | Redirect | Respond | Canonical | ReleaseData | NotFound | Refusal | WrongMethod
+)

@@ -2,9 +2,10 @@
 
 from msgspec import Struct
 
-from dws.access.basic_auth import AuthFiles, file_rule_for
+from dws.access.basic_auth import AuthFiles, file_rule_for, url_paths_of
 from dws.access.password_settings import Password, combined, passwords_for, setting_among, setting_for
 from dws.access.visibility import is_closed, visibility
+from dws.routing.rules import CompiledRule
 from dws.routing.table import RouteTable
 from dws.tenancy.records import ROOT
 
@@ -21,7 +22,10 @@ class Token(Struct, frozen=True, gc=False):
 
 
 class Block(Struct, frozen=True, gc=False):
-    """Refuse every request, because a rule closes a `path` that a backend could take it for."""
+    """Refuse every request, because a rule closes a `path` that a backend could take it for.
+
+    `path` is "" for the block of a domain's rule.
+    """
 
     status: int
     path: str
@@ -31,26 +35,50 @@ class Block(Struct, frozen=True, gc=False):
 Guard = Token | Password | Block
 
 
-class Guards:
-    """Collects the guards of one request, whose URL has the page name `url`. No method removes a guard."""
+def guards_of(compiled: CompiledRule) -> tuple[Guard, ...]:
+    """Return the guards of a domain's rule."""
+    rule = compiled.rule
+    return (Block(rule.status or 403, "", compiled.source),) if rule.block else ()
 
-    def __init__(self, table: RouteTable, url: str) -> None:
+
+class Guards:
+    """Collects the guards of one request, whose URL has the page name `url`. No method removes a guard.
+
+    `unmet` has the conditions of the domain's rules that the request does not meet.
+    """
+
+    def __init__(self, table: RouteTable, url: str, unmet: int = 0) -> None:
+        self.rules: set[CompiledRule] = set()
+        """The domain's rules with guards that match any of `paths`."""
+        self.paths: set[str] = set()
+        """Every reading of the request's path, and the paths of the files that the response reveals."""
         self.passwords: list[Password] = []
         self.blocks: list[Block] = []
         self.listed = ""
         self.private = ""
         """The first name that needs a token, or ""."""
         self._table = table
+        self._unmet = unmet
         self._names: list[str] = []
         self.reveal(url)
 
     def all(self) -> tuple[Guard, ...]:
         """Return the guards in the order in which they are checked."""
         if not self.private:
-            return (*self.passwords, *self.blocks)
+            return (*self.of_rules(), *self.passwords, *self.blocks)
         reason = visibility(self._table.config, self.private, self._table.host).description
         token = Token(tuple(self._names), self.listed, f"{self.private}: {reason}")
-        return (token, *self.passwords, *self.blocks)
+        return (*self.of_rules(), token, *self.passwords, *self.blocks)
+
+    def of_rules(self) -> tuple[Guard, ...]:
+        """Return the guards of the domain's rules."""
+        ordered = sorted(self.rules, key=lambda it: (it.host, it.index))
+        return tuple(guard for it in ordered for guard in guards_of(it))
+
+    def add_paths(self, *paths: str) -> None:
+        """Add the domain's rules for one reading of the request's path, or for the URL paths of one file."""
+        self.paths.update(paths)
+        self.rules |= self._table.rules.guarding(paths, self._unmet)
 
     def reveal(self, name: str, *, is_sent: bool = False) -> bool:
         """Add a name that the response reveals, or a file that `is_sent`. Return False if it is private."""
@@ -69,7 +97,9 @@ class Guards:
         return is_open
 
     def cover(self, name: str, auth: AuthFiles, is_preview: bool = False, *, is_sent: bool = False) -> None:
-        """Reveal a name, and add its passwords."""
+        """Reveal a name, and add its passwords and rules."""
+        if self._table.rules.all:
+            self.add_paths(*url_paths_of(name.removeprefix(self._table.root)))
         # A request has only one Authorization header, so the operator's token overrides the site's password.
         if self.reveal(name, is_sent=is_sent):
             self._add(passwords_for(self._table.config, name, auth, is_preview))

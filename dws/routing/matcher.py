@@ -2,7 +2,7 @@
 
 The first of these that applies is the action:
 
-    1. the redirect of a domain
+    1. the first of the domain's rules that has an action, or else the domain's redirect
     2. a backend below the root, unless a rule for its paths redirects, rewrites or blocks the request
     3. a forced rule of the site
     4. the file that the URL names
@@ -29,7 +29,7 @@ from msgspec.structs import replace
 from dws.access.basic_auth import AuthFiles, unicode_forms, url_paths_of
 from dws.access.password_settings import passwords_for
 from dws.access.site_rules import NO_RULES, Redirect, Rewrite, Rules, lenient_path
-from dws.access.url_readings import other_readings
+from dws.access.url_readings import is_ambiguous, other_readings
 from dws.access.visibility import Visibility, visibility
 from dws.protocol.addresses import url_path
 from dws.protocol.limits import NAME_MAX_BYTES
@@ -54,9 +54,11 @@ from dws.routing.actions import (
     NotFound,
     Refusal,
     ReleaseData,
+    Respond,
     WrongMethod,
 )
-from dws.routing.guards import Block, Guard, Guards
+from dws.routing.guards import Block, Guard, Guards, Token
+from dws.routing.rules import CompiledRule, RuleProxy
 from dws.routing.table import Backend, RouteTable
 from dws.tenancy.config import DEFAULTS, top_folder
 from dws.tenancy.records import ROOT
@@ -74,6 +76,7 @@ class Visit(Struct, frozen=True, gc=False):
         is_read: True for GET and HEAD.
         is_preflight: True for the OPTIONS request that a browser sends before a cross-origin request.
         is_api_call: True if the client does not ask for HTML. This matters only to a backend at the root.
+        unmet: The methods and headers of the domain's rules that the request lacks. See `RuleSet.unmet`.
     """
 
     path: str
@@ -83,14 +86,23 @@ class Visit(Struct, frozen=True, gc=False):
     is_read: bool = True
     is_preflight: bool = False
     is_api_call: bool = False
+    unmet: int = 0
 
 
 class Match(Struct, frozen=True, gc=False):
-    """What a request gets. `uses_query` is True if another query string may get something else."""
+    """What a request gets.
+
+    Attributes:
+        uses_query: True if another query string may get something else.
+        header_rules: The domain's rules that change the headers of the request or of the response.
+        vary: The request headers with other values of which a request may get something else.
+    """
 
     guards: tuple[Guard, ...]
     action: Action
     uses_query: bool = False
+    header_rules: tuple[CompiledRule, ...] = ()
+    vary: Sequence[str] = ()
 
 
 class Find(Struct, frozen=True, gc=False):
@@ -148,17 +160,17 @@ _RuleAt = Callable[[str], _Rule | None]
 
 def match(table: RouteTable, visit: Visit, *, listings: bool = False) -> Asking[Match]:
     """Classify a request. With `listings`, a folder without an index page gets a directory listing."""
-    if table.domain and (url := table.domain.redirect_to):
-        location = url + visit.raw_path + (f"?{visit.query}" if visit.query else "")
-        status, source = 301 if visit.is_read else 308, f"dws domain add {table.host} --redirect-to {url}"
-        return Match((), Redirect(status, location, source=source), uses_query=True)
-    matcher = _Matcher(table, visit, listings)
+    matcher = _Matcher(table, visit, listings or bool(table.domain and table.domain.listings))
     action = yield from matcher.action()
-    if type(action) is ReleaseData or (visit.is_preflight and type(action) is WrongMethod):
-        # Neither reveals a file. A preview's link has its own secret, and a preflight has no credentials.
-        return Match((), action, matcher.uses_query)
+    if visit.is_preflight and type(action) is WrongMethod:
+        guards: tuple[Guard, ...] = ()  # a preflight has no credentials, and this response reveals nothing
+    elif type(action) is ReleaseData or (table.domain and table.domain.redirect_to):
+        guards = matcher.guards.of_rules()  # neither reveals a file, and a preview's link has its own secret
+    else:
+        guards = matcher.guards.all()
     uses_query = matcher.uses_query or type(action) in (Redirect, Canonical)
-    return Match(matcher.guards.all(), action, uses_query)
+    header_rules = tuple(it for it, _ in table.rules.matching(visit.path, visit.unmet) if it.rule.has_headers)
+    return Match(guards, action, uses_query, header_rules, table.rules.deciding_headers(matcher.guards.paths))
 
 
 def is_left_to_files(table: RouteTable, visit: Visit, rules: Rules, auth: AuthFiles) -> bool:
@@ -174,11 +186,26 @@ def is_left_to_files(table: RouteTable, visit: Visit, rules: Rules, auth: AuthFi
     return rules is NO_RULES or rules.target(path, visit.query, page_exists=False, origin=origin) is None
 
 
+def has_same_rules(table: RouteTable, path: str, other: str) -> bool:
+    """Return True if the same rules of a domain match two missing files, and none of them has an action."""
+
+    def rules_at(path: str) -> set[CompiledRule]:
+        guards = Guards(table, name := name_of(table.root + path))
+        guards.add_paths(path)
+        guards.cover(name, {})
+        return guards.rules.union(it for it, _ in table.rules.matching(path, 0))
+
+    if not table.rules.all:
+        return True
+    return (found := rules_at(path)) == rules_at(other) and not any(it.rule.has_action for it in found)
+
+
 class _Matcher:
     """The classification of one request."""
 
     def __init__(self, table: RouteTable, visit: Visit, listings: bool) -> None:
-        self.guards = Guards(table, name_of(table.root + visit.path))
+        self.guards = Guards(table, name_of(table.root + visit.path), visit.unmet)
+        self.guards.add_paths(visit.path)
         self.uses_query = False
         self._table = table
         self._visit = visit
@@ -188,6 +215,12 @@ class _Matcher:
 
     def action(self, *, ignores_case: bool = True) -> Asking[Action]:
         table, visit = self._table, self._visit
+        if table.rules.all and (action := (yield from self._domain_rule())):
+            return action
+        if table.domain and (url := table.domain.redirect_to):
+            location = url + visit.raw_path + (f"?{visit.query}" if visit.query else "")
+            source = f"dws domain add {table.host} --redirect-to {url}"
+            return Redirect(301 if visit.is_read else 308, location, source=source)
         if backend := table.backend_at(visit.path):
             return (yield from self._backend(backend))
         if not table.has_folder:
@@ -214,6 +247,44 @@ class _Matcher:
         raw = self._visit.raw_path
         is_utf8 = name.isascii() or unquote(raw, errors="ignore") == unquote(raw)
         return page_name_error(name) if is_utf8 else NOT_UTF8
+
+    # -- The domain's rules ------------------------------------------------------------------------------
+
+    def _domain_rule(self) -> Asking[Action | None]:
+        """Return the action of the first matching rule that has one."""
+        for found, _ in self._table.rules.matching(self._visit.path, self._visit.unmet):
+            if found.proxy:
+                return (yield from self._rule_proxy(found.proxy, found.source))
+            rule, source = found.rule, found.source
+            if action := Respond(rule.respond, rule.body, source) if rule.respond else self._redirect(found):
+                yield from self._guard_name(self._table.root, self._visit.path)
+                return action
+        return None
+
+    def _redirect(self, found: CompiledRule) -> Redirect | None:
+        """Return the redirect of a rule, or None if it has none or would loop."""
+
+        def outcome(path: str) -> _Rule | None:
+            if not found.redirect or (captures := found.redirect.source.match(path)) is None:
+                return None
+            return found.redirect.outcome(path, self._visit.query, captures, False, self._origin)
+
+        if not isinstance(redirect := self._rule(outcome), Redirect):
+            return None
+        # After a 301, browsers would turn a POST into a GET.
+        status = found.rule.status or (301 if self._visit.is_read else 308)
+        return Redirect(status, redirect.location, source=found.source)
+
+    def _rule_proxy(self, proxy: RuleProxy, source: str) -> Asking[Action]:
+        """Return the action for a rule's proxy. A site's files can close its paths, but not take them."""
+        visit = self._visit
+        # With `..`, an upstream could take the path for one outside the rule's pattern or its own base path.
+        if is_ambiguous(visit.path):
+            return _AMBIGUOUS
+        raw_path = url_path(visit.path) if is_ambiguous(unquote(visit.raw_path)) else ""
+        yield from self._guard_readings(proxy.path, {visit.path})
+        backend = Backend(f"{self._table.root}{proxy.path}/", proxy)
+        return Forward(backend, visit.path, raw_path, "", NO_RULES, source)
 
     # -- Files -------------------------------------------------------------------------------------------
 
@@ -349,7 +420,8 @@ class _Matcher:
         other = _Matcher(self._table, replace(visit, path=path, raw_path=url_path(path)), listings=False)
         action = yield from other.action(ignores_case=False)
         self.uses_query |= other.uses_query
-        is_as_open = all(it in self.guards.passwords for it in other.guards.all())
+        is_as_open = all(it in self.guards.all() and type(it) is not Token for it in other.guards.all())
+        self.guards.paths |= other.guards.paths
         if type(action) is not File or action.is_substitute or not is_as_open:
             return None
         return Canonical(f"{visit.path}/") if added.startswith("/") else replace(action, proper_path=path)
@@ -470,6 +542,7 @@ class _Matcher:
         All releases share a backend, so the live rules apply even in a preview.
         """
         root, rest = self._table.root, path[len(prefix) :]
+        self.guards.add_paths(path)
         if self._table.is_public and not (self._table.has_folder or self._table.config.passwords):
             # Without a folder there are no rule files, so nothing could add a guard.
             return (yield from self._live_rules(root, path))

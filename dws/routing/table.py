@@ -14,6 +14,7 @@ from msgspec import Struct
 
 from dws.access.password_settings import Settings
 from dws.protocol.urls import is_content, is_reserved
+from dws.routing.rules import NO_DOMAIN_RULES, RuleSet
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.preview_hosts import PreviewHost, parse_preview_host
 from dws.tenancy.records import Domain, Proxy
@@ -57,6 +58,7 @@ class RouteTable(Struct, frozen=True, eq=False):
         backends: The apps and proxies below the root, the longest prefix first. They hide the files there.
         root_backend: The app or proxy that gets what no file or rule answers.
         lowered_passwords: The password settings below the root, by their prefixes in lower case.
+        rules: The rules of the domain. A preview has those of its site's domain too.
     """
 
     config: ClusterConfig
@@ -69,6 +71,7 @@ class RouteTable(Struct, frozen=True, eq=False):
     backends: tuple[Backend, ...]
     root_backend: Backend | None
     lowered_passwords: Settings
+    rules: RuleSet
 
     def origin(self, is_https: bool) -> str:
         """Return the scheme and the domain that a rule can be limited to, or "" if there is no domain."""
@@ -127,9 +130,10 @@ def compile_table(config: ClusterConfig, host: str, apps: Iterable[Backend], fol
     every = _password_scopes(config)
     scopes = every[bisect_left(every, (f"{root}/",)) : bisect_left(every, (f"{root}0",))]
     lowered = {(prefix.lower(), previews): config.passwords[prefix, previews] for prefix, previews in scopes}
+    with_rules = tuple(dict.fromkeys(it.host for it in (domain, owner) if it and it.rules))
     return RouteTable(
         config, host if domain else "", domain, preview, root, has_folder, _is_public(config, domain, root),
-        backends, root_backend, lowered,
+        backends, root_backend, lowered, _rule_set(config, with_rules) if with_rules else NO_DOMAIN_RULES,
     )  # fmt: skip
 
 
@@ -139,6 +143,18 @@ def _is_public(config: ClusterConfig, domain: Domain | None, root: str) -> bool:
         return not config.has_private
     closed, folder = (*config.private, *config.withheld), f"{root}/"
     return not any(it.startswith(folder) or folder.startswith(it) for it in closed)
+
+
+def _rule_set(config: ClusterConfig, hosts: tuple[str, ...]) -> RuleSet:
+    """Return the rules of some domains. All host names of a wildcard share one compilation."""
+    if hosts not in (compiled := _rule_sets(config)):
+        compiled[hosts] = RuleSet(config.domains[it] for it in hosts)
+    return compiled[hosts]
+
+
+@lru_cache(1)
+def _rule_sets(config: ClusterConfig) -> dict[tuple[str, ...], RuleSet]:
+    return {}
 
 
 @lru_cache(1)

@@ -145,6 +145,7 @@ class ClusterConfig:
         """Return a copy with other indexes, such as `domains`, for the review of a change."""
         after = copy(self)
         vars(after).pop("domains_by_folder", None)
+        vars(after).pop("domains_by_name", None)
         vars(after).update(indexes)
         return after
 
@@ -169,6 +170,11 @@ class ClusterConfig:
         return found
 
     @cached_property
+    def domains_by_name(self) -> dict[str, Domain]:
+        """The domains by their host names and by their aliases."""
+        return {alias: it for it in self.domains.values() for alias in it.aliases} | self.domains
+
+    @cached_property
     def preview_domain(self) -> Domain | None:
         """The newest preview domain, which links use. Earlier ones keep serving the same previews."""
         domains = (it for it in self.domains.values() if it.is_for_previews)
@@ -186,4 +192,4 @@ class ClusterConfig:
 
     def domain_of(self, host: str) -> Domain | None:
         """Return the domain for a normalized host name. An exact name takes precedence over a wildcard."""
-        return self.domains.get(host) or self.domains.get(wildcard_for(host))
+        return self.domains_by_name.get(host) or self.domains_by_name.get(wildcard_for(host))

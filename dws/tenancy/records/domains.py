@@ -2,7 +2,7 @@
 
 from typing import Annotated, Final
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, field
 
 from dws.protocol.names import CONFIG_PREFIX
 from dws.tenancy.records.kind import Effect, RecordKind, Words, declare
@@ -29,6 +29,7 @@ class Rule(Struct, frozen=True, omit_defaults=True, kw_only=True, forbid_unknown
 
     # What the rule matches.
     path: str = "/*"
+    except_paths: tuple[str, ...] = field(default=(), name="except")
     methods: tuple[str, ...] = ()
     match_headers: dict[str, str] = {}
     # Actions.
@@ -39,6 +40,7 @@ class Rule(Struct, frozen=True, omit_defaults=True, kw_only=True, forbid_unknown
     proxy: tuple[str, ...] = ()
     on: tuple[str, ...] = ()
     health: str = ""
+    health_body: str = ""
     strip_prefix: bool = False
     timeout: str | float = ""
     compress: bool = True
@@ -56,6 +58,7 @@ class Rule(Struct, frozen=True, omit_defaults=True, kw_only=True, forbid_unknown
     deny: tuple[str, ...] = ()
     forward_auth: str = ""
     copy_headers: tuple[str, ...] = ()
+    sign_in: str = ""
     rate_limit: str = ""
     passwords: dict[str, str] = {}
     no_password: bool = False
@@ -68,8 +71,18 @@ class Rule(Struct, frozen=True, omit_defaults=True, kw_only=True, forbid_unknown
         return bool(self.respond or self.redirect or self.proxy)
 
     @property
+    def has_headers(self) -> bool:
+        removes = self.remove_request_headers or self.remove_response_headers
+        return bool(self.request_headers or self.response_headers or removes)
+
+    @property
     def has_guard(self) -> bool:
-        return any((self.block, self.allow, self.deny, self.forward_auth, self.rate_limit, self.passwords))
+        return self.restricts or bool(self.rate_limit)
+
+    @property
+    def restricts(self) -> bool:
+        """True if the rule decides who may see something. A rate limit does not."""
+        return any((self.block, self.allow, self.deny, self.forward_auth, self.passwords))
 
     @property
     def all_methods(self) -> frozenset[str]:

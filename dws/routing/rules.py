@@ -1,0 +1,150 @@
+"""Compiles the rules of a domain, and finds those that match a request.
+
+Actions and headers match the path as it is. Guards also match it in any letter case and as a lenient server
+reads it. A request's method and headers are reduced to a number, the set of conditions that it does not meet.
+That number is part of the key of a cached route, so a route serves only requests that match the same rules.
+"""
+
+import re
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from typing import Final
+from zlib import crc32
+
+import msgspec
+from msgspec import Struct
+
+from dws.access.basic_auth import unicode_forms
+from dws.access.path_patterns import Pattern, RuleIndex, matches_wildcards
+from dws.access.site_rules import RedirectRule, forced_redirect, lenient_path
+from dws.primitives.units import parse_duration, parse_size
+from dws.protocol.limits import PROXY_TIMEOUT_S
+from dws.tenancy.proxies import checked_health_path
+from dws.tenancy.records import Domain, Proxy, ProxyUpstream, Rule
+from dws.tenancy.upstreams import parse_upstream
+
+#: Returns all values of a request's header, given its name in lower case.
+HeaderValues = Callable[[str], Sequence[str]]
+
+
+class RuleProxy(Proxy, frozen=True):
+    """The proxy of a rule, which is never stored. `base_path` precedes the path that its upstreams get."""
+
+    tag: str = ""
+    base_path: str = ""
+
+    @property
+    def name(self) -> str:
+        return f"{self.host}{self.path}#{self.tag}"
+
+
+class CompiledRule(Struct, frozen=True, eq=False):
+    """A rule of the domain `host`. `condition` is the bit of its methods and headers, or 0 if it has none."""
+
+    rule: Rule
+    host: str
+    index: int
+    condition: int
+    exceptions: tuple[Pattern, ...]
+    redirect: RedirectRule | None
+    proxy: RuleProxy | None
+
+    @property
+    def source(self) -> str:
+        return f"rule {self.index + 1} of {self.host} ({self.rule.path})"
+
+
+class RuleSet:
+    """The rules of some domains, in order. `unmet` is always the result of the method of that name."""
+
+    def __init__(self, domains: Iterable[Domain] = ()) -> None:
+        self.all: list[CompiledRule] = []
+        conditions: dict[tuple[frozenset[str], tuple[tuple[str, str], ...]], int] = {}
+        for domain in domains:
+            for index, rule in enumerate(domain.rules):
+                wanted = rule.all_methods, tuple(rule.match_headers.items())
+                condition = conditions.setdefault(wanted, 1 << len(conditions)) if any(wanted) else 0
+                self.all.append(_compiled(domain.host, index, rule, condition))
+        self.conditions = list(conditions.items())
+        self._exact = RuleIndex((_pattern_of(it), it) for it in self.all)
+        with_guards = (it for it in self.all if it.rule.has_guard)
+        self._guards = RuleIndex((_pattern_of(it).lowered(), it) for it in with_guards)
+
+    def unmet(self, method: str, host: str, values_of: HeaderValues) -> int:
+        """Return the bits of the conditions that a request does not meet. `host` has no port."""
+
+        def has(name: str, pattern: str) -> bool:
+            values = [host] if name == "host" else values_of(name)
+            return any(matches_wildcards(pattern, it) for it in values) if pattern else not any(values)
+
+        return sum(
+            bit for (methods, headers), bit in self.conditions
+            if (methods and method.upper() not in methods) or not all(has(*it) for it in headers)
+        )  # fmt: skip
+
+    def matching(self, path: str, unmet: int) -> Iterator[tuple[CompiledRule, dict[str, str]]]:
+        """Yield the rules that match a request, in order, with the values of their placeholders."""
+        for found, captures in self._exact.matching(path) if self.all else ():
+            if not found.condition & unmet and all(it.match(path) is None for it in found.exceptions):
+                yield found, captures
+
+    def guarding(self, paths: Collection[str], unmet: int) -> set[CompiledRule]:
+        """Return the rules with guards that match a URL, or a file that is served at these `paths`."""
+        found: set[CompiledRule] = set()
+        if not self._guards:
+            return found
+        exact = {form for it in paths for form in unicode_forms(it)}
+        # An exception must hold for both readings, or `/open/..;/admin` would pass for `/open/*`.
+        for forms, is_lenient in ((exact, False), (set(map(lenient_path, exact)), True)):
+            for rule in {it for form in forms for it, _ in self._guards.matching(form.lower())}:
+                exceptions = (it.lowered() if is_lenient else it for it in rule.exceptions)
+                is_excepted = any(it.match(form) is not None for it in exceptions for form in forms)
+                if not (is_excepted or rule.condition & unmet):
+                    found.add(rule)
+        return found
+
+    def deciding_headers(self, paths: Collection[str]) -> list[str]:
+        """Return the names of the request headers on which the response for these paths depends."""
+        if not self.conditions:
+            return []
+        found = {it for path in paths for it in self.guarding([path], 0)}
+        found.update(it for path in paths for it, _ in self.matching(path, 0))
+        return sorted({name for it in found for name in it.rule.match_headers} - {"host"})
+
+
+NO_DOMAIN_RULES: Final = RuleSet()
+
+
+def _compiled(host: str, index: int, rule: Rule, condition: int) -> CompiledRule:
+    redirect = forced_redirect(rule.path, rule.redirect, rule.status or 301) if rule.redirect else None
+    exceptions, proxy = tuple(map(Pattern, rule.except_paths)), proxy_of(host, rule) if rule.proxy else None
+    return CompiledRule(rule, host, index, condition, exceptions, redirect, proxy)
+
+
+def _pattern_of(compiled: CompiledRule) -> Pattern:
+    # Only a redirect's target tells whether `:id` in the middle of a segment is a placeholder.
+    return compiled.redirect.source if compiled.redirect else Pattern(compiled.rule.path)
+
+
+def split_upstream(text: str) -> tuple[str, str]:
+    """Return an upstream's address, and its path without a trailing slash. A socket has no such path."""
+    found = re.fullmatch(r"((?:https?://)?(?!unix:?/)[^/]+)(/.*)", text.strip(), re.IGNORECASE)
+    return (found[1], found[2].rstrip("/")) if found and not found[1].endswith(":") else (text, "")
+
+
+def proxy_of(host: str, rule: Rule) -> RuleProxy:
+    """Return the proxy of a rule. It keeps its name, and so its connections, while other rules change."""
+    matcher = msgspec.json.encode([rule.path, rule.except_paths, rule.methods, rule.match_headers])
+    addresses, paths = zip(*map(split_upstream, rule.proxy), strict=True)
+    return RuleProxy(
+        host, Pattern(rule.path).folder,
+        rule.upstreams or tuple(ProxyUpstream(parse_upstream(it).url) for it in addresses),
+        health_path=checked_health_path(rule.health), health_body=rule.health_body,
+        timeout_s=parse_duration(str(rule.timeout or PROXY_TIMEOUT_S)), strip_prefix=rule.strip_prefix,
+        compress=rule.compress, body_max_bytes=parse_size(str(rule.max_body or 0)),
+        verify_tls=rule.verify_tls, tls_name=rule.tls_name, tag=f"{crc32(matcher):08x}", base_path=paths[0],
+    )  # fmt: skip
+
+
+def rule_proxies(domains: Iterable[Domain]) -> list[RuleProxy]:
+    """Return the proxies that the rules of these domains need."""
+    return [proxy_of(domain.host, it) for domain in domains for it in domain.rules if it.proxy]
