@@ -65,6 +65,7 @@ class RuleSet:
                 condition = conditions.setdefault(wanted, 1 << len(conditions)) if any(wanted) else 0
                 self.all.append(_compiled(domain.host, index, rule, condition))
         self.conditions = list(conditions.items())
+        self.has_proxies = any(it.proxy for it in self.all)
         self._exact = RuleIndex((_pattern_of(it), it) for it in self.all)
         with_guards = (it for it in self.all if it.rule.has_guard)
         self._guards = RuleIndex((_pattern_of(it).lowered(), it) for it in with_guards)

@@ -22,9 +22,11 @@ _METHODS: Final = (
     "MOVE", "LOCK", "UNLOCK", "REPORT", "SEARCH", "MKCALENDAR", "PURGE", "QUERY",
 )  # fmt: skip
 _DEFAULTS: Final = Rule()
-_MATCHERS: Final = ("path", "methods", "match_headers")
+_MATCHERS: Final = ("path", "except_paths", "methods", "match_headers")
 _ACTIONS: Final = ("respond", "redirect", "proxy")
-_PROXY_KEYS: Final = ("health", "strip_prefix", "timeout", "compress", "max_body", "verify_tls", "tls_name")
+_PROXY_KEYS: Final = (
+    "health", "health_body", "strip_prefix", "timeout", "compress", "max_body", "verify_tls", "tls_name",
+)  # fmt: skip
 #: The keys that have an effect only together with one of some other keys.
 _NEEDS: Final = {
     "body": ("respond",), "status": ("redirect", "block"), "copy_headers": ("forward_auth",),
@@ -36,6 +38,7 @@ class RuleError(BadRequest):
     """A domain's rule is invalid. `index` counts from 0, and `problem` is the message without the place."""
 
     def __init__(self, index: int, key: str, problem: str) -> None:
+        key = key.removesuffix("_paths")  # Python reserves the word `except`
         super().__init__(f"rule {index + 1}, key `{key}`: {problem}")
         self.index, self.key, self.problem = index, key, problem
 
@@ -94,6 +97,11 @@ def _check_path(path: str) -> None:
     path_pattern(path)
 
 
+def _check_paths(paths: Sequence[str]) -> None:
+    for path in paths:
+        _check_path(path)
+
+
 def _checked_methods(given: Sequence[str]) -> tuple[str, ...]:
     methods = tuple(dict.fromkeys(it.strip().upper() for it in given))
     for method in (it for it in methods if it not in _METHODS):
@@ -146,6 +154,7 @@ _CHANGEABLE: Final = frozenset({"server", "set-cookie", "alt-svc", "allow", "loc
 #: The check of each key's value. It raises ValueError or BadRequest, and may return a normalized value.
 _CHECKS: Final[dict[str, Callable[[Any], object]]] = {
     "path": _check_path,
+    "except_paths": _check_paths,
     "methods": _checked_methods,
     "match_headers": checked_headers,
     "respond": _check_status,

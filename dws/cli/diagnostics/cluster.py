@@ -534,8 +534,9 @@ Examples:
 )
 @click.argument("name")
 @click.option("--method", metavar="METHOD", default="GET", help="The method of the request for a URL.")
+@click.option("--header", metavar="'NAME: VALUE'", multiple=True, help="A header of the request. Repeatable.")
 @client_command
-def why(session: Session, /, name: str, method: str) -> None:
+def why(session: Session, /, name: str, method: str, header: tuple[str, ...]) -> None:
     """Show what answers a URL, or which server serves a page.
 
     For a URL, this lists the guards that a visitor must pass, the action, and where each was set.
@@ -559,7 +560,7 @@ def why(session: Session, /, name: str, method: str) -> None:
 
         from dws.cli.diagnostics.routes import explain
 
-        steps = asyncio.run(explain(session, name, method.upper()))
+        steps = asyncio.run(explain(session, name, method.upper(), header))
         rows = ([output.printable(cell) for cell in it] for it in steps)
         return session.print_list((it._asdict() for it in steps), ("STEP", "EFFECT", "SET BY"), rows, "")
     check_name(name)

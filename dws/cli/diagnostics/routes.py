@@ -1,5 +1,6 @@
 """`dws why URL`, which runs the gateways' matcher on what the caller's own key can read."""
 
+from collections.abc import Sequence
 from itertools import product
 from typing import Final, NamedTuple, cast
 from urllib.parse import quote, unquote, urlsplit
@@ -25,6 +26,7 @@ from dws.sdk.transport.lease_keeper import LeaseKeeper
 from dws.sdk.transport.lookup_batcher import LookupBatcher
 from dws.sdk.transport.page_fetcher import PageFetcher
 from dws.tenancy.config import ClusterConfig, PasswordSetting
+from dws.tenancy.records import Rule
 from dws.tenancy.validation import checked_host, could_be_domain
 from dws.web.base.link import ClusterLink
 from dws.web.base.sites.site_files import SiteFiles
@@ -37,7 +39,7 @@ _CACHE_BYTES: Final = 64 * MIB
 
 
 class Step(NamedTuple):
-    """A guard or the action of a request, and the command or the file and line that has set it."""
+    """A guard, a change of headers or the action of a request, and where it was set."""
 
     kind: str
     text: str
@@ -56,7 +58,7 @@ class _Link:
         self.snapshots = Snapshots(self.cache, self.lease, self.lookups, self.site_files)
 
 
-async def explain(session: Session, address: str, method: str) -> list[Step]:
+async def explain(session: Session, address: str, method: str, headers: Sequence[str] = ()) -> list[Step]:
     """Return the guards and then the action that a browser's first request for a URL gets."""
     try:
         url = urlsplit(address if "://" in address else f"https://{address}")
@@ -65,6 +67,11 @@ async def explain(session: Session, address: str, method: str) -> list[Step]:
         raise BadRequest(f"invalid URL {address[:80]!r}: {error}") from None
     host = checked_host(name) if could_be_domain(name := url.hostname or "") else name
     path = normalize_path(unquote(raw_path := quote(url.path or "/", f"{SAFE_IN_PATH}%")))
+    fields = [it.partition(":") for it in headers]
+
+    def values_of(name: str) -> list[str]:
+        return [value.strip() for given, _, value in fields if given.strip().lower() == name]
+
     folder = session.settings.get("sites").get(host)
     async with connect_async(session.address, **session.client_options()) as client:
         config, status = await client.internal.config(), await client.status()
@@ -80,7 +87,10 @@ async def explain(session: Session, address: str, method: str) -> list[Step]:
             if is_version or not table.is_for_site(method, path):
                 raise _unknown("it is for dws itself, and not for a site")
             is_https, is_read = url.scheme == "https", method in READS
-            key = RouteKey(path, raw_path, url.query, is_https, is_read, root=table.root, host=table.host)
+            key = RouteKey(
+                path, raw_path, url.query, is_https, is_read,
+                unmet=table.rules.unmet(method, table.host, values_of), root=table.root, host=table.host,
+            )  # fmt: skip
             reader = SiteReader(link, Section(link.cache), table, key)
             found = await reader.answer(match(table, key, listings=listings))
             if isinstance(found.action, actions.ReleaseData):
@@ -119,13 +129,24 @@ def _unknown(reason: str) -> BadRequest:
 
 def _steps(found: Match) -> list[Step]:
     steps = [Step("guard", _guard_text(it), it.source) for it in found.guards]
+    steps += [Step("headers", _headers_text(it.rule), it.source) for it in found.header_rules]
     return [*steps, Step("action", _action_text(found.action), found.action.source)]
+
+
+def _headers_text(rule: Rule) -> str:
+    changes = {
+        "set the request's": rule.request_headers, "remove the request's": rule.remove_request_headers,
+        "set the response's": rule.response_headers, "remove the response's": rule.remove_response_headers,
+    }  # fmt: skip
+    return "; ".join(f"{change} {', '.join(names)}" for change, names in changes.items() if names)
 
 
 def _guard_text(guard: Guard) -> str:
     match guard:
         case Token():
             return "require an access key, because this host name does not publish the file"
+        case Block(path=""):
+            return f"refuse with {guard.status}"
         case Block():
             return f"refuse with {guard.status}, because the application may read the path as {guard.path}"
         case Password(protection=PasswordSetting(users=users)):
@@ -144,6 +165,8 @@ def _action_text(action: actions.Action) -> str:
             return f"pass {action.path} to {targets}"
         case Redirect():
             return f"redirect to {action.location} with status {action.status}"
+        case actions.Respond():
+            return f"send a fixed response with status {action.status}"
         case actions.Canonical():
             return f"redirect to {action.path}"
         case actions.Listing():

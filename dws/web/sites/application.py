@@ -169,12 +169,13 @@ class Application(FrontEndApp):
     begin_other_method = begin
 
     def _is_for_backend(self, request: Exchange, path: str) -> bool:
-        """Return True if the newest known configuration gives a request to an app or a proxy."""
+        """Return True if the newest known configuration may give a request to an app or a proxy."""
         pipeline = (
             self.fallback.pipeline if self.fallback and not self.link.watch.generation else self.pipeline
         )
-        backend = pipeline.table_of(request).backend_for(request.method, path)
-        return backend is not None and request.raw_path.startswith("/")
+        table = pipeline.table_of(request)
+        may_forward = table.rules.has_proxies or table.backend_for(request.method, path) is not None
+        return may_forward and request.raw_path.startswith("/")
 
     async def __rsgi__(self, request: Exchange, _: Exchange) -> None:
         try:

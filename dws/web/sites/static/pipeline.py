@@ -314,9 +314,11 @@ class Pipeline:
                         visitor = previewer
                 is_preflight = method == "OPTIONS" and "access-control-request-method" in request.headers
                 is_api_call = table.root_backend is not None and b"text/html" not in (fields.accept or b"")
+                rules = table.rules
+                unmet = rules.unmet(method, host, request.headers.get_all) if rules.conditions else 0
                 key = RouteKey(
                     path, request.raw_path, query, is_https, method in READS, is_preflight, is_api_call,
-                    table.root, host, visitor, apps.generation, watch.generation,
+                    unmet, table.root, host, visitor, apps.generation, watch.generation,
                 )  # fmt: skip
                 try:
                     # 1. Resolve.
@@ -458,6 +460,7 @@ class Pipeline:
                     await self._passwords.check(guard.protection, authorization(request), address)
                 case Block():
                     reason = f"the upstream could read the path as {guard.path}, which {guard.source} blocks"
+                    reason = reason if guard.path else f"{guard.source} blocks the request"
                     raise HttpError(guard.status, "this URL is not available", reason=reason)
 
     def _check_websocket(self, request: Exchange, table: RouteTable, route: Route, path: str) -> None:

@@ -28,9 +28,19 @@ from dws.protocol.urls import (
     page_name_error,
     parse_version_path,
 )
-from dws.routing.actions import Action, Canonical, File, Forward, Listing, NotFound, Refusal, ReleaseData
+from dws.routing.actions import (
+    Action,
+    Canonical,
+    File,
+    Forward,
+    Listing,
+    NotFound,
+    Refusal,
+    ReleaseData,
+    Respond,
+)
 from dws.routing.guards import Guard, Guards
-from dws.routing.matcher import is_left_to_files, match
+from dws.routing.matcher import has_same_rules, is_left_to_files, match
 from dws.routing.table import RouteTable, compile_table
 from dws.tenancy.history import folder_of, history_of
 from dws.web.base.content import builtin_pages
@@ -42,7 +52,7 @@ from dws.web.base.sites.listing import render_listing
 from dws.web.base.sites.site_view import Found, SiteView
 from dws.web.proxy.header_rules import header_rules
 from dws.web.proxy.translate import AppRoute
-from dws.web.server.headers import ANY_ORIGIN, NO_STORE, Headers, response_head
+from dws.web.server.headers import ANY_ORIGIN, NO_STORE, NOSNIFF, Headers, response_head
 from dws.web.sites.apps.router import AppRouter
 from dws.web.sites.static.attribution import assign_site
 from dws.web.sites.static.routes import UNCACHEABLE, PageTarget, Reply, Route, RouteKey, Target
@@ -52,9 +62,10 @@ _NO_FILE: Final = "no file matches this URL"
 _NOT_DEPLOYED: Final = "no file of the site's release matches this URL"
 _RULES_FILE: Final = "a site's _headers, _redirects and netlify.toml files are never served"
 _RELEASE_DATA: Final = "the URL leads to the data of a site's releases, which is never served"
-_NO_PROXY: Final = "the domain has no folder, and none of its proxies matches this path"
+_NO_PROXY: Final = "the domain has no folder, and none of its proxies or rules matches this path"
 _NO_VERSION: Final = "this version of the file does not exist, or is not public"
 _BY_RULE: Final = "a redirect rule of the site gives this URL its status"
+_FIXED: Final = "{} gives this URL its status"
 _ONLY_READ: Final = "a rule of the site rewrites this URL to a file, which can only be read"
 
 #: The approximate memory of a served page, of a route table, and of each backend or password in a table.
@@ -129,7 +140,7 @@ class Resolver:
 
         If the fixed URL is missing and public too, its route serves both. So a crawler needs no new routes.
         """
-        if not (key.host and table.has_folder) or self._listings:
+        if not (key.host and table.has_folder) or self._listings or (table.domain and table.domain.listings):
             return None
         path, visitor, name = key.path, key.visitor, name_of(key.root + key.path)
         if (current := self._link.snapshots.find(table.config, key.root, name)) is None:
@@ -148,7 +159,7 @@ class Resolver:
         other = folder[len(key.root) :] + ("missing" if is_navigation(visitor, name) else "missing.txt")
         if site.rules is not NO_RULES and site.rules.block_for(path) != site.rules.block_for(other):
             return None
-        return replace(key, path=other, raw_path=other)
+        return replace(key, path=other, raw_path=other) if has_same_rules(table, path, other) else None
 
     async def as_shown(self, name: str, url: str = "") -> tuple[LocatedPage | None, Guards]:
         """Return the page that a new visitor gets under a name, if any, and the guards of a URL for it."""
@@ -192,6 +203,9 @@ class Resolver:
             case Redirect(status, location):
                 fields = [("location", location), ANY_ORIGIN, ("cache-control", "no-cache")]
                 return Reply(status, private_headers(fields) if route.is_private else fields)
+            case Respond(status, body, source):
+                fields = [("content-type", _type_of(body)), NO_STORE, NOSNIFF]
+                return Reply(status, fields, body.encode(), _FIXED.format(source) if status >= 400 else "")
             case Canonical(path):
                 location = url_path(path) + (f"?{key.query}" if key.query else "")
                 return Reply(302, [("location", location), NO_STORE, ANY_ORIGIN])
@@ -278,6 +292,13 @@ class Resolver:
             self._remember_if_public(route, page)
             route.target = PageTarget(page, name, NO_RULES, {}, is_private=route.is_private, is_exact=True)
         return route
+
+
+def _type_of(body: str) -> str:
+    """Return the content type of a rule's fixed response."""
+    if body.lstrip().startswith(("{", "[")):
+        return "application/json"
+    return f"text/{'html' if body.lstrip().startswith('<') else 'plain'}; charset=utf-8"
 
 
 def _why_missing(table: RouteTable, key: RouteKey, reader: SiteReader) -> str:

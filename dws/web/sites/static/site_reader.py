@@ -4,6 +4,7 @@ from math import inf
 from time import time
 from typing import Final, NamedTuple, TypeVar
 
+from dws.access.basic_auth import url_paths_of
 from dws.access.password_settings import passwords_for
 from dws.access.site_rules import NO_RULES, FolderRules, Rules
 from dws.access.visibility import visibility
@@ -11,6 +12,7 @@ from dws.client.lookup import Lookup
 from dws.primitives.cache import Section
 from dws.protocol.urls import name_of, uncompressed
 from dws.routing.matcher import Asking, Files, Find, FindEntries, FindInAnyCase
+from dws.routing.rules import CompiledRule
 from dws.routing.table import RouteTable
 from dws.web.base.content.release_affinity import NEW_VISITOR, Visitor
 from dws.web.base.link import ClusterLink
@@ -168,6 +170,15 @@ class SiteReader:
         if is_open(folder):
             entries.files = [it for it in entries.files if is_open(it.name)]
             entries.folders = [it for it in entries.folders if is_open(f"{folder}{it}/")]
+
+        def restrictions(name: str) -> set[CompiledRule]:
+            paths = url_paths_of(name.removeprefix(self._table.root))
+            return {it for it in self._table.rules.guarding(paths, self._key.unmet) if it.rule.restricts}
+
+        if self._table.rules.all:
+            passed = restrictions(folder)
+            entries.files = [it for it in entries.files if restrictions(it.name) <= passed]
+            entries.folders = [it for it in entries.folders if restrictions(f"{folder}{it}/") <= passed]
         hide_protected(
             entries, folder, lambda it: passwords_for(config, it, question.auth, view.shows_preview(it))
         )
