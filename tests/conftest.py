@@ -107,6 +107,7 @@ def without_own_logins(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Non
             (folder / entry.name).symlink_to(entry)
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("XDG_CONFIG_HOME", str(folder))
+        patch.setenv("XDG_STATE_HOME", str(tmp_path_factory.mktemp("state")))  # for the file of a LockServer
         for variable in ("DWS_PROFILE", "DWS_GATEWAY", "DWS_TOKEN"):
             patch.delenv(variable, raising=False)
         yield

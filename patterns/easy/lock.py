@@ -10,7 +10,8 @@ Guarantees
   - The server grants a lock to one holder at a time, in request order. The lease is renewed automatically. A
     holder loses the lock `lease_s` after it dies, or after holding it for `held_max_s`.
   - Each acquisition returns a fencing token that is higher than all earlier ones for any lock, even after a
-    server crash. It fits in a signed 64-bit integer.
+    server crash or a change of its clock. It fits in a signed 64-bit integer.
+  - A holder keeps its lock through a restart of the server that takes less than half of `lease_s`.
   - If the lock was lost, `check` and the end of the `with` block raise LockLost.
 A paused or partitioned holder may keep running after the lock has passed to the next. To be safe, the
 protected resource must remember the highest token it has seen and reject lower ones. No lock is granted while
@@ -21,6 +22,7 @@ Built on `patterns/mutex/coordinator.py`, with one coordinator for each lock in 
 
 import asyncio
 import hashlib
+import os
 import secrets
 import threading
 import time
@@ -28,13 +30,16 @@ from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
 from math import inf
+from pathlib import Path
 from typing import Final
+from weakref import WeakValueDictionary
 
 import zmq
 
 from patterns.easy.arguments import seconds, to_connect
 from patterns.easy.drain import GRACE_S
-from patterns.easy.keys import Key, keys_of
+from patterns.easy.inheritance import PARENT_ONLY
+from patterns.easy.keys import Key, Keys, keys_of
 from patterns.easy.kinds import Kind, WrongServer
 from patterns.easy.links import Links, Promise, Reply
 from patterns.easy.listener import Listener
@@ -42,12 +47,13 @@ from patterns.easy.loops import AsyncioLoop, Loop, ThreadLoop, earliest
 from patterns.easy.servers import Server
 from patterns.errors import RemoteError
 from patterns.mutex.coordinator import RELEASE, REQUEST, Coordinator, Member
-from patterns.mutex.interface import HELD, IDLE, MEMBER_MAX, Effect, Granted, Message, Send, pack, parse
+from patterns.mutex.interface import HELD, IDLE, WAITING, Effect, Granted, Message, Send, pack, parse
 from patterns.zeromq.forks import ReconnectsAfterFork
-from patterns.zeromq.portable import result_of
+from patterns.zeromq.portable import lock_file, result_of, sync_path
 
 #: A request is a client id, which survives reconnects, and a message whose realm identifies the lock. The
-#: reply is the coordinator's message once there is one, or is empty.
+#: reply is the coordinator's message once there is one, or is empty. The `time_s` of a renewal says how long
+#: the lock has been held, and that of any other request is 0.
 _CLIENT_BYTES: Final = 8
 _REALM: Final = slice(4, 20)
 _COORDINATOR: Final = 0
@@ -61,10 +67,18 @@ _MARGIN_S: Final = 1.0
 _RETRY_S: Final = 0.5
 #: How long a release waits for the server's acknowledgement.
 _RELEASE_S: Final = 2.0
+#: How long an acquisition without a timeout waits for a connection and the server's answer.
+_TRY_S: Final = 5.0
+#: The interval between checks of all leases, so that the cost of a message does not depend on their number.
+_CHECK_S: Final = 0.05
+#: How long a connection stays open after its last lock, for a program that creates one lock after another.
+_LINGER_S: Final = 1.0
 
-#: The fencing token that users see combines the server's start time in seconds with a counter.
+#: A fencing token combines an epoch with a counter. The epoch is at least the server's start time in seconds.
 _COUNT_BITS: Final = 29
 _FENCE_COUNT_BITS: Final = 64
+#: The highest token that the server learns from a client. It leaves room for later epochs in 63 bits.
+_LEARNED_MAX: Final = 1 << 33 << _FENCE_COUNT_BITS
 
 
 class LockLost(Exception):
@@ -75,24 +89,45 @@ def _number(fence: int) -> int:
     return (fence >> _FENCE_COUNT_BITS) << _COUNT_BITS | fence & ((1 << _COUNT_BITS) - 1)
 
 
+def _reserve_epoch(path: Path, at_least: int) -> int:
+    """Save and return an epoch that is higher than the one in the file, which several servers may share."""
+    try:
+        path.parent.mkdir(0o700, parents=True, exist_ok=True)
+        path.touch(0o600)
+        with path.open("r+b") as file, PARENT_ONLY.file(file.fileno()):
+            lock_file(file.fileno(), wait=True)
+            epoch = max(at_least, int(file.read(100) or 0) + 1)
+            # The number never gets shorter, so it is overwritten in place.
+            file.seek(0)
+            file.write(b"%d\n" % epoch)
+            file.flush()
+            os.fsync(file.fileno())
+        sync_path(path.parent)
+    except ValueError:
+        raise ValueError(f"{path} exists but is not the file of a lock server") from None
+    except OSError as error:
+        failure = f"cannot save the fencing token in {path}: {error.strerror}"
+        raise OSError(error.errno, f"{failure}; give LockServer a `path` that it can write") from None
+    return epoch
+
+
 class _LockServerIO:
     """The socket code of the lock server, with one state machine for each lock that is held or requested."""
 
-    def __init__(self, endpoint: str, lease_s: float, held_max_s: float) -> None:
+    def __init__(self, endpoint: str, path: Path, lease_s: float, held_max_s: float) -> None:
         self.endpoint = endpoint
         self._router: Listener
-        self._started = time.monotonic()
-        # The start time is a unique epoch: two runs that granted locks started at least a lease apart.
+        self._path = path
+        # The clock keeps the tokens growing if the server moves to another host without its file.
+        self._epoch = _reserve_epoch(path, int(time.time()))
         self._make = partial(
-            Coordinator, _COORDINATOR, int(time.time()), lease_s, _MARGIN_S, held_max_s, self._started
+            Coordinator, _COORDINATOR, self._epoch, lease_s, _MARGIN_S, held_max_s, time.monotonic()
         )
         self._locks: dict[bytes, Coordinator] = {}
+        self._check_at = 0.0
         # The highest fencing token issued for any lock.
         self._highest = 0
-        # Client id → member number, with the most recently active client last.
-        self._members: dict[bytes, int] = {}
-        self._next_member = _MEMBER
-        # The deferred reply for each member that is waiting for a lock.
+        # The deferred reply for each client that is waiting for a lock.
         self._tokens: dict[tuple[bytes, int], int] = {}
 
     def open(self, loop: Loop) -> None:
@@ -100,22 +135,27 @@ class _LockServerIO:
         self.endpoint = self._router.socket.getsockopt_string(zmq.LAST_ENDPOINT)
 
     def tick(self, now: float) -> None:
+        if now < self._check_at:
+            return
+        self._check_at = now + _CHECK_S
         for realm in [realm for realm, lock in self._locks.items() if (lock.wake_at() or now) <= now]:
+            self._locks[realm].skip_to(self._highest)
             self._apply(realm, self._locks[realm].poll(now))
             self._drop_if_free(realm)
 
     def wake_at(self) -> float | None:
-        return earliest(*(lock.wake_at() for lock in self._locks.values()))
+        return self._check_at if self._locks else None
 
     def end(self) -> None:
         """Do nothing at server shutdown: clients keep their locks until their leases expire."""
 
     def _on_request(self, peer: bytes, frame: bytes, body: memoryview, _data: object) -> None:
         now = time.monotonic()
-        client, encoded = bytes(body[:_CLIENT_BYTES]), bytes(body[_CLIENT_BYTES:])
+        client, encoded = int.from_bytes(body[:_CLIENT_BYTES]), bytes(body[_CLIENT_BYTES:])
         realm = encoded[_REALM]
         try:
-            message = parse(realm, encoded)._replace(sender=self._member(client))
+            kind, _, number, fence, held_s, _ = parse(realm, encoded)
+            message = Message(kind, client, number, min(fence, _LEARNED_MAX))
             lock = self._locks.get(realm)
             if lock is None:
                 if message.kind != REQUEST:
@@ -123,8 +163,9 @@ class _LockServerIO:
                     return
                 lock = self._locks[realm] = self._make()
                 lock.poll(now)
-                # A new coordinator continues from the highest token of all locks.
-                message = message._replace(fence=max(message.fence, self._highest))
+            lock.skip_to(self._highest)
+            if kind == REQUEST and held_s:
+                lock.adopt(message, now - held_s)
             # Cancel the client's previous request: the client is either retrying or no longer waiting.
             self._cancel(realm, message.sender)
             if message.kind == REQUEST:
@@ -136,16 +177,6 @@ class _LockServerIO:
             self._router.reply(peer, frame, b"")
         self._drop_if_free(realm)
 
-    def _member(self, client: bytes) -> int:
-        number = self._members.pop(client, None)
-        if number is None:
-            if len(self._members) >= MEMBER_MAX:
-                del self._members[next(iter(self._members))]
-            number = self._next_member
-            self._next_member = number % MEMBER_MAX + 1
-        self._members[client] = number
-        return number
-
     def _cancel(self, realm: bytes, member: int) -> None:
         token = self._tokens.pop((realm, member), None)
         if token is not None:
@@ -154,10 +185,20 @@ class _LockServerIO:
     def _apply(self, realm: bytes, effects: list[Effect]) -> None:
         for effect in effects:
             if isinstance(effect, Send):
-                self._highest = max(self._highest, effect.message.fence)
+                self._record(effect.message.fence)
                 token = self._tokens.pop((realm, effect.to), None)
                 if token is not None:
                     self._grant(realm, effect.to, effect.message, token)
+
+    def _record(self, fence: int) -> None:
+        """Ensure that all later tokens are higher than this one, also after a restart."""
+        epoch, count = divmod(fence, 1 << _FENCE_COUNT_BITS)
+        if epoch > self._epoch:
+            _reserve_epoch(self._path, epoch)
+            self._epoch = epoch
+        if count >> (_COUNT_BITS - 1):
+            fence = (epoch + 1) << _FENCE_COUNT_BITS  # start a new epoch before the counter overflows
+        self._highest = max(self._highest, fence)
 
     def _grant(self, realm: bytes, member: int, message: Message, token: int) -> None:
         gone = self._router.counters["reply-dropped-gone"]
@@ -178,142 +219,218 @@ class LockServer(Server):
 
     A dead holder loses its lock after `lease_s`, and no lock is granted for `lease_s` after a start. Choose
     it longer than any pause that a holder should survive. `held_max_s` limits how long a lock can be held.
+
+    `path` is a small file that keeps the fencing tokens growing across restarts. The default is
+    `dws-patterns/lock-epoch` in `$XDG_STATE_HOME` or `~/.local/state`.
     """
 
     def __init__(
-        self, endpoint: str, *, lease_s: float = 5.0, held_max_s: float = 3600.0, grace_s: float = GRACE_S,
-        key: Key = None, accept_strangers: bool = False,
+        self, endpoint: str, path: "str | Path | None" = None, *, lease_s: float = 5.0,
+        held_max_s: float = 3600.0, grace_s: float = GRACE_S, key: Key = None, accept_strangers: bool = False,
     ) -> None:  # fmt: skip
         if seconds("lease_s", lease_s) < _LEASE_MIN_S or seconds("held_max_s", held_max_s) < lease_s:
             raise ValueError(
                 f"expected {_LEASE_MIN_S:g} <= lease_s <= held_max_s, got {lease_s} and {held_max_s}"
             )
-        work = partial(_LockServerIO, lease_s=lease_s, held_max_s=held_max_s)
+        if path is None:
+            state = os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state"
+            path = Path(state, "dws-patterns/lock-epoch")
+        work = partial(_LockServerIO, path=Path(path).absolute(), lease_s=lease_s, held_max_s=held_max_s)
         super().__init__(endpoint, work, key, grace_s, accept_strangers)
 
 
-class _LockIO:
-    def __init__(self, endpoint: str, name: str) -> None:
+class _Claim:
+    """The state of one Lock or AsyncLock object."""
+
+    def __init__(self, name: str) -> None:
+        self.client = secrets.token_bytes(_CLIENT_BYTES)
+        self.realm = hashlib.sha256(name.encode()).digest()[: _REALM.stop - _REALM.start]
+        self.member = Member(_MEMBER, _COORDINATOR, 0, _RETRY_S)
+        self.entered: Promise
+        self.is_try = self.is_closed = False
+        self.granted_at = 0.0
+
+    def fail(self, error: Exception) -> None:
+        if not self.entered.done():
+            self.entered.set_exception(error)
+
+
+class _LocksIO:
+    """The socket code of a connection to a lock server, for any number of locks."""
+
+    def __init__(self, endpoint: str) -> None:
         self._endpoint = endpoint
-        self._client = secrets.token_bytes(_CLIENT_BYTES)
-        self._realm = hashlib.sha256(name.encode()).digest()[: _REALM.stop - _REALM.start]
-        self._member = Member(_MEMBER, _COORDINATOR, 0, _RETRY_S)
         self._links: Links
-        self._entered: Promise | None = None
-        # This reference keeps a held lock from being collected, which would let in a second holder.
-        self._holder: object = None
-        # The last message that could not be sent. Earlier ones are obsolete.
-        self._unsent: Message | None = None
+        # The locks that are requested or held. The references keep their objects from being collected.
+        self._claims: dict[_Claim, object] = {}
+        self._check_at = 0.0
+        self._lingering: object = None
+        self._linger_until = inf
 
     def open(self, loop: Loop) -> None:
         self._links = Links(loop, self._on_link, Kind.LOCKS)
         self._links.connect(self._endpoint)
 
-    def request(self, entered: Promise, holder: object) -> None:
-        """Request the lock. The future `entered` resolves to the fencing token once it is granted."""
-        self._entered, self._holder = entered, holder
-        self._apply(self._member.request(time.monotonic()))
+    def request(self, claim: _Claim, entered: Promise, holder: object, *, is_try: bool) -> None:
+        """Request a lock. The future `entered` resolves to the fencing token once it is granted. With
+        `is_try`, it fails with TimeoutError if the server cannot grant the lock at once."""
+        claim.entered, claim.is_try = entered, is_try
+        if claim.is_closed:
+            claim.fail(ConnectionError("the lock client was closed"))
+            return
+        self._claims[claim] = holder
+        self._apply(claim, claim.member.request(time.monotonic()))
 
-    def release(self, released: Promise) -> None:
-        """Release the lock. The future `released` resolves to False if the lock had already been lost."""
-        is_held = self.is_held()
-        self._entered = self._unsent = None
-        effects = self._member.release(time.monotonic()) if self._member.state != IDLE else []
+    def release(self, claim: _Claim, released: Promise, lingering: object = None) -> None:
+        """Release a lock, and keep a reference to `lingering` for a while. The future `released` resolves to
+        False if the lock had already been lost."""
+        now, is_held = time.monotonic(), self.is_held(claim)
+        self._claims.pop(claim, None)
+        self._lingering, self._linger_until = lingering, now + _LINGER_S
 
         def settle(_body: object = None) -> None:
             if not released.done():
                 released.set_result(is_held)
 
-        if effects and self._links.stands(self._endpoint):
-            for effect in effects:
-                assert isinstance(effect, Send)
-                self._ask(effect.message, settle, time.monotonic() + _RELEASE_S)
-        else:
-            settle()
+        for effect in claim.member.release(now) if claim.member.state != IDLE else []:
+            if isinstance(effect, Send) and self._ask(claim, effect.message, settle, now + _RELEASE_S):
+                return
+        settle()
+
+    def close(self, claim: _Claim) -> None:
+        """Withdraw a request, or stop renewing a lease."""
+        if claim.member.state == WAITING:
+            claim.fail(ConnectionError("the lock client was closed"))
+            self.release(claim, Future())
+        self._claims.pop(claim, None)
 
     def reason(self) -> str:
-        """Return a message that explains why the lock has not been acquired."""
+        """Return a message that explains why a lock has not been acquired."""
         if not self._links.stands(self._endpoint):
             return self._links.absence(self._endpoint)
         return "another client holds it, or the lock server has just started"
 
-    def is_held(self) -> bool:
-        self._apply(self._member.poll(time.monotonic()))
-        return self._member.state == HELD
+    def is_held(self, claim: _Claim) -> bool:
+        self._apply(claim, claim.member.poll(time.monotonic()))
+        return claim.member.state == HELD
 
     def tick(self, now: float) -> None:
         self._links.tick(now)
-        self._apply(self._member.poll(now))
-        if self._member.state != HELD and (self._entered is None or self._entered.done()):
-            self._holder = None
+        if now >= self._linger_until:
+            self._lingering, self._linger_until = None, inf
+        if now >= self._check_at:
+            self._check_at = now + _CHECK_S
+            for claim in list(self._claims):
+                if not self.is_held(claim) and claim.member.state != WAITING:
+                    del self._claims[claim]
 
     def wake_at(self) -> float | None:
-        return earliest(self._links.wake_at(), self._member.wake_at())
+        return earliest(self._links.wake_at(), self._check_at if self._claims else self._linger_until)
 
     def end(self) -> None:
-        if self._entered is not None and not self._entered.done():
-            self._entered.set_exception(self._links.failure or ConnectionError("the lock client was closed"))
+        for claim in self._claims:
+            claim.fail(self._links.failure or ConnectionError("the lock client was closed"))
 
     def _on_link(self, _endpoint: str, stands: bool) -> None:
-        if stands and self._unsent is not None:
-            self._ask(self._unsent, self._on_reply, inf)
-            self._unsent = None
+        if stands:
+            for claim in self._claims:
+                self._apply(claim, claim.member.resend(time.monotonic()))
 
-    def _ask(self, message: Message, reply: Reply, deadline: float) -> None:
-        self._links.ask(self._endpoint, self._client + pack(self._realm, message), reply, deadline)
+    def _ask(self, claim: _Claim, message: Message, reply: Reply, deadline: float = inf) -> bool:
+        """Send a message and return True, unless the connection is down or full."""
+        can_send = self._links.stands(self._endpoint) and self._links.has_room()
+        if can_send:
+            self._links.ask(self._endpoint, claim.client + pack(claim.realm, message), reply, deadline)
+        return can_send
 
-    def _on_reply(self, body: memoryview | None) -> None:
+    def _on_reply(self, claim: _Claim, tried: Promise | None, body: memoryview | None) -> None:
         if body:
-            try:
-                self._apply(self._member.receive(parse(self._realm, bytes(body)), time.monotonic()))
-            except RemoteError:
-                pass  # the member retries its request
+            with suppress(RemoteError):  # the member retries its request
+                self._apply(claim, claim.member.receive(parse(claim.realm, bytes(body)), time.monotonic()))
+        elif body is not None and tried is claim.entered:
+            claim.fail(TimeoutError())
 
-    def _apply(self, effects: list[Effect]) -> None:
+    def _apply(self, claim: _Claim, effects: list[Effect]) -> None:
         for effect in effects:
-            match effect:
-                case Send(message=message):
-                    if self._links.stands(self._endpoint):
-                        self._ask(message, self._on_reply, inf)
-                    else:
-                        self._unsent = message
-                case Granted(fence) if self._entered is not None and not self._entered.done():
-                    self._entered.set_result(_number(fence))
+            if isinstance(effect, Send):
+                message = effect.message
+                if claim.member.state == HELD and message.kind == REQUEST:
+                    # Round up, because 0 would not mark the request as a renewal.
+                    message = message._replace(time_s=time.monotonic() - claim.granted_at + 0.001)
+                elif claim.is_try and message.kind == REQUEST:
+                    # The server answers a request that it has not granted when the request is repeated.
+                    self._ask(claim, message, partial(self._on_reply, claim, claim.entered))
+                self._ask(claim, message, partial(self._on_reply, claim, None))
+            elif isinstance(effect, Granted):
+                claim.granted_at = time.monotonic()
+                if not claim.entered.done():
+                    claim.entered.set_result(_number(effect.fence))
+
+
+class _Connection:
+    """An event loop with a connection to a lock server. It closes when no lock refers to it any more."""
+
+    def __init__(self, endpoint: str, keys: Keys | None, *, is_async: bool) -> None:
+        self.work = work = _LocksIO(endpoint)
+        self.loop = AsyncioLoop(work, keys=keys) if is_async else ThreadLoop(work, "Lock", keys=keys)
+        self.loop.close_with(self)
+
+
+_connections: Final[WeakValueDictionary[object, _Connection]] = WeakValueDictionary()
+#: Each process has its own mutex, because a thread of the parent may have held one during a fork.
+_connecting: Final[dict[int, threading.Lock]] = {}
+
+
+def _connection_for(endpoint: str, keys: Keys | None, loop: asyncio.AbstractEventLoop | None) -> _Connection:
+    """Return the connection for all locks of this asyncio loop, or for this process's blocking locks."""
+    with _connecting.setdefault(os.getpid(), threading.Lock()):
+        connection = _connections.get((endpoint, keys, loop))
+        if connection is None or not connection.loop.is_running:
+            connection = _Connection(endpoint, keys, is_async=loop is not None)
+            _connections[endpoint, keys, loop] = connection
+        return connection
 
 
 class Lock(ReconnectsAfterFork):
     """A client for the lock `name` on the LockServer at `endpoint`. Threads that share the client also
     exclude each other. `timeout_s` is the default timeout of `acquire`. A forked process is a separate
-    holder, and starts without the lock."""
+    holder, and starts without the lock. A process's locks on one server share a connection and a thread."""
 
     def __init__(self, endpoint: str, name: str, *, timeout_s: float = 60.0, key: Key = None) -> None:
         self._name = _checked(name)
-        self._timeout_s = seconds("timeout_s", timeout_s)
+        self._timeout_s = _timeout(timeout_s)
         self._endpoint = to_connect(endpoint)
         self._keys = keys_of(key)
         super().__init__()
 
     def _connect(self) -> None:
-        self._work = _LockIO(self._endpoint, self._name)
-        self._loop = ThreadLoop(self._work, "Lock", keys=self._keys).close_with(self)
+        self._connection: _Connection | None = _connection_for(self._endpoint, self._keys, None)
+        self._claim = _Claim(self._name)
         self._local_lock = threading.Lock()
 
     def acquire(self, timeout_s: float | None = None) -> int:
-        """Wait for the lock and return its fencing token. Raises TimeoutError."""
-        timeout_s = self._timeout_s if timeout_s is None else seconds("timeout_s", timeout_s)
-        deadline = time.monotonic() + timeout_s
+        """Wait for the lock and return its fencing token. Raises TimeoutError.
+
+        With a timeout of 0, this waits only for the server's answer, and not for another holder.
+        """
+        timeout_s = self._timeout_s if timeout_s is None else _timeout(timeout_s)
+        deadline = time.monotonic() + (timeout_s or _TRY_S)
         self._reconnect_if_forked()
+        connection = _if_open(self._connection)
+        work = connection.work
         if not self._local_lock.acquire(timeout=timeout_s):
             raise _not_acquired(self._name, timeout_s, "another thread of this process holds it")
         entered: Future[int] = Future()
         try:
-            self._loop.do(lambda: self._work.request(entered, self))
+            connection.loop.do(lambda: work.request(self._claim, entered, self, is_try=not timeout_s))
             return result_of(entered, max(0.0, deadline - time.monotonic()))
-        except TimeoutError:
-            self._abandon()
-            raise _not_acquired(self._name, timeout_s, self._work.reason()) from None
-        except BaseException:
-            self._abandon()
+        except BaseException as error:
+            # Cancel the request without waiting for the server.
+            with suppress(RuntimeError, WrongServer):  # the loop has already ended
+                connection.loop.do(lambda: work.release(self._claim, Future(), connection))
+            self._local_lock.release()
+            if isinstance(error, TimeoutError):
+                raise _not_acquired(self._name, timeout_s, work.reason()) from None
             raise
 
     def release(self) -> None:
@@ -324,15 +441,17 @@ class Lock(ReconnectsAfterFork):
     def check(self) -> None:
         """Raise LockLost if the lock is no longer held. Call this before an action that needs the lock."""
         self._reconnect_if_forked()
+        connection = _if_open(self._connection)
         held: Future[bool] = Future()
-        self._loop.do(lambda: held.set_result(self._work.is_held()))
+        connection.loop.do(lambda: held.set_result(connection.work.is_held(self._claim)))
         if not held.result():
             raise _lost(self._name)
 
     def close(self) -> None:
-        """Disconnect. If the lock is held, it becomes available when its lease expires."""
+        """Stop using the lock. If it is held, it becomes available when its lease expires."""
         self._stop_reconnecting()
-        self._loop.close()
+        connection, self._connection = self._connection, None
+        _close(connection, self._claim)
 
     def __enter__(self) -> int:
         return self.acquire()
@@ -341,19 +460,14 @@ class Lock(ReconnectsAfterFork):
         if not self._release() and kind is None:
             raise _lost(self._name)
 
-    def _abandon(self) -> None:
-        """Cancel the lock request without waiting for the server."""
-        with suppress(RuntimeError, WrongServer):  # the loop has already ended
-            self._loop.do(lambda: self._work.release(Future()))
-        self._local_lock.release()
-
     def _release(self) -> bool:
         self._reconnect_if_forked()
         if not self._local_lock.locked():
             raise _not_held(self._name)
         released: Future[bool] = Future()
         try:
-            self._loop.do(lambda: self._work.release(released))
+            connection = _if_open(self._connection)
+            connection.loop.do(lambda: connection.work.release(self._claim, released, connection))
             return released.result()
         finally:
             self._local_lock.release()
@@ -364,20 +478,29 @@ class AsyncLock:
 
     def __init__(self, endpoint: str, name: str, *, timeout_s: float = 60.0, key: Key = None) -> None:
         self._name = _checked(name)
-        self._timeout_s = seconds("timeout_s", timeout_s)
-        self._work = _LockIO(to_connect(endpoint), name)
+        self._timeout_s = _timeout(timeout_s)
+        self._endpoint = to_connect(endpoint)
         self._keys = keys_of(key)
-        self._loop: AsyncioLoop | None = None
+        self._claim = _Claim(name)
+        self._connection: _Connection | None = None
         self._local_lock = asyncio.Lock()
 
     async def acquire(self, timeout_s: float | None = None) -> int:
-        """Wait for the lock and return its fencing token. Raises TimeoutError."""
-        timeout_s = self._timeout_s if timeout_s is None else seconds("timeout_s", timeout_s)
+        """Wait for the lock and return its fencing token. See `Lock.acquire`."""
+        timeout_s = self._timeout_s if timeout_s is None else _timeout(timeout_s)
+        if self._connection is None and not self._claim.is_closed:
+            loop = asyncio.get_running_loop()
+            self._connection = _connection_for(self._endpoint, self._keys, loop)
+            # The asyncio loop keeps this reference, so that no connection lingers after the loop's end.
+            loop.call_later(_LINGER_S, id, self._connection)
+        connection = _if_open(self._connection)
+        if not timeout_s and self._local_lock.locked():
+            raise _not_acquired(self._name, timeout_s, "another task of this process holds it")
         try:
-            async with asyncio.timeout(timeout_s):
-                return await self._acquire()
+            async with asyncio.timeout(timeout_s or _TRY_S):
+                return await self._acquire(is_try=not timeout_s)
         except TimeoutError:
-            raise _not_acquired(self._name, timeout_s, self._work.reason()) from None
+            raise _not_acquired(self._name, timeout_s, connection.work.reason()) from None
 
     async def release(self) -> None:
         """Release the lock. Raises LockLost if it had been lost, or RuntimeError if it was not acquired."""
@@ -386,13 +509,13 @@ class AsyncLock:
 
     def check(self) -> None:
         """Raise LockLost if the lock is no longer held. Call this before an action that needs the lock."""
-        if self._loop is None or not self._work.is_held():
+        if self._connection is None or not self._connection.work.is_held(self._claim):
             raise _lost(self._name)
 
     async def close(self) -> None:
-        """Disconnect. If the lock is held, it becomes available when its lease expires."""
-        if self._loop is not None:
-            self._loop.close()
+        """Stop using the lock. If it is held, it becomes available when its lease expires."""
+        connection, self._connection = self._connection, None
+        _close(connection, self._claim)
 
     async def __aenter__(self) -> int:
         return await self.acquire()
@@ -401,30 +524,47 @@ class AsyncLock:
         if not await self._release() and kind is None:
             raise _lost(self._name)
 
-    async def _acquire(self) -> int:
-        if self._loop is None:
-            self._loop = AsyncioLoop(self._work, keys=self._keys).close_with(self)
+    async def _acquire(self, *, is_try: bool) -> int:
+        connection = _if_open(self._connection)
         await self._local_lock.acquire()
         entered: asyncio.Future[int] = asyncio.get_running_loop().create_future()
         try:
-            self._loop.do(lambda: self._work.request(entered, self))
+            connection.loop.do(lambda: connection.work.request(self._claim, entered, self, is_try=is_try))
             return await entered
         except BaseException:
             # This includes cancellation by a timeout. Cancel the request without waiting for the server.
             self._local_lock.release()
             with suppress(RuntimeError, WrongServer):  # the loop has already ended
-                self._loop.do(lambda: self._work.release(asyncio.get_running_loop().create_future()))
+                connection.loop.do(lambda: connection.work.release(self._claim, Future()))
             raise
 
     async def _release(self) -> bool:
-        if self._loop is None or not self._local_lock.locked():
+        if not self._local_lock.locked():
             raise _not_held(self._name)
         released: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         try:
-            self._loop.do(lambda: self._work.release(released))
+            connection = _if_open(self._connection)
+            connection.loop.do(lambda: connection.work.release(self._claim, released))
             return await released
         finally:
             self._local_lock.release()
+
+
+def _if_open(connection: _Connection | None) -> _Connection:
+    if connection is None:
+        raise RuntimeError("this object is closed")
+    return connection
+
+
+def _close(connection: _Connection | None, claim: _Claim) -> None:
+    claim.is_closed = True
+    if connection is not None:
+        with suppress(RuntimeError, WrongServer):  # the loop has ended, or belongs to the parent process
+            connection.loop.do(partial(connection.work.close, claim))
+
+
+def _timeout(timeout_s: float) -> float:
+    return 0.0 if timeout_s == 0 and timeout_s is not False else seconds("timeout_s", timeout_s)
 
 
 def _checked(name: object) -> str:

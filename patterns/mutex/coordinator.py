@@ -57,6 +57,7 @@ RECOVERING, FREE, TAKEN = "recovering", "free", "taken"
 #: (coordinator state, event) → next state. New requests are queued while the lock is TAKEN.
 COORDINATOR_TRANSITIONS: Final[dict[tuple[str, str], str]] = {
     (RECOVERING, "old leases over"): FREE,
+    (RECOVERING, "adoption"): TAKEN,
     (FREE, "grant"): TAKEN,
     (TAKEN, "renewal"): TAKEN,
     (TAKEN, "release"): FREE,
@@ -132,12 +133,27 @@ class Coordinator:
     def wake_at(self) -> float | None:
         return None if self.state == FREE else self._until
 
+    def skip_to(self, fence: int) -> None:
+        """Make all later fencing tokens higher than `fence`."""
+        self._fence = max(self._fence, fence)
+
+    def adopt(self, renewal: Message, granted_at: float) -> None:
+        """Continue a lease of the previous coordinator, if this one is still recovering.
+
+        The member must have held the lease when it sent `renewal`, and must have sent it after this
+        coordinator started. Pass `renewal` to `receive` next.
+        """
+        if self.state == RECOVERING:
+            self._holder, self._number, self._granted = renewal.sender, renewal.number, renewal.fence
+            self._latest = granted_at + self._held_max_s
+            self._step("adoption")
+
     def _on_request(self, message: Message, now: float) -> list[Effect]:
         _, member, number, fence, *_ = message
         if fence > FENCE_MAX >> 1:
             raise RemoteError(f"member {member} sent out-of-range fencing token {fence:#x}", self._history)
         # Adopt the member's token, so that new tokens are valid even if our epoch is wrong.
-        self._fence = max(self._fence, fence)
+        self.skip_to(fence)
         holds = self.state == TAKEN and member == self._holder
         if number < max(self._queue.get(member, 0), self._number if holds else 0):
             self.counters["stale"] += 1
@@ -283,6 +299,11 @@ class Member:
         if self.state in (WAITING, HELD) and now >= self._retry_at:
             return self._send_request(now)
         return []
+
+    def resend(self, now: float) -> list[Effect]:
+        """Repeat the request or renew the lease now, because the coordinator has become reachable."""
+        self._retry_at = now
+        return self.poll(now)
 
     def wake_at(self) -> float | None:
         if self.state == HELD:

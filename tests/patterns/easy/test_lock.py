@@ -1,8 +1,13 @@
 """Locks as users have them: one holder at a time, rising numbers, and who lost a lock is told."""
 
 import asyncio
+import os
+import threading
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
 
@@ -129,6 +134,130 @@ def test_async_lock_is_exclusive_and_its_fencing_tokens_increase(server: LockSer
         await enter(locks[1])
         for lock in locks:
             await lock.close()
+
+    asyncio.run(main())
+
+
+@pytest.fixture
+def short_recovery(monkeypatch) -> None:
+    monkeypatch.setattr("patterns.easy.lock._LEASE_MIN_S", 0.0)
+    monkeypatch.setattr("patterns.easy.lock._MARGIN_S", 0.0)
+
+
+def first_token(*path) -> int:
+    with LockServer(ANY_PORT, *path, lease_s=0.01) as server, closing(Lock(server.endpoint, "door")) as lock:
+        return lock.acquire()
+
+
+def set_clock(monkeypatch, unix_time: int) -> None:
+    clock = SimpleNamespace(time=lambda: unix_time, monotonic=time.monotonic)
+    monkeypatch.setattr("patterns.easy.lock.time", clock)
+
+
+def test_fencing_token_grows_across_restarts_whatever_the_clock_does(short_recovery, monkeypatch, tmp_path):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    tokens = []
+    for unix_time in (2_000_000_000, 2_000_000_000, 0):
+        set_clock(monkeypatch, unix_time)
+        tokens.append(first_token())
+    assert tokens == sorted(set(tokens))
+    assert [path.stat().st_mode & 0o777 for path in sorted(tmp_path.rglob("*"))] == [0o700, 0o600]
+
+
+def test_fencing_token_grows_when_its_counter_overflows(short_recovery, monkeypatch, tmp_path):
+    monkeypatch.setattr("patterns.easy.lock._COUNT_BITS", 2)
+    with LockServer(ANY_PORT, tmp_path / "epoch", lease_s=0.01) as server:
+        tokens = [Lock(server.endpoint, str(number)).acquire() for number in range(10)]
+    tokens.append(first_token(tmp_path / "epoch"))
+    assert tokens == sorted(set(tokens))
+
+
+def test_server_refuses_a_file_that_it_cannot_use(short_recovery, tmp_path):
+    (tmp_path / "letter").write_text("Dear Ada")
+    with pytest.raises(ValueError, match="is not the file of a lock server"):
+        first_token(tmp_path / "letter")
+    with pytest.raises(OSError, match="give LockServer a `path` that it can write"):
+        first_token(tmp_path / "letter" / "epoch")
+    assert (tmp_path / "letter").read_text() == "Dear Ada"
+
+
+def test_fencing_token_of_a_waiting_client_exceeds_those_of_other_locks(server: LockServer) -> None:
+    async def main() -> None:
+        first, second, other = (AsyncLock(server.endpoint, name) for name in ("gate", "gate", "hatch"))
+        async with first:
+            waiting = asyncio.create_task(second.acquire())
+            await asyncio.sleep(0)
+            async with other, AsyncLock(server.endpoint, "lid") as highest:
+                pass
+        assert await waiting > highest
+        await second.release()
+
+    asyncio.run(main())
+
+
+@pytest.mark.slow
+def test_live_holder_keeps_its_lock_through_a_restart_of_the_server() -> None:
+    with LockServer(ANY_PORT, lease_s=4) as server:
+        holder, rival = Lock(server.endpoint, "door"), Lock(server.endpoint, "door")
+        token = holder.acquire()
+    with LockServer(server.endpoint, lease_s=4), closing(holder), closing(rival):
+        with pytest.raises(TimeoutError):
+            rival.acquire(6)  # longer than the recovery
+        holder.release()
+        assert rival.acquire(0) > token
+
+
+def test_timeout_of_zero_does_not_wait_for_another_holder(server: LockServer, monkeypatch) -> None:
+    async def try_async() -> None:
+        lock = AsyncLock(server.endpoint, "cron", timeout_s=0)
+        with first, pytest.raises(TimeoutError, match="within 0 s: another client holds it"):
+            await lock.acquire()
+        async with lock:
+            with pytest.raises(TimeoutError, match="another task"):
+                await lock.acquire()
+
+    monkeypatch.setattr("patterns.easy.lock._TRY_S", 3600.0)
+    first, second = Lock(server.endpoint, "cron"), Lock(server.endpoint, "cron", timeout_s=0)
+    with closing(first), closing(second):
+        with first, pytest.raises(TimeoutError, match="within 0 s: another client holds it"):
+            second.acquire()
+        with second:
+            second.check()
+        asyncio.run(try_async())
+
+
+def test_many_locks_share_one_connection_and_one_thread(server: LockServer) -> None:
+    def resources() -> tuple[int, int]:
+        return len(os.listdir("/dev/fd")), threading.active_count()
+
+    async def main() -> None:
+        descriptors, threads = resources()
+        locks = [Lock(server.endpoint, f"row {number}") for number in range(100)]
+        async_locks = [AsyncLock(server.endpoint, f"file {number}") for number in range(100)]
+        for lock, async_lock in zip(locks, async_locks, strict=True):
+            assert lock.acquire() < await async_lock.acquire()
+        assert resources()[0] < descriptors + 50 and resources()[1] <= threads + 1
+        for lock, async_lock in zip(locks, async_locks, strict=True):
+            lock.release()
+            lock.close()
+            await async_lock.release()
+            await async_lock.close()
+
+    asyncio.run(main())
+
+
+def test_closing_a_waiting_lock_withdraws_its_request(server: LockServer) -> None:
+    async def main() -> None:
+        holder, waiter = AsyncLock(server.endpoint, "latch"), AsyncLock(server.endpoint, "latch")
+        async with holder:
+            waiting = [asyncio.create_task(waiter.acquire()) for _ in range(2)]
+            await asyncio.sleep(0)
+            await waiter.close()
+            for task in waiting:
+                with pytest.raises(ConnectionError, match="the lock client was closed"):
+                    await task
+        await holder.acquire(0)
+        await holder.release()
 
     asyncio.run(main())
 

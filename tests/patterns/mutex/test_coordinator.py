@@ -93,6 +93,7 @@ SERVER_TO_STATE: dict[str, Callable[[], Coordinator]] = {
 }
 SERVER_EVENTS: dict[str, Callable[[Coordinator], object]] = {
     "old leases over": lambda made: made.poll(LEASE_S + MARGIN_S),
+    "adoption": lambda made: (made.adopt(ask(A, 1, 7), 0.0), made.receive(ask(A, 1, 7), 0.0)),
     "grant": lambda made: made.receive(ask(A), 0.0),
     "renewal": lambda made: made.receive(ask(A), 0.0),
     "release": lambda made: made.receive(leave(A), 0.0),
@@ -112,6 +113,16 @@ def test_coordinator_follows_its_transition_table(pair: tuple[str, str]) -> None
 
 
 # The coordinator
+
+
+def test_adopted_lease_keeps_its_token_and_its_time_limit() -> None:
+    made = server(epoch=1)
+    assert made.receive(ask(B), 0.0) == []
+    made.adopt(ask(A, 3, 7), granted_at=2.0 - HELD_MAX_S)
+    assert made.receive(ask(A, 3, 7), 1.0) == [Send(A, grant(7, 3, lease_s=1.0))]
+    made.adopt(ask(C, 1, 6), granted_at=0.0)
+    assert made.receive(ask(C, 1, 6), 1.0) == []
+    assert grants(made.receive(leave(A, 3, 7), 1.5)) == [(B, 1, (1 << 64) + 1)]
 
 
 def test_lock_is_granted_in_request_order_with_increasing_tokens() -> None:
