@@ -31,7 +31,7 @@ def blocking_function(name: str, function: object) -> None:
         raise ValueError(f"{name} must be a function that is not async, got {function!r:.80}")
 
 
-def to_bind(endpoint: object, key: object, accept_strangers: bool) -> str:
+def to_bind(endpoint: object, key: object = None, accept_strangers: bool = False) -> str:
     """Validate and return a server's endpoint. Other hosts may reach it only with a key or with consent."""
     match = _match(endpoint)
     if match is None or _is_bad_port(match["port"]):

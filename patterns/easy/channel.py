@@ -7,6 +7,8 @@ Client and server use a channel only if both have sent OFFER. `docs/reference/fr
 """
 
 import struct
+from functools import cache
+from io import BytesIO
 from math import inf
 from typing import Final, NamedTuple
 
@@ -32,6 +34,9 @@ _ALIVE_S: Final = 0.25
 #: A closing server stops waiting for the confirmation of a client that is silent for this long.
 _SILENT_S: Final = 2.0
 
+#: A frame, or its consecutive parts. A large frame is sent from its parts without joining them.
+Parts = bytes | list[bytes]
+
 
 class Message(NamedTuple):
     """The one or two frames of a ZeroMQ message."""
@@ -45,6 +50,20 @@ def has_channel_header(frame: bytes) -> bool:
     return request_id_of(frame) == 0
 
 
+def joined(frame: Parts) -> bytes:
+    return b"".join(frame) if isinstance(frame, list) else frame
+
+
+@cache
+def _reuse_large_blocks() -> None:
+    """Make glibc reuse the memory of large frames, because fresh pages cost ten times as much as a copy.
+
+    glibc returns memory to the kernel in steps of twice the largest block freed so far. This block is never
+    touched, and has no effect in a program that has tuned malloc itself.
+    """
+    bytes(8 << 20)
+
+
 class Channel:
     """The state of one end of a connection. `direction` is REQUEST for a client, and REPLY for a server."""
 
@@ -52,24 +71,31 @@ class Channel:
         self.is_closing = False
         """True once the peer has announced that it is closing."""
         self._header = HEADER.pack(SIGNATURE, VERSION, direction, 0, 0, NO_REALM)
-        self._fragments = bytearray()
+        self._fragments = BytesIO()
         self._alive_at = -inf
         self._has_sent = True
         self._unconfirmed = 0
         self._silent_at = -inf
 
-    def send(self, frame: bytes) -> list[Message]:
+    def send(self, frame: Parts) -> list[Message]:
         """Return the messages that carry a request or reply frame."""
         self._has_sent = True
-        if len(frame) <= FRAGMENT_BYTES:
-            return [Message(frame)]
-        view = memoryview(frame)
-        return [
-            Message(self._header + _POSITION.pack(offset, len(frame)), view[offset : offset + FRAGMENT_BYTES])
-            for offset in range(0, len(frame), FRAGMENT_BYTES)
-        ]
+        parts = frame if isinstance(frame, list) else [frame]
+        size = sum(map(len, parts))
+        if size <= FRAGMENT_BYTES:
+            return [Message(b"".join(parts))]
+        _reuse_large_blocks()
+        messages, offset = [], 0
+        for part in map(memoryview, parts):
+            for at in range(0, len(part), FRAGMENT_BYTES):
+                header = self._header + _POSITION.pack(offset + at, size)
+                messages.append(Message(header, part[at : at + FRAGMENT_BYTES]))
+            offset += len(part)
+        return messages
 
-    def receive(self, frame: bytes, data: bytes | None, now: float) -> tuple[bytes | None, Message | None]:
+    def receive(
+        self, frame: bytes, data: bytes | memoryview | None, now: float
+    ) -> tuple[bytes | None, Message | None]:
         """Return the frame that a message completes, and the notice to send back. Each may be None.
 
         Raises RemoteError for a fragment that is malformed, out of order, or part of an oversized frame.
@@ -97,7 +123,7 @@ class Channel:
         """Return True if a live peer has not yet confirmed that everything before CLOSING has arrived."""
         return self._unconfirmed > 0 and now < self._silent_at
 
-    def _on_notice(self, notice: bytes) -> Message | None:
+    def _on_notice(self, notice: bytes | memoryview) -> Message | None:
         if notice == CLOSING:
             self.is_closing = True
             return Message(self._header, CONFIRMED)
@@ -105,17 +131,19 @@ class Channel:
             self._unconfirmed -= 1
         return None
 
-    def _assemble(self, position: bytes, data: bytes) -> bytes | None:
-        fragments, self._fragments = self._fragments, bytearray()
+    def _assemble(self, position: bytes, data: bytes | memoryview) -> bytes | None:
+        fragments, self._fragments = self._fragments, BytesIO()
         if len(position) != _POSITION.size:
             raise RemoteError(f"malformed fragment: its position has {len(position)} bytes")
         offset, size = _POSITION.unpack(position)
-        if offset == 0:
-            fragments.clear()  # a full send queue may have cut off the previous frame
-        if offset != len(fragments) or not offset + len(data) <= size <= FRAME_MAX_BYTES:
+        # Offset 0 is always valid, because a full send queue may have cut off the previous frame.
+        if offset not in (0, fragments.tell()) or not offset + len(data) <= size <= FRAME_MAX_BYTES:
             raise RemoteError(f"unexpected fragment: {len(data)} bytes at offset {offset} of {size}")
-        fragments += data
-        if len(fragments) == size:
-            return bytes(fragments)
+        if offset == 0:
+            _reuse_large_blocks()
+            fragments = BytesIO(bytes(size))  # at its final size, so that `getvalue` makes no copy
+        fragments.write(data)
+        if fragments.tell() == size:
+            return fragments.getvalue()
         self._fragments = fragments
         return None

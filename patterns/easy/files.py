@@ -8,8 +8,9 @@ Guarantees
   - A download is atomic: the file gets its final name only when it is complete and synced to disk.
   - An interrupted download resumes when the server restarts or `fetch` is called again.
   - Servers that have the same file with the same mtime share the load, and take over if one dies.
+    The first server that finds the file decides the version, and servers without that version are left out.
   - Slow links work. Neither side holds more than CREDIT_BYTES of a file in memory.
-  - Nothing outside the directory is served.
+  - Nothing outside the directory is served, and by default nothing whose name or folder starts with a dot.
 If the file changes during a download, `fetch` raises HandlerError, and the next call starts from the
 beginning. The content has no checksum beyond TCP's.
 
@@ -41,19 +42,21 @@ _RETRIES: Final = 10
 
 
 class FileServer(Service):
-    """Serves all files under `directory` to anyone who can connect, reading `threads` chunks at once. With
-    port `*`, it binds a free port, and `endpoint` holds the address once it is running."""
+    """Serves the files under `directory`, reading `threads` chunks at once. Hidden files and folders, such as
+    `.env` and `.git`, are served only with `share_hidden`. With port `*`, the server binds a free port, and
+    `endpoint` holds the address once it is running."""
 
     _KIND = Kind.FILES
     _METHOD = "FileServer method"
 
     def __init__(
         self, endpoint: str, directory: str | Path, *, threads: int = 4, grace_s: float = GRACE_S,
-        key: Key = None, accept_strangers: bool = False,
+        key: Key = None, accept_strangers: bool = False, share_hidden: bool = False,
     ) -> None:  # fmt: skip
         super().__init__(
             endpoint, threads=threads, grace_s=grace_s, key=key, accept_strangers=accept_strangers
         )
+        self._shares_hidden = share_hidden
         self._directory = Path(directory).resolve()
         if not self._directory.is_dir():
             raise NotADirectoryError(f"not a directory: {str(directory)!r}")
@@ -80,10 +83,15 @@ class FileServer(Service):
         path = self._directory / name
         # Check the drive first: to resolve \\host\share, Windows would log in at that host.
         if path.drive == self._directory.drive:
-            path = path.resolve()
-            if path.is_relative_to(self._directory) and path.is_file():
-                return path
+            target = path.resolve()
+            if self._is_shared(os.path.normpath(path)) and self._is_shared(str(target)) and target.is_file():
+                return target
         raise FileNotFoundError(f"no such file: {name!r}")
+
+    def _is_shared(self, path: str) -> bool:
+        prefix = os.path.join(self._directory, "")
+        is_hidden = f"{os.sep}." in path[len(prefix) - 1 :]
+        return path.startswith(prefix) and (self._shares_hidden or not is_hidden)
 
 
 class _FileClient(AsyncClient):

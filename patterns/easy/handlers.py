@@ -7,10 +7,12 @@ import asyncio
 import inspect
 import logging
 import queue
+import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
+from math import inf
 from threading import Thread, current_thread, main_thread
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple, Protocol
@@ -36,6 +38,8 @@ _NO_KEYWORDS: Final[Keywords] = MappingProxyType({})
 _BY_KEYWORD: Final = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
 #: The outcome of a call that was interrupted.
 ABORTED: Final = pack_error(JobAborted())
+#: The outcome of a call that was not started, because its deadline had passed.
+EXPIRED: Final = b""
 
 #: The run id of the job that the current thread or asyncio task is running, or b"".
 current_job: Final = ContextVar("current_job", default=b"")
@@ -66,7 +70,7 @@ class Handlers:
             raise LookupError(f"unknown {self._what} {call.method!r}; available: {known}")
         return self._by_name[call.method]
 
-    def outcome(self, frame: bytes, optional: Keywords = _NO_KEYWORDS) -> bytes:
+    def outcome(self, frame: bytes | memoryview, optional: Keywords = _NO_KEYWORDS) -> bytes:
         """Run an encoded RPC or job; return its encoded result or error. Ctrl-C and JobAborted propagate."""
         try:
             return self._encode(self._invoke(frame, optional))
@@ -75,7 +79,7 @@ class Handlers:
                 raise
             return self._failed(error)
 
-    async def awaited(self, frame: bytes, optional: Keywords = _NO_KEYWORDS) -> bytes:
+    async def awaited(self, frame: bytes | memoryview, optional: Keywords = _NO_KEYWORDS) -> bytes:
         """Run an encoded RPC or job, which may be async, and return its encoded result or error."""
         try:
             value = self._invoke(frame, optional)
@@ -94,7 +98,7 @@ class Handlers:
         """Return True if the exception may come from Ctrl-C, which only the main thread receives."""
         return isinstance(error, KeyboardInterrupt) and current_thread() is main_thread()
 
-    def _invoke(self, frame: bytes, optional: Keywords) -> object:
+    def _invoke(self, frame: bytes | memoryview, optional: Keywords) -> object:
         call = unpack_call(frame)
         handler = self.find(call)
         accepted = {name: value for name, value in optional.items() if _accepts(handler, call, name)}
@@ -128,8 +132,11 @@ class Crew(Protocol):
 
     room: int
 
-    def execute(self, frame: bytes, done: Done, optional: Keywords = _NO_KEYWORDS, job: bytes = b"") -> Abort:
-        """Start a call. `job` becomes the value of `current_job` during the call."""
+    def execute(
+        self, frame: bytes | memoryview, done: Done, optional: Keywords = _NO_KEYWORDS, job: bytes = b"",
+        deadline: float = inf,
+    ) -> Abort:  # fmt: skip
+        """Start a call, unless it has to wait until `deadline`. `job` becomes its `current_job`."""
 
 
 def _deliver(loop: Loop | None, done: Done, outcome: bytes) -> None:
@@ -142,6 +149,7 @@ class _QueuedCall(NamedTuple):
     abortable: Abortable
     done: Done
     job: bytes
+    deadline: float
 
 
 class _Threads:
@@ -155,10 +163,13 @@ class _Threads:
         self._unfinished: set[Abortable] = set()
         self._stopped = False
 
-    def execute(self, frame: bytes, done: Done, optional: Keywords = _NO_KEYWORDS, job: bytes = b"") -> Abort:
+    def execute(
+        self, frame: bytes | memoryview, done: Done, optional: Keywords = _NO_KEYWORDS, job: bytes = b"",
+        deadline: float = inf,
+    ) -> Abort:  # fmt: skip
         call = Abortable(partial(self._handlers.outcome, frame, optional))
         self._unfinished.add(call)
-        self._todo.put(_QueuedCall(call, done, job))
+        self._todo.put(_QueuedCall(call, done, job, deadline))
         return call.abort
 
     def start(self, count: int) -> None:
@@ -172,7 +183,7 @@ class _Threads:
             while (call := self._next_call()) is not None and not self._stopped:
                 current_job.set(call.job)
                 try:
-                    outcome = call.abortable.run()
+                    outcome = call.abortable.run() if time.monotonic() < call.deadline else EXPIRED
                 except JobAborted:
                     outcome = ABORTED
                 self._unfinished.remove(call.abortable)
@@ -204,8 +215,11 @@ class _Tasks:
         self._slots = asyncio.Semaphore(room)
         self._tasks: set[asyncio.Task[None]] = set()
 
-    def execute(self, frame: bytes, done: Done, optional: Keywords = _NO_KEYWORDS, job: bytes = b"") -> Abort:
-        task = asyncio.get_running_loop().create_task(self._execute(frame, done, optional, job))
+    def execute(
+        self, frame: bytes | memoryview, done: Done, optional: Keywords = _NO_KEYWORDS, job: bytes = b"",
+        deadline: float = inf,
+    ) -> Abort:  # fmt: skip
+        task = asyncio.get_running_loop().create_task(self._execute(frame, done, optional, job, deadline))
         self._tasks.add(task)
         task.add_done_callback(partial(self._on_done, done))
         return task.cancel
@@ -214,11 +228,14 @@ class _Tasks:
         for task in self._tasks:
             task.cancel()
 
-    async def _execute(self, frame: bytes, done: Done, optional: Keywords, job: bytes) -> None:
+    async def _execute(
+        self, frame: bytes | memoryview, done: Done, optional: Keywords, job: bytes, deadline: float
+    ) -> None:
         current_job.set(job)
         served_loop.set(self.loop)
         async with self._slots:
-            outcome = await self._handlers.awaited(frame, optional)
+            is_late = time.monotonic() >= deadline
+            outcome = EXPIRED if is_late else await self._handlers.awaited(frame, optional)
         _deliver(self.loop, done, outcome)
 
     def _on_done(self, done: Done, task: "asyncio.Task[None]") -> None:

@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 import zmq
 
-from patterns.easy.channel import FRAME_MAX_BYTES, OFFER, Channel, Message
+from patterns.easy.channel import FRAME_MAX_BYTES, OFFER, Channel, Message, Parts, joined
 from patterns.easy.inheritance import PARENT_ONLY
 from patterns.easy.kinds import QUESTION, Kind, WrongServer, judge_answer, judge_greeting
 from patterns.easy.listener import HWM
@@ -151,12 +151,13 @@ class Links:
     def has_room(self) -> bool:
         return len(self._requester) < _PENDING_MAX
 
-    def ask(self, endpoint: str, body: bytes, reply: Reply, deadline: float) -> None:
+    def ask(self, endpoint: str, body: Parts, reply: Reply, deadline: float) -> None:
         """Send a request to a server. If it is disconnected, send nothing and call `reply(None)` later."""
         link = self._links[endpoint]
         if link.stands:
-            _, frame = self._requester.request(body, _Pending(endpoint, reply), deadline)
-            for message in [Message(frame)] if link.channel is None else link.channel.send(frame):
+            _, header = self._requester.request(b"", _Pending(endpoint, reply), deadline)
+            frame = [header, *body] if isinstance(body, list) else [header, body]
+            for message in [Message(joined(frame))] if link.channel is None else link.channel.send(frame):
                 self._calls.send(self._sockets[endpoint], *message)
         else:
             self._requester.request(b"", _Pending(endpoint, reply), 0.0)
@@ -233,7 +234,7 @@ class Links:
                 return handled
             frame, data = message
             try:
-                received = self._match(link, socket, frame, None if data is None else data.bytes)
+                received = self._match(link, socket, frame, None if data is None else data.buffer)
             except RemoteError:
                 self._calls.counters["malformed"] += 1
                 continue
@@ -245,7 +246,7 @@ class Links:
         return limit
 
     def _match(
-        self, link: _Link, socket: Socket, frame: bytes, data: bytes | None
+        self, link: _Link, socket: Socket, frame: bytes, data: memoryview | None
     ) -> tuple[int, _Pending, memoryview] | None:
         """Return the request whose reply this message completes, if any. Raises RemoteError."""
         if link.channel is None:

@@ -14,7 +14,7 @@ from typing import Final
 import zmq
 
 from patterns.easy.binding import bind_exclusively
-from patterns.easy.channel import FRAME_MAX_BYTES, OFFER, Channel, has_channel_header
+from patterns.easy.channel import FRAME_MAX_BYTES, OFFER, Channel, Parts, has_channel_header, joined
 from patterns.easy.inheritance import PARENT_ONLY
 from patterns.easy.kinds import QUESTION, Kind, introduction
 from patterns.easy.loops import Loop
@@ -78,12 +78,12 @@ class Listener(Service):
         """Return False if the server is closing, and has no way to make this client stop sending work."""
         return not self._drain.has_begun or self.clients.get(peer) is not None
 
-    def send(self, peer: bytes, frame: bytes, data: bytes | memoryview | None = None) -> None:
+    def send(self, peer: bytes, frame: Parts, data: bytes | memoryview | None = None) -> None:
         channel = self.clients.get(peer)
         if channel is not None and data is None:
             for message in channel.send(frame):
                 self._transmit(peer, *message)
-        elif self._transmit(peer, frame, data):
+        elif self._transmit(peer, joined(frame), data):
             self._delivered_at = time.monotonic() + _UNCONFIRMED_S
 
     def _transmit(self, peer: bytes, frame: bytes, data: bytes | memoryview | None = None) -> bool:
@@ -101,7 +101,7 @@ class Listener(Service):
             if body == QUESTION:
                 self._introduce(peer, frame, has_channel=data is not None and data.bytes == OFFER)
             elif (channel := self.clients.get(peer)) is not None:
-                whole, notice = channel.receive(frame, None if data is None else data.bytes, now)
+                whole, notice = channel.receive(frame, None if data is None else data.buffer, now)
                 if notice is not None:
                     self._transmit(peer, *notice)
                     self._heard(peer, now)

@@ -165,8 +165,9 @@ class Server(Threaded):
     """A server that listens at `endpoint`. With port `*`, it binds a free port and updates `endpoint`."""
 
     def __init__(
-        self, endpoint: str, work: Callable[[str], Bound], key: Key, grace_s: float, accept_strangers: bool
-    ) -> None:
+        self, endpoint: str, work: Callable[[str], Bound], key: Key = None, grace_s: float = GRACE_S,
+        accept_strangers: bool = False,
+    ) -> None:  # fmt: skip
         super().__init__(key, grace_s)
         self.endpoint = to_bind(endpoint, key, accept_strangers)
         self._make_work = work

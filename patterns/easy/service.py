@@ -15,7 +15,7 @@ Guarantees
     TimeoutError, ConnectionError (the service died during the call), ConnectionRefusedError (too many calls
     are queued) or WrongServer (the endpoint is not a Service).
   - Services and clients may be started and restarted in any order.
-  - A call is executed at most once, unless the client has `retries`.
+  - A call is executed at most once, unless the client has `retries`, and never starts after its timeout.
   - With several services, a call goes to the least loaded one that is connected.
   - A closing service finishes the calls that it has accepted. Later calls wait for another service.
   - The queues at the client and at the service have size limits.
@@ -34,6 +34,7 @@ from collections import Counter
 from collections.abc import Callable, Coroutine, Iterable
 from concurrent.futures import Future
 from functools import partial
+from math import inf
 from typing import Any, Final, Self, TypeVar, overload
 
 import zmq
@@ -41,23 +42,29 @@ import zmq
 from patterns import pool
 from patterns.easy.arguments import at_least, seconds, to_bind, to_connect
 from patterns.easy.drain import GRACE_S
-from patterns.easy.handlers import Crew, Handlers, TaskHost, ThreadHost
+from patterns.easy.handlers import EXPIRED, Crew, Handlers, TaskHost, ThreadHost
 from patterns.easy.keys import Key, keys_of
 from patterns.easy.kinds import Kind
 from patterns.easy.links import Links, Promise
 from patterns.easy.listener import Listener
 from patterns.easy.loops import AsyncioLoop, Loop, ThreadLoop, earliest
-from patterns.easy.values import Value, pack_call, unpack_outcome
+from patterns.easy.values import Value, is_error, pack_call, unpack_outcome
 from patterns.errors import RemoteError
 from patterns.zeromq.forks import ReconnectsAfterFork
 from patterns.zeromq.portable import result_of
 
-#: Request types: the first byte of a request. _HELLO checks that the service is alive and gets its load.
-_HELLO: Final = b"h"
+#: Request types: the first byte of a request. _HELLO checks that the service is alive, and gets its load and
+#: its clock. A client sends _TIMED_CALL instead of _CALL to a service whose clock it knows.
+_HELLO: Final = b"H"
 _CALL: Final = b"c"
+_TIMED_CALL: Final = b"t"
+#: The start of a timed call: its type, its deadline on the service's clock, and the caller's own `timeout_s`
+#: argument or 0. A relative deadline would miss the time for which a stalled service has not read the call.
+_TIMING: Final = struct.Struct(">cdd")
 #: The reply header: a "rejected" flag, the per-client call limit, and the number of calls from other clients.
-#: The outcome follows it.
+#: The service's clock follows it in replies to _HELLO and _TIMED_CALL, and then the outcome.
 _HEAD: Final = struct.Struct(">?HI")
+_CLOCK: Final = struct.Struct(">d")
 
 #: A silent service with pending calls is pinged after _SILENT_S and considered dead after _LOST_S. Its
 #: sockets have their own thread, so a handler may run for any length of time unless it holds the GIL.
@@ -102,28 +109,35 @@ class _ServiceIO:
         return f"calls were unfinished: {self._calls.total()}" if self._calls else ""
 
     def _on_request(self, peer: bytes, frame: bytes, body: memoryview, _data: object) -> None:
-        is_call = bytes(body[:1]) == _CALL
+        kind = bytes(body[:1])
+        is_call = kind in (_CALL, _TIMED_CALL)
         if not is_call or not self._router.accepts_work(peer):
-            self._router.reply(peer, frame, self._head(peer, is_refused=is_call))
+            self._router.reply(peer, frame, self._head(peer, kind, is_refused=is_call))
             return
+        call, deadline, timeout_s = body[1:], inf, 0.0
+        if kind == _TIMED_CALL:
+            call, (_, deadline, timeout_s) = body[_TIMING.size :], _TIMING.unpack_from(body)
         try:
             token = self._router.replier.defer(peer, frame)
         except RemoteError:
-            self._router.reply(peer, frame, self._head(peer, is_refused=True))
+            self._router.reply(peer, frame, self._head(peer, kind, is_refused=True))
             return
         self._calls[peer] += 1
-        self._executor.execute(bytes(body[1:]), partial(self._done, token, peer))
+        optional = {"timeout_s": int(timeout_s) if timeout_s.is_integer() else timeout_s} if timeout_s else {}
+        self._executor.execute(call, partial(self._done, token, peer, kind), optional, deadline=deadline)
 
-    def _done(self, token: int, peer: bytes, outcome: bytes) -> None:
+    def _done(self, token: int, peer: bytes, kind: bytes, outcome: bytes) -> None:
         self._calls[peer] -= 1
         if not self._calls[peer]:
             del self._calls[peer]
-        self._router.send(*self._router.replier.resolve(token, self._head(peer, is_refused=False) + outcome))
+        _, head = self._router.replier.resolve(token, self._head(peer, kind, is_refused=False))
+        self._router.send(peer, [head, outcome])
 
-    def _head(self, peer: bytes, *, is_refused: bool) -> bytes:
+    def _head(self, peer: bytes, kind: bytes, *, is_refused: bool) -> bytes:
         # Allow twice the concurrency, so that the next call is already queued when one finishes.
         room = min(2 * self._executor.room, self._deferred_max, 0xFFFF)
-        return _HEAD.pack(is_refused, room, self._calls.total() - self._calls[peer])
+        head = _HEAD.pack(is_refused, room, self._calls.total() - self._calls[peer])
+        return head + _CLOCK.pack(time.monotonic()) if kind in (_HELLO, _TIMED_CALL) else head
 
 
 class Service(ThreadHost):
@@ -173,10 +187,11 @@ class AsyncService(TaskHost):
 
 
 class _Call:
-    def __init__(self, frame: bytes, timeout_s: float, promise: Promise) -> None:
+    def __init__(self, frame: bytes, timeout_s: float | None, default_s: float, promise: Promise) -> None:
         self.frame = frame
-        self.timeout_s = timeout_s
-        self.deadline = time.monotonic() + timeout_s
+        self.own_timeout_s = 0.0 if timeout_s is None else seconds("timeout_s", timeout_s)
+        self.timeout_s = self.own_timeout_s or default_s
+        self.deadline = time.monotonic() + self.timeout_s
         self.promise = promise
         self.was_refused = False
 
@@ -189,6 +204,9 @@ class _ClientIO:
         self._endpoints = tuple(endpoints)
         self._pool: pool.Pool[int, str] = pool.Pool(_WAITING_MAX, _SILENT_S, _LOST_S, retries + 1)
         self._calls: dict[int, _Call] = {}
+        self._clock_offsets: dict[str, float] = {}
+        """How far each service's clock is ahead. The delay of a reply can only make this too low."""
+        self._avoided: set[str] = set()
         self._links: Links
 
     def open(self, loop: Loop) -> None:
@@ -220,6 +238,7 @@ class _ClientIO:
         if stands:
             self._greet(endpoint)
         else:
+            self._clock_offsets.pop(endpoint, None)
             self._apply(self._pool.remove(endpoint, time.monotonic()))
 
     def _heard(self, endpoint: str) -> None:
@@ -232,33 +251,51 @@ class _ClientIO:
 
     def _greeted(self, endpoint: str, body: memoryview | None) -> None:
         if body is not None:
-            self._read_header(endpoint, body)
+            self._read_header(endpoint, body, has_clock=len(body) > _HEAD.size)
         elif self._pool.state(endpoint) is None and self._links.stands(endpoint):
             self._greet(endpoint)
 
-    def _read_header(self, endpoint: str, body: memoryview) -> bool:
-        """Record the load that an RPC server reports in a reply. Return True if it rejected the call."""
+    def _read_header(self, endpoint: str, body: memoryview, *, has_clock: bool) -> memoryview | None:
+        """Record the load and the clock in a reply. Return its outcome, or None for a rejected call."""
         now = time.monotonic()
         is_refused, room, others = _HEAD.unpack_from(body)
+        outcome = body[_HEAD.size :]
+        if has_clock:
+            self._clock_offsets[endpoint] = _CLOCK.unpack_from(outcome)[0] - now
+            outcome = outcome[_CLOCK.size :]
         self._pool.heard(endpoint, now)
         self._pool.told(endpoint, others)
-        if not self._links.is_closing(endpoint):
+        if not self._links.is_closing(endpoint) and endpoint not in self._avoided:
             self._apply(self._pool.add(endpoint, room, now))
-        return bool(is_refused)
+        return None if is_refused else outcome
 
     def _replied(self, number: int, endpoint: str, body: memoryview | None) -> None:
-        is_refused = body is not None and self._read_header(endpoint, body)
+        has_clock = endpoint in self._clock_offsets
+        outcome = None if body is None else self._read_header(endpoint, body, has_clock=has_clock)
         call, now = self._calls.get(number), time.monotonic()
         if call is None or self._pool.worker_of(number) != endpoint:
             return  # the call has finished or moved to another service
-        if is_refused:
+        if body is None:
+            if now >= call.deadline:
+                self._apply(self._pool.ended(number, now))
+                self._fail(number, TimeoutError(f"no reply from {endpoint} within {call.timeout_s:g} s"))
+        elif outcome is None:
             call.was_refused = True
             self._apply(self._pool.refused(number, now))
-        elif body is not None:
-            self._settle(number, body[_HEAD.size :])
-        elif now >= call.deadline:
+        elif outcome == EXPIRED or self._avoids(endpoint, outcome):
+            # The call has had no effect, and may have expired only because the clock offset was too low.
             self._apply(self._pool.ended(number, now))
-            self._fail(number, TimeoutError(f"no reply from {endpoint} within {call.timeout_s:g} s"))
+            self.call(number, call)
+        else:
+            self._settle(number, outcome)
+
+    def _avoids(self, endpoint: str, outcome: memoryview) -> bool:
+        """Stop using a file server that lacks the file or has another version. Return True if one is left."""
+        if self._expected_kind is not Kind.FILES or not is_error(outcome):
+            return False
+        self._avoided.add(endpoint)
+        self._pool.drain(endpoint)
+        return len(self._avoided) < len(self._endpoints)
 
     def _settle(self, number: int, outcome: memoryview) -> None:
         call = self._calls.pop(number)
@@ -275,8 +312,10 @@ class _ClientIO:
             match effect:
                 case pool.Send(number, endpoint):
                     call = self._calls[number]
-                    reply = partial(self._replied, number, endpoint)
-                    self._links.ask(endpoint, _CALL + call.frame, reply, call.deadline)
+                    start, reply = _CALL, partial(self._replied, number, endpoint)
+                    if (offset := self._clock_offsets.get(endpoint)) is not None:
+                        start = _TIMING.pack(_TIMED_CALL, call.deadline + offset, call.own_timeout_s)
+                    self._links.ask(endpoint, [start, call.frame], reply, call.deadline)
                 case pool.Probe(endpoint):
                     self._greet(endpoint)
                 case pool.Fail(number, reason):
@@ -342,11 +381,14 @@ class Client(ReconnectsAfterFork):
     def call(
         self, method: object, /, *arguments: object, timeout_s: float | None = None, **keywords: object
     ) -> Any:
-        """Call a remote method and return its result. The module docstring lists the possible errors."""
+        """Call a remote method and return its result. The module docstring lists the possible errors.
+
+        `timeout_s` limits this call. A method that has a parameter of that name receives the value too.
+        """
         self._reconnect_if_forked()
         frame = pack_call(method, arguments, keywords)
         future: Future[Any] = Future()
-        call = _Call(frame, self._timeout_s if timeout_s is None else seconds("timeout_s", timeout_s), future)
+        call = _Call(frame, timeout_s, self._timeout_s, future)
         number = next(self._numbers)
         self._loop.do(lambda: self._work.call(number, call))
         try:
@@ -404,12 +446,12 @@ class AsyncClient:
     async def call(
         self, method: object, /, *arguments: object, timeout_s: float | None = None, **keywords: object
     ) -> Any:
-        """Call a remote method and return its result. The module docstring lists the possible errors."""
+        """Call a remote method and return its result. See `Client.call`."""
         frame = pack_call(method, arguments, keywords)
         if self._loop is None:
             self._loop = AsyncioLoop(self._work, keys=self._keys).close_with(self)
         future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-        call = _Call(frame, self._timeout_s if timeout_s is None else seconds("timeout_s", timeout_s), future)
+        call = _Call(frame, timeout_s, self._timeout_s, future)
         number = next(self._numbers)
         self._loop.do(lambda: self._work.call(number, call))
         try:

@@ -30,6 +30,7 @@ FRAMES_MAX_BYTES: Final = 1024
 _PART: Final = struct.Struct(">cI")
 _BYTES: Final = b"b"
 _JSON: Final = b"j"
+_BUFFERS: Final = (bytes, bytearray, memoryview)
 _to_json: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
 
 
@@ -59,7 +60,7 @@ def pack(values: Iterable[object]) -> bytes:
     """Encode values as a frame. Raises TypeError for an unsupported type, ValueError if it is too large."""
     parts: list[bytes] = []
     for value in values:
-        if isinstance(value, bytes | bytearray | memoryview):
+        if isinstance(value, _BUFFERS):
             kind, content = _BYTES, bytes(value)
         else:
             try:
@@ -82,10 +83,10 @@ def unpack(frame: bytes | memoryview) -> list[Any]:
         while at < len(view):
             kind, size = _PART.unpack_from(view, at)
             at += _PART.size
-            content = bytes(view[at : at + size])
+            content = view[at : at + size]
             if len(content) != size or kind not in (_BYTES, _JSON):
                 raise RemoteError("malformed frame: a value is truncated or has an unknown type")
-            values.append(content if kind == _BYTES else json.loads(content))
+            values.append(bytes(content) if kind == _BYTES else json.loads(str(content, "utf-8")))
             at += size
     except (struct.error, ValueError, RecursionError) as error:
         raise RemoteError(f"malformed frame: {error}") from error

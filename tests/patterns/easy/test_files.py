@@ -101,3 +101,35 @@ def test_invalid_arguments_raise_immediately(tmp_path: Path) -> None:
         FileServer(ANY_PORT, tmp_path / "nothing")
     with pytest.raises(ValueError, match="at least one endpoint is required"):
         fetch([], "any", tmp_path / "here")
+
+
+def test_hidden_files_are_served_only_on_request(tmp_path: Path) -> None:
+    shared = tmp_path / ".cache"
+    (shared / "a" / ".git").mkdir(parents=True)
+    for name in (".env", "a/.git/config", "plain.txt"):
+        (shared / name).write_text("x")
+    for link, target in (("env", ".env"), ("git", "a/.git"), (".link", "plain.txt")):
+        (shared / link).symlink_to(shared / target)
+    for name in (".env", "a/../.env", str(shared / ".env"), "a/.git/config", "env", "git/config", ".link"):
+        with pytest.raises(FileNotFoundError):
+            FileServer(ANY_PORT, shared).look(name)
+        with pytest.raises(FileNotFoundError):
+            FileServer(ANY_PORT, shared).read(name, (shared / name).stat().st_mtime_ns, 0, 1)
+        assert FileServer(ANY_PORT, shared, share_hidden=True).look(name)[0] == 1
+    for name in ("./plain.txt", "a/../plain.txt", str(shared / "plain.txt")):
+        assert FileServer(ANY_PORT, shared).look(name)[0] == 1
+
+
+def test_fetch_leaves_out_mirrors_without_the_same_file(
+    server: FileServer, shared: Path, tmp_path: Path
+) -> None:
+    versions = [os.urandom(2 * CHUNK_BYTES) for _ in range(2)]
+    (shared / "any").write_bytes(versions[0])
+    with FileServer(ANY_PORT, shared / "below") as mirror:
+        endpoints = [mirror.endpoint, server.endpoint]
+        assert fetch(endpoints, "any", tmp_path / "here").read_bytes() == versions[0]
+        (shared / "below" / "any").write_bytes(versions[1])
+        os.utime(shared / "below" / "any", (1e9, 1e9))
+        assert fetch(endpoints, "any", tmp_path / "here").read_bytes() in versions
+        with pytest.raises(HandlerError, match="no such file"):
+            fetch(endpoints, "nothing", tmp_path / "here")

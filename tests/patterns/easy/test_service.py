@@ -248,3 +248,63 @@ def test_async_client_can_call_a_threaded_service(service: Service) -> None:
             assert await client.call("same", b"bytes") == b"bytes"
 
     asyncio.run(main())
+
+
+def test_service_does_not_start_a_queued_call_after_its_timeout() -> None:
+    door, charged = Door("in"), []
+    with serving(door.method(), charged.append) as service, ThreadPoolExecutor() as threads:
+        with Client(service.endpoint) as client:
+            first = threads.submit(client.call, "enter")
+            assert door.entered.acquire(timeout=60)
+            with pytest.raises(TimeoutError, match="no reply"):
+                client.call("append", "late", timeout_s=0.05)
+            door.opened.set()
+            client.call("append", first.result())
+    assert charged == ["in"]
+
+
+def test_blocked_async_service_does_not_start_a_call_that_it_reads_after_its_timeout() -> None:
+    service, charged = AsyncService(ANY_PORT), []
+    service.method(charged.append)
+
+    async def main() -> None:
+        async with service:
+            with Client(service.endpoint) as client:
+                await asyncio.to_thread(client.call, "append", 1)
+                with pytest.raises(TimeoutError, match="no reply"):
+                    client.call("append", "late", timeout_s=0.05)  # blocks the service's loop
+                await asyncio.to_thread(client.call, "append", 2)
+
+    asyncio.run(main())
+    assert charged == [1, 2]
+
+
+def test_call_runs_once_although_the_client_misjudged_the_clock_of_the_service() -> None:
+    charged = []
+    with serving(charged.append) as service, Client(service.endpoint) as client:
+        client.call("append", 1)
+        client._work._clock_offsets[service.endpoint] -= 3600
+        client.call("append", 2)
+    assert charged == [1, 2]
+
+
+def test_method_with_a_parameter_named_timeout_s_receives_the_value() -> None:
+    def probe(timeout_s=60):
+        return repr(timeout_s)
+
+    with serving(probe) as service, Client(service.endpoint) as client:
+        assert [client.call(probe, timeout_s=each) for each in (50, 50.5, None)] == ["50", "50.5", "60"]
+        assert client.call(probe, 7, timeout_s=50) == "7"
+        assert client.call(echo, timeout_s=50) == [{}]
+
+
+def test_buffer_that_changes_after_the_call_is_sent_as_it_was(service: Service) -> None:
+    async def main() -> bytes:
+        buffer = bytearray(1 << 20)
+        async with AsyncClient(service.endpoint) as client:
+            call = asyncio.create_task(client.call("same", buffer))
+            await asyncio.sleep(0)
+            buffer[-1] = 1
+            return await call
+
+    assert asyncio.run(main()) == bytes(1 << 20)
