@@ -4,9 +4,14 @@ Each round runs both back to back, so that background load affects them equally.
 the ratios. The best rate of each is printed too, because background load can only slow a run down.
 """
 
+import importlib.util
+import socket
 import statistics
+import sys
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
+
+from patterns.demos.processes import Parent
 
 #: Use many short rounds, because on a busy host every long round would be disturbed.
 ROUNDS: Final = 25
@@ -31,6 +36,41 @@ def beside(
         flush=True,
     )
     return middle
+
+
+def cpu_beside(
+    title: str, parent: Parent, peer: Callable[[], int], pattern: Callable[[], int], *, at_most: float
+) -> None:
+    """Print the CPU time of a pattern's operation relative to a peer's, summed over all processes.
+
+    `peer` and `pattern` each run a short batch of operations and return their number.
+    """
+
+    def cost_us(batch: Callable[[], int]) -> float:
+        before_s, count = parent.cpu_s(), batch()
+        return (parent.cpu_s() - before_s) / count * 1e6
+
+    _warm_up, *rounds = [(cost_us(peer), cost_us(pattern)) for _ in range(ROUNDS + 1)]
+    middle = statistics.median(pattern_us / peer_us for peer_us, pattern_us in rounds)
+    base, measured = map(statistics.median, zip(*rounds, strict=True))
+    print(
+        f"  {title}: {middle:.2f} of the peer's CPU time; target {at_most:g}: {verdict(middle <= at_most)}; "
+        f"peer {base:,.0f} us, pattern {measured:,.0f} us",
+        flush=True,
+    )
+
+
+def peer_module(name: str) -> Any:
+    """Import a library to compare with. If the comparison cannot run, say why and return None."""
+    if sys.platform == "linux" and importlib.util.find_spec(name):
+        return importlib.import_module(name)
+    print(f"  skipped: this comparison needs Linux and the module {name}")
+    return None
+
+
+def free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        return int(listener.getsockname()[1])
 
 
 def verdict(reached: bool) -> str:

@@ -1,15 +1,22 @@
 """Request/reply benchmark: this library's client and server against a plain ROUTER/DEALER echo server.
 
 The baseline sends and receives the same frames with minimal pyzmq calls, without an event loop or deadlines.
+The calls of `patterns.easy` are then compared with those of grpcio.
 """
 
+import asyncio
+import os
+import sys
 import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 import zmq
 
-from patterns.bench.measure import beside
+from patterns import easy
+from patterns.bench.measure import beside, cpu_beside, free_port, peer_module
 from patterns.demos.processes import FRAME_MAX_BYTES, QUANTUM, Child, Parent, play
 from patterns.request_reply import Replier, Requester
 from patterns.zeromq.calls import Calls
@@ -22,6 +29,8 @@ TIMEOUT_S: Final = 10.0
 #: Requests in flight → number of requests to measure.
 WINDOWS: Final = {1: 1_500, 16: 8_000, 100: 10_000}
 MUST_REACH: Final = 0.6
+#: A call's size → the number of calls in a batch, and the limit on its CPU time relative to grpcio's.
+CALLS: Final = {100: (200, 0.7), 1 << 20: (20, 1.2)}
 
 
 def bare_server(child: Child, endpoint: str) -> None:
@@ -117,6 +126,54 @@ def pattern_client(parent: Parent, window: int, count: int) -> float:
     return count / elapsed_s
 
 
+def echo(data: bytes, _context: object = None) -> bytes:
+    return data
+
+
+async def echo_async(data: bytes, _context: object) -> bytes:
+    return data
+
+
+async def serve_calls(interface: str, easy_address: str, grpc_address: str) -> None:
+    grpc, is_async = peer_module("grpc"), interface == "asyncio"
+    service = (easy.AsyncService if is_async else easy.Service)(f"tcp://{easy_address}")
+    service.method(echo)
+    server = grpc.aio.server() if is_async else grpc.server(ThreadPoolExecutor(1))
+    handler = grpc.unary_unary_rpc_method_handler(echo_async if is_async else echo)
+    server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("bench", {"echo": handler})])
+    server.add_insecure_port(grpc_address)
+    await _result(server.start())
+    async with service:
+        await asyncio.to_thread(sys.stdin.read)
+
+
+async def _result(outcome: Any) -> Any:
+    return await outcome if hasattr(outcome, "__await__") else outcome
+
+
+def compare_calls(grpc: Any, interface: str) -> None:
+    ours, theirs = (f"127.0.0.1:{free_port()}" for _ in range(2))
+
+    async def echoes(call: Callable[[bytes], Any], data: bytes, count: int) -> int:
+        return sum([await _result(call(data)) == data for _ in range(count)])
+
+    def batch(call: Callable[[bytes], Any], size: int, count: int) -> Callable[[], int]:
+        data = os.urandom(size)
+        return lambda: runner.run(echoes(call, data, count))
+
+    with Parent(__name__, "client", quiet=True) as parent, asyncio.Runner() as runner:
+        parent.start("serve_calls", "servers", interface, ours, theirs)
+        client = (easy.AsyncClient if interface == "asyncio" else easy.Client)(f"tcp://{ours}")
+        runner.run(_result(client.call("echo", b"")))
+        channel = (grpc.aio if interface == "asyncio" else grpc).insecure_channel(theirs)
+        calls = channel.unary_unary("/bench/echo"), partial(client.call, "echo")
+        for size, (count, at_most) in CALLS.items():
+            peer, pattern = (batch(call, size, count) for call in calls)
+            cpu_beside(f"{interface}, {size:,} bytes", parent, peer, pattern, at_most=at_most)
+        for each in (client, channel):
+            runner.run(_result(each.close()))
+
+
 def run() -> None:
     print("request_reply: round trips with 128-byte frames, by number of requests in flight")
     with Parent(__name__, "client", quiet=True) as parent:
@@ -130,7 +187,12 @@ def run() -> None:
                 "requests/s",
                 at_least=MUST_REACH,
             )
+    print("request_reply: calls of patterns.easy against grpcio")
+    if grpc := peer_module("grpc"):
+        for interface in ("blocking", "asyncio"):
+            compare_calls(grpc, interface)
 
 
 if __name__ == "__main__":
-    play({"bare_server": bare_server, "pattern_server": pattern_server})
+    play({"bare_server": bare_server, "pattern_server": pattern_server,
+          "serve_calls": lambda _child, *arguments: asyncio.run(serve_calls(*arguments))})  # fmt: skip

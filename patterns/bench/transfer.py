@@ -1,17 +1,28 @@
 """Transfer benchmark: credit-based flow control compared with an unthrottled flood of the same chunks.
 
 In the flood, the source sends as fast as possible into unlimited queues. Both use zero-copy frames.
+The `fetch` of `patterns.easy` is then compared with a download from `http.server`.
 """
 
+import os
+import shutil
+import sys
+import threading
 import time
+from functools import partial
+from http.client import HTTPConnection
+from http.server import HTTPServer, SimpleHTTPRequestHandler
+from pathlib import Path
 from typing import Final
 
 import zmq
 
-from patterns.bench.measure import beside
+from patterns import easy
+from patterns.bench.measure import beside, cpu_beside, free_port, peer_module
 from patterns.demos.processes import FRAME_MAX_BYTES, Child, Parent, play
 from patterns.request_reply import Replier, Requester
 from patterns.transfer import Transfer
+from patterns.zeromq import interrupts
 from patterns.zeromq.calls import Calls
 from patterns.zeromq.reactor import Reactor
 from patterns.zeromq.service import Service
@@ -22,6 +33,7 @@ CREDIT_BYTES: Final = 16 << 20
 SIZE_BYTES: Final = 256 << 20
 TIMEOUT_S: Final = 10.0
 MUST_REACH: Final = 0.8
+FILE_BYTES: Final = 32 << 20
 
 
 def flood_source(child: Child, endpoint: str) -> None:
@@ -120,6 +132,38 @@ def under_credit(parent: Parent) -> float:
     return SIZE_BYTES / elapsed_s / 1e6
 
 
+class QuietHandler(SimpleHTTPRequestHandler):
+    def log_message(self, *_arguments: object) -> None:
+        """Print no line for a request."""
+
+
+def serve_files(_child: Child, directory: str, endpoint: str, port: str) -> None:
+    server = HTTPServer(("127.0.0.1", int(port)), partial(QuietHandler, directory=directory))
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+    with easy.FileServer(endpoint, directory):
+        sys.stdin.read()
+
+
+def compare_downloads(directory: Path) -> None:
+    endpoint, port, copy = f"tcp://127.0.0.1:{free_port()}", free_port(), directory / "copy"
+    (directory / "file").write_bytes(os.urandom(FILE_BYTES))
+
+    def over_http() -> int:
+        (connection := HTTPConnection("127.0.0.1", port)).request("GET", "/file")
+        with connection.getresponse() as response, (directory / "part").open("wb") as file:
+            shutil.copyfileobj(response, file, CHUNK_BYTES)
+            os.fsync(file.fileno())
+        return (directory / "part").replace(copy).stat().st_size // FILE_BYTES
+
+    def fetched() -> int:
+        return easy.fetch(endpoint, "file", copy).stat().st_size // FILE_BYTES
+
+    with Parent(__name__, "reader", quiet=True) as parent:
+        parent.start("serve_files", "servers", directory, endpoint, port)
+        fetched()  # waits for the servers to start
+        cpu_beside("fetch, which runs fetch_async", parent, over_http, fetched, at_most=1.5)
+
+
 def run() -> None:
     print(
         f"transfer: {SIZE_BYTES >> 20} MiB in chunks of {CHUNK_BYTES >> 20} MiB; "
@@ -131,7 +175,11 @@ def run() -> None:
         beside(
             "1 MiB chunks", lambda: flood(parent), lambda: under_credit(parent), "MB/s", at_least=MUST_REACH
         )
+    print(f"transfer: a download of {FILE_BYTES >> 20} MiB with patterns.easy against http.server")
+    if peer_module("http.server"):
+        with interrupts.scratch("patterns-") as directory:
+            compare_downloads(Path(directory))
 
 
 if __name__ == "__main__":
-    play({"flood_source": flood_source, "source": source})
+    play({"flood_source": flood_source, "source": source, "serve_files": serve_files})

@@ -69,10 +69,19 @@ class Parent(Narrator):
 
     def start(self, role: str, name: str, *arguments: object) -> None:
         """Start a child process that runs the demo function `role`. It may reuse a dead child's `name`."""
-        words = [sys.executable, "-m", self._module, role, name, repr(self.began), *map(str, arguments)]
+        self.start_program(name, sys.executable, "-m", self._module, role, name, self.began, *arguments)
+
+    def start_program(self, name: str, *command: object) -> None:
+        words = list(map(str, command))
         # Use a new session, so that Ctrl-C reaches only the parent, which then stops the children.
         self._processes[name] = subprocess.Popen(words, stdin=subprocess.PIPE, start_new_session=True)
         self.say(f"started {name}, process {self._processes[name].pid}")
+
+    def cpu_s(self) -> float:
+        """Return the CPU time of this process and of its running children. This works only on Linux."""
+        pids = [process.pid for process in self._processes.values() if process.poll() is None]
+        # This is the id that clock_getcpuclockid(3) returns, a function that Python lacks.
+        return time.process_time() + sum(time.clock_gettime(~pid << 3 | 2) for pid in pids)
 
     def running(self, role: str) -> int:
         """Return the number of running child processes with this role, such as "worker"."""

@@ -155,6 +155,11 @@ class BaseLoop(ABC):
             _log.warning("the grace period of the %s ended while %s", self._owner_name, self.drain.unfinished)
         return True
 
+    def _log_failure(self, failure: BaseException) -> None:
+        """Log the exception that ended the loop, because a program may never call `close` to receive it."""
+        if not isinstance(failure, WrongServer):
+            _log.error("the %s has stopped working: %s", self._owner_name, failure, exc_info=failure)
+
     def _destroy_context(self) -> None:
         while self.before_release:
             self.before_release.pop()()
@@ -255,6 +260,7 @@ class ThreadLoop(BaseLoop):
             self._reactor.run()
         except BaseException as failure:  # raised by `wait`
             self._failure = failure
+            self._log_failure(failure)
         with self._lock:
             self._ended = True
         with ExitStack() as steps:
@@ -356,6 +362,7 @@ class AsyncioLoop(BaseLoop):
             must_end = self._run_timers(time.monotonic())
             wake_at = self._wake_at()
         except Exception as failure:  # raised to the caller that waits for the end
+            self._log_failure(failure)
             self._end(failure)
             return
         if must_end:

@@ -30,6 +30,7 @@ FRAMES_MAX_BYTES: Final = 1024
 _PART: Final = struct.Struct(">cI")
 _BYTES: Final = b"b"
 _JSON: Final = b"j"
+_ERROR: Final = _PART.pack(_JSON, 7) + b'"error"'
 _BUFFERS: Final = (bytes, bytearray, memoryview)
 _to_json: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
 
@@ -146,7 +147,7 @@ def pack_failure(kind: str, text: str) -> bytes:
 
 
 def is_error(outcome: bytes | memoryview) -> bool:
-    return first_value(outcome) == ["error"]
+    return outcome[: len(_ERROR)] == _ERROR
 
 
 def is_given_up(outcome: bytes) -> bool:

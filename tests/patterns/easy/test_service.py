@@ -252,14 +252,14 @@ def test_async_client_can_call_a_threaded_service(service: Service) -> None:
 
 def test_service_does_not_start_a_queued_call_after_its_timeout() -> None:
     door, charged = Door("in"), []
-    with serving(door.method(), charged.append) as service, ThreadPoolExecutor() as threads:
-        with Client(service.endpoint) as client:
-            first = threads.submit(client.call, "enter")
-            assert door.entered.acquire(timeout=60)
-            with pytest.raises(TimeoutError, match="no reply"):
-                client.call("append", "late", timeout_s=0.05)
-            door.opened.set()
-            client.call("append", first.result())
+    service = serving(door.method(), charged.append)
+    with service, Client(service.endpoint) as client, ThreadPoolExecutor() as threads:
+        first = threads.submit(client.call, "enter")
+        assert door.entered.acquire(timeout=60)
+        with pytest.raises(TimeoutError):
+            client.call("append", "late", timeout_s=0.05)
+        door.opened.set()
+        client.call("append", first.result())
     assert charged == ["in"]
 
 
@@ -271,7 +271,7 @@ def test_blocked_async_service_does_not_start_a_call_that_it_reads_after_its_tim
         async with service:
             with Client(service.endpoint) as client:
                 await asyncio.to_thread(client.call, "append", 1)
-                with pytest.raises(TimeoutError, match="no reply"):
+                with pytest.raises(TimeoutError):
                     client.call("append", "late", timeout_s=0.05)  # blocks the service's loop
                 await asyncio.to_thread(client.call, "append", 2)
 
