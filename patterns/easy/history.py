@@ -9,7 +9,6 @@ An update is encoded as the frame `pack([topic, value])`, and the value None del
 subscriber's side is `Follower` in `patterns/snapshot.py`.
 """
 
-from collections import deque
 from collections.abc import Iterable
 from hashlib import blake2b
 from typing import Final, Generic, NamedTuple
@@ -22,6 +21,9 @@ DIGEST_BYTES: Final = 8
 NOTHING: Final = bytes(DIGEST_BYTES)
 #: The prefixes that select every topic.
 ALL_TOPICS: Final = ("",)
+#: The most updates that are sent or hashed in one step, so that an event loop stays responsive.
+_BATCH_UPDATES: Final = 1000
+_UNHASHED_MAX_BYTES: Final = 8 << 20
 
 
 class Update(NamedTuple, Generic[Value]):
@@ -43,11 +45,26 @@ class Digests:
     """Checksums of pub/sub topics and values, one per hash bucket, to find outdated buckets."""
 
     def __init__(self) -> None:
-        self.parts = [NOTHING] * PARTS
+        self._parts = [NOTHING] * PARTS
         self._topics: list[dict[str, bytes]] = [{} for _ in range(PARTS)]
+        self._unhashed: dict[str, bytes | None] = {}
+        self._unhashed_bytes = 0
+
+    @property
+    def parts(self) -> list[bytes]:
+        self._catch_up()
+        return self._parts
+
+    def put_later(self, topic: str, frame: bytes | None) -> None:
+        """Like `put`, but postpone the hashing, because most values are replaced before anyone compares."""
+        self._unhashed_bytes += len(frame or b"") - len(self._unhashed.get(topic) or b"")
+        self._unhashed[topic] = frame
+        if self._unhashed_bytes > _UNHASHED_MAX_BYTES or len(self._unhashed) > _BATCH_UPDATES:
+            self._catch_up()
 
     def put(self, topic: str, frame: bytes | None) -> bool:
         """Update the checksums for a topic's new encoded value (None: deleted). Return True if it changed."""
+        self._catch_up()
         part = part_of(topic)
         topics = self._topics[part]
         before = topics.pop(topic, NOTHING)
@@ -55,14 +72,20 @@ class Digests:
         if frame is not None:
             topics[topic] = after
         change = int.from_bytes(before, "big") ^ int.from_bytes(after, "big")
-        self.parts[part] = (int.from_bytes(self.parts[part], "big") ^ change).to_bytes(DIGEST_BYTES, "big")
+        self._parts[part] = (int.from_bytes(self._parts[part], "big") ^ change).to_bytes(DIGEST_BYTES, "big")
         return before != after
 
     def topics(self, part: int) -> list[str]:
+        self._catch_up()
         return sorted(self._topics[part])
 
     def differing(self, others: Iterable[bytes]) -> list[int]:
         return [part for part, other in enumerate(others) if other != self.parts[part]]
+
+    def _catch_up(self) -> None:
+        unhashed, self._unhashed, self._unhashed_bytes = self._unhashed, {}, 0
+        for topic, frame in unhashed.items():
+            self.put(topic, frame)
 
 
 class History:
@@ -74,13 +97,15 @@ class History:
         self.digests = Digests()
         self._bytes_max = bytes_max
         self._newest: dict[str, bytes] = {}
-        self._updates: deque[bytes] = deque()
+        # A deque would be slow to read from the middle. The first `_dropped` entries are empty.
+        self._updates: list[bytes] = []
+        self._dropped = 0
         self._bytes = 0
 
     @property
     def first(self) -> int:
         """The number of the oldest update in the publisher's log. Updates are numbered consecutively."""
-        return self.number - len(self._updates) + 1
+        return self.number - len(self._updates) + self._dropped + 1
 
     def restore(self, topics: Iterable[tuple[str, bytes]], updates: Iterable[tuple[int, bytes]]) -> None:
         """Reload a publisher's saved state: the latest value of each topic, and the recent updates."""
@@ -98,7 +123,7 @@ class History:
             self._newest.pop(topic, None)
         else:
             self._newest[topic] = frame
-        self.digests.put(topic, None if is_end else frame)
+        self.digests.put_later(topic, None if is_end else frame)
 
     def since(self, number: int, bytes_max: int) -> list[bytes] | None:
         """Return the encoded updates published after update `number`: up to `bytes_max`, but at least one if
@@ -107,11 +132,12 @@ class History:
             return None
         found: list[bytes] = []
         size = 0
-        for at in range(number - self.first + 1, len(self._updates)):
-            size += len(self._updates[at])
+        start = number - self.first + 1 + self._dropped
+        for frame in self._updates[start : start + _BATCH_UPDATES]:
+            size += len(frame)
             if found and size > bytes_max:
                 break
-            found.append(self._updates[at])
+            found.append(frame)
         return found
 
     def page(
@@ -137,8 +163,13 @@ class History:
         self.number += 1
         self._updates.append(frame)
         self._bytes += len(frame)
-        while self._bytes > self._bytes_max and len(self._updates) > 1:
-            self._bytes -= len(self._updates.popleft())
+        while self._bytes > self._bytes_max and self.first < self.number:
+            self._bytes -= len(self._updates[self._dropped])
+            self._updates[self._dropped] = b""
+            self._dropped += 1
+        if self._dropped > len(self._updates) // 2:
+            del self._updates[: self._dropped]
+            self._dropped = 0
 
     def check(self) -> None:
         """Assert that the digests match the topics' latest values, and the update log fits its limit."""
@@ -147,4 +178,4 @@ class History:
             made.put(topic, frame)
         assert made.parts == self.digests.parts
         assert self._bytes == sum(map(len, self._updates))
-        assert self._bytes <= self._bytes_max or len(self._updates) == 1
+        assert self._bytes <= self._bytes_max or self.first == self.number

@@ -17,7 +17,7 @@ class PositionFile:
     """A subscriber's saved position. The constructor raises ValueError if the file holds other data.
 
     Attributes:
-        start: The position that the file had when it was opened, or None for a new file.
+        start: The saved position, or None for a new file.
         runs: The encoded runs of the publisher, which `save` stores with the position. Empty if unknown.
     """
 
@@ -33,12 +33,10 @@ class PositionFile:
         # advances first, and new runs never describe an old position.
         encoded = POSITION.pack(*position)
         if self.runs and self.runs == self._saved_runs:
-            try:
-                with self._runs_path.open("r+b", buffering=0) as file:
-                    file.write(encoded)
-            except FileNotFoundError:
-                self._saved_runs = None
-        _replace(self._path, encoded)
+            self._saved_runs = self.runs if _overwrite(self._runs_path, encoded) else None
+        if not _overwrite(self._path, encoded):
+            _replace(self._path, encoded)
+        self.start = position
         if self.runs != self._saved_runs:
             if self.runs:
                 _replace(self._runs_path, encoded + self.runs)
@@ -62,6 +60,16 @@ class PositionFile:
         runs_feed, runs_number = POSITION.unpack_from(content)
         # An older release advances the position without recording the runs that it has followed.
         return runs if runs_feed == feed and number <= runs_number else b""
+
+
+def _overwrite(path: Path, position: bytes) -> bool:
+    """Write a position in place, and return False if the file is missing. So small a write is atomic."""
+    try:
+        with open(path, "r+b", buffering=0) as file:
+            file.write(position)
+    except FileNotFoundError:
+        return False
+    return True
 
 
 def _replace(path: Path, content: bytes) -> None:

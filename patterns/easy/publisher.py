@@ -13,18 +13,20 @@ Guarantees
   - A subscriber with a position file gets every update since the first, and the file records its progress.
   - A paused, disconnected or slow subscriber catches up. So does a killed one, if it has a position file.
   - If the publisher has a file, `publish` returns when the update is on disk. All subscribers then get the
-    update, even if the publisher crashes and restarts.
+    update, even if the publisher crashes and restarts. If the write fails, `publish` raises OSError.
   - A closing publisher waits up to `grace_s` until its connected subscribers have all updates.
   - A subscriber is told whenever it may have skipped updates, and when the publisher has lost updates that
     the subscriber received, because the publisher's file was restored from an older copy.
-A subscriber that is more than `history_max_bytes` behind gets the latest values instead of every update. This
-also applies to a new position file, which starts at the first update. A killed subscriber may see its last
-update twice, because an update counts as processed only when the next one is requested.
+A subscriber that is more than `history_max_bytes` behind gets the latest values instead of every update, and
+so does one whose position file is new. If it has a saved position and no `on_skip`, it raises UpdatesSkipped
+instead. A killed subscriber may see its last update twice, because an update counts as processed only when
+the next one is requested.
 
 Built on `patterns/easy/history.py` and `patterns/snapshot.py`.
 """
 
 import asyncio
+import logging
 import secrets
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
@@ -67,6 +69,8 @@ __all__ = [
     "Subscriber", "Subscribing", "Update", "Whole", "frame_of",
 ]  # fmt: skip
 
+_log: Final = logging.getLogger("patterns.easy")
+
 #: The size limit of one reply. A single larger update is still sent whole.
 _BATCH_BYTES: Final = 1 << 20
 _DEFERRED_MAX: Final = 1 << 20
@@ -96,7 +100,8 @@ class Publishing:
         self.router: Listener
         # Subscribers that are up to date: the token of the deferred reply, last update number and prefixes.
         self._waiting: dict[bytes, tuple[int, int, tuple[str, ...]]] = {}
-        self._published: list[tuple[Promise | None, int]] = []
+        # The updates that are not committed yet: topic, frame, whether it deletes the topic, and its future.
+        self._staged: list[tuple[str, bytes, bool, Promise | None]] = []
 
     def open(self, loop: Loop) -> None:
         self.router = Listener(
@@ -117,20 +122,17 @@ class Publishing:
             self._commit()
 
     def publish(self, topic: str, frame: bytes, is_end: bool, promise: Promise | None = None) -> None:
-        self._history.publish(topic, frame, is_end=is_end)
-        number = self._history.number
-        if self._file is not None:
-            self._file.add(number, topic, frame, self._history.first, is_end=is_end)
-        self._published.append((promise, number))
+        self._staged.append((topic, frame, is_end, promise))
 
     def tick(self, now: float) -> None:
-        if not self._published:
+        if not self._staged:
             return
-        self._commit()
-        published, self._published = self._published, []
-        for promise, number in published:
-            if promise is not None and not promise.done():
-                promise.set_result(number)
+        try:
+            self._commit()
+        except OSError as error:
+            _log.error("%s", error)
+            self._fail_staged(error)
+            return
         waiting, self._waiting = self._waiting, {}
         for peer, request in waiting.items():
             self._send_updates(peer, *request)
@@ -140,9 +142,7 @@ class Publishing:
 
     def end(self) -> None:
         self._waiting.clear()
-        for promise, _ in self._published:
-            if promise is not None and not promise.done():
-                promise.set_exception(ConnectionError("the publisher was closed"))
+        self._fail_staged(ConnectionError("the publisher was closed"))
         if self._file is not None:
             self._file.close()
 
@@ -154,8 +154,6 @@ class Publishing:
         """Do nothing when data arrives: a publisher does not watch its subscribers."""
 
     def _on_request(self, peer: bytes, frame: bytes, body: memoryview, _data: object) -> None:
-        # Commit first, so that no subscriber sees an update that a crash could lose.
-        self._commit()
         prefixes, body = _split_filter(body)
         kind, rest = bytes(body[:1]), body[1:]
         if kind == NEXT:
@@ -197,8 +195,26 @@ class Publishing:
         self.router.send(*self.router.replier.resolve(token, b"".join(frames or ())))
 
     def _commit(self) -> None:
+        """Store the staged updates, and only then let subscribers see them. Raises OSError."""
         if self._file is not None:
-            self._file.commit()
+            numbered = enumerate(self._staged, self._history.number + 1)
+            try:
+                with self._file.transaction():
+                    for number, (topic, frame, is_end, _) in numbered:
+                        self._file.add(number, topic, frame, self._history.first, is_end=is_end)
+            except OSError as error:
+                raise OSError(f"cannot publish, because writing to {self._path} failed: {error}") from None
+        staged, self._staged = self._staged, []
+        for topic, frame, is_end, promise in staged:
+            self._history.publish(topic, frame, is_end=is_end)
+            if promise is not None and not promise.done():
+                promise.set_result(self._history.number)
+
+    def _fail_staged(self, error: OSError) -> None:
+        staged, self._staged = self._staged, []
+        for *_, promise in staged:
+            if promise is not None and not promise.done():
+                promise.set_exception(error)
 
 
 def _split_filter(body: memoryview) -> tuple[tuple[str, ...], memoryview]:

@@ -17,7 +17,7 @@ from patterns.easy.arguments import blocking_function, seconds, to_connect
 from patterns.easy.feed import COMMON, COMPARE, FEED_BYTES, FILTERED, LOAD, NEXT, NUMBER, POSITION, Position
 from patterns.easy.history import ALL_TOPICS, DIGEST_BYTES, PARTS, Digests, Update
 from patterns.easy.keys import Key, keys_of
-from patterns.easy.kinds import Kind
+from patterns.easy.kinds import Kind, WrongServer
 from patterns.easy.links import Links
 from patterns.easy.loops import AsyncioLoop, Loop, ThreadLoop
 from patterns.easy.position import PositionFile
@@ -32,9 +32,15 @@ _BATCHES: Final = 2
 #: How much it buffers once the publisher is closing, so that the publisher need not wait for a slow reader.
 _CLOSING_BUFFER_BYTES: Final = 128 << 20
 _PREFIXES_MAX_BYTES: Final = 64 << 10
+#: How long the start of a `with` block waits for the publisher, whose next updates then all arrive.
+_JOIN_S: Final = 1.0
 
 #: A callback for the number of skipped updates. It gets None if that number is unknown.
 OnSkip = Callable[[int | None], object]
+
+
+class UpdatesSkipped(Exception):
+    """Raised when a subscriber with a saved position and without `on_skip` cannot get the next update."""
 
 
 class Step(NamedTuple):
@@ -245,7 +251,7 @@ class Subscribing:
         self._consistent_at, self._repair_at = None, inf
         feed, number = POSITION.unpack_from(answer)
         digests = bytes(answer[POSITION.size :])
-        missed = number - self._follower.applied
+        missed, is_new = number - self._follower.applied, not self._has_position
         if missed or feed != self._feed:
             self._report_skip(missed if feed == self._feed and missed > 0 else None)
         if feed != self._feed:
@@ -254,7 +260,9 @@ class Subscribing:
             if self._wants_all:
                 # If the log no longer starts at the first update, the publisher demands a comparison.
                 self._follower.compare(0, ())
-                return self._deliverable([])
+                steps = self._deliverable([])
+                # A new subscriber saves no position until it knows that the first update is available.
+                return [] if is_new and number else steps
         theirs = [digests[at * DIGEST_BYTES :][:DIGEST_BYTES] for at in range(PARTS)]
         self._follower.compare(number, self._known.differing(theirs))
         self._after = ""
@@ -300,7 +308,7 @@ class Subscribing:
         steps = []
         for number, (topic, value, frame) in enumerate(_read(answer), self._follower.applied + 1):
             if self._follower.update(number) == snapshot.APPLY and self._wants(topic):
-                self._known.put(topic, None if value is None else frame)
+                self._known.put_later(topic, None if value is None else frame)
                 steps.append(Step(Update(topic, value, number), (self._feed, number)))
         position = self._feed, self._follower.applied
         if not steps or steps[-1].position != position:
@@ -321,13 +329,12 @@ def _checked_prefixes(prefix: object) -> tuple[str, ...]:
     return cast("tuple[str, ...]", prefixes)
 
 
-def _warn_of_skip(updates: int | None) -> None:
+def _describe_skip(updates: int | None) -> str:
     if updates is None:
         cause = "the publisher restarted without its log, or with an older copy of it"
-        _log.warning("the subscriber may have skipped updates: %s", cause)
-    else:
-        remedy = "read faster, or raise the publisher's history_max_bytes"
-        _log.warning("the subscriber fell too far behind (%s); skipped updates: %d", remedy, updates)
+        return f"the subscriber may have skipped updates: {cause}"
+    remedy = "read faster, or raise the publisher's history_max_bytes"
+    return f"the subscriber fell too far behind ({remedy}); skipped updates: {updates}"
 
 
 def _read(frames: memoryview) -> list[tuple[str, object, bytes]]:
@@ -340,14 +347,17 @@ def _read(frames: memoryview) -> list[tuple[str, object, bytes]]:
 class _Inbox:
     """A subscriber's unread updates, and the optional file that records the last one it has processed."""
 
-    def __init__(self, path: "str | Path | None", on_skip: OnSkip) -> None:
-        blocking_function("on_skip", on_skip)
+    def __init__(self, path: "str | Path | None", on_skip: OnSkip | None) -> None:
+        if on_skip is not None:
+            blocking_function("on_skip", on_skip)
         self._on_skip = on_skip
         self._file = None if path is None else PositionFile(path)
         self._steps: deque[Step | _Skip | _Runs] = deque()
         self._position: Position | None = None
         self._whole: Whole | None = None
         self._has_begun = False
+        self.is_joining = path is None
+        """True until the publisher has told a subscriber without a file at which update it starts."""
 
     def subscribe(
         self, endpoint: str, prefixes: tuple[str, ...], deliver: Callable[[_Delivery], object]
@@ -359,6 +369,7 @@ class _Inbox:
         return make(endpoint, file.start, deliver, wants_all=True, runs=file.runs, save_runs=deliver)
 
     def add(self, delivery: _Delivery) -> None:
+        self.is_joining = False
         if isinstance(delivery, Whole):
             self._whole = delivery
         elif isinstance(delivery, _Skip | _Runs):
@@ -386,7 +397,7 @@ class _Inbox:
         while self._steps:
             step = self._steps.popleft()
             if isinstance(step, _Skip):
-                self._on_skip(step.updates)
+                self._skip(step)
                 continue
             if isinstance(step, _Runs):
                 assert self._file is not None
@@ -398,6 +409,15 @@ class _Inbox:
                 return update
             self.save()
         return None
+
+    def _skip(self, skip: _Skip) -> None:
+        if self._on_skip is not None:
+            self._on_skip(skip.updates)
+        elif self._file is None or self._file.start is None:
+            _log.warning("%s", _describe_skip(skip.updates))
+        else:
+            self._steps.appendleft(skip)  # every later read fails too
+            raise UpdatesSkipped(f"{_describe_skip(skip.updates)}. To continue after the gap, pass on_skip.")
 
     def save(self) -> None:
         """Mark the last returned update as processed, and save that progress in the subscriber's file."""
@@ -416,14 +436,14 @@ class Subscriber(ReconnectsAfterFork, Generic[Value]):
 
     `on_skip` is called in the reading thread before the first update after a gap. It gets the number of
     skipped updates of all topics, or None if the publisher restarted without its log or with an older copy
-    of it. The default warns.
+    of it. Without `on_skip`, a subscriber with a saved position raises UpdatesSkipped, and others warn.
 
     For type checkers, write `Subscriber[float](…)`, or `float | None` if topics can be deleted.
     """
 
     def __init__(
         self, endpoint: str, path: "str | Path | None" = None, *, prefix: str | Iterable[str] = "",
-        on_skip: OnSkip = _warn_of_skip, key: Key = None,
+        on_skip: OnSkip | None = None, key: Key = None,
     ) -> None:  # fmt: skip
         self._endpoint = to_connect(endpoint)
         self._path = path
@@ -494,6 +514,10 @@ class Subscriber(ReconnectsAfterFork, Generic[Value]):
             raise StopIteration from None
 
     def __enter__(self) -> Self:
+        self._reconnect_if_forked()
+        if self._inbox.is_joining:
+            with suppress(WrongServer, EOFError):  # the first read raises it
+                self._receive(time.monotonic() + _JOIN_S)
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_error: object) -> None:
@@ -503,11 +527,12 @@ class Subscriber(ReconnectsAfterFork, Generic[Value]):
 
 
 class AsyncSubscriber(Generic[Value]):
-    """The asyncio variant of Subscriber, for `async for`. It belongs to the first loop that reads from it."""
+    """The asyncio variant of Subscriber, for `async for`. It belongs to the loop in which it is created, or
+    else first used."""
 
     def __init__(
         self, endpoint: str, path: "str | Path | None" = None, *, prefix: str | Iterable[str] = "",
-        on_skip: OnSkip = _warn_of_skip, key: Key = None,
+        on_skip: OnSkip | None = None, key: Key = None,
     ) -> None:  # fmt: skip
         self._inbox = _Inbox(path, on_skip)
         self._deliveries: asyncio.Queue[_Delivery | None] = asyncio.Queue()
@@ -515,6 +540,9 @@ class AsyncSubscriber(Generic[Value]):
         self._work = self._inbox.subscribe(to_connect(endpoint), _checked_prefixes(prefix), deliver)
         self._keys = keys_of(key)
         self._loop: AsyncioLoop | None = None
+        with suppress(RuntimeError):  # no asyncio loop is running yet
+            asyncio.get_running_loop()
+            self._start()
 
     async def get(self) -> Update[Value]:
         """Return the next update. Raises EOFError after `close`. Use `asyncio.timeout` to limit the wait."""
@@ -532,18 +560,22 @@ class AsyncSubscriber(Generic[Value]):
             raise TimeoutError(f"no snapshot within {timeout_s:g} s") from None
         return values
 
-    async def _receive(self) -> None:
+    def _start(self) -> AsyncioLoop:
         if self._loop is None:
             on_end = partial(self._deliveries.put_nowait, None)
             self._loop = AsyncioLoop(self._work, on_end, keys=self._keys).close_with(self)
+        return self._loop
+
+    async def _receive(self) -> None:
+        loop = self._start()
         delivery = await self._deliveries.get()
         if delivery is None:
             self._deliveries.put_nowait(None)
-            await self._loop.ended
+            await loop.ended
             raise EOFError("the subscriber is closed")
         self._inbox.add(delivery)
         with suppress(RuntimeError):  # already closed, which the next delivery reports
-            self._loop.do(self._work.taken)
+            loop.do(self._work.taken)
 
     async def close(self) -> None:
         """Disconnect from the publisher. The last returned update is not marked as processed, so the next
@@ -562,6 +594,11 @@ class AsyncSubscriber(Generic[Value]):
             raise StopAsyncIteration from None
 
     async def __aenter__(self) -> Self:
+        self._start()
+        if self._inbox.is_joining:
+            with suppress(TimeoutError, WrongServer, EOFError):  # the first read raises the last two
+                async with asyncio.timeout(_JOIN_S):
+                    await self._receive()
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, *_error: object) -> None:

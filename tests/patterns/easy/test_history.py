@@ -30,6 +30,13 @@ def test_history_returns_updates_since_any_retained_number() -> None:
     assert history.since(6, 100) is None  # has never been
 
 
+def test_batch_of_small_updates_is_limited_by_their_number() -> None:
+    history = History(bytes_max=3000 * len(frame_of("a", 0)))
+    for value in range(1, 8001):
+        history.publish("a", frame_of("a", value), is_end=False)
+    assert history.since(6000, 1 << 20) == [frame_of("a", value) for value in range(6001, 7001)]
+
+
 def test_newest_update_is_kept_even_if_it_exceeds_the_size_limit() -> None:
     history = History(bytes_max=1)
     for value in (1, 2):

@@ -1,6 +1,7 @@
 """Publishers and subscribers as users have them: nobody misses anything, whoever is started again."""
 
 import asyncio
+import sqlite3
 from collections.abc import Iterator
 from itertools import islice
 from pathlib import Path
@@ -8,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from patterns.easy import AsyncPublisher, AsyncSubscriber, Publisher, Subscriber, Update
-from patterns.easy.subscriber import Subscribing
+from patterns.easy.journal import UpdatesFile
+from patterns.easy.subscriber import Subscribing, UpdatesSkipped
 from tests.patterns.endpoints import ANY_PORT
 
 
@@ -213,6 +215,72 @@ def test_subscriber_reports_how_many_updates_it_skipped(tmp_path: Path, caplog) 
     with Publisher(ANY_PORT, initial={"count": 7}) as publisher:
         asyncio.run(read())
     assert events[3:] == [None, ("count", 7, 1)]
+
+
+@pytest.mark.parametrize("read_before", [0, 1])
+def test_subscriber_with_a_saved_position_refuses_to_skip_updates(tmp_path: Path, read_before: int) -> None:
+    async def read() -> None:
+        await AsyncSubscriber(publisher.endpoint, tmp_path / "seen").get()
+
+    with Publisher(ANY_PORT, history_max_bytes=100, grace_s=0.01) as publisher:
+        with Subscriber(publisher.endpoint, tmp_path / "seen") as subscriber:
+            for _ in range(read_before):
+                publisher.publish("count", 0)
+                subscriber.get(60)
+            while not read_before and not (tmp_path / "seen").exists():
+                with pytest.raises(TimeoutError):
+                    subscriber.get(0.01)
+        for number in range(50):
+            publisher.publish("count", number)
+        with Subscriber(publisher.endpoint, tmp_path / "seen") as subscriber:
+            for _ in range(2):
+                with pytest.raises(UpdatesSkipped, match=r"skipped updates: 50\. .* pass on_skip"):
+                    subscriber.get(60)
+        with pytest.raises(UpdatesSkipped, match="skipped updates: 50"):
+            asyncio.run(read())
+    with Publisher(ANY_PORT, grace_s=0.01) as publisher, pytest.raises(UpdatesSkipped, match="its log"):
+        asyncio.run(read())
+
+
+def test_subscribers_get_all_updates_that_are_published_inside_their_blocks(publisher, monkeypatch) -> None:
+    async def main() -> None:
+        async with AsyncSubscriber(publisher.endpoint) as subscriber:
+            numbers = [publisher.publish("orders", 0) for _ in range(20)]
+            assert (await subscriber.get()).number == numbers[0]
+
+    monkeypatch.setattr("patterns.easy.subscriber._JOIN_S", 60.0)
+    asyncio.run(main())
+    with Subscriber(publisher.endpoint, prefix="bills") as subscriber:
+        numbers = [publisher.publish("bills", 0) for _ in range(20)]
+        assert subscriber.get(60).number == numbers[0]
+
+
+def test_failed_write_raises_and_the_publisher_continues(tmp_path: Path, monkeypatch, caplog) -> None:
+    def add(self, number, topic, *arguments, **options) -> None:
+        real_add(self, number, topic, *arguments, **options)
+        if topic == "large":
+            raise sqlite3.OperationalError("database or disk is full")
+
+    async def main() -> None:
+        async with AsyncPublisher(ANY_PORT, tmp_path / "updates") as publisher:
+            with pytest.raises(OSError, match="disk is full"):
+                await publisher.publish("large", 0)
+            assert await publisher.publish("small", 3) == 3
+
+    real_add = UpdatesFile.add
+    monkeypatch.setattr(UpdatesFile, "add", add)
+    with Publisher(ANY_PORT, tmp_path / "updates") as publisher:
+        publisher.publish("small", 1)
+        with pytest.raises(OSError, match=r"cannot publish, because writing to .*updates failed"):
+            publisher.publish("large", 0)
+        assert publisher.publish("small", 2) == 2
+    assert "disk is full" in caplog.text
+    asyncio.run(main())
+    with (
+        Publisher(ANY_PORT, tmp_path / "updates") as publisher,
+        Subscriber(publisher.endpoint, tmp_path / "seen") as subscriber,
+    ):
+        assert [subscriber.get(60) for _ in range(3)] == [("small", number, number) for number in (1, 2, 3)]
 
 
 @pytest.mark.parametrize(
