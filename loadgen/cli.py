@@ -302,7 +302,7 @@ def cli() -> None:
     "--from",
     "directory",
     type=LocalPath(exists=True, file_okay=False, path_type=Path),
-    help="Upload the files in this directory. Each thread takes different files.",
+    help="Upload files from this directory, --files random ones in each request.",
 )
 @click.option(
     "--size",
@@ -461,7 +461,7 @@ def run(
                 files = runner.files_below(directory, plan, prefix)
             if files:
                 # The batch is as large as the files are: the size of made-up pages is of no concern.
-                plan = replace(plan, size_bytes=0)
+                plan = replace(plan, size_bytes=0, files=min(plan.files, len(files)))
             site = runner.survey(balancer, plan, read_names(names) if names else None, timeout_s, url, access)
             if site.too_large:
                 pages, are = ("page", "is") if site.too_large == 1 else ("pages", "are")

@@ -12,7 +12,7 @@ from datetime import datetime, time, timedelta
 from itertools import accumulate, count, repeat
 from math import isfinite
 from random import Random
-from typing import Final, Literal, TypeVar, get_args
+from typing import Final, Literal, get_args
 
 from msgspec import Struct
 
@@ -20,7 +20,6 @@ from dws.protocol.limits import BATCH_MAX_BYTES, BATCH_MAX_PAGES, LOCATE_MAX_NAM
 
 Kind = Literal["download", "upload"]
 Request = Literal["download", "upload", "mixed"]
-Item = TypeVar("Item")
 
 #: Of mixed load one request in so many is an upload.
 MIXED_UPLOAD_EVERY: Final = 5
@@ -202,11 +201,6 @@ def split(count: int, parts: int) -> list[int]:
     """`count` in whole shares that differ by one at most; the first get the more."""
     least, left = divmod(count, parts)
     return [least + (part < left) for part in range(parts)]
-
-
-def share_of(items: Sequence[Item], part: int, parts: int) -> Sequence[Item]:
-    """What one of `parts` takes of `items`: disjoint from the others', or all if there are too few."""
-    return items[part::parts] if len(items) >= parts else items
 
 
 def upload_name(prefix: str, client: int, thread: int, request: int, leaf: str) -> str:

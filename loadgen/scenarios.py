@@ -10,6 +10,7 @@ import threading
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import zmq
@@ -17,7 +18,7 @@ from msgspec import Struct
 
 import dws
 from loadgen.connecting import connect
-from loadgen.plan import WARM, Kind, chooser, filling, in_turn, made_up, share_of, upload_name
+from loadgen.plan import WARM, Kind, chooser, filling, in_turn, made_up, upload_name
 from loadgen.talk import Work
 from loadgen.thinking import THINKING
 
@@ -84,8 +85,7 @@ class PageRequests:
         self._turns = turns
         self._uploads = 0
         plan = work.plan
-        part, parts = work.client * plan.threads + thread, plan.clients * plan.threads
-        self._files = share_of(work.files, part, parts)
+        self._drawn = Random(f"{plan.seed}/{work.client}/{thread}/files{WARM}")
         self._filling = b"" if work.files or plan.request == "download" else filling(plan)
         if turns:
             self._choose = turns.warm
@@ -97,6 +97,7 @@ class PageRequests:
 
     def restart(self) -> None:
         """The warm-up is over."""
+        self._drawn = Random(f"{self._work.plan.seed}/{self._work.client}/{self._thread}/files")
         if self._turns:
             self._choose = self._turns.counted
         elif self._work.plan.request != "upload":
@@ -113,9 +114,8 @@ class PageRequests:
         """(name below the request's own, bytes or path) of one upload's pages."""
         plan = self._work.plan
         first = request * plan.files
-        if self._files:
-            for number in range(first, first + min(plan.files, len(self._files))):
-                leaf, path = self._files[number % len(self._files)]
+        if self._work.files:
+            for leaf, path in self._drawn.sample(self._work.files, plan.files):
                 yield leaf, Path(path)
             return
         # Different for each page of a run, lest anything save work on pages that are alike.

@@ -193,6 +193,7 @@ def test_uploads_take_the_files_of_a_directory(stand_in: Runner, tmp_path: Path)
         ("a.txt", str(tmp_path / "a.txt")), ("d/b.txt", str(tmp_path / "d" / "b.txt")),
     ]  # fmt: skip
     assert stand_in.asked["prefix"].startswith("/load/")
+    assert stand_in.asked["plan"].files == 2, "the report must not claim the default of 10"
 
 
 def test_json_goes_to_a_file_or_to_standard_output(

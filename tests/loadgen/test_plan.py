@@ -2,7 +2,7 @@
 
 from collections import Counter
 from datetime import datetime, timedelta, timezone
-from itertools import combinations, islice
+from itertools import islice
 from typing import Any
 
 import pytest
@@ -21,7 +21,6 @@ from loadgen.plan import (
     in_order_of_popularity,
     kinds,
     made_up,
-    share_of,
     split,
     upload_name,
     when,
@@ -102,15 +101,6 @@ def test_split_divides_the_whole_count_into_even_shares(count: int, parts: int) 
     assert sum(shares) == count
     assert len(shares) == parts
     assert max(shares) - min(shares) <= 1
-
-
-@given(st.lists(st.integers(), unique=True, max_size=60), st.integers(1, 20))
-def test_shares_are_disjoint_and_leave_nothing_out(items: list[int], parts: int) -> None:
-    shares = [set(share_of(items, part, parts)) for part in range(parts)]
-    assert set().union(*shares) == set(items)
-    if len(items) >= parts:
-        assert not any(one & other for one, other in combinations(shares, 2))
-        assert all(shares)
 
 
 INDEX = st.integers(0, 300)

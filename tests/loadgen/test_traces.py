@@ -60,6 +60,15 @@ def ran(work: Work) -> list[Pages]:
     return made
 
 
+def test_each_upload_takes_a_random_sample_of_all_local_files() -> None:
+    files = [(f"{number}.html", f"/site/{number}.html") for number in range(27)]
+    plan = Plan(request="upload", count=40, clients=2, threads=4, files=10)
+    made = ran(Work(plan, 0, "", 30.0, [], files, "/load"))
+    samples = [frozenset(request.values()) for one in made for request in one.asked]
+    assert [len(it) for it in set(samples)] == [10] * 40
+    assert frozenset.union(*samples) == {Path(path) for _, path in files}
+
+
 def recorded(tmp_path: Path, plan: Plan) -> tuple[Path, list[Pages]]:
     parts, path = tmp_path / "parts", tmp_path / "trace"
     parts.mkdir()
