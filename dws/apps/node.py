@@ -385,7 +385,7 @@ class AppNode:
             by_type[type(item)](proxy, item)
 
     def _refuse(self, peer: bytes, frame: bytes, reason: str) -> None:
-        refuse(self._service, peer, frame, reason)
+        refuse(self._service, peer, frame, reason, "app")
 
     def _begin(self, proxy: _Proxy, request: AppRequest) -> None:
         if self._settings.upstream is not None and not request.is_screened:

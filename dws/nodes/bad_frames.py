@@ -6,16 +6,17 @@ from patterns.request_reply import HEADER_BYTES, REPLY, VERSION, request_id_of
 from patterns.zeromq.service import Service
 
 
-def refuse(service: Service, peer: bytes, frame: bytes, reason: str) -> None:
+def refuse(service: Service, peer: bytes, frame: bytes, reason: str, role: str) -> None:
     """Send an Error reply to a malformed or misdirected message, unless it is a reply or has no id."""
     if request_id_of(frame) is None or frame[1:3] == bytes((VERSION, REPLY)):
         return
     if reason == "realm":
-        named = frame[12:HEADER_BYTES].hex()
-        text = f"this node belongs to cluster {service.replier.realm.hex()}, but the request is for {named}"
+        # The sender logs this text, so "this node" would read as the sender.
+        own, named = service.replier.realm.hex(), frame[12:HEADER_BYTES].hex()
+        text = f"the {role} belongs to cluster {own}, but the request came from cluster {named}"
         error = Error(WrongCluster.code, text)
     elif frame[1] == VERSION:
         error = Error(BadRequest.code, "malformed request: the frame header is invalid or truncated")
     else:
-        error = Error(WrongVersion.code, f"unsupported protocol version; this node uses version {VERSION}")
+        error = Error(WrongVersion.code, f"unsupported protocol version; the {role} uses version {VERSION}")
     service.reply(peer, frame, encode(error))

@@ -378,11 +378,11 @@ class BalancerNode:
 
     def _refuse_client(self, peer: bytes, frame: bytes, reason: str) -> None:
         self.machine.counters[f"refused clients: {reason}"] += 1
-        refuse(self._services[CLIENTS], peer, frame, reason)
+        refuse(self._services[CLIENTS], peer, frame, reason, "balancer")
 
     def _refuse_server(self, peer: bytes, frame: bytes, reason: str) -> None:
         self.machine.counters[f"refused servers: {reason}"] += 1
-        refuse(self._services[SERVERS], peer, frame, reason)
+        refuse(self._services[SERVERS], peer, frame, reason, "balancer")
 
     def _wake_for_beats(self, is_wanted: bool) -> None:
         if is_wanted and not self._wakes_for_beats:

@@ -714,7 +714,7 @@ class WebServerNode:
 
     def _refuse(self, peer: bytes, frame: bytes, reason: str) -> None:
         self.server.counters[f"refused: {reason}"] += 1
-        refuse(self._service, peer, frame, reason)
+        refuse(self._service, peer, frame, reason, "web server")
 
     def _drain_jobs(self, limit: int) -> None:
         jobs = self._sockets.jobs

@@ -36,6 +36,13 @@ def test_invalid_header_gets_an_error_reply_or_is_dropped(line: Line) -> None:
         assert (reply.code if reply else None) == code, head
 
 
+def test_error_about_another_cluster_says_which_node_has_which_id(line: Line) -> None:
+    other = b"another cluster!"
+    role, _, ids = line.say(line.frame(PING, realm=other)).text.partition(" belongs to ")
+    assert role in ("the balancer", "the web server")
+    assert ids == f"cluster {line.realm.hex()}, but the request came from cluster {other.hex()}"
+
+
 def test_truncated_header_gets_an_error_only_if_it_has_a_request_id(line: Line) -> None:
     for length in (0, 1, 3, 4, 11, 12, 20, 27):
         reply = line.say(line.frame(b"")[:length])
