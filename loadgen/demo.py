@@ -105,6 +105,7 @@ class Story:
         self._directory = directory
         self._say = say or (lambda line: print(line, flush=True))
         self._step = 0
+        self._uploads = 0
 
     def tell(self) -> int:
         began_s = time.monotonic()
@@ -166,6 +167,7 @@ class Story:
             for batch in _batches(pages, self._options.seed):
                 interrupts.check()
                 size_bytes += client.put({name: pages[name] for name in batch}).bytes
+                self._uploads += 1
             self._go_on(f"{title}: {len(pages):,} pages, {_pace(size_bytes, time.monotonic() - began_s)}")
             sources |= pages
         return sources
@@ -205,7 +207,7 @@ class Story:
         )
         twice = sum(pages for count, pages in copies.items() if count >= 2)
         status = client.status()
-        self._go_on(f"backup jobs that the balancer has sent over PUSH/PULL: {status.backup_jobs_sent:,}")
+        self._go_on(f"{self._uploads:,} uploads, {status.backup_jobs_sent:,} backup jobs sent over PUSH/PULL")
         as_seen = status.page_copies
         good = twice == len(sources) and as_seen[0] == as_seen[1] == 0 and not wrong
         text = f"{twice:,} of {len(sources):,} pages have at least two copies on live servers"

@@ -26,6 +26,7 @@ from dws.protocol.messages import (
     Locate,
     Located,
     MalformedMessage,
+    Outcome,
     PageRequest,
     Ping,
     Read,
@@ -40,6 +41,7 @@ from patterns.request_reply import HEADER_BYTES
 
 SENT, NOT_SENT = "sent", "not sent"
 REPLY, UNREADABLE, LATE, EXPIRED = "reply", "unreadable", "late", "expired"
+JOB: Final = "job"
 
 BALANCER: Final = "balancer"
 #: Maximum entries in each table of expired requests, failed items and received items. The oldest are evicted.
@@ -233,6 +235,12 @@ class Trace:
         step.control_bytes = HEADER_BYTES + len(body)
         self.counters[LATE] += 1
         return step
+
+    def new_jobs(self, reply: TraceStep) -> list[TraceStep]:
+        """Return a row for each backup job that a reply is the first to report. No client sees a job."""
+        jobs = reply.content.jobs[self.counters[JOB] :] if type(reply.content) is Outcome else []
+        self.counters[JOB] += len(jobs)
+        return [TraceStep(JOB, reply.at_s, 0, 0, to, "", "copy", {"source": it}, 0, 0) for it, to in jobs]
 
     def unanswered(self) -> list[TraceStep]:
         """Return the trace rows of the requests that have neither got a reply nor timed out."""

@@ -32,6 +32,8 @@ LOCAL_CONFIG: Final = (
     "quota_bytes", "free_reserve", "set_aside_bytes", "staged_memory_bytes", "staged_memory_peer_bytes",
     "write_queue_bytes", "copy_credit_bytes", "copies_at_once",
 )  # fmt: skip
+#: The fields of `Config` that have another default on a host. The roster does not store these values.
+HOST_CONFIG: Final = {"config.direct_uploads": "true"}
 _ONLY_FOR_WEBSERVERS: Final = ("disk_check_s", "verify_bytes_s", "walk_s")
 _FOR_SCRUBBERS: Final = ("scrub_bytes_s", "scrub_every_s")
 #: Running nodes read these from files that the agent writes.

@@ -30,6 +30,8 @@ BATCH_METADATA_MAX_BYTES: Final = MIB
 # it afterwards would add three messages and an fsync, in sequence. A larger batch is uploaded once and the
 # backups copy it from the primary, because the client's link may be the slowest.
 DIRECT_MAX_BYTES: Final = 64 * KIB
+#: The number of backup jobs that the outcome of an upload names.
+OUTCOME_JOBS_MAX: Final = 16
 # An upload's timeout is extended by its transfer time at this rate. A stalled upload fails sooner.
 SLOW_BYTES_S: Final = 8 * KIB
 

@@ -35,6 +35,7 @@ from dws.protocol.limits import (
     MANIFEST_BUCKETS,
     MANIFEST_MAX_RECORDS,
     NAME_MAX_BYTES,
+    OUTCOME_JOBS_MAX,
     PAGE_MAX_BYTES,
     PAIRS_MAX,
     PERIODS_MAX,
@@ -417,7 +418,7 @@ class Reserve(_Message, tag="reserve"):
     """A client's request that the balancer assign a version and web servers to the pages it will upload.
 
     Repeating it with the same batch id returns the same version, and a new primary (receiving server) if the
-    old one is in `avoid`. `direct` means that the client will upload a small batch to every replica itself.
+    old one is in `avoid`. `direct` means that the client can upload a small batch to every replica itself.
     """
 
     batch: Id
@@ -551,6 +552,7 @@ class Outcome(_Message, tag="outcome"):
         names: The conflicting pages or, for a removal, the pages that did not exist.
         asked: A liveness challenge, or 0. The write commits only after the client echoes this number.
         copying: True while a healthy server is making another replica.
+        jobs: The names of the source and the target of each backup job so far, for `dws trace`.
     """
 
     state: Text
@@ -562,6 +564,7 @@ class Outcome(_Message, tag="outcome"):
     names: Annotated[list[Name], Meta(max_length=BATCH_MAX_PAGES)] = []
     asked: Count = 0
     copying: bool = False
+    jobs: Annotated[list[tuple[Text, Text]], Meta(max_length=OUTCOME_JOBS_MAX)] = []
 
     def __post_init__(self) -> None:
         self.text = self.text[:TEXT_MAX]

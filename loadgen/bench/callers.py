@@ -9,6 +9,7 @@ import msgspec
 
 import dws
 from dws.primitives.grouping import grouped
+from dws.protocol.config import Config
 from dws.supervisor.node_group import WEBSERVER
 from dws.supervisor.options import ClusterOptions
 from dws.supervisor.supervisor import Supervisor
@@ -30,7 +31,10 @@ _DRIVER: Final = (sys.executable, "-P", "-m", "loadgen.bench.driver")
 def measure_callers(run: Run, directory: Path) -> None:
     run.say(f"dws with concurrent callers in one process: 1 balancer, {_WEBSERVERS} web servers")
     run.result.versions["dws"] = dws.__version__
-    options = ClusterOptions(data=directory / "dws", webservers=_WEBSERVERS, port=0, restart=False)
+    config = Config(direct_uploads=True)  # as on a host
+    options = ClusterOptions(
+        data=directory / "dws", webservers=_WEBSERVERS, port=0, restart=False, config=config
+    )
     with Supervisor(options) as cluster:
         with cluster.client(timeout_s=30) as client:
             for names in grouped(page_names(run.sizes.pages), _BATCH_PAGES):

@@ -72,7 +72,9 @@ from patterns.jobs import HEADER, HEADER_BYTES
 
 ME = b"\x01" * 16
 #: Slow clocks run faster than in production, so that tests have fewer beats to go through.
-HASTY = Config(down_dead_s=1.0, dead_s=2.0, repair_after_s=0.0, garbage_s=5.0, job_reissue_s=2.0)
+HASTY = Config(
+    down_dead_s=1.0, dead_s=2.0, repair_after_s=0.0, garbage_s=5.0, job_reissue_s=2.0, direct_uploads=True
+)
 
 
 

@@ -265,7 +265,7 @@ SAMPLES: list[tuple[str, Any, bytes | None]] = [
     (REQUEST, Await(BATCH, 1, 1.0), None),
     (REQUEST, Abort(BATCH), None),
     (REQUEST, Remove(BATCH, EPOCH, [RemovePage("/a", OLD), RemovePage("/b")], 30.0), None),
-    (REPLY, Outcome("open", VERSION, 1, 2, False, "", [], 0, True), None),
+    (REPLY, Outcome("open", VERSION, 1, 2, False, "", [], 0, True, [("web-1", "web-2")]), None),
     (REQUEST, List("/docs/", "/docs/a", 1000), None),
     (REPLY, Listing([SMALL], False), None),
     (REQUEST, Stat(["/index.html", "/none"]), None),

@@ -80,7 +80,7 @@ class Classic(Cluster):
         items = [PutItem(name, BytesSource(it), len(it), blake3(it).digest()) for name, it in pages.items()]
         parts = split(items, parts_wanted(self.status(), 0))
         common = self.client.directory, self.now + PERIOD_S, lambda: self._rng.randbytes(16)
-        self.complete(*(PutBatch(*common, part, 0, direct=False, spread=True) for part in parts))
+        self.complete(*(PutBatch(*common, part, 0, spread=True) for part in parts))
 
     def visit(self, names: list[str], seconds: float) -> Counter[str]:
         """Schedule downloads of random pages. The result counts them by web server as they succeed."""

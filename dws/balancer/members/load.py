@@ -32,6 +32,9 @@ _SERVICE_FAR = 3.0
 #: For placing uploads, shorter round-trip times count as equal. They do not show a busy server, but relative
 #: to their own small mean they would outweigh any difference in stored bytes.
 _QUIET_RTT_S = 50e-3
+#: Uploads avoid a server only if this many probes in a row were slow. A busy machine delays single probes at
+#: random, above all the first ones, and such a delay would keep an empty server empty.
+_SLOW_PROBES = 4
 #: Two servers are equally busy if their visits differ by at most this count plus this share of the lower
 #: number. The count covers a few page views, and the share covers the scatter of heavy traffic.
 _VISITS_NOISE = 100
@@ -51,6 +54,7 @@ class ServerLoad(Struct, eq=False):
     rtt_s: float = _RTT_S
     measured: bool = False  # True if a probe has succeeded since the server was last unavailable
     least_rtt_s: float = inf  # the lowest rtt since then: the latency without queueing
+    recent_rtts_s: tuple[float, ...] = (0.0,) * _SLOW_PROBES
     per_page_s: float = _SERVICE_S
     waiting: int = 0
     reserved_bytes: int = 0  # uploads assigned since the last heartbeat
@@ -225,6 +229,7 @@ class LoadTracker:
         self._update_rtt(self.servers[number], number, _RTT_NEW, waited_s)
 
     def _update_rtt(self, load: ServerLoad, number: int, weight: float, rtt_s: float) -> None:
+        load.recent_rtts_s = (*load.recent_rtts_s[1:], rtt_s)
         load.rtt_s += weight * (rtt_s - load.rtt_s)
         far_s = max(0.0, load.rtt_s - DELAY_NOISE_S)
         self.download[number] += far_s - self.far_s[number]
@@ -286,7 +291,7 @@ class LoadTracker:
         terms = (
             (config.weight_stored, stored),
             (config.weight_visits, _limit_drift(visits, stored) if config.weight_stored else visits),
-            (config.weight_rtt, {n: max(_QUIET_RTT_S, self.servers[n].rtt_s) for n in numbers}),
+            (config.weight_rtt, {n: max(_QUIET_RTT_S, min(self.servers[n].recent_rtts_s)) for n in numbers}),
         )
         loads = dict.fromkeys(numbers, 0.0)
         for weight, values in terms:

@@ -90,6 +90,7 @@ class Batch(Struct):
     records: dict[str, Record] = {}
     found: dict[int, set[str]] = {}  # server → pages of this batch that it has reported
     ordered: dict[int, int] = {}  # backup server → source of its copy job
+    jobs: list[tuple[str, str]] = []  # as in Outcome
     failed: dict[int, float] = {}  # backup whose copy failed → earliest retry time
     failures: dict[int, int] = {}  # backup → number of its failed copies
     full: set[int] = set()  # backups whose last copy failed for lack of disk space

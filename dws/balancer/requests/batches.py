@@ -576,7 +576,9 @@ class Batches:
     def _reserved(self, batch: Batch, request: Reserve, skip: list[int], now: float) -> Reserved:
         primary = self._members.by_number[batch.targets[0]].ref() if batch.targets else None
         left_s = max(0.0, batch.deadline - now)
-        backups = self._placement.direct_backups(batch, now) if request.direct else []
+        # Assembling a multipart upload transfers nothing, because jobs have already copied its parts.
+        is_direct = request.direct and (self._config.direct_uploads or batch.completes_upload)
+        backups = self._placement.direct_backups(batch, now) if is_direct else []
         absent = [index for index, page in enumerate(request.pages) if not self._catalog.visible(page.name)]
         room_bytes = self._quotas.room_bytes(batch)
         return Reserved(
@@ -594,8 +596,9 @@ class Batches:
         asked = batch.asked if batch.state == OPEN and batch.is_unconfirmed else 0
         copying = batch.state == OPEN and self._placement.is_copying(batch, holders)
         return Outcome(
-            state, batch.version, stored, batch.copies, lost, batch.text, batch.names, asked, copying
-        )
+            state, batch.version, stored, batch.copies, lost, batch.text, batch.names, asked, copying,
+            batch.jobs,
+        )  # fmt: skip
 
     def has_failed(self, version: int) -> bool:
         """Return True if this balancer remembers that the upload with this version ended without a commit."""

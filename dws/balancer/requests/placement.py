@@ -25,7 +25,7 @@ from dws.errors import Full, TooFewServers, TryAgain
 from dws.protocol.capacity import Capacity
 from dws.protocol.control import reserve_cost
 from dws.protocol.extras import unpack_extra, without_former_id
-from dws.protocol.limits import INLINE_MAX_BYTES, KIB, MIB, REFUSAL_MEMORY_S
+from dws.protocol.limits import INLINE_MAX_BYTES, KIB, MIB, OUTCOME_JOBS_MAX, REFUSAL_MEMORY_S
 from dws.protocol.messages import ALIVE, DEAD, Error, PutPage, Record, ServerRef
 from dws.protocol.names import CONFIG_PREFIX, MULTIPART_UPLOADS, RESERVED_PREFIX
 from dws.protocol.places import nearness
@@ -259,6 +259,7 @@ class Placement:
             reached = (each for each in sources if not partitions.is_blocked(number, each))
             source = by_number[next(reached, sources[0])]
             batch.ordered[number] = source.number
+            batch.jobs = [*batch.jobs, (source.name, by_number[number].name)][:OUTCOME_JOBS_MAX]
             records = list(batch.records.values())
             self._dispatcher.copy(number, batch.version, source.ref(), records, decision, batch.origins)
 
@@ -385,7 +386,8 @@ class Placement:
         small batch reuses the servers of the previous small batch if that was very recent."""
         if batch.is_control:
             return self._control_targets(batch, avoid, now)
-        if batch.spread and self._has_early_upload and self._can_await_servers(batch, now):
+        is_early = self._has_early_upload and self._members.is_starting(now)
+        if batch.spread and _has_time(batch, now) and (is_early or self._awaits_first_heartbeat()):
             # The upload would otherwise go only to the servers that happened to join first.
             return Error(TryAgain.code, "the cluster's web servers are still starting", _STARTING_RETRY_S)
         run, size_bytes = self._run, batch.size_bytes
@@ -575,7 +577,7 @@ class Placement:
         # A cluster with servers for its default copies counts as complete, unless uploads already wait.
         needed = batch.copies if self._has_early_upload else min(batch.copies, self._members.copies)
         lacks_servers = error.code == TooFewServers.code and len(self._members.by_number) < needed
-        if lacks_servers and self._can_await_servers(batch, now):
+        if lacks_servers and self._members.is_starting(now) and _has_time(batch, now):
             self._has_early_upload = True
             return Error(TryAgain.code, error.text, _STARTING_RETRY_S)
         return self._reply(batch, error, now)
@@ -592,8 +594,10 @@ class Placement:
             return error
         return replace(error, retry_s=_STARTING_RETRY_S if _has_time(batch, now) else 0.0, is_temporary=True)
 
-    def _can_await_servers(self, batch: Batch, now: float) -> bool:
-        return self._members.is_starting(now) and _has_time(batch, now)
+    def _awaits_first_heartbeat(self) -> bool:
+        """Return True if a server that has just joined takes no uploads, because its space is unknown."""
+        servers = self._members.by_number.values()
+        return any(it.accepts_writes and self._loads.servers[it.number].beat is None for it in servers)
 
     def refused_bytes(self, now: float) -> int:
         """Return the size of an upload that was recently refused and that still does not fit, or 0."""
@@ -609,7 +613,7 @@ class Placement:
         servers = self._members.by_number.values()
         alive = [server for server in servers if server.accepts_writes]
         if len(alive) >= copies:
-            if any(self._loads.servers[server.number].beat is None for server in alive):
+            if self._awaits_first_heartbeat():
                 text = "servers that have just joined have not reported their free space yet"
                 return Error(TryAgain.code, text, _RETRY_S)
             if (free_bytes := self._largest_upload_bytes(copies)) < max(1, size_bytes):

@@ -1,4 +1,4 @@
-"""The `dws trace` commands, which run a get or put on the cluster and print every message."""
+"""The `dws trace` commands, which print the messages of a get or a put, or the servers' heartbeats."""
 
 import os
 import time
@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from dws.cli import output
+from dws.cli import output, times
 from dws.cli.diagnostics import trace_text
 from dws.cli.local_path import PATH_TEXT
 from dws.cli.session import Session, client_command
-from dws.client.trace import EXPIRED, LATE, NOT_SENT, SENT, Elided, Elision, Trace, TraceStep
+from dws.client.trace import EXPIRED, JOB, LATE, NOT_SENT, SENT, Elided, Elision, Trace, TraceStep
 from dws.client.tunnel import GATEWAYS_BALANCER
 from dws.protocol.messages import to_plain
 from dws.protocol.names import check_name
@@ -22,6 +22,8 @@ if TYPE_CHECKING:
     from dws.sdk.client import Client
 
 _ENDED: Final = "end"
+#: This is well below the default interval of heartbeats, because a status has only each server's latest one.
+_POLL_S: Final = 0.05
 
 
 class TracePrinter:
@@ -43,7 +45,9 @@ class TracePrinter:
         )
 
     def received(self, now: float, request_id: int, body: memoryview, data_bytes: int) -> None:
-        self._add(self.trace.received(now, request_id, body, data_bytes))
+        reply = self.trace.received(now, request_id, body, data_bytes)
+        for step in (*self.trace.new_jobs(reply), reply):
+            self._add(step)
 
     def expired(self, now: float, request_id: int) -> None:
         self._add(self.trace.expired(now, request_id))
@@ -83,6 +87,8 @@ def _step_json(step: TraceStep | Elided) -> dict[str, Any]:
     ends = ("DEALER client", f"ROUTER {step.peer}")
     sender, receiver = ends if step.kind in (SENT, NOT_SENT, EXPIRED) else ends[::-1]
     patterns = ["request_reply"] + (["transfer"] if step.outstanding_bytes is not None else [])
+    if step.kind == JOB:
+        sender, receiver, patterns = "PUSH balancer", f"PULL {step.peer}", ["jobs"]
     del plain["is_routine"], plain["is_new_peer"]
     return {"event": plain.pop("kind"), "from": sender, "to": receiver, "patterns": patterns} | plain
 
@@ -105,12 +111,12 @@ def _traced(
         except BrokenPipeError:
             raise
         except BaseException as error:
-            _print_end(session, printer, operation, "", f"{type(error).__name__}: {error}".rstrip(": "))
+            _print_end(session, printer, "", f"{type(error).__name__}: {error}".rstrip(": "))
             raise
-    _print_end(session, printer, operation, result, "")
+    _print_end(session, printer, result, "")
 
 
-def _print_end(session: Session, printer: TracePrinter, operation: str, result: str, failure: str) -> None:
+def _print_end(session: Session, printer: TracePrinter, result: str, failure: str) -> None:
     took_s = time.monotonic() - printer.trace.began
     printer.end()
     trace = printer.trace
@@ -118,7 +124,7 @@ def _print_end(session: Session, printer: TracePrinter, operation: str, result: 
         return output.emit_json_line(_summary_json(trace, took_s, result, failure))
     outcome, what = ("failed", failure) if failure else ("done", result)
     output.data(f"\n{outcome:<10} after {output.duration_text(took_s)}: {output.printable(what)}")
-    output.data_lines([*trace_text.summary(trace), "", *trace_text.legend(trace, operation)])
+    output.data_lines([*trace_text.summary(trace), "", *trace_text.legend(trace)])
 
 
 def _summary_json(trace: Trace, took_s: float, result: str, failure: str) -> dict[str, Any]:
@@ -138,6 +144,7 @@ def _summary_json(trace: Trace, took_s: float, result: str, failure: str) -> dic
 Examples:
   dws trace get /index.html
   dws trace put index.html --to /
+  dws trace heartbeats
 """
 )
 def trace() -> None:
@@ -221,3 +228,29 @@ def put(session: Session, /, file: str, to: str, show_all: bool) -> None:
         return f"{page.name}{skipped}, copies {info.copies}/{info.copies}"
 
     _traced(session, "put", page.name, show_all, store)
+
+
+@trace.command(epilog="\b\nExamples:\n  dws trace heartbeats --for 10s\n")
+@click.option(
+    "--for", "duration_s", metavar="TIME", default="2s", type=times.seconds_up_to(3600, "1 hour"),
+    help="How long to watch.  [default: 2s]",
+)  # fmt: skip
+@client_command
+def heartbeats(session: Session, /, duration_s: float) -> None:
+    """Show the web servers' heartbeats, as the balancer reports them."""
+    began = time.monotonic()
+    # The latest time at which each server's previous heartbeat can have arrived.
+    latest: dict[int, float] = {}
+    with session.client() as client:
+        if not session.json:
+            output.data(trace_text.HEADINGS)
+        while (asked_s := time.monotonic() - began) < duration_s:
+            servers, answered_s = client.status().servers, time.monotonic() - began
+            for server in sorted(servers, key=lambda it: -it.last_beat_age_s):
+                is_new = asked_s - server.last_beat_age_s > latest.get(server.number, answered_s)
+                at_s = latest[server.number] = answered_s - server.last_beat_age_s
+                if is_new and session.json:
+                    output.emit_json_line({"event": "beat", "at_s": at_s, "server": to_plain(server)})
+                elif is_new:
+                    output.data(trace_text.beat_row(at_s, server))
+            time.sleep(_POLL_S)

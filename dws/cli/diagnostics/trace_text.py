@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from dws.cli import output
-from dws.client.trace import BALANCER, EXPIRED, LATE, NOT_SENT, REPLY, SENT, Elided, Trace, TraceStep
+from dws.client.trace import BALANCER, EXPIRED, JOB, LATE, NOT_SENT, REPLY, SENT, Elided, Trace, TraceStep
 from dws.protocol import messages
 from dws.protocol.limits import MIB
 from dws.protocol.names import format_version
@@ -29,14 +29,14 @@ _LEGEND: Final = (
         "transfer: chunks with credit-based flow control; lost chunks are retried first, on any replica",
     ),
     (
-        "copies",
+        "job",
         "patterns/jobs.py",
-        "not shown: jobs, with which the balancer makes a backup server copy pages from the primary",
+        "jobs: the balancer makes a backup server copy the pages; its next reply reports the job",
     ),
     (
         "liveness",
         "patterns/heartbeat.py",
-        "not shown: heartbeats, from which the balancer learns each server's state and load",
+        "heartbeats tell the balancer each server's state and load; `dws trace heartbeats` shows them",
     ),
 )
 
@@ -45,11 +45,25 @@ HEADINGS: Final = f"{'ms':>9}  {'sockets':<25} {'request':<16} {'frames':<18} {'
 
 def row(step: TraceStep, names: Mapping[int, str]) -> str:
     """Format the row for one message or timeout."""
+    if step.kind == JOB:
+        text = f"the balancer has told {step.peer} to fetch the pages from {step.content['source']}"
+        return _line(step.at_s, f"PUSH → PULL {step.peer}", step.message, "-", JOB, text)
     arrow = _ARROWS.get(step.kind, "←")
     sockets = f"DEALER {arrow} ROUTER {output.printable(step.peer)}"
     request = f"#{step.request} {step.message}"
     text = _description(step, names) + (f"  ! {step.note}" if step.note else "")
-    line = f"{_ms(step.at_s):>9}  {sockets:<25} {request:<16} {_frames(step):<18} {_pattern(step):<20} {text}"
+    return _line(step.at_s, sockets, request, _frames(step), _pattern(step), text)
+
+
+def beat_row(at_s: float, server: messages.ServerStatus) -> str:
+    """Format the row for a web server's latest heartbeat."""
+    space = f"{output.bytes_text(server.bytes_stored)} stored, {output.bytes_text(server.bytes_free)} free"
+    text = f"{server.waiting:,} waiting, {output.counted(server.visits, 'visit')} in this period, {space}"
+    return _line(at_s, f"SUB ← PUB {server.name}", "beat", "-", "heartbeat", text)
+
+
+def _line(at_s: float, sockets: str, request: str, frames: str, pattern: str, text: str) -> str:
+    line = f"{_ms(at_s):>9}  {sockets:<25} {request:<16} {frames:<18} {pattern:<20} {text}"
     return output.printable(line).rstrip()
 
 
@@ -273,10 +287,10 @@ def _problems_text(trace: Trace) -> str:
     return ", ".join(parts) or "none"
 
 
-def legend(trace: Trace, operation: str) -> Iterator[str]:
+def legend(trace: Trace) -> Iterator[str]:
     """Yield the legend, which describes each messaging pattern and names the file that implements it."""
     for mark, file, text in _LEGEND:
-        is_seen = {"in flight": bool(trace.peak_bytes), "copies": operation == "put"}.get(mark, True)
+        is_seen = {"in flight": bool(trace.peak_bytes), JOB: bool(trace.counters[JOB])}.get(mark, True)
         if is_seen:
             yield f"{mark:<11}{text}"
             yield f"{'':<11}{file}"

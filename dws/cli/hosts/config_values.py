@@ -14,6 +14,7 @@ from dws.host.shared_settings import (
     COPIES,
     DEFAULT,
     GATEWAY_KEYS,
+    HOST_CONFIG,
     HOSTNAME,
     LOCAL_CONFIG,
     PEERS,
@@ -31,6 +32,7 @@ KEYS: Final = (*GATEWAY_KEYS, PEERS, *(f"config.{it}" for it in CONFIG_FIELDS if
 #: The defaults of a cluster of hosts that differ from those of single nodes.
 _HOST_DEFAULTS: Final = {
     HOSTNAME: LOCALHOST, COPIES: "auto", PEERS: "none", ACME_CA: "", "config.scrub_every_s": "auto",
+    **HOST_CONFIG,
 }  # fmt: skip
 
 

@@ -17,7 +17,7 @@ from dws.host.directory import HostDirectory
 from dws.host.disks import DiskState
 from dws.host.etcd import seats
 from dws.host.roster import Host, HostState, Roster
-from dws.host.shared_settings import ACME_CA, config_pairs, gateway_values, is_read_by
+from dws.host.shared_settings import ACME_CA, HOST_CONFIG, config_pairs, gateway_values, is_read_by
 from dws.protocol.addresses import is_wildcard
 from dws.settings.declarations import flags_for, uses_cluster_certificates
 from dws.supervisor.node_group import BALANCER, CONSOLE, ETCD, GATEWAY, S3, WEBSERVER, NodeCommand
@@ -178,5 +178,6 @@ def _arguments(
     directory = situation.directory
     own = {"name": name, "data": data, "keys": directory.keys, "balancer": directory.balancers_url}
     flags = flags_for(role, {**values, **own, "place": situation.host.place})
-    config = config_pairs(situation.roster.settings) | situation.options.config
+    defaults = HOST_CONFIG if role == BALANCER else {}
+    config = config_pairs(defaults | situation.roster.settings) | situation.options.config
     return (role, *flags, *(f"{_SET}{field}={text}" for field, text in config.items()))

@@ -71,6 +71,7 @@ PLACES: Final = (NONE, HOSTS, REGIONS, ROOMS)
 HASTY: Final = Config(
     down_dead_s=1.0, dead_s=2.0, garbage_s=1.0, stage_idle_s=3.0, job_reissue_s=0.5, period_s=3.0,
     repair_after_s=0.5, probe_s=1.0, behind_s=0.5, rebuild_quiet_s=1.0, scrub_every_s=6.0, lease_s=0.0,
+    direct_uploads=True,  # half of the simulated uploads ask for it, so both ways are used
 )  # fmt: skip
 
 

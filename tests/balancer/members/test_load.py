@@ -323,9 +323,10 @@ def test_a_few_visits_or_milliseconds_do_not_outweigh_stored_bytes() -> None:
     made.probed(1, 30 * MS)
     upload = made.upload([1, 2])
     assert upload[1] < upload[2]
-    made.probed(1, 300 * MS)
+    for _ in range(4):
+        made.probed(1, 300 * MS)
     upload = made.upload([1, 2])
-    assert upload[1] > upload[2], "a slow server is still avoided"
+    assert upload[1] > upload[2], "a server that stays slow is still avoided"
 
 
 def test_unused_space_reservation_expires_after_two_heartbeats() -> None:

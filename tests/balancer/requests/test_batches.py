@@ -298,6 +298,16 @@ def test_direct_upload_to_all_targets_needs_no_copy_job(desk: Desk) -> None:
     assert desk.version("/a") == reserved.version and not desk.take_jobs(Copy)
 
 
+def test_small_upload_is_copied_by_a_job_by_default_and_its_outcome_names_the_job() -> None:
+    desk = Desk("web-1", "web-2", config=Config())
+    reserved = desk.reserve(1, page("/a"), direct=True)
+    assert reserved.backups == []
+    desk.store_on(primary := primary_of(desk, reserved), record("/a", reserved.version))
+    assert len(desk.take_jobs(Copy)) == 1
+    [backup] = set(desk.figures) - {primary.name}
+    assert desk.get(Await(batch_id(1), 0, 1.0)).jobs == [(primary.name, backup)]
+
+
 def test_backup_that_misses_a_direct_upload_gets_a_delayed_copy_job(desk: Desk) -> None:
     reserved, primary, backup = direct(desk)
     desk.store_on(primary, record("/a", reserved.version))

@@ -88,6 +88,24 @@ def test_put_waits_for_the_first_servers_of_a_new_cluster(copies: int) -> None:
     assert isinstance(desk.reserve(1, page("/a"), copies=copies), Reserved)
 
 
+def test_slow_first_probes_on_a_busy_machine_keep_no_server_empty() -> None:
+    desk = Desk(*SERVERS)
+    for figure, rtt_s in zip(desk.figures.values(), (0.002, 0.7, 0.005, 0.4), strict=True):
+        desk.balancer.loads.servers[figure.no].measured = False
+        desk.balancer.loads.probed(figure.no, rtt_s)
+    placed = Counter(number for _ in range(16) for number in desk.balancer.placement.targets(KIB, 2, set()))
+    assert list(placed.values()) == [8] * 4
+
+
+def test_spread_upload_waits_for_the_first_heartbeat_of_every_server() -> None:
+    desk = Desk(*SERVERS)
+    late = desk.figures[SERVERS[0]]
+    desk.balancer.loads.restarted(late.no, desk.now)
+    assert reserve_part(desk, 1).code == "try-again"
+    desk.beat(late)
+    assert isinstance(reserve_part(desk, 1), Reserved)
+
+
 def test_waiting_spread_upload_also_waits_for_servers_that_join_a_moment_later() -> None:
     desk = Desk()
     for name in SERVERS:

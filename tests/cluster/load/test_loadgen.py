@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -326,6 +327,8 @@ def test_scaled_down_demo_passes_and_writes_an_html_report(
     said = capfd.readouterr().out
     assert code == 0, said
     assert "0 of " in said
+    uploads, jobs = map(int, re.search(r"(\d+) uploads, (\d+) backup jobs", said).groups())
+    assert jobs >= uploads > 0
     assert "each client made at least 1,000 requests per minute: " in said
     assert "at least two copies on live servers" in said
     assert said.rstrip().endswith(f"HTML report with charts: {tmp_path / 'r.html'}")

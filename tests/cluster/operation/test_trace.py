@@ -21,6 +21,7 @@ from dws.cli.session import Session
 from dws.protocol.limits import MIB
 from patterns.line import FAR_BYTES
 from tests.support.launcher.launch import NodeCluster
+from tests.support.waiting import until
 
 Make = Callable[..., NodeCluster]
 Rows = list[dict[str, Any]]
@@ -116,6 +117,29 @@ def test_trace_shows_every_message_of_a_get_and_a_put(cluster: Make, tmp_path: P
     assert out.count("! retry: the balancer did not reply in 2 s") == 2
     assert "1 still pending at the end (#3 locate)" in out
     assert "no answer from the balancer at " in out
+
+
+@pytest.mark.slow
+def test_trace_shows_the_backup_job_of_a_put_and_heartbeats(cluster: Make, tmp_path: Path) -> None:
+    running = cluster(webservers=2, direct_uploads=False)
+    (file := tmp_path / "a.txt").write_bytes(b"a")
+
+    rows = rows_of(trace(running, "put", str(file), "--json")[1])[:-1]
+    [primary] = {row["peer"] for row in rows if row["message"] == "commit"}
+    [backup] = set(running.webservers) - {primary}
+    jobs = [(row["from"], row["to"], row["content"]) for row in rows if row["event"] == "job"]
+    assert jobs == [("PUSH balancer", f"PULL {backup}", {"source": primary})]
+    assert trace(running, "put", str(file), "--to", "/b")[1].count("PUSH → PULL web-") == 1
+
+    def shows_both_servers() -> bool:
+        out = trace(running, "heartbeats", "--for", "0.3s")[1]
+        return all(f"SUB ← PUB {name} " in out for name in running.webservers)
+
+    until(shows_both_servers, "a heartbeat of each server")
+    running.kill(backup)
+    running.wait_servers(lambda known: known[backup].state != "alive", "the server is missed")
+    beats = until(lambda: rows_of(trace(running, "heartbeats", "--for", "0.3s", "--json")[1]), "a heartbeat")
+    assert {row["server"]["name"] for row in beats} == {primary}
 
 
 @pytest.mark.slow

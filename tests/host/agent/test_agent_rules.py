@@ -65,6 +65,12 @@ def test_shared_acme_opens_the_gateway_but_not_its_dashboard() -> None:
     assert nodes(with_settings(roster, {"serve.acme": ""})) == nodes(ALONE)
 
 
+def test_host_allows_direct_uploads_unless_its_roster_turns_them_off() -> None:
+    assert "--set=direct_uploads=true" in nodes(ALONE)["balancer"].arguments
+    arguments = nodes(with_settings(ALONE, {"config.direct_uploads": "False"}))["balancer"].arguments
+    assert [it for it in arguments if "direct_uploads" in it] == ["--set=direct_uploads=False"]
+
+
 def test_setting_of_a_newer_version_does_not_stop_the_nodes() -> None:
     assert nodes(with_settings(ALONE, {"config.future_s": "1"})) == nodes(ALONE)
 

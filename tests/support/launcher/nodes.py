@@ -13,10 +13,10 @@ from tests.support.launcher.cluster import Cluster, accepts_uploads, new_keys
 from tests.support.launcher.resources import peak_bytes
 
 MAP_BYTES = 1 << 36
-#: Short timers, because tests kill nodes and wait for the consequences.
+#: Short timers, because tests kill nodes and wait for the consequences. Uploads are direct, as on a host.
 QUICK = {
     "beat_s": 0.1, "down_dead_s": 1.0, "dead_s": 4.0, "repair_after_s": 0.0, "probe_s": 0.5, "behind_s": 0.5,
-    "job_reissue_s": 2.0,
+    "job_reissue_s": 2.0, "direct_uploads": True,
 }  # fmt: skip
 
 
