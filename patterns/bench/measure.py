@@ -5,13 +5,15 @@ the ratios. The best rate of each is printed too, because background load can on
 """
 
 import importlib.util
+import shutil
 import socket
 import statistics
 import sys
+import time
 from collections.abc import Callable
 from typing import Any, Final
 
-from patterns.demos.processes import Parent
+from patterns.demos.processes import DemoStuck, Parent
 
 #: Use many short rounds, because on a busy host every long round would be disturbed.
 ROUNDS: Final = 25
@@ -66,6 +68,33 @@ def peer_module(name: str) -> Any:
         return importlib.import_module(name)
     print(f"  skipped: this comparison needs Linux and the module {name}")
     return None
+
+
+def has_redis() -> bool:
+    if shutil.which("redis-server") is None:
+        print("  skipped: this comparison needs the program redis-server")
+        return False
+    return peer_module("redis") is not None
+
+
+def start_redis(parent: Parent, directory: str | None = None) -> int:
+    """Start Redis and return its port. With a directory, Redis syncs each write before it replies."""
+    port, options = free_port(), ["--bind", "127.0.0.1", "--save", "", "--logfile", "/dev/null"]
+    if directory is not None:
+        options += "--dir", directory, "--appendonly", "yes", "--appendfsync", "always"
+        options += "--auto-aof-rewrite-percentage", "0"
+    parent.start_program("redis", "redis-server", "--port", port, *options)
+    for _ in range(600):
+        with socket.socket() as probe:
+            if probe.connect_ex(("127.0.0.1", port)) == 0:
+                return port
+        time.sleep(0.05)
+    raise DemoStuck("redis-server did not start within 30 s")
+
+
+async def awaited(outcome: Any) -> Any:
+    """Return the result of a blocking or an async call, so that one benchmark serves both interfaces."""
+    return await outcome if hasattr(outcome, "__await__") else outcome
 
 
 def free_port() -> int:

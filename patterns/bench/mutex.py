@@ -2,18 +2,23 @@
 
 It simulates groups of 2 to 64 members in virtual time, runs a few sizes over real sockets with one process
 per member, and compares the token ring with a plain PUSH/PULL ring that only forwards the same frames.
+The locks of `patterns.easy` are then compared with those of redis-py.
 """
 
+import asyncio
+import itertools
 import os
 import statistics
 import sys
 import time
-from collections.abc import Iterable
-from typing import Final
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any, Final
 
 import zmq
 
-from patterns.bench.measure import beside
+from patterns import easy
+from patterns.bench.measure import awaited, beside, cpu_beside, free_port, has_redis, peer_module, start_redis
 from patterns.demos.mutex_members import REALM, Processes, Work
 from patterns.demos.processes import FRAME_MAX_BYTES, Child, DemoStuck, Parent, play, run_until
 from patterns.mutex.group import ALGORITHMS, TOKEN_RING, Timing
@@ -25,6 +30,7 @@ from patterns.zeromq.sockets import make_socket
 SIZES: Final = (2, 4, 8, 16, 32, 64)
 SOCKET_SIZES: Final = (2, 4, 8)
 ENTRIES: Final = 2000
+LOCKS: Final = 200
 SEED: Final = 1
 SECONDS: Final = 1.0
 #: The number of runs per algorithm. The algorithms alternate, and the medians are printed.
@@ -50,6 +56,39 @@ def run(sizes: Iterable[int] = SIZES, seconds: float = SECONDS) -> None:
         lambda: socket_group(TOKEN_RING, size, ALL, seconds)[1],
         "passes/s",
     )
+    print("\nmutex: acquiring and releasing a lock of patterns.easy against one of redis-py")
+    if has_redis():
+        for interface in ("blocking", "asyncio"):
+            compare_locks(interface)
+
+
+def serve_locks(_child: Child, endpoint: str, directory: str) -> None:
+    with easy.LockServer(endpoint, f"{directory}/epoch", lease_s=1):
+        sys.stdin.read()
+
+
+def compare_locks(interface: str) -> None:
+    endpoint, names = f"tcp://127.0.0.1:{free_port()}", map(str, itertools.count())
+    redis = peer_module("redis.asyncio" if interface == "asyncio" else "redis")
+
+    async def use(locks: Iterable[Any]) -> int:
+        for lock in itertools.islice(locks, LOCKS):
+            await awaited(lock.acquire())
+            await awaited(lock.release())
+        return LOCKS
+
+    def batch(make: Callable[[str], Any], *, is_reused: bool) -> Callable[[], int]:
+        locks = itertools.repeat(make("one")) if is_reused else map(make, names)
+        return lambda: runner.run(use(locks))
+
+    with Quiet(__name__, "bench") as parent, asyncio.Runner() as runner:
+        parent.start("serve_locks", "locks", endpoint, parent.directory)
+        client = redis.Redis(host="127.0.0.1", port=start_redis(parent))
+        ours = partial(easy.AsyncLock if interface == "asyncio" else easy.Lock, endpoint)
+        for title, is_reused in (("one name", True), ("many names", False)):
+            peer, pattern = (batch(make, is_reused=is_reused) for make in (client.lock, ours))
+            cpu_beside(f"{interface}, {title}", parent, peer, pattern, at_most=1.5)
+        runner.run(awaited(client.connection_pool.disconnect()))
 
 
 def virtual(sizes: Iterable[int]) -> None:
@@ -155,4 +194,4 @@ def passer(child: Child, number: str, size: str, seconds: str, prefix: str) -> N
 
 
 if __name__ == "__main__":
-    play({"passer": passer})
+    play({"passer": passer, "serve_locks": serve_locks})

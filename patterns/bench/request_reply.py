@@ -16,7 +16,7 @@ from typing import Any, Final
 import zmq
 
 from patterns import easy
-from patterns.bench.measure import beside, cpu_beside, free_port, peer_module
+from patterns.bench.measure import awaited, beside, cpu_beside, free_port, peer_module
 from patterns.demos.processes import FRAME_MAX_BYTES, QUANTUM, Child, Parent, play
 from patterns.request_reply import Replier, Requester
 from patterns.zeromq.calls import Calls
@@ -142,20 +142,16 @@ async def serve_calls(interface: str, easy_address: str, grpc_address: str) -> N
     handler = grpc.unary_unary_rpc_method_handler(echo_async if is_async else echo)
     server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("bench", {"echo": handler})])
     server.add_insecure_port(grpc_address)
-    await _result(server.start())
+    await awaited(server.start())
     async with service:
         await asyncio.to_thread(sys.stdin.read)
-
-
-async def _result(outcome: Any) -> Any:
-    return await outcome if hasattr(outcome, "__await__") else outcome
 
 
 def compare_calls(grpc: Any, interface: str) -> None:
     ours, theirs = (f"127.0.0.1:{free_port()}" for _ in range(2))
 
     async def echoes(call: Callable[[bytes], Any], data: bytes, count: int) -> int:
-        return sum([await _result(call(data)) == data for _ in range(count)])
+        return sum([await awaited(call(data)) == data for _ in range(count)])
 
     def batch(call: Callable[[bytes], Any], size: int, count: int) -> Callable[[], int]:
         data = os.urandom(size)
@@ -164,14 +160,14 @@ def compare_calls(grpc: Any, interface: str) -> None:
     with Parent(__name__, "client", quiet=True) as parent, asyncio.Runner() as runner:
         parent.start("serve_calls", "servers", interface, ours, theirs)
         client = (easy.AsyncClient if interface == "asyncio" else easy.Client)(f"tcp://{ours}")
-        runner.run(_result(client.call("echo", b"")))
+        runner.run(awaited(client.call("echo", b"")))
         channel = (grpc.aio if interface == "asyncio" else grpc).insecure_channel(theirs)
         calls = channel.unary_unary("/bench/echo"), partial(client.call, "echo")
         for size, (count, at_most) in CALLS.items():
             peer, pattern = (batch(call, size, count) for call in calls)
             cpu_beside(f"{interface}, {size:,} bytes", parent, peer, pattern, at_most=at_most)
         for each in (client, channel):
-            runner.run(_result(each.close()))
+            runner.run(awaited(each.close()))
 
 
 def run() -> None:

@@ -1,15 +1,21 @@
 """Replication benchmark: the snapshot pattern compared with the same updates over plain DEALER/ROUTER.
 
 In both cases each batch is acknowledged before the next is sent. The baseline does not check update numbers.
+The updates of `patterns.easy` are then compared with those of Redis.
 """
 
+import asyncio
+import os
 import struct
 import time
-from typing import Final
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
 
 import zmq
 
-from patterns.bench.measure import beside
+from patterns import easy
+from patterns.bench.measure import awaited, beside, cpu_beside, has_redis, peer_module, start_redis
 from patterns.demos.processes import FRAME_MAX_BYTES, QUANTUM, Child, Parent, play
 from patterns.request_reply import Replier, Requester
 from patterns.snapshot import APPLY, Feed, Follower
@@ -24,6 +30,8 @@ UPDATES: Final = 100_000
 BATCH: Final = 100
 TIMEOUT_S: Final = 10.0
 VALUE: Final = bytes(32)
+#: An update's size → the number of updates in a batch. An empty update ends the batch.
+BATCHES: Final = {100: 100, 256 << 10: 20}
 
 
 def bare_follower(child: Child, endpoint: str) -> None:
@@ -124,13 +132,83 @@ class Publisher:
                 self._feed.answered(applied, time.monotonic())
 
 
+def subscribe(child: Child, done: str, interface: str, endpoint: str, *position_file: str) -> None:
+    reports = child.connected(zmq.PUSH, done)
+
+    async def follow() -> None:
+        make = easy.AsyncSubscriber if interface == "asyncio" else easy.Subscriber
+        subscriber = make(endpoint, *position_file)
+        while True:
+            if not (await awaited(subscriber.get())).value:
+                reports.send(b"")
+
+    asyncio.run(follow())
+
+
+def subscribe_to_redis(child: Child, done: str, port: str, *position_file: str) -> None:
+    reports, client = child.connected(zmq.PUSH, done), peer_module("redis").Redis("127.0.0.1", int(port))
+    if position_file:
+        client.xgroup_create("t", "group", "0", mkstream=True)
+        reports.send(b"")
+        while True:
+            for _, entries in client.xreadgroup("group", "reader", {"t": ">"}, count=100, block=1000):
+                client.xack("t", "group", *(number for number, _ in entries))
+                if not entries[-1][1][b"value"]:
+                    reports.send(b"")
+    (subscriber := client.pubsub()).subscribe("t")
+    for message in subscriber.listen():
+        if message["type"] == "subscribe" or not message["data"]:
+            reports.send(b"")
+
+
+def compare_updates(interface: str, *, is_durable: bool) -> None:
+    async def send(publish: Callable[[bytes], Any], values: list[bytes]) -> int:
+        for value in [*values, b""]:
+            await awaited(publish(value))
+        await asyncio.to_thread(reports.recv)
+        return len(values)
+
+    def send_to_redis(value: bytes) -> object:
+        return client.xadd("t", {"value": value}, maxlen=1000) if is_durable else client.publish("t", value)
+
+    def batch_of(publish: Callable[[bytes], Any], size: int) -> Callable[[], int]:
+        values = [os.urandom(size) for _ in range(BATCHES[size])]
+        return lambda: runner.run(send(publish, values))
+
+    with Parent(__name__, "publisher", quiet=True) as parent, asyncio.Runner() as runner:
+        reports = make_socket(parent.context, zmq.PULL, frame_max_bytes=FRAME_MAX_BYTES)
+        reports.setsockopt(zmq.RCVTIMEO, 60_000)
+        reports.bind(done := parent.endpoint("done"))
+        port = start_redis(parent, parent.directory if is_durable else None)
+        client = peer_module("redis").Redis("127.0.0.1", port)
+        make = easy.AsyncPublisher if interface == "asyncio" else easy.Publisher
+        publisher = make("tcp://127.0.0.1:*", f"{parent.directory}/updates" if is_durable else None)
+        runner.run(publisher.__aenter__())
+        position_file = [f"{parent.directory}/seen"] if is_durable else []
+        parent.start("subscribe", "ours", done, interface, publisher.endpoint, *position_file)
+        parent.start("subscribe_to_redis", "theirs", done, port, *position_file)
+        reports.recv()  # Redis delivers only to a subscriber that is already there
+        for size in BATCHES:
+            peer, pattern = batch_of(send_to_redis, size), batch_of(partial(publisher.publish, "t"), size)
+            title = f"{interface}, {'durable' if is_durable else 'in memory'}, {size:,} bytes"
+            cpu_beside(title, parent, peer, pattern, at_most=1.3)
+        parent.kill("ours")
+        runner.run(awaited(publisher.close(0)))
+
+
 def run() -> None:
     print(f"snapshot: replicating {UPDATE.size}-byte updates in batches of {BATCH}, one batch at a time")
     with Parent(__name__, "publisher", quiet=True) as parent:
         parent.start("bare_follower", "bare", parent.endpoint("bare"))
         parent.start("follower", "follower", parent.endpoint("follower"))
         beside("updates", lambda: bare(parent), lambda: Publisher(parent).run(), "updates/s")
+    print("snapshot: updates of patterns.easy against Redis, with streams for durable ones")
+    if has_redis():
+        for interface in ("blocking", "asyncio"):
+            compare_updates(interface, is_durable=False)
+            compare_updates(interface, is_durable=True)
 
 
 if __name__ == "__main__":
-    play({"bare_follower": bare_follower, "follower": follower})
+    play({"bare_follower": bare_follower, "follower": follower, "subscribe": subscribe,
+          "subscribe_to_redis": subscribe_to_redis})  # fmt: skip

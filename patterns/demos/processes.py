@@ -49,7 +49,7 @@ class Parent(Narrator):
         self.context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._module = module
         self._ends = ExitStack()
-        self._directory = self._ends.enter_context(interrupts.scratch("patterns-"))
+        self.directory = self._ends.enter_context(interrupts.scratch("patterns-"))
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
 
     def __enter__(self) -> "Parent":
@@ -65,7 +65,7 @@ class Parent(Narrator):
         self._ends.close()
 
     def endpoint(self, name: str) -> str:
-        return f"ipc://{self._directory}/{name}"
+        return f"ipc://{self.directory}/{name}"
 
     def start(self, role: str, name: str, *arguments: object) -> None:
         """Start a child process that runs the demo function `role`. It may reuse a dead child's `name`."""

@@ -73,6 +73,7 @@ _log: Final = logging.getLogger("patterns.easy")
 
 #: The size limit of one reply. A single larger update is still sent whole.
 _BATCH_BYTES: Final = 1 << 20
+_PARTS_MAX: Final = 8
 _DEFERRED_MAX: Final = 1 << 20
 
 
@@ -192,7 +193,10 @@ class Publishing:
             return
         if frames and prefixes != ALL_TOPICS:
             frames = [each if first_value(each)[0].startswith(prefixes) else OMITTED for each in frames]
-        self.router.send(*self.router.replier.resolve(token, b"".join(frames or ())))
+        _, header = self.router.replier.resolve(token, b"")
+        # Each part starts a new fragment, so many small updates are joined.
+        parts = [header, *(frames or ())]
+        self.router.send(peer, parts if len(parts) <= _PARTS_MAX else b"".join(parts))
 
     def _commit(self) -> None:
         """Store the staged updates, and only then let subscribers see them. Raises OSError."""
