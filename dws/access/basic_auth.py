@@ -12,6 +12,7 @@ import hmac
 import unicodedata
 from collections.abc import Mapping, Sequence
 from functools import cached_property, lru_cache
+from math import inf
 from typing import Final, NamedTuple
 
 from dws.access.path_patterns import Pattern, RuleIndex
@@ -125,11 +126,11 @@ class FileRule(NamedTuple):
     path: Pattern
     source: str
 
-    def is_replaced_by(self, prefix: str) -> bool:
-        """Return True if the rule is valid, and no narrower than a prefix that covers the same page."""
+    @property
+    def depth(self) -> float:
+        """The slashes in the widest prefix whose password replaces the rule. Nothing replaces an error."""
         is_partial = self.path.match(self.path.folder or "/") is None  # such as `/*.pdf`
-        depth = f"{self.folder}{self.path.folder}/".count("/") + is_partial
-        return depth <= prefix.count("/") and not self.rule.error
+        return inf if self.rule.error else f"{self.folder}{self.path.folder}/".count("/") + is_partial
 
 
 def auth_rule_for(name: str, auth: AuthFiles) -> AuthRule | None:

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
+from math import inf
 
 from dws.access.basic_auth import AuthFiles, AuthRule, FileRule, file_rule_for, unicode_forms
 from dws.protocol.limits import NAME_MAX_BYTES
@@ -17,10 +18,14 @@ Settings = Mapping[tuple[str, bool], PasswordSetting]
 
 @dataclass(frozen=True, slots=True)
 class Password:
-    """A guard that asks a visitor for a user name and password. `source` tells where it was set."""
+    """A guard that asks a visitor for a user name and password. `source` tells where it was set.
+
+    `depth` is the number of slashes in its prefix. Only a rule for an equally narrow path can replace it.
+    """
 
     protection: Protection
     source: str = field(compare=False)
+    depth: float = field(default=inf, compare=False)
 
 
 def passwords_for(
@@ -36,9 +41,11 @@ def combined(setting: PasswordSetting | None, of_file: FileRule | None) -> tuple
     """Return the passwords of a page. A setting replaces a file's rule, unless that rule is narrower."""
     found = []
     if setting:
-        found.append(Password(setting, f"dws password set {setting.prefix.removeprefix(DOMAIN_SCOPES)}"))
-    if of_file and not (setting and of_file.is_replaced_by(setting.prefix)):
-        found.append(Password(of_file.rule, of_file.source))
+        source = f"dws password set {setting.prefix.removeprefix(DOMAIN_SCOPES)}"
+        is_for_previews = any(it.previews for it in setting.users.values())
+        found.append(Password(setting, source, inf if is_for_previews else setting.prefix.count("/")))
+    if of_file and not (setting and of_file.depth <= setting.prefix.count("/")):
+        found.append(Password(of_file.rule, of_file.source, of_file.depth))
     return tuple(found)
 
 

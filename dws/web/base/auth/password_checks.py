@@ -82,14 +82,15 @@ class PasswordChecks:
 
     async def _matches(self, setting: PasswordSetting, user: str, password: str, digest: bytes) -> bool:
         # An unknown user takes as long as a known one, so the time does not reveal the names.
-        record = setting.users.get(user) or SitePassword(setting.prefix, user)
+        record = setting.users.get(user) or next(iter(setting.users.values()), SitePassword("", user))
 
         async def verify() -> tuple[bool, int]:
             bucket = top_folder(setting.prefix)
             with Claim(self._waiting, 1, bucket):
                 return await self._hashing.run(bucket, matches, record, password), 2 * _KEY_BYTES
 
-        return await self._results.load((setting.prefix, record.scrypt, digest), verify)
+        is_right = await self._results.load((setting.prefix, record.scrypt, digest), verify)
+        return is_right and user in setting.users
 
 
 def _reason(authorization: Sequence[str]) -> str:
