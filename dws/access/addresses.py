@@ -36,13 +36,17 @@ class Networks:
     """A set of addresses and networks in CIDR notation. Raises ValueError for an invalid entry."""
 
     def __init__(self, entries: Iterable[str]) -> None:
+        self._entries = tuple(entries)
         self._bounds: list[int] = []
         """The start and the end of each range of addresses, in ascending order."""
-        for start, end in sorted(map(_range_of, entries)):
+        for start, end in sorted(map(_range_of, self._entries)):
             if self._bounds and start <= self._bounds[-1]:
                 self._bounds[-1] = max(self._bounds[-1], end)
             else:
                 self._bounds += start, end
+
+    def __str__(self) -> str:
+        return ", ".join(self._entries)
 
     def __contains__(self, address: Address) -> bool:
         return bisect_right(self._bounds, address.number) % 2 == 1

@@ -1,17 +1,17 @@
 """The guards of a domain's rules that decide who is admitted: address lists, rate limits and logins."""
 
 import re
-from functools import lru_cache
 from typing import Final
 from urllib.parse import urlsplit
 
 from msgspec import Struct
 
 from dws.access.addresses import UNKNOWN_ADDRESS, Address, Networks
-from dws.access.rate_limits import Rate, parse_rate
-from dws.tenancy.records import Rule
+from dws.access.rate_limits import Rate
 from dws.tenancy.upstreams import Upstream, parse_upstream
 
+#: The console's guards are the rules of the domain with this name, however the console is reached.
+CONSOLE_DOMAIN: Final = "dws-console.localhost"
 _URL: Final = re.compile(r"[!-~]+")
 
 
@@ -29,9 +29,10 @@ class AddressList(Struct, frozen=True, gc=False):
 
 
 class RateLimit(Struct, frozen=True, gc=False):
-    """Limit the requests of each address. `name` identifies the counts, and changes with the rate."""
+    """Limit each address's requests. `text` is the rate as written, and `name` identifies the counts."""
 
     rate: Rate
+    text: str
     name: str
     source: str
 
@@ -40,34 +41,17 @@ class Login(Struct, frozen=True, gc=False):
     """Ask a login service whether to admit the request.
 
     Attributes:
-        proxy: The name of the proxy that reaches the service. `target` is the path and query to request.
+        proxy: The name of the proxy that reaches the service at `url`. `target` is the path and query.
         copied: The lower-case names of the service's response headers that a backend gets.
         sign_in: Where a browser goes if the service answers 401, or "".
     """
 
+    url: str
     proxy: str
     target: str
     copied: tuple[str, ...]
     sign_in: str
     source: str
-
-
-def admission_guards(rule: Rule, source: str, login_proxy: str) -> list[AddressList | RateLimit | Login]:
-    """Return these guards of a valid rule."""
-    guards: list[AddressList | RateLimit | Login] = []
-    if rule.allow or rule.deny:
-        guards.append(AddressList(_networks(rule.allow), _networks(rule.deny), source))
-    if rule.rate_limit:
-        guards.append(RateLimit(parse_rate(rule.rate_limit), f"{rule.rate_limit} {source}", source))
-    if rule.forward_auth:
-        target = parse_login(rule.forward_auth)[1]
-        guards.append(Login(login_proxy, target, rule.copy_headers, rule.sign_in, source))
-    return guards
-
-
-@lru_cache(256)
-def _networks(entries: tuple[str, ...]) -> Networks | None:
-    return Networks(entries) if entries else None
 
 
 def parse_login(text: str) -> tuple[Upstream, str]:
@@ -78,12 +62,3 @@ def parse_login(text: str) -> tuple[Upstream, str]:
         raise ValueError(f"expected the full URL of the service's check, with its path, such as {example}")
     server = parse_upstream(f"{url.scheme}://{url.netloc}" if url.scheme else url.netloc)
     return server, url.path + (f"?{url.query}" if url.query else "")
-
-
-def check_sign_in(text: str) -> None:
-    plain = re.sub(r"\{ur[il]\}", "", text)
-    if not (_URL.fullmatch(text) and text.startswith(("/", "http://", "https://"))) or "{" in plain:
-        example = "/oauth2/start?rd={uri}"
-        raise ValueError(
-            f"expected a path or URL such as {example}; the placeholders are {{uri}} and {{url}}"
-        )

@@ -1,10 +1,17 @@
 """The guards, all of which a request must pass before its action runs. Each tells its `source`."""
 
+from collections.abc import Iterable
+from functools import lru_cache
+from typing import Final
+
 from msgspec import Struct
 
+from dws.access.addresses import Networks
 from dws.access.basic_auth import AuthFiles, file_rule_for, url_paths_of
 from dws.access.password_settings import Password, combined, passwords_for, setting_among, setting_for
+from dws.access.rate_limits import parse_rate
 from dws.access.visibility import is_closed, visibility
+from dws.routing.admission import AddressList, Login, RateLimit, parse_login
 from dws.routing.rules import CompiledRule
 from dws.routing.table import RouteTable
 from dws.tenancy.records import ROOT
@@ -32,13 +39,40 @@ class Block(Struct, frozen=True, gc=False):
     source: str
 
 
-Guard = Token | Password | Block
+Guard = Token | Password | Block | AddressList | RateLimit | Login
+#: A refused address uses up no limit, and a login service gets only the requests that pass everything else.
+_STAGES: Final = {AddressList: -2, RateLimit: -1, Login: 1}
 
 
+@lru_cache(4_096)
 def guards_of(compiled: CompiledRule) -> tuple[Guard, ...]:
     """Return the guards of a domain's rule."""
-    rule = compiled.rule
-    return (Block(rule.status or 403, "", compiled.source),) if rule.block else ()
+    rule, source = compiled.rule, compiled.source
+    guards: list[Guard] = [Block(rule.status or 403, "", source)] if rule.block else []
+    if rule.allow or rule.deny:
+        allowed, denied = (Networks(it) if it else None for it in (rule.allow, rule.deny))
+        guards.append(AddressList(allowed, denied, source))
+    if text := rule.rate_limit:
+        guards.append(RateLimit(parse_rate(text), text, f"{text} {source}", source))
+    if compiled.login:
+        url, target = rule.forward_auth, parse_login(rule.forward_auth)[1]
+        guards.append(Login(url, compiled.login.name, target, rule.copy_headers, rule.sign_in, source))
+    return tuple(guards)
+
+
+def guards_of_rules(rules: Iterable[CompiledRule]) -> tuple[Guard, ...]:
+    """Return the guards of some rules, in the order in which they are checked."""
+    ordered = sorted(rules, key=lambda it: (it.host, it.index))
+    return _in_order(*(guard for it in ordered for guard in guards_of(it)))
+
+
+def restricts(guards: Iterable[Guard]) -> bool:
+    """Return True if a response is not for everyone. A rate limit leaves it public."""
+    return any(type(it) is not RateLimit for it in guards)
+
+
+def _in_order(*guards: Guard) -> tuple[Guard, ...]:
+    return tuple(sorted(guards, key=lambda it: _STAGES.get(type(it), 0)))
 
 
 class Guards:
@@ -65,15 +99,14 @@ class Guards:
     def all(self) -> tuple[Guard, ...]:
         """Return the guards in the order in which they are checked."""
         if not self.private:
-            return (*self.of_rules(), *self.passwords, *self.blocks)
+            return _in_order(*self.of_rules(), *self.passwords, *self.blocks)
         reason = visibility(self._table.config, self.private, self._table.host).description
         token = Token(tuple(self._names), self.listed, f"{self.private}: {reason}")
-        return (*self.of_rules(), token, *self.passwords, *self.blocks)
+        return _in_order(*self.of_rules(), token, *self.passwords, *self.blocks)
 
     def of_rules(self) -> tuple[Guard, ...]:
         """Return the guards of the domain's rules."""
-        ordered = sorted(self.rules, key=lambda it: (it.host, it.index))
-        return tuple(guard for it in ordered for guard in guards_of(it))
+        return guards_of_rules(self.rules)
 
     def add_paths(self, *paths: str) -> None:
         """Add the domain's rules for one reading of the request's path, or for the URL paths of one file."""

@@ -27,7 +27,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.access.basic_auth import AuthFiles, unicode_forms, url_paths_of
-from dws.access.password_settings import passwords_for
+from dws.access.password_settings import Password, Protection, passwords_for, setting_for
 from dws.access.site_rules import NO_RULES, Redirect, Rewrite, Rules, lenient_path
 from dws.access.url_readings import is_ambiguous, other_readings
 from dws.access.visibility import Visibility, visibility
@@ -88,6 +88,11 @@ class Visit(Struct, frozen=True, gc=False):
     is_api_call: bool = False
     unmet: int = 0
 
+    @property
+    def is_previewing(self) -> bool:
+        """True if the browser has entered a preview, so that it may send the preview's password anywhere."""
+        return False
+
 
 class Match(Struct, frozen=True, gc=False):
     """What a request gets.
@@ -96,6 +101,7 @@ class Match(Struct, frozen=True, gc=False):
         uses_query: True if another query string may get something else.
         header_rules: The domain's rules that change the headers of the request or of the response.
         vary: The request headers with other values of which a request may get something else.
+        own_passwords: The passwords that a browser may send for dws, and that a proxy must not get.
     """
 
     guards: tuple[Guard, ...]
@@ -103,6 +109,7 @@ class Match(Struct, frozen=True, gc=False):
     uses_query: bool = False
     header_rules: tuple[CompiledRule, ...] = ()
     vary: Sequence[str] = ()
+    own_passwords: Sequence[Protection] = ()
 
 
 class Find(Struct, frozen=True, gc=False):
@@ -170,7 +177,11 @@ def match(table: RouteTable, visit: Visit, *, listings: bool = False) -> Asking[
         guards = matcher.guards.all()
     uses_query = matcher.uses_query or type(action) in (Redirect, Canonical)
     header_rules = tuple(it for it, _ in table.rules.matching(visit.path, visit.unmet) if it.rule.has_headers)
-    return Match(guards, action, uses_query, header_rules, table.rules.deciding_headers(matcher.guards.paths))
+    vary = table.rules.deciding_headers(matcher.guards.paths)
+    own = [it.protection for it in guards if type(it) is Password]
+    if visit.is_previewing and (setting := setting_for(table.config, table.root + visit.path, True)):
+        own.append(setting)
+    return Match(guards, action, uses_query, header_rules, vary, own)
 
 
 def is_left_to_files(table: RouteTable, visit: Visit, rules: Rules, auth: AuthFiles) -> bool:

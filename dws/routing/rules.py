@@ -18,6 +18,7 @@ from dws.access.path_patterns import Pattern, RuleIndex, matches_wildcards
 from dws.access.site_rules import RedirectRule, forced_redirect, lenient_path
 from dws.primitives.units import parse_duration, parse_size
 from dws.protocol.limits import PROXY_TIMEOUT_S
+from dws.routing.admission import parse_login
 from dws.tenancy.proxies import checked_health_path
 from dws.tenancy.records import Domain, Proxy, ProxyUpstream, Rule
 from dws.tenancy.upstreams import parse_upstream
@@ -47,6 +48,7 @@ class CompiledRule(Struct, frozen=True, eq=False):
     exceptions: tuple[Pattern, ...]
     redirect: RedirectRule | None
     proxy: RuleProxy | None
+    login: RuleProxy | None
 
     @property
     def source(self) -> str:
@@ -66,6 +68,7 @@ class RuleSet:
                 self.all.append(_compiled(domain.host, index, rule, condition))
         self.conditions = list(conditions.items())
         self.has_proxies = any(it.proxy for it in self.all)
+        self.copied_headers = frozenset(name for it in self.all for name in it.rule.copy_headers)
         self._exact = RuleIndex((_pattern_of(it), it) for it in self.all)
         with_guards = (it for it in self.all if it.rule.has_guard)
         self._guards = RuleIndex((_pattern_of(it).lowered(), it) for it in with_guards)
@@ -118,7 +121,8 @@ NO_DOMAIN_RULES: Final = RuleSet()
 def _compiled(host: str, index: int, rule: Rule, condition: int) -> CompiledRule:
     redirect = forced_redirect(rule.path, rule.redirect, rule.status or 301) if rule.redirect else None
     exceptions, proxy = tuple(map(Pattern, rule.except_paths)), proxy_of(host, rule) if rule.proxy else None
-    return CompiledRule(rule, host, index, condition, exceptions, redirect, proxy)
+    login = login_of(host, rule) if rule.forward_auth else None
+    return CompiledRule(rule, host, index, condition, exceptions, redirect, proxy, login)
 
 
 def _pattern_of(compiled: CompiledRule) -> Pattern:
@@ -146,6 +150,14 @@ def proxy_of(host: str, rule: Rule) -> RuleProxy:
     )  # fmt: skip
 
 
+def login_of(host: str, rule: Rule) -> RuleProxy:
+    """Return the proxy that reaches a rule's login service. Rules with the same service share it."""
+    upstreams = rule.login_upstreams or (ProxyUpstream(parse_login(rule.forward_auth)[0].url),)
+    return RuleProxy(host, "", upstreams, tag=f"login-{crc32(msgspec.json.encode(upstreams)):08x}")
+
+
 def rule_proxies(domains: Iterable[Domain]) -> list[RuleProxy]:
     """Return the proxies that the rules of these domains need."""
-    return [proxy_of(domain.host, it) for domain in domains for it in domain.rules if it.proxy]
+    rules = [(domain.host, it) for domain in domains for it in domain.rules]
+    logins = [login_of(host, it) for host, it in rules if it.forward_auth]
+    return [*(proxy_of(host, it) for host, it in rules if it.proxy), *logins]

@@ -9,10 +9,13 @@ from urllib.parse import unquote
 
 from msgspec.structs import replace
 
+from dws.access.addresses import Networks
 from dws.access.path_patterns import PLACEHOLDER, Pattern, RuleIndex, matches_wildcards
+from dws.access.rate_limits import parse_rate
 from dws.access.site_rules import REDIRECTS, SERVER_HEADERS, forced_redirect, path_pattern
 from dws.errors import BadRequest
 from dws.primitives.units import parse_duration, parse_size
+from dws.routing.admission import parse_login
 from dws.tenancy.proxies import TIMEOUT_MAX_S, checked_headers, checked_health_path
 from dws.tenancy.records import Rule
 
@@ -30,6 +33,7 @@ _PROXY_KEYS: Final = (
 #: The keys that have an effect only together with one of some other keys.
 _NEEDS: Final = {
     "body": ("respond",), "status": ("redirect", "block"), "copy_headers": ("forward_auth",),
+    "sign_in": ("forward_auth",),
     "on": ("proxy", "forward_auth"), **dict.fromkeys(_PROXY_KEYS, ("proxy",)),
 }  # fmt: skip
 
@@ -149,6 +153,34 @@ def _checked_removals(names: Sequence[str]) -> tuple[str, ...]:
     return tuple(checked)
 
 
+def _check_networks(entries: Sequence[str]) -> None:
+    Networks(entries)
+
+
+def _check_rate(text: str) -> None:
+    parse_rate(text)
+
+
+def _check_login(text: str) -> None:
+    parse_login(text)
+
+
+def _checked_copies(given: Sequence[str]) -> tuple[str, ...]:
+    names = tuple(checked_headers(dict.fromkeys(given)))
+    for name in filter(_SET_BY_DWS.fullmatch, names):
+        raise ValueError(f"dws itself sets the header {name}; leave it out")
+    return names
+
+
+def _check_sign_in(text: str) -> None:
+    if not re.fullmatch(r"(/|https?://)([!-z|~]|\{ur[il]\})*", text):
+        example = "/oauth2/start?rd={uri}"
+        raise ValueError(
+            f"expected a path or URL such as {example}; the placeholders are {{uri}} and {{url}}"
+        )
+
+
+_SET_BY_DWS: Final = re.compile("host|via|forwarded|x-real-ip|x-forwarded-(for|host|proto|prefix)")
 #: The headers that an admin's rule may change, although a site's files may not.
 _CHANGEABLE: Final = frozenset({"server", "set-cookie", "alt-svc", "allow", "location"})
 #: The check of each key's value. It raises ValueError or BadRequest, and may return a normalized value.
@@ -164,6 +196,12 @@ _CHECKS: Final[dict[str, Callable[[Any], object]]] = {
     "request_headers": lambda it: checked_headers(it, has_placeholders=True),
     "remove_request_headers": _checked_removals,
     "response_headers": _checked_response_headers,
+    "allow": _check_networks,
+    "deny": _check_networks,
+    "rate_limit": _check_rate,
+    "forward_auth": _check_login,
+    "copy_headers": _checked_copies,
+    "sign_in": _check_sign_in,
     "remove_response_headers": lambda it: tuple(checked_headers(dict.fromkeys(it))),
 }
 

@@ -17,6 +17,7 @@ from dws.protocol.messages import DEAD, ClusterStatus, is_upstream
 from dws.protocol.public_names import is_local_name, is_reserved_host
 from dws.protocol.urls import VERSIONS, normalize_path
 from dws.routing import actions
+from dws.routing.admission import AddressList, Login, RateLimit
 from dws.routing.guards import Block, Guard, Token
 from dws.routing.matcher import Match, match
 from dws.routing.table import Backend, compile_table
@@ -149,6 +150,13 @@ def _guard_text(guard: Guard) -> str:
             return f"refuse with {guard.status}"
         case Block():
             return f"refuse with {guard.status}, because the application may read the path as {guard.path}"
+        case AddressList():
+            parts = {"refuse the addresses in": guard.denied, "require an address in": guard.allowed}
+            return "; ".join(f"{verb} {it}" for verb, it in parts.items() if it is not None)
+        case RateLimit():
+            return f"limit each address to {guard.text}"
+        case Login():
+            return f"ask the login service at {guard.url}"
         case Password(protection=PasswordSetting(users=users)):
             return f"require the password of {' or '.join(sorted(users))}"
         case Password(protection=AuthRule(error=error)) if error:

@@ -2,6 +2,7 @@
 
 import hashlib
 import logging
+from functools import lru_cache
 from pathlib import Path
 from typing import Final
 
@@ -9,10 +10,15 @@ from dws.doctor.background import Doctor
 from dws.errors import DwsError
 from dws.hazards import Unsafe
 from dws.protocol.error_table import report_of
+from dws.routing.admission import CONSOLE_DOMAIN
+from dws.routing.guards import guards_of_rules
+from dws.routing.rules import RuleSet
 from dws.sdk.client import Client
+from dws.tenancy.config import ClusterConfig
 from dws.web.base.content.reasons import explain, internal_reason
 from dws.web.base.link import ClusterLink
 from dws.web.base.log_reading import LogReading
+from dws.web.base.transfers.resources import WRITE_TIMEOUT_S
 from dws.web.console.api.call import Call, Services
 from dws.web.console.api.routes import handler_for, operation_name
 from dws.web.console.requests.authentication import Authenticator
@@ -25,10 +31,15 @@ from dws.web.console.services.site_runner import SiteRunner
 from dws.web.console.settings import ConsoleSettings
 from dws.web.monitoring.dashboard_page import DASHBOARD, dashboard_file
 from dws.web.monitoring.routes import MonitoringRoutes
+from dws.web.proxy.guard_checks import GuardChecks
+from dws.web.proxy.memory import AppMemory
+from dws.web.proxy.proxies import Proxies
 from dws.web.server.bodies import BodyLimits, BodyReader
 from dws.web.server.budget import Claim, SharedBudget
 from dws.web.server.exchange import Exchange
 from dws.web.server.headers import READS, TEXT, HttpError
+from dws.web.server.request_fields import host_of
+from dws.web.server.trusted_proxies import TrustedProxies
 from dws.web.server.writer import ClientGone
 from dws.web.sites.static.attribution import visitor_url
 from dws.web.sites.uploads import UploadHandler
@@ -84,6 +95,11 @@ class Assets:
             request.response_bytes(200, headers, content)
 
 
+@lru_cache(1)
+def _rules_in(config: ClusterConfig) -> RuleSet:
+    return RuleSet(filter(None, [config.domains.get(CONSOLE_DOMAIN)]))
+
+
 class Console:
     def __init__(self, link: ClusterLink, settings: ConsoleSettings, spool: Path | None) -> None:
         client, watch, balancer, permission = link.client, link.watch, link.balancer, link.permission()
@@ -110,6 +126,11 @@ class Console:
         busy = "the console has too many requests in progress; retry later"
         self._transfers = link.transfers
         self._unverified = SharedBudget(_UNVERIFIED_MAX, busy)
+        proxies, memory = TrustedProxies(settings.access_log.proxies), AppMemory(link.memory.apps_bytes)
+        self._logins = Proxies(link, frozenset(), proxies, memory, lambda scope, size_bytes: None)
+        self._logins.configure(watch.config)
+        watch.listeners.append(self._logins.configure)
+        self._guards = GuardChecks(link.cache, permission, proxies, self._logins)
         self._services.monitoring.start()
 
     def ending(self) -> None:
@@ -118,6 +139,7 @@ class Console:
 
     def close(self) -> None:
         self._services.sites.close()
+        self._logins.close()
 
     async def handle(self, request: Exchange) -> None:
         reader = BodyReader(request, -1, BodyLimits())
@@ -141,14 +163,29 @@ class Console:
         explain(request, status, failure.reason)
         if status != 408 and not reader.awaits_continue:
             await reader.drain()
-        if request.path.startswith(_API):
+        if failure.body is not None:
+            request.response_bytes(status, [*failure.headers], failure.body)
+        elif request.path.startswith(_API):
             send_error(request, status, text, failure.headers)
         else:
             request.response_str(status, [*INERT, TEXT], f"{text}\n")
 
+    async def _check_guards(self, request: Exchange, config: ClusterConfig) -> None:
+        """Raise HttpError unless a request passes the guards that an admin has declared for the console."""
+        rules = _rules_in(config)
+        unmet = rules.unmet(request.method, host_of(request.known), request.headers.get_all)
+        guards = guards_of_rules(rules.guarding([request.path], unmet))
+        await self._guards.check(request, guards, copied=rules.copied_headers)
+
     async def _route(self, request: Exchange, reader: BodyReader) -> None:
         services, path = self._services, request.path
         services.authenticator.check_host(request)
+        # The page must load without a balancer. Everything else waits for one, and then knows all guards.
+        watch, timeout_s = services.watch, 0.0 if request.method in READS else WRITE_TIMEOUT_S
+        with Claim(self._unverified, 1):
+            is_data = path.startswith((_API, f"{LINKS}/"))
+            config = await (watch.current_within(timeout_s) if is_data else watch.recent())
+        await self._check_guards(request, config)
         if path.startswith(_API):
             request.operation = operation_name(request.method, path)
             with Claim(self._unverified, 1):

@@ -13,6 +13,7 @@ from dws.errors import DwsError, IntegrityError, TryAgain
 from dws.protocol.limits import PROXIES_MAX
 from dws.protocol.messages import ProxyReport
 from dws.routing.admission import Login
+from dws.routing.rules import rule_proxies
 from dws.runtime.log_format import LimitedLog
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import Proxy, page_of
@@ -89,6 +90,7 @@ class Proxies:
         self._config = config
         self._records.clear()
         self._records |= {it.name: self._unsealed(it) for each in config.proxies.values() for it in each}
+        self._records |= {it.name: it for it in rule_proxies(config.domains.values())}
         for name, entry in list(self._entries.items()):
             if (record := self._records.get(name)) is None:
                 self._load_error_page(entry, None)

@@ -1,5 +1,6 @@
 """Translates an HTTP client's request for an upstream or an app, as RFC 9110 requires of a proxy."""
 
+from collections.abc import Collection
 from functools import lru_cache
 from typing import Final, NamedTuple
 
@@ -44,6 +45,10 @@ class AppRoute(NamedTuple):
     """True if dws has required a password or a token for the request."""
     vouched: HeaderChanges | None = None
     """The headers that only a login service may set, with their values for this one request."""
+
+    def with_login(self, names: Collection[str], values: HeaderChanges | None) -> "AppRoute":
+        """Return the route of one request, in which the headers with these names have only these values."""
+        return self._replace(vouched={**dict.fromkeys(names), **(values or {})}) if names else self
 
     def target(self, request: Exchange) -> str:
         """Return the percent-encoded path and query to send to an upstream."""

@@ -218,7 +218,7 @@ class Application(FrontEndApp):
     async def _authorize(self, request: Exchange, path: str) -> AccessKey | None:
         """Check a request for a route below /_dws/, or raise HttpError. Return a write's access key."""
         if path not in _WITHOUT_READ_GRANT:
-            await self.pipeline.authorize(request, await self.pipeline.resolver.reserved(path))
+            await self.pipeline.guards.check(request, await self.pipeline.resolver.reserved(path))
         return self.permission.check_write(request, path) if request.method not in READS else None
 
     async def _shared_route(self, request: Exchange, path: str, key: AccessKey | None) -> None:

@@ -14,7 +14,7 @@ from dws.errors import DwsError, TryAgain, Unreachable
 from dws.host.directory import HostDirectory
 from dws.protocol.messages import Locate, Located
 from dws.protocol.names import CONFIG_PREFIX, ROSTER_PAGE
-from dws.routing.guards import Token
+from dws.routing.guards import Token, restricts
 from dws.runtime.log_format import LimitedLog
 from dws.tenancy.config import ClusterConfig
 from dws.web.base.auth.permission import Permission, authorization
@@ -125,7 +125,7 @@ class LastKnownFallback:
         return is_taken
 
     def _is_page_for_all(self, route: Route, root: str) -> bool:
-        if route.guards or not isinstance(route.target, PageTarget | Reply):
+        if restricts(route.guards) or not isinstance(route.target, PageTarget | Reply):
             return False
         may_be_for_app = not self._apps.are_known and f"{root}/" in self._state.app_prefixes
         return not (route.target.status == 404 and may_be_for_app)

@@ -24,8 +24,6 @@ from collections.abc import Awaitable, Callable, Mapping
 from time import monotonic, time
 from typing import Final, Protocol
 
-from dws.access.basic_auth import credentials_of
-from dws.access.password_settings import Password, setting_for
 from dws.client.download import Replaced
 from dws.client.lookup import NotInSync
 from dws.errors import DwsError, TimedOut, TryAgain, Unavailable, Unreachable, WrongCluster
@@ -35,22 +33,21 @@ from dws.protocol.error_table import FAILED_READ_STATUS
 from dws.protocol.public_names import is_local_name
 from dws.protocol.releases import DEPLOY, Release, state_name
 from dws.protocol.urls import STATE, is_content, is_reserved, is_rules_file, normalize_path
-from dws.routing.guards import Block, Guard, Token
 from dws.routing.table import RouteTable
 from dws.runtime.log_format import LimitedLog
 from dws.tenancy.history import folder_of
 from dws.tenancy.preview_hosts import SECRET_FIELD, PreviewHost, parse_preview_host
 from dws.tenancy.validation import could_be_domain
-from dws.web.base.auth.password_checks import PasswordChecks
-from dws.web.base.auth.permission import Permission, authorization, has_access_key, send_error
+from dws.web.base.auth.permission import Permission, has_access_key, send_error
 from dws.web.base.content import builtin_pages
 from dws.web.base.content.builtin_pages import PAGE_HEADERS, PREFLIGHT, RETRY_AFTER
 from dws.web.base.content.conditional import ConditionResult, content_range, evaluate_conditions, may_be_old
 from dws.web.base.content.encodings import accepted_encodings
 from dws.web.base.content.reasons import explain, internal_reason, known_bucket, refuse, s3_hint
-from dws.web.base.content.release_affinity import Visitor, in_preview, is_previewing, visitor_of
+from dws.web.base.content.release_affinity import Visitor, in_preview, visitor_of
 from dws.web.base.link import ClusterLink
 from dws.web.base.transfers.resources import WRITE_TIMEOUT_S
+from dws.web.proxy.guard_checks import GuardChecks, is_meant_for
 from dws.web.proxy.proxies import Proxies
 from dws.web.proxy.translate import AppRoute
 from dws.web.server.exchange import Exchange
@@ -213,6 +210,7 @@ class Pipeline:
     ) -> None:  # fmt: skip
         self.visits = VisitLog(metrics.observe, metrics.visited)
         self.resolver = Resolver(link, apps, sites=sites or {}, hostname=hostname, listings=listings, url=url)
+        self.guards = GuardChecks(link.cache, permission, proxies, relays)
         self.fallback: Callable[[Exchange, str], Awaitable[bool]] | None = None
         """Gets the requests that the cluster cannot serve now, and returns True if it has responded."""
         self._selector = VariantSelector(link)
@@ -226,7 +224,6 @@ class Pipeline:
         self._apps = apps
         self._relays = relays
         self._permission = permission
-        self._passwords = PasswordChecks(link.cache)
         self._metrics = metrics
         self._redirector = redirector
         self._sites = sites or {}
@@ -335,7 +332,8 @@ class Pipeline:
                         gate(route)
                     if type(route.target) is AppRoute and route.target.app.proxy:
                         self._relays.announce(request, route.target.app.proxy.name)
-                    await self.authorize(request, route.guards, host)
+                    guards, copied = route.guards, rules.copied_headers
+                    vouched = await self.guards.check(request, guards, host, copied) if guards else None
                     if fields.upgrade:
                         self._check_websocket(request, table, route, path)
                     target = route.target
@@ -349,7 +347,7 @@ class Pipeline:
                         refuse_method(request, is_domain=domain is not None)
                     else:
                         assert isinstance(target, AppRoute)
-                        await self._forward(request, key, route, target)
+                        await self._forward(request, key, route, target.with_login(copied, vouched))
                     return
                 except Unavailable as error:
                     self._routes.drop(key)
@@ -386,20 +384,10 @@ class Pipeline:
             await self._apps.serve(request, app, hides_token=hides)
         else:
             # Remove dws's password too: it may protect other sites, and the upstream would reject it.
-            hides = (
-                hides or any(type(it) is Password for it in route.guards) or self._is_reviewer(request, key)
-            )
+            for protection in route.own_passwords:
+                hides = hides or is_meant_for(protection, request)
             await self._relays.serve(request, proxy.name, app, hides_credentials=hides)
         request.finish()
-
-    def _is_reviewer(self, request: Exchange, key: RouteKey) -> bool:
-        """Return True if a browser sends a preview's password along to a path that does not ask for it."""
-        if not (key.visitor.cookies and is_previewing(key.visitor)):
-            return False
-        setting = setting_for(self._watch.config, key.root + key.path, is_preview=True)
-        return (
-            setting is not None and credentials_of(authorization(request)).partition(":")[0] in setting.users
-        )
 
     async def _admit_to_preview(self, request: Exchange, path: str, visitor: Visitor) -> Visitor | None:
         """Check a preview's secret. If that fails and no app accepts the method either, return None."""
@@ -448,20 +436,6 @@ class Pipeline:
         return may_be_old(request.headers, target.page.digest) and await self._link.lookups.may_serve_stale(
             route.lookups, site_files, _SITE_FILES_STALE_S
         )
-
-    async def authorize(self, request: Exchange, guards: tuple[Guard, ...], host: str = "") -> None:
-        """Raise HttpError unless the request passes all guards."""
-        for guard in guards:
-            match guard:
-                case Token():
-                    self._permission.check_read(request, guard.names, host, guard.listed)
-                case Password():
-                    address = self._proxies.address(request.connection.host, request.known)
-                    await self._passwords.check(guard.protection, authorization(request), address)
-                case Block():
-                    reason = f"the upstream could read the path as {guard.path}, which {guard.source} blocks"
-                    reason = reason if guard.path else f"{guard.source} blocks the request"
-                    raise HttpError(guard.status, "this URL is not available", reason=reason)
 
     def _check_websocket(self, request: Exchange, table: RouteTable, route: Route, path: str) -> None:
         """Refuse another site's WebSocket to private content. Browsers would send the cached password."""
@@ -609,8 +583,7 @@ class Pipeline:
         self.attribute(request)
         if isinstance(error, HttpError):
             if error.status == 401:
-                reason = self._hint(request, self.table_of(request)) + error.reason
-                error = HttpError(401, error.text, error.headers, reason=reason)
+                error.reason = self._hint(request, self.table_of(request)) + error.reason
             send_error(request, error)
             return
         self._metrics.failed()

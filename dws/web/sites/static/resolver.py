@@ -39,7 +39,7 @@ from dws.routing.actions import (
     ReleaseData,
     Respond,
 )
-from dws.routing.guards import Guard, Guards
+from dws.routing.guards import Guard, Guards, restricts
 from dws.routing.matcher import has_same_rules, is_left_to_files, match
 from dws.routing.table import RouteTable, compile_table
 from dws.tenancy.history import folder_of, history_of
@@ -129,7 +129,8 @@ class Resolver:
             reader = SiteReader(self._link, self._live_rules, table, key)
             found = await reader.answer(match(table, key, listings=self._listings))
             route = Route(None, found.guards, reader.lookups, reader.expires_at)
-            route.is_private = bool(found.guards) or reader.is_private
+            route.is_private = restricts(found.guards) or reader.is_private
+            route.own_passwords = found.own_passwords
             route.uses_query = found.uses_query or reader.uses_query
             route.target = await self._target(table, key, found.action, reader, route)
         assign_site(table, key.path, route)

@@ -1,5 +1,6 @@
 """The results of resolving a URL, which the request pipeline caches: routes, targets and variants."""
 
+from collections.abc import Sequence
 from math import inf
 from sys import getsizeof
 from typing import Final
@@ -7,12 +8,13 @@ from typing import Final
 from msgspec import Struct
 
 from dws.access.basic_auth import AuthFiles
+from dws.access.password_settings import Protection
 from dws.access.site_rules import Rules
 from dws.client.lookup import LocatedPage, Lookup
 from dws.routing.guards import Guard, Token
 from dws.routing.matcher import Visit
 from dws.web.base.content.conditional import ConditionResult, Representation
-from dws.web.base.content.release_affinity import NEW_VISITOR, Visitor
+from dws.web.base.content.release_affinity import NEW_VISITOR, Visitor, is_previewing
 from dws.web.base.sites.site_view import ReleasedFile
 from dws.web.proxy.translate import AppRoute
 from dws.web.server.headers import Headers, ResponseHead
@@ -37,6 +39,10 @@ class RouteKey(Visit, frozen=True, gc=False):
     visitor: Visitor = NEW_VISITOR
     apps_generation: int = 0
     config_generation: int = 0
+
+    @property
+    def is_previewing(self) -> bool:
+        return is_previewing(self.visitor)
 
 
 class Reply(Struct, frozen=True, gc=False):
@@ -135,6 +141,7 @@ class Route(Struct, gc=False):
         uses_query: True if a request with another query string may get another route.
         site: The prefix of the site that the URL belongs to, with a trailing slash, or "" if there is none.
         is_missing: True if the response is a 404 because no file, rule or backend answers the URL.
+        own_passwords: As in `Match`.
     """
 
     target: Target | None
@@ -145,6 +152,7 @@ class Route(Struct, gc=False):
     uses_query: bool = False
     site: str = ""
     is_missing: bool = False
+    own_passwords: Sequence[Protection] = ()
 
 
 def route_bytes(key: RouteKey, route: Route) -> int:

@@ -1,0 +1,238 @@
+"""Address lists, rate limits and logins, with a real gateway before a file, an app, a proxy and a rule."""
+
+import json
+from base64 import b64encode
+from contextlib import closing, contextmanager
+from http.client import HTTPConnection
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from threading import Thread
+from time import time
+from types import SimpleNamespace
+from urllib.parse import quote, urlsplit
+
+import pytest
+
+from dws.protocol.limits import MIB
+from dws.routing.admission import CONSOLE_DOMAIN
+from dws.routing.validation import checked_rules
+from dws.sdk.audited import RecordWrite, write_records
+from dws.tenancy.audit import AuditEntry
+from dws.tenancy.records import Domain, Rule, page_of
+from tests.cluster.sites.test_proxies import upstream
+from tests.support.launcher.launch import launch
+from tests.support.ports import free_port
+from tests.support.waiting import WITHIN_S, until
+from tests.web.sites.client import Answer
+
+pytestmark = pytest.mark.slow
+
+HOST = "shop.test"
+APP = """
+import json
+
+def app(environ, start_response):
+    start_response("200 OK", [("Cache-Control", "public, max-age=60")])
+    names = (it for it in environ if it.startswith("HTTP_"))
+    return [json.dumps({"headers": {it[5:].lower().replace("_", "-"): environ[it] for it in names}}).encode()]
+"""
+UPGRADE = {"Connection": "Upgrade", "Upgrade": "websocket"}
+SESSION = {"Cookie": "session=ann"}
+#: One request for each kind of action, with the status that it gets once it is admitted.
+REQUESTS = [
+    ("GET", "/f", {}, 200), ("HEAD", "/f", {}, 200), ("POST", "/f", {}, 405), ("GET", "/missing", {}, 404),
+    ("GET", "/app/", {}, 200), ("DELETE", "/app/", {}, 200), ("PUT", "/api/", {}, 200),
+    ("LIST", "/api/", {}, 200), ("GET", "/api/", UPGRADE, 101), ("POST", "/fixed", {}, 200),
+    ("GET", "/old", {}, 301),
+]  # fmt: skip
+
+
+class LoginService(BaseHTTPRequestHandler):
+    """Answers as oauth2-proxy, Authelia and Authentik do, each at its own path."""
+
+    protocol_version = "HTTP/1.1"
+
+    def do_GET(self):
+        sent = self.headers
+        if self.path != "/":  # a probe
+            self.server.questions.append(sent)
+        url = "{}://{}{}".format(*(sent[f"X-Forwarded-{it}"] for it in ("Proto", "Host", "Uri")))
+        has_session = "session=ann" in sent.get("Cookie", "")
+        match self.path, has_session:
+            case "/oauth2/auth", True:
+                self.answer(202, [("X-Forwarded-User", "ann"), ("Set-Cookie", "a=1"), ("Set-Cookie", "b=2")])
+            case "/oauth2/auth", False:
+                self.answer(401, [("Set-Cookie", "session=; Max-Age=0")], b"Unauthorized\n")
+            case "/api/authz/forward-auth?x=1", True:
+                self.answer(200, [("Remote-User", "ann"), ("Remote-Secret", "not copied")], b"200 OK")
+            case "/api/authz/forward-auth?x=1", False:
+                status = 302 if sent["X-Forwarded-Method"] == "GET" else 303
+                self.answer(
+                    status, [("Location", f"https://auth.test/?rd={quote(url, '')}")], b"<a>Found</a>"
+                )
+            case "/outpost.goauthentik.io/auth/caddy", True:
+                self.answer(200, [("X-authentik-username", "ann"), ("Authorization", "Basic b3du")])
+            case "/outpost.goauthentik.io/auth/caddy", False:
+                fields = [("Location", "https://auth.test/authorize"), ("Cache-Control", "max-age=60")]
+                self.answer(302, [*fields, ("Set-Cookie", "state=1")])
+            case "/large", _:
+                self.answer(200, [], bytes(2 * MIB))
+            case _:
+                self.close_connection = True
+
+    def answer(self, status, fields, body=b""):
+        self.send_response_only(status)
+        for name, value in [*fields, ("Content-Length", len(body))]:
+            self.send_header(name, value)
+        self.end_headers()
+        self.wfile.write(body)
+
+
+@contextmanager
+def serving(handler):
+    with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
+        server.questions, server.url = [], f"http://127.0.0.1:{server.server_port}"
+        server.handle_error = lambda *_: None  # the gateway drops connections on purpose
+        Thread(target=server.serve_forever, args=[0.02], daemon=True).start()
+        try:
+            yield server
+        finally:
+            server.shutdown()
+
+
+def send(url, method, target, headers, source="127.0.0.1"):
+    with closing(HTTPConnection(urlsplit(url).netloc, None, WITHIN_S, (source, 0))) as connection:
+        connection.request(method, target, b"body" if method == "PUT" else None, {"Host": HOST} | headers)
+        response = connection.getresponse()
+        return Answer(response.status, response.headers, response.read())
+
+
+@pytest.fixture(scope="module")
+def shop(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("guards")
+    (directory / "shop.py").write_text(APP)
+    with (
+        launch(directory / "data", "--trust-proxy", "127.0.0.9") as cluster,
+        upstream() as address,
+        serving(LoginService) as service,
+    ):
+
+        def store(domain):
+            [stat] = cluster.admin.stat([page_of(domain)])
+            write = RecordWrite.of(domain, stat.record.version if stat else 0)
+            cluster.admin.internal.run(write_records, [write], AuditEntry(time(), "", "test", ""))
+
+        def guard(*rules):
+            actions = Rule(path="/fixed", respond=200, body="ok"), Rule(path="/old", redirect="/f")
+            store(Domain(HOST, "/shop/", rules=checked_rules([*rules, *actions])))
+
+        def visit(target, headers=None, method="GET", source="127.0.0.1"):
+            return send(cluster.gateway, method, target, headers or {}, source)
+
+        cluster.admin.put({"/shop/f": b"stored", "/shop/_headers": b"/*\n  Cache-Control: s-maxage=60\n"})
+        guard()
+        cluster.admin.add_proxy(f"{HOST}/api", [address])
+        with cluster.spawn("serve", "app", "shop:app", "--at", "/shop/app", cwd=directory) as app:
+            try:
+                until(lambda: visit("/app/").status == 200, "the app responds")
+                yield SimpleNamespace(cluster=cluster, store=store, guard=guard, visit=visit, service=service)
+            finally:
+                app.terminate()
+
+
+def assert_admitted_privately(shop, headers, source="127.0.0.1"):
+    for method, target, own, status in REQUESTS:
+        answer = shop.visit(target, own | headers, method, source)
+        assert (method, target, answer.status) == (method, target, status)
+        assert answer.headers["cache-control"] in ("private, no-cache", "no-store")
+
+
+def statuses(shop, headers, source="127.0.0.1"):
+    return {shop.visit(target, own | headers, method, source).status for method, target, own, _ in REQUESTS}
+
+
+def test_address_lists_guard_every_action_and_believe_only_trusted_proxies(shop):
+    shop.guard(Rule(allow=("127.0.0.0/30", "2001:db8::/32"), deny=("127.0.0.2",)))
+    assert_admitted_privately(shop, {})
+    assert_admitted_privately(shop, {"X-Forwarded-For": "2001:db8::1"}, "127.0.0.9")
+    assert shop.visit("/f").headers["access-control-allow-origin"] is None
+    assert statuses(shop, {}, "127.0.0.2") == {403}
+    assert statuses(shop, {"X-Forwarded-For": "127.0.0.1"}, "127.0.0.4") == {403}
+    assert statuses(shop, {"X-Forwarded-For": "127.0.0.1, 192.0.2.1"}, "127.0.0.9") == {403}
+    assert "require an address in 127.0.0.0/30" in shop.cluster.command("why", f"{HOST}/f").stdout
+
+
+def test_rate_limit_counts_every_action_for_each_address_and_leaves_pages_public(shop):
+    shop.guard(Rule(rate_limit=f"{len(REQUESTS)}/day"))
+    assert 429 not in statuses(shop, {})
+    assert statuses(shop, {}) == {429}
+    shop.guard(Rule(rate_limit=f"{len(REQUESTS)}/day"), Rule(path="/new", respond=200))
+    assert 7_000 < int(shop.visit("/f").headers["retry-after"]) <= 86_400 / len(REQUESTS) + 1
+    assert shop.visit("/f", source="127.0.0.2").headers["cache-control"] == "s-maxage=60"
+
+
+def test_login_guards_every_action_and_sends_browsers_to_sign_in(shop):
+    url, sign_in = f"{shop.service.url}/oauth2/auth", "/oauth2/start?rd={uri}"
+    shop.guard(Rule(forward_auth=url, copy_headers=("X-Forwarded-User",), sign_in=sign_in))
+    assert_admitted_privately(shop, SESSION)
+    assert statuses(shop, {}) == {401}
+    assert shop.visit("/f").body == b"Unauthorized\n"
+    status, headers, _ = shop.visit("/a%20b?c=1&d", {"Accept": "text/html"})
+    assert (status, headers["location"]) == (302, "/oauth2/start?rd=%2Fa%2520b%3Fc%3D1%26d")
+    assert headers["set-cookie"] == "session=; Max-Age=0"
+    for method, target, own, _ in REQUESTS:
+        assert shop.visit(target, own | SESSION, method).headers.get_all("set-cookie") == ["a=1", "b=2"]
+    assert json.loads(shop.visit("/api/", SESSION).body)["headers"]["x-forwarded-user"] == "ann"
+    assert shop.visit("/api/", SESSION, "PUT").body == b"body"
+    assert shop.visit("/api/", SESSION | UPGRADE | {"Origin": "https://other.test"}).status == 403
+    assert f"ask the login service at {url}" in shop.cluster.command("why", f"{HOST}/f").stdout
+
+
+@pytest.mark.parametrize("backend", ["/api", "/app"])
+def test_visitor_can_neither_supply_nor_remove_a_copied_header(shop, backend):
+    url, copied = f"{shop.service.url}/api/authz/forward-auth?x=1", ("Remote-User", "Remote-Groups")
+    shop.guard(Rule(path=f"{backend}/in/*", forward_auth=url, copy_headers=copied))
+    forged = dict.fromkeys(["REMOTE-USER", "Remote_User", "Remote_Groups", "remote.groups"], "root")
+    forged |= {"Connection": "Remote-User", "X-Original-URL": "/", "X_Forwarded_Uri": "/", "If-Match": "*"}
+    for path, expected in (("//in/x?a=1", {"remote-user": "ann"}), ("/out", {})):
+        seen = json.loads(shop.visit(backend + path, SESSION | forged).body)["headers"]
+        assert {name: it for name, it in seen.items() if name.startswith("remote")} == expected
+    question = dict(shop.service.questions[-1])
+    assert (question["X-Forwarded-Uri"], question["Host"]) == (f"{backend}/in/x?a=1", HOST)
+    assert not {"root", "/", "*"} & set(question.values())
+    status, headers, body = shop.visit(f"{backend}/in/x", method="PUT")
+    assert (status, body) == (303, b"<a>Found</a>")
+    assert headers["location"] == "https://auth.test/?rd=" + quote(f"http://{HOST}{backend}/in/x", "")
+    assert shop.visit(f"{backend}/in/../out", SESSION).status == 400
+
+
+def test_login_may_replace_authorization_and_never_learns_the_sites_password(shop):
+    url = f"{shop.service.url}/outpost.goauthentik.io/auth/caddy"
+    shop.guard(Rule(forward_auth=url, copy_headers=("Authorization",)))
+    status, headers, _ = shop.visit("/api/", {"Authorization": "Bearer token"})
+    assert (status, headers["set-cookie"], headers["cache-control"]) == (302, "state=1", "no-store")
+    assert shop.service.questions[-1]["Authorization"] == "Bearer token"
+    shop.cluster.admin.set_password(f"{HOST}/api/x", "ann", "secret")
+    assert shop.visit("/api/x", SESSION).status == 401
+    answer = shop.visit("/api/x", SESSION | {"Authorization": f"Basic {b64encode(b'ann:secret').decode()}"})
+    assert json.loads(answer.body)["headers"]["authorization"] == "Basic b3du"
+    assert shop.service.questions[-1]["Authorization"] is None
+
+
+@pytest.mark.parametrize("fault", ["/closes", "/large", pytest.param("down", marks=pytest.mark.release)])
+def test_login_service_that_fails_refuses_the_request(shop, fault):
+    url = f"http://127.0.0.1:{free_port()}/auth" if fault == "down" else shop.service.url + fault
+    shop.guard(Rule(forward_auth=url))
+    assert statuses(shop, SESSION) == {503}
+
+
+def test_console_has_its_guards_under_every_host_name(shop):
+    def status(target, headers, source="127.0.0.1"):
+        token = {"Authorization": f"Bearer {shop.cluster.admin_token}"}
+        return send(shop.cluster.console, "GET", target, token | headers, source).status
+
+    rules = Rule(allow=("127.0.0.1",)), Rule(forward_auth=f"{shop.service.url}/oauth2/auth")
+    shop.store(Domain(CONSOLE_DOMAIN, is_for_proxies=True, rules=checked_rules(rules)))
+    for target in ("/", "/api/buckets"):
+        assert [status(target, SESSION, "127.0.0.2"), status(target, {})] == [403, 401]
+        assert status(target, SESSION | {"Host": "other.test"}) == 200
+    assert shop.service.questions[-1]["Authorization"] is None
