@@ -10,6 +10,7 @@ from dws.deploy.ordinary_pages import OrdinaryPages
 from dws.errors import Conflict, NotAllowed, NotFound, Refused
 from dws.hazards import Hazard
 from dws.protocol.names import CONFIG_PREFIX
+from dws.routing.domains import rule_hazards
 from dws.sdk.audited import put_audited
 from dws.sdk.calls import ClientCalls
 from dws.sdk.client import Client, calls_of
@@ -45,7 +46,9 @@ async def review_domains(
         passwords, lost = await follow_domain(client, config, domain, release=release)
         hazards += lost
         # The next domain finds this one, and the passwords that it has brought along.
-        config = with_passwords(config, passwords).changed(domains={**config.domains, domain.host: domain})
+        after = with_passwords(config, passwords).changed(domains={**config.domains, domain.host: domain})
+        hazards += rule_hazards(config, after, domain.host)
+        config = after
     # All of them serve the same files.
     return hazards + await domain_hazards(client, domains[0], is_deploying=release is not None)
 

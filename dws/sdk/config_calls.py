@@ -8,7 +8,7 @@ import time
 from collections.abc import Iterable, Sequence
 from itertools import chain
 from math import inf
-from typing import Final
+from typing import Any, Final
 from urllib.parse import urlsplit
 
 from msgspec import Struct, field
@@ -20,17 +20,17 @@ from dws.access.visibility import published_at, visibility
 from dws.errors import BadName, BadRequest, ConfigError, Conflict, ErrorReason, NotConfigured, Refused
 from dws.hazards import ALLOW_LOSSES, NAMED_MAX, Consent, Hazard, Unsafe, require_accepted
 from dws.primitives.printable import shell_word
-from dws.primitives.versions import old_peer_refusal
 from dws.protocol.limits import LIST_MAX_ENTRIES
-from dws.protocol.messages import ANY, ClusterStatus, SpaceUse, Versions, View
+from dws.protocol.messages import ABSENT, ANY, ClusterStatus, SpaceUse, Versions, View
 from dws.protocol.names import AUDIT_PREFIX, IMPORT_LEDGERS, KEY_USE_PREFIX, S3_BUCKETS, checked_site
 from dws.protocol.namespace import FILES
 from dws.protocol.public_names import is_reserved_host
-from dws.sdk.audited import RecordWrite, author_of, write_records
+from dws.routing.domains import checked_domain, rule_hazards
+from dws.sdk.audited import RecordWrite, author_of, check_gateways_serve, write_records
 from dws.sdk.bucket_reuse import back_in_use, closing_apps, reopen_apps
 from dws.sdk.calls import ClientCalls
 from dws.sdk.paging import pages_of, versions_of
-from dws.sdk.password_review import covers_anything, follow_domain
+from dws.sdk.password_review import covers_anything, follow_domain, with_passwords
 from dws.sdk.publication import bucket_hazards, domain_hazards
 from dws.sdk.transport.hosts_behind import require_in_force
 from dws.tenancy import audit, bucket_history, records, validation
@@ -46,9 +46,11 @@ from dws.tenancy.history import (
     history_of,
 )
 from dws.tenancy.preview_hosts import check_preview_domain
-from dws.tenancy.proxy_domains import check_no_upstream
+from dws.tenancy.proxies import host_ids
+from dws.tenancy.proxy_domains import check_names_free, check_no_upstream
 from dws.tenancy.records import ENABLED, ROOT, AccessKey, Bucket, Domain, LifecycleRule, LockSettings, Setting
 from dws.tenancy.records.access_keys import AUTHOR_PREFIX
+from dws.tenancy.records.domains import RULE_PARTS, Rule
 from dws.tenancy.redirects import redirects_by_folder
 from dws.tenancy.space import space_document, space_of
 
@@ -454,23 +456,38 @@ class ConfigCalls(ClientCalls):
     async def add_domain(
         self, host: str, *, to: str = "", redirect_to: str = "", previews: bool = False, by: str = "",
         allow_public: bool = False, allow_secret: Iterable[str] = (), is_reviewed: bool = False,
+        aliases: Sequence[str] = (), listings: bool = False,
     ) -> Domain:  # fmt: skip
         """Publish the pages below the prefix `to` on a host name, or redirect it to the URL `redirect_to`.
 
         `host` may contain Unicode, or start with `*.` for any one label. Raises Refused if it is taken. The
         prefix's bucket becomes a site, unless `set_bucket` has said that it is none. With `previews`, the
         wildcard `host` instead gives each preview of every site its own host name. A domain that has only
-        proxies can get a prefix too, and a name that was removed gets its passwords back.
+        proxies can get a prefix too, and a name that was removed gets its passwords back. `aliases` and
+        `listings` are as in `set_domain`.
 
         Raises Unsafe if the domain would publish more than a site, such as `/`, or would lose a password,
         unless `allow_public` is set. `allow_secret` names the secret files that it may publish, by their
         paths below the prefix. Only a deploy, which has reviewed the change, passes `is_reviewed`.
         """
         domain, version = await self._planned_domain(host, to, redirect_to, previews)
+        if aliases or listings:
+            aliases, listings = (*domain.aliases, *aliases), listings or domain.listings
+            wanted = replace(domain, aliases=aliases, listings=listings)
+            planned, domain = domain, await self._checked_domain(await self.internal.config(), wanted)
+            if version is None and domain != planned:
+                raise Refused(f"the domain {domain.host} exists with other settings; use `dws domain set`")
         if version is not None:
             entry = AuditEntry(time.time(), by, "domain add", domain.host, domain.target)
             consent = Consent.of(allow_secret, allow_public=allow_public)
             await self._point(domain, version, entry, consent, is_reviewed)
+        return domain
+
+    async def _checked_domain(self, config: ClusterConfig, domain: Domain) -> Domain:
+        status = await self.status()
+        domain = checked_domain(config, domain, host_ids(status))
+        for alias in domain.aliases:
+            check_unreserved(alias, status)
         return domain
 
     async def _point(
@@ -481,6 +498,8 @@ class ConfigCalls(ClientCalls):
         await check_root_proxy(self, config, domain.host)
         passwords, hazards = await follow_domain(self, config, domain)
         if not is_reviewed:
+            after = with_passwords(config, passwords).changed(domains=config.domains | {domain.host: domain})
+            hazards += rule_hazards(config, after, domain.host)
             require_accepted(hazards + await domain_hazards(self, domain), consent.within(domain.prefix))
         changes = [(domain, version), *await self._as_site(top_folder(domain.prefix))]
         if domain.host not in config.domains:
@@ -524,12 +543,14 @@ class ConfigCalls(ClientCalls):
             domain = Domain(host, "", validation.checked_redirect(redirect_to), now)
             if urlsplit(domain.redirect_to).hostname == host:
                 raise BadRequest(f"{host} cannot redirect to itself")
-        existing, version = await self.internal.setting(records.page_of(domain), Domain)
-        if existing is None or existing.removed_at:
+        config = await self._domain_config()
+        existing, version = config.domains.get(host), _version_in(config, host)
+        if existing is None:
+            check_names_free(config, domain)
             check_unreserved(host, await self.status())
             return domain, version
         if existing.is_for_proxies and to:
-            return replace(domain, hsts_s=existing.hsts_s), version
+            return replace(existing, prefix=domain.prefix, created_at=now, is_for_proxies=False), version
         if existing.target != domain.target:
             advice = f"remove it first with `dws domain rm {host}`"
             if to and not existing.is_for_previews:
@@ -540,6 +561,8 @@ class ConfigCalls(ClientCalls):
     async def set_domain(
         self, host: str, *, hsts_s: int | None = None, by: str = "", to: str = "", allow_public: bool = False,
         allow_secret: Iterable[str] = (), allow_losses: bool = False,
+        aliases: Sequence[str] | None = None, listings: bool | None = None,
+        rules: Sequence[Rule] | None = None,
     ) -> Domain:  # fmt: skip
         """Change the given settings of a domain. Raises NotFound, and Unsafe like `add_domain`.
 
@@ -548,22 +571,39 @@ class ConfigCalls(ClientCalls):
             to: The prefix to serve from now on. The domain keeps its proxies, and the prefix gets its
                 passwords, unless that would change who can read the prefix at another address.
             allow_losses: Move the domain although the prefix lacks some of its apps.
+            aliases: All further host names that answer as `host` does, each with its own certificate.
+            listings: Show the entries of a folder that has no index page.
+            rules: All of the domain's rules, in order.
         """
-        if (hsts_s is not None or not to) and (type(hsts_s) is not int or not 0 <= hsts_s <= _HSTS_MAX_S):
+        given: dict[str, Any] = {"aliases": aliases, "listings": listings, "rules": rules}
+        changes = {name: it for name, it in given.items() if it is not None}
+        sets_hsts = hsts_s is not None or not (to or changes)
+        if sets_hsts and (type(hsts_s) is not int or not 0 <= hsts_s <= _HSTS_MAX_S):
             raise BadRequest(f"HSTS must last a whole number of seconds from 0 to ten years, got {hsts_s!r}")
-        old, version = await self._existing_domain(host)
-        host, hsts_s, now = old.host, old.hsts_s if hsts_s is None else hsts_s, time.time()
-        if not to or (prefix := _domain_prefix(host, to)) == old.prefix:
-            if (domain := replace(old, hsts_s=hsts_s)) != old:
-                await self._change(domain, version, by, "domain set", host, f"HSTS {hsts_s} s")
+        config, old, version = await self._existing_domain(host)
+        host, now = old.host, time.time()
+        prefix = _domain_prefix(host, to) if to else old.prefix
+        domain = replace(old, hsts_s=old.hsts_s if hsts_s is None else hsts_s, **changes)
+        if prefix != old.prefix:
+            domain = replace(domain, prefix=prefix, redirect_to="", created_at=now, is_for_proxies=False)
+        if changes:
+            parts = domain.rule_parts if rules is None else None
+            domain = await self._checked_domain(config, replace(domain, rule_parts=parts))
+        consent = Consent.of(allow_secret, allow_public=allow_public, allow_losses=allow_losses)
+        if prefix == old.prefix:
+            if domain != old:
+                after = config.changed(domains=config.domains | {host: domain})
+                require_accepted(rule_hazards(config, after, host), consent)
+                detail = ", ".join([*[f"HSTS {hsts_s} s"] * sets_hsts, *changes])
+                await self._change(domain, version, by, "domain set", host, detail)
+                if changes:
+                    await require_in_force(self._runner)
             return domain
         if old.is_for_previews:
             raise Refused(f"the domain {host} serves previews; remove it first with `dws domain rm`")
-        if not await covers_anything(self, await self.internal.config(), prefix):
+        if not await covers_anything(self, config, prefix):
             text = f"{host} would serve nothing, because {prefix} has no files"
             raise Unsafe([Hazard(ErrorReason.OUTAGE, text, (), "deploy the site there first")])
-        domain = Domain(host, prefix, created_at=now, hsts_s=hsts_s)
-        consent = Consent.of(allow_secret, allow_public=allow_public, allow_losses=allow_losses)
         apps = set(await self.internal.app_paths(old.prefix[:-1]) if old.prefix else ())
         if lost := sorted(apps.difference(await self.internal.app_paths(prefix[:-1]))):
             text, names = f"{host} would stop serving these apps", [old.prefix + it[1:] for it in lost]
@@ -573,12 +613,17 @@ class ConfigCalls(ClientCalls):
         await require_in_force(self._runner)
         return domain
 
-    async def remove_domain(self, host: str, *, by: str = "", with_certificate: bool = False) -> Domain:
+    async def remove_domain(
+        self, host: str, *, by: str = "", with_certificate: bool = False, allow_public: bool = False
+    ) -> Domain:
         """Stop serving a domain and its proxies, and return the domain. Raises NotFound.
 
         `with_certificate` deletes its certificate in the same write, so that no gateway orders another.
+        Raises Unsafe if the domain has guards, unless `allow_public` is set.
         """
-        domain, version = await self._existing_domain(host)
+        config, domain, version = await self._existing_domain(host)
+        after = config.changed(domains={name: it for name, it in config.domains.items() if it is not domain})
+        require_accepted(rule_hazards(config, after, domain.host), Consent.of(allow_public=allow_public))
         entry = AuditEntry(time.time(), by, "domain rm", domain.host, domain.target)
         changes: list[tuple[Setting, int]] = [(replace(domain, removed_at=entry.at), version)]
         changes += await self._proxy_removals(domain.host, entry.at)
@@ -589,16 +634,23 @@ class ConfigCalls(ClientCalls):
         await require_in_force(self._runner)
         return domain
 
-    async def _existing_domain(self, host: str) -> tuple[Domain, int]:
-        host = validation.checked_host(host)
-        domain, version = await self.internal.setting(records.DOMAINS + host, Domain)
-        if domain is None or domain.removed_at:
+    async def _existing_domain(self, host: str) -> tuple[ClusterConfig, Domain, int]:
+        host, config = validation.checked_host(host), await self.internal.config()
+        if (domain := config.domains.get(host)) is None:
+            check_names_free(config, Domain(host))
             raise NotConfigured(f"no such domain: {host}")
-        return domain, version
+        return config, domain, _version_in(config, host)
+
+    async def _domain_config(self) -> ClusterConfig:
+        """Return a configuration that has only the domains."""
+        config = ClusterConfig(pages := await self.internal.records(records.DOMAINS))
+        if any(it.rule_parts for it in config.domains.values()):
+            return ClusterConfig(pages + await self.internal.records(RULE_PARTS), earlier=config)
+        return config
 
     async def domains(self) -> list[Domain]:
         """Return all domains, sorted by host name."""
-        return [it for it in await self.internal.settings(records.DOMAINS, Domain) if not it.removed_at]
+        return list((await self._domain_config()).domains.values())
 
     # -- the audit log -------------------------------------------------------------------------------
 
@@ -627,18 +679,15 @@ def _domain_prefix(host: str, to: str) -> str:
     return f"{checked_site(prefix)}/"
 
 
+def _version_in(config: ClusterConfig, host: str) -> int:
+    """Return the version of a domain's page."""
+    return config.decoded.get(records.DOMAINS + host, (ABSENT,))[0]
+
+
 async def check_root_proxy(client: ClientCalls, config: ClusterConfig, host: str) -> None:
     """Raise Refused if a domain cannot get a folder yet, because it has a proxy at its root."""
     if any(not it.path for it in config.proxies.get(host, ())):
         check_gateways_serve(await client.status(), "a site in front of a proxy")
-
-
-def check_gateways_serve(status: ClusterStatus, feature: str) -> None:
-    """Raise Refused if a gateway, even one that is down, is too old for a feature of this release."""
-    versions = {it.name: it.dws_version for it in status.servers if it.http_endpoint}
-    for name, version in (versions | {it.name: it.dws_version for it in status.front_ends}).items():
-        if refusal := old_peer_refusal(f"the node {name}", version, feature=feature):
-            raise refusal
 
 
 def check_unreserved(host: str, status: ClusterStatus) -> None:

@@ -9,9 +9,8 @@ from dws.errors import BadRequest, NotConfigured
 from dws.hazards import Consent, exposure, require_accepted
 from dws.primitives.grouping import grouped
 from dws.protocol.names import CONFIG_PREFIX
-from dws.sdk.audited import RecordWrite, write_records
+from dws.sdk.audited import RecordWrite, check_gateways_serve, write_records
 from dws.sdk.calls import ClientCalls
-from dws.sdk.config_calls import check_gateways_serve
 from dws.sdk.password_review import doubling_hazards, meant_prefix, new_password_hazards, password_time
 from dws.sdk.publication import password_removal_hazards
 from dws.sdk.transport.hosts_behind import require_in_force

@@ -11,8 +11,8 @@ from dws.hazards import Consent, require_accepted
 from dws.protocol.limits import PROXY_TIMEOUT_S
 from dws.protocol.messages import ABSENT, FORBIDDEN, Record
 from dws.protocol.names import CONFIG_PREFIX, ROSTER_PAGE
-from dws.sdk.audited import RecordWrite, write_records
-from dws.sdk.config_calls import check_gateways_serve, check_unreserved
+from dws.sdk.audited import RecordWrite, check_gateways_serve, write_records
+from dws.sdk.config_calls import check_unreserved
 from dws.sdk.password_review import follow_domain
 from dws.sdk.publication import proxy_removal_hazards, root_proxy_hazards
 from dws.sdk.site_calls import SiteCalls
@@ -58,7 +58,7 @@ class _Stored:
         if proxy.host not in self.config.proxies:
             return [self.write_of(proxy.removed(now))]
         domain = self.config.domains[proxy.host]
-        if domain.is_for_proxies and self.config.proxies[proxy.host] == [proxy]:
+        if domain.is_for_proxies and not domain.needs_0_8 and self.config.proxies[proxy.host] == [proxy]:
             domain = replace(domain, removed_at=now)
         return [self.write_of(proxy.removed(now)), self.write_of(domain)]
 

@@ -20,6 +20,7 @@ from dws.protocol.messages import List, is_upstream
 from dws.protocol.names import folders_above, site_of
 from dws.protocol.namespace import FILES
 from dws.protocol.urls import is_rules_file
+from dws.routing.domains import bypass_hazards
 from dws.routing.table import Backend, RouteTable, compile_table
 from dws.sdk.calls import ClientCalls
 from dws.sdk.inputs.file_scan import hidden_among
@@ -146,6 +147,7 @@ async def bucket_hazards(
 
     opened, over_s3 = await client.internal.runner.offload(compare)
     hazards = await _content_hazards(client, prefix, served, opened, over_s3)
+    hazards += bypass_hazards(before, after, prefix)
     if not bucket.is_site:
         rules = filter(is_password_file, served.files if ends_site else opened)
         readable = [it for it in rules if is_public(after, it) and not setting_for(after, it)]

@@ -89,7 +89,7 @@ def certificate_infos(
     usable = usable_certificates(config, public_key)
     others = (host for host, order in orders.items() if order.account and not order.for_domain)
     infos = []
-    for host in sorted({*config.domains, *config.certificates, *others} if hosts is None else hosts):
+    for host in sorted({*config.domains_by_name, *config.certificates, *others} if hosts is None else hosts):
         order, domain = orders.get(host, Order(host)).redated(now), config.domains.get(host)
         if (certificate := certificate_for(usable, host)) is not None:
             infos.append(_with_certificate(host, certificate, order, now))

@@ -24,8 +24,10 @@ from dws.tenancy.records import (
     SitePassword,
     bucket_page,
     checksum_of,
+    page_of,
     setting_of,
 )
+from dws.tenancy.records.domains import joined_domain
 from dws.tenancy.records.marks import mark_in
 from dws.tenancy.records.registry import removal_time, required_prefixes
 
@@ -121,11 +123,13 @@ class ClusterConfig:
             self.buckets[ROOT] = replace(root, public=False, closed_at=inf)
         self.keys = {it.id: it for it in (*self._all(AccessKey), *self.in_use(AccessKey))}
         """The access keys by id. A revoked key is listed unless a valid one has taken over its id."""
+        for domain in (it for it in self.in_use(Domain) if it.rule_parts):
+            self.records[page_of(domain)] = joined_domain(domain, self.records)
         self.domains = {it.host: it for it in self.in_use(Domain)}
         self.proxies: dict[str, list[Proxy]] = {}
         """The proxies in force by the name of their domain, the longest path first."""
         for proxy in sorted(self.in_use(Proxy), key=lambda it: -len(it.path)):
-            if (domain := self.domains.get(proxy.host)) and (domain.prefix or domain.is_for_proxies):
+            if (owner := self.domains.get(proxy.host)) and (owner.prefix or owner.is_for_proxies):
                 self.proxies.setdefault(proxy.host, []).append(proxy)
         self.app_groups = {it.prefix: it for it in self.in_use(AppGroups) if it.groups}
         """The apps that have groups, by URL prefix."""
@@ -135,8 +139,9 @@ class ClusterConfig:
             scope = (it.prefix, it.previews)
             self.passwords.setdefault(scope, PasswordSetting(it.prefix)).users[it.user] = it
         self.certificates = {
-            it.host: it for it in self.in_use(HostCertificate) if it.host in self.domains or not it.for_domain
-        }
+            it.host: it for it in self.in_use(HostCertificate)
+            if it.host in self.domains_by_name or not it.for_domain
+        }  # fmt: skip
         """The certificates in use. That of a removed domain is used again if the domain is added again."""
         has_private_bucket = any(it.public is False for it in self.buckets.values())
         self.has_private = bool(self.private or self.withheld or has_private_bucket)

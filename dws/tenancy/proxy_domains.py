@@ -14,12 +14,24 @@ from dws.tenancy.records.proxies import domain_scope
 from dws.tenancy.redirects import HOPS_MAX
 
 
+def check_names_free(config: ClusterConfig, domain: Domain) -> None:
+    """Raise Refused if the host name or an alias of a domain belongs to another domain."""
+    for name in (domain.host, *domain.aliases):
+        for other in config.domains.values():
+            if other.host != domain.host and name in other.aliases:
+                raise Refused(f"{name} is an alias of {other.host}; use that name, or first remove the alias")
+        if name != domain.host and name in config.domains:
+            advice = f"first run `dws domain rm {shlex.quote(name)}`"
+            raise Refused(f"{name} cannot be an alias, because it is a domain; {advice}")
+
+
 def domain_for(config: ClusterConfig, proxy: Proxy) -> Domain:
     """Return the domain record for a new proxy. Raises Refused if the domain cannot take the proxy."""
     if (count := sum(map(len, config.proxies.values()))) >= PROXIES_MAX:
         raise Refused(
             f"the cluster has {count} proxies (limit: {PROXIES_MAX}); remove one with `dws proxy rm`"
         )
+    check_names_free(config, Domain(proxy.host))
     host, domain = shlex.quote(proxy.host), config.domain_of(proxy.host)
     if domain and domain.host == proxy.host:
         if domain.is_for_proxies or domain.prefix:

@@ -7,7 +7,7 @@ import pytest
 from dws.errors import BadName, Refused
 from dws.protocol.limits import PROXIES_MAX
 from dws.protocol.messages import ALIVE, DEAD, FrontEndStatus
-from dws.sdk.config_calls import check_gateways_serve
+from dws.sdk.audited import check_gateways_serve
 from dws.sdk.password_review import is_typo
 from dws.tenancy import proxy_domains
 from dws.tenancy.passwords import password_infos, protected_prefixes

@@ -33,6 +33,7 @@ from dws.tenancy.records import (
     bucket_named_by,
     password_in,
 )
+from dws.tenancy.records.domains import DOMAIN_KIND, DROPS_RULES
 from dws.tenancy.records.registry import record_kind
 from dws.tenancy.rewriting import skips_rule
 
@@ -101,6 +102,11 @@ def _may_drop_fields(page: PutPage, catalog: Catalog) -> bool:
     # With another version, the write fails its condition, or it repeats a request that is committed already.
     if stored is None or page.condition not in (ANY, stored.version):
         return False
+    if (domain := catalog.tenants.config.domains.get(page.name)) and domain.needs_0_8:
+        # A client of 0.7.0 drops the unknown fields of a domain that it moves or removes.
+        written = DOMAIN_KIND.document_in(page.name, extra := _extra_in(page))
+        if not (DROPS_RULES in extra or (written and written.needs_0_8)):
+            return True
     return page.packed_extra != stored.packed_extra and skips_rule(page.name, _extra_in(page))
 
 

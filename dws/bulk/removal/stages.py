@@ -73,7 +73,10 @@ class _Removal(EditPlan):
                 await client.revoke_access_key(name, by=by)
         for host in (*reversed(plan.redirects), *plan.domains):
             with suppress(NotInForce):
-                await client.remove_domain(host, by=by, with_certificate=host in plan.certificates)
+                # The files that its rules have guarded are removed too.
+                await client.remove_domain(
+                    host, by=by, with_certificate=host in plan.certificates, allow_public=True
+                )
         yield ()  # An empty bucket gets its audit entry too.
         async for stage in _page_stages(client, target):
             yield stage

@@ -9,15 +9,23 @@ from dws.cli import output, prompts, windows
 from dws.cli.session import Session, client_command, client_options, pass_session
 from dws.cli.tenancy.certificates import explain_certificates
 from dws.cli.times import keep_seconds
+from dws.primitives.plurals import counted
 from dws.primitives.units import is_off
 from dws.tenancy.certificates import CertificateInfo, CertificateState, certificate_document
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import DOMAINS, PROXIES, view_of
-from dws.tenancy.validation import unicode_host
+from dws.tenancy.validation import checked_host, unicode_host
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client
     from dws.tenancy.records import Domain, Proxy
+
+
+_alias_option = click.option(
+    "--alias", "aliases", metavar="HOST", multiple=True,
+    help="A further host name that answers in the same way. Repeatable.",
+)  # fmt: skip
+_LISTINGS_HELP = "Show the entries of a folder that has no index page."
 
 
 @click.group(
@@ -48,6 +56,8 @@ Examples:
 @click.option("--to", metavar="PREFIX", type=windows.page_prefix, help="Serve the pages under PREFIX.")
 @click.option("--redirect-to", metavar="URL", help="Redirect every request to the same path under URL.")
 @click.option("--previews", is_flag=True, help="Give each preview its own name under the wildcard HOST.")
+@_alias_option
+@click.option("--listings", is_flag=True, help=_LISTINGS_HELP)
 @prompts.allow_public_option
 @prompts.allow_secret_option
 @prompts.yes_option
@@ -116,6 +126,7 @@ def _hsts_seconds(text: str) -> int:
     epilog="""\b
 Examples:
   dws domain set shop.example.org --to /shop-2
+  dws domain set shop.example.org --alias www.shop.example.org
   dws domain set shop.example.org --hsts 1y
   dws domain set shop.example.org --hsts off
 """,
@@ -126,20 +137,31 @@ Examples:
     "--hsts", metavar="TIME|off", type=_hsts_seconds,
     help="Make browsers refuse plain HTTP for this host, for this long after each visit.",
 )  # fmt: skip
+@_alias_option
+@click.option("--remove-alias", metavar="HOST", multiple=True, help="Remove an alias. Repeatable.")
+@click.option("--listings/--no-listings", default=None, help=_LISTINGS_HELP)
 @prompts.allow_public_option
 @prompts.allow_secret_option
 @prompts.allow_losses_option
 @client_command
-def set_(session: Session, /, host: str, to: str | None, hsts: int | None, **accepted: Any) -> None:
-    """Change the folder or the settings of a domain. It keeps its proxies, passwords and certificate."""
-    if to is None and hsts is None:
-        raise click.UsageError("nothing to change: pass --to PREFIX or --hsts TIME")
+def set_(
+    session: Session, /, host: str, to: str | None, hsts: int | None, aliases: tuple[str, ...],
+    remove_alias: tuple[str, ...], listings: bool | None, **accepted: Any,
+) -> None:  # fmt: skip
+    """Change a domain's folder or settings. It keeps its rules, proxies, passwords and certificate."""
+    if to is None and hsts is None and listings is None and not (aliases or remove_alias):
+        raise click.UsageError("nothing to change: pass --to PREFIX, --alias HOST, --listings or --hsts TIME")
     with session.client() as client:
+        if aliases or remove_alias:
+            known = [name for it in client.domains() if it.host == checked_host(host) for name in it.aliases]
+            if unknown := (removed := set(map(checked_host, remove_alias))).difference(known):
+                raise click.UsageError(f"{host} has no alias {min(unknown)}; see `dws domain ls`")
+            accepted["aliases"] = [*(it for it in known if it not in removed), *aliases]
         change = prompts.asking(client.set_domain, may_ask=not session.json)
-        changed = change(host, to=to or "", hsts_s=hsts, **accepted)
+        changed = change(host, to=to or "", hsts_s=hsts, listings=listings, **accepted)
     if session.json:
         output.emit_json(view_of(changed))
-    if to:
+    if to or aliases or remove_alias or listings is not None:
         output.say(f"{_host_text(changed)} {output.printable(_target_text(changed))}")
     if hsts is not None:
         output.say(f"HSTS for {_host_text(changed)}: {_hsts_text(changed)}")
@@ -147,12 +169,14 @@ def set_(session: Session, /, host: str, to: str | None, hsts: int | None, **acc
 
 @domain.command(epilog="\b\nExamples:\n  dws domain rm shop.example.org\n")
 @click.argument("host")
+@prompts.allow_public_option
 @client_options
 @pass_session
-def rm(session: Session, /, host: str) -> None:
-    """Remove a domain with its proxies. Its pages stay."""
+def rm(session: Session, /, host: str, allow_public: bool) -> None:
+    """Remove a domain with its rules, aliases and proxies. Its pages stay."""
     with session.client() as client:
-        proxies, removed = _proxies(client), client.remove_domain(host)
+        proxies = _proxies(client)
+        removed = prompts.asking(client.remove_domain)(host, allow_public=allow_public)
         output.say(f"removed the domain {_host_text(removed)}")
         for proxy in proxies.get(removed.host, ()):
             output.say(output.printable(f"removed the proxy {proxy.name}"))
@@ -173,7 +197,10 @@ def _target_text(domain: "Domain", proxies: "Sequence[Proxy]" = ()) -> str:
         f"passes {it.path or 'all paths'} to {', '.join(up.label for up in it.upstreams)}"
         for it in proxies[::-1]
     ]
-    return "; ".join(passed if domain.is_for_proxies and passed else [own, *passed])
+    passed += [f"has {counted(len(domain.rules), 'rule')}"] * bool(domain.rules)
+    parts = passed if domain.is_for_proxies and passed else [own, *passed]
+    parts += ["lists folders"] * domain.listings
+    return "; ".join(parts + [f"also as {unicode_host(it)}" for it in domain.aliases])
 
 
 def _hsts_text(domain: "Domain") -> str:

@@ -1,14 +1,32 @@
-"""The record of a domain, with its rules."""
+"""The record of a domain, with its rules.
 
+A page's metadata holds 4 KiB, so longer rules are stored in `RulePart` records, which are written in the same
+batch. The domain's own page then has one rule that refuses every request, and `ClusterConfig` replaces that
+rule once it has all the parts. So a reader that lacks a part never serves the domain without its guards.
+"""
+
+from collections.abc import Mapping
+from hashlib import sha256
 from typing import Annotated, Final
 
+import msgspec
 from msgspec import Meta, Struct, field
+from msgspec.structs import replace
 
+from dws.errors import BadRequest
+from dws.protocol.limits import KIB
 from dws.protocol.names import CONFIG_PREFIX
 from dws.tenancy.records.kind import Effect, RecordKind, Words, declare
-from dws.tenancy.records.proxies import ProxyUpstream
+from dws.tenancy.records.proxies import HIDDEN, ProxyUpstream
 
 DOMAINS: Final = f"{CONFIG_PREFIX}domains/"
+RULE_PARTS: Final = f"{CONFIG_PREFIX}domain-rules/"
+ALIASES_MAX: Final = 32
+RULES_MAX_BYTES: Final = 64 * KIB
+#: The metadata entry by which a writer shows that it removes a domain's rules or aliases on purpose.
+DROPS_RULES: Final = "drops-rules"
+#: What one page holds. The rest of its metadata is needed for Base64 or for quoting, and for other entries.
+_PAGE_BYTES: Final = 2_560
 
 
 class Rule(Struct, frozen=True, omit_defaults=True, kw_only=True, forbid_unknown_fields=True):
@@ -104,6 +122,7 @@ class Domain(Struct, frozen=True, omit_defaults=True):
         is_for_proxies: True if the domain has no folder, and only its proxies and rules answer.
         aliases: Further host names that answer exactly as `host` does.
         listings: True if a folder without an index page shows its entries.
+        rule_parts: The number and the digest of the parts that have the rules, until those are joined.
     """
 
     host: str
@@ -116,6 +135,12 @@ class Domain(Struct, frozen=True, omit_defaults=True):
     rules: tuple[Rule, ...] = ()
     aliases: tuple[str, ...] = ()
     listings: bool = False
+    rule_parts: tuple[int, str] | None = None
+
+    @property
+    def needs_0_8(self) -> bool:
+        """True if the domain has settings that a node or a client of 0.7.0 would ignore or drop."""
+        return bool(self.rules or self.aliases or self.listings)
 
     @property
     def is_for_previews(self) -> bool:
@@ -124,6 +149,48 @@ class Domain(Struct, frozen=True, omit_defaults=True):
     @property
     def target(self) -> str:
         return self.prefix or self.redirect_to or ("proxies" if self.is_for_proxies else "previews")
+
+
+class RulePart(Struct, frozen=True, omit_defaults=True):
+    """A piece of the JSON list of a domain's rules."""
+
+    host: str
+    number: int
+    data: bytes = b""
+    removed_at: float = 0.0
+
+
+def split_domain(domain: Domain) -> tuple[Domain, list[RulePart]]:
+    """Return the records that store a domain. Raises BadRequest if it is too large."""
+    if len(msgspec.json.encode(domain)) <= _PAGE_BYTES or not domain.rules or domain.rule_parts:
+        return domain, []
+    if len(data := msgspec.json.encode(domain.rules)) > RULES_MAX_BYTES:
+        raise BadRequest(
+            f"the rules of {domain.host} take {len(data):,} bytes (limit: {RULES_MAX_BYTES:,}); combine rules"
+            " with `*` and `:splat`, or move redirects and long bodies into the site's files"
+        )
+    starts = enumerate(range(0, len(data), _PAGE_BYTES))
+    parts = [RulePart(domain.host, number, data[at : at + _PAGE_BYTES]) for number, at in starts]
+    closed = (Rule(block=True, status=503),)
+    return replace(domain, rules=closed, rule_parts=(len(parts), sha256(data).hexdigest())), parts
+
+
+def joined_domain(domain: Domain, records: Mapping[str, object]) -> Domain:
+    """Return a domain with the rules from its parts, or unchanged if the `records` lack one of them."""
+    if domain.rule_parts is None:
+        return domain
+    count, digest = domain.rule_parts
+    parts = (records.get(_part_page(RulePart(domain.host, it))) for it in range(min(count, len(records))))
+    data = b"".join(it.data for it in parts if isinstance(it, RulePart))
+    try:
+        rules = msgspec.json.decode(data, type=tuple[Rule, ...])
+    except msgspec.DecodeError:
+        return domain
+    return replace(domain, rules=rules, rule_parts=None) if sha256(data).hexdigest() == digest else domain
+
+
+def _part_page(part: RulePart) -> str:
+    return f"{RULE_PARTS}{part.host}/{part.number}"
 
 
 def domain_in_use(bucket: str, host: str) -> str:
@@ -141,7 +208,19 @@ def _view(domain: Domain) -> dict[str, object]:
         "proxies": domain.is_for_proxies,
         "hsts_s": domain.hsts_s,
         "created_at": domain.created_at,
+        "aliases": list(domain.aliases),
+        "listings": domain.listings,
+        "rules": list(map(rule_view, domain.rules)),
     }
+
+
+def rule_view(rule: Rule) -> dict[str, object]:
+    """Return the keys of a rule that are set, without the hashes of passwords and request headers' values."""
+    shown = replace(
+        rule, passwords=dict.fromkeys(rule.passwords, HIDDEN), upstreams=(), login_upstreams=(),
+        request_headers=dict.fromkeys(rule.request_headers, HIDDEN),
+    )  # fmt: skip
+    return {"path": rule.path, **msgspec.json.decode(msgspec.json.encode(shown))}
 
 
 def _reversals(domain: Domain, changes: str) -> list[Words]:
@@ -170,5 +249,16 @@ DOMAIN_KIND: Final[RecordKind[Domain]] = declare(
         view=_view,
         subject="domain",
         reversals=_reversals,
+    )
+)
+declare(
+    RecordKind[RulePart](
+        prefix=RULE_PARTS,
+        record_type=RulePart,
+        page=_part_page,
+        effect=Effect.PUBLISHES,
+        omits_required=True,
+        is_disposable=True,
+        describe=lambda it: f"part {it.number + 1} of the rules of the domain {it.host!r}",
     )
 )

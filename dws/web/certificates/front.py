@@ -59,7 +59,7 @@ class RetryTrigger:
 
     def note(self, host: str) -> None:
         """Remember a visit. Made-up names cannot fill the memory."""
-        if host in self._watch.config.domains or host in self._own_hosts:
+        if host in self._watch.config.domains_by_name or host in self._own_hosts:
             self._visited.add(host)
         elif self._previews is not None:
             self._previews.note_visit(host)

@@ -115,12 +115,12 @@ class Issuer:
         usable, now = usable_certificates(config, self._identity.public.decode()), time.time()
         budget = self._previews.budget
         previews = (it for it in budget.hosts if budget.attempting(it, now, is_renewal=it in usable))
-        hosts = {*config.domains, *self._own_hosts, *previews} - self._running.keys()
+        hosts = {*config.domains_by_name, *self._own_hosts, *previews} - self._running.keys()
         current = ((host, certificate_for(usable, host)) for host in hosts)
         return {host: it for host, it in current if needs_order(host, it, now)}
 
     def _is_preview(self, host: str) -> bool:
-        return host not in self._watch.config.domains and host not in self._own_hosts
+        return host not in self._watch.config.domains_by_name and host not in self._own_hosts
 
     async def _attempt(self, order: Order, version: int, current: HostCertificate | None) -> None:
         is_preview = self._is_preview(order.host)

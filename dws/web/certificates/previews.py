@@ -162,4 +162,5 @@ class PreviewCertificates:
 
 def _is_operators(config: ClusterConfig, host: str) -> bool:
     """Return True if an operator has made a name a domain, or has attached its certificate."""
-    return host in config.domains or (host in config.certificates and not config.certificates[host].directory)
+    is_attached = host in config.certificates and not config.certificates[host].directory
+    return is_attached or host in config.domains_by_name

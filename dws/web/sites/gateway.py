@@ -313,7 +313,8 @@ class Gateway(Application):
         The host name of an existing preview counts, within the budget for previews.
         """
         host = host_name(parse_qs(request.query_string).get("domain", [""])[0])
-        is_known = "*" not in host and (host in self.link.watch.config.domains or host in self._public_hosts)
+        domains = self.link.watch.config.domains_by_name
+        is_known = "*" not in host and (host in domains or host in self._public_hosts)
         if not host:
             refuse(request, 400, TEXT_HEADERS, "the query must have a host name: ?domain=NAME")
         elif is_known or await self._previews.admit_for_proxy(host):

@@ -1,0 +1,194 @@
+"""Checks a change of a domain's record, and reviews it for hazards. There is no I/O."""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from ipaddress import ip_network
+from urllib.parse import unquote, urlsplit
+
+from msgspec.structs import replace
+
+from dws.access.password_settings import setting_for
+from dws.access.visibility import is_listable, published_at, visibility
+from dws.errors import BadRequest, Refused
+from dws.hazards import Hazard, exposure
+from dws.protocol.limits import PROXIES_MAX
+from dws.routing.admission import parse_login
+from dws.routing.rules import proxy_of, rule_proxies, split_upstream
+from dws.routing.table import compile_table
+from dws.routing.validation import blaming, checked_rules, takes_all
+from dws.tenancy.config import ClusterConfig, top_folder
+from dws.tenancy.passwords import overlap, password_prefix
+from dws.tenancy.proxies import checked_proxy, checked_upstreams, pinned
+from dws.tenancy.proxy_domains import check_names_free
+from dws.tenancy.records import Domain, ProxyUpstream, Rule
+from dws.tenancy.records.domains import ALIASES_MAX, split_domain
+from dws.tenancy.validation import checked_host
+
+
+def checked_domain(config: ClusterConfig, domain: Domain, host_ids: Mapping[str, str]) -> Domain:
+    """Return a domain as it is stored, with its upstreams assigned to hosts. `config` has its earlier record.
+
+    Raises RuleError, BadRequest or Refused.
+    """
+    if isinstance(domain.aliases, str):
+        raise TypeError(f"expected a list of aliases, such as [{domain.aliases[:80]!r}], not a str")
+    aliases = tuple(dict.fromkeys(it for it in map(checked_host, domain.aliases) if it != domain.host))
+    if len(aliases) > ALIASES_MAX:
+        raise BadRequest(f"{domain.host} has {len(aliases)} aliases (limit: {ALIASES_MAX}); use a wildcard")
+    if aliases and domain.is_for_previews:
+        raise BadRequest("a preview domain cannot have aliases; add another preview domain")
+    if domain.listings and not domain.prefix:
+        raise BadRequest(f"{domain.host} has no folder to list; give it a site, or leave out the listings")
+    if urlsplit(domain.redirect_to).hostname in aliases:
+        raise BadRequest(f"{domain.host} cannot redirect to its own alias")
+    old = config.domains.get(domain.host)
+    rules = tuple(
+        _with_hosts(domain.host, index, rule, old.rules if old else (), host_ids)
+        for index, rule in enumerate(checked_rules(domain.rules))
+    )
+    domain = replace(domain, aliases=aliases, rules=rules)
+    if domain != old:
+        check_names_free(config, domain)
+        split_domain(domain)
+        if rule_proxies([domain]):
+            of_rules = rule_proxies((config.domains | {domain.host: domain}).values())
+            if (count := len(of_rules) + sum(map(len, config.proxies.values()))) > PROXIES_MAX:
+                raise Refused(f"the cluster would have {count} proxies (limit: {PROXIES_MAX}); remove some")
+    return domain
+
+
+def _with_hosts(host: str, index: int, rule: Rule, earlier: Sequence[Rule], ids: Mapping[str, str]) -> Rule:
+    """Return a rule with the hosts of its upstreams. A known upstream keeps its host, even if it is down."""
+
+    def assigned(addresses: Sequence[str]) -> tuple[ProxyUpstream, ...]:
+        parsed, alike = checked_upstreams(addresses, host), (it for it in earlier if it.on == rule.on)
+        urls = {it.url for it in parsed}
+        known = [up for it in alike for up in it.upstreams + it.login_upstreams if up.url in urls]
+        try:
+            return pinned(parsed, ids, () if urls == {it.url for it in known} else rule.on, earlier=known)
+        except Refused as error:
+            raise ValueError(str(error).replace("--on HOST", "--on").replace("--on", "`on`")) from None
+
+    with blaming(index, "on" if rule.on else "forward_auth"):
+        logins = assigned([parse_login(rule.forward_auth)[0].url]) if rule.forward_auth else ()
+    with blaming(index, "proxy"):
+        upstreams = assigned([split_upstream(it)[0] for it in rule.proxy])
+        rule = replace(rule, upstreams=upstreams, login_upstreams=logins)
+        if rule.proxy:
+            checked_proxy(proxy_of(host, rule))
+    return rule
+
+
+def rule_hazards(before: ClusterConfig, after: ClusterConfig, host: str) -> list[Hazard]:
+    """Return what a change of one domain would expose. The domain may be missing in either configuration."""
+    old, new, hazards = before.domains.get(host), after.domains.get(host), []
+    rules = new.rules if new else ()
+    # Without the domain, a rate limit has nothing left to protect.
+    guarding = [it for it in old.rules if (it.has_guard if new else it.restricts)] if old else []
+    if lifted := [f"{host}{it.path}" for it in guarding if not _is_kept(it, rules)]:
+        text = "this would lift or weaken the guards of these paths"
+        hazards.append(exposure(text, "keep their rules", lifted))
+    if old and new and (exempt := [f"{host}{it.path}" for it in _new_exemptions(before, old, new)]):
+        hazards.append(exposure("these paths would no longer need a password", "keep the password", exempt))
+    if moved := sorted(_names_losing_guards(before, after, old, new)):
+        text = "another domain, which lacks their guards, would answer for these host names"
+        hazards.append(exposure(text, "give it the same rules", moved))
+    if new and new.prefix:
+        hazards += bypass_hazards(before, after, new.prefix)
+    if old and new and old.prefix and new.listings and not old.listings and _is_unlisted(after, new):
+        text = f"listings would show everyone the names of the files in {new.prefix}"
+        hazards.append(exposure(text, "first protect the domain with a password or a rule"))
+    return hazards
+
+
+def _is_kept(rule: Rule, rules: Sequence[Rule]) -> bool:
+    """Return True if some `rules` stop every request that the guards of one rule stop."""
+    if rule in rules:
+        return True
+    wider = [it for it in rules if it.has_guard and takes_all(it, rule)]
+    keeps: dict[str, Callable[[Rule], object]] = {
+        "block": lambda it: False,
+        "allow": lambda it: it.allow and _are_within(it.allow, rule.allow),
+        "deny": lambda it: _are_within(rule.deny, it.deny),
+        "forward_auth": lambda it: it.forward_auth == rule.forward_auth,
+        "rate_limit": lambda it: it.rate_limit,
+        "passwords": lambda it: it.passwords,
+    }
+    is_blocked = any(it.block for it in wider)
+    return is_blocked or all(any(map(keep, wider)) for key, keep in keeps.items() if getattr(rule, key))
+
+
+def _are_within(inner: Sequence[str], outer: Sequence[str]) -> bool:
+    networks = [ip_network(it) for it in outer]
+    return all(any(it[0] in other and it[-1] in other for other in networks) for it in map(ip_network, inner))
+
+
+def _new_exemptions(config: ClusterConfig, old: Domain, new: Domain) -> Iterator[Rule]:
+    """Yield the rules that exempt more requests from a domain's passwords than before."""
+    earlier, root = [it for it in old.rules if it.no_password], password_prefix(old, "")
+    if any(it.passwords for it in old.rules) or any(overlap(it, root) for it, _ in config.passwords):
+        for rule in new.rules:
+            if rule.no_password and not any(takes_all(it, rule) for it in earlier):
+                yield rule
+
+
+def _names_losing_guards(
+    before: ClusterConfig, after: ClusterConfig, old: Domain | None, new: Domain | None
+) -> Iterator[str]:
+    """Yield the host names that pass to another domain with the same files but without their guards."""
+    for name in {name for it in (old, new) if it for name in (it.host, *it.aliases)}:
+        was, now = before.domain_of(name), after.domain_of(name)
+        if was and now and was.host != now.host and not now.redirect_to:
+            is_same_site = not (was.prefix and now.prefix) or overlap(was.prefix, now.prefix)
+            if is_same_site and not all(_is_kept(it, now.rules) for it in was.rules if it.restricts):
+                yield name
+
+
+def bypass_hazards(before: ClusterConfig, after: ClusterConfig, folder: str) -> list[Hazard]:
+    """Return a hazard if a change lets anyone read, at another address, files that a domain's rule guards."""
+    found = set(_bypasses(after, folder))
+    if not (found and (new := sorted(found.difference(_bypasses(before, folder))))):
+        return []
+    text = "a rule guards these paths, but anyone could read their files at another address"
+    return [exposure(text, "keep the folder private, and give all its domains the same guards", new)]
+
+
+def _bypasses(config: ClusterConfig, folder: str) -> Iterator[str]:
+    """Yield each guarded path of the domains around a folder, with an address that does not guard it."""
+    by_folder = config.domains_by_folder
+    tops = by_folder if folder == "/" else {top_folder(folder), ""}
+    nearby = [it for top in tops for it in by_folder.get(top, ())]
+    for domain in (it for it in nearby if it.rules and overlap(it.prefix, folder)):
+        root = domain.prefix[:-1]
+        # `-` stands for any file: one that a rule names, or one in the folder of another domain.
+        paths = {unquote(it.path.replace("*", "-")) for it in domain.rules if it.restricts}
+        paths |= {f"{it.prefix[len(root) :]}-" for it in nearby if it.prefix.startswith(domain.prefix)}
+        for path in paths:
+            rules, is_file = _reading(config, domain.host, path)
+            for way in _open_at(config, root + path) if rules and is_file else ():
+                yield from (f"{domain.host}{it.path} (at {way})" for it in rules)
+
+
+def _open_at(config: ClusterConfig, name: str) -> Iterator[str]:
+    """Yield the addresses at which anyone can read a page."""
+    if setting_for(config, name):
+        return
+    if visibility(config, name).is_open:
+        yield "the gateway's own address"
+    for domain in (config.domains[it] for it in published_at(config, name)):
+        if _reading(config, domain.host, name[len(domain.prefix) - 1 :]) == ([], True):
+            yield domain.host
+
+
+def _reading(config: ClusterConfig, host: str, path: str) -> tuple[list[Rule], bool]:
+    """Return the rules that restrict a plain GET of a path, and whether the site's files answer it."""
+    table = compile_table(config, host, ())
+    unmet = table.rules.unmet("GET", host, lambda name: ())
+    has_action = any(it.rule.has_action for it, _ in table.rules.matching(path, unmet))
+    rules = [it.rule for it in table.rules.guarding([path], unmet) if it.rule.restricts]
+    return rules, not (has_action or table.backend_at(path))
+
+
+def _is_unlisted(config: ClusterConfig, domain: Domain) -> bool:
+    """Return True if anyone can visit a domain, but nobody could list its folder so far."""
+    is_protected = setting_for(config, domain.prefix) or _reading(config, domain.host, "/")[0]
+    return not (is_protected or is_listable(config, domain.prefix))
