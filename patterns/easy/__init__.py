@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from patterns.easy.results import AsyncJob as AsyncJob
     from patterns.easy.results import FailedJob as FailedJob
     from patterns.easy.results import Job as Job
+    from patterns.easy.results import WaitingJob as WaitingJob
     from patterns.easy.service import AsyncClient as AsyncClient
     from patterns.easy.service import AsyncService as AsyncService
     from patterns.easy.service import Client as Client
@@ -56,7 +57,7 @@ _EXPORTS: Final = {
     "lock": ("AsyncLock", "Lock", "LockLost", "LockServer"),
     "presence": ("AsyncPresence", "Change", "Presence", "PresenceServer"),
     "publisher": ("AsyncPublisher", "Publisher"),
-    "results": ("AsyncJob", "FailedJob", "Job"),
+    "results": ("AsyncJob", "FailedJob", "Job", "WaitingJob"),
     "service": ("AsyncClient", "AsyncService", "Client", "Service"),
     "subscriber": ("AsyncSubscriber", "Subscriber"),
     "values": ("GiveUp", "HandlerError"),

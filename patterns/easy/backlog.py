@@ -21,6 +21,8 @@ Guarantees
   - A failed or cancelled job can be replaced by a new job with the same id. Workers know a job by its run id,
     which equals its id unless it replaced another job. The earlier job may still be running, and the run id
     keeps its result and its abort apart from those of the new job.
+  - A job with a `Schedule` stays delayed until it is cancelled, and starts a new job at each of its times,
+    unless the previous one is unfinished. It starts only one job for all the times that it has missed.
 A job may run more than once: a silent worker may be alive, or a worker may die just before reporting. Jobs
 must therefore be idempotent. The first report wins.
 """
@@ -38,7 +40,7 @@ from typing import Final, NamedTuple
 from patterns import heartbeat
 from patterns.easy.capacity import Capacity
 from patterns.easy.outcomes import CANCELLED, RESULTS_MAX_BYTES, Finished, Outcomes, is_failure
-from patterns.easy.values import is_error, is_given_up, method_of, pack_error, pack_failure
+from patterns.easy.values import is_error, is_given_up, method_of, pack, pack_error, pack_failure
 from patterns.errors import LocalError
 
 #: Workers that start together, or reconnect to a restarted queue, arrive within this time of each other.
@@ -52,6 +54,12 @@ RECONNECT_S: Final = 2.0
 #: A job that is assigned this long after a worker's last heartbeat has not started on that worker.
 _FROZEN_S: Final = 1.0
 _RETRY_MAX_S: Final = 300.0
+#: A job that has run for this long, and has unfinished subjobs, is presumed to wait for them.
+BLOCKED_S: Final = 5.0
+#: The default limit on the size of the unfinished jobs in memory.
+JOBS_MAX_BYTES: Final = 512 << 20
+#: The ids of the jobs that a periodic job starts begin with this many bytes of its own id.
+SERIES_BYTES: Final = 8
 _NO_JOBS: Final[Mapping[bytes, float]] = MappingProxyType({})
 #: The error kind of the notice that a job is waiting because no worker offers its task.
 NO_WORKER: Final = "NoWorker"
@@ -111,7 +119,31 @@ class Warn(NamedTuple):
     text: str
 
 
-Effect = Give | Dismiss | Retry | End | Forget | Refuse | Warn
+class Repeat(NamedTuple):
+    """An instruction to the job queue server: add a new job with the call and options of a periodic job."""
+
+    job: bytes
+    call: bytes
+    tries: int | None
+    time_limit_s: float | None
+
+
+Effect = Give | Dismiss | Retry | End | Forget | Refuse | Warn | Repeat
+
+
+class Schedule(NamedTuple):
+    """The times of a periodic job: the Unix times that are `offset_s` after a multiple of `every_s`."""
+
+    every_s: float
+    offset_s: float
+
+
+class Progress(NamedTuple):
+    """What changes while a job is unfinished. `due_at` is the end of its delay or retry backoff, if any."""
+
+    failures: int
+    workers_lost: int
+    due_at: float | None
 
 
 def _hashed_id(name: bytes) -> bytes:
@@ -135,25 +167,33 @@ class Isolation(IntEnum):
 
 class _Job:
     __slots__ = (
-        "call", "is_delayed", "is_wait_reported", "isolation", "pause_s", "run", "started_at", "task",
-        "time_limit_s", "tries", "tries_left", "turn", "worker", "workers_lost",
+        "call", "failures", "is_delayed", "is_wait_reported", "isolation", "number", "parent", "run",
+        "schedule", "started_at", "stored_bytes", "subjobs", "task", "time_limit_s", "tries", "turn",
+        "worker", "workers_lost",
     )  # fmt: skip
 
     def __init__(
-        self, run: bytes, call: bytes, tries: int | None, tries_max: int, pause_s: float,
-        time_limit_s: float | None,
+        self, run: bytes, call: bytes, tries: int | None, time_limit_s: float | None,
+        schedule: Schedule | None,
     ) -> None:  # fmt: skip
         self.run = run
         self.call = call
         self.tries = tries
         self.time_limit_s = time_limit_s
+        self.schedule = schedule
+        # The size of the rest of the call, which only the queue's file holds.
+        self.stored_bytes = 0
+        # The job's position in the order of submission.
+        self.number = 0
+        # The run id of the job that submitted this one, and the number of this job's own unfinished subjobs.
+        self.parent = b""
+        self.subjobs = 0
         self.is_delayed = False
         # True once the job's producers have been told that no worker offers its task.
         self.is_wait_reported = False
         self.isolation = Isolation.NONE
         self.task = method_of(call)
-        self.tries_left = tries or tries_max
-        self.pause_s = min(pause_s, _RETRY_MAX_S)
+        self.failures = 0
         self.workers_lost = 0
         self.worker: bytes | None = None
         self.started_at = 0.0
@@ -195,12 +235,18 @@ class _Worker:
 
 
 class Backlog:
-    """The job queue's state machine: tracks jobs and workers, and returns instructions for the server."""
+    """The job queue's state machine: tracks jobs and workers, and returns instructions for the server.
+
+    If the server `has_file`, the calls that it gets back are cut off after the task name.
+    """
 
     def __init__(
         self, jobs_max: int, results_max: int, tries_max: int, retry_after_s: float, lost_after_s: float,
         overflow_max: int = 0, results_max_bytes: int = RESULTS_MAX_BYTES,
+        jobs_max_bytes: int = JOBS_MAX_BYTES, *, has_file: bool = False,
     ) -> None:  # fmt: skip
+        self._has_file = has_file
+        self._free_bytes = self._jobs_max_bytes = jobs_max_bytes
         self._capacity = Capacity(jobs_max, overflow_max, self._unoffered)
         self._tries_max = tries_max
         self._retry_after_s = retry_after_s
@@ -240,7 +286,10 @@ class Backlog:
 
     def has_room(self, parent: bytes = b"", task: str | None = None, *, is_delayed: bool = False) -> bool:
         """Return True if a job can be added. `parent` is the run id of the job that submits it, if any."""
-        return self._capacity.has_room(task, is_delayed=is_delayed, may_overflow=parent in self._runs)
+        may_overflow = parent in self._runs
+        if self._free_bytes + may_overflow * self._jobs_max_bytes <= 0:
+            return False
+        return self._capacity.has_room(task, is_delayed=is_delayed, may_overflow=may_overflow)
 
     def outcome(self, job: bytes) -> bytes | None:
         return finished.outcome if (finished := self._outcomes.get(job)) else None
@@ -252,11 +301,25 @@ class Backlog:
         """Yield the failed jobs whose number is lower than `before`, newest first."""
         return self._outcomes.failures(before)
 
+    def waiting(self, after: int) -> Iterator[tuple[bytes, int, bytes, Schedule | None, Progress]]:
+        """Yield the id, number, call, schedule and progress of each job after this number with no worker."""
+        for job, each in self._jobs.items():
+            if each.number > after and each.worker is None:
+                yield job, each.number, each.call, each.schedule, self._progress(job)
+
+    def progress(self, job: bytes) -> Progress | None:
+        """Return the progress of an unfinished job, or None for any other job."""
+        return self._progress(job) if job in self._jobs else None
+
     def accepts(self, job: bytes, *, may_replace: bool) -> bool:
         """Return True if `add` would treat a job with this id as a new one."""
         if finished := self._outcomes.get(job):
             return may_replace and self._outcomes.is_unsuccessful(finished.run)
-        return job not in self._jobs
+        return job not in self._jobs or (may_replace and self._jobs[job].schedule is not None)
+
+    def job_id(self, run: bytes) -> bytes:
+        """Return the id of the unfinished job that workers know by this run id."""
+        return self._runs.get(run, run)
 
     def run_id(self, job: bytes) -> bytes:
         """Return the id under which workers know an unfinished job."""
@@ -273,6 +336,7 @@ class Backlog:
     def add(
         self, job: bytes, call: bytes, now: float, tries: int | None = None, *, delay_s: float = 0.0,
         time_limit_s: float | None = None, parent: bytes = b"", may_replace: bool = False,
+        schedule: Schedule | None = None,
     ) -> list[Effect]:  # fmt: skip
         """Queue a job, unless its id is already known.
 
@@ -281,7 +345,8 @@ class Backlog:
             delay_s: How long to wait before the job may start.
             time_limit_s: How long one attempt may take.
             parent: The run id of the job that submits this one, if any.
-            may_replace: Replace a failed or cancelled job with the same id.
+            may_replace: Replace a failed, cancelled or periodic job with the same id.
+            schedule: Makes the job periodic. `delay_s` must then end at the first of its times.
 
         Raises:
             LocalError: The queue is full.
@@ -291,10 +356,23 @@ class Backlog:
             return []
         if not self.has_room(parent, method_of(call), is_delayed=delay_s > 0):
             raise self._full()
-        is_replacing = job in self
-        run = _hashed_id(self._outcomes.remove(job).run) if is_replacing else job
-        self._insert(job, run, call, now, tries, delay_s, time_limit_s, is_held=now < self._new_held_until)
-        return [Forget(job), *self._serve(now)] if is_replacing else self._serve(now)
+        replaced = self._jobs.get(job) or self._outcomes.get(job)
+        if isinstance(replaced, _Job) and replaced.schedule == schedule:
+            delay_s = self._timers[job] - now  # a submission just at that time must not skip or repeat it
+        self.discard(job)
+        each = _Job(_hashed_id(replaced.run) if replaced else job, call, tries, time_limit_s, schedule)
+        if parent in self._runs:
+            each.parent = parent
+            self._jobs[self._runs[parent]].subjobs += 1
+        self._insert(job, each, now, delay_s, is_held=now < self._new_held_until)
+        return [Forget(job), *self._serve(now)] if replaced else self._serve(now)
+
+    def discard(self, job: bytes) -> None:
+        """Forget a job, if it is known, without an outcome. No worker may have received it."""
+        if job in self._jobs:
+            self._remove(job)
+        elif job in self:
+            self._outcomes.remove(job)
 
     def expect_resubmissions(self, started_at: float) -> None:
         """Hold back the jobs that are added within RECONNECT_S of the queue's start.
@@ -306,6 +384,7 @@ class Backlog:
     def restore(
         self, job: bytes, call: bytes, outcome: bytes | None, now: float, tries: int | None = None, *,
         delay_s: float = 0.0, time_limit_s: float | None = None, was_running: bool = False, run: bytes = b"",
+        failures: int = 0, workers_lost: int = 0, schedule: Schedule | None = None,
     ) -> None:  # fmt: skip
         """Reload a job after a restart, before workers connect. Raises LocalError if the queue is full.
 
@@ -317,11 +396,15 @@ class Backlog:
         if len(self._jobs) >= self._capacity.total_max:
             raise self._full()
         self._held_until = now + self._lost_after_s
-        self._insert(job, run or job, call, now, tries, delay_s, time_limit_s, is_held=was_running)
+        each = _Job(run or job, call, tries, time_limit_s, schedule)
+        each.failures, each.workers_lost = failures, workers_lost
+        each.isolation = Isolation(min(workers_lost, Isolation.ALONE))
+        self._insert(job, each, now, delay_s, is_held=was_running)
 
     def restore_finished(self, job: bytes, finished: Finished) -> None:
         """Reload a finished job, lowest number first. The limits apply once the next job finishes."""
-        self._outcomes.add(job, finished)
+        call, stored_bytes = self._split(finished.call)
+        self._outcomes.add(job, finished._replace(call=call, stored_bytes=stored_bytes))
 
     def cancel(self, job: bytes, now: float) -> list[Effect]:
         """End an unfinished job with the outcome CANCELLED. If it is running, its worker must abort it."""
@@ -385,12 +468,12 @@ class Backlog:
             return self._end(job, outcome, traceback) + self._serve(now)
         if each.worker != worker and job not in self._held:
             return []  # the job has been reassigned
-        each.tries_left -= 1
-        if not each.tries_left:
+        backoff_s = min(self._retry_after_s * 2 ** min(each.failures, 64), _RETRY_MAX_S)
+        each.failures += 1
+        if each.failures >= (each.tries or self._tries_max):
             return self._end(job, outcome, traceback) + self._serve(now)
         self._withdraw(job)
-        self._set_timer(job, now + each.pause_s)
-        each.pause_s = min(2 * each.pause_s, _RETRY_MAX_S)
+        self._set_timer(job, now + backoff_s)
         each.workers_lost, each.isolation = 0, Isolation.NONE
         return [Retry(job, outcome), *self._serve(now)]
 
@@ -417,7 +500,7 @@ class Backlog:
             due_at, job = heapq.heappop(self._timer_heap)
             if self._timers.get(job) == due_at:
                 del self._timers[job]
-                effects += self._on_timer(job) + self._serve(now)
+                effects += self._on_timer(job, due_at, now) + self._serve(now)
         if self._check_at is not None and now >= self._check_at:
             effects += self._check_offers(now, awaited)
         return effects
@@ -427,16 +510,25 @@ class Backlog:
         times.append(self._held_until if self._held else None)
         return min((at for at in times if at is not None), default=None)
 
+    def _progress(self, job: bytes) -> Progress:
+        each = self._jobs[job]
+        return Progress(each.failures, each.workers_lost, None if each.worker else self._timers.get(job))
+
     def _full(self) -> LocalError:
         return LocalError(f"the job queue is full (limit: {self._capacity.jobs_max} unfinished jobs)")
 
-    def _insert(
-        self, job: bytes, run: bytes, call: bytes, now: float, tries: int | None, delay_s: float,
-        time_limit_s: float | None, *, is_held: bool,
-    ) -> None:  # fmt: skip
-        each = self._jobs[job] = _Job(run, call, tries, self._tries_max, self._retry_after_s, time_limit_s)
-        self._runs[run] = job
-        each.is_delayed = delay_s > 0
+    def _split(self, call: bytes) -> tuple[bytes, int]:
+        """Return the part of a call that stays in memory, and the size of the rest."""
+        kept = pack([method_of(call)]) if self._has_file and call else call
+        return kept, len(call) - len(kept)
+
+    def _insert(self, job: bytes, each: _Job, now: float, delay_s: float, *, is_held: bool) -> None:
+        self._jobs[job] = each
+        self._runs[each.run] = job
+        each.number = next(self._turns)
+        each.call, each.stored_bytes = self._split(each.call)
+        self._free_bytes -= len(each.call)
+        each.is_delayed = delay_s > 0 or each.schedule is not None
         if each.is_delayed:
             self._set_timer(job, now + delay_s)
         elif is_held:
@@ -515,8 +607,14 @@ class Backlog:
         self._timers[job] = due_at
         heapq.heappush(self._timer_heap, (due_at, job))
 
-    def _on_timer(self, job: bytes) -> list[Effect]:
+    def _on_timer(self, job: bytes, due_at: float, now: float) -> list[Effect]:
         each = self._jobs[job]
+        if each.schedule is not None:
+            every_s = each.schedule.every_s
+            self._set_timer(job, now + every_s - (now - due_at) % every_s)
+            if any(other.startswith(job[:SERIES_BYTES]) for other in self._jobs if other != job):
+                return [Warn(f"skipped a run of the periodic task {each.task!r}: its last run is unfinished")]
+            return [Repeat(job, each.call, each.tries, each.time_limit_s)]
         if each.worker is None:
             self._end_delay(each)
             self._enqueue(job)
@@ -603,9 +701,18 @@ class Backlog:
             missing -= set(worker.supported_of(missing))
         return missing
 
+    def _is_blocked(self, worker: _Worker, now: float) -> bool:
+        """Return True if a worker is full of jobs that seem to wait for their subjobs."""
+        jobs = [self._jobs[job] for job in worker.jobs]
+        return sum(each.subjobs > 0 and now >= each.started_at + BLOCKED_S for each in jobs) >= worker.room
+
     def _check_offers(self, now: float, awaited: Container[bytes]) -> list[Effect]:
-        """Report the jobs whose task no worker offers, and fail those that have waited for ABSENT_S."""
-        tasks = self._unoffered(task for waiting in self._waiting.values() for task in waiting)
+        """Report the jobs that no worker can start. Fail those whose task is not offered for ABSENT_S."""
+        tasks = {task for waiting in self._waiting.values() for task in waiting if self._workers}
+        for worker in self._workers.values():
+            if not self._is_blocked(worker, now):
+                tasks -= set(worker.supported_of(tasks))
+        unoffered = self._unoffered(tasks)
         jobs = [job for waiting in self._waiting.values() for task in tasks for job in waiting.get(task, ())]
         self._unoffered_since = {job: self._unoffered_since.get(job, now) for job in jobs}
         self._logged_tasks &= tasks
@@ -617,12 +724,17 @@ class Backlog:
                 continue
             each = self._jobs[job]
             problem = f"unknown task {each.task!r}; available: {offered or 'none'}"
-            if now >= since + ABSENT_S:
+            if each.task in unoffered and now >= since + ABSENT_S:
                 outcome = pack_error(LookupError(problem))
                 _, *forgotten = self._end(job, outcome)
                 effects += [Refuse(job, each.task, outcome), *forgotten]
                 continue
             notice = f"{problem}; its jobs wait up to {ABSENT_S:g} s for a worker that offers it"
+            if each.task not in unoffered:
+                notice = (
+                    f"jobs of the task {each.task!r} cannot start, because all its workers are full of jobs "
+                    "with unfinished subjobs; if those wait for results, give the subjobs their own worker"
+                )
             if each.task not in self._logged_tasks:
                 self._logged_tasks.add(each.task)
                 effects.append(Warn(notice))
@@ -631,12 +743,20 @@ class Backlog:
                 effects.append(Retry(job, pack_failure(NO_WORKER, notice)))
         return effects
 
-    def _end(self, job: bytes, outcome: bytes, traceback: str = "") -> list[Effect]:
+    def _remove(self, job: bytes) -> _Job:
         self._withdraw(job)
         each = self._jobs.pop(job)
         del self._runs[each.run]
         self._capacity.count(each.task, -1, is_delayed=each.is_delayed)
-        details = (each.call, each.tries, each.time_limit_s, traceback) if is_failure(outcome) else ()
+        self._free_bytes += len(each.call)
+        if each.parent in self._runs:
+            self._jobs[self._runs[each.parent]].subjobs -= 1
+        return each
+
+    def _end(self, job: bytes, outcome: bytes, traceback: str = "") -> list[Effect]:
+        each = self._remove(job)
+        kept = each.call, each.tries, each.time_limit_s, traceback, each.stored_bytes
+        details = kept if is_failure(outcome) else ()
         finished = Finished(outcome, self._outcomes.next_number, each.run, *details)
         return [End(job, outcome), *self._keep(job, finished)]
 

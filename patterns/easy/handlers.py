@@ -15,7 +15,7 @@ from functools import partial
 from math import inf
 from threading import Thread, current_thread, main_thread
 from types import MappingProxyType
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, ClassVar, Final, NamedTuple, Protocol
 
 from patterns.easy.aborts import Abortable, JobAborted
 from patterns.easy.arguments import at_least
@@ -23,7 +23,7 @@ from patterns.easy.drain import GRACE_S
 from patterns.easy.keys import Key
 from patterns.easy.loops import AsyncioLoop, Loop, ThreadLoop, Work
 from patterns.easy.servers import InAsyncio, Threaded, served_loop
-from patterns.easy.values import Call, GiveUp, pack_error, pack_value, unpack_call
+from patterns.easy.values import Call, GiveUp, first_value, pack_error, pack_value, unpack_call
 from patterns.zeromq.portable import SIGNAL_CHECK_S
 
 _log: Final = logging.getLogger("patterns.easy")
@@ -70,10 +70,24 @@ class Handlers:
             raise LookupError(f"unknown {self._what} {call.method!r}; available: {known}")
         return self._by_name[call.method]
 
-    def outcome(self, frame: bytes | memoryview, optional: Keywords = _NO_KEYWORDS) -> bytes:
-        """Run an encoded RPC or job; return its encoded result or error. Ctrl-C and JobAborted propagate."""
+    def is_async(self, frame: bytes | memoryview) -> bool:
+        """Return True if a call's handler is an async function, or decorates one."""
+        handler = self._by_name.get(first_value(frame)[0], object)
+        return inspect.iscoroutinefunction(inspect.unwrap(handler, stop=inspect.iscoroutinefunction))
+
+    def outcome(
+        self, frame: bytes | memoryview, optional: Keywords = _NO_KEYWORDS,
+        loop: asyncio.AbstractEventLoop | None = None,
+    ) -> bytes:  # fmt: skip
+        """Run an encoded RPC or job; return its encoded result or error. Ctrl-C and JobAborted propagate.
+
+        If the handler returns an awaitable, `loop` awaits it. That loop must run in another thread.
+        """
         try:
-            return self._encode(self._invoke(frame, optional))
+            value = self._invoke(frame, optional)
+            if loop is not None and inspect.isawaitable(value):
+                value = asyncio.run_coroutine_threadsafe(asyncio.wait_for(value, None), loop).result()
+            return self._encode(value)
         except BaseException as error:
             if isinstance(error, JobAborted) or self._is_interrupt(error):
                 raise
@@ -155,6 +169,8 @@ class _QueuedCall(NamedTuple):
 class _Threads:
     """A pool of daemon threads that run RPCs or jobs."""
 
+    _asyncio: asyncio.AbstractEventLoop | None = None
+
     def __init__(self, handlers: Handlers, room: int) -> None:
         self.room = room
         self.loop: Loop | None = None
@@ -167,7 +183,7 @@ class _Threads:
         self, frame: bytes | memoryview, done: Done, optional: Keywords = _NO_KEYWORDS, job: bytes = b"",
         deadline: float = inf,
     ) -> Abort:  # fmt: skip
-        call = Abortable(partial(self._handlers.outcome, frame, optional))
+        call = Abortable(partial(self._handlers.outcome, frame, optional, self._asyncio))
         self._unfinished.add(call)
         self._todo.put(_QueuedCall(call, done, job, deadline))
         return call.abort
@@ -187,9 +203,12 @@ class _Threads:
                 except JobAborted:
                     outcome = ABORTED
                 self._unfinished.remove(call.abortable)
-                _deliver(self.loop, call.done, outcome)
+                self._deliver(call.done, outcome)
         finally:
             served_loop.reset(token)
+
+    def _deliver(self, done: Done, outcome: bytes) -> None:
+        _deliver(self.loop, done, outcome)
 
     def _next_call(self) -> _QueuedCall | None:
         while True:
@@ -245,6 +264,36 @@ class _Tasks:
             _deliver(self.loop, done, ABORTED)
 
 
+class TasksAndThreads(_Threads):
+    """An executor for asyncio that runs plain functions in threads, so that they cannot block the loop."""
+
+    def __init__(self, handlers: Handlers, room: int) -> None:
+        super().__init__(handlers, room)
+        self._asyncio: asyncio.AbstractEventLoop = asyncio.get_running_loop()
+        self._tasks = _Tasks(handlers, room)
+        self._started = 0
+
+    def execute(
+        self, frame: bytes | memoryview, done: Done, optional: Keywords = _NO_KEYWORDS, job: bytes = b"",
+        deadline: float = inf,
+    ) -> Abort:  # fmt: skip
+        if self._handlers.is_async(frame):
+            self._tasks.loop = self.loop
+            return self._tasks.execute(frame, done, optional, job, deadline)
+        if len(self._unfinished) >= self._started:
+            self._started += 1
+            self.start(1)
+        return super().execute(frame, done, optional, job, deadline)
+
+    def stop(self) -> None:
+        super().stop()
+        self._tasks.stop()
+
+    def _deliver(self, done: Done, outcome: bytes) -> None:
+        with suppress(RuntimeError):  # the asyncio loop has closed
+            self._asyncio.call_soon_threadsafe(super()._deliver, done, outcome)
+
+
 class ThreadHost(Threaded):
     """The base class of Service and Worker: runs the registered functions in a thread pool. `run` makes the
     calling thread one of the pool's threads, whereas a `with` block uses only background threads."""
@@ -277,6 +326,7 @@ class TaskHost(InAsyncio):
     """The base class of AsyncService and AsyncWorker: runs the registered functions as asyncio tasks."""
 
     _RUNS_HANDLERS = True
+    _CREW: ClassVar[type[_Tasks | TasksAndThreads]] = _Tasks
 
     def __init__(
         self, handlers: Handlers, tasks: int, work: Callable[[Crew], Work], key: Key = None,
@@ -288,6 +338,6 @@ class TaskHost(InAsyncio):
         self._make_work = work
 
     def _open(self) -> AsyncioLoop:
-        crew = _Tasks(self._handlers, self._tasks)
+        crew = self._CREW(self._handlers, self._tasks)
         crew.loop = loop = AsyncioLoop(self._make_work(crew), crew.stop, keys=self._keys)
         return loop

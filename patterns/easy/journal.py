@@ -15,7 +15,8 @@ from patterns.zeromq.portable import read_through
 
 _LATER_COLUMNS: Final = {
     "tries": "INTEGER", "start_at": "REAL", "time_limit_s": "REAL", "run": "BLOB", "number": "INTEGER",
-    "traceback": "TEXT",
+    "traceback": "TEXT", "failures": "INTEGER", "workers_lost": "INTEGER", "every_s": "REAL",
+    "offset_s": "REAL",
 }  # fmt: skip
 
 
@@ -109,6 +110,10 @@ class StoredJob(NamedTuple):
     number: int
     """A finished job's position in the order of finishing. Older releases stored only that of submission."""
     traceback: str
+    failures: int = 0
+    workers_lost: int = 0
+    every_s: float | None = None
+    offset_s: float = 0.0
 
 
 class JobsFile(_File):
@@ -130,14 +135,15 @@ class JobsFile(_File):
         self.running: set[bytes] = {job for (job,) in self._database.execute("SELECT id FROM running")}
         """The jobs that are stored as running."""
 
-    def rows(self) -> Iterator[StoredJob]:
-        """Yield all stored jobs in the order of their submission."""
-        statement = """
+    def rows(self, job: bytes | None = None) -> Iterator[StoredJob]:
+        """Yield all stored jobs in the order of their submission, or only the one with the id `job`."""
+        statement = f"""
             SELECT id, call, outcome, tries, coalesce(start_at, 0.0), time_limit_s, coalesce(run, id),
-                coalesce(number, rowid), coalesce(traceback, '')
-            FROM jobs ORDER BY rowid
+                coalesce(number, rowid), coalesce(traceback, ''), coalesce(failures, 0),
+                coalesce(workers_lost, 0), every_s, coalesce(offset_s, 0.0)
+            FROM jobs {"ORDER BY rowid" if job is None else "WHERE id = :job"}
             """
-        return map(StoredJob._make, self._database.execute(statement))
+        return map(StoredJob._make, self._database.execute(statement, {"job": job}))
 
     def jobs(self) -> Iterator[tuple[bytes, bytes, bytes | None, int | None]]:
         """Yield (id, encoded call, result or None, attempt limit) for each stored job, oldest first."""
@@ -149,18 +155,27 @@ class JobsFile(_File):
 
     def add(
         self, job: bytes, call: bytes, tries: int | None = None, start_at: float = 0.0,
-        time_limit_s: float | None = None, run: bytes | None = None,
+        time_limit_s: float | None = None, run: bytes | None = None, every_s: float | None = None,
+        offset_s: float = 0.0,
     ) -> None:  # fmt: skip
         statement = """
-            INSERT OR IGNORE INTO jobs (id, call, tries, start_at, time_limit_s, run) VALUES (?,?,?,?,?,?)
+            INSERT OR REPLACE INTO jobs (id, call, tries, start_at, time_limit_s, run, every_s, offset_s)
+            VALUES (?,?,?,?,?,?,?,?)
             """
-        self._execute(statement, job, call, tries, start_at, time_limit_s, run)
+        self._execute(statement, job, call, tries, start_at, time_limit_s, run, every_s, offset_s)
+
+    def set_progress(self, job: bytes, failures: int, workers_lost: int, start_at: float) -> None:
+        statement = "UPDATE jobs SET failures = ?, workers_lost = ?, start_at = ? WHERE id = ?"
+        self._execute(statement, failures, workers_lost, start_at, job)
 
     def end(
-        self, job: bytes, outcome: bytes, number: int | None = None, call: bytes = b"", traceback: str = ""
-    ) -> None:
-        """Store a job's outcome. Its call is replaced with `call`, because most finished jobs need none."""
-        statement = "UPDATE jobs SET outcome = ?, number = ?, call = ?, traceback = ? WHERE id = ?"
+        self, job: bytes, outcome: bytes, number: int | None = None, call: bytes | None = b"",
+        traceback: str = "",
+    ) -> None:  # fmt: skip
+        """Store a job's outcome. Most finished jobs need no call, so `call` replaces it unless it is None."""
+        statement = """
+            UPDATE jobs SET outcome = ?, number = ?, call = coalesce(?, call), traceback = ? WHERE id = ?
+            """
         self._execute(statement, outcome, number, call, traceback, job)
 
     def set_running(self, jobs: set[bytes]) -> None:

@@ -29,10 +29,12 @@ class Finished(NamedTuple):
     tries: int | None = None
     time_limit_s: float | None = None
     traceback: str = ""
+    stored_bytes: int = 0
+    """The size of the rest of the call, which only the queue's file holds."""
 
     @property
     def size_bytes(self) -> int:
-        return len(self.outcome) + len(self.call) + len(self.traceback.encode())
+        return len(self.outcome) + len(self.call) + self.stored_bytes + len(self.traceback.encode())
 
 
 def is_failure(outcome: bytes) -> bool:
@@ -65,7 +67,8 @@ class Outcomes:
 
     def failures(self, before: int) -> Iterator[tuple[bytes, Finished]]:
         """Yield the failed jobs whose number is lower than `before`, newest first."""
-        return ((job, each) for job, each in reversed(self._failures.jobs.items()) if each.number < before)
+        older = (item for item in self._failures.jobs.items() if item[1].number < before)
+        return iter(sorted(older, key=lambda item: -item[1].number))
 
     def add(self, job: bytes, finished: Finished) -> None:
         """Remember a job as the newest one. `trim` applies the limits."""

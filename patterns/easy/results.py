@@ -4,7 +4,7 @@ import asyncio
 import queue
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from concurrent.futures import Future
-from typing import Final, Generic, NamedTuple, NoReturn, cast
+from typing import Any, Final, Generic, NamedTuple, NoReturn, cast
 
 from patterns.easy.arguments import seconds
 from patterns.easy.values import Value, unpack_outcome
@@ -21,6 +21,7 @@ class FailedJob(NamedTuple):
     """An entry of `Producer.failed_jobs`. `kind` and `text` are those of the job's HandlerError.
 
     `traceback` is that of the last attempt. It is empty if the task did not raise, as after a time limit.
+    The other fields are those of a `WaitingJob`.
     """
 
     id: bytes
@@ -28,6 +29,26 @@ class FailedJob(NamedTuple):
     kind: str
     text: str
     traceback: str
+    arguments: list[Any] | None = None
+    keywords: dict[str, Any] | None = None
+    number: int = 0
+
+
+class WaitingJob(NamedTuple):
+    """An entry of `Producer.waiting_jobs`. `arguments` and `keywords` are None if they exceed 4 MiB."""
+
+    id: bytes
+    task: str
+    failures: int
+    """The number of attempts that have raised an exception."""
+    delay_s: float
+    """The remaining time until the job may start."""
+    every_s: float | None
+    """The interval of a periodic job."""
+    arguments: list[Any] | None
+    keywords: dict[str, Any] | None
+    number: int
+    """The job's position in the list, for the parameter `after`."""
 
 
 class Job(Generic[Value]):
@@ -79,11 +100,10 @@ class AsyncJob(Generic[Value]):
 
     async def result(self, timeout_s: float = RESULT_S) -> Value:
         """Wait for the task's return value. Raises HandlerError if the job failed, or TimeoutError."""
-        try:
-            # Shield the future, so that a caller can wait again after a timeout.
-            outcome = await asyncio.wait_for(asyncio.shield(self._outcome), seconds("timeout_s", timeout_s))
-        except TimeoutError:
-            raise TimeoutError(f"no result within {timeout_s:g} s; the job was not cancelled") from None
+        seconds("timeout_s", timeout_s)
+        if not self.done() and not (await asyncio.wait([self._outcome], timeout=timeout_s))[0]:
+            raise TimeoutError(f"no result within {timeout_s:g} s; the job was not cancelled")
+        outcome = self._outcome.result()
         return cast(Value, unpack_outcome(outcome))
 
 

@@ -18,7 +18,7 @@ Guarantees
     restart of the queue, if the queue has a file or the producer is still running.
   - Jobs keep running while the queue restarts. They can still be cancelled, and their time limits apply.
   - A job that raises is retried with exponential backoff, and producers log the exception. After the last
-    attempt, or if the task raises GiveUp, `result` raises HandlerError.
+    attempt, or if the task raises GiveUp, `result` raises HandlerError. A queue's file keeps the count.
   - A job is not retried if it is cancelled, exceeds its time limit, or has a result that cannot be encoded.
   - A job that kills its workers fails in the end, and the jobs that ran beside it do not.
   - On SIGTERM, a worker takes no new jobs, and finishes its running jobs within its grace period.
@@ -26,7 +26,9 @@ Guarantees
     and the producer log a warning within two seconds, and the job fails after ten minutes.
   - Jobs submitted under the same name (`submit_as`) are one job, whatever the producer and the arguments.
     The name of a failed or cancelled job can be used again.
-  - `failed_jobs` lists the failed jobs with their tracebacks, and `requeue` runs one again.
+  - A periodic job (`with_options(every_s=...)`) runs once at each of its times, however many producers submit
+    it. Its runs do not overlap, and a queue with a file makes up for its downtime with one run.
+  - `waiting_jobs` and `failed_jobs` list jobs with their arguments, and `requeue` runs a failed job again.
   - When the queue is full, `submit` waits for space and eventually raises TimeoutError. Tasks that submit
     further jobs have extra capacity. Jobs that cannot run yet do not take the room of those that can.
 A job may run more than once, because a worker may die just before reporting it, so jobs must be idempotent.

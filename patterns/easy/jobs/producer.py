@@ -8,34 +8,40 @@ import secrets
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator
 from concurrent.futures import Future
 from functools import partial
-from typing import Any, Self, TypeAlias, overload
+from math import inf
+from typing import Any, Final, Generic, Self, TypeAlias, TypeVar, overload
 
 from patterns.easy.arguments import at_least, seconds, to_connect
+from patterns.easy.backlog import Schedule
 from patterns.easy.handlers import current_job
 from patterns.easy.jobs import protocol
 from patterns.easy.jobs.producer_io import ProducerIO, unknown_job
-from patterns.easy.jobs.protocol import JOB_BYTES, NO, NUMBER_BYTES, OK, TRIES_MAX, JobOptions
+from patterns.easy.jobs.protocol import EVERY_MIN_S, JOB_BYTES, NO, NUMBER_BYTES, OK, TRIES_MAX, JobOptions
 from patterns.easy.keys import Key, keys_of
 from patterns.easy.links import Promise
 from patterns.easy.loops import AsyncioLoop, ThreadLoop
-from patterns.easy.results import RESULT_S, AsyncJob, FailedJob, Job, finished, finished_async
-from patterns.easy.values import Value, pack_call, unpack
+from patterns.easy.results import RESULT_S, AsyncJob, FailedJob, Job, WaitingJob, finished, finished_async
+from patterns.easy.values import Value, pack_call, unpack, unpack_call
 from patterns.zeromq.forks import ReconnectsAfterFork
+from patterns.zeromq.portable import result_of
 
 _Task: TypeAlias = str | Callable[..., Value]
 _AsyncTask: TypeAlias = Callable[..., Coroutine[Any, Any, Value]]
+_Listed = TypeVar("_Listed", FailedJob, WaitingJob)
+_WAITING_LIMIT: Final = 100
 
 
 class _ThreadConnection(ReconnectsAfterFork):
     """A connection to a queue with its own thread. A producer shares it with its `with_options` copies."""
 
-    def __init__(self, endpoint: str, key: Key) -> None:
+    def __init__(self, endpoint: str, key: Key, timeout_s: float) -> None:
         self._endpoint = endpoint
+        self._timeout_s = timeout_s
         self._keys = keys_of(key)
         super().__init__()
 
     def _connect(self) -> None:
-        self._work = ProducerIO(self._endpoint)
+        self._work = ProducerIO(self._endpoint, self._timeout_s)
         self._loop = ThreadLoop(self._work, "Producer", keys=self._keys).close_with(self)
 
     def do(self, action: Callable[[ProducerIO], None]) -> None:
@@ -50,8 +56,8 @@ class _ThreadConnection(ReconnectsAfterFork):
 class _AsyncioConnection:
     """A connection to a queue in the event loop that first uses it."""
 
-    def __init__(self, endpoint: str, key: Key) -> None:
-        self.work = ProducerIO(endpoint)
+    def __init__(self, endpoint: str, key: Key, timeout_s: float) -> None:
+        self.work = ProducerIO(endpoint, timeout_s)
         self._keys = keys_of(key)
         self._loop: AsyncioLoop | None = None
 
@@ -65,21 +71,49 @@ class _AsyncioConnection:
             self._loop.close()
 
 
-class _FailureList:
-    """Collects the failed jobs, which the queue sends in several replies, newest first."""
+def _arguments(call: bytes) -> tuple[list[Any] | None, dict[str, Any] | None]:
+    return unpack_call(call)[1:] if call else (None, None)
 
-    def __init__(self) -> None:
-        self.jobs: list[FailedJob] = []
-        self.request = protocol.FAILURES + b"\xff" * NUMBER_BYTES
+
+def _failed_in(reply: bytes) -> Iterator[FailedJob]:
+    # A queue of 0.7.0 sends no calls.
+    values = [iter(unpack(reply[1:]))] * (6 if reply.startswith(protocol.WITH_CALLS) else 5)
+    for number, job, task, outcome, traceback, *call in zip(*values, strict=True):
+        _, kind, text = unpack(outcome)
+        yield FailedJob(job, task, kind, text, traceback, *_arguments(b"".join(call)), number)
+
+
+def _waiting_in(reply: bytes) -> Iterator[WaitingJob]:
+    if not reply.startswith(protocol.WITH_CALLS):
+        raise RuntimeError("the queue is too old to list its waiting jobs; upgrade it")
+    values = [iter(unpack(reply[1:]))] * 7
+    for number, job, task, failures, delay_s, every_s, call in zip(*values, strict=True):
+        yield WaitingJob(job, task, failures, delay_s, every_s, *_arguments(call), number)
+
+
+class _JobList(Generic[_Listed]):
+    """Collects up to `limit` jobs, which the queue sends in several replies."""
+
+    def __init__(
+        self, kind: bytes, parse: Callable[[bytes], Iterator[_Listed]], limit: int | None,
+        after: _Listed | None,
+    ) -> None:  # fmt: skip
+        self.jobs: list[_Listed] = []
+        self._kind = kind
+        self._parse: Callable[[bytes], Iterator[_Listed]] = parse
+        self._limit = None if limit is None else at_least("limit", limit, 1)
+        self.request = self._request_after(after)
         """The next request, or b"" once the list is complete."""
 
     def add(self, reply: bytes) -> None:
-        values = unpack(reply[len(OK) :])
-        self.request = b""
-        for number, job, task, outcome, traceback in zip(*[iter(values)] * 5, strict=True):
-            _, kind, text = unpack(outcome)
-            self.jobs.append(FailedJob(job, task, kind, text, traceback))
-            self.request = protocol.FAILURES + number.to_bytes(NUMBER_BYTES)
+        page = list(self._parse(reply))
+        self.jobs = (self.jobs + page)[: self._limit]
+        self.request = self._request_after(page[-1]) if page and len(self.jobs) != self._limit else b""
+
+    def _request_after(self, job: _Listed | None) -> bytes:
+        start = b"\xff" if self._kind == protocol.FAILURES else b"\0"
+        number = start * NUMBER_BYTES if job is None else job.number.to_bytes(NUMBER_BYTES)
+        return self._kind + number + protocol.WITH_CALLS
 
 
 class _BaseProducer:
@@ -92,26 +126,45 @@ class _BaseProducer:
         self._endpoint = to_connect(endpoint)
         self._options = JobOptions()
 
-    def with_options(self, *, delay_s: float | None = None, time_limit_s: float | None = None) -> Self:
+    def with_options(
+        self, *, delay_s: float | None = None, time_limit_s: float | None = None,
+        every_s: float | None = None, offset_s: float = 0.0,
+    ) -> Self:  # fmt: skip
         """Return a producer that shares this one's connection, and submits its jobs with these options.
 
         The options are not arguments of `submit`, because `submit` passes its keyword arguments to the task.
 
         Args:
-            delay_s: The job starts no earlier than this long after `submit`.
+            delay_s: The job starts no earlier than this long after `submit`. A negative delay is zero.
             time_limit_s: An attempt that takes longer is aborted. The job is not retried, and its `result`
                 raises a HandlerError of kind "TimeLimitExceeded".
+            every_s: Makes the jobs of `submit_as` periodic. The queue runs the task at each Unix time that is
+                a multiple of `every_s`, until the job is cancelled. The same name replaces the job.
+            offset_s: Shifts those times. With an `every_s` of one day, this is the time of day in UTC.
         """
         options = self._options
         if delay_s is not None:
-            options = options._replace(delay_s=seconds("delay_s", delay_s) if delay_s != 0 else 0.0)
+            options = options._replace(delay_s=max(0.0, _finite("delay_s", delay_s)))
+        if every_s is not None or offset_s:
+            if (every_s := seconds("every_s", every_s)) < EVERY_MIN_S:
+                raise ValueError(f"every_s must be at least {EVERY_MIN_S}, got {every_s}")
+            options = options._replace(schedule=Schedule(every_s, _finite("offset_s", offset_s) % every_s))
         if time_limit_s is not None:
             options = options._replace(time_limit_s=seconds("time_limit_s", time_limit_s))
         producer = copy.copy(self)
         producer._options = options
         return producer
 
-    def _job_options(self, tries: int | None) -> JobOptions:
+    def _named_id(self, name: object) -> bytes:
+        if not isinstance(name, str) or not name:
+            raise ValueError(f"the job name must be a non-empty string, got {name!r}")
+        # Periodic jobs have names of their own: no UTF-8 text begins with this byte.
+        prefix = b"\xff" if self._options.schedule else b""
+        return hashlib.sha256(prefix + name.encode()).digest()[:JOB_BYTES]
+
+    def _job_options(self, tries: int | None, is_named: bool) -> JobOptions:
+        if self._options.schedule and not is_named:
+            raise ValueError("a periodic job needs a name; use `submit_as`")
         if tries is not None and at_least("tries", tries, 1) > TRIES_MAX:
             raise ValueError(f"tries must be at most {TRIES_MAX}, got {tries}")
         return self._options._replace(tries=tries, parent=current_job.get())
@@ -130,8 +183,8 @@ class _BaseProducer:
         else:
             outcome.set_result(reply)
 
-    def _timeout(self, state: str) -> TimeoutError:
-        return TimeoutError(f"the queue at {self._endpoint} was {state} for {self._timeout_s:g} s")
+    def _timeout(self) -> TimeoutError:
+        return TimeoutError(f"the queue at {self._endpoint} was unreachable for {self._timeout_s:g} s")
 
 
 class Producer(_BaseProducer):
@@ -140,7 +193,7 @@ class Producer(_BaseProducer):
 
     def __init__(self, endpoint: str, *, timeout_s: float = 30.0, key: Key = None) -> None:
         super().__init__(endpoint, timeout_s)
-        self._connection = _ThreadConnection(endpoint, key)
+        self._connection = _ThreadConnection(endpoint, key, timeout_s)
 
     @overload
     def submit(
@@ -154,6 +207,8 @@ class Producer(_BaseProducer):
         self, task: _Task[Any], /, *arguments: object, tries: int | None = None, **keywords: object
     ) -> Job:
         """Submit a job and return once the queue has it. Raises TimeoutError if that takes too long.
+
+        The message of that error says whether the job may still run. `submit_as` is safe to call again.
 
         `task` is a task name, or the function itself, which lets type checkers infer the result type. `tries`
         limits the attempts for this job, overriding the queue's `tries_max`. If the task function has its own
@@ -186,7 +241,7 @@ class Producer(_BaseProducer):
     ) -> Job:
         """Submit a named job. Any producer that submits the same name again gets the same job, unless that
         job has failed or was cancelled. In that case, the new job replaces it."""
-        return self._submit(_job_id(name), pack_call(task, arguments, keywords), tries, is_named=True)
+        return self._submit(self._named_id(name), pack_call(task, arguments, keywords), tries, is_named=True)
 
     def finished(self, jobs: Iterable[Job[Value]], timeout_s: float = RESULT_S) -> Iterator[Job[Value]]:
         """Yield each job as it succeeds or fails. Raises TimeoutError if none finishes for `timeout_s`."""
@@ -206,12 +261,19 @@ class Producer(_BaseProducer):
         """Return the number of unfinished jobs in the queue: waiting, delayed or running."""
         return int.from_bytes(self._query(protocol.LENGTH))
 
-    def failed_jobs(self) -> list[FailedJob]:
-        """Return the failed jobs that the queue keeps, newest first. Cancelled jobs are not included."""
-        failures = _FailureList()
-        while failures.request:
-            failures.add(self._query(failures.request))
-        return failures.jobs
+    def waiting_jobs(self, limit: int = _WAITING_LIMIT, after: WaitingJob | None = None) -> list[WaitingJob]:
+        """Return up to `limit` jobs that are neither running nor finished, oldest first.
+
+        To get the next page, pass the last job of a page as `after`.
+        """
+        return self._list(_JobList(protocol.WAITING, _waiting_in, limit, after))
+
+    def failed_jobs(self, limit: int | None = None, after: FailedJob | None = None) -> list[FailedJob]:
+        """Return the failed jobs that the queue keeps, newest first. Cancelled jobs are not included.
+
+        `limit` and `after` select a page, as in `waiting_jobs`.
+        """
+        return self._list(_JobList(protocol.FAILURES, _failed_in, limit, after))
 
     def requeue(self, job_id: bytes | str) -> Job:
         """Run a failed job again with the same id, arguments, `tries` and time limit, and return its handle.
@@ -232,16 +294,17 @@ class Producer(_BaseProducer):
         self.close()
 
     def _submit(self, job: bytes, call: bytes, tries: int | None, *, is_named: bool = False) -> Job:
-        options = self._job_options(tries)
+        options = self._job_options(tries, is_named)
         accepted: Future[None] = Future()
         outcome: Future[bytes] = Future()
         self._connection.do(lambda work: work.submit(job, call, options, accepted, outcome, is_named))
-        try:
-            accepted.result(self._timeout_s)
-        except TimeoutError:
-            self._connection.do(lambda work: work.forget(job))
-            raise self._timeout("unreachable or full") from None
+        result_of(accepted)
         return Job(job, outcome, partial(self._cancel, job))
+
+    def _list(self, listing: _JobList[_Listed]) -> list[_Listed]:
+        while listing.request:
+            listing.add(self._query(listing.request))
+        return listing.jobs
 
     def _cancel(self, job: bytes) -> bool:
         return self._query(protocol.CANCEL + job) == OK
@@ -253,7 +316,7 @@ class Producer(_BaseProducer):
             return reply.result(self._timeout_s)
         except TimeoutError:
             self._connection.do(lambda work: work.forget_query(reply))
-            raise self._timeout("unreachable") from None
+            raise self._timeout() from None
 
 
 class AsyncProducer(_BaseProducer):
@@ -261,7 +324,7 @@ class AsyncProducer(_BaseProducer):
 
     def __init__(self, endpoint: str, *, timeout_s: float = 30.0, key: Key = None) -> None:
         super().__init__(endpoint, timeout_s)
-        self._connection: _AsyncioConnection = _AsyncioConnection(endpoint, key)
+        self._connection: _AsyncioConnection = _AsyncioConnection(endpoint, key, timeout_s)
 
     @overload
     async def submit(
@@ -301,7 +364,8 @@ class AsyncProducer(_BaseProducer):
         self, name: str, task: _Task[Any], /, *arguments: object, tries: int | None = None, **keywords: object
     ) -> AsyncJob:
         """Submit a named job. See `Producer.submit_as`."""
-        return await self._submit(_job_id(name), pack_call(task, arguments, keywords), tries, is_named=True)
+        call = pack_call(task, arguments, keywords)
+        return await self._submit(self._named_id(name), call, tries, is_named=True)
 
     def finished(
         self, jobs: Iterable[AsyncJob[Value]], timeout_s: float = RESULT_S
@@ -320,12 +384,15 @@ class AsyncProducer(_BaseProducer):
         """Return the number of unfinished jobs in the queue: waiting, delayed or running."""
         return int.from_bytes(await self._query(protocol.LENGTH))
 
-    async def failed_jobs(self) -> list[FailedJob]:
-        """Return the failed jobs that the queue keeps, newest first. Cancelled jobs are not included."""
-        failures = _FailureList()
-        while failures.request:
-            failures.add(await self._query(failures.request))
-        return failures.jobs
+    async def waiting_jobs(
+        self, limit: int = _WAITING_LIMIT, after: WaitingJob | None = None
+    ) -> list[WaitingJob]:
+        """Return a page of the waiting jobs, oldest first. See `Producer.waiting_jobs`."""
+        return await self._list(_JobList(protocol.WAITING, _waiting_in, limit, after))
+
+    async def failed_jobs(self, limit: int | None = None, after: FailedJob | None = None) -> list[FailedJob]:
+        """Return the failed jobs, newest first. See `Producer.failed_jobs`."""
+        return await self._list(_JobList(protocol.FAILURES, _failed_in, limit, after))
 
     async def requeue(self, job_id: bytes | str) -> AsyncJob:
         """Run a failed job again, and return its handle. See `Producer.requeue`."""
@@ -344,16 +411,17 @@ class AsyncProducer(_BaseProducer):
     async def _submit(
         self, job: bytes, call: bytes, tries: int | None, *, is_named: bool = False
     ) -> AsyncJob:
-        options = self._job_options(tries)
+        options = self._job_options(tries, is_named)
         accepted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         outcome: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
         self._connection.do(lambda work: work.submit(job, call, options, accepted, outcome, is_named))
-        try:
-            await asyncio.wait_for(accepted, self._timeout_s)
-        except TimeoutError:
-            self._connection.work.forget(job)
-            raise self._timeout("unreachable or full") from None
+        await accepted
         return AsyncJob(job, outcome, partial(self._cancel, job))
+
+    async def _list(self, listing: _JobList[_Listed]) -> list[_Listed]:
+        while listing.request:
+            listing.add(await self._query(listing.request))
+        return listing.jobs
 
     async def _cancel(self, job: bytes) -> bool:
         return await self._query(protocol.CANCEL + job) == OK
@@ -364,15 +432,15 @@ class AsyncProducer(_BaseProducer):
         try:
             return await asyncio.wait_for(reply, self._timeout_s)
         except TimeoutError:
-            raise self._timeout("unreachable") from None
+            raise self._timeout() from None
         finally:
             self._connection.work.forget_query(reply)
 
 
-def _job_id(name: object) -> bytes:
-    if not isinstance(name, str) or not name:
-        raise ValueError(f"the job name must be a non-empty string, got {name!r}")
-    return hashlib.sha256(name.encode()).digest()[:JOB_BYTES]
+def _finite(name: str, number: object) -> float:
+    if not isinstance(number, int | float) or isinstance(number, bool) or not -inf < number < inf:
+        raise ValueError(f"{name} must be a number of seconds, got {number!r}")
+    return number
 
 
 def _parse_id(job_id: object) -> bytes:

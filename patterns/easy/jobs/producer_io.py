@@ -2,15 +2,14 @@
 
 import logging
 import time
-from collections import deque
+from collections import OrderedDict, deque
 from functools import partial
-from itertools import chain
 from math import inf
 from typing import Final
 
 from patterns.easy.backlog import NO_WORKER
 from patterns.easy.jobs import protocol
-from patterns.easy.jobs.protocol import NO, JobOptions
+from patterns.easy.jobs.protocol import NO, OK, YES, JobOptions
 from patterns.easy.kinds import Kind
 from patterns.easy.links import Links, Promise
 from patterns.easy.loops import Loop, earliest
@@ -20,6 +19,8 @@ _log: Final = logging.getLogger("patterns.easy")
 
 #: The delay before a producer retries a full queue.
 _RESUBMIT_S: Final = 0.2
+#: The size of the accepted calls that a producer keeps for resubmission, if the queue has them in its file.
+_KEPT_MAX_BYTES: Final = 32 << 20
 
 
 class _Submitted:
@@ -35,6 +36,9 @@ class _Submitted:
         self.is_named = False
         # The future of a submission, until the queue has accepted it.
         self.accepted: list[Promise] = []
+        self.deadline = inf
+        # The requests that were sent and not refused. The queue may have acted on them.
+        self.unanswered = 0
         # This list has several futures if the same job was submitted or looked up more than once.
         self.outcomes = [outcome]
 
@@ -49,12 +53,15 @@ class _Submitted:
 class ProducerIO:
     """The socket code of a job queue's client. It resubmits unfinished jobs if the queue loses them."""
 
-    def __init__(self, endpoint: str) -> None:
+    def __init__(self, endpoint: str, timeout_s: float = 30.0) -> None:
         self._endpoint = endpoint
+        self._timeout_s = timeout_s
+        self._has_file = False
+        self._kept_bytes = 0
         self._jobs: dict[bytes, _Submitted] = {}
         # Submissions join `_jobs` only once they are accepted. Until then, an outcome that arrives for their
-        # id belongs to an earlier job, which they may replace.
-        self._unaccepted: dict[bytes, list[_Submitted]] = {}
+        # id belongs to an earlier job, which they may replace. They are in the order of their deadlines.
+        self._unaccepted: OrderedDict[_Submitted, None] = OrderedDict()
         self._resubmits: deque[tuple[float, _Submitted]] = deque()
         # The requests of `query` that have no reply yet.
         self._queries: dict[Promise, bytes] = {}
@@ -72,23 +79,21 @@ class ProducerIO:
     ) -> None:  # fmt: skip
         """Submit a job. The future `accepted` resolves once it is queued, `outcome` once it finishes.
 
-        An empty `call` requeues the failed job with this id.
+        `accepted` fails after `timeout_s`. An empty `call` requeues the failed job with this id.
         """
         each = _Submitted(job, call, options, outcome)
         each.accepted, each.is_named = [accepted], is_named
-        self._unaccepted.setdefault(job, []).append(each)
+        each.deadline = time.monotonic() + self._timeout_s
+        self._unaccepted[each] = None
         self._offer(each)
+        if each.unanswered and call and not is_named:
+            self._await(each)  # no earlier job has this id, so the queue need not wake up a second time
 
     def watch(self, job: bytes, outcome: Promise) -> None:
         """Resolve the future `outcome` once a job that is already in the queue finishes."""
         each = _Submitted(job, b"", JobOptions(), outcome)
         if self._join(each) is each:
             self._offer(each)
-
-    def forget(self, job: bytes) -> None:
-        """Drop a job that nobody waits for, so that it is not resubmitted if the job queue loses it."""
-        self._jobs.pop(job, None)
-        self._unaccepted.pop(job, None)
 
     def query(self, request: bytes, reply: Promise) -> None:
         """Send an idempotent request, again after each reconnect, and resolve `reply` with the reply."""
@@ -101,11 +106,16 @@ class ProducerIO:
 
     def tick(self, now: float) -> None:
         self._links.tick(now)
+        while self._unaccepted and (oldest := next(iter(self._unaccepted))).deadline <= now:
+            problem = f"the queue at {self._endpoint} was unreachable or full for {self._timeout_s:g} s"
+            fate = f"may still run, with the id {oldest.job.hex()}" if oldest.unanswered else "was not queued"
+            self._give_up(oldest, TimeoutError(f"{problem}; the job {fate}"))
         while self._resubmits and self._resubmits[0][0] <= now:
             self._offer(self._resubmits.popleft()[1])
 
     def wake_at(self) -> float | None:
-        return earliest(self._links.wake_at(), self._resubmits[0][0] if self._resubmits else None)
+        deadline = next(iter(self._unaccepted)).deadline if self._unaccepted else None
+        return earliest(self._links.wake_at(), self._resubmits[0][0] if self._resubmits else None, deadline)
 
     def end(self) -> None:
         error = self._links.failure or ConnectionError("the producer was closed")
@@ -114,30 +124,35 @@ class ProducerIO:
             _fail(each.accepted + each.outcomes, error)
 
     def _all(self) -> list[_Submitted]:
-        return list(chain(self._jobs.values(), *self._unaccepted.values()))
+        return [*self._jobs.values(), *self._unaccepted]
 
     def _is_wanted(self, each: _Submitted) -> bool:
-        return self._jobs.get(each.job) is each or each in self._unaccepted.get(each.job, ())
+        if each in self._unaccepted:
+            return not each.accepted[0].done()  # an asyncio caller may have been cancelled
+        return self._jobs.get(each.job) is each
 
     def _drop(self, each: _Submitted) -> None:
+        self._unaccepted.pop(each, None)
         if self._jobs.get(each.job) is each:
             del self._jobs[each.job]
-        elif self._is_wanted(each):
-            self._unaccepted[each.job].remove(each)
-            if not self._unaccepted[each.job]:
-                del self._unaccepted[each.job]
+            self._kept_bytes -= len(each.call)
 
     def _join(self, each: _Submitted) -> _Submitted:
         """Register a job that the queue has, and return the one entry that waits for its result."""
+        call, each.call = each.call, b""
         first = self._jobs.setdefault(each.job, each)
         if first is not each:
-            first.call = first.call or each.call
             first.outcomes += each.outcomes
+        fits = not self._has_file or self._kept_bytes + len(call) <= _KEPT_MAX_BYTES
+        if call and fits and (not first.call or each.options.schedule):
+            self._kept_bytes += len(call) - len(first.call)
+            first.call, first.options, first.start_at = call, each.options, each.start_at
         return first
 
     def _on_link(self, _endpoint: str, stands: bool) -> None:
         self._resubmits.clear()
         if stands:
+            self._links.ask(self._endpoint, protocol.HAS_FILE, self._on_has_file, inf)
             if self._jobs:
                 self._links.ask(self._endpoint, protocol.RESUBMITTING, lambda _reply: None, inf)
             # Jobs go first, so that a restarted queue knows them when it gets a query about them.
@@ -145,6 +160,9 @@ class ProducerIO:
                 self._offer(each)
             for reply, request in self._queries.items():
                 self.query(request, reply)
+
+    def _on_has_file(self, body: memoryview | None) -> None:
+        self._has_file = body is not None and bytes(body) == OK
 
     def _on_query_reply(self, reply: Promise, body: memoryview | None) -> None:
         if body is not None and self._queries.pop(reply, None) is not None:
@@ -156,6 +174,7 @@ class ProducerIO:
         if not self._links.has_room():
             self._offer_later(each)
         elif each.call or each.accepted:
+            each.unanswered += 1
             self._links.ask(self._endpoint, each.request(), partial(self._offered, each), inf)
         else:
             self._await(each)
@@ -167,16 +186,21 @@ class ProducerIO:
         if body is None or not self._is_wanted(each):
             return
         if bytes(body) == NO:
+            each.unanswered -= 1
             self._offer_later(each)
+        elif each.options.schedule and bytes(body) == YES:
+            text = f"the queue at {self._endpoint} is too old for periodic jobs; upgrade it"
+            self._give_up(each, RuntimeError(text))
         elif bytes(body) == protocol.NOT_FAILED:
             text = "it has not failed, or the queue no longer keeps its arguments"
             self._give_up(each, LookupError(f"cannot requeue the job {each.job.hex()}: {text}"))
-        else:
-            if each.accepted:
-                self._drop(each)
-                each.is_named = False
-                _settle(each.accepted, None)
+        elif each.accepted:
+            self._drop(each)
+            each.is_named = False
             self._await(self._join(each))
+            _settle(each.accepted, None)
+        else:
+            self._await(each)
 
     def _await(self, each: _Submitted) -> None:
         if not each.is_result_requested:
@@ -185,11 +209,12 @@ class ProducerIO:
 
     def _ended(self, each: _Submitted, body: memoryview | None) -> None:
         each.is_result_requested = False
-        if body is None:
+        if body is None or self._jobs.get(each.job) is not each:
             return
-        if bytes(body) == NO and each.call:
+        if not body and each.call:
             self._offer_later(each)
-        elif bytes(body) == NO:
+        elif not body:
+            self._warn(f"the queue at {self._endpoint} has lost jobs or results that cannot be resubmitted")
             self._give_up(each, unknown_job(each.job))
         elif bytes(body[:1]) == protocol.TRIED:
             self._log_error(each, body[1:])
@@ -200,6 +225,7 @@ class ProducerIO:
 
     def _give_up(self, each: _Submitted, error: Exception) -> None:
         self._drop(each)
+        each.call = b""
         _fail(each.accepted + each.outcomes, error)
 
     def _log_error(self, each: _Submitted, outcome: memoryview) -> None:

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from math import inf
 from typing import Final, NamedTuple
 
+from patterns.easy.backlog import Schedule
 from patterns.errors import RemoteError
 
 SUBMIT: Final = b"s"
@@ -23,12 +24,22 @@ SUBMIT_OPTIONS: Final = b"o"
 SUBMIT_NAMED: Final = b"N"
 """Like SUBMIT_OPTIONS, but it replaces a failed or cancelled job with the same id. The other requests never
 do, because producers send them again after each reconnect."""
+SUBMIT_PERIODIC: Final = b"p"
+"""A request to add a periodic job. Payload: job id, `Schedule`, `JobOptions`, call. Reply: OK or NO."""
+REPLACE_PERIODIC: Final = b"P"
+"""Like SUBMIT_PERIODIC, but it replaces the periodic job with the same id."""
 REQUEUE: Final = b"q"
 """A request to run a failed job again. Payload: job id. Reply: OK if the job is now unfinished, NO if the
 queue is full, or NOT_FAILED."""
 FAILURES: Final = b"f"
 """A request for the newest failed jobs whose number is below a limit. Payload: u64 limit. Reply: OK, and five
-values for each job: number, id, task name, outcome and traceback. A reply without jobs ends the list."""
+values for each job: number, id, task name, outcome and traceback. A reply without jobs ends the list.
+If WITH_CALLS follows the limit, the reply begins with WITH_CALLS, and the sixth value is the job's call."""
+WAITING: Final = b"w"
+"""Like FAILURES, but for the oldest waiting jobs whose number is above the limit. The values for each job
+are: number, id, task name, failed attempts, remaining delay, `every_s` and call."""
+HAS_FILE: Final = b"h"
+"""A request that asks whether the queue stores its jobs in a file. Reply: OK if it does, otherwise YES."""
 RESULT: Final = b"r"
 """A producer's request for a job's result. Payload: job id. Reply: the result or error once the job has
 finished, TRIED plus the error if an attempt failed and will be retried or if no worker offers the task, or NO
@@ -60,6 +71,7 @@ YES: Final = b"y"
 OK: Final = b"Y"
 NO: Final = b""
 NOT_FAILED: Final = b"-"
+WITH_CALLS: Final = b"c"
 #: No outcome starts with this byte.
 TRIED: Final = b"t"
 #: A queue of 0.7.0 tells a worker the limit only if the request has this.
@@ -74,7 +86,11 @@ JOB_BYTES: Final = 16
 NUMBER_BYTES: Final = 8
 #: A longer traceback loses its beginning.
 TRACEBACK_MAX_BYTES: Final = 32 << 10
+#: A list of jobs has b"" in place of a larger call.
+LISTED_CALL_MAX_BYTES: Final = 4 << 20
+EVERY_MIN_S: Final = 0.01
 
+_SCHEDULE: Final = struct.Struct(">dd")
 #: The fields of `JobOptions`. Zeros stand for an option that is not set.
 _OPTIONS: Final = struct.Struct(f">Hdd{JOB_BYTES}s")
 #: A running job's id, and the seconds since it started.
@@ -88,11 +104,15 @@ class JobOptions(NamedTuple):
     delay_s: float = 0.0
     time_limit_s: float | None = None
     parent: bytes = b""
+    schedule: Schedule | None = None
 
 
 def pack_submit(job: bytes, call: bytes, options: JobOptions, *, is_named: bool = False) -> bytes:
     """Encode the request that adds a job, using the shortest request type that can carry its options."""
-    tries, delay_s, time_limit_s, parent = options
+    tries, delay_s, time_limit_s, parent, schedule = options
+    if schedule is not None:
+        head = (REPLACE_PERIODIC if is_named else SUBMIT_PERIODIC) + job + _SCHEDULE.pack(*schedule)
+        return head + _OPTIONS.pack(tries or 0, delay_s, time_limit_s or 0.0, parent) + call
     if is_named or delay_s or time_limit_s or parent:
         kind = SUBMIT_NAMED if is_named else SUBMIT_OPTIONS
         return kind + job + _OPTIONS.pack(tries or 0, delay_s, time_limit_s or 0.0, parent) + call
@@ -108,6 +128,12 @@ def unpack_submit(kind: bytes, payload: memoryview) -> tuple[bytes, JobOptions]:
         return bytes(payload), JobOptions()
     if kind == SUBMIT_TRIES:
         return bytes(payload[TRIES.size :]), JobOptions(TRIES.unpack_from(payload)[0])
+    if kind in (SUBMIT_PERIODIC, REPLACE_PERIODIC):
+        schedule = Schedule(*_SCHEDULE.unpack_from(payload))
+        if not (EVERY_MIN_S <= schedule.every_s < inf and 0 <= schedule.offset_s < inf):
+            raise RemoteError(f"invalid schedule: {schedule}")
+        call, options = unpack_submit(SUBMIT_OPTIONS, payload[_SCHEDULE.size :])
+        return call, options._replace(schedule=schedule)
     tries, delay_s, time_limit_s, parent = _OPTIONS.unpack_from(payload)
     if not (0 <= delay_s < inf and 0 <= time_limit_s < inf):
         raise RemoteError(f"invalid delay or time limit: {delay_s} s, {time_limit_s} s")

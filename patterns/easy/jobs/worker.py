@@ -11,7 +11,7 @@ from math import inf
 from typing import Any, Final, NamedTuple, TypeVar
 
 from patterns.easy.arguments import to_connect
-from patterns.easy.handlers import ABORTED, Abort, Crew, Handlers, TaskHost, ThreadHost
+from patterns.easy.handlers import ABORTED, Abort, Crew, Handlers, TaskHost, TasksAndThreads, ThreadHost
 from patterns.easy.jobs import protocol
 from patterns.easy.jobs.protocol import CONCURRENCY, JOB_BYTES, TRIES
 from patterns.easy.keys import Key
@@ -74,6 +74,7 @@ class _WorkerIO:
         self._aborted: set[bytes] = set()
         self._unreported: dict[bytes, bytes] = {}
         self._beat_at = inf
+        self._job_request = b""
         self._is_leaving = False
         # True while the queue has not confirmed the shutdown notice, so that jobs may still be in flight.
         self._awaits_confirmation = False
@@ -102,6 +103,9 @@ class _WorkerIO:
         running = {job: now - self._running[job].started_at for job in self._running.keys() - self._aborted}
         payload = pack([self._tasks.names(), protocol.pack_running(running)])
         self._ask(protocol.BEAT + payload, self._on_beat_reply)
+        # A program may register further tasks while the worker runs.
+        room = CONCURRENCY.pack(min(self._executor.room, 0xFFFF))
+        self._job_request = protocol.ASK + room + pack([self._tasks.names(), protocol.WANTS_TRIES])
 
     def _leave(self, _now: float) -> str:
         """Advance a graceful shutdown. Disconnecting hands the unfinished jobs back to the queue."""
@@ -142,8 +146,7 @@ class _WorkerIO:
             return
         while self._links.stands(self._endpoint) and self._pending + len(self._running) < self._executor.room:
             self._pending += 1
-            room = CONCURRENCY.pack(min(self._executor.room, 0xFFFF))
-            self._ask(protocol.ASK + room + pack([self._tasks.names(), protocol.WANTS_TRIES]), self._on_job)
+            self._ask(self._job_request, self._on_job)
 
     def _on_job(self, body: memoryview | None) -> None:
         if body is None:
@@ -160,7 +163,7 @@ class _WorkerIO:
             if started_at >= self._beat_at:
                 # The task may freeze this thread, and the queue assumes that a silent worker starts no jobs.
                 self._beat()
-            abort = self._executor.execute(bytes(call), partial(self._done, job), optional, job)
+            abort = self._executor.execute(call, partial(self._done, job), optional, job)
             self._running[job] = _Running(abort, started_at)
         # If a job of this id was aborted here and has been submitted again, the queue now needs an outcome.
         self._aborted.discard(job)
@@ -227,10 +230,12 @@ class Worker(ThreadHost):
 class AsyncWorker(TaskHost):
     """Runs jobs from the queue at `endpoint` with asyncio, up to `tasks` at once. Tasks may be async.
 
+    Other tasks run in threads, because the queue would take a worker with a blocked event loop for dead.
     `grace_s` is how long the running jobs may take to finish after `close`, `stop` or a signal.
     After SIGTERM, `run` raises SystemExit.
     """
 
+    _CREW = TasksAndThreads
     _RUN_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
     def __init__(

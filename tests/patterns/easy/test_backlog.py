@@ -24,7 +24,9 @@ from patterns.easy.backlog import (
     Forget,
     Give,
     Refuse,
+    Repeat,
     Retry,
+    Schedule,
     Warn,
 )
 from patterns.easy.values import GiveUp, is_error, pack_call, pack_error, pack_failure, pack_value
@@ -575,3 +577,43 @@ def test_jobs_finish_once_and_workers_get_no_more_than_they_requested(
             assert now < 200 * LOST_S, "nothing happens any more"
             note(pass_time(jobs, now, b"D"))
     assert set(ends.values()) <= {1}
+
+
+def test_periodic_job_skips_missed_times_and_never_overlaps() -> None:
+    jobs, periodic = backlog(), b"periodic-job"
+    jobs.restore(periodic, ONE, None, 0, delay_s=-1010, schedule=Schedule(60, 0))
+    assert jobs.tick(0) == [Repeat(periodic, ONE, None, None)]
+    assert jobs.progress(periodic).due_at == 10
+    jobs.add(b"periodic-run", ONE, 0)
+    assert [type(effect) for effect in pass_time(jobs, 10)] == [Warn]
+    jobs.cancel(b"periodic-run", 10)
+    jobs.add(periodic, TWO, 70, delay_s=60, schedule=Schedule(60, 0), may_replace=True)
+    assert pass_time(jobs, 129) == [Repeat(periodic, TWO, None, None)]
+
+
+def test_size_of_the_jobs_in_memory_is_limited() -> None:
+    in_memory, in_file = (Backlog(9, 9, 1, 1, 1, jobs_max_bytes=100, has_file=it) for it in (False, True))
+    for jobs in (in_memory, in_file):
+        jobs.add(b"1", pack_call("one", [bytes(100)], {}), 0)
+    assert in_file.has_room() and not in_memory.has_room() and in_memory.has_room(parent=b"1")
+    in_memory.cancel(b"1", 0)
+    assert in_memory.has_room()
+
+
+def test_restored_job_keeps_its_count_of_lost_workers() -> None:
+    jobs = backlog(tries_max=3)
+    jobs.restore(b"1", ONE, None, 0, workers_lost=2)
+    jobs.asks(b"A", 1, 0)
+    assert [type(effect) for effect in jobs.gone(b"A", 0)] == [Dismiss, End]
+
+
+@pytest.mark.parametrize(("parent", "is_reported"), [(b"1", True), (b"", False)])
+def test_subjob_whose_parent_fills_the_only_worker_is_reported(parent: bytes, is_reported: bool) -> None:
+    jobs = backlog()
+    jobs.add(b"1", ONE, 0)
+    jobs.asks(b"A", 1, 0)
+    jobs.add(b"2", TWO, 0, parent=parent)
+    effects = []
+    for now in range(int(ABSENT_S) + 10):
+        effects += jobs.heard(b"A", now) + jobs.tick(now + LOOK_S, awaited=[b"2"])
+    assert [type(effect) for effect in effects] == [Warn, Retry] * is_reported

@@ -6,12 +6,14 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from datetime import UTC, datetime
+from math import inf
 from pathlib import Path
 
 import pytest
 
 from patterns.easy import AsyncProducer, AsyncWorker, HandlerError, JobAborted, JobQueue, Producer, Worker
 from patterns.easy.aborts import Abortable
+from patterns.easy.backlog import Backlog
 from patterns.easy.journal import JobsFile
 from tests.patterns.endpoints import ANY_PORT, worker_of
 from tests.support.waiting import until
@@ -205,7 +207,7 @@ def test_result_raises_lookup_error_if_a_restart_lost_the_looked_up_job() -> Non
 
 
 def test_producer_raises_for_invalid_arguments_and_an_unreachable_queue(producer: Producer) -> None:
-    for options in ({"delay_s": -1}, {"delay_s": "5s"}, {"time_limit_s": 0}, {"time_limit_s": float("nan")}):
+    for options in ({"delay_s": inf}, {"delay_s": "5s"}, {"time_limit_s": 0}, {"time_limit_s": float("nan")}):
         with pytest.raises(ValueError, match=next(iter(options))):
             producer.with_options(**options)
     with pytest.raises(ValueError, match="expected a job's `id`"):
@@ -280,5 +282,55 @@ def test_async_api_supports_time_limits_cancellation_and_graceful_stop(queue: Jo
             may_end.set()
             await running
             assert await job.result() == await (await producer.job(job.id.hex())).result() == "done"
+
+    asyncio.run(main())
+
+
+def test_job_whose_time_has_passed_runs_at_once(queue: JobQueue, producer: Producer) -> None:
+    with worker_of(queue, abs):
+        assert producer.with_options(delay_s=-0.001).submit(abs, -1).result(WITHIN_S) == 1
+
+
+def test_plain_task_does_not_block_an_async_worker_and_can_be_aborted(queue: JobQueue) -> None:
+    gate, worker = Gate(), AsyncWorker(queue.endpoint)
+    worker.task(gate)
+
+    @worker.task
+    def plain() -> object:
+        return asyncio.sleep(0, "awaited")
+
+    async def main() -> None:
+        async with worker, AsyncProducer(queue.endpoint) as producer:
+            job = await producer.submit("gate")
+            assert await asyncio.to_thread(gate.entered.wait, WITHIN_S)
+            assert await (await producer.submit(plain)).result(WITHIN_S) == "awaited"
+            assert await job.cancel() and await asyncio.to_thread(gate.aborted.wait, WITHIN_S)
+
+    asyncio.run(main())
+
+
+def test_submit_that_timed_out_says_whether_its_job_may_run(queue: JobQueue, monkeypatch) -> None:
+    alone = Producer("tcp://127.0.0.1:9", timeout_s=0.01)
+    with alone, pytest.raises(TimeoutError, match="the job was not queued"):
+        alone.submit(abs, -1)
+    may_answer, add = threading.Event(), Backlog.add
+    monkeypatch.setattr(Backlog, "add", lambda *all, **options: may_answer.wait() and add(*all, **options))
+    with Producer(queue.endpoint, timeout_s=0.05) as impatient, Producer(queue.endpoint) as producer:
+        message = "was not queued"
+        while "was not queued" in message:  # until the producer has connected
+            with pytest.raises(TimeoutError) as timeout:
+                impatient.submit(abs, -1)
+            message = str(timeout.value)
+        may_answer.set()
+        assert message.endswith(f"may still run, with the id {producer.waiting_jobs()[0].id.hex()}")
+
+
+def test_cancelled_async_submit_is_not_sent_later(queue: JobQueue) -> None:
+    async def main() -> None:
+        async with AsyncProducer(queue.endpoint) as producer:
+            submit = asyncio.create_task(producer.submit(abs, -1))
+            await asyncio.sleep(0)
+            submit.cancel()
+            assert await producer.queue_length() == 0
 
     asyncio.run(main())

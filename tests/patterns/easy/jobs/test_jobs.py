@@ -368,7 +368,7 @@ def test_a_file_of_an_earlier_release_opens_and_keeps_tries_from_then_on(tmp_pat
     with JobQueue(ANY_PORT, file, results_max_bytes=1) as queue, Producer(queue.endpoint) as producer:
         job = producer.submit(square, 3, tries=7)
         assert producer.job(b"r" * 16).result() == 4
-        assert producer.failed_jobs() == [(b"f" * 16, "", "OSError", "no", "")]
+        assert producer.failed_jobs() == [(b"f" * 16, "", "OSError", "no", "", None, None, 3)]
         with pytest.raises(LookupError, match="no longer keeps its arguments"):
             producer.requeue(b"f" * 16)
     with closing(JobsFile(file)) as kept:

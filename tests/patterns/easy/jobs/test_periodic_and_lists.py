@@ -1,0 +1,84 @@
+"""Periodic jobs, and the lists of waiting and failed jobs."""
+
+import asyncio
+import sqlite3
+import time
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from patterns.easy import AsyncProducer, JobQueue, Producer
+from patterns.easy.jobs import protocol, server
+from tests.patterns.endpoints import ANY_PORT, worker_of
+from tests.support.waiting import until
+
+DAY_S = 86_400
+
+
+@pytest.fixture(params=["with a file", "without a file"])
+def queue(request, tmp_path: Path) -> Iterator[JobQueue]:
+    with JobQueue(ANY_PORT, tmp_path / "jobs" if request.param == "with a file" else None) as running:
+        yield running
+
+
+def test_periodic_job_repeats_with_its_latest_arguments_until_it_is_cancelled(queue, producer) -> None:
+    ran, often = [], producer.with_options(every_s=0.01)
+    with worker_of(queue, ran.append):
+        first = often.submit_as("tick", "append", "old")
+        until(lambda: len(ran) >= 2, "the job repeats")
+        assert often.submit_as("tick", "append", "new").id == first.id
+        until(lambda: ran[-1] == "new", "the job gets the new argument")
+        assert first.cancel()
+        until(lambda: producer.queue_length() == 0, "the last run ends")
+
+
+def test_producers_share_a_periodic_job_which_runs_once_after_downtime(tmp_path: Path) -> None:
+    file, offset_s = tmp_path / "jobs", time.time() + DAY_S / 2
+
+    def submit_and_list() -> list:
+        with JobQueue(ANY_PORT, file) as queue:
+            for _ in range(2):
+                with Producer(queue.endpoint) as producer:
+                    producer.with_options(every_s=DAY_S, offset_s=offset_s).submit_as("report", "abs", -1)
+                    jobs = producer.waiting_jobs()
+        return [(job.arguments, job.every_s, round(job.delay_s / DAY_S, 1)) for job in jobs]
+
+    assert submit_and_list() == [([-1], DAY_S, 0.5)]
+    with closing(sqlite3.connect(file, isolation_level=None)) as stored:
+        stored.execute("UPDATE jobs SET start_at = start_at - ?", [30 * DAY_S])
+    for _restart in range(2):
+        assert sorted(submit_and_list(), key=lambda job: job[2]) == [([-1], None, 0), ([-1], DAY_S, 0.5)]
+
+
+def test_periodic_job_needs_a_name_and_a_sensible_interval() -> None:
+    with Producer("tcp://127.0.0.1:9") as producer:
+        with pytest.raises(ValueError, match="needs a name"):
+            producer.with_options(every_s=1).submit("abs", 1)
+        for options in ({"every_s": 1e-9}, {"every_s": -1}, {"offset_s": 5}):
+            with pytest.raises(ValueError, match="every_s must be"):
+                producer.with_options(**options)
+
+
+def test_waiting_and_failed_jobs_are_listed_in_pages_with_arguments(queue, producer, monkeypatch) -> None:
+    monkeypatch.setattr(server, "_PAGE_JOBS", 2)
+    monkeypatch.setattr(protocol, "LISTED_CALL_MAX_BYTES", 100)
+    jobs = [producer.submit(abs, value, unit="m", tries=1) for value in (0, b"1", 2, 3, bytes(100))]
+    expected = [([value], {"unit": "m"}) for value in (0, b"1", 2, 3)] + [(None, None)]
+
+    async def pages(method: str) -> list:
+        async with AsyncProducer(queue.endpoint) as other:
+            first = await getattr(other, method)(3)
+            assert len(first) == 3
+            return first + await getattr(other, method)(3, after=first[-1])
+
+    waiting = producer.waiting_jobs()
+    assert [(job.arguments, job.keywords) for job in waiting] == expected
+    assert [job.id for job in waiting] == [job.id for job in jobs]
+    assert asyncio.run(pages("waiting_jobs")) == waiting
+    with worker_of(queue, abs):
+        list(producer.finished(jobs))
+    failed = producer.failed_jobs()
+    assert [(job.arguments, job.keywords) for job in failed] == expected[::-1]
+    assert asyncio.run(pages("failed_jobs")) == failed and producer.waiting_jobs() == []
