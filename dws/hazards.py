@@ -4,9 +4,7 @@ A review returns hazards, and changes nothing. `require_accepted` raises unless 
 of them. The command line, Python, the HTTP routes and the console only present that result.
 """
 
-import os
 from collections.abc import Callable, Collection, Iterable, Sequence
-from pathlib import Path
 from typing import Final, NamedTuple, TypeVar
 from urllib.parse import urlencode
 
@@ -57,16 +55,11 @@ class Consent(NamedTuple):
     def of(cls, allow_secret: Iterable[str] = (), **options: bool) -> "Consent":
         return cls(frozenset(name for name, is_given in options.items() if is_given), frozenset(allow_secret))
 
-    def within(self, folder: str, files: Iterable[tuple[str, Path, int]] = ()) -> "Consent":
-        """Return this consent with the names of its secret files, both in full and relative to a folder.
-
-        Each path may be a page name, relative to the folder, or the local path of one of the planned `files`.
-        """
-        folder, names = folder.rstrip("/") + "/", set(self.secrets)
-        local = set(map(os.path.abspath, names))
-        names |= {folder + it.removeprefix("./").removeprefix("/") for it in names}
-        names.update(name for name, path, _ in (files if local else ()) if os.path.abspath(path) in local)
-        return self._replace(secrets=frozenset(names | {it.removeprefix(folder) for it in names}))
+    def within(self, folder: str) -> "Consent":
+        """Return this consent with the names of its secret files, both in full and relative to a folder."""
+        folder = folder.rstrip("/") + "/"
+        names = self.secrets | {folder + it.removeprefix("./").removeprefix("/") for it in self.secrets}
+        return self._replace(secrets=names | {it.removeprefix(folder) for it in names})
 
     def including(self, hazards: Collection[Hazard]) -> "Consent":
         """Return this consent together with that to some hazards, after a person has agreed to them."""

@@ -13,7 +13,7 @@ from dws.client.results import OnProgress, UploadResult
 from dws.hazards import Consent, require_accepted
 from dws.sdk.calls import ClientCalls
 from dws.sdk.inputs.arguments import LocalPath, checked_directory
-from dws.sdk.inputs.file_scan import PlannedFile, scan_tree
+from dws.sdk.inputs.file_scan import PlannedFile, scan_tree, with_page_names
 from dws.sdk.inputs.hidden_files import HiddenFiles
 from dws.sdk.inputs.ignore_patterns import PatternUse
 from dws.tenancy.config import ClusterConfig
@@ -81,8 +81,9 @@ class UploadCalls(ClientCalls):
         files = await self._runner.offload(scan, directory, to)
         await self._runner.offload(check_patterns, use, to, config, files)
         consent = Consent.of(
-            allow_secret, allow_public=allow_public, allow_unseen=allow_unseen, allow_losses=allow_losses
-        ).within(to, files)
+            with_page_names(allow_secret, files), allow_public=allow_public, allow_unseen=allow_unseen,
+            allow_losses=allow_losses,
+        ).within(to)  # fmt: skip
         stored = {it.name: it.head for it in files}
         async with FileChange(calls, consent, stored, left_out=hidden.files, config=config):
             for warning in use.warnings():
@@ -103,8 +104,9 @@ class UploadCalls(ClientCalls):
         plan = [PlannedFile(name, Path(path), size) for name, path, size in files]
         calls = ClientCalls(self._runner, timeout_s=timeout_s)
         consent = Consent.of(
-            allow_secret, allow_public=allow_public, allow_unseen=allow_unseen, allow_losses=allow_losses
-        ).within("/", plan)
+            with_page_names(allow_secret, plan), allow_public=allow_public, allow_unseen=allow_unseen,
+            allow_losses=allow_losses,
+        ).within("/")  # fmt: skip
         async with FileChange(calls, consent, {it.name: it.head for it in plan}):
             return await calls.upload_files(
                 plan, copies=copies, keep_s=keep_s, if_absent=if_absent, timeout_s=timeout_s,

@@ -68,7 +68,7 @@ from dws.protocol.releases import (
 from dws.sdk.all_calls import AllCalls
 from dws.sdk.audited import local_user
 from dws.sdk.client import Client, calls_of
-from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, PlannedFile, names_text
+from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, PlannedFile, names_text, with_page_names
 from dws.sdk.inputs.ignore_patterns import PatternUse
 from dws.sdk.inputs.name_order import unusual_first
 from dws.sdk.inputs.signatures import checked_methods
@@ -440,7 +440,8 @@ class Site:
     def _consent(
         self, public: bool, losses: bool, paths: Sequence[str], files: Iterable[PlannedFile] = ()
     ) -> Consent:
-        return Consent.of(paths, allow_public=public, allow_losses=losses).within(self.prefix, files)
+        consent = Consent.of(with_page_names(paths, files), allow_public=public, allow_losses=losses)
+        return consent.within(self.prefix)
 
     def _file_hazards(self, contents: Contents) -> list[Hazard]:
         reviewed: dict[str, File] = {}

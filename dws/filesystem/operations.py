@@ -54,7 +54,7 @@ from dws.protocol.namespace import (
 from dws.runtime.endpoints import endpoints_of
 from dws.sdk.client import Client, calls_of
 from dws.sdk.inputs.arguments import LocalPath
-from dws.sdk.inputs.file_scan import PlannedFile
+from dws.sdk.inputs.file_scan import PlannedFile, with_page_names
 from dws.sdk.inputs.guessed_types import declaration_for_copy
 from dws.sdk.inputs.local_names import file_identity, windows_name_error
 from dws.sdk.paging import pages_of
@@ -317,8 +317,9 @@ class DwsFileSystem(AbstractFileSystem):  # type: ignore[misc]
             pairs = ((self._changeable(name), Path(path)) for path, name in plan.pairs)
             files = [PlannedFile(name, path, 0) for name, path in pairs if path.is_file()]
             consent = Consent.of(
-                allow_secret, allow_public=allow_public, allow_unseen=allow_unseen, allow_losses=allow_losses
-            ).within(_folder(rpath), files)
+                with_page_names(allow_secret, files), allow_public=allow_public, allow_unseen=allow_unseen,
+                allow_losses=allow_losses,
+            ).within(_folder(rpath))  # fmt: skip
             stored = {it.name: it.head for it in files}
             change = FileChange(calls_of(self._client), consent, stored, left_out=hidden)
             # A transaction stores its files only when it ends, so no host can have them yet.

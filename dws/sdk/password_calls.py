@@ -1,5 +1,6 @@
 """The client methods for site passwords. Each change is one conditional write with its audit entry."""
 
+import os
 import time
 from collections.abc import Sequence
 from typing import Final
@@ -22,6 +23,7 @@ from dws.tenancy.proxy_domains import check_target, host_and_path, resolved_pref
 from dws.tenancy.records import SitePassword, page_of
 
 _BATCH_RECORDS: Final = 500
+_SALT_BYTES: Final = 16
 
 
 class PasswordCalls(ClientCalls):
@@ -44,7 +46,7 @@ class PasswordCalls(ClientCalls):
         check_target(prefix)
         user = passwords.checked_user(user)
         if not password_hash:
-            hashed = await self._runner.offload(passwords.new_hash, password)
+            hashed = await self._runner.offload(new_hash, password)
         elif password:
             raise BadRequest("give either a password or its hash, but not both")
         elif not (hashed := passwords.checked_hash(password_hash, user)).startswith("$scrypt$"):
@@ -115,6 +117,13 @@ class PasswordCalls(ClientCalls):
         if len(removed) < len(in_scope):  # the prefix stays protected, and a user has lost access to it
             await require_in_force(self._runner)
         return removed
+
+
+def new_hash(password: str) -> str:
+    """Return the text of a new, salted hash. Raises BadRequest. Keep it off an event loop."""
+    salt = os.urandom(_SALT_BYTES)
+    hashed = passwords.hash_password(passwords.checked_password(password), salt)
+    return passwords.hash_of(SitePassword("", "", salt=salt, scrypt=hashed))
 
 
 def _detail(user: str | None, previews: bool) -> str:

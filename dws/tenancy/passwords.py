@@ -2,7 +2,6 @@
 
 import hashlib
 import hmac
-import os
 import re
 import unicodedata
 from base64 import b64decode, b64encode
@@ -24,7 +23,6 @@ from dws.tenancy.validation import checked_prefixes
 FIRST_MARK: Final = "first "
 _USER_MAX_BYTES: Final = 128
 _PASSWORD_MAX_BYTES: Final = 1024
-_SALT_BYTES: Final = 16
 #: A scrypt hash in the PHC string format. The salt and the hash follow in Base64 without padding.
 _SCRYPT_START: Final = "$scrypt$ln=14,r=8,p=1$"
 _SCRYPT: Final = re.compile(re.escape(_SCRYPT_START) + r"([A-Za-z0-9+/]{22})\$([A-Za-z0-9+/]{43})")
@@ -144,12 +142,6 @@ def matches(record: SitePassword, password: str) -> bool:
     return bcrypt.checkpw(password.encode()[:_BCRYPT_PASSWORD_MAX_BYTES], record.scrypt)
 
 
-def new_hash(password: str) -> str:
-    """Return the text of a new, salted hash. Raises BadRequest. This takes as long as `hash_password`."""
-    salt = os.urandom(_SALT_BYTES)
-    return hash_of(SitePassword("", "", salt=salt, scrypt=hash_password(checked_password(password), salt)))
-
-
 def hash_of(record: SitePassword) -> str:
     """Return a record's hash as the text that `checked_hash` returns."""
     if not record.salt:
@@ -158,7 +150,7 @@ def hash_of(record: SitePassword) -> str:
 
 
 def with_hash(record: SitePassword, text: str) -> SitePassword:
-    """Return a record with a hash from `checked_hash` or `new_hash`."""
+    """Return a record with a hash in the form that `checked_hash` returns."""
     if found := _SCRYPT.fullmatch(text):
         return replace(record, salt=b64decode(f"{found[1]}=="), scrypt=b64decode(f"{found[2]}="))
     return replace(record, salt=b"", scrypt=text.encode())

@@ -5,7 +5,8 @@ from base64 import b64encode
 import pytest
 
 from dws.errors import BadRequest
-from dws.tenancy.passwords import checked_hash, checked_password, hash_of, matches, new_hash, with_hash
+from dws.sdk.password_calls import new_hash
+from dws.tenancy.passwords import checked_hash, checked_password, hash_of, matches, with_hash
 from dws.tenancy.records import SitePassword, view_of
 
 #: The hashes of "sécret" and of 100 times "x", both from libxcrypt.

@@ -34,7 +34,7 @@ from dws.protocol.names import check_name, format_version, parse_version
 from dws.protocol.namespace import check_changeable
 from dws.protocol.urls import NETLIFY_TOML, is_netlify_toml
 from dws.sdk.inputs.content_types import content_type
-from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, PlannedFile, folder_name, scan
+from dws.sdk.inputs.file_scan import HIDDEN_PATTERNS, PlannedFile, folder_name, scan, with_page_names
 from dws.sdk.inputs.hidden_files import HiddenFiles
 from dws.sdk.inputs.ignore_patterns import IgnorePatterns, PatternUse
 from dws.tenancy.config import ClusterConfig, top_folder
@@ -188,7 +188,7 @@ def put(
     removed, old_names = (change.surplus_names, change.old_names()) if change else ((), {})
     check_patterns(use, to, target.config or ClusterConfig(), plan, removed)
     reviewed = FileChange(
-        calls_of(target.client), Consent.of(allow_secret, **accepted).within(to, plan),
+        calls_of(target.client), Consent.of(with_page_names(allow_secret, plan), **accepted).within(to),
         {it.name: it.head for it in plan}, removed, old_names=old_names, left_out=hidden.files + configs,
         config=target.config, confirm=prompts.confirmation(may_ask=may_ask),
     )  # fmt: skip

@@ -10,14 +10,7 @@ from dws.cli import output, prompts, windows
 from dws.cli.session import Session, client_command
 from dws.cli.tenancy.credential_files import credential_text
 from dws.tenancy.config import DEFAULTS, ClusterConfig, top_folder
-from dws.tenancy.passwords import (
-    PasswordInfo,
-    checked_user,
-    is_folder_prefix,
-    new_hash,
-    password_infos,
-    shown_prefix,
-)
+from dws.tenancy.passwords import PasswordInfo, checked_user, is_folder_prefix, password_infos, shown_prefix
 from dws.tenancy.proxy_domains import check_target, covers_proxy, resolved_prefix
 from dws.tenancy.records import DOMAINS
 from dws.tenancy.records.views import default_view
@@ -108,6 +101,8 @@ def hash_() -> None:
 
     The password is read from a prompt, or from standard input.
     """
+    from dws.sdk.password_calls import new_hash  # imported late, so that `--help` does not load the client
+
     output.data(new_hash(_read_password("Password")))
 
 

@@ -249,3 +249,9 @@ def _duplicate_errors(files: list[PlannedFile]) -> Iterator[str]:
 def _display(path: Path) -> str:
     """Format a path for display, escaping invalid UTF-8 and unprintable characters."""
     return printable(os.fsencode(path).decode(errors="backslashreplace"))
+
+
+def with_page_names(paths: Iterable[str], files: Iterable[PlannedFile]) -> set[str]:
+    """Return some paths, and the page names of those that are the local path of a file."""
+    local = set(map(os.path.abspath, names := set(paths)))
+    return names.union(it.name for it in (files if local else ()) if os.path.abspath(it.path) in local)
