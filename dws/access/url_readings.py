@@ -13,6 +13,8 @@ from urllib.parse import unquote
 from dws.protocol.urls import normalize_path
 
 _AMBIGUOUS: Final = re.compile(r"[/\\]\.\.([/\\;]|$)|^/[/\\]")
+#: Some servers end a path or a segment at one of these characters, or decode the path a second time.
+_SPECIAL: Final = re.compile(r"[\\;%?#\x00-\x1f]")
 _READINGS_MAX: Final = 16
 _PATH_MAX_CHARS: Final = 2048
 #: What some servers replace before they resolve `..`. Python's URL library removes the parameters of only
@@ -29,6 +31,11 @@ _VARIANTS: Final = tuple(
 def is_ambiguous(path: str) -> bool:
     """Return True if servers disagree on a decoded path."""
     return _AMBIGUOUS.search(path) is not None
+
+
+def is_plain(raw_path: str, path: str) -> bool:
+    """Return True if all servers take a request target for its normalized `path`, apart from letter case."""
+    return unquote(raw_path) == path and not (_SPECIAL.search(path) or "%2f" in raw_path.lower())
 
 
 def other_readings(raw_path: str, path: str) -> set[str] | None:

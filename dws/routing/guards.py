@@ -7,14 +7,18 @@ from typing import Final
 from msgspec import Struct
 
 from dws.access.addresses import Networks
-from dws.access.basic_auth import AuthFiles, file_rule_for, url_paths_of
+from dws.access.basic_auth import AuthFiles, AuthRule, file_rule_for, url_paths_of
 from dws.access.password_settings import Password, combined, passwords_for, setting_among, setting_for
+from dws.access.path_patterns import Pattern
 from dws.access.rate_limits import parse_rate
 from dws.access.visibility import is_closed, visibility
 from dws.routing.admission import AddressList, Login, RateLimit, parse_login
 from dws.routing.rules import CompiledRule
 from dws.routing.table import RouteTable
-from dws.tenancy.records import ROOT
+from dws.tenancy.config import PasswordSetting
+from dws.tenancy.passwords import with_hash
+from dws.tenancy.records import ROOT, SitePassword
+from dws.tenancy.records.proxies import domain_scope
 
 
 class Token(Struct, frozen=True, gc=False):
@@ -54,6 +58,10 @@ def guards_of(compiled: CompiledRule) -> tuple[Guard, ...]:
         guards.append(AddressList(allowed, denied, source))
     if text := rule.rate_limit:
         guards.append(RateLimit(parse_rate(text), text, f"{text} {source}", source))
+    if rule.passwords:
+        scope = domain_scope(compiled.host, Pattern(rule.path).folder)
+        users = {user: with_hash(SitePassword(scope, user), it) for user, it in rule.passwords.items()}
+        guards.append(Password(PasswordSetting(scope, users), source))
     if compiled.login:
         url, target = rule.forward_auth, parse_login(rule.forward_auth)[1]
         guards.append(Login(url, compiled.login.name, target, rule.copy_headers, rule.sign_in, source))
@@ -78,40 +86,74 @@ def _in_order(*guards: Guard) -> tuple[Guard, ...]:
 class Guards:
     """Collects the guards of one request, whose URL has the page name `url`. No method removes a guard.
 
-    `unmet` has the conditions of the domain's rules that the request does not meet.
+    `unmet` has the conditions of the domain's rules that the request does not meet. Only a request that
+    `is_plain` can be exempt from a password.
     """
 
-    def __init__(self, table: RouteTable, url: str, unmet: int = 0) -> None:
+    def __init__(self, table: RouteTable, url: str, unmet: int = 0, *, is_plain: bool = False) -> None:
         self.rules: set[CompiledRule] = set()
         """The domain's rules with guards that match any of `paths`."""
         self.paths: set[str] = set()
         """Every reading of the request's path, and the paths of the files that the response reveals."""
         self.passwords: list[Password] = []
+        """The passwords of commands and files, including those that a rule replaces."""
         self.blocks: list[Block] = []
         self.listed = ""
         self.private = ""
         """The first name that needs a token, or ""."""
         self._table = table
         self._unmet = unmet
+        self._is_plain = is_plain
+        self._deciders: set[CompiledRule | None] = set()
+        """For each of the readings and files, the first rule that sets or lifts a password."""
+        self._asking: set[CompiledRule] = set()
+        """The rules whose passwords no earlier rule takes the place of."""
         self._names: list[str] = []
         self.reveal(url)
 
     def all(self) -> tuple[Guard, ...]:
         """Return the guards in the order in which they are checked."""
+        passwords = dict.fromkeys(it for it in self.passwords if not self._is_replaced(it))
         if not self.private:
-            return _in_order(*self.of_rules(), *self.passwords, *self.blocks)
+            return _in_order(*self.of_rules(), *passwords, *self.blocks)
         reason = visibility(self._table.config, self.private, self._table.host).description
         token = Token(tuple(self._names), self.listed, f"{self.private}: {reason}")
-        return _in_order(*self.of_rules(), token, *self.passwords, *self.blocks)
+        return _in_order(*self.of_rules(), token, *passwords, *self.blocks)
 
     def of_rules(self) -> tuple[Guard, ...]:
         """Return the guards of the domain's rules."""
-        return guards_of_rules(self.rules)
+        asked = {it.source for it in self._asking}
+        return tuple(
+            it for it in guards_of_rules(self.rules) if type(it) is not Password or it.source in asked
+        )
+
+    def known_passwords(self) -> list[Password]:
+        """Return the passwords that a browser may send, which it also does on an exempt path."""
+        return [*self.passwords, *(it for it in guards_of_rules(self.rules) if type(it) is Password)]
+
+    def _is_replaced(self, password: Password) -> bool:
+        """Return True if rules take the place of a password for every reading and every file.
+
+        A rule replaces no password of a narrower path, and none from a rule file outside of its domain's
+        folder. Only an exemption replaces one of `dws password`.
+        """
+        root, is_of_file = self._table.root, type(password.protection) is AuthRule
+        if not self._deciders or (is_of_file and not password.source.startswith(f"{root}/")):
+            return False
+        return all(
+            it and (is_of_file or it.rule.no_password)
+            and password.depth <= f"{root}{Pattern(it.rule.path).folder}/".count("/")
+            for it in self._deciders
+        )  # fmt: skip
 
     def add_paths(self, *paths: str) -> None:
         """Add the domain's rules for one reading of the request's path, or for the URL paths of one file."""
         self.paths.update(paths)
-        self.rules |= self._table.rules.guarding(paths, self._unmet)
+        rules = self._table.rules
+        self.rules |= (found := rules.guarding(paths, self._unmet))
+        if rules.has_password_rules:
+            self._deciders.add(first := rules.password_rule(paths, self._unmet, self._is_plain))
+            self._asking.update(it for it in found if not (first and it.follows(first)))
 
     def reveal(self, name: str, *, is_sent: bool = False) -> bool:
         """Add a name that the response reveals, or a file that `is_sent`. Return False if it is private."""
@@ -135,7 +177,7 @@ class Guards:
             self.add_paths(*url_paths_of(name.removeprefix(self._table.root)))
         # A request has only one Authorization header, so the operator's token overrides the site's password.
         if self.reveal(name, is_sent=is_sent):
-            self._add(passwords_for(self._table.config, name, auth, is_preview))
+            self.passwords += passwords_for(self._table.config, name, auth, is_preview)
 
     def cover_in_any_case(self, name: str, auth: AuthFiles, prefix: str) -> None:
         """Add the guards of a name for a backend that may ignore the letter case below its `prefix`."""
@@ -146,7 +188,4 @@ class Guards:
             setting = setting_among(self._table.lowered_passwords, name.lower())
             if setting is None or not setting.prefix.startswith(prefix):
                 setting = setting_for(config, name)
-            self._add(combined(setting, file_rule_for(name, auth, in_any_case=True) if auth else None))
-
-    def _add(self, passwords: tuple[Password, ...]) -> None:
-        self.passwords += [it for it in passwords if it not in self.passwords]
+            self.passwords += combined(setting, file_rule_for(name, auth, in_any_case=True) if auth else None)

@@ -27,9 +27,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.access.basic_auth import AuthFiles, unicode_forms, url_paths_of
-from dws.access.password_settings import Password, Protection, passwords_for, setting_for
+from dws.access.password_settings import Protection, passwords_for, setting_for
 from dws.access.site_rules import NO_RULES, Redirect, Rewrite, Rules, lenient_path
-from dws.access.url_readings import is_ambiguous, other_readings
+from dws.access.url_readings import is_ambiguous, is_plain, other_readings
 from dws.access.visibility import Visibility, visibility
 from dws.protocol.addresses import url_path
 from dws.protocol.limits import NAME_MAX_BYTES
@@ -178,7 +178,7 @@ def match(table: RouteTable, visit: Visit, *, listings: bool = False) -> Asking[
     uses_query = matcher.uses_query or type(action) in (Redirect, Canonical)
     header_rules = tuple(it for it, _ in table.rules.matching(visit.path, visit.unmet) if it.rule.has_headers)
     vary = table.rules.deciding_headers(matcher.guards.paths)
-    own = [it.protection for it in guards if type(it) is Password]
+    own = [it.protection for it in matcher.guards.known_passwords()]
     if visit.is_previewing and (setting := setting_for(table.config, table.root + visit.path, True)):
         own.append(setting)
     return Match(guards, action, uses_query, header_rules, vary, own)
@@ -215,7 +215,8 @@ class _Matcher:
     """The classification of one request."""
 
     def __init__(self, table: RouteTable, visit: Visit, listings: bool) -> None:
-        self.guards = Guards(table, name_of(table.root + visit.path), visit.unmet)
+        may_exempt = table.rules.has_password_rules and is_plain(visit.raw_path, visit.path)
+        self.guards = Guards(table, name_of(table.root + visit.path), visit.unmet, is_plain=may_exempt)
         self.guards.add_paths(visit.path)
         self.uses_query = False
         self._table = table

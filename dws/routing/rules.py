@@ -54,6 +54,9 @@ class CompiledRule(Struct, frozen=True, eq=False):
     def source(self) -> str:
         return f"rule {self.index + 1} of {self.host} ({self.rule.path})"
 
+    def follows(self, other: "CompiledRule") -> bool:
+        return self.host == other.host and self.index > other.index
+
 
 class RuleSet:
     """The rules of some domains, in order. `unmet` is always the result of the method of that name."""
@@ -70,6 +73,7 @@ class RuleSet:
         self.has_proxies = any(it.proxy for it in self.all)
         self.copied_headers = frozenset(name for it in self.all for name in it.rule.copy_headers)
         self._exact = RuleIndex((_pattern_of(it), it) for it in self.all)
+        self.has_password_rules = any(it.rule.passwords or it.rule.no_password for it in self.all)
         with_guards = (it for it in self.all if it.rule.has_guard)
         self._guards = RuleIndex((_pattern_of(it).lowered(), it) for it in with_guards)
 
@@ -105,6 +109,16 @@ class RuleSet:
                 if not (is_excepted or rule.condition & unmet):
                     found.add(rule)
         return found
+
+    def password_rule(self, paths: Collection[str], unmet: int, may_exempt: bool) -> CompiledRule | None:
+        """Return the first rule that sets or lifts a password, unless a lenient reading escapes that rule."""
+        found = {it for path in paths for it, _ in self.matching(path, unmet)}
+        for each in sorted(found, key=lambda it: (it.host, it.index)):
+            if each.rule.passwords:
+                return each if each in self.guarding([*map(lenient_path, paths)], unmet) else None
+            if each.rule.no_password and may_exempt:
+                return each
+        return None
 
     def deciding_headers(self, paths: Collection[str]) -> list[str]:
         """Return the names of the request headers on which the response for these paths depends."""

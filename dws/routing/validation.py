@@ -16,6 +16,7 @@ from dws.access.site_rules import REDIRECTS, SERVER_HEADERS, forced_redirect, pa
 from dws.errors import BadRequest
 from dws.primitives.units import parse_duration, parse_size
 from dws.routing.admission import parse_login
+from dws.tenancy.passwords import checked_hashes
 from dws.tenancy.proxies import TIMEOUT_MAX_S, checked_headers, checked_health_path
 from dws.tenancy.records import Rule
 
@@ -62,7 +63,8 @@ def checked_rules(rules: Sequence[Rule]) -> tuple[Rule, ...]:
         advice = "combine rules with `*` and `:splat`, or move redirects into the site's _redirects"
         raise RuleError(RULES_MAX, "path", f"a domain may have at most {RULES_MAX:,} rules; {advice}")
     checked = tuple(_checked_rule(index, rule) for index, rule in enumerate(rules))
-    _check_reachable(checked)
+    _check_reachable(checked, lambda it: it.has_action)
+    _check_reachable(checked, lambda it: bool(it.passwords or it.no_password))
     return checked
 
 
@@ -72,6 +74,8 @@ def _checked_rule(index: int, rule: Rule) -> Rule:
         raise RuleError(index, "path", "the rule does nothing; add a key such as respond, redirect or proxy")
     if len(actions := [key for key in (*_ACTIONS, "block") if key in given]) > 1:
         raise RuleError(index, actions[1], f"the rule already has `{actions[0]}`; keep one of the two")
+    if rule.passwords and rule.no_password:
+        raise RuleError(index, "no_password", "the rule already has `passwords`; keep one of the two")
     for key in given:
         if key in _NEEDS and not set(_NEEDS[key]).intersection(given):
             raise RuleError(index, key, f"it has no effect alone; add `{'` or `'.join(_NEEDS[key])}`")
@@ -202,18 +206,19 @@ _CHECKS: Final[dict[str, Callable[[Any], object]]] = {
     "forward_auth": _check_login,
     "copy_headers": _checked_copies,
     "sign_in": _check_sign_in,
+    "passwords": checked_hashes,
     "remove_response_headers": lambda it: tuple(checked_headers(dict.fromkeys(it))),
 }
 
 
-def _check_reachable(rules: Sequence[Rule]) -> None:
-    """Raise RuleError for an action whose requests all go to an earlier action, or to any block."""
+def _check_reachable(rules: Sequence[Rule], is_of_kind: Callable[[Rule], bool]) -> None:
+    """Raise RuleError for a rule whose requests all go to an earlier one of its kind, or to any block."""
     takers = RuleIndex(
-        (Pattern(it.path), (index, it)) for index, it in enumerate(rules) if it.has_action or it.block
+        (Pattern(it.path), (index, it)) for index, it in enumerate(rules) if is_of_kind(it) or it.block
     )
     for index, rule in enumerate(rules):
         samples = _samples(rule.path)
-        for (other, taker), _ in takers.matching(samples[0]) if rule.has_action else ():
+        for (other, taker), _ in takers.matching(samples[0]) if is_of_kind(rule) else ():
             if (other < index or taker.block) and takes_all(taker, rule):
                 advice = "narrow that rule" if taker.block else "move this rule above it"
                 problem = f"the rule can never match, because rule {other + 1} ({taker.path}) takes"
