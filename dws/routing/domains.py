@@ -1,25 +1,26 @@
 """Checks a change of a domain's record, and reviews it for hazards. There is no I/O."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from ipaddress import ip_network
 from urllib.parse import unquote, urlsplit
 
 from msgspec.structs import replace
 
 from dws.access.password_settings import setting_for
+from dws.access.path_patterns import Pattern
 from dws.access.visibility import is_listable, published_at, visibility
-from dws.errors import BadRequest, Refused
-from dws.hazards import Hazard, exposure
+from dws.errors import BadRequest, ErrorReason, Refused
+from dws.hazards import ALLOW_LOSSES, Hazard, exposure
 from dws.protocol.limits import PROXIES_MAX
-from dws.routing.admission import parse_login
+from dws.routing.admission import CONSOLE_DOMAIN, parse_login
 from dws.routing.rules import proxy_of, rule_proxies, split_upstream
 from dws.routing.table import compile_table
 from dws.routing.validation import blaming, checked_rules, takes_all
-from dws.tenancy.config import ClusterConfig, top_folder
+from dws.tenancy.config import ClusterConfig, PasswordSetting, top_folder
 from dws.tenancy.passwords import overlap, password_prefix
 from dws.tenancy.proxies import checked_proxy, checked_upstreams, pinned
 from dws.tenancy.proxy_domains import check_names_free
-from dws.tenancy.records import Domain, ProxyUpstream, Rule
+from dws.tenancy.records import Domain, ProxyUpstream, Rule, SitePassword
 from dws.tenancy.records.domains import ALIASES_MAX, split_domain
 from dws.tenancy.validation import checked_host
 
@@ -40,6 +41,8 @@ def checked_domain(config: ClusterConfig, domain: Domain, host_ids: Mapping[str,
         raise BadRequest(f"{domain.host} has no folder to list; give it a site, or leave out the listings")
     if urlsplit(domain.redirect_to).hostname in aliases:
         raise BadRequest(f"{domain.host} cannot redirect to its own alias")
+    if domain.host == CONSOLE_DOMAIN and any(it.passwords for it in domain.rules):
+        raise BadRequest("the console needs the Authorization header itself; use `allow` or `forward_auth`")
     old = config.domains.get(domain.host)
     rules = tuple(
         _with_hosts(domain.host, index, rule, old.rules if old else (), host_ids)
@@ -87,8 +90,9 @@ def rule_hazards(before: ClusterConfig, after: ClusterConfig, host: str) -> list
     if lifted := [f"{host}{it.path}" for it in guarding if not _is_kept(it, rules)]:
         text = "this would lift or weaken the guards of these paths"
         hazards.append(exposure(text, "keep their rules", lifted))
-    if old and new and (exempt := [f"{host}{it.path}" for it in _new_exemptions(before, old, new)]):
-        hazards.append(exposure("these paths would no longer need a password", "keep the password", exempt))
+    if new and (exempt := [f"{host}{it.path}" for it in _new_exemptions(before, old, new)]):
+        hazards.append(exposure("these paths would need no password", "leave out `no_password`", exempt))
+    hazards += _second_passwords(before, after, [host])
     if moved := sorted(_names_losing_guards(before, after, old, new)):
         text = "another domain, which lacks their guards, would answer for these host names"
         hazards.append(exposure(text, "give it the same rules", moved))
@@ -104,14 +108,14 @@ def _is_kept(rule: Rule, rules: Sequence[Rule]) -> bool:
     """Return True if some `rules` stop every request that the guards of one rule stop."""
     if rule in rules:
         return True
-    wider = [it for it in rules if it.has_guard and takes_all(it, rule)]
+    wider, users = [it for it in rules if it.has_guard and takes_all(it, rule)], set(rule.passwords)
     keeps: dict[str, Callable[[Rule], object]] = {
         "block": lambda it: False,
         "allow": lambda it: it.allow and _are_within(it.allow, rule.allow),
         "deny": lambda it: _are_within(rule.deny, it.deny),
         "forward_auth": lambda it: it.forward_auth == rule.forward_auth,
         "rate_limit": lambda it: it.rate_limit,
-        "passwords": lambda it: it.passwords,
+        "passwords": lambda it: it.passwords and (it.path == rule.path or set(it.passwords) <= users),
     }
     is_blocked = any(it.block for it in wider)
     return is_blocked or all(any(map(keep, wider)) for key, keep in keeps.items() if getattr(rule, key))
@@ -122,13 +126,52 @@ def _are_within(inner: Sequence[str], outer: Sequence[str]) -> bool:
     return all(any(it[0] in other and it[-1] in other for other in networks) for it in map(ip_network, inner))
 
 
-def _new_exemptions(config: ClusterConfig, old: Domain, new: Domain) -> Iterator[Rule]:
-    """Yield the rules that exempt more requests from a domain's passwords than before."""
-    earlier, root = [it for it in old.rules if it.no_password], password_prefix(old, "")
-    if any(it.passwords for it in old.rules) or any(overlap(it, root) for it, _ in config.passwords):
-        for rule in new.rules:
-            if rule.no_password and not any(takes_all(it, rule) for it in earlier):
-                yield rule
+def _new_exemptions(config: ClusterConfig, old: Domain | None, new: Domain) -> Iterator[Rule]:
+    """Yield the exemptions that are new or wider, or that now precede a password which they followed."""
+    earlier, root = old.rules if old else (), password_prefix(new, "")
+    if old and old.prefix != new.prefix and any(overlap(it, root) for it, _ in config.passwords):
+        earlier = ()  # the new folder has passwords of its own
+    for index, rule in enumerate(new.rules):
+        above = (earlier[:at] for at, it in enumerate(earlier) if it.no_password and takes_all(it, rule))
+        later = {it.path for it in new.rules[index:] if it.passwords}
+        if rule.no_password and all(any(it.passwords and it.path in later for it in each) for each in above):
+            yield rule
+
+
+def first_password_hazards(config: ClusterConfig, prefix: str, user: str) -> list[Hazard]:
+    """Return how the rules of domains would get in the way of a prefix's first user of `dws password`."""
+    setting = PasswordSetting(prefix, {user: SitePassword(prefix, user)})
+    after = config.changed(passwords=config.passwords | {(prefix, False): setting})
+    # An admin knows its own exemptions, but not those that a key has added.
+    keys = [it for it in config.keys.values() if it.domains]
+    delegated = (it for it in config.domains.values() if any(key.may_apply(it.host) for key in keys))
+    exempt = [
+        f"{it.host}{rule.path}" for it in delegated for rule in it.rules
+        if rule.no_password and _prefix_of(it, rule).startswith(prefix)
+    ]  # fmt: skip
+    text = "the password would not cover these paths, which an access key may have exempted"
+    hazards = [exposure(text, "first remove their `no_password` rules", exempt)] if exempt else []
+    return hazards + _second_passwords(config, after, config.domains)
+
+
+def _second_passwords(before: ClusterConfig, after: ClusterConfig, hosts: Collection[str]) -> list[Hazard]:
+    """Return a hazard if a rule and `dws password` begin to ask for different users at the same path."""
+
+    def conflicts(config: ClusterConfig) -> set[str]:
+        domains = filter(None, map(config.domains.get, hosts))
+        return {
+            f"{it.host}{rule.path}" for it in domains for rule in it.rules if rule.passwords
+            for (prefix, previews), setting in config.passwords.items() if not previews
+            if overlap(prefix, _prefix_of(it, rule)) and setting.users.keys().isdisjoint(rule.passwords)
+        }  # fmt: skip
+
+    text = "visitors cannot send both the password of these rules and that of `dws password`"
+    paths = sorted(conflicts(after) - conflicts(before))
+    return [Hazard(ErrorReason.OUTAGE, text, paths, "keep one of the two", ALLOW_LOSSES)] if paths else []
+
+
+def _prefix_of(domain: Domain, rule: Rule) -> str:
+    return password_prefix(domain, Pattern(rule.path).folder)
 
 
 def _names_losing_guards(

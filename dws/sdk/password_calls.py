@@ -10,6 +10,7 @@ from dws.errors import BadRequest, NotConfigured
 from dws.hazards import Consent, exposure, require_accepted
 from dws.primitives.grouping import grouped
 from dws.protocol.names import CONFIG_PREFIX
+from dws.routing.domains import first_password_hazards
 from dws.sdk.audited import RecordWrite, check_gateways_serve, write_records
 from dws.sdk.calls import ClientCalls
 from dws.sdk.password_review import doubling_hazards, meant_prefix, new_password_hazards, password_time
@@ -55,12 +56,15 @@ class PasswordCalls(ClientCalls):
         prefix = resolved_prefix(config, prefix)
         if previews and not passwords.is_folder_prefix(prefix):
             raise BadRequest("a proxy has no previews; leave out --previews")
+        hazards = []
         if passwords.is_folder_prefix(prefix) and (prefix, previews) not in config.passwords:
             meant = await meant_prefix(self, config, prefix)
             # A deployed site also answers an address in another letter case.
             prefix = meant if is_address and meant.lower() == prefix.lower() else prefix
             hazards = await new_password_hazards(self, config, prefix, meant, previews)
-            require_accepted(hazards, Consent.of(allow_public=allow_public, allow_losses=allow_losses))
+        if not previews and (prefix, False) not in config.passwords:
+            hazards += first_password_hazards(config, prefix, user)
+        require_accepted(hazards, Consent.of(allow_public=allow_public, allow_losses=allow_losses))
         record = SitePassword(prefix, user, bool(previews), set_at=password_time(config, prefix))
         record = passwords.with_hash(record, hashed)
         _, version = await self.internal.setting(page_of(record), SitePassword)

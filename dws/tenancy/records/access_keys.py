@@ -129,6 +129,10 @@ class AccessKey(Struct, frozen=True, omit_defaults=True):
         remedy = f"To allow these, run `dws access-key unrestrict {self.name}`"
         return f"{self.name} lacks {rights}. {remedy}" if rights else ""
 
+    def may_apply(self, host: str) -> bool:
+        """Return True if `domains` has a host name or its wildcard."""
+        return host in self.domains or f"*.{host.partition('.')[2]}" in self.domains
+
     def why_invalid(self, now: float) -> str:
         """Return "was revoked" or "has expired", or "" if the key is valid."""
         if self.revoked_at:
