@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from patterns.easy.service import Service as Service
     from patterns.easy.subscriber import AsyncSubscriber as AsyncSubscriber
     from patterns.easy.subscriber import Subscriber as Subscriber
+    from patterns.easy.subscriber import UpdatesSkipped as UpdatesSkipped
     from patterns.easy.values import GiveUp as GiveUp
     from patterns.easy.values import HandlerError as HandlerError
 
@@ -59,7 +60,7 @@ _EXPORTS: Final = {
     "publisher": ("AsyncPublisher", "Publisher"),
     "results": ("AsyncJob", "FailedJob", "Job", "WaitingJob"),
     "service": ("AsyncClient", "AsyncService", "Client", "Service"),
-    "subscriber": ("AsyncSubscriber", "Subscriber"),
+    "subscriber": ("AsyncSubscriber", "Subscriber", "UpdatesSkipped"),
     "values": ("GiveUp", "HandlerError"),
 }
 __all__ = sorted(name for names in _EXPORTS.values() for name in names)  # noqa: PLE0605

@@ -201,6 +201,11 @@ class UpdatesFile(_File):
         """
     application_id = 0x46656564
 
+    def _open(self, path: str | Path) -> None:
+        # Larger pages save system calls for large updates. An existing file keeps its page size.
+        self._database.execute("PRAGMA page_size = 16384")
+        super()._open(path)
+
     def __init__(self, path: str | Path) -> None:
         super().__init__(path)
         # The feed id is random, so subscribers can distinguish this file's update numbers from another's.
@@ -253,4 +258,6 @@ class UpdatesFile(_File):
         if is_end:
             self._execute("DELETE FROM topics WHERE topic = ?", topic)
         else:
-            self._execute("INSERT OR REPLACE INTO topics VALUES (?, ?)", topic, frame)
+            # Unlike REPLACE, an update leaves the index alone and writes only the pages that change.
+            upsert = "INSERT INTO topics VALUES (?,?) ON CONFLICT(topic) DO UPDATE SET frame = excluded.frame"
+            self._execute(upsert, topic, frame)

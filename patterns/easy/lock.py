@@ -11,7 +11,7 @@ Guarantees
     holder loses the lock `lease_s` after it dies, or after holding it for `held_max_s`.
   - Each acquisition returns a fencing token that is higher than all earlier ones for any lock, even after a
     server crash or a change of its clock. It fits in a signed 64-bit integer.
-  - A holder keeps its lock through a restart of the server that takes less than half of `lease_s`.
+  - A holder keeps its lock through a restart of the server if it reconnects within half of `lease_s`.
   - If the lock was lost, `check` and the end of the `with` block raise LockLost.
 A paused or partitioned holder may keep running after the lock has passed to the next. To be safe, the
 protected resource must remember the highest token it has seen and reject lower ones. No lock is granted while

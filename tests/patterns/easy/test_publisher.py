@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from patterns.easy import AsyncPublisher, AsyncSubscriber, Publisher, Subscriber, Update
+from patterns.easy import AsyncPublisher, AsyncSubscriber, Publisher, Subscriber, Update, UpdatesSkipped
 from patterns.easy.journal import UpdatesFile
-from patterns.easy.subscriber import Subscribing, UpdatesSkipped
+from patterns.easy.subscriber import Subscribing
 from tests.patterns.endpoints import ANY_PORT
 
 
