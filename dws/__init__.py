@@ -21,6 +21,12 @@ if TYPE_CHECKING:
     from dws.bulk.undo.plan import UndoKind as UndoKind
     from dws.bulk.undo.survey import UndoResult as UndoResult
     from dws.client.trace import Trace as Trace
+    from dws.declared.applying import Applied as Applied
+    from dws.declared.applying import AppliedChange as AppliedChange
+    from dws.declared.applying import apply as apply
+    from dws.declared.applying import apply_async as apply_async
+    from dws.declared.applying import export as export
+    from dws.declared.applying import export_async as export_async
     from dws.deploy.site import Site as Site
     from dws.errors import *  # noqa: F403
     from dws.hazards import Hazard as Hazard
@@ -79,6 +85,7 @@ _EXPORTS = {
     "dws.bulk.record": "BulkChange",
     "dws.bulk.undo.plan": "UndoChange UndoKind",
     "dws.bulk.undo.survey": "UndoResult",
+    "dws.declared.applying": "Applied AppliedChange apply apply_async export export_async",
     "dws.deploy.site": "Site",
     "dws.client.trace": "Trace",
     "dws.protocol.config": "Config",

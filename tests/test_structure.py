@@ -35,7 +35,7 @@ IO_PACKAGES = (
     "patterns.zeromq", "patterns.easy", "patterns.demos", "patterns.bench",
     "dws.stores", "dws.settings", "dws.auth", "dws.runtime", "dws.sdk", "dws.web", "dws.nodes", "dws.deploy",
     "dws.supervisor", "dws.apps", "dws.filesystem", "dws.backup", "dws.host", "dws.cli", "dws.bulk",
-    "dws.doctor", "dws.importing", "dws.installation", "dws.catalog.disk",
+    "dws.doctor", "dws.importing", "dws.installation", "dws.catalog.disk", "dws.declared",
 )  # fmt: skip
 #: The modules and subpackages that must be pure nevertheless. The first entry stands only for its `__init__`.
 PURE_IN_IO_PACKAGES = (
@@ -65,7 +65,8 @@ LAYERS = (
     ("client", "balancer", "webserver", "auth"),
     ("catalog.disk", "recording", "settings", "sdk", "web.server"), ("bulk",), ("sdk.client",),
     ("sim", "nodes", "deploy", "supervisor", "web.certificates"), ("host",), ("doctor",),
-    ("backup", "web.base"), ("web.proxy",), ("apps", "web.monitoring", "web.tunnel"), ("web.sites", "web.s3"),
+    ("backup", "web.base"), ("web.proxy", "declared"),
+    ("apps", "web.monitoring", "web.tunnel"), ("web.sites", "web.s3"),
     ("importing", "web.console", "filesystem"), ("web.gateway",), ("cli",),
 )  # fmt: skip
 #: The clients join the calls of `sdk` and of `bulk`, so they are a layer above both.

@@ -16,7 +16,18 @@ from dws.protocol.names import BULK_CHANGES, is_below, page_key
 
 #: The key of the record in its page's user metadata.
 EXTRA_KEY: Final = "change"
-_KINDS: Final = ("restore", "undo", "mv", "put", "rm", "bucket rm", "site rm", "lost accept", "import")
+_KINDS: Final = (
+    "restore",
+    "undo",
+    "mv",
+    "put",
+    "rm",
+    "bucket rm",
+    "site rm",
+    "lost accept",
+    "import",
+    "apply",
+)
 #: This leaves room for the owner and the times.
 _REQUEST_MAX_BYTES: Final = EXTRA_MAX_BYTES - 512
 
@@ -29,7 +40,7 @@ class BulkChange(msgspec.Struct, frozen=True):
     """A change of many pages that has begun. Times are Unix times on the balancer's clock.
 
     Attributes:
-        kind: "restore", "undo", "mv", "put", "rm", "bucket rm", "site rm", "lost accept" or "import".
+        kind: The command, such as "restore", "undo", "mv", "put", "rm", "bucket rm" or "apply".
         prefixes: The pages and folders that it changes.
         arguments: The arguments with which `dws KIND` continues it. They are empty if no command can.
         by: Who ran it last, as in the audit log.

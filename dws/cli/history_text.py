@@ -3,10 +3,10 @@
 from collections.abc import Iterable
 from typing import Final
 
-from dws.cli.moments import moment_text
 from dws.cli.session import Session
 from dws.primitives.printable import shell_word
 from dws.protocol.messages import ObjectLock
+from dws.settings.moments import moment_text
 
 #: The number of names that a preview lists. The others are only counted.
 NAMES_SHOWN: Final = 10

@@ -67,6 +67,8 @@ _SECTIONS: Final = {
         "salvage": ("backups.salvage", "Copy the files out of a stopped host's data directory."),
     },
     "Setup": {
+        "apply": ("setup.declared", "Make domains, buckets, keys and other settings match a file."),
+        "export": ("setup.declared", "Print the configuration as a file for `dws apply`, without secrets."),
         "setup": ("setup.command", "Set up this host as a server, with keys, settings and systemd services."),
         "upgrade": ("upgrade.command", "Install another version of dws on this host, while it serves."),
         "config": ("hosts.config", "Show and change the settings that all hosts share."),

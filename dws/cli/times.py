@@ -14,7 +14,6 @@ from typing import Final
 import click
 
 from dws.cli import output
-from dws.cli.moments import parse_moment
 from dws.primitives.units import (
     MONTH_S,
     check_no_months,
@@ -28,6 +27,7 @@ from dws.primitives.units import (
 )
 from dws.protocol.limits import KEEP_MAX_S
 from dws.protocol.names import parse_version
+from dws.settings.moments import parse_moment
 
 EXAMPLES: Final = "such as 10min or '2026-12-24 18:00'"
 _NUMBERED: Final = re.compile(r"[0-9]+\.[0-9]+")

@@ -9,7 +9,6 @@ from collections.abc import Iterable, Sequence
 from itertools import chain
 from math import inf
 from typing import Any, Final
-from urllib.parse import urlsplit
 
 from msgspec import Struct, field
 from msgspec.structs import replace
@@ -18,7 +17,7 @@ from dws.access.policy import has_ended
 from dws.access.principal import FrontEnd, Principal
 from dws.access.visibility import published_at, visibility
 from dws.errors import BadName, BadRequest, ConfigError, Conflict, ErrorReason, NotConfigured, Refused
-from dws.hazards import ALLOW_LOSSES, NAMED_MAX, Consent, Hazard, Unsafe, require_accepted
+from dws.hazards import ALLOW_LOSSES, NAMED_MAX, Consent, Hazard, require_accepted
 from dws.primitives.printable import shell_word
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import ABSENT, ANY, ClusterStatus, SpaceUse, Versions, View
@@ -55,7 +54,6 @@ from dws.tenancy.redirects import redirects_by_folder
 from dws.tenancy.space import space_document, space_of
 
 _QUOTA_MAX_BYTES: Final = (1 << 63) - 1
-_HSTS_MAX_S: Final = 10 * 365 * 86_400
 
 
 class BucketInfo(Struct, frozen=True):
@@ -164,25 +162,9 @@ class ConfigCalls(ClientCalls):
         existing = before.get(name)
         if (existing is not None and not existing.removed_at) or name == ROOT:
             raise Refused(f"the bucket {name!r} already exists; change it with `dws bucket set`")
-        # A key must not take over an administrator's bucket by deleting and recreating it.
-        owner = records.BY_ADMIN if existing and existing.belongs_to_admin else creator
-        bucket = await back_in_use(self, existing or Bucket(name), version, by_owner=by_owner)
-        if existing and existing.identity != bucket.identity and creator == records.BY_ADMIN:
-            bucket = replace(bucket, lock_limits=None)  # they were set for the previous customer
-        is_folder = await self.internal.is_folder(name)
-        protects = is_folder and public is False
-        if not is_folder:
-            if not validation.is_dns_bucket(name):
-                raise BadName(f"invalid bucket name {name!r}: it must have {validation.NEW_BUCKET_RULE}")
-            public = False if public is None else public
-            has_domain = any(top_folder(domain.prefix) == name for domain in await self.domains())
-            bucket = replace(bucket, is_site=has_domain or None)
-        elif public is None:
-            public = bucket.public
-        bucket = replace(
-            _with_site(bucket, is_site), public=public,
-            quota_bytes=_checked_quota(quota_bytes), created_at=now, creator=owner,
-        )  # fmt: skip
+        bucket, is_folder = await self._new_bucket(name, existing, version, creator, by_owner=by_owner)
+        protects, public = is_folder and public is False, bucket.public if public is None else public
+        bucket = replace(_with_site(bucket, is_site), public=public, quota_bytes=_checked_quota(quota_bytes))
         asked = HistoryChange(history_s, object_lock=object_lock)
         if history_s is None:
             # A key must not shorten the history that an admin chose by deleting and recreating the bucket.
@@ -197,6 +179,22 @@ class ConfigCalls(ClientCalls):
         if protects:
             await require_in_force(self._runner)
         return bucket
+
+    async def _new_bucket(
+        self, name: str, existing: Bucket | None, version: int, creator: str, *, by_owner: bool = False
+    ) -> tuple[Bucket, bool]:
+        """Return the settings with which a bucket starts, and whether its folder exists already."""
+        # A key must not take over an administrator's bucket by deleting and recreating it.
+        owner = records.BY_ADMIN if existing and existing.belongs_to_admin else creator
+        bucket = await back_in_use(self, existing or Bucket(name), version, by_owner=by_owner)
+        if existing and existing.identity != bucket.identity and creator == records.BY_ADMIN:
+            bucket = replace(bucket, lock_limits=None)  # they were set for the previous customer
+        if not (is_folder := await self.internal.is_folder(name)):
+            if not validation.is_dns_bucket(name):
+                raise BadName(f"invalid bucket name {name!r}: it must have {validation.NEW_BUCKET_RULE}")
+            has_domain = any(top_folder(domain.prefix) == name for domain in await self.domains())
+            bucket = replace(bucket, public=False, is_site=has_domain or None)
+        return replace(bucket, created_at=time.time(), creator=owner), is_folder
 
     async def _new_history_s(self, name: str, folder_s: float, may_shorten: bool) -> float | None:
         """Return the default history for a new bucket, or None if it keeps its folder's, `folder_s`."""
@@ -538,11 +536,9 @@ class ConfigCalls(ClientCalls):
             check_preview_domain(host)
             domain = Domain(host, created_at=now)
         elif to:
-            domain = Domain(host, _domain_prefix(host, to), created_at=now)
+            domain = Domain(host, domain_prefix(host, to), created_at=now)
         else:
-            domain = Domain(host, "", validation.checked_redirect(redirect_to), now)
-            if urlsplit(domain.redirect_to).hostname == host:
-                raise BadRequest(f"{host} cannot redirect to itself")
+            domain = Domain(host, "", validation.checked_redirect(redirect_to, host), now)
         config = await self._domain_config()
         existing, version = config.domains.get(host), _version_in(config, host)
         if existing is None:
@@ -578,11 +574,11 @@ class ConfigCalls(ClientCalls):
         given: dict[str, Any] = {"aliases": aliases, "listings": listings, "rules": rules}
         changes = {name: it for name, it in given.items() if it is not None}
         sets_hsts = hsts_s is not None or not (to or changes)
-        if sets_hsts and (type(hsts_s) is not int or not 0 <= hsts_s <= _HSTS_MAX_S):
-            raise BadRequest(f"HSTS must last a whole number of seconds from 0 to ten years, got {hsts_s!r}")
+        if sets_hsts:
+            validation.check_hsts(hsts_s)
         config, old, version = await self._existing_domain(host)
         host, now = old.host, time.time()
-        prefix = _domain_prefix(host, to) if to else old.prefix
+        prefix = domain_prefix(host, to) if to else old.prefix
         domain = replace(old, hsts_s=old.hsts_s if hsts_s is None else hsts_s, **changes)
         if prefix != old.prefix:
             domain = replace(domain, prefix=prefix, redirect_to="", created_at=now, is_for_proxies=False)
@@ -601,14 +597,7 @@ class ConfigCalls(ClientCalls):
             return domain
         if old.is_for_previews:
             raise Refused(f"the domain {host} serves previews; remove it first with `dws domain rm`")
-        if not await covers_anything(self, config, prefix):
-            text = f"{host} would serve nothing, because {prefix} has no files"
-            raise Unsafe([Hazard(ErrorReason.OUTAGE, text, (), "deploy the site there first")])
-        apps = set(await self.internal.app_paths(old.prefix[:-1]) if old.prefix else ())
-        if lost := sorted(apps.difference(await self.internal.app_paths(prefix[:-1]))):
-            text, names = f"{host} would stop serving these apps", [old.prefix + it[1:] for it in lost]
-            remedy = f"first serve each in the new folder, as in `--at {shell_word(prefix + lost[0][1:])}`"
-            require_accepted([Hazard(ErrorReason.OUTAGE, text, names, remedy, ALLOW_LOSSES)], consent)
+        require_accepted(await move_hazards(self, config, old, prefix), consent)
         await self._point(domain, version, AuditEntry(now, by, "domain set", host, prefix), consent)
         await require_in_force(self._runner)
         return domain
@@ -673,10 +662,23 @@ class ConfigCalls(ClientCalls):
         await write_records(self, [RecordWrite.of(*change) for change in changes], entry)
 
 
-def _domain_prefix(host: str, to: str) -> str:
+def domain_prefix(host: str, to: str) -> str:
     check_no_upstream(host, to)
     [prefix] = validation.checked_prefixes([to])
     return f"{checked_site(prefix)}/"
+
+
+async def move_hazards(client: ClientCalls, config: ClusterConfig, old: Domain, prefix: str) -> list[Hazard]:
+    """Return a hazard if a domain would lose its site or its apps by serving another prefix."""
+    if not await covers_anything(client, config, prefix):
+        text = f"{old.host} would serve nothing, because {prefix} has no files"
+        return [Hazard(ErrorReason.OUTAGE, text, (), "deploy the site there first")]
+    apps = set(await client.internal.app_paths(old.prefix[:-1]) if old.prefix else ())
+    if not (lost := sorted(apps.difference(await client.internal.app_paths(prefix[:-1])))):
+        return []
+    text, names = f"{old.host} would stop serving these apps", [old.prefix + it[1:] for it in lost]
+    remedy = f"first serve each in the new folder, as in `--at {shell_word(prefix + lost[0][1:])}`"
+    return [Hazard(ErrorReason.OUTAGE, text, names, remedy, ALLOW_LOSSES)]
 
 
 def _version_in(config: ClusterConfig, host: str) -> int:

@@ -11,7 +11,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.errors import BadRequest, Refused
-from dws.primitives.units import period_text
+from dws.primitives.units import is_off, parse_history, period_text, years_in
 from dws.primitives.years import YEARS_MAX, longest_years_s
 from dws.protocol.limits import NAME_MAX_BYTES, TIME_MAX
 from dws.protocol.messages import COMPLIANCE, LOCK_MODES
@@ -85,6 +85,20 @@ def changed(bucket: Bucket, change: HistoryChange, before: Mapping[str, Bucket],
         bucket = replace(bucket, lifecycle=_checked_rules(change.lifecycle, bucket))
         check_bucket_size(bucket, "too many lifecycle rules")
     return _with_lock_limits(bucket, change)
+
+
+def parse_retention(text: str) -> LockSettings:
+    """Parse a default retention such as `governance:30d` or `off`. Raises ValueError."""
+    mode, _, period = text.partition(":")
+    mode = mode.strip().lower()
+    if is_off(mode) and not period:
+        return LockSettings()
+    if mode not in LOCK_MODES or not period or not 0 < (period_s := parse_history(period)) < inf:
+        wanted = "governance:30d, compliance:1y or off"
+        raise ValueError(f"{text!r} is not a mode and a period: write {wanted}")
+    retain_s = ceil(period_s)
+    whole_years = LockSettings.for_years(mode, int(years_in(period)))
+    return whole_years if whole_years.retain_s == retain_s else LockSettings(mode, retain_s)
 
 
 def _with_lock_limits(bucket: Bucket, change: HistoryChange) -> Bucket:

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from dws.errors import BadName, BadRequest
 from dws.protocol.addresses import idna_name
 from dws.protocol.names import normalize_prefix, setting_error
-from dws.tenancy.records import ROOT, AccessKey
+from dws.tenancy.records import ROOT, AccessKey, CorsRule
 from dws.tenancy.records.restrictions import Restriction, Right
 from dws.tenancy.upstreams import parse_upstream
 from patterns.address import bracketed
@@ -29,6 +29,11 @@ _KEY_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}")
 _KEY_ID: Final = re.compile(r"[A-Za-z0-9._@+-]{3,128}")
 _SECRET: Final = re.compile(r"[!-~]{8,128}")
 _URL_MAX_CHARS: Final = 2_000
+_HSTS_MAX_S: Final = 10 * 365 * 86_400
+CORS_METHODS: Final = ("GET", "HEAD", "PUT", "POST", "DELETE")
+#: A browser's Origin header never has a path, so a rule that ends with a slash would match nothing.
+_ORIGIN: Final = r"([!-.0-~]*://)?[!-.0-~]+"
+_HEADER_NAME: Final = r"[\w!#$%&'*+.^`|~-]+"
 
 
 def is_bucket(name: str) -> bool:
@@ -167,7 +172,24 @@ def _ascii_host(name: str) -> str:
         raise BadName(f"invalid host name {name[:80]!r}: {error}") from None
 
 
-def checked_redirect(text: str) -> str:
+def check_hsts(hsts_s: object) -> None:
+    if type(hsts_s) is not int or not 0 <= hsts_s <= _HSTS_MAX_S:
+        raise BadRequest(f"HSTS must last a whole number of seconds from 0 to ten years, got {hsts_s!r}")
+
+
+def check_cors(rule: CorsRule) -> None:
+    """Raise BadRequest if a value of a CORS rule could never match, or could not be sent."""
+    checks = (
+        ("method", rule.methods, "|".join(CORS_METHODS), f"one of {', '.join(CORS_METHODS)}"),
+        ("origin", rule.origins, _ORIGIN, "like https://*.example.org, with no path and at most one *"),
+        ("header", rule.headers + rule.exposed, _HEADER_NAME, "one header name, with at most one *"),
+    )
+    for what, values, pattern, wanted in checks:
+        for value in (it for it in values if not re.fullmatch(pattern, it, re.ASCII) or it.count("*") > 1):
+            raise BadRequest(f"each {what} of a CORS rule must be {wanted}, got {value[:80]!r}")
+
+
+def checked_redirect(text: str, domain: str = "") -> str:
     """Normalize the target of a redirecting domain. It has no trailing slash, as paths are appended to it."""
     problem = f"invalid redirect target {text[:80]!r}: expected a URL such as https://example.org"
     try:
@@ -180,4 +202,6 @@ def checked_redirect(text: str) -> str:
     if url.query or url.fragment or url.username is not None:
         raise BadRequest(f"{problem}, without a query, fragment or user name")
     host = bracketed(url.hostname) if ":" in url.hostname else _ascii_host(url.hostname)
+    if host == domain:
+        raise BadRequest(f"{host} cannot redirect to itself")
     return f"{url.scheme}://{host}{port}{quote(url.path, safe='/%~').rstrip('/')}"

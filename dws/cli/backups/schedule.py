@@ -2,7 +2,7 @@
 
 import shlex
 import time
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any
 
 import click
 from msgspec import to_builtins
@@ -18,17 +18,18 @@ from dws.cli import exits, output, prompts
 from dws.cli.backups.backup_key import require_cluster_keys
 from dws.cli.backups.options import check_endpoint
 from dws.cli.backups.takeover import offer_takeover, takeover_options
-from dws.cli.moments import parse_daily_time
 from dws.cli.session import Decorator, Session, client_command
 from dws.doctor.rules.backup_bucket import bucket_lines
 from dws.errors import ConfigError
 from dws.sdk.client import Client
+from dws.settings.moments import parse_daily_time
 from dws.tenancy.records import view_of
-from dws.tenancy.records.backup_schedule import BackupSchedule, DailyTime, Run, RunOptions
+from dws.tenancy.records.backup_schedule import DEFAULT_SCHEDULE, BackupSchedule, Run, RunOptions
 
-_DEFAULT: Final = BackupSchedule(
-    "", DailyTime(3, 0), keep_daily=7, keep_weekly=4, keep_monthly=12, set_at=0.0, cluster=b""
-)
+if TYPE_CHECKING:
+    from dws.backup.ancestry.standing import Standing
+    from dws.hazards import Hazard
+    from dws.tenancy.records.backup_results import BucketReport
 
 
 @click.group(
@@ -65,11 +66,11 @@ Examples:
     "--at",
     metavar="TIME",
     type=lambda text: parse_daily_time(text, time.time()),
-    help=f"The time of day, in UTC unless a time zone follows.  [default: {_DEFAULT.at}]",
+    help=f"The time of day, in UTC unless a time zone follows.  [default: {DEFAULT_SCHEDULE.at}]",
 )
-@_keep_option("--keep-daily", "days", _DEFAULT.keep_daily, least=1)
-@_keep_option("--keep-weekly", "weeks", _DEFAULT.keep_weekly)
-@_keep_option("--keep-monthly", "months", _DEFAULT.keep_monthly)
+@_keep_option("--keep-daily", "days", DEFAULT_SCHEDULE.keep_daily, least=1)
+@_keep_option("--keep-weekly", "weeks", DEFAULT_SCHEDULE.keep_weekly)
+@_keep_option("--keep-monthly", "months", DEFAULT_SCHEDULE.keep_monthly)
 @click.option(
     "--with-versions/--without-versions",
     default=None,
@@ -87,26 +88,18 @@ def set_schedule(
     tested, and then stored in the cluster, encrypted with its key file. Run this command where that file is,
     after `dws backup-key`. When you change a schedule, the options that you leave out keep their values.
     """
-    location, keys = _location(target), require_cluster_keys(session)
-    check_libraries()
-    from dws.backup.schedule.target import checked_access, schedule_hazards, standing_in_target
-
-    access = S3Access.from_environment()
+    location = _location(target)
+    require_cluster_keys(session)
     given = {name: value for name, value in options.items() if value is not None}
     with session.client() as client:
         status = client.status()
-        before = control.read_state(client, status.cluster).schedule or _DEFAULT
-        if before.target != str(location):  # A schedule that is in use must be able to get new credentials.
-            check_endpoint(session, access)
+        before = control.read_state(client, status.cluster).schedule or DEFAULT_SCHEDULE
         schedule = replace(before, target=str(location), set_at=time.time(), cluster=status.cluster, **given)
         has_versions = given.get("with_versions", before.has_versions)
         schedule = replace(schedule, with_versions=has_versions, without_versions=not has_versions)
-        sealed_access = checked_access(client, schedule, access, keys)
-        standing = standing_in_target(client, schedule, access, keys)
-        if not take_over:
-            standing.check(f"dws backup-schedule set {shlex.quote(schedule.target)}")
-        bucket = survey_bucket(location, access)
-        hazards = schedule_hazards(bucket, has_keys=keys is not None, is_new=not standing.newest)
+        sealed_access, hazards, standing, bucket = sealed_schedule(
+            session, client, schedule, take_over=take_over
+        )
         prompts.require_consent(hazards, allow_public=allow_public)
         if not offer_takeover(client, standing, take_over=take_over, yes=yes):
             return exits.FAILED
@@ -115,6 +108,27 @@ def set_schedule(
     session.print_result(view_of(schedule) | {"bucket": to_builtins(bucket)}, "\n".join(lines))
     output.say("a backup starts now; `dws backup-schedule show` shows its result")
     return exits.OK
+
+
+def sealed_schedule(
+    session: Session, client: Client, schedule: BackupSchedule, *, take_over: bool
+) -> "tuple[bytes, list[Hazard], Standing, BucketReport]":
+    """Test the store with the AWS_ variables. Return the content of the schedule's page, and the findings."""
+    keys = require_cluster_keys(session)
+    check_libraries()
+    from dws.backup.schedule.target import checked_access, schedule_hazards, standing_in_target
+
+    access, before = S3Access.from_environment(), control.read_state(client, schedule.cluster).schedule
+    # A schedule that is in use must be able to get new credentials.
+    if before is None or before.target != schedule.target:
+        check_endpoint(session, access)
+    sealed_access = checked_access(client, schedule, access, keys)
+    standing = standing_in_target(client, schedule, access, keys)
+    if not take_over:
+        standing.check(f"dws backup-schedule set {shlex.quote(schedule.target)}")
+    bucket = survey_bucket(S3Location.parse(schedule.target), access)
+    hazards = schedule_hazards(bucket, has_keys=keys is not None, is_new=not standing.newest)
+    return sealed_access, list(hazards), standing, bucket
 
 
 @backup_schedule.command(epilog="\b\nExamples:\n  dws backup-schedule show\n")

@@ -8,11 +8,11 @@ import click
 
 from dws.cli import exits, output, released, trees
 from dws.cli.history_text import command_text
-from dws.cli.moments import moment_text
 from dws.cli.session import Session
 from dws.errors import BadName, DwsError, NotFound
 from dws.primitives.printable import shell_word
 from dws.protocol.names import folders_above, name_error
+from dws.settings.moments import moment_text
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client

@@ -11,7 +11,6 @@ from dws.access.exposure import guarded_prefix
 from dws.bulk.record import BulkChange, Busy
 from dws.cli import output
 from dws.cli.history_text import undo_command
-from dws.cli.moments import moment_text
 from dws.cli.session import Session
 from dws.errors import DwsError, NotAllowed
 from dws.primitives.grouping import grouped
@@ -19,6 +18,7 @@ from dws.primitives.units import period_text
 from dws.protocol.limits import LIST_MAX_ENTRIES
 from dws.protocol.messages import Versions, View
 from dws.protocol.names import is_below, site_of
+from dws.settings.moments import moment_text
 from dws.tenancy.history import HistoryPolicy, can_have_history, folder_of
 from dws.tenancy.records import ENABLED
 

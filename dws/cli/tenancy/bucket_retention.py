@@ -10,13 +10,13 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from dws.cli import output, prompts
-from dws.cli.moments import moment_text
 from dws.cli.session import stacked
 from dws.cli.times import retention_seconds
 from dws.errors import BadRequest, ErrorReason, Refused
 from dws.hazards import Hazard, Unsafe
-from dws.primitives.units import is_off, period_text, years_in
-from dws.protocol.messages import COMPLIANCE, LOCK_MODES
+from dws.primitives.units import is_off, period_text
+from dws.protocol.messages import COMPLIANCE
+from dws.settings.moments import moment_text
 from dws.tenancy import bucket_history
 from dws.tenancy.bucket_history import HistoryChange, check_prefix, prefix_problem
 from dws.tenancy.records import ENABLED, ROOT, SUSPENDED, Bucket, LifecycleRule, LockLimits, LockSettings
@@ -43,19 +43,6 @@ def _history(text: str) -> float:
     return inf if text.strip().lower() == "forever" else _age(text)
 
 
-def _retention(text: str) -> LockSettings:
-    mode, _, period = text.partition(":")
-    mode = mode.strip().lower()
-    if is_off(mode) and not period:
-        return LockSettings()
-    if mode not in LOCK_MODES or not period:
-        wanted = "governance:30d, compliance:1y or off"
-        raise ValueError(f"{text!r} is not a mode and a period: write {wanted}")
-    retain_s = ceil(retention_seconds(period))
-    whole_years = LockSettings.for_years(mode, int(years_in(period)))
-    return whole_years if whole_years.retain_s == retain_s else LockSettings(mode, retain_s)
-
-
 history_option = click.option(
     "--history", "history_s", metavar="PERIOD", type=_history,
     help="Keep replaced and removed versions this long: a period such as 30d, `forever` or `off`.",
@@ -69,7 +56,7 @@ retention_options = stacked(
     ),
     click.option("--object-lock", is_flag=True, help="Turn on Object Lock and versioning, for good."),
     click.option(
-        "--retention", metavar="MODE:PERIOD", type=_retention,
+        "--retention", metavar="MODE:PERIOD", type=bucket_history.parse_retention,
         help="Lock each new version by default: governance:30d, compliance:1y or `off`.",
     ),
     click.option(

@@ -10,7 +10,6 @@ from msgspec import Struct
 
 from dws.cli import exits, output, prompts, times, trees
 from dws.cli.history_text import lock_json, lock_text
-from dws.cli.moments import moment_text
 from dws.cli.session import Session, client_command
 from dws.cli.versions.purge import purge_versions
 from dws.errors import NotFound
@@ -20,6 +19,7 @@ from dws.protocol.namespace import RELEASES, kind_of
 from dws.protocol.releases import is_state
 from dws.runtime.spill import Sorter
 from dws.sdk.history_calls import HistoryEvent, each_event
+from dws.settings.moments import moment_text
 
 _DEFAULT_LIMIT: Final = 100
 #: In a summary, a longer pause between two changes starts a new line.

@@ -13,7 +13,6 @@ from dws.bulk.undo.plan import UndoChange, UndoKind
 from dws.bulk.undo.survey import UndoReport
 from dws.cli import exits, output, prompts, released, times, trees
 from dws.cli.history_text import NAMES_SHOWN, command_text, first_lines, undo_command
-from dws.cli.moments import moment_text
 from dws.cli.progress import ProgressBar
 from dws.cli.session import Session, client_command
 from dws.hazards import ALLOW_SECRET, Consent
@@ -22,6 +21,7 @@ from dws.protocol.names import format_version, site_of
 from dws.protocol.namespace import RELEASES, check_changeable, is_releases_folder, kind_of
 from dws.protocol.releases import is_state
 from dws.sdk.version_calls import find_by_id
+from dws.settings.moments import moment_text
 
 if TYPE_CHECKING:
     from dws.sdk.client import Client

@@ -89,6 +89,11 @@ class BackupSchedule(Struct, frozen=True):
         return f"every day at {self.at}, keeping {kept} backups{versions}"
 
 
+DEFAULT_SCHEDULE: Final = BackupSchedule(
+    "", DailyTime(3, 0), keep_daily=7, keep_weekly=4, keep_monthly=12, set_at=0.0, cluster=b""
+)
+
+
 class RunOptions(Struct, frozen=True):
     """The options of `dws backup-schedule run`, which are also the record of its request."""
 

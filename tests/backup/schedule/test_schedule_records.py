@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from dws.auth.keys import ClusterKeys
 from dws.backup.schedule.target import schedule_hazards, seal_access, unseal_access
 from dws.backup.stores.s3_access import S3Access
-from dws.cli.moments import parse_daily_time
 from dws.errors import ConfigError
+from dws.settings.moments import parse_daily_time
 from dws.tenancy.records.backup_results import BucketReport
 from dws.tenancy.records.backup_schedule import (
     SCHEDULE_PAGE,

@@ -29,7 +29,7 @@ THROUGH_TUNNEL = {
         "password set /shop ann", "put site --to /shop", "rebalance", "releases /blog", "restore {backup}",
         "sites", "stat /shop/a", "status", "trace get /shop/a", "trace put site/index.html", "why /shop/a",
         "proxy ls", "bucket uploads", "bucket abort-uploads shop", "bucket prune-releases blog --yes",
-        "logs", "bucket confirm shop",
+        "logs", "bucket confirm shop", "apply cluster.toml", "export --name test",
     ],
     exits.NOT_FOUND: [
         "access-key revoke none", "alert rm none", "alert test none", "app-group rm /none east",
@@ -58,6 +58,7 @@ LOCAL = [
     "cluster run", "completion", "host run", "keys init", "login", "logout", "profile", "serve", "setup",
     "password hash", "salvage", "sim", "upgrade",
 ]  # fmt: skip
+DECLARED = b'name = "test"\n[buckets.declared]'
 TUNNEL_CODES = {line: code for code, lines in THROUGH_TUNNEL.items() for line in lines}
 
 
@@ -112,7 +113,7 @@ def run(cluster, tmp_path, monkeypatch):
         assert not dialled and "tcp://127.0.0.1:5600" not in result.output, result.output
         return result, opening.call_count
 
-    monkeypatch.chdir(write_tree(tmp_path, {"site/index.html": b"new"}))
+    monkeypatch.chdir(write_tree(tmp_path, {"site/index.html": b"new", "cluster.toml": DECLARED}))
     self_signed(tmp_path / "tls", "shop.test")
     return run_line
 

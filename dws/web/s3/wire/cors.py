@@ -8,17 +8,16 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from dws.tenancy.records import CorsRule
+from dws.tenancy.validation import CORS_METHODS
 from dws.web.s3.wire.errors import S3Error
 from dws.web.server.headers import ANY_ORIGIN, TOKEN, Headers
-
-METHODS: Final = ("GET", "HEAD", "PUT", "POST", "DELETE")
 
 #: The headers that allow every origin. They are sent even if the request has no Origin header, because a
 #: browser may cache the response to an <img> request and later reuse it for a cross-origin fetch.
 _OPEN: Final = (ANY_ORIGIN, ("access-control-expose-headers", "*"))
 _OPEN_PREFLIGHT: Final = (
     ANY_ORIGIN,
-    ("access-control-allow-methods", ", ".join(METHODS)),
+    ("access-control-allow-methods", ", ".join(CORS_METHODS)),
     ("access-control-allow-headers", "*, authorization"),
     ("access-control-max-age", "3600"),
 )

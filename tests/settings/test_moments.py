@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dws.cli import output, times
-from dws.cli.moments import moment_text, parse_moment
+from dws.settings.moments import moment_text, parse_moment
 from dws.tenancy import audit
 
 NOW = datetime.fromisoformat("2026-12-26T12:00:00Z").timestamp()

@@ -1,0 +1,96 @@
+"""`dws apply` and `dws export`, which keep the cluster's configuration in a file."""
+
+import os
+from collections import Counter
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+from msgspec import to_builtins
+
+from dws.cli import exits, output, prompts
+from dws.cli.local_path import PATH_TEXT
+from dws.cli.session import Session, client_command, client_options, pass_session
+from dws.hazards import Consent, Hazard, Unsafe
+
+if TYPE_CHECKING:
+    from dws.declared.applying import Applied
+    from dws.sdk.client import Client
+    from dws.tenancy.records.backup_schedule import BackupSchedule
+
+_DONE: Final = {"add": "added", "change": "changed", "remove": "removed", "mark": "marked as declared"}
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  dws apply cluster.toml --dry-run
+  dws apply cluster.toml --prune
+"""
+)
+@click.argument("path", metavar="FILE", type=PATH_TEXT)
+@prompts.dry_run_option
+@click.option(
+    "--prune", is_flag=True, help="Also remove the domains, keys and buckets that the file has dropped."
+)
+@click.option("--take-over", is_flag=True, help="Declare records that a file with another name has declared.")
+@prompts.allow_public_option
+@prompts.allow_secret_option
+@prompts.allow_losses_option
+@client_command
+def apply(session: Session, /, path: str, dry_run: bool, **accepted: Any) -> int:
+    """Make domains, buckets, keys and other settings match a file.
+
+    The whole change is reviewed first, and a second run changes nothing. What the file never declared is left
+    alone, and stored files are never deleted. A dry run exits with 8 if the real run would be refused.
+    """
+    from dws.declared.applying import Options, apply_file, load_file
+
+    file = load_file(path)
+    with session.client(transfers=False) as client:
+        options = Options(dry_run=dry_run, env=os.environ, seal_schedule=partial(_sealed, session, client))
+        applied = prompts.with_consent(
+            lambda consent: client.internal.run(apply_file, file, options._replace(consent=consent)),
+            Consent.of(**accepted), may_ask=not session.json,
+        )  # fmt: skip
+        session.print_result(
+            to_builtins(applied) | {"hazards": [it.document() for it in applied.hazards]}, _text(applied)
+        )
+    if applied.hazards:
+        output.say(output.printable(f"dws: error: {exits.line_of(Unsafe(applied.hazards))}"))
+    return exits.UNSAFE if applied.hazards else exits.OK
+
+
+def _sealed(session: Session, client: "Client", schedule: "BackupSchedule") -> tuple[bytes, list[Hazard]]:
+    from dws.cli.backups.schedule import sealed_schedule
+
+    return sealed_schedule(session, client, schedule, take_over=False)[:2]
+
+
+def _text(applied: "Applied") -> str:
+    lines = []
+    for change in applied.changes:
+        lines += [f"{change.action} {change.kind} {change.name}", *(f"  {it}" for it in change.details)]
+    counts = Counter(it.action for it in applied.changes)
+    verb = "would be " * applied.dry_run
+    summary = ", ".join(f"{counts[it]:,} {verb}{done}" for it, done in _DONE.items() if it in counts)
+    return "\n".join(map(output.printable, [*lines, f"{applied.name}: {summary or 'no changes'}"]))
+
+
+@click.command(epilog="\b\nExamples:\n  dws export > cluster.toml\n")
+@click.option(
+    "--name", default="",
+    help="The file's name. What other files declare is left out.  [default: the applied file's, or main]",
+)  # fmt: skip
+@client_options
+@pass_session
+def export(session: Session, /, name: str) -> None:
+    """Print the configuration as a file for `dws apply`, without secrets.
+
+    Applying the file needs no variables, and only marks the records as declared.
+    """
+    from dws.declared import applying
+
+    with session.client(transfers=False) as client:
+        # TOML is UTF-8, whatever the terminal's encoding.
+        click.echo(applying.export(client, name).encode(), nl=False)

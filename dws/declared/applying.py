@@ -1,0 +1,248 @@
+"""`dws.apply` and `dws.export`, which make a cluster match a file and print a cluster as a file.
+
+A run reads the records, plans, and reviews the whole plan. Only then does it claim the configuration and
+write. An ordinary plan is one atomic write. A larger one takes several, in the order of the plan, so a run
+that is killed leaves nothing exposed, and the next run plans the rest.
+"""
+
+import logging
+import os
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import cache
+from itertools import groupby
+from math import inf
+from typing import Any, Final, NamedTuple
+
+from msgspec import Struct
+
+from dws.bulk.claim import Claim
+from dws.bulk.record import BulkChange, Busy
+from dws.declared.file import FILE_MAX_BYTES, File, file_text, read_file
+from dws.declared.plan import Change, plan, records_in_use
+from dws.declared.review import Review, SealSchedule, Step
+from dws.declared.sections import SECTIONS, World
+from dws.declared.tables import blaming
+from dws.errors import ConfigError, Conflict, ErrorReason
+from dws.hazards import Consent, Hazard, Unsafe, unaccepted
+from dws.protocol.messages import Record
+from dws.protocol.names import CONFIG_PREFIX
+from dws.routing.domains import rule_hazards
+from dws.sdk.audited import write_records
+from dws.sdk.calls import ClientCalls
+from dws.sdk.client import Client
+from dws.sdk.transport.hosts_behind import require_in_force
+from dws.tenancy.config import ClusterConfig
+from dws.tenancy.records import Bucket, Domain, SitePassword
+from dws.tenancy.records.backup_schedule import SCHEDULE_PAGE
+from dws.tenancy.records.domains import split_domain
+from dws.tenancy.records.marks import mark_in
+
+_log = logging.getLogger("dws.client")
+
+#: A batch has at most 1 MiB of metadata, and a record or an audit entry takes up to 4 KiB.
+_BATCH_PAGES: Final = 200
+#: How long a run waits for other runs.
+_PATIENCE_S: Final = 120.0
+_RETRY_S: Final = 0.5
+
+
+class AppliedChange(Struct, frozen=True):
+    """One record that `dws.apply` changes.
+
+    Attributes:
+        action: "add", "change", "remove", or "mark" for a record that already matches the file.
+        kind: The command that manages the record, such as "domain" or "access-key".
+        details: The keys that the record loses and gets, as the lines of a diff.
+    """
+
+    action: str
+    kind: str
+    name: str
+    details: tuple[str, ...] = ()
+
+
+class Applied(Struct, frozen=True):
+    """The result of `dws.apply`. Only a dry run has `hazards`: those that would stop the real run."""
+
+    name: str
+    changes: tuple[AppliedChange, ...]
+    dry_run: bool = False
+    hazards: tuple[Hazard, ...] = ()
+
+
+class Options(NamedTuple):
+    """How to apply a file.
+
+    Attributes:
+        consent: Besides the usual options, it may have `prune` and `take_over`.
+        check: Gets the configuration and the plan before the review. It raises if the plan is not allowed.
+    """
+
+    consent: Consent = Consent()
+    dry_run: bool = False
+    by: str = ""
+    env: Mapping[str, str] = {}
+    check: Callable[[ClusterConfig, list[Change]], None] | None = None
+    seal_schedule: SealSchedule | None = None
+
+
+def load_file(path: str | os.PathLike[str]) -> File:
+    with open(path, "rb") as stream:
+        return read_file(stream.read(FILE_MAX_BYTES + 1), os.fspath(path))
+
+
+async def apply_async(
+    client: ClientCalls, path: str | os.PathLike[str], *, dry_run: bool = False, prune: bool = False,
+    take_over: bool = False, allow_public: bool = False, allow_losses: bool = False,
+    allow_secret: Iterable[str] = (), env: Mapping[str, str] | None = None, by: str = "",
+) -> Applied:  # fmt: skip
+    """Make the cluster match a file, like `dws apply`. `dws.apply` does the same with a blocking client.
+
+    Raises ConfigError for an invalid file, and Unsafe for a hazard. Nothing is changed then.
+
+    Args:
+        prune: Remove the domains, keys, buckets' settings and backup schedule that the file has dropped.
+        take_over: Declare records that a file with another name has declared.
+        env: The variables with the secrets. The default is the environment.
+    """
+    consent = Consent.of(
+        allow_secret, prune=prune, take_over=take_over, allow_public=allow_public, allow_losses=allow_losses
+    )
+    file = await client.internal.runner.offload(load_file, path)
+    return await apply_file(client, file, Options(consent, dry_run, by, os.environ if env is None else env))
+
+
+def apply(client: Client, path: str | os.PathLike[str], **options: Any) -> Applied:
+    """Make the cluster match a file, like `dws apply`. The options are those of `dws.apply_async`."""
+    return client.internal.run(apply_async, path, **options)
+
+
+async def export_async(client: ClientCalls, name: str = "") -> str:
+    """Return the cluster's configuration as the text of a file, without secrets, like `dws export`.
+
+    The file leaves out what files with other names declare. `name` defaults to that of the only file
+    that has been applied, or else to "main".
+    """
+    world, _ = await _read_world(client, {})
+    owners = world.config.declared_by
+    if not name and len(names := sorted(set(owners.values()))) > 1:
+        raise ConfigError(f"several files declare this cluster's records; give one name: {', '.join(names)}")
+    name = name or next(iter(owners.values()), "main")
+    tables = (
+        (section, title, section.table(record))
+        for section in SECTIONS.values()
+        for title, (page, record) in sorted(records_in_use(world, section).items())
+        if owners.get(page, name) == name
+    )
+    return file_text(name, tables)
+
+
+def export(client: Client, name: str = "") -> str:
+    """Return the cluster's configuration as the text of a file. See `dws.export_async`."""
+    return client.internal.run(export_async, name)
+
+
+async def _read_world(client: ClientCalls, env: Mapping[str, str]) -> tuple[World, list[Record]]:
+    pages = await client.internal.records(CONFIG_PREFIX)
+    config = ClusterConfig(pages, await client.private_prefixes())
+    return World(config, await client.status(), env, time.time()), pages
+
+
+async def apply_file(client: ClientCalls, file: File, options: Options) -> Applied:
+    """Apply a file, after any other run that is under way. Raises ConfigError, Unsafe or Conflict."""
+    runner, deadline = client.internal.runner, time.monotonic() + _PATIENCE_S
+    warn = cache(runner.on_warning or _log.warning)
+    while True:
+        world, pages = await _read_world(client, options.env)
+        declared = _declared_versions(world.config)
+        with file.locating():
+            steps, hazards = await _reviewed(client, file, options, world, pages)
+        changes = (it.change for it in steps)
+        shown = (AppliedChange(it.action, it.section.subject, it.name, tuple(it.details)) for it in changes)
+        result = Applied(file.name, tuple(shown), options.dry_run, tuple(hazards))
+        if options.dry_run:
+            return result
+        if hazards:
+            raise Unsafe(hazards)
+        claim = Claim(client, BulkChange("apply", (CONFIG_PREFIX,), (file.source,), options.by), warn)
+        try:
+            # A run without changes only clears the record of a killed run.
+            async with claim.held(is_large=bool(steps), undone_to=inf):
+                if steps and declared != _declared_versions(await client.internal.config()):
+                    raise Busy("other runs of `dws apply` keep changing the configuration; try again later")
+                for batch in _batches(steps):
+                    claim.check()
+                    await write_records(
+                        client, [it for step in batch for it in step.writes], *(it.entry for it in batch)
+                    )
+        except Conflict:
+            if time.monotonic() > deadline:
+                raise
+            await runner.sleep(_RETRY_S)
+            continue
+        if any(_may_protect(it.change) for it in steps):
+            await require_in_force(runner)
+        return result
+
+
+def _declared_versions(config: ClusterConfig) -> dict[str, int]:
+    return {page: config.decoded[page][0] for page in config.declared_by}
+
+
+def _may_protect(change: Change) -> bool:
+    return change.action != "mark" and bool(change.old or isinstance(change.new, Bucket | SitePassword))
+
+
+async def _reviewed(
+    client: ClientCalls, file: File, options: Options, world: World, pages: list[Record]
+) -> tuple[list[Step], list[Hazard]]:
+    """Return the steps of the plan, and the hazards that the caller has not accepted."""
+    before, marks = world.config, {it.name: mark_in(it.extra) for it in pages}
+    changes = await client.internal.runner.offload(plan, file, world, marks)
+    if await client.internal.identity():  # an access key may not even mark the schedule
+        changes = [it for it in changes if (it.page, it.action) != (SCHEDULE_PAGE, "mark")]
+    if options.check:
+        options.check(before, changes)
+    hazards = unaccepted(_ownership_hazards(file.name, before, changes), options.consent)
+    review, steps = Review(client, world, pages, changes, options.by, options.seal_schedule), []
+    for change in changes:
+        with blaming(*change.place):
+            steps.append(step := await review.step(change))
+        folder = change.new.prefix if isinstance(change.new, Domain | SitePassword) else f"/{change.name}"
+        hazards += unaccepted(step.hazards, options.consent.within(folder))
+    for host in (it.name for it in changes if isinstance(it.new, Domain) and it.action != "mark"):
+        hazards += unaccepted(rule_hazards(before, review.config, host), options.consent)
+    # The domains of one folder may share a hazard.
+    return steps, list({(it.text, tuple(it.names)): it for it in hazards}.values())
+
+
+def _ownership_hazards(name: str, config: ClusterConfig, changes: list[Change]) -> Iterator[Hazard]:
+    def label(change: Change) -> str:
+        return f"{change.section.subject} {change.name}"
+
+    owners = ((it, config.declared_by.get(it.page, name)) for it in changes if it.old)
+    if others := [f"{label(it)} (by {owner})" for it, owner in owners if owner != name]:
+        remedy = "leave them to their file"
+        yield Hazard(ErrorReason.LOSS, "another file declares these records", others, remedy, "take_over")
+    if dropped := [label(it) for it in changes if it.action == "remove" and it.section.needs_prune]:
+        yield Hazard(
+            ErrorReason.OUTAGE, "the file has dropped these records", dropped, "put them back", "prune"
+        )
+
+
+def _batches(steps: list[Step]) -> Iterator[list[Step]]:
+    """Split the steps into atomic writes, but never between a domain and its proxies."""
+    batch, pages = list[Step](), 0
+    for _, together in groupby(steps, lambda it: it.change.order):
+        group = list(together)
+        domains = (
+            it for step in group for it in (step.change.old, step.change.new) if isinstance(it, Domain)
+        )
+        size = sum(len(it.writes) + 1 for it in group) + sum(len(split_domain(it)[1]) for it in domains)
+        if batch and pages + size > _BATCH_PAGES:
+            yield batch
+            batch, pages = [], 0
+        batch, pages = batch + group, pages + size
+    if batch:
+        yield batch

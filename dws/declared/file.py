@@ -1,0 +1,168 @@
+"""Parses and prints the text of a file. An error names the line, the key and the likely fix."""
+
+import re
+import tomllib
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+from functools import reduce
+from operator import getitem
+from typing import Any, Final, NamedTuple
+
+from dws.declared.sections import SECRET_ENV, SECTIONS, Section
+from dws.declared.tables import (
+    BadValue,
+    Place,
+    Table,
+    blaming,
+    check_keys,
+    converted,
+    toml_key,
+    toml_value,
+    values_of,
+)
+from dws.errors import ConfigError
+from dws.primitives.pasted import checked_text
+
+FILE_MAX_BYTES: Final = 4 << 20
+#: Finding a line parses the file some dozen times, so the errors in a larger file name only the key.
+_SEARCHED_MAX_CHARS: Final = 256 << 10
+#: The name must fit into the metadata of every record.
+_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,39}")
+
+
+class Entry(NamedTuple):
+    """One table of a file, with its values by field name."""
+
+    section: Section[Any]
+    name: str
+    values: Table
+    place: Place
+
+
+class File(NamedTuple):
+    """A file whose keys and types are valid. `source` is its path, for messages."""
+
+    source: str
+    text: str
+    name: str = ""
+    entries: tuple[Entry, ...] = ()
+
+    @contextmanager
+    def locating(self) -> Iterator[None]:
+        """Turn a BadValue into a ConfigError that has its line and key."""
+        try:
+            yield
+        except BadValue as error:
+            steps = (f"[{it + 1}]" if isinstance(it, int) else f".{toml_key(it[:300])}" for it in error.place)
+            where = (self.source + self._line_text(error.place), "".join(steps)[1:])
+            raise ConfigError(": ".join(filter(None, (*where, str(error))))) from None
+
+    def _line_text(self, place: Place) -> str:
+        """Name the first line by whose end the file has a value, or else the table that lacks the value."""
+        lines = self.text.split("\n")
+        while place and len(self.text) <= _SEARCHED_MAX_CHARS:
+            index = bisect_left(range(len(lines)), True, key=lambda it: _has(lines, it, place))
+            if index < len(lines):
+                return f", line {index + 1}"
+            place = place[:-1]
+        return ""
+
+
+def _has(lines: list[str], index: int, place: Place) -> bool:
+    """Return True if the lines up to `index` have a value at a place. An open list is closed first."""
+    for end in range(index + 1, min(index + 50, len(lines)) + 1):
+        for closing in ("", "\n]", "\n]}]", '"""', "'''"):
+            with suppress(tomllib.TOMLDecodeError):
+                document = tomllib.loads("\n".join(lines[:end]) + closing)
+                with suppress(LookupError, TypeError):
+                    return reduce(getitem, place, document) is not None  # type: ignore[arg-type]
+                return False
+    return True
+
+
+def read_file(data: bytes, source: str) -> File:
+    """Parse a file, and check its keys and their types. Raises ConfigError."""
+    if len(data) > FILE_MAX_BYTES:
+        raise ConfigError(f"{source} is too large (limit: 4 MiB); split it into files with different names")
+    try:
+        file = File(source, checked_text(data, source))
+    except ValueError as error:
+        raise ConfigError(str(error)) from None
+    try:
+        document = tomllib.loads(file.text)
+    except (ValueError, RecursionError) as error:
+        raise ConfigError(
+            f"{source} is not valid TOML: {error}{_syntax_advice(file.text, str(error))}"
+        ) from None
+    with file.locating():
+        check_keys(document, ["name", *SECTIONS])
+        if not (isinstance(name := document.get("name"), str) and _NAME.fullmatch(name)):
+            rule = "of up to 40 letters, digits and the characters . _ -"
+            raise BadValue(f'the file must start with a name {rule}, as in name = "production"', "name")
+        entries = (it for key in SECTIONS if key in document for it in _entries(SECTIONS[key], document[key]))
+        return file._replace(name=name, entries=tuple(entries))
+
+
+def _syntax_advice(text: str, error: str) -> str:
+    found = re.search(r"at line (\d+)", error)
+    line = text.split("\n")[int(found[1]) - 1] if found else ""
+    advice = {
+        "[\u201c\u201d\u2018\u2019]": 'use plain quotes (")',
+        "[\xa0\u200b\ufeff]": "remove the invisible character from this line",
+        r"^[^}]*\{[^}]*$": "a table in braces must end on the same line",
+        r"=\s*(?!true|false)[\w/*]": "put text into quotes",
+        r"^\s*\[[^\"]*[*/]": 'put the name into quotes, as in [domains."*.example.org"]',
+    }
+    return next(
+        (
+            f"; {fix}"
+            for pattern, fix in advice.items()
+            if "overwrite" not in error and re.search(pattern, line)
+        ),
+        "",
+    )
+
+
+def _entries(section: Section[Any], given: Any) -> Iterator[Entry]:
+    key = section.key
+    with blaming(key):
+        tables: dict[Place, object] = {(key,): given}
+        if section.is_named:
+            tables = {(key, name): it for name, it in converted(given, dict).items()}
+        elif key == "passwords":
+            tables = {(key, index): it for index, it in enumerate(converted(given, list))}
+    for place, table in tables.items():
+        with blaming(*place):
+            if section.is_named and isinstance(table, dict) and (rest := _rest_of_name(table, key)):
+                raise BadValue(f'a name with dots needs quotes; write [{key}."{place[1]}{rest}"]')
+            values = values_of(section.record_type, table, section.extras)
+            if not re.fullmatch(r"[A-Za-z_]\w{0,99}", values.get(SECRET_ENV, "_")):
+                raise BadValue("give the name of an environment variable, without $", SECRET_ENV)
+        yield Entry(section, str(place[-1]), values, place)
+
+
+def _rest_of_name(table: Table, section: str) -> str:
+    """Return ".example.org" for the tables that TOML makes of `[domains.shop.example.org]`."""
+    for key, value in table.items():
+        if isinstance(value, dict) and "headers" not in key and key not in SECTIONS[section].extras:
+            return f".{key}{_rest_of_name(value, section)}"
+    return ""
+
+
+def file_text(name: str, tables: Iterable[tuple[Section[Any], str, Table]]) -> str:
+    """Return the text of a file with these tables, each with its section and name."""
+    if not _NAME.fullmatch(name):
+        raise ConfigError(
+            f"invalid name {name[:80]!r}: use up to 40 letters, digits and the characters . _ -"
+        )
+    lines = [f"name = {toml_value(name)}"]
+    for section, title, table in tables:
+        heading = f"{section.key}.{toml_key(title)}" if section.is_named else section.key
+        lines += ["", "[[passwords]]" if heading == "passwords" else f"[{heading}]"]
+        for key, value in table.items():
+            if isinstance(value, list) and value and isinstance(value[0], dict):
+                lines += [f"{key} = [", *(f"  {toml_value(it)}," for it in value), "]"]
+            else:
+                lines.append(f"{key} = {toml_value(value)}")
+    return "\n".join(lines) + "\n"

@@ -1,0 +1,302 @@
+"""Completes a plan with what only the cluster knows, and reviews all of it before anything is written.
+
+The commands' own reviews do the work. Each change is reviewed against the configuration that the earlier
+changes will have left, so a password in the file already protects the domain that the file adds.
+"""
+
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple, NoReturn
+
+from msgspec.structs import replace
+
+from dws.access.password_settings import setting_for
+from dws.access.public_access import PublicAccess
+from dws.access.replaced_pages import public_prefixes
+from dws.declared.plan import Change
+from dws.declared.sections import World, request_values
+from dws.errors import ErrorReason, NotAllowed, Refused
+from dws.hazards import ALLOW_LOSSES, Hazard, exposure
+from dws.protocol.extras import pack_extra
+from dws.protocol.messages import ABSENT, ClusterStatus, Record
+from dws.sdk import config_calls, password_review, publication
+from dws.sdk.audited import RecordWrite, check_gateways_serve
+from dws.sdk.calls import ClientCalls
+from dws.sdk.internals import Internals
+from dws.sdk.password_calls import new_hash
+from dws.sdk.proxy_calls import ProxyCalls
+from dws.tenancy import bucket_history, passwords
+from dws.tenancy.audit import AuditEntry
+from dws.tenancy.bucket_history import HistoryChange
+from dws.tenancy.config import ClusterConfig, top_folder
+from dws.tenancy.history import history_of
+from dws.tenancy.proxy_domains import covers_proxy, domain_for
+from dws.tenancy.records import (
+    BY_ADMIN,
+    ROOT,
+    AccessKey,
+    Bucket,
+    Domain,
+    Proxy,
+    Setting,
+    SitePassword,
+    extra_of,
+    page_of,
+)
+from dws.tenancy.records.alerts import Receiver
+from dws.tenancy.records.backup_schedule import BackupSchedule
+from dws.tenancy.records.domains import split_domain
+from dws.tenancy.records.marks import Mark, mark_in, with_mark
+from dws.tenancy.records.registry import unstored_page
+
+#: Returns the content of a schedule's page, and its hazards. It needs the cluster's key file.
+SealSchedule = Callable[[BackupSchedule], tuple[bytes, list[Hazard]]]
+#: The versions of the staged records start here, above all real ones.
+_STAGED: Final = 1 << 62
+
+
+class Step(NamedTuple):
+    """A reviewed change, with the writes that make it and its audit entry."""
+
+    change: Change
+    writes: list[RecordWrite]
+    entry: AuditEntry
+    hazards: list[Hazard]
+
+
+class _StagedInternals(Internals):
+    _client: "Review"
+
+    async def config(self) -> ClusterConfig:
+        return self._client.config
+
+
+class Review(config_calls.ConfigCalls, ProxyCalls):
+    """A client that cannot write, and whose configuration includes the changes that it has reviewed."""
+
+    def __init__(
+        self, client: ClientCalls, world: World, pages: list[Record], changes: list[Change], by: str,
+        seal_schedule: SealSchedule | None,
+    ) -> None:  # fmt: skip
+        super().__init__(client.internal.runner, timeout_s=client.timeout_s)
+        self._world, self._by, self._seal_schedule = world, by, seal_schedule
+        self._stored = {it.name: it for it in pages}
+        self._staged, self._config, self._version = dict(self._stored), world.config, _STAGED
+        self._is_stale = True
+        logins = (it.new for it in changes if isinstance(it.new, SitePassword))
+        self._protected = {it.prefix for it in logins if not it.removed_at}
+        self._written = {it.page for it in changes}
+        """The pages that the plan writes. Each is written only once."""
+        self._extra: list[Setting] = []
+        """The other records that the current change needs."""
+
+    @property
+    def internal(self) -> Internals:
+        return _StagedInternals(self, self._runner)
+
+    @property
+    def config(self) -> ClusterConfig:
+        if self._is_stale:
+            self._config = ClusterConfig(self._staged.values(), self._config.private, earlier=self._config)
+            self._is_stale = False
+        return self._config
+
+    async def status(self, *_: Any, **__: Any) -> ClusterStatus:
+        return self._world.status
+
+    async def domains(self) -> list[Domain]:
+        return list(self._world.config.domains.values())
+
+    async def put(self, *_: Any, **__: Any) -> NoReturn:
+        raise Refused("files of a removed bucket of this name are back; first run `dws bucket reopen`")
+
+    async def step(self, change: Change) -> Step:
+        """Complete and review the next change."""
+        content, hazards, self._extra = b"", list[Hazard](), []
+        if change.action != "mark":
+            change, content, hazards = await self._completed(change)
+        if change.new and not content and (stored := self._stored.get(change.page)) and stored.size:
+            # A proxy keeps its error page, and the backup schedule its credentials.
+            content = await self.get(change.page) if change.old and change.action != "remove" else b""
+        extra = extra_of(change.new) if change.new else {}
+        writes = [RecordWrite(change.page, change.new, extra, ABSENT, content, change.mark)]
+        others = (it for it in self._extra if page_of(it) not in self._written)
+        writes += (RecordWrite.of(it, ABSENT) for it in others)
+        entry = self._entry(change)
+        return Step(change, list(map(self._staged_write, writes)), entry, hazards)
+
+    def _staged_write(self, write: RecordWrite) -> RecordWrite:
+        """Add a write to the configuration, and return it with the version that it replaces."""
+        pages = {write.page: write.extra}
+        if isinstance(write.record, Domain):
+            head, parts = split_domain(write.record)
+            pages = {page_of(it): extra_of(it) for it in (head, *parts)}
+        for page, extra in pages.items():
+            self._version, self._is_stale = self._version + 1, True
+            stand_in = unstored_page(page, pack_extra(with_mark(extra, write.mark or Mark())))
+            self._staged[page] = replace(stand_in, version=self._version)
+        self._written.add(write.page)
+        return write._replace(version=stored.version) if (stored := self._stored.get(write.page)) else write
+
+    async def _completed(self, change: Change) -> tuple[Change, bytes, list[Hazard]]:
+        new, content, hazards = change.new, b"", list[Hazard]()
+        match new:
+            case Bucket():
+                new, hazards = await self._bucket(change)
+            case Domain() if not new.removed_at:
+                hazards = await self._domain(change.old, new)
+            case Proxy():
+                new, hazards = await self._proxy(change)
+            case AccessKey() if not new.revoked_at:
+                new, hazards = await self._key(change)
+            case SitePassword():
+                new, hazards = await (
+                    self._password_removal(new) if new.removed_at else self._password(change)
+                )
+            case Receiver() if change.secret:
+                new = await self._receiver(change)
+            case BackupSchedule():
+                if self._seal_schedule is None:
+                    raise NotAllowed(
+                        "a change of [backup] needs the cluster's key file; run `dws apply` on a host"
+                    )
+                new = replace(new, set_at=self._world.now)
+                content, hazards = self._seal_schedule(new)
+        return change._replace(new=new), content, hazards
+
+    async def _bucket(self, change: Change) -> tuple[Bucket, list[Hazard]]:
+        before, name, world, new = self.config.buckets, change.name, self._world, change.new
+        if change.old is None and name != ROOT:
+            version = stored.version if (stored := self._stored.get(change.page)) else ABSENT
+            start, _ = await self._new_bucket(name, before.get(name), version, BY_ADMIN)
+            if "history_s" not in change.values:
+                default_s = await self._new_history_s(name, history_of(before, name).keep_s, True)
+                start = bucket_history.changed(start, HistoryChange(default_s), before, world.now)
+            new = change.section.wanted(world, change.section.blank(world, name, {}), start, change.values)
+        hazards = await publication.bucket_hazards(self, before.get(name), new, opens=change.opens_bucket)
+        hazards += await self._expiry_hazards(before, new, world.now)
+        if history_of(before | {name: new}, name).keep_s < history_of(before, name).keep_s:
+            # The history of `/` applies to other folders too.
+            if name == ROOT or (await self.internal.usage_of([name]))[0].kept_versions:
+                text = f"a shorter history would delete old versions in the bucket {name}"
+                hazards.append(Hazard(ErrorReason.LOSS, text, (), "keep its `history`", ALLOW_LOSSES))
+        return new, hazards
+
+    async def _domain(self, old: Domain | None, new: Domain) -> list[Hazard]:
+        config, hazards = self.config, list[Hazard]()
+        for name in {new.host, *new.aliases}.difference((old.host, *old.aliases) if old else ()):
+            config_calls.check_unreserved(name, self._world.status)
+        if old is None or old.target != new.target:
+            if new.prefix:
+                await config_calls.check_root_proxy(self, config, new.host)
+            copies, hazards = await password_review.follow_domain(self, config, new)
+            # The file's own passwords for a folder replace those that would follow the domain there.
+            self._extra += (it for it in copies if it.prefix not in self._protected)
+            self._extra += (it for it, _ in await self._as_site(top_folder(new.prefix)))
+            hazards += await publication.domain_hazards(self, new)
+            if old and old.prefix and new.prefix:
+                hazards += await config_calls.move_hazards(self, config, old, new.prefix)
+        return hazards
+
+    async def _proxy(self, change: Change) -> tuple[Proxy, list[Hazard]]:
+        if change.new.removed_at:
+            return change.new, await publication.proxy_removal_hazards(self, change.old)
+        values = request_values(self._world, change.values) if change.secret else {}
+        proxy = await self._checked(await self._with_request_headers(change.new, values))
+        if change.old or not (domain := domain_for(self.config, proxy)).prefix or proxy.path:
+            return proxy, []
+        check_gateways_serve(self._world.status, "a site in front of a proxy")
+        return proxy, await publication.root_proxy_hazards(self, self.config, domain)
+
+    async def _key(self, change: Change) -> tuple[AccessKey, list[Hazard]]:
+        key, stored = change.new, self._stored.get(change.page)
+        if change.old:
+            key = config_calls.reissued(change.old, key, self.config, self._world.now)
+        if change.secret:
+            _, _, sealed, sealed_for = await config_calls.sealed_credentials(self, (key.id, change.secret))
+            key = replace(key, sealed_secret=sealed, sealed_for=sealed_for, made_by="", made_by_id="")
+            key = await config_calls.with_maker(self, key, self._by)
+        if stored and not change.old and mark_in(stored.extra).secret in (b"", change.mark.secret):
+            text = f"the access key {key.name} was revoked, and could come back with the same secret"
+            return key, [exposure(text, "give it a new secret, or remove it from the file")]
+        return key, []
+
+    async def _password(self, change: Change) -> tuple[SitePassword, list[Hazard]]:
+        record, config = change.new, self.config
+        if change.secret:
+            record = passwords.with_hash(record, await self._runner.offload(new_hash, change.secret))
+        if not record.salt:
+            check_gateways_serve(self._world.status, "a bcrypt hash")
+        prefix, hazards = record.prefix, []
+        if passwords.is_folder_prefix(prefix) and (prefix, record.previews) not in config.passwords:
+            meant = await password_review.meant_prefix(self, config, prefix)
+            # A folder that the file publishes or creates is no typo, even while it is empty.
+            if prefix.count("/") == 2 and (
+                top_folder(prefix) in config.buckets
+                or top_folder(prefix) in self._world.config.domains_by_folder
+            ):
+                meant = prefix
+            hazards = await password_review.new_password_hazards(self, config, prefix, meant, record.previews)
+        return replace(record, set_at=password_review.password_time(config, prefix)), hazards
+
+    async def _password_removal(self, record: SitePassword) -> tuple[SitePassword, list[Hazard]]:
+        config, prefix = self.config, record.prefix
+        after = config.changed(passwords=dict(config.passwords))
+        setting = after.passwords.pop((prefix, record.previews), None)
+        if setting is None or len(setting.users) > 1:
+            return record, []
+        is_folder, apps = passwords.is_folder_prefix(prefix), await self.internal.app_paths("")
+        if is_folder:
+            is_served = bool(public_prefixes(after, prefix[:-1])) or covers_proxy(after, prefix)
+            is_served |= record.previews or any(passwords.overlap(prefix, it) for it in apps)
+        else:
+            is_served = passwords.shown_prefix(prefix).partition("/")[0] in config.domains
+        outer = setting_for(after, prefix, record.previews)
+        need = f"only a password of {passwords.shown_prefix(outer.prefix)}" if outer else "no password"
+        text = f"visitors of {passwords.shown_prefix(prefix)} would need {need}"
+        hazards = [exposure(text, "keep a password for it in the file")] if is_served else []
+        if is_folder and not record.previews:
+            hazards += await publication.password_removal_hazards(self, after, prefix)
+            hazards += await password_review.doubling_hazards(self, config, after, prefix) if outer else []
+        return record, hazards
+
+    async def _receiver(self, change: Change) -> Receiver:
+        from dws.doctor.alerts import control, urls  # imported late, because few runs change an alert
+
+        url = await self._runner.offload(
+            lambda: urls.checked_url(change.secret, is_heartbeat=change.new.is_heartbeat)
+        )
+        sealed, public_key = await control.seal_url(self, url), await self.internal.cluster_public_key()
+        receiver: Receiver = change.new
+        return replace(
+            receiver, shown=urls.masked(url), sealed=sealed, sealed_for=(public_key or b"").decode(),
+            digest=change.mark.secret.hex(),
+        )  # fmt: skip
+
+    def _entry(self, change: Change) -> AuditEntry:
+        """Return the entry that the matching command would write, because an undo reads those."""
+        record, subject, target = change.new or change.old, change.section.subject, change.name
+        verb = {"add": "add", "change": "set", "remove": "rm", "mark": "declare"}[change.action]
+        detail = ", ".join(change.details)
+        match record:
+            case _ if verb == "declare":
+                detail = f"declared by {change.mark.file}"
+                subject, target = "apply", f"{subject} {target}"
+            case Domain() if change.old is None or record.removed_at or record.target != change.old.target:
+                detail = record.target
+            case Bucket():
+                verb, access = "set" if change.old else "create", PublicAccess.of_policy(record)
+                if record.opened_prefixes and not record.public:
+                    detail = str(access)
+                elif record.public is not None:
+                    detail = f"{'public' if record.public else 'private'}, {detail}"
+            case AccessKey():
+                verb, detail = {"add": "create", "rm": "revoke"}.get(verb, verb), record.grants_text
+            case SitePassword():
+                verb, target = "rm" if record.removed_at else "set", passwords.shown_prefix(record.prefix)
+                is_first = verb == "set" and (record.prefix, record.previews) not in self.config.passwords
+                detail = (
+                    passwords.FIRST_MARK * is_first
+                    + f"user {record.user}"
+                    + ", previews only" * record.previews
+                )
+        return AuditEntry(self._world.now, self._by, f"{subject} {verb}", target, detail)

@@ -1,0 +1,262 @@
+"""`dws apply` and `dws export` against a running cluster."""
+
+import asyncio
+import json
+import re
+import tomllib
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+from random import Random
+
+import pytest
+
+import dws
+from dws.cli import exits
+from dws.declared import applying
+from dws.declared.file import read_file
+from dws.routing.validation import checked_rules
+from dws.tenancy.records import Rule
+from tests.cluster.sites.test_password_settings import status
+from tests.support.launcher.cluster import new_name
+from tests.support.launcher.launch import launch
+
+pytestmark = pytest.mark.slow
+
+GUIDE = (Path(__file__).parents[2] / "docs/guides/apply.md").read_text()
+HASH = "$scrypt$ln=14,r=8,p=1$" + "A" * 22 + "$" + "A" * 43
+
+
+class File:
+    """A file with a name of its own. In its text, `@` stands for that name."""
+
+    def __init__(self, cluster, directory):
+        self.cluster, self.name = cluster, new_name()
+        self.path, self.host = directory / f"{self.name}.toml", f"{self.name}.test"
+
+    def write(self, text):
+        self.path.write_text(f'name = "@"\n{text}'.replace("@", self.name))
+        return self.path
+
+    def apply(self, text, **options):
+        applied = dws.apply(self.cluster.admin, self.write(text), **{"env": {}} | options)
+        return [f"{it.action} {it.kind}" for it in applied.changes]
+
+    def visit(self, path="/", credentials=""):
+        return status(self.cluster.gateway + path, credentials, Host=self.host)
+
+
+@pytest.fixture
+def file(shared_cluster, tmp_path):
+    return File(shared_cluster, tmp_path)
+
+
+def test_file_of_the_guide_applies_from_ci_and_a_second_run_changes_nothing(shared_cluster, tmp_path):
+    cluster, path = shared_cluster, tmp_path / "cluster.toml"
+    path.write_text(re.search(r"```toml\n(.*?)```", GUIDE, re.DOTALL)[1])
+    secrets = {
+        "GITEA_S3_SECRET": "sesame-1",
+        "ANN_PASSWORD": "sesame-2",
+        "CHAT_WEBHOOK_URL": f"{cluster.gateway}/sesame",
+    }
+    cluster.admin.create_bucket("shop")
+    cluster.admin.put({"/shop/index.html": b"home", "/shop/staff/a.txt": b"a"})
+
+    def run(*words, **env):
+        return cluster.command(*words, env=cluster.laptop_environment | env).stdout
+
+    planned, log = run("apply", path, "--dry-run", **secrets), cluster.admin.audit_log()
+    assert '+ quota = "50GB"' in planned and "6 would be added" in planned
+    assert "shop.example.org" not in [it.host for it in cluster.admin.domains()]
+    assert run("apply", path, **secrets) == planned.replace("would be ", "")
+    for url, login, expected in (
+        ("/healthz", "", 200),
+        ("/metrics", "", 403),
+        ("/staff/a.txt", "", 401),
+        ("/staff/a.txt", "ann:sesame-2", 200),
+    ):
+        assert status(cluster.gateway + url, login, Host="www.shop.example.org") == expected
+    log, exported = cluster.admin.audit_log(), run("export", "--name", "production")
+    assert json.loads(run("apply", path, "--json", **secrets))["changes"] == []
+    assert run("apply", path) == "production: no changes\n" and cluster.admin.audit_log() == log
+    assert "sesame" not in f"{planned}{exported}{log}"
+    assert tomllib.loads(exported)["domains"]["git.example.org"] == {"rules": [{"proxy": ["localhost:3000"]}]}
+    assert "change access-key gitea\n  + a new secret" in run("apply", path, GITEA_S3_SECRET="sesame-3")
+    cluster.command("alert", "rm", "chat")
+    for rule in re.findall(r"`(\{ .*? \})`", GUIDE.partition("## Coming from Caddy")[2]):
+        [entry] = read_file(f'name = "a"\ndomains."a.test".rules = [{rule}]'.encode(), "").entries
+        assert checked_rules(entry.values["rules"])
+
+
+def test_export_of_what_commands_made_only_marks_it(tmp_path):
+    with launch(tmp_path) as cluster:
+        cluster.admin.create_bucket("www")
+        cluster.admin.put({"/www/index.html": b"home", "/plain/a": b"a"})
+        (tmp_path / "down.html").write_text("down")
+        for line in (
+            "bucket create vault --quota 1500 --history forever", "bucket set plain --public --no-site",
+            "bucket set vault --object-lock --retention governance:2y --max-retention 3y -y",
+            "bucket set vault --prefix logs/ --expire 1y --abort-uploads 36h -y",
+            "access-key create app --objects /vault/ --no-delete --allow-delete /vault/locks/ --for 90d",
+            "domain add a.test --to /www", "domain set a.test --hsts 1y", "domain add *.p.test --previews",
+            "domain add b.test --redirect-to https://a.test", "password set /www/staff ann",
+            "proxy add c.test/api :1 --request-header A:sesame --remove-response-header B --timeout 1.5s",
+            f"proxy set c.test/api --error-page {tmp_path}/down.html",
+            "password set c.test/api ann", f"alert add --heartbeat {cluster.gateway}/sesame",
+        ):  # fmt: skip
+            cluster.command(*line.split(), input="sesame")
+        rule = Rule(path="/a", passwords={"ann": HASH}, request_headers={"a": "sesame", "b": "{host}"})
+        cluster.admin.set_domain("a.test", rules=[rule], aliases=["\u00fc.test"])
+        before, text = cluster.admin.internal.config().records, dws.export(cluster.admin)
+        assert "sesame" not in text and HASH not in text
+        (path := tmp_path / "all.toml").write_text(text)
+
+        async def apply():
+            async with dws.connect_async(cluster.endpoint, key=cluster.key()) as client:
+                return await dws.apply_async(client, path, env={}), await dws.export_async(client)
+
+        applied, again = asyncio.run(apply())
+        after = cluster.admin.internal.config()
+        assert {it.action for it in applied.changes} == {"mark"} and again == text
+        assert len(after.declared_by) == len(applied.changes) >= 12
+        assert {it: after.records[it] for it in after.declared_by}.items() <= before.items()
+        assert cluster.admin.get("/_dws/config/proxies/c.test/api/proxy") == b"down"
+
+
+def test_whole_plan_is_reviewed_before_anything_changes(file):
+    admin, site = file.cluster.admin, '[domains."@.test"]\nsite = "/@"\n'
+    guard, password = (
+        'rules = [{ path = "/a", block = true }]\n',
+        '[[passwords]]\npath = "@.test"\nuser = "ann"\nsecret_env = "P"\n',
+    )
+    admin.create_bucket(file.name)
+    admin.put({f"/{file.name}/index.html": b"home", f"/{file.name}/.env": b"A=1"})
+    with pytest.raises(dws.Unsafe, match=r"\.env"):
+        file.apply("[buckets.@]\n" + site)
+    done = file.apply("[buckets.@]\n" + site + guard + password, env={"P": "1"})
+    assert done == ["change bucket", "add password", "add domain"]
+    admin.remove([f"/{file.name}/.env"])
+    log = admin.audit_log()
+    for text in (site + password, site + guard):
+        with pytest.raises(dws.Unsafe, match="allow_public=True"):
+            file.apply("[buckets.@]\nquota = '1GB'\n" + text)
+    assert file.cluster.command("apply", file.path, "--dry-run", check=False).exit_code == exits.UNSAFE
+    assert admin.audit_log() == log and [file.visit(), file.visit("/", "ann:1")] == [401, 200]
+    file.apply("[buckets.@]\n" + site, allow_public=True)
+    assert file.visit() == 200
+    with pytest.raises(dws.Unsafe, match="prune=True"):
+        file.apply("")
+    assert file.apply("", prune=True) == ["remove bucket", "remove domain"]
+    assert admin.get(f"/{file.name}/index.html") == b"home" and file.apply("") == []
+
+
+def test_password_moves_with_its_domain(file):
+    file.cluster.admin.put({f"/{file.name}/{it}/index.html": b"home" for it in "ab"})
+    text = '[buckets.@]\npublic = false\n[domains."@.test"]\nsite = "/@/%s"\n'
+    text += '[[passwords]]\npath = "@.test"\nuser = "ann"\nsecret_env = "P"'
+    for folder in "ab":
+        file.apply(text % folder, env={"P": folder})
+        assert [file.visit(), file.visit("/", f"ann:{folder}")] == [401, 200]
+
+
+def test_command_keeps_the_mark_and_another_file_must_take_over(file, tmp_path):
+    admin, text = file.cluster.admin, f'[domains."{file.host}"]\nsite = "/{file.name}/a"\n'
+    admin.put({f"/{file.name}/{it}/index.html": b"home" for it in "ab"})
+    file.apply(text)
+    moved = file.cluster.command("domain", "set", file.host, "--to", f"/{file.name}/b")
+    assert f"the file '{file.name}' declares domains/{file.host}, and will win" in moved.stderr
+    other = File(file.cluster, tmp_path)
+    with pytest.raises(dws.Unsafe, match=f"by {file.name}.*take_over=True"):
+        other.apply(text)
+    assert other.apply(text, take_over=True) == ["change domain"] and file.apply("") == []
+
+
+def test_bucket_keeps_only_what_the_file_never_declared(file):
+    admin = file.cluster.admin
+    file.apply('[buckets.@]\nhistory = "30d"\nlifecycle = [{ expire = "1d" }]')
+    admin.set_bucket(file.name, versioning="enabled")
+    file.apply('[buckets.@]\nhistory = "30d"')
+    bucket = admin.bucket(file.name).settings
+    assert (bucket.lifecycle, bucket.versioning, bucket.public) == ((), "enabled", False)
+    for body in (b"1", b"2"):
+        admin.put({f"/{file.name}/a": body})
+    with pytest.raises(dws.Unsafe, match="shorter history"):
+        file.apply('[buckets.@]\nhistory = "1d"')
+
+
+def test_revoked_key_returns_only_with_a_new_secret(file):
+    text = '[keys.@]\nread = ["/a"]\nsecret_env = "S"'
+    file.apply(text, env={"S": "leaked-secret"})
+    file.cluster.admin.revoke_access_key(file.name)
+    with pytest.raises(dws.Unsafe, match="was revoked"):
+        file.apply(text, env={"S": "leaked-secret"})
+    assert file.apply(text, env={"S": "another-secret"}) == ["add access-key"]
+
+
+class Killed(BaseException):
+    pass
+
+
+def test_random_files_with_kills_expose_nothing_and_end_as_declared(file, seed, monkeypatch, is_release_run):
+    """Each site of the model is absent, or has some guard and a status with which one rule answers."""
+    admin, random, write = file.cluster.admin, Random(seed), applying.write_records
+    admin.create_bucket(file.name)
+    admin.put({f"/{file.name}/{site}/index.html": b"home" for site in "abc"})
+    guards = {"open": 200, "password": 401, "rule": 403}
+
+    def text_of(model):
+        lines = []
+        for site, (guard, number) in model.items():
+            rules = f'{{ path = "/n", respond = {number} }}' + ', { path = "/", block = true }' * (
+                guard == "rule"
+            )
+            lines.append(f'[domains."{site}.@.test"]\nsite = "/@/{site}"\nrules = [{rules}]')
+            lines += [f'[[passwords]]\npath = "/@/{site}"\nuser = "ann"\nhash = "{HASH}"'] * (
+                guard == "password"
+            )
+        return "\n".join(lines)
+
+    def seen():
+        hosts = {
+            it.host.removesuffix(f".{file.host}"): it for it in admin.domains() if it.host.endswith(file.host)
+        }
+        return {
+            site: (status(file.cluster.gateway, Host=it.host), it.rules[0].respond)
+            for site, it in hosts.items()
+        }
+
+    async def write_or_die(*arguments):
+        if random.random() < 0.3:
+            raise Killed
+        await write(*arguments)
+
+    monkeypatch.setattr(applying, "_BATCH_PAGES", 1)
+    before = {}
+    for _ in range(40 if is_release_run else 6):
+        sites = random.sample("abc", random.randint(0, 3))
+        model = {it: (random.choice(list(guards)), random.randint(200, 203)) for it in sites}
+        wanted = {site: (guards[guard], number) for site, (guard, number) in model.items()}
+        with monkeypatch.context() as patch, suppress(Killed):
+            patch.setattr(applying, "write_records", write_or_die)
+            file.apply(text_of(model), prune=True, allow_public=True)
+        for site, (code, _) in seen().items():
+            assert code != 200 or 200 in (it[site][0] for it in (before, wanted) if site in it)
+        file.apply(text_of(model), prune=True, allow_public=True)
+        assert seen() == (before := wanted) and file.apply(text_of(model)) == []
+        assert admin.bulk_changes() == []
+
+
+def test_runs_at_the_same_time_do_not_mix(file, tmp_path, monkeypatch):
+    monkeypatch.setattr(applying, "_BATCH_PAGES", 1)
+
+    def run(version):
+        domains = "".join(f'[domains."{version}{it}.{file.host}"]\n' for it in range(4))
+        (path := tmp_path / version).write_text(f'name = "{file.name}"\n{domains}')
+        return dws.apply(file.cluster.admin, path, prune=True)
+
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(run, "ab"))
+    assert "".join(it.host[0] for it in file.cluster.admin.domains() if file.host in it.host) in (
+        "aaaa",
+        "bbbb",
+    )
