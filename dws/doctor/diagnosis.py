@@ -33,6 +33,7 @@ from dws.runtime.endpoints import endpoints_of
 from dws.sdk.client import Client
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import DOMAINS, PROXIES
+from dws.tenancy.records.domains import RULE_PARTS
 
 #: Time between the two status requests, unless the cluster is steady. A rejected server retries every second.
 _BETWEEN_S: Final = 1.5
@@ -56,8 +57,10 @@ def survey_refusals(session: Connection, status: ClusterStatus) -> Iterable[Find
 
 def survey_proxies(client: Client, status: ClusterStatus) -> Iterator[Finding]:
     """Check the proxies. This reads few records, so that it can be a part of every run."""
-    if status.pages and (records := list(client.list(PROXIES))):
-        yield from proxy_findings(ClusterConfig([*records, *client.list(DOMAINS)]), status)
+    records = list(client.list(PROXIES)) if status.pages else []
+    if records or any(it.proxies for it in status.front_ends):
+        records += (*client.list(DOMAINS), *client.list(RULE_PARTS))
+        yield from proxy_findings(ClusterConfig(records), status)
 
 
 def survey_alerts(client: Client, status: ClusterStatus) -> list[Finding]:

@@ -16,11 +16,14 @@ from dws.access.site_rules import REDIRECTS, SERVER_HEADERS, forced_redirect, pa
 from dws.errors import BadRequest
 from dws.primitives.units import parse_duration, parse_size
 from dws.routing.admission import parse_login
-from dws.tenancy.passwords import checked_hashes
+from dws.routing.rules import split_upstream
+from dws.tenancy.passwords import checked_hashes, overlap
 from dws.tenancy.proxies import TIMEOUT_MAX_S, checked_headers, checked_health_path
 from dws.tenancy.records import Rule
 
 RULES_MAX: Final = 1_000
+#: The name of a rule's proxy contains the path, and must fit into a gateway's report.
+_PATH_MAX_BYTES: Final = 700
 _METHODS: Final = (
     "GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "PROPFIND", "PROPPATCH", "MKCOL", "COPY",
     "MOVE", "LOCK", "UNLOCK", "REPORT", "SEARCH", "MKCALENDAR", "PURGE", "QUERY",
@@ -88,6 +91,10 @@ def _checked_rule(index: int, rule: Rule) -> Rule:
         raise RuleError(index, "status", f"expected {allowed}, got {rule.status}")
     if rule.body and rule.respond in (204, 205):
         raise RuleError(index, "body", f"a response with the status {rule.respond} has no body; use 200")
+    if rule.strip_prefix and not Pattern(rule.path).folder:
+        raise RuleError(index, "strip_prefix", f"{rule.path} starts with no folder; write a path like /api/*")
+    if any(takes_all(Rule(path=it), Rule(path=rule.path)) for it in rule.except_paths):
+        raise RuleError(index, "except", "the rule can never match; narrow its exceptions")
     if rule.redirect:
         with blaming(index, "redirect"):
             _check_redirect(rule)
@@ -102,6 +109,8 @@ def _check_path(path: str) -> None:
             f"{path[:80]!r} can never match; write a plain path without a query, `#`, `//` or `..`, and use"
             " `*` or `:name` in place of a regular expression"
         )
+    if len(path.encode()) > _PATH_MAX_BYTES:
+        raise ValueError(f"the path is too long (limit: {_PATH_MAX_BYTES} bytes); end it with `*`")
     path_pattern(path)
 
 
@@ -117,6 +126,21 @@ def _checked_methods(given: Sequence[str]) -> tuple[str, ...]:
         advice = f"did you mean {close[0]}?" if close else 'write a list such as ["GET", "POST"]'
         raise ValueError(f"the method {method[:80]!r} can never match; {advice}")
     return methods
+
+
+def _checked_conditions(headers: Mapping[str, str]) -> dict[str, str]:
+    for name in (it for it in headers if not re.fullmatch(r"[\w.-]+", it, re.ASCII)):
+        raise ValueError(f"no request has a header named {name[:80]!r}; write a name such as User-Agent")
+    lowered = {name.lower(): value.strip() for name, value in headers.items()}
+    return {name: value.lower() if name == "host" else value for name, value in lowered.items()}
+
+
+def _check_upstream_paths(upstreams: Sequence[str]) -> None:
+    first, *others = {split_upstream(it)[1] for it in upstreams}
+    if others:
+        raise ValueError("the upstreams have different paths; give all of them the same path")
+    if not re.fullmatch(r"(/[\w.~%!$&'()+,;=@-][\w.~%!$&'()+,;=@:-]*)*", first, re.ASCII):
+        raise ValueError(f"{first[:80]!r} must be a plain path such as /v1, which precedes the request's")
 
 
 def _check_status(status: int) -> None:
@@ -192,7 +216,8 @@ _CHECKS: Final[dict[str, Callable[[Any], object]]] = {
     "path": _check_path,
     "except_paths": _check_paths,
     "methods": _checked_methods,
-    "match_headers": checked_headers,
+    "match_headers": _checked_conditions,
+    "proxy": _check_upstream_paths,
     "respond": _check_status,
     "health": checked_health_path,
     "timeout": _check_timeout,
@@ -207,15 +232,15 @@ _CHECKS: Final[dict[str, Callable[[Any], object]]] = {
     "copy_headers": _checked_copies,
     "sign_in": _check_sign_in,
     "passwords": checked_hashes,
-    "remove_response_headers": lambda it: tuple(checked_headers(dict.fromkeys(it))),
+    "remove_response_headers": lambda it: tuple(_checked_response_headers(dict.fromkeys(it))),
 }
 
 
 def _check_reachable(rules: Sequence[Rule], is_of_kind: Callable[[Rule], bool]) -> None:
     """Raise RuleError for a rule whose requests all go to an earlier one of its kind, or to any block."""
-    takers = RuleIndex(
-        (Pattern(it.path), (index, it)) for index, it in enumerate(rules) if is_of_kind(it) or it.block
-    )
+    # A maintenance page is meant to hide the other rules for a while.
+    lasting = ((index, it) for index, it in enumerate(rules) if it.respond != 503)
+    takers = RuleIndex((Pattern(it.path), (index, it)) for index, it in lasting if is_of_kind(it) or it.block)
     for index, rule in enumerate(rules):
         samples = _samples(rule.path)
         for (other, taker), _ in takers.matching(samples[0]) if is_of_kind(rule) else ():
@@ -229,6 +254,10 @@ def takes_all(wide: Rule, narrow: Rule) -> bool:
     """Return True if one rule matches every request that another rule matches."""
     if wide.methods and not (narrow.methods and wide.all_methods >= narrow.all_methods):
         return False
+    folder = f"{Pattern(narrow.path).folder}/"
+    for exception in set(wide.except_paths).difference(narrow.except_paths):
+        if overlap(f"{Pattern(exception).folder}/", folder):
+            return False
     for name, pattern in wide.match_headers.items():
         value = narrow.match_headers.get(name)
         if value is None or bool(value) != bool(pattern) or not matches_wildcards(pattern, value):

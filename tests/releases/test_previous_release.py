@@ -10,6 +10,7 @@ import pytest
 import requests
 
 import dws
+from dws.tenancy.records import Rule
 from tests.host.load import Load
 from tests.releases.history import PREVIOUS, PREVIOUS_VERSION, extract
 from tests.support.launcher.commands import finish
@@ -82,6 +83,8 @@ def test_three_hosts_are_upgraded_one_by_one_under_load(hosts, previous, old_dws
             if host is first:
                 with pytest.raises(dws.Refused, match=f"runs dws {PREVIOUS_VERSION}"):
                     client.add_proxy("shop.test", ["localhost:9"], on=[host.entry.name])
+                with pytest.raises(dws.Refused, match=f"runs dws {PREVIOUS_VERSION}"):
+                    client.set_domain("shop.test", rules=[Rule(path="/closed", block=True)])
         assert client.get_many(list(pages)) == pages
         assert client.bucket("shop").settings.quota_bytes == 1 << 20
         assert len(client.access_keys()) == 6
@@ -93,6 +96,11 @@ def test_three_hosts_are_upgraded_one_by_one_under_load(hosts, previous, old_dws
     )
     assert get(f"{first.url}/shop/").status_code == 401
     assert get(first.url, host="staff.test", authorization="Basic YW5uOnNlY3JldA==").text == "staff"
+    with first.client(timeout_s=WITHIN_S) as client:
+        client.set_domain("shop.test", rules=[Rule(path="/closed", block=True)], allow_public=True)
+    old_dws(first, "domain", "set", "shop.test", "--hsts", "1h")
+    assert "upgrade it to 0.8.0" in old_dws(first, "domain", "rm", "shop.test", check=False).stderr
+    assert get(f"{first.url}/closed", host="shop.test").status_code == 403
     old_dws(first, "deploy", site(tmp_path, "redeployed"), "--to", "/shop")
     assert get(first.url, host="shop.test").text == "redeployed"
     assert "Traceback" not in hosts.output

@@ -7,15 +7,17 @@ from unicodedata import normalize
 from urllib.parse import quote, unquote
 
 import pytest
+from msgspec.structs import replace
 
 from dws.access.password_settings import Password
 from dws.access.site_rules import Redirect, Rules
 from dws.protocol.urls import normalize_path
-from dws.routing.actions import Canonical, File, Forward, NotFound, Refusal, WrongMethod
+from dws.routing.actions import Canonical, File, Forward, NotFound, Refusal, Respond, WrongMethod
+from dws.routing.admission import AddressList, Login, RateLimit
 from dws.routing.guards import Block, Token
-from dws.routing.matcher import Files, Find, Visit, match
+from dws.routing.matcher import Files, Find, Visit, has_same_rules, match
 from dws.routing.table import Backend, compile_table
-from dws.tenancy.records import Bucket, Domain, Proxy, SitePassword
+from dws.tenancy.records import Bucket, Domain, Proxy, Rule, SitePassword
 from tests.tenancy.test_config import config_of
 
 HOST = "shop.test"
@@ -28,13 +30,19 @@ parse = cache(lambda redirects, headers: Rules.parse(redirects.encode(), headers
 class Shop:
     """The site in `/shop`. The names of its `files` are relative to that folder."""
 
-    def __init__(self, *settings, files=(), redirects="", headers="", apps=(), private=(), is_released=True):
-        self.table = compile_table(config_of(*SITE, *settings, private=private), HOST, apps)
+    def __init__(
+        self, *settings, files=(), redirects="", headers="", apps=(), private=(), is_released=True, rules=(),
+        guards=(),
+    ):  # fmt: skip
+        domain = replace(SITE[1], rules=(*guards, *rules))
+        self.table = compile_table(config_of(SITE[0], domain, *settings, private=private), HOST, apps)
         self.files, self.rules = {f"/shop{it}" for it in files}, parse(redirects, headers)
         self.is_released = is_released
 
-    def ask(self, raw_path, method="GET", **options):
-        visit = Visit(normalize_path(unquote(raw_path)), raw_path, is_read=method == "GET", **options)
+    def ask(self, raw_path, method="GET", fields=(), **options):
+        unmet = self.table.rules.unmet(method, HOST, lambda name: dict(fields).get(name, ()))
+        path = normalize_path(unquote(raw_path))
+        visit = Visit(path, raw_path, is_read=method == "GET", unmet=unmet, **options)
         asking, answer = match(self.table, visit), None
         try:
             while True:
@@ -51,6 +59,11 @@ class Shop:
         return [it.source for it in self.ask(*request).guards]
 
 
+RULE = f"rule 1 of {HOST} (/in/é/*)"
+OF_RULES = {
+    Block: {"block": True}, AddressList: {"deny": ("10.0.0.1",)}, RateLimit: {"rate_limit": "1/s"},
+    Login: {"forward_auth": "login.test:80/auth"},
+}  # fmt: skip
 #: Each of these guards the folder /in/é.
 GUARDS = {
     "dws password set /shop/in/é/": (Password, {"settings": [SitePassword("/shop/in/é/", "ann")]}),
@@ -75,6 +88,9 @@ ACTIONS = {
     "served proxy": ({"apps": [Backend("/shop/in/")]}, Forward, Forward),
     "app": ({"apps": [Backend("/shop/in/", may_be_proxy=False)]}, Forward, Forward),
     "app at the root": ({"apps": [Backend("/shop/", may_be_proxy=False)]}, Forward, Forward),
+    "rule's redirect": ({"rules": [Rule(path="/in/*", redirect="/new")]}, Redirect, Redirect),
+    "rule's response": ({"rules": [Rule(path="/in/*", respond=200)]}, Respond, Respond),
+    "rule's proxy": ({"rules": [Rule(path="/in/*", proxy=("a:1/v1",))]}, Forward, Forward),
 }  # fmt: skip
 SPELLINGS = ("/in/%C3%A9/a", "/in/e%CC%81/a", "/%69n//%c3%a9/./a", "/in/x/../%C3%A9/a", "/in/%C3%A9%2Fa")
 #: Only a backend may take these for a path in /in/é.
@@ -90,10 +106,14 @@ def shop_with(*parts):
 def test_every_guard_covers_every_action_method_and_spelling(action):
     setup, *kinds = ACTIONS[action]
     paths = SPELLINGS + READINGS * (kinds[0] is Forward)
-    for source, (guard, guarded) in GUARDS.items():
+    of_rules = [(RULE, (kind, {"guards": [Rule(path="/in/é/*", **it)]})) for kind, it in OF_RULES.items()]
+    for source, (guard, guarded) in (*GUARDS.items(), *of_rules):
         shop = shop_with(setup, guarded)
         for path, (method, kind) in product(paths, zip(METHODS, kinds, strict=True)):
             found, case = shop.ask(path, method), (source, path, method)
+            if action == "rule's proxy" and "..;" in path:
+                assert found.action.status == 400, case
+                continue
             assert (type(found.action), [*map(type, found.guards)]) == (kind, [guard]), case
             assert guard is Token or found.guards[0].source == source, case
         assert not shop.ask("/open").guards
@@ -108,8 +128,51 @@ def test_blocking_rule_covers_every_backend_method_and_spelling(action):
         [refusal] = [it for it in (found.action, *found.guards) if type(it) in (Refusal, Block)] or [None]
         if action == "rewrite to a proxy" and refusal is None:
             assert type(found.action) in (NotFound, WrongMethod), (path, method)
+        elif action == "rule's proxy" and "..;" in path:
+            assert refusal.status == 400
         else:
             assert (refusal.status, refusal.source) == (410, "/shop/_redirects, line 1"), (path, method)
+
+
+@pytest.mark.parametrize(
+    ("rule", "path", "is_guarded"),
+    [
+        ({"path": "/a.html"}, "/a", True), ({"path": "/a"}, "/a.html.gz", True),
+        ({"path": "/b/index.html"}, "/b/", True), ({"path": "/a.html"}, "/rewritten", True),
+        ({"path": "/a.html"}, "/b/", False), ({"except_paths": ("/b/",)}, "/b/", False),
+        ({"except_paths": ("/api/Open/*",)}, "/api/Open/a", False),
+        ({"except_paths": ("/api/open/*",)}, "/api/OPEN/a", True),
+        ({"except_paths": ("/api/open/*",)}, "/api/open/..;/admin", True),
+        ({"except_paths": ("/api/open",)}, "/api/open.html", True),
+        ({"methods": ("POST",)}, "/a", False),
+    ],
+)  # fmt: skip
+def test_guard_of_a_rule_covers_every_url_of_a_file_and_its_exceptions_are_exact(rule, path, is_guarded):
+    files, guards = ["/a.html", "/a.html.gz", "/b/index.html"], [Rule(block=True, **rule)]
+    shop = Shop(Proxy(HOST, "/api"), files=files, redirects="/rewritten /a.html 200", guards=guards)
+    assert bool(shop.ask(path).guards) == is_guarded
+
+
+def test_first_matching_action_wins_and_all_matching_headers_apply():
+    rules = [
+        Rule(path="/a", methods=("POST",), respond=201),
+        Rule(path="/a", match_headers={"x-beta": "v*"}, respond=202),
+        Rule(path="/old/*", redirect="/old/new/:splat"),
+        Rule(path="/a", response_headers={"x-a": "1"}),
+        Rule(response_headers={"x-b": "1"}),
+    ]
+    shop = Shop(files=["/a", "/old/new/b"], rules=rules)
+    requests = (("POST", {"x-beta": ["v2"]}), ("GET", {"x-beta": ["no", "v2"]}), ("GET", {"x-beta": ["no"]}))
+    assert [shop.ask("/a", *it).action.status for it in requests] == [201, 202, 200]
+    assert (shop.ask("/a").vary, [it.index for it in shop.ask("/a").header_rules]) == (["x-beta"], [3, 4])
+    redirects = [shop.ask("/old/b", it).action for it in METHODS]
+    assert redirects == [Redirect(301, "/old/new/b"), Redirect(308, "/old/new/b")]
+    assert type(shop.ask("/old/new/b").action) is File and not shop.ask("/old/b").vary
+    assert [has_same_rules(shop.table, it, "/missing") for it in ("/b", "/a", "/old/b")] == [
+        True,
+        False,
+        False,
+    ]
 
 
 def test_blocking_rule_covers_a_file_in_the_other_unicode_form():

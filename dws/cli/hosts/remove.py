@@ -21,6 +21,7 @@ from dws.host.overview.observe import observe
 from dws.host.overview.survival import survival
 from dws.host.roster import VOTERS, Host, HostState, Roster
 from dws.host.roster_store import RosterStore
+from dws.routing.rules import rule_proxies
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records.proxies import PROXIES, Proxy
 
@@ -101,7 +102,7 @@ def _begin(store: RosterStore, name: str, force: bool, fewer_copies: bool) -> No
         return leaving
 
     before = store.read()
-    proxies = ClusterConfig(store.client.list(PROXIES)).in_use(Proxy)
+    proxies = ClusterConfig(store.client.list(PROXIES)).in_use(Proxy) + rule_proxies(store.client.domains())
     stranded = stranded_proxies(proxies, before, _named(before, name))
     after = store.change(edit)
     if is_silent:

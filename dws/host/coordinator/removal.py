@@ -42,9 +42,12 @@ def stranded_proxies(proxies: Iterable[Proxy], roster: Roster, host: Host) -> st
     names = sorted(name for name, ids in owners.items() if host.id in ids and not ids & usable)
     if not (names and staying):
         return ""
+    # The name of a rule's proxy has a `#`.
+    command = f"as in `dws proxy set {names[0]} --on {staying[0].name}`"
+    how = "with `on` in its rule" if "#" in names[0] else command
     return (
         f"only {host.name} reaches the application behind {', '.join(names)}. Start it on another host, and"
-        f" assign each proxy to that host, as in `dws proxy set {names[0]} --on {staying[0].name}`"
+        f" assign each proxy to that host, {how}"
     )
 
 

@@ -82,6 +82,11 @@ class Proxy(Struct, frozen=True, omit_defaults=True):
         return self.host + self.path
 
     @property
+    def base_path(self) -> str:
+        """What precedes the path that the upstreams get. Only the proxy of a rule can have one."""
+        return ""
+
+    @property
     def scope(self) -> str:
         """The prefix under which its traffic is counted."""
         return domain_scope(self.host, self.path)

@@ -19,12 +19,12 @@ from dws.tenancy.config import ClusterConfig
 from dws.tenancy.records import Proxy, page_of
 from dws.web.base.content import builtin_pages
 from dws.web.base.content.builtin_pages import PAGE_HEADERS, RETRY_AFTER
-from dws.web.base.content.conditional import CACHE_HEADERS
 from dws.web.base.content.reasons import explain
 from dws.web.base.link import ClusterLink
 from dws.web.proxy.connection import UpstreamError
 from dws.web.proxy.connector import Connector
 from dws.web.proxy.dialer import NotConnected
+from dws.web.proxy.header_rules import for_error_page
 from dws.web.proxy.login import TIMEOUT_S, Answer, question_headers
 from dws.web.proxy.memory import AppMemory
 from dws.web.proxy.relay import Relay
@@ -44,8 +44,6 @@ _WARN_EVERY_S: Final = 1.0
 _ERROR_PAGE_RETRY_S: Final = 5.0
 #: A site's page may load its own styles and images, which the policy of the built-in pages would forbid.
 _OWN_PAGE_HEADERS: Final[Headers] = [("content-type", "text/html; charset=utf-8"), NO_STORE, NOSNIFF]
-#: A proxy's rules must not make dws's own response cacheable, misdescribe its body, or disable a login.
-_OWN_NAMES: Final = (*CACHE_HEADERS, "content-type", "content-encoding", "disposition", "www-authenticate")
 _TITLES: Final = {502: "Bad gateway", 503: "Service unavailable", 504: "Gateway timeout"}
 
 
@@ -135,6 +133,7 @@ class Proxies:
             route.vouched,
         )
         request.target, request.spelling = route.target(exchange), exchange.spelling
+        request.changes, request.base_path = route.request_headers, record.base_path
         if exchange.known.upgrade:
             request.upgrade = upgrade_of(exchange)
         try:
@@ -235,7 +234,7 @@ class Proxies:
 
 
 def _own_headers(changes: HeaderChanges, headers: Headers) -> Headers:
-    return changed_headers(headers, {it: changes[it] for it in changes if not it.endswith(_OWN_NAMES)})
+    return changed_headers(headers, for_error_page(changes))
 
 
 def _warn(entry: _Entry, exchange: Exchange, cause: str) -> None:

@@ -28,7 +28,10 @@ HeaderChanges = Mapping[str, str | None]
 class Request(Struct):
     """A visitor's request, without hop-by-hop headers. Most attributes are as in `AppRequest`.
 
-    `vouched` names the headers that dws itself has set, and that an upstream may therefore trust.
+    Attributes:
+        vouched: The names of the headers that dws itself has set, and that an upstream may therefore trust.
+        changes: What a domain's rules do to the other headers.
+        base_path: What precedes the path that the upstream gets.
     """
 
     method: str
@@ -45,6 +48,8 @@ class Request(Struct):
     more: bool = False
     spelling: Spelling = field(default_factory=Spelling)
     vouched: Container[str] = ()
+    changes: HeaderChanges | None = None
+    base_path: str = ""
 
 
 def changed_headers(headers: Headers, changes: HeaderChanges) -> Headers:
@@ -100,6 +105,9 @@ def request_head(request: Request, upstream: Upstream, changes: HeaderChanges) -
         ("X-Forwarded-Prefix", quote(request.root, _IN_PATH) if upstream.strip_prefix else ""),
     )  # fmt: skip
     headers = [it for it in own if it[1]] + kept
+    if request.changes:
+        of_rules = {name: it for name, it in request.changes.items() if name not in request.vouched}
+        changes = {**changes, **of_rules}
     if changes:
         headers = changed_headers(headers, {usual_spelling(name): it for name, it in changes.items()})
     if hops:
@@ -110,7 +118,7 @@ def request_head(request: Request, upstream: Upstream, changes: HeaderChanges) -
         headers.append(("Transfer-Encoding", "chunked"))
     elif request.size or has_length:
         headers.append(("Content-Length", str(request.size)))
-    target = upstream_target(request, upstream.strip_prefix)
+    target = request.base_path + upstream_target(request, upstream.strip_prefix)
     head = "\r\n".join([f"{request.method} {target} HTTP/1.1", *map(": ".join, headers), "\r\n"])
     if not (_TARGET.fullmatch(target) and head.count("\n") == head.count("\r") == len(headers) + 2):
         raise HttpError(400, "the request's target or headers contain a space or a line break")

@@ -45,6 +45,8 @@ class AppRoute(NamedTuple):
     """True if dws has required a password or a token for the request."""
     vouched: HeaderChanges | None = None
     """The headers that only a login service may set, with their values for this one request."""
+    request_headers: HeaderChanges | None = None
+    """What a domain's rules do to the other headers of this one request."""
 
     def with_login(self, names: Collection[str], values: HeaderChanges | None) -> "AppRoute":
         """Return the route of one request, in which the headers with these names have only these values."""
@@ -120,9 +122,8 @@ def app_request(
 
     The router sets its request ID later.
     """
-    it = forwarded_request(
-        request, route.root, route.path, own_origins, proxies, hides_credentials, route.vouched
-    )
+    changes = {**(route.request_headers or {}), **(route.vouched or {})}
+    it = forwarded_request(request, route.root, route.path, own_origins, proxies, hides_credentials, changes)
     query = route.query or request.query_string
     message = AppRequest(
         0, it.method, it.scheme, it.host, it.client, it.root, it.path, query, it.headers, it.size

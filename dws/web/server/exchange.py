@@ -122,6 +122,7 @@ class Exchange(Struct, eq=False):
         is_for_app: True if the URL belongs to an app or a proxy, even if dws refuses the request. Likewise.
         is_origin_refused: True if the response must not allow every origin, as it otherwise would. Likewise.
         amend_headers: Changes the headers of the response, unless its head was prepared. Likewise.
+        amend_head: Changes the serialized head of any response, given its status. Likewise.
     """
 
     connection: Channel
@@ -156,6 +157,7 @@ class Exchange(Struct, eq=False):
     is_for_app: bool = False
     is_origin_refused: bool = False
     amend_headers: Callable[[Headers], Headers] | None = None
+    amend_head: Callable[[int, bytes], bytes] | None = None
 
     @property
     def headers(self) -> HeaderFields:
@@ -284,6 +286,8 @@ class Exchange(Struct, eq=False):
         lines = head.lines
         if self.is_origin_refused and not self.is_forwarded:
             lines = lines.replace(_ANY_ORIGIN_LINE, b"\r\n")
+        if self.amend_head is not None:
+            lines = self.amend_head(status, lines)
         connection.start_response(self, lines, size_bytes, body)
         if service.access_log is not None:
             service.access_log.record(self, connection.host, status, size_bytes)

@@ -21,6 +21,7 @@ import asyncio
 import logging
 import re
 from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from time import monotonic, time
 from typing import Final, Protocol
 
@@ -37,6 +38,7 @@ from dws.routing.table import RouteTable
 from dws.runtime.log_format import LimitedLog
 from dws.tenancy.history import folder_of
 from dws.tenancy.preview_hosts import SECRET_FIELD, PreviewHost, parse_preview_host
+from dws.tenancy.proxies import PLACEHOLDERS
 from dws.tenancy.validation import could_be_domain
 from dws.web.base.auth.permission import Permission, has_access_key, send_error
 from dws.web.base.content import builtin_pages
@@ -48,7 +50,9 @@ from dws.web.base.content.release_affinity import Visitor, in_preview, visitor_o
 from dws.web.base.link import ClusterLink
 from dws.web.base.transfers.resources import WRITE_TIMEOUT_S
 from dws.web.proxy.guard_checks import GuardChecks, is_meant_for
+from dws.web.proxy.header_rules import DomainHeaders, filled
 from dws.web.proxy.proxies import Proxies
+from dws.web.proxy.request_head import HeaderChanges
 from dws.web.proxy.translate import AppRoute
 from dws.web.server.exchange import Exchange
 from dws.web.server.forwarding import is_websocket_upgrade
@@ -332,6 +336,7 @@ class Pipeline:
                         gate(route)
                     if type(route.target) is AppRoute and route.target.app.proxy:
                         self._relays.announce(request, route.target.app.proxy.name)
+                    changes = self._apply_headers(request, key, route.headers) if route.headers else None
                     guards, copied = route.guards, rules.copied_headers
                     vouched = await self.guards.check(request, guards, host, copied) if guards else None
                     if fields.upgrade:
@@ -347,7 +352,7 @@ class Pipeline:
                         refuse_method(request, is_domain=domain is not None)
                     else:
                         assert isinstance(target, AppRoute)
-                        await self._forward(request, key, route, target.with_login(copied, vouched))
+                        await self._forward(request, key, route, target.with_login(copied, vouched), changes)
                     return
                 except Unavailable as error:
                     self._routes.drop(key)
@@ -364,6 +369,16 @@ class Pipeline:
             if not (self.fallback and _is_outage(error, bool(target)) and await self.fallback(request, path)):
                 self.send_failure(request, error)
 
+    def _apply_headers(self, request: Exchange, key: RouteKey, headers: DomainHeaders) -> HeaderChanges:
+        """Make any response follow the domain's rules, and return their changes to the request's headers."""
+        values = {}
+        if headers.has_placeholders:
+            address = self._proxies.address(request.connection.host, request.known)
+            scheme = "https" if key.is_https else "http"
+            values = dict(zip(PLACEHOLDERS, (address.text, key.host, scheme), strict=True))
+        request.amend_head = partial(headers.amended, values)
+        return filled(headers.request, values)
+
     def _send_reply(self, request: Exchange, table: RouteTable, reply: Reply) -> None:
         if reply.reason:
             self.attribute(request, table)
@@ -373,8 +388,11 @@ class Pipeline:
         else:
             request.response_bytes(reply.status, reply.headers, reply.body)
 
-    async def _forward(self, request: Exchange, key: RouteKey, route: Route, app: AppRoute) -> None:
-        """Pass an authorized request on to its app or proxy."""
+    async def _forward(
+        self, request: Exchange, key: RouteKey, route: Route, app: AppRoute, changes: HeaderChanges | None
+    ) -> None:
+        """Pass an authorized request on to its app or proxy, with the rules' `changes` to its headers."""
+        app = app._replace(request_headers=changes) if changes else app
         # An upstream may be a customer's, and must not learn the operator's token.
         hides = app.app.may_be_proxy and self._permission.has_token(request)
         request.is_forwarded = True

@@ -50,7 +50,7 @@ from dws.web.base.content.release_affinity import NEW_VISITOR, Visitor, is_navig
 from dws.web.base.link import ClusterLink
 from dws.web.base.sites.listing import render_listing
 from dws.web.base.sites.site_view import Found, SiteView
-from dws.web.proxy.header_rules import header_rules
+from dws.web.proxy.header_rules import DomainHeaders, header_rules
 from dws.web.proxy.translate import AppRoute
 from dws.web.server.headers import ANY_ORIGIN, NO_STORE, NOSNIFF, Headers, response_head
 from dws.web.sites.apps.router import AppRouter
@@ -132,6 +132,9 @@ class Resolver:
             route.is_private = restricts(found.guards) or reader.is_private
             route.own_passwords = found.own_passwords
             route.uses_query = found.uses_query or reader.uses_query
+            if found.header_rules or found.vary:
+                rules, is_fixed = (it.rule for it in found.header_rules), type(found.action) is Respond
+                route.headers = DomainHeaders(rules, found.vary, route.is_private, is_fixed)
             route.target = await self._target(table, key, found.action, reader, route)
         assign_site(table, key.path, route)
         return route

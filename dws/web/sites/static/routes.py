@@ -16,6 +16,7 @@ from dws.routing.matcher import Visit
 from dws.web.base.content.conditional import ConditionResult, Representation
 from dws.web.base.content.release_affinity import NEW_VISITOR, Visitor, is_previewing
 from dws.web.base.sites.site_view import ReleasedFile
+from dws.web.proxy.header_rules import REMEMBERED_BYTES, DomainHeaders
 from dws.web.proxy.translate import AppRoute
 from dws.web.server.headers import Headers, ResponseHead
 
@@ -142,6 +143,7 @@ class Route(Struct, gc=False):
         site: The prefix of the site that the URL belongs to, with a trailing slash, or "" if there is none.
         is_missing: True if the response is a 404 because no file, rule or backend answers the URL.
         own_passwords: As in `Match`.
+        headers: What the domain's rules do to the headers, if anything.
     """
 
     target: Target | None
@@ -153,12 +155,14 @@ class Route(Struct, gc=False):
     site: str = ""
     is_missing: bool = False
     own_passwords: Sequence[Protection] = ()
+    headers: DomainHeaders | None = None
 
 
 def route_bytes(key: RouteKey, route: Route) -> int:
     """Estimate the memory of a cached route, including its key, whose size clients control."""
     size_bytes = _ROUTE_BYTES + getsizeof(key.path) + len(key.raw_path) + len(key.host) + len(key.query)
     size_bytes += _FIELD_BYTES * len(key.visitor.cookies) + lookups_bytes(route.lookups)
+    size_bytes += _ROUTE_BYTES + REMEMBERED_BYTES if route.headers else 0
     for guard in route.guards:
         size_bytes += _FIELD_BYTES + sum(
             map(getsizeof, guard.names if type(guard) is Token else [guard.source])
