@@ -244,6 +244,8 @@ class StatusReporter:
         notes = [server.unhealthy] if server.unhealthy else []
         notes += [f"keeps {spared} records that are not in the cluster's catalog"] if spared else []
         to_move, to_move_bytes = parts.maintenance.to_move(server)
+        # A live server also renews its registration, which ends its silence but is not a heartbeat.
+        beat_age_s = now - load.beat_at if beat and server.preferred else parts.members.silence_s(server, now)
         return ServerStatus(
             number=server.number,
             name=server.name,
@@ -265,7 +267,7 @@ class StatusReporter:
             upload_load=uploads.get(server.number, -1.0),
             cpu_share=beat.cpu_share if beat else 0.0,
             bytes_sent=beat.bytes_sent if beat else 0,
-            last_beat_age_s=parts.members.silence_s(server, now),
+            last_beat_age_s=beat_age_s,
             note="; ".join(notes),
             http_endpoint=server.http_endpoint,
             draining=server.draining,

@@ -152,3 +152,10 @@ def test_lookups_are_counted(desk: Desk) -> None:
 
 def test_ping_returns_the_epoch_and_the_last_decision(desk: Desk) -> None:
     assert desk.get(Ping()) == Pong("balancer", 0, desk.epoch, decision=desk.balancer.decisions.handed)
+
+
+def test_renewed_registration_does_not_count_as_a_heartbeat() -> None:
+    desk = Desk("web-1")
+    desk.now += 0.2
+    desk.hello(desk.figures["web-1"])
+    assert desk.get(Status()).servers[0].last_beat_age_s == pytest.approx(0.2)

@@ -54,7 +54,7 @@ def trace(
 ) -> tuple[int, str]:
     """(exit code, standard output). act: is given the trace, after so many replies."""
 
-    def connect(balancer: str, observer: Any, **options: Any) -> dws.Client:
+    def connect(balancer: str, observer: Any = None, **options: Any) -> dws.Client:
         watching = observer
         if act is not None:
             watching = Interposed(observer, replies, lambda: act(observer.trace))
