@@ -19,6 +19,12 @@ from patterns.request_reply import HEADER, HEADER_BYTES, NO_REALM, SIGNATURE, VE
 FRAME_MAX_BYTES: Final = MESSAGE_MAX_BYTES + FRAMES_MAX_BYTES
 #: A link must carry one fragment within each heartbeat timeout.
 FRAGMENT_BYTES: Final = 64 << 10
+#: Large fragments cost far less CPU time. They are used for _FAST_S after the peer has acknowledged a frame
+#: of at least _MEASURED_BYTES within _PROMPT_S, which leaves room for a link to become ten times slower.
+_FAST_FRAGMENT_BYTES: Final = 2 << 20
+_MEASURED_BYTES: Final = 256 << 10
+_PROMPT_S: Final = 0.05
+_FAST_S: Final = 2.0
 
 #: The data frame of the identification request and of its reply.
 OFFER: Final = b"channel"
@@ -26,6 +32,9 @@ OFFER: Final = b"channel"
 ALIVE: Final = b"alive"
 CLOSING: Final = b"closing"
 CONFIRMED: Final = b"confirmed"
+#: A sender measures the link with a PING after a large frame, which the peer answers with PONG.
+PING: Final = b"ping"
+PONG: Final = b"pong"
 
 #: A fragment's offset, and the size of the whole frame.
 _POSITION: Final = struct.Struct(">II")
@@ -76,8 +85,10 @@ class Channel:
         self._has_sent = True
         self._unconfirmed = 0
         self._silent_at = -inf
+        self._pinged_at: float | None = None
+        self._fast_until = -inf
 
-    def send(self, frame: Parts) -> list[Message]:
+    def send(self, frame: Parts, now: float = 0.0) -> list[Message]:
         """Return the messages that carry a request or reply frame."""
         self._has_sent = True
         parts = frame if isinstance(frame, list) else [frame]
@@ -85,12 +96,16 @@ class Channel:
         if size <= FRAGMENT_BYTES:
             return [Message(b"".join(parts))]
         _reuse_large_blocks()
+        step = _FAST_FRAGMENT_BYTES if now < self._fast_until else FRAGMENT_BYTES
         messages, offset = [], 0
         for part in map(memoryview, parts):
-            for at in range(0, len(part), FRAGMENT_BYTES):
+            for at in range(0, len(part), step):
                 header = self._header + _POSITION.pack(offset + at, size)
-                messages.append(Message(header, part[at : at + FRAGMENT_BYTES]))
+                messages.append(Message(header, part[at : at + step]))
             offset += len(part)
+        if size >= _MEASURED_BYTES and self._pinged_at is None and now > self._fast_until - _FAST_S / 2:
+            self._pinged_at = now
+            messages.append(Message(self._header, PING))
         return messages
 
     def receive(
@@ -104,7 +119,7 @@ class Channel:
         whole: bytes | None = frame
         if data is not None and has_channel_header(frame):
             if len(frame) == HEADER_BYTES:
-                return None, self._on_notice(data)
+                return None, self._on_notice(data, now)
             whole = self._assemble(frame[HEADER_BYTES:], data)
         if now < self._alive_at:
             return whole, None
@@ -123,10 +138,15 @@ class Channel:
         """Return True if a live peer has not yet confirmed that everything before CLOSING has arrived."""
         return self._unconfirmed > 0 and now < self._silent_at
 
-    def _on_notice(self, notice: bytes | memoryview) -> Message | None:
+    def _on_notice(self, notice: bytes | memoryview, now: float) -> Message | None:
         if notice == CLOSING:
             self.is_closing = True
             return Message(self._header, CONFIRMED)
+        if notice == PING:
+            return Message(self._header, PONG)
+        if notice == PONG and self._pinged_at is not None:
+            self._fast_until = now + _FAST_S if now < self._pinged_at + _PROMPT_S else -inf
+            self._pinged_at = None
         if notice == CONFIRMED:
             self._unconfirmed -= 1
         return None

@@ -157,7 +157,8 @@ class Links:
         if link.stands:
             _, header = self._requester.request(b"", _Pending(endpoint, reply), deadline)
             frame = [header, *body] if isinstance(body, list) else [header, body]
-            for message in [Message(joined(frame))] if link.channel is None else link.channel.send(frame):
+            channel, now = link.channel, time.monotonic()
+            for message in [Message(joined(frame))] if channel is None else channel.send(frame, now):
                 self._calls.send(self._sockets[endpoint], *message)
         else:
             self._requester.request(b"", _Pending(endpoint, reply), 0.0)

@@ -81,7 +81,7 @@ class Listener(Service):
     def send(self, peer: bytes, frame: Parts, data: bytes | memoryview | None = None) -> None:
         channel = self.clients.get(peer)
         if channel is not None and data is None:
-            for message in channel.send(frame):
+            for message in channel.send(frame, time.monotonic()):
                 self._transmit(peer, *message)
         elif self._transmit(peer, joined(frame), data):
             self._delivered_at = time.monotonic() + _UNCONFIRMED_S
