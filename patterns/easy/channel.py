@@ -12,7 +12,7 @@ from io import BytesIO
 from math import inf
 from typing import Final, NamedTuple
 
-from patterns.easy.values import FRAMES_MAX_BYTES, MESSAGE_MAX_BYTES
+from patterns.easy.values import FRAMES_MAX_BYTES, MESSAGE_MAX_BYTES, Split
 from patterns.errors import RemoteError
 from patterns.request_reply import HEADER, HEADER_BYTES, NO_REALM, SIGNATURE, VERSION, request_id_of
 
@@ -59,8 +59,13 @@ def has_channel_header(frame: bytes) -> bool:
     return request_id_of(frame) == 0
 
 
+def _listed(frame: Parts) -> list[bytes | memoryview]:
+    parts = frame if isinstance(frame, list) else [frame]
+    return [*parts, parts[-1].tail] if isinstance(parts[-1], Split) else [*parts]
+
+
 def joined(frame: Parts) -> bytes:
-    return b"".join(frame) if isinstance(frame, list) else frame
+    return b"".join(_listed(frame))
 
 
 @cache
@@ -91,18 +96,21 @@ class Channel:
     def send(self, frame: Parts, now: float = 0.0) -> list[Message]:
         """Return the messages that carry a request or reply frame."""
         self._has_sent = True
-        parts = frame if isinstance(frame, list) else [frame]
+        parts = _listed(frame)
         size = sum(map(len, parts))
         if size <= FRAGMENT_BYTES:
             return [Message(b"".join(parts))]
         _reuse_large_blocks()
         step = _FAST_FRAGMENT_BYTES if now < self._fast_until else FRAGMENT_BYTES
-        messages, offset = [], 0
-        for part in map(memoryview, parts):
-            for at in range(0, len(part), step):
-                header = self._header + _POSITION.pack(offset + at, size)
-                messages.append(Message(header, part[at : at + step]))
-            offset += len(part)
+        if isinstance(frame[-1], Split) and size <= step:
+            messages = [Message(b"".join(parts[:-1]), parts[-1])]
+        else:
+            messages, offset = [], 0
+            for part in map(memoryview, parts):
+                for at in range(0, len(part), step):
+                    header = self._header + _POSITION.pack(offset + at, size)
+                    messages.append(Message(header, part[at : at + step]))
+                offset += len(part)
         if size >= _MEASURED_BYTES and self._pinged_at is None and now > self._fast_until - _FAST_S / 2:
             self._pinged_at = now
             messages.append(Message(self._header, PING))
@@ -121,6 +129,9 @@ class Channel:
             if len(frame) == HEADER_BYTES:
                 return None, self._on_notice(data, now)
             whole = self._assemble(frame[HEADER_BYTES:], data)
+        elif data is not None:
+            _reuse_large_blocks()
+            whole = Split.of(frame, data)
         if now < self._alive_at:
             return whole, None
         self._alive_at = now + _ALIVE_S

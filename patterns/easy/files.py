@@ -14,12 +14,13 @@ Guarantees
 If the file changes during a download, `fetch` raises HandlerError, and the next call starts from the
 beginning. The content has no checksum beyond TCP's.
 
-Built on `patterns/transfer.py`, `patterns/pieces.py`, `patterns/line.py` and `patterns/easy/service.py`.
+Built on `patterns/line.py` and `patterns/easy/service.py`.
 """
 
 import asyncio
 import os
 import weakref
+from collections import deque
 from collections.abc import Sequence
 from pathlib import Path
 from types import MethodType
@@ -30,9 +31,7 @@ from patterns.easy.inheritance import PARENT_ONLY
 from patterns.easy.keys import Key
 from patterns.easy.kinds import Kind
 from patterns.easy.service import AsyncClient, Service
-from patterns.line import Line, Share
-from patterns.pieces import Chunk, Pieces
-from patterns.transfer import Transfer
+from patterns.line import Line
 from patterns.zeromq.portable import read_at, try_lock_path
 
 CHUNK_BYTES: Final = 1 << 20
@@ -71,7 +70,7 @@ class FileServer(Service):
 
     def read(self, name: str, changed_ns: int, offset: int, length: int) -> bytes:
         """Return a byte range of a file. Raises ValueError if its mtime is no longer `changed_ns`."""
-        with self._path(name).open("rb") as file:
+        with self._path(name).open("rb", buffering=0) as file:
             if os.fstat(file.fileno()).st_mtime_ns != changed_ns:
                 raise ValueError(f"{name!r} was modified during the download")
             part = read_at(file.fileno(), min(length, CHUNK_BYTES), offset)
@@ -122,36 +121,31 @@ async def fetch_async(
         with part.open("ab") as file, PARENT_ONLY.file(file.fileno()):
             if not try_lock_path(file.fileno(), part):
                 raise BlockingIOError(f"another download of {name!r} to {to} is in progress")
-            start = file.tell() // CHUNK_BYTES * CHUNK_BYTES if file.tell() < size else size
-            file.truncate(start)
-            await _receive(client, name, changed_ns, Transfer(size, CHUNK_BYTES, CREDIT_BYTES, start), file)
+            file.seek(file.truncate(file.tell() // CHUNK_BYTES * CHUNK_BYTES if file.tell() < size else size))
+            await _receive(client, name, changed_ns, size, file)
             file.flush()
             os.fsync(file.fileno())
     os.replace(part, to)
     return to
 
 
-async def _receive(
-    client: AsyncClient, name: str, changed_ns: int, transfer: Transfer, file: BinaryIO
-) -> None:
-    pieces, share = Pieces(transfer), Share(Line())
-    now = asyncio.get_running_loop().time
-    pending: dict[asyncio.Task[bytes], tuple[int, int, float]] = {}
-    arrived: dict[int, Chunk] = {}
+async def _receive(client: AsyncClient, name: str, changed_ns: int, size: int, file: BinaryIO) -> None:
+    """Append the rest of a download to `file`, with as many requests in flight as the link can carry."""
+    line, now, offset = Line(), asyncio.get_running_loop().time, file.tell()
+    pending: deque[tuple[asyncio.Task[bytes], int, float]] = deque()
     try:
-        while not transfer.done:
-            for offset, length in pieces.ask(share):
+        while offset < size or pending:
+            window_bytes = min(line.window_bytes, CREDIT_BYTES)
+            length = min(window_bytes // 2, CHUNK_BYTES, size - offset)
+            if length and line.in_flight_bytes + length <= window_bytes:
                 call = client.call("read", name, changed_ns, offset, length)
-                pending[asyncio.create_task(call)] = offset, length, now()
-            done, _ = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
-            for task in done:
-                offset, length, sent_at = pending.pop(task)
-                share.came(length, sent_at, now())
-                whole = pieces.came(offset, task.result())
-                if whole is not None:
-                    arrived[whole[0]] = whole[1]
-                    for ready in transfer.arrive(whole[0]):
-                        file.write(arrived.pop(ready))
+                pending.append((asyncio.create_task(call), length, now()))
+                line.ask(length)
+                offset += length
+            else:
+                task, length, sent_at = pending.popleft()
+                file.write(await task)
+                line.came(length, sent_at, now())
     finally:
-        for task in pending:
+        for task, _, _ in pending:
             task.cancel()

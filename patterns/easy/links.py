@@ -28,7 +28,7 @@ from patterns.errors import RemoteError
 from patterns.request_reply import REQUEST, Requester
 from patterns.zeromq.calls import Calls
 from patterns.zeromq.handshake import mechanism
-from patterns.zeromq.sockets import HANDSHAKE_MS, RECONNECT_MAX_MS, RECONNECT_MS, Monitor
+from patterns.zeromq.sockets import HANDSHAKE_MS, RECONNECT_MAX_MS, RECONNECT_MS, Monitor, is_readable
 
 _log: Final = logging.getLogger("patterns.easy")
 
@@ -231,7 +231,9 @@ class Links:
 
     def _receive(self, link: _Link, socket: Socket, limit: int) -> int:
         for handled in range(limit):
-            if (message := self._calls.read(socket)) is None:
+            # This check costs a third of a failed read.
+            is_empty = handled == 1 and (socket.closed or not is_readable(socket))
+            if is_empty or (message := self._calls.read(socket)) is None:
                 return handled
             frame, data = message
             try:

@@ -48,7 +48,7 @@ from patterns.easy.kinds import Kind
 from patterns.easy.links import Links, Promise
 from patterns.easy.listener import Listener
 from patterns.easy.loops import AsyncioLoop, Loop, ThreadLoop, earliest
-from patterns.easy.values import Value, is_error, pack_call, unpack_outcome
+from patterns.easy.values import Value, is_error, pack, pack_call, unpack_outcome
 from patterns.errors import RemoteError
 from patterns.zeromq.forks import ReconnectsAfterFork
 from patterns.zeromq.portable import result_of
@@ -76,6 +76,11 @@ _HELLO_S: Final = 2.0
 _WAITING_MAX: Final = 10_000
 
 Method = TypeVar("Method", bound=Callable[..., Any])
+
+
+class _Methods(Handlers):
+    def _encode(self, result: object) -> bytes:
+        return pack(["value", result], may_split=True)
 
 
 class _ServiceIO:
@@ -156,7 +161,7 @@ class Service(ThreadHost):
         key: Key = None, accept_strangers: bool = False,
     ) -> None:  # fmt: skip
         self.endpoint = to_bind(endpoint, key, accept_strangers)
-        self._methods = Handlers(self._METHOD)
+        self._methods = _Methods(self._METHOD)
         at_least("waiting_max", waiting_max, 0)
         work = partial(_ServiceIO, endpoint, self._KIND, waiting_max, weakref.proxy(self))
         super().__init__(self._methods, threads, work, key, grace_s)
@@ -175,7 +180,7 @@ class AsyncService(TaskHost):
         key: Key = None, accept_strangers: bool = False,
     ) -> None:  # fmt: skip
         self.endpoint = to_bind(endpoint, key, accept_strangers)
-        self._methods = Handlers("method")
+        self._methods = _Methods("method")
         at_least("waiting_max", waiting_max, 0)
         work = partial(_ServiceIO, endpoint, Kind.SERVICE, waiting_max, weakref.proxy(self))
         super().__init__(self._methods, tasks, work, key, grace_s)
@@ -303,7 +308,9 @@ class _ClientIO:
         if call.promise.done():
             return
         try:
-            call.promise.set_result(unpack_outcome(outcome))
+            # A download writes a chunk to its file straight from ZeroMQ's buffer.
+            chunk = getattr(outcome.obj, "tail", None) if self._expected_kind is Kind.FILES else None
+            call.promise.set_result(chunk or unpack_outcome(outcome))
         except Exception as error:  # re-raised in the caller
             call.promise.set_exception(error)
 
@@ -386,7 +393,7 @@ class Client(ReconnectsAfterFork):
         `timeout_s` limits this call. A method that has a parameter of that name receives the value too.
         """
         self._reconnect_if_forked()
-        frame = pack_call(method, arguments, keywords)
+        frame = pack_call(method, arguments, keywords, may_split=True)
         future: Future[Any] = Future()
         call = _Call(frame, timeout_s, self._timeout_s, future)
         number = next(self._numbers)
@@ -447,7 +454,7 @@ class AsyncClient:
         self, method: object, /, *arguments: object, timeout_s: float | None = None, **keywords: object
     ) -> Any:
         """Call a remote method and return its result. See `Client.call`."""
-        frame = pack_call(method, arguments, keywords)
+        frame = pack_call(method, arguments, keywords, may_split=True)
         if self._loop is None:
             self._loop = AsyncioLoop(self._work, keys=self._keys).close_with(self)
         future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()

@@ -26,6 +26,7 @@ else:
 MESSAGE_MAX_BYTES: Final = 16 << 20
 #: The allowance for protocol headers around a call or outcome.
 FRAMES_MAX_BYTES: Final = 1024
+_TAIL_MIN_BYTES: Final = 64 << 10
 
 _PART: Final = struct.Struct(">cI")
 _BYTES: Final = b"b"
@@ -57,7 +58,22 @@ class Call(NamedTuple):
     keywords: dict[str, Any]
 
 
-def pack(values: Iterable[object]) -> bytes:
+class Split(bytes):
+    """The start of a frame whose last value's content is kept in `tail`, so that it need not be copied.
+
+    Only a channel and `unpack` know about the tail. `unpack` also finds it through a memoryview.
+    """
+
+    tail: bytes | memoryview
+
+    @classmethod
+    def of(cls, start: bytes, tail: bytes | memoryview) -> "Split":
+        frame = cls(start)
+        frame.tail = tail
+        return frame
+
+
+def pack(values: Iterable[object], *, may_split: bool = False) -> bytes:
     """Encode values as a frame. Raises TypeError for an unsupported type, ValueError if it is too large."""
     parts: list[bytes] = []
     for value in values:
@@ -70,10 +86,11 @@ def pack(values: Iterable[object]) -> bytes:
             except (TypeError, ValueError, RecursionError) as error:
                 raise TypeError(f"expected bytes or a JSON value, got {value!r:.80}: {error}") from None
         parts += (_PART.pack(kind, len(content)), content)
-    frame = b"".join(parts)
-    if len(frame) > MESSAGE_MAX_BYTES:
-        raise ValueError(f"message too large: {len(frame):,} bytes (limit: {MESSAGE_MAX_BYTES:,})")
-    return frame
+    if (size := sum(map(len, parts))) > MESSAGE_MAX_BYTES:
+        raise ValueError(f"message too large: {size:,} bytes (limit: {MESSAGE_MAX_BYTES:,})")
+    if may_split and len(parts[-1]) >= _TAIL_MIN_BYTES:
+        return Split.of(b"".join(parts[:-1]), parts[-1])
+    return b"".join(parts)
 
 
 def unpack(frame: bytes | memoryview) -> list[Any]:
@@ -84,7 +101,7 @@ def unpack(frame: bytes | memoryview) -> list[Any]:
         while at < len(view):
             kind, size = _PART.unpack_from(view, at)
             at += _PART.size
-            content = view[at : at + size]
+            content = view[at : at + size] or (getattr(view.obj, "tail", b"") if size else b"")
             if len(content) != size or kind not in (_BYTES, _JSON):
                 raise RemoteError("malformed frame: a value is truncated or has an unknown type")
             values.append(bytes(content) if kind == _BYTES else json.loads(str(content, "utf-8")))
@@ -94,13 +111,15 @@ def unpack(frame: bytes | memoryview) -> list[Any]:
     return values
 
 
-def pack_call(method: object, arguments: Sequence[object], keywords: Mapping[str, object]) -> bytes:
+def pack_call(
+    method: object, arguments: Sequence[object], keywords: Mapping[str, object], *, may_split: bool = False
+) -> bytes:
     """Encode a remote call with its arguments. `method` is a name, or a function whose name is used."""
     if callable(method) and (name := getattr(method, "__name__", "")).isidentifier():
         method = name
     if not isinstance(method, str) or not method:
         raise TypeError(f"expected a method or task name, or a named function, got {method!r:.80}")
-    return pack([method, list(keywords), *arguments, *keywords.values()])
+    return pack([method, list(keywords), *arguments, *keywords.values()], may_split=may_split)
 
 
 def unpack_call(frame: bytes | memoryview) -> Call:
