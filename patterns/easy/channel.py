@@ -19,11 +19,11 @@ from patterns.request_reply import HEADER, HEADER_BYTES, NO_REALM, SIGNATURE, VE
 FRAME_MAX_BYTES: Final = MESSAGE_MAX_BYTES + FRAMES_MAX_BYTES
 #: A link must carry one fragment within each heartbeat timeout.
 FRAGMENT_BYTES: Final = 64 << 10
-#: Large fragments cost far less CPU time. They are used for _FAST_S after the peer has acknowledged a frame
-#: of at least _MEASURED_BYTES within _PROMPT_S, which leaves room for a link to become ten times slower.
-_FAST_FRAGMENT_BYTES: Final = 2 << 20
+#: Large fragments cost far less CPU time. They are used for _FAST_S after a frame of at least _MEASURED_BYTES
+#: has crossed the link at _FAST_BYTES_PER_S, which leaves room for the link to become ten times slower.
+_FAST_FRAGMENT_BYTES: Final = (4 << 20) + FRAMES_MAX_BYTES
 _MEASURED_BYTES: Final = 256 << 10
-_PROMPT_S: Final = 0.05
+_FAST_BYTES_PER_S: Final = 10e6
 _FAST_S: Final = 2.0
 
 #: The data frame of the identification request and of its reply.
@@ -90,7 +90,7 @@ class Channel:
         self._has_sent = True
         self._unconfirmed = 0
         self._silent_at = -inf
-        self._pinged_at: float | None = None
+        self._pong_due_at: float | None = None
         self._fast_until = -inf
 
     def send(self, frame: Parts, now: float = 0.0) -> list[Message]:
@@ -111,8 +111,8 @@ class Channel:
                     header = self._header + _POSITION.pack(offset + at, size)
                     messages.append(Message(header, part[at : at + step]))
                 offset += len(part)
-        if size >= _MEASURED_BYTES and self._pinged_at is None and now > self._fast_until - _FAST_S / 2:
-            self._pinged_at = now
+        if size >= _MEASURED_BYTES and self._pong_due_at is None and now > self._fast_until - _FAST_S / 2:
+            self._pong_due_at = now + size / _FAST_BYTES_PER_S
             messages.append(Message(self._header, PING))
         return messages
 
@@ -155,9 +155,9 @@ class Channel:
             return Message(self._header, CONFIRMED)
         if notice == PING:
             return Message(self._header, PONG)
-        if notice == PONG and self._pinged_at is not None:
-            self._fast_until = now + _FAST_S if now < self._pinged_at + _PROMPT_S else -inf
-            self._pinged_at = None
+        if notice == PONG and self._pong_due_at is not None:
+            self._fast_until = now + _FAST_S if now < self._pong_due_at else -inf
+            self._pong_due_at = None
         if notice == CONFIRMED:
             self._unconfirmed -= 1
         return None

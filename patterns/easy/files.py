@@ -14,11 +14,12 @@ Guarantees
 If the file changes during a download, `fetch` raises HandlerError, and the next call starts from the
 beginning. The content has no checksum beyond TCP's.
 
-Built on `patterns/line.py` and `patterns/easy/service.py`.
+Built on `patterns/easy/service.py`.
 """
 
 import asyncio
 import os
+import time
 import weakref
 from collections import deque
 from collections.abc import Sequence
@@ -31,11 +32,16 @@ from patterns.easy.inheritance import PARENT_ONLY
 from patterns.easy.keys import Key
 from patterns.easy.kinds import Kind
 from patterns.easy.service import AsyncClient, Service
-from patterns.line import Line
 from patterns.zeromq.portable import read_at, try_lock_path
 
+#: A download resumes at a multiple of this size. It is also the most that a server of 0.7.0 reads at once.
 CHUNK_BYTES: Final = 1 << 20
 CREDIT_BYTES: Final = 8 << 20
+_READ_MIN_BYTES: Final = 32 << 10
+_FIRST_BYTES: Final = 256 << 10
+#: The intended duration of a request, and the limit on the growth from one request to the next.
+_REQUEST_S: Final = 1.0
+_GROWTH_MAX: Final = 16
 #: How many times a chunk request is retried after a server died or rejected it.
 _RETRIES: Final = 10
 
@@ -73,7 +79,7 @@ class FileServer(Service):
         with self._path(name).open("rb", buffering=0) as file:
             if os.fstat(file.fileno()).st_mtime_ns != changed_ns:
                 raise ValueError(f"{name!r} was modified during the download")
-            part = read_at(file.fileno(), min(length, CHUNK_BYTES), offset)
+            part = read_at(file.fileno(), min(length, CREDIT_BYTES // 2), offset)
             if len(part) < length:
                 raise ValueError(f"cannot read {length} bytes at offset {offset} of {name!r}")
             return part
@@ -95,6 +101,16 @@ class FileServer(Service):
 
 class _FileClient(AsyncClient):
     _WANTED = Kind.FILES
+
+    @property
+    def requests_max(self) -> int:
+        return max(2, len(self._work.endpoints))
+
+    @property
+    def read_max_bytes(self) -> int:
+        # Only the servers that report their clock are new enough to read more than one chunk at once.
+        are_new = len(self._work.clock_offsets) == len(self._work.endpoints)
+        return min(CREDIT_BYTES // self.requests_max, CREDIT_BYTES if are_new else CHUNK_BYTES)
 
 
 def fetch(
@@ -129,23 +145,21 @@ async def fetch_async(
     return to
 
 
-async def _receive(client: AsyncClient, name: str, changed_ns: int, size: int, file: BinaryIO) -> None:
-    """Append the rest of a download to `file`, with as many requests in flight as the link can carry."""
-    line, now, offset = Line(), asyncio.get_running_loop().time, file.tell()
-    pending: deque[tuple[asyncio.Task[bytes], int, float]] = deque()
+async def _receive(client: _FileClient, name: str, changed_ns: int, size: int, file: BinaryIO) -> None:
+    """Append the rest of a download to `file`, in requests whose length follows the speed of the link."""
+    offset, next_bytes = file.tell(), _FIRST_BYTES
+    pending: deque[tuple[asyncio.Task[bytes], float]] = deque()
     try:
         while offset < size or pending:
-            window_bytes = min(line.window_bytes, CREDIT_BYTES)
-            length = min(window_bytes // 2, CHUNK_BYTES, size - offset)
-            if length and line.in_flight_bytes + length <= window_bytes:
+            while offset < size and len(pending) < client.requests_max:
+                length = min(next_bytes, client.read_max_bytes, size - offset)
                 call = client.call("read", name, changed_ns, offset, length)
-                pending.append((asyncio.create_task(call), length, now()))
-                line.ask(length)
+                pending.append((asyncio.create_task(call), time.perf_counter()))
                 offset += length
-            else:
-                task, length, sent_at = pending.popleft()
-                file.write(await task)
-                line.came(length, sent_at, now())
+            task, sent_at = pending.popleft()
+            written = file.write(await task)
+            growth = min(_REQUEST_S / (time.perf_counter() - sent_at), _GROWTH_MAX)
+            next_bytes = max(int(written * growth), _READ_MIN_BYTES)
     finally:
-        for task, _, _ in pending:
+        for task, _ in pending:
             task.cancel()

@@ -206,17 +206,17 @@ class _ClientIO:
 
     def __init__(self, endpoints: Iterable[str], retries: int, wanted: Kind) -> None:
         self._expected_kind = wanted
-        self._endpoints = tuple(endpoints)
+        self.endpoints = tuple(endpoints)
         self._pool: pool.Pool[int, str] = pool.Pool(_WAITING_MAX, _SILENT_S, _LOST_S, retries + 1)
         self._calls: dict[int, _Call] = {}
-        self._clock_offsets: dict[str, float] = {}
+        self.clock_offsets: dict[str, float] = {}
         """How far each service's clock is ahead. The delay of a reply can only make this too low."""
         self._avoided: set[str] = set()
         self._links: Links
 
     def open(self, loop: Loop) -> None:
         self._links = Links(loop, self._on_link, self._expected_kind, self._heard)
-        for endpoint in self._endpoints:
+        for endpoint in self.endpoints:
             self._links.connect(endpoint)
 
     def call(self, number: int, call: _Call) -> None:
@@ -243,7 +243,7 @@ class _ClientIO:
         if stands:
             self._greet(endpoint)
         else:
-            self._clock_offsets.pop(endpoint, None)
+            self.clock_offsets.pop(endpoint, None)
             self._apply(self._pool.remove(endpoint, time.monotonic()))
 
     def _heard(self, endpoint: str) -> None:
@@ -266,7 +266,7 @@ class _ClientIO:
         is_refused, room, others = _HEAD.unpack_from(body)
         outcome = body[_HEAD.size :]
         if has_clock:
-            self._clock_offsets[endpoint] = _CLOCK.unpack_from(outcome)[0] - now
+            self.clock_offsets[endpoint] = _CLOCK.unpack_from(outcome)[0] - now
             outcome = outcome[_CLOCK.size :]
         self._pool.heard(endpoint, now)
         self._pool.told(endpoint, others)
@@ -275,7 +275,7 @@ class _ClientIO:
         return None if is_refused else outcome
 
     def _replied(self, number: int, endpoint: str, body: memoryview | None) -> None:
-        has_clock = endpoint in self._clock_offsets
+        has_clock = endpoint in self.clock_offsets
         outcome = None if body is None else self._read_header(endpoint, body, has_clock=has_clock)
         call, now = self._calls.get(number), time.monotonic()
         if call is None or self._pool.worker_of(number) != endpoint:
@@ -300,7 +300,7 @@ class _ClientIO:
             return False
         self._avoided.add(endpoint)
         self._pool.drain(endpoint)
-        return len(self._avoided) < len(self._endpoints)
+        return len(self._avoided) < len(self.endpoints)
 
     def _settle(self, number: int, outcome: memoryview) -> None:
         call = self._calls.pop(number)
@@ -320,7 +320,7 @@ class _ClientIO:
                 case pool.Send(number, endpoint):
                     call = self._calls[number]
                     start, reply = _CALL, partial(self._replied, number, endpoint)
-                    if (offset := self._clock_offsets.get(endpoint)) is not None:
+                    if (offset := self.clock_offsets.get(endpoint)) is not None:
                         start = _TIMING.pack(_TIMED_CALL, call.deadline + offset, call.own_timeout_s)
                     self._links.ask(endpoint, [start, call.frame], reply, call.deadline)
                 case pool.Probe(endpoint):
@@ -329,7 +329,7 @@ class _ClientIO:
                     self._fail(number, self._error(self._calls[number], reason))
 
     def _error(self, call: _Call, reason: str) -> Exception:
-        where = " or ".join(self._endpoints)
+        where = " or ".join(self.endpoints)
         if reason == pool.FULL:
             return ConnectionRefusedError(f"too many calls queued for {where} (limit: {_WAITING_MAX:,})")
         if reason == pool.LATE:
