@@ -9,6 +9,7 @@ stalls, a raw connection reads the peer's first bytes to find out what it is, an
 
 import logging
 import secrets
+import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -28,6 +29,7 @@ from patterns.errors import RemoteError
 from patterns.request_reply import REQUEST, Requester
 from patterns.zeromq.calls import Calls
 from patterns.zeromq.handshake import mechanism
+from patterns.zeromq.portable import SIGNAL_CHECK_S
 from patterns.zeromq.sockets import HANDSHAKE_MS, RECONNECT_MAX_MS, RECONNECT_MS, Monitor, is_readable
 
 _log: Final = logging.getLogger("patterns.easy")
@@ -57,6 +59,39 @@ class Promise(Protocol):
     def set_result(self, result: Any, /) -> None: ...
     def set_exception(self, exception: BaseException, /) -> None: ...
     def exception(self) -> BaseException | None: ...
+
+
+class Waiter:
+    """A Promise for one blocked thread, at a fraction of the cost of a `concurrent.futures.Future`."""
+
+    def __init__(self) -> None:
+        self._value: Any = None
+        self._error: BaseException | None = None
+        self._pending = threading.Lock()
+        self._pending.acquire()
+
+    def done(self) -> bool:
+        return not self._pending.locked()
+
+    def set_result(self, result: Any, /) -> None:
+        self._value = result
+        self._pending.release()
+
+    def set_exception(self, exception: BaseException, /) -> None:
+        self._error = exception
+        self._pending.release()
+
+    def exception(self) -> BaseException | None:
+        return self._error
+
+    def result(self) -> Any:
+        """Wait for the result, in a way that Ctrl-C can interrupt."""
+        while not self._pending.acquire(timeout=SIGNAL_CHECK_S or -1):
+            continue
+        self._pending.release()
+        if self._error is not None:
+            raise self._error
+        return self._value
 
 
 class _Pending(NamedTuple):
@@ -113,7 +148,7 @@ class Links:
         self._requester: Requester[_Pending] = Requester(secrets.randbits(63), pending_max=HWM)
         self._calls = Calls(
             loop.context, self._requester, self._on_socket, frame_max_bytes=FRAME_MAX_BYTES,
-            secure=loop.keys.dial if loop.keys else None,
+            secure=loop.keys.dial if loop.keys else None, used=loop.used,
         )  # fmt: skip
         loop.before_release.append(self._release)
         self._monitors: dict[Socket, Monitor] = {}
@@ -211,8 +246,8 @@ class Links:
 
         socket = self._sockets[link.endpoint] = self._calls.link(link.endpoint, prepare)
         PARENT_ONLY.add_connected(socket)
-        self._loop.add(socket, partial(self._receive, link, socket))
-        self._loop.add(self._monitors[socket].socket, lambda _limit: self._watch(link, socket))
+        self._loop.add(socket, partial(self._receive, link, socket), is_told=True)
+        self._loop.add(self._monitors[socket].socket, lambda _limit: self._watch(link, socket), is_told=True)
 
     def _drop(self, link: _Link) -> None:
         link.stands, link.channel = False, None

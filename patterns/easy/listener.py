@@ -60,7 +60,7 @@ class Listener(Service):
         PARENT_ONLY.add_bound(socket)
         loop.before_release.append(lambda: PARENT_ONLY.remove(socket))
         replier: Replier[bytes] = Replier(owed_max=owed_max, owed_max_peer=owed_max)
-        super().__init__(socket, replier, self._on_message, _ignore)
+        super().__init__(socket, replier, self._on_message, _ignore, loop.used)
         self.clients: dict[bytes, Channel | None] = {}
         """The connected clients by routing id. A client that asked for no channel has None."""
         self._kind = kind
@@ -71,7 +71,7 @@ class Listener(Service):
         self._swept_at = time.monotonic()
         self._delivered_at = -inf
         self._is_answering = True
-        loop.add(socket, self.drain)
+        loop.add(socket, self.drain, is_told=True)
         loop.drain.add(self._announce, self._confirm, self._finish, self._announce, self._confirm)
 
     def accepts_work(self, peer: bytes) -> bool:

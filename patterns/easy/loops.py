@@ -16,6 +16,7 @@ from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import ExitStack, suppress
+from math import inf
 from typing import Final, Protocol, Self
 
 import zmq
@@ -26,6 +27,7 @@ from patterns.easy.kinds import WrongServer
 from patterns.zeromq.loop_readers import readers_of
 from patterns.zeromq.portable import make_wakeup, result_of
 from patterns.zeromq.reactor import Handler, Reactor
+from patterns.zeromq.readiness import nobody_to_tell
 from patterns.zeromq.sockets import is_readable
 
 _log: Final = logging.getLogger("patterns.easy")
@@ -44,9 +46,11 @@ class Loop(Protocol):
     keys: Keys | None
     """The CURVE keys, if any. All connections share them: a ZeroMQ context has one authentication handler."""
     drain: Drain
+    used: Callable[[Socket], None]
+    """Reports a send or receive outside the socket's handler, which may have consumed its notification."""
 
-    def add(self, socket: Socket, handler: Handler) -> None:
-        """Call `handler(max_messages)` whenever the socket is readable."""
+    def add(self, socket: Socket, handler: Handler, *, is_told: bool = False) -> None:
+        """Call `handler(max_messages)` whenever the socket is readable. `is_told` promises to call `used`."""
 
     def remove(self, socket: Socket) -> None:
         """Stop watching a socket. Call this before closing the socket."""
@@ -86,7 +90,11 @@ def _closed(failure: BaseException | None) -> Exception:
 
 
 def earliest(*times: float | None) -> float | None:
-    return min((at for at in times if at is not None), default=None)
+    first = None
+    for at in times:  # every iteration of a loop gets here, and `min` over a generator is four times slower
+        if at is not None and (first is None or at < first):
+            first = at
+    return first
 
 
 class BaseLoop(ABC):
@@ -177,6 +185,7 @@ class ThreadLoop(BaseLoop):
     ) -> None:
         super().__init__(work, on_end, keys)
         self._reactor = Reactor(self._wake_at, self._tick)
+        self.used: Callable[[Socket], None] = self._reactor.used
         self._actions: deque[Callable[[], object]] = deque()
         # Reentrant, because a signal handler may call `wake` while its thread holds the lock.
         self._lock = threading.RLock()
@@ -192,8 +201,8 @@ class ThreadLoop(BaseLoop):
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._thread.start()
 
-    def add(self, socket: Socket, handler: Handler) -> None:
-        self._reactor.add(socket, handler, QUANTUM)
+    def add(self, socket: Socket, handler: Handler, *, is_told: bool = False) -> None:
+        self._reactor.add(socket, handler, QUANTUM, is_told=is_told)
 
     def remove(self, socket: Socket) -> None:
         self._reactor.remove(socket)
@@ -288,6 +297,7 @@ class AsyncioLoop(BaseLoop):
         super().__init__(work, on_end, keys)
         self.ended: asyncio.Future[None]
         """Resolves when the loop has ended, or fails with the exception that ended it."""
+        self.used: Callable[[Socket], None] = nobody_to_tell  # each round checks all sockets
         self._loop = asyncio.get_running_loop()
         self._readers = readers_of(self._loop)
         self.ended = self._loop.create_future()
@@ -296,6 +306,7 @@ class AsyncioLoop(BaseLoop):
         self._has_ended = False
         self._soon: asyncio.Handle | None = None
         self._later: asyncio.TimerHandle | None = None
+        self._later_at = inf
         try:
             work.open(self)
         except BaseException:
@@ -303,10 +314,10 @@ class AsyncioLoop(BaseLoop):
             raise
         self._wake()
 
-    def add(self, socket: Socket, handler: Handler) -> None:
+    def add(self, socket: Socket, handler: Handler, *, is_told: bool = False) -> None:
         descriptor = int(socket.getsockopt(zmq.FD))
         self._handlers[socket] = descriptor, handler
-        self._readers.add_reader(descriptor, self._wake)
+        self._readers.add_reader(descriptor, self._on_readable)
 
     def remove(self, socket: Socket) -> None:
         self._readers.remove_reader(self._handlers.pop(socket)[0])
@@ -350,11 +361,16 @@ class AsyncioLoop(BaseLoop):
         if self._soon is None and not self._has_ended:
             self._soon = self._loop.call_soon(self._round)
 
+    def _on_readable(self) -> None:
+        if self._soon is None and not self._has_ended:
+            self._round()
+
+    def _on_timer(self) -> None:
+        self._later, self._later_at = None, inf
+        self._wake()
+
     def _round(self) -> None:
         self._soon = None
-        if self._later is not None:
-            self._later.cancel()
-            self._later = None
         try:
             for socket, (_, handler) in list(self._handlers.items()):
                 if socket in self._handlers and is_readable(socket):
@@ -371,8 +387,12 @@ class AsyncioLoop(BaseLoop):
         # ZeroMQ descriptors are edge-triggered, and any send or receive can consume the edge: check last.
         if any(map(is_readable, self._handlers)):
             self._wake()
-        elif wake_at is not None:
-            self._later = self._loop.call_later(max(0.0, wake_at - time.monotonic()), self._wake)
+        elif wake_at is not None and wake_at < self._later_at:
+            # An earlier timer is kept, because a needless round costs less than a new timer for each message.
+            if self._later is not None:
+                self._later.cancel()
+            self._later_at = wake_at
+            self._later = self._loop.call_later(max(0.0, wake_at - time.monotonic()), self._on_timer)
 
     def _end(self, failure: Exception | None) -> None:
         if self._has_ended:

@@ -32,7 +32,6 @@ import time
 import weakref
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterable
-from concurrent.futures import Future
 from functools import partial
 from math import inf
 from typing import Any, Final, Self, TypeVar, overload
@@ -45,13 +44,12 @@ from patterns.easy.drain import GRACE_S
 from patterns.easy.handlers import EXPIRED, Crew, Handlers, TaskHost, ThreadHost
 from patterns.easy.keys import Key, keys_of
 from patterns.easy.kinds import Kind
-from patterns.easy.links import Links, Promise
+from patterns.easy.links import Links, Promise, Waiter
 from patterns.easy.listener import Listener
 from patterns.easy.loops import AsyncioLoop, Loop, ThreadLoop, earliest
 from patterns.easy.values import Value, is_error, pack, pack_call, unpack_outcome
 from patterns.errors import RemoteError
 from patterns.zeromq.forks import ReconnectsAfterFork
-from patterns.zeromq.portable import result_of
 
 #: Request types: the first byte of a request. _HELLO checks that the service is alive, and gets its load and
 #: its clock. A client sends _TIMED_CALL instead of _CALL to a service whose clock it knows.
@@ -394,12 +392,12 @@ class Client(ReconnectsAfterFork):
         """
         self._reconnect_if_forked()
         frame = pack_call(method, arguments, keywords, may_split=True)
-        future: Future[Any] = Future()
-        call = _Call(frame, timeout_s, self._timeout_s, future)
+        waiter = Waiter()
+        call = _Call(frame, timeout_s, self._timeout_s, waiter)
         number = next(self._numbers)
         self._loop.do(lambda: self._work.call(number, call))
         try:
-            return result_of(future)
+            return waiter.result()
         except KeyboardInterrupt:
             self._loop.do(lambda: self._work.forget(number))
             raise

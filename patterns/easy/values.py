@@ -34,6 +34,7 @@ _JSON: Final = b"j"
 _ERROR: Final = _PART.pack(_JSON, 7) + b'"error"'
 _BUFFERS: Final = (bytes, bytearray, memoryview)
 _to_json: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
+_decode_prefix: Final = json.JSONDecoder().raw_decode
 
 
 class HandlerError(Exception):
@@ -79,6 +80,8 @@ def pack(values: Iterable[object], *, may_split: bool = False) -> bytes:
     for value in values:
         if isinstance(value, _BUFFERS):
             kind, content = _BYTES, bytes(value)
+        elif value.__class__ is list and not value:  # the usual keyword names, for which the encoder is slow
+            kind, content = _JSON, b"[]"
         else:
             try:
                 # UTF-8 has no lone surrogates, and Python's escape for one is also JSON's.
@@ -93,6 +96,15 @@ def pack(values: Iterable[object], *, may_split: bool = False) -> bytes:
     return b"".join(parts)
 
 
+def _from_json(content: bytes | memoryview) -> Any:
+    """Decode a JSON value. For a short one, this takes half the time of `json.loads`."""
+    text = str(content, "utf-8").strip()
+    value, end = _decode_prefix(text)
+    if end < len(text):
+        raise ValueError("a JSON value is followed by other text")
+    return value
+
+
 def unpack(frame: bytes | memoryview) -> list[Any]:
     """Decode a frame into its values. Raises RemoteError if it is malformed."""
     values: list[Any] = []
@@ -104,7 +116,7 @@ def unpack(frame: bytes | memoryview) -> list[Any]:
             content = view[at : at + size] or (getattr(view.obj, "tail", b"") if size else b"")
             if len(content) != size or kind not in (_BYTES, _JSON):
                 raise RemoteError("malformed frame: a value is truncated or has an unknown type")
-            values.append(bytes(content) if kind == _BYTES else json.loads(str(content, "utf-8")))
+            values.append(bytes(content) if kind == _BYTES else _from_json(content))
             at += size
     except (struct.error, ValueError, RecursionError) as error:
         raise RemoteError(f"malformed frame: {error}") from error
