@@ -106,10 +106,10 @@ class Channel:
             messages = [Message(b"".join(parts[:-1]), parts[-1])]
         else:
             messages, offset = [], 0
-            for part in map(memoryview, parts):
+            for part in parts:
                 for at in range(0, len(part), step):
                     header = self._header + _POSITION.pack(offset + at, size)
-                    messages.append(Message(header, part[at : at + step]))
+                    messages.append(Message(header, memoryview(part)[at : at + step]))
                 offset += len(part)
         if size >= _MEASURED_BYTES and self._pong_due_at is None and now > self._fast_until - _FAST_S / 2:
             self._pong_due_at = now + size / _FAST_BYTES_PER_S

@@ -67,28 +67,28 @@ class Waiter:
     def __init__(self) -> None:
         self._value: Any = None
         self._error: BaseException | None = None
+        self._is_done = False
         self._pending = threading.Lock()
         self._pending.acquire()
 
     def done(self) -> bool:
-        return not self._pending.locked()
+        return self._is_done
 
     def set_result(self, result: Any, /) -> None:
-        self._value = result
+        self._value, self._is_done = result, True
         self._pending.release()
 
     def set_exception(self, exception: BaseException, /) -> None:
         self._error = exception
-        self._pending.release()
+        self.set_result(None)
 
     def exception(self) -> BaseException | None:
         return self._error
 
     def result(self) -> Any:
-        """Wait for the result, in a way that Ctrl-C can interrupt."""
+        """Wait for the result, once, in a way that Ctrl-C can interrupt."""
         while not self._pending.acquire(timeout=SIGNAL_CHECK_S or -1):
             continue
-        self._pending.release()
         if self._error is not None:
             raise self._error
         return self._value
@@ -284,7 +284,7 @@ class Links:
         return limit
 
     def _match(
-        self, link: _Link, socket: Socket, frame: bytes, data: memoryview | None
+        self, link: _Link, socket: Socket, frame: bytes, data: bytes | memoryview | None
     ) -> tuple[int, _Pending, memoryview] | None:
         """Return the request whose reply this message completes, if any. Raises RemoteError."""
         if link.channel is None:

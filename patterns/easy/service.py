@@ -41,7 +41,7 @@ import zmq
 from patterns import pool
 from patterns.easy.arguments import at_least, seconds, to_bind, to_connect
 from patterns.easy.drain import GRACE_S
-from patterns.easy.handlers import EXPIRED, Crew, Handlers, TaskHost, ThreadHost
+from patterns.easy.handlers import Crew, Handlers, TaskHost, ThreadHost
 from patterns.easy.keys import Key, keys_of
 from patterns.easy.kinds import Kind
 from patterns.easy.links import Links, Promise, Waiter
@@ -285,8 +285,8 @@ class _ClientIO:
         elif outcome is None:
             call.was_refused = True
             self._apply(self._pool.refused(number, now))
-        elif outcome == EXPIRED or self._avoids(endpoint, outcome):
-            # The call has had no effect, and may have expired only because the clock offset was too low.
+        elif not outcome or self._avoids(endpoint, outcome):
+            # The call had no effect. An empty outcome says that it expired, perhaps by a wrong clock offset.
             self._apply(self._pool.ended(number, now))
             self.call(number, call)
         else:

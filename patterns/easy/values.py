@@ -109,11 +109,12 @@ def unpack(frame: bytes | memoryview) -> list[Any]:
     """Decode a frame into its values. Raises RemoteError if it is malformed."""
     values: list[Any] = []
     view, at = memoryview(frame), 0
+    source = view.obj
     try:
         while at < len(view):
             kind, size = _PART.unpack_from(view, at)
             at += _PART.size
-            content = view[at : at + size] or (getattr(view.obj, "tail", b"") if size else b"")
+            content = source.tail if at == len(view) and isinstance(source, Split) else view[at : at + size]
             if len(content) != size or kind not in (_BYTES, _JSON):
                 raise RemoteError("malformed frame: a value is truncated or has an unknown type")
             values.append(bytes(content) if kind == _BYTES else _from_json(content))

@@ -14,9 +14,9 @@ import pytest
 import zmq
 
 from patterns import easy
-from patterns.easy.channel import FRAGMENT_BYTES, FRAME_MAX_BYTES, Channel
+from patterns.easy.channel import FRAGMENT_BYTES, FRAME_MAX_BYTES, PING, Channel, joined
 from patterns.easy.kinds import QUESTION
-from patterns.easy.values import MESSAGE_MAX_BYTES, pack_call, pack_value
+from patterns.easy.values import MESSAGE_MAX_BYTES, pack, pack_call, pack_value, unpack
 from patterns.errors import RemoteError
 from patterns.request_reply import REPLY, REQUEST, Requester
 from tests.patterns.endpoints import ANY_PORT
@@ -42,6 +42,22 @@ def test_invalid_fragments_are_refused_and_the_next_frame_arrives() -> None:
             receiver.receive(*wrong, 0)
     frames = [receiver.receive(*message, 0)[0] for message in (first, first, second, third)]
     assert frames == [None, None, None, bytes(3 * FRAGMENT_BYTES)]
+
+
+@pytest.mark.parametrize(("pong_at", "now", "is_fast"), [(0.05, 1, True), (0.5, 1, False), (0.05, 3, False)])
+def test_large_fragments_are_sent_only_soon_after_a_prompt_pong(pong_at, now, is_fast) -> None:
+    sender, receiver, content = Channel(REQUEST), Channel(REPLY), bytes(range(256)) * 4096
+    *fragments, ping = sender.send(content, 0)
+    assert len(fragments) == 16 and ping.data == PING
+    sender.receive(*receiver.receive(*ping, 0)[1], pong_at)
+    header = Requester(1).request(b"", None, inf)[1]
+    for may_split in (False, True):
+        frame = [header, pack(["value", content], may_split=may_split)]
+        assert joined(frame) == header + pack_value(content)
+        messages = [each for each in sender.send(frame, now) if each.data != PING]
+        assert (len(messages) <= 2) == is_fast
+        *_, whole = [receiver.receive(*message, now)[0] for message in messages]
+        assert unpack(memoryview(whole)[len(header) :]) == ["value", content]
 
 
 def test_closing_server_waits_for_a_confirmation_only_while_the_client_is_alive() -> None:
