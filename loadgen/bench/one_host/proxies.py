@@ -12,6 +12,7 @@ from statistics import median
 from typing import Final
 
 from dws.protocol.limits import MIB
+from dws.tenancy.records import Rule
 from loadgen.bench import table
 from loadgen.bench.comparison import CONNECTIONS, Sender, compare, in_turn, turn_count
 from loadgen.bench.driving import DriverFailed
@@ -40,14 +41,20 @@ _TIMEOUT_S: Final = 60.0
 _OUTAGE_LOAD_S: Final = 5
 
 _NGINX_HTTP: Final = "keepalive_requests 100000000; client_max_body_size 0; dav_methods PUT;"
-_NGINX_SERVER: Final = f'location ~ ^/(api|pool)/ {{ return 200 "$server_port {"x" * 2_000}"; }}'
+_NGINX_SERVER: Final = f"""
+    location ~ ^/(api|pool)/ {{ return 200 "$server_port {"x" * 2_000}"; }}
+    location /auth {{ add_header Remote-User ann; return 204; }}
+"""
 # By default Caddy keeps fewer idle connections, and asks its upstream for gzip.
+_CADDY_TRANSPORT: Final = "transport http {\nkeepalive_idle_conns_per_host 128\ncompression off\n}"
 _CADDY_PROXY: Final = """\
 reverse_proxy {upstream} {{
-        transport http {{
-            keepalive_idle_conns_per_host 128
-            compression off
-        }}
+        {transport}
+    }}
+    forward_auth /api/login/* {upstream} {{
+        uri /auth
+        copy_headers Remote-User
+        {transport}
     }}
 """
 
@@ -81,10 +88,10 @@ class _Visitor:
         self._curl = [find("curl", "Debian package curl"), "-sSf", "--http2", "--cacert", str(certificate)]
         self._curl += ["-H", f"Host: {_DOMAINS[0]}", "-o", os.devnull]
 
-    def request(self, *flags: str) -> None:
+    def request(self, *flags: str, folder: str = "/api") -> None:
         """Send small requests over HTTP/2. Each has a new URL, so that no cached route applies."""
         urls = self._directory / "urls"
-        lines = (f"{self.server.url}/api/{os.urandom(6).hex()}\n" for _ in range(_REQUESTS))
+        lines = (f"{self.server.url}{folder}/{os.urandom(6).hex()}\n" for _ in range(_REQUESTS))
         urls.write_text("".join(lines), "utf-8")
         parse_h2load(output_of([*self._h2load, f"-n{_REQUESTS}", "-m16", "-i", str(urls), *flags]))
 
@@ -165,21 +172,28 @@ def _add_proxies(host: DwsHost, pool: Sequence[_Upstream]) -> float:
         _bodies(host.url, "/api/", _DOMAINS)
         added_bytes = family_memory(host.processes).total() - before_bytes
         client.add_proxy(f"{_DOMAINS[0]}/pool", [upstream.url for upstream in pool])
+        login = Rule(path="/api/login/*", forward_auth=f"{pool[0].url}/auth", copy_headers=("Remote-User",))
+        client.set_domain(_DOMAINS[0], rules=[login])
     return added_bytes / MIB
 
 
 def _measure_site(run: Run, host: DwsHost, visitor: _Visitor, directory: Path) -> None:
-    """Measure the rate of a stored page alone, and beside a proxied download."""
+    """Measure the rate of a stored page alone, behind guards, and beside a proxied download."""
     with host.client(_TIMEOUT_S) as client:
-        client.create_bucket("site")
+        client.create_bucket("site", public=True)
         client.put({"/site/photo.jpg": os.urandom(20_000)})
         client.add_domain("site.test", to="/site")
+        client.add_domain("guarded.test", to="/site")
+        guards = Rule(allow=("10.0.0.0/8", "2001:db8::/32", LOOPBACK), rate_limit="1000000/s")
+        client.set_domain("guarded.test", rules=[guards], allow_public=True)
     _bodies(host.url, "/photo.jpg", ["site.test"])
     traffic = Traffic(([_get("/photo.jpg", "site.test")],))
     alone = Sender("proxy-site-alone", host.url, traffic, host.processes, directory)
     beside = _SenderBesideDownload("proxy-site-beside", traffic, visitor, directory)
+    guarded_traffic = Traffic(([_get("/photo.jpg", "guarded.test")],))
+    guarded = Sender("proxy-site-guarded", host.url, guarded_traffic, host.processes, directory)
     alone.send(CONNECTIONS)
-    compare(run, [sender for sender in (alone, beside) if run.wants(sender.key)])
+    compare(run, [sender for sender in (alone, guarded, beside) if run.wants(sender.key)])
     if beside.download_rates:
         run.say(f"  those downloads ran at {median(beside.download_rates) / 1e6:.0f} MB/s")
 
@@ -193,13 +207,14 @@ def measure_proxies(run: Run, directory: Path) -> None:
     certificate = self_signed(directory / "server", LOOPBACK)
     jobs: dict[str, Callable[[_Visitor], object]] = {
         "gets": _Visitor.request, "posts": lambda visitor: visitor.request("-d", str(form)),
+        "logins": lambda visitor: visitor.request(folder="/api/login"),
         "down": _Visitor.download, "up": _Visitor.upload,
     }  # fmt: skip
     samples: dict[str, list[float]] = defaultdict(list)
     with ExitStack() as stack:
         pool = [stack.enter_context(_Upstream(directory / f"nginx-{number}", root)) for number in range(3)]
         run.result.versions["nginx"] = pool[0].version
-        directives = _CADDY_PROXY.format(upstream=pool[0].url)
+        directives = _CADDY_PROXY.format(upstream=pool[0].url, transport=_CADDY_TRANSPORT)
         caddy = Caddy(run, directory / "caddy", root, certificate, directives=directives, one_thread=True)
         stack.enter_context(caddy)
         host = stack.enter_context(DwsHost(run, directory / "host", certificate))
@@ -216,7 +231,7 @@ def measure_proxies(run: Run, directory: Path) -> None:
             for method in ("GET", "POST"):
                 if run.wants(key := f"proxy-failed-{method.lower()}"):
                     samples[key].append(visitors["host"].failures(method, pool))
-        if run.wants("proxy-site-alone", "proxy-site-beside"):
+        if run.wants("proxy-site-alone", "proxy-site-guarded", "proxy-site-beside"):
             _measure_site(run, host, visitors["host"], directory)
     for key in filter(run.wants, samples):
         run.note(key, median(samples[key]))
