@@ -10,8 +10,6 @@ from dws.access.addresses import UNKNOWN_ADDRESS, Address, Networks
 from dws.access.rate_limits import Rate
 from dws.tenancy.upstreams import Upstream, parse_upstream
 
-#: The console's guards are the rules of the domain with this name, however the console is reached.
-CONSOLE_DOMAIN: Final = "dws-console.localhost"
 _URL: Final = re.compile(r"[!-~]+")
 
 

@@ -12,7 +12,7 @@ from dws.access.visibility import is_listable, published_at, visibility
 from dws.errors import BadRequest, ErrorReason, Refused
 from dws.hazards import ALLOW_LOSSES, Hazard, exposure
 from dws.protocol.limits import PROXIES_MAX
-from dws.routing.admission import CONSOLE_DOMAIN, parse_login
+from dws.routing.admission import parse_login
 from dws.routing.rules import proxy_of, rule_proxies, split_upstream
 from dws.routing.table import compile_table
 from dws.routing.validation import blaming, checked_rules, takes_all
@@ -21,7 +21,7 @@ from dws.tenancy.passwords import overlap, password_prefix
 from dws.tenancy.proxies import checked_proxy, checked_upstreams, pinned
 from dws.tenancy.proxy_domains import check_names_free
 from dws.tenancy.records import Domain, ProxyUpstream, Rule, SitePassword
-from dws.tenancy.records.domains import ALIASES_MAX, split_domain
+from dws.tenancy.records.domains import ALIASES_MAX, CONSOLE_DOMAIN, split_domain
 from dws.tenancy.validation import checked_host
 
 
@@ -41,6 +41,10 @@ def checked_domain(config: ClusterConfig, domain: Domain, host_ids: Mapping[str,
         raise BadRequest(f"{domain.host} has no folder to list; give it a site, or leave out the listings")
     if urlsplit(domain.redirect_to).hostname in aliases:
         raise BadRequest(f"{domain.host} cannot redirect to its own alias")
+    if domain.host == CONSOLE_DOMAIN and (
+        not domain.is_for_proxies or any(it.has_action or it.has_headers for it in domain.rules)
+    ):
+        raise BadRequest(f"{CONSOLE_DOMAIN} stands for the console, so it can have only rules with guards")
     if domain.host == CONSOLE_DOMAIN and any(it.passwords for it in domain.rules):
         raise BadRequest("the console needs the Authorization header itself; use `allow` or `forward_auth`")
     old = config.domains.get(domain.host)
@@ -114,6 +118,8 @@ def _is_kept(rule: Rule, rules: Sequence[Rule]) -> bool:
         "allow": lambda it: it.allow and _are_within(it.allow, rule.allow),
         "deny": lambda it: _are_within(rule.deny, it.deny),
         "forward_auth": lambda it: it.forward_auth == rule.forward_auth,
+        # Visitors could supply a header that is no longer copied.
+        "copy_headers": lambda it: set(it.copy_headers) >= set(rule.copy_headers),
         "rate_limit": lambda it: it.rate_limit,
         "passwords": lambda it: it.passwords and (it.path == rule.path or set(it.passwords) <= users),
     }

@@ -47,6 +47,9 @@ Guard = Token | Password | Block | AddressList | RateLimit | Login
 #: A refused address uses up no limit, and a login service gets only the requests that pass everything else.
 _STAGES: Final = {AddressList: -2, RateLimit: -1, Login: 1}
 
+#: Each change of the configuration compiles all rules again, and a long list is slow to parse.
+_networks: Final = lru_cache(1_024)(Networks)
+
 
 @lru_cache(4_096)
 def guards_of(compiled: CompiledRule) -> tuple[Guard, ...]:
@@ -54,7 +57,7 @@ def guards_of(compiled: CompiledRule) -> tuple[Guard, ...]:
     rule, source = compiled.rule, compiled.source
     guards: list[Guard] = [Block(rule.status or 403, "", source)] if rule.block else []
     if rule.allow or rule.deny:
-        allowed, denied = (Networks(it) if it else None for it in (rule.allow, rule.deny))
+        allowed, denied = (_networks(it) if it else None for it in (rule.allow, rule.deny))
         guards.append(AddressList(allowed, denied, source))
     if text := rule.rate_limit:
         guards.append(RateLimit(parse_rate(text), text, f"{text} {source}", source))
@@ -108,6 +111,7 @@ class Guards:
         """For each of the readings and files, the first rule that sets or lifts a password."""
         self._asking: set[CompiledRule] = set()
         """The rules whose passwords no earlier rule takes the place of."""
+        self._added: set[tuple[str, ...]] = set()
         self._names: list[str] = []
         self.reveal(url)
 
@@ -148,6 +152,9 @@ class Guards:
 
     def add_paths(self, *paths: str) -> None:
         """Add the domain's rules for one reading of the request's path, or for the URL paths of one file."""
+        if paths in self._added:
+            return
+        self._added.add(paths)
         self.paths.update(paths)
         rules = self._table.rules
         self.rules |= (found := rules.guarding(paths, self._unmet))

@@ -11,6 +11,7 @@ from dws.tenancy.config import ClusterConfig, wildcard_for
 from dws.tenancy.orders import ACCOUNT_DEACTIVATED, ACCOUNT_REJECTED, Order
 from dws.tenancy.records import HostCertificate
 from dws.tenancy.records.certificates import certificate_view
+from dws.tenancy.records.domains import CONSOLE_DOMAIN
 
 #: The ACME error types that mean that the authority did not reach a gateway under the host name.
 _NOT_REACHED: Final = ("dns", "connection", "unauthorized", "incorrectResponse", "tls")
@@ -89,7 +90,8 @@ def certificate_infos(
     usable = usable_certificates(config, public_key)
     others = (host for host, order in orders.items() if order.account and not order.for_domain)
     infos = []
-    for host in sorted({*config.domains_by_name, *config.certificates, *others} if hosts is None else hosts):
+    known = {*config.domains_by_name, *config.certificates, *others} - {CONSOLE_DOMAIN}
+    for host in sorted(known if hosts is None else hosts):
         order, domain = orders.get(host, Order(host)).redated(now), config.domains.get(host)
         if (certificate := certificate_for(usable, host)) is not None:
             infos.append(_with_certificate(host, certificate, order, now))

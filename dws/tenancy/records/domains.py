@@ -20,6 +20,8 @@ from dws.tenancy.records.kind import Effect, RecordKind, Words, declare
 from dws.tenancy.records.proxies import HIDDEN, ProxyUpstream
 
 DOMAINS: Final = f"{CONFIG_PREFIX}domains/"
+#: The rules of the domain with this name guard the console, however the console is reached.
+CONSOLE_DOMAIN: Final = "dws-console.localhost"
 RULE_PARTS: Final = f"{CONFIG_PREFIX}domain-rules/"
 ALIASES_MAX: Final = 32
 RULES_MAX_BYTES: Final = 64 * KIB

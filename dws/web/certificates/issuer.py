@@ -22,6 +22,7 @@ from dws.tenancy.certificates import certificate_for, usable_certificates
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.orders import ACCOUNTS, Order
 from dws.tenancy.records import HostCertificate
+from dws.tenancy.records.domains import CONSOLE_DOMAIN
 from dws.web.certificates.authority_process import AuthorityProcess, AuthoritySession, NewKey, OrderStep
 from dws.web.certificates.issuance import (
     TICK_S,
@@ -115,7 +116,7 @@ class Issuer:
         usable, now = usable_certificates(config, self._identity.public.decode()), time.time()
         budget = self._previews.budget
         previews = (it for it in budget.hosts if budget.attempting(it, now, is_renewal=it in usable))
-        hosts = {*config.domains_by_name, *self._own_hosts, *previews} - self._running.keys()
+        hosts = {*config.domains_by_name, *self._own_hosts, *previews} - {*self._running, CONSOLE_DOMAIN}
         current = ((host, certificate_for(usable, host)) for host in hosts)
         return {host: it for host, it in current if needs_order(host, it, now)}
 

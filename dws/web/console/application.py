@@ -10,11 +10,11 @@ from dws.doctor.background import Doctor
 from dws.errors import DwsError
 from dws.hazards import Unsafe
 from dws.protocol.error_table import report_of
-from dws.routing.admission import CONSOLE_DOMAIN
 from dws.routing.guards import guards_of_rules
 from dws.routing.rules import RuleSet
 from dws.sdk.client import Client
 from dws.tenancy.config import ClusterConfig
+from dws.tenancy.records.domains import CONSOLE_DOMAIN
 from dws.web.base.content.reasons import explain, internal_reason
 from dws.web.base.link import ClusterLink
 from dws.web.base.log_reading import LogReading

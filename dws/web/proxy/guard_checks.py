@@ -48,10 +48,8 @@ class GuardChecks:
                 request.is_origin_refused |= guard.allowed is not None
             elif type(guard) is RateLimit:
                 if wait_s := self._rates.take(guard.name, address.subscriber, guard.rate, monotonic()):
-                    text, retry = "too many requests; retry later", ("retry-after", str(ceil(wait_s)))
-                    raise HttpError(
-                        429, text, (retry,), reason=f"the rate limit of {guard.source} is reached"
-                    )
+                    reason, retry = f"{guard.source} allows {guard.text}", ("retry-after", str(ceil(wait_s)))
+                    raise HttpError(429, "too many requests; retry later", (retry,), reason=reason)
             elif type(guard) is Token:
                 self._permission.check_read(request, guard.names, host, guard.listed)
             elif type(guard) is Password:

@@ -6,18 +6,15 @@ from contextlib import closing, contextmanager
 from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from threading import Thread
-from time import time
 from types import SimpleNamespace
 from urllib.parse import quote, urlsplit
 
 import pytest
 
+import dws
 from dws.protocol.limits import MIB
-from dws.routing.admission import CONSOLE_DOMAIN
-from dws.routing.validation import checked_rules
-from dws.sdk.audited import RecordWrite, write_records
-from dws.tenancy.audit import AuditEntry
-from dws.tenancy.records import Domain, Rule, page_of
+from dws.tenancy.records import Rule
+from dws.tenancy.records.domains import CONSOLE_DOMAIN
 from tests.cluster.sites.test_proxies import upstream
 from tests.support.launcher.launch import launch
 from tests.support.ports import free_port
@@ -116,25 +113,21 @@ def shop(tmp_path_factory):
         serving(LoginService) as service,
     ):
 
-        def store(domain):
-            [stat] = cluster.admin.stat([page_of(domain)])
-            write = RecordWrite.of(domain, stat.record.version if stat else 0)
-            cluster.admin.internal.run(write_records, [write], AuditEntry(time(), "", "test", ""))
-
         def guard(*rules):
             actions = Rule(path="/fixed", respond=200, body="ok"), Rule(path="/old", redirect="/f")
-            store(Domain(HOST, "/shop/", rules=checked_rules([*rules, *actions])))
+            cluster.admin.set_domain(HOST, rules=[*rules, *actions], allow_public=True)
 
         def visit(target, headers=None, method="GET", source="127.0.0.1"):
             return send(cluster.gateway, method, target, headers or {}, source)
 
         cluster.admin.put({"/shop/f": b"stored", "/shop/_headers": b"/*\n  Cache-Control: s-maxage=60\n"})
+        cluster.admin.add_domain(HOST, to="/shop", allow_public=True)
         guard()
         cluster.admin.add_proxy(f"{HOST}/api", [address])
         with cluster.spawn("serve", "app", "shop:app", "--at", "/shop/app", cwd=directory) as app:
             try:
                 until(lambda: visit("/app/").status == 200, "the app responds")
-                yield SimpleNamespace(cluster=cluster, store=store, guard=guard, visit=visit, service=service)
+                yield SimpleNamespace(cluster=cluster, guard=guard, visit=visit, service=service)
             finally:
                 app.terminate()
 
@@ -203,6 +196,8 @@ def test_visitor_can_neither_supply_nor_remove_a_copied_header(shop, backend):
     assert (status, body) == (303, b"<a>Found</a>")
     assert headers["location"] == "https://auth.test/?rd=" + quote(f"http://{HOST}{backend}/in/x", "")
     assert shop.visit(f"{backend}/in/../out", SESSION).status == 400
+    with pytest.raises(dws.Unsafe, match="weaken"):
+        shop.cluster.admin.set_domain(HOST, rules=[Rule(forward_auth=url, copy_headers=copied[:1])])
 
 
 def test_login_may_replace_authorization_and_never_learns_the_sites_password(shop):
@@ -225,13 +220,17 @@ def test_login_service_that_fails_refuses_the_request(shop, fault):
     assert statuses(shop, SESSION) == {503}
 
 
-def test_console_has_its_guards_under_every_host_name(shop):
+def test_console_has_its_guards_under_every_host_name(shop, tmp_path):
     def status(target, headers, source="127.0.0.1"):
         token = {"Authorization": f"Bearer {shop.cluster.admin_token}"}
         return send(shop.cluster.console, "GET", target, token | headers, source).status
 
-    rules = Rule(allow=("127.0.0.1",)), Rule(forward_auth=f"{shop.service.url}/oauth2/auth")
-    shop.store(Domain(CONSOLE_DOMAIN, is_for_proxies=True, rules=checked_rules(rules)))
+    rule = f'{{ allow = ["127.0.0.1"], forward_auth = "{shop.service.url}/oauth2/auth" }}'
+    (file := tmp_path / "dws.toml").write_text(f'name = "a"\n[domains."{CONSOLE_DOMAIN}"]\nrules = [{rule}]')
+    dws.apply(shop.cluster.admin, file)
+    assert CONSOLE_DOMAIN not in {it.host for it in shop.cluster.admin.certificates()}
+    with pytest.raises(dws.BadRequest, match="only rules with guards"):
+        shop.cluster.admin.set_domain(CONSOLE_DOMAIN, rules=[Rule(respond=200)])
     for target in ("/", "/api/buckets"):
         assert [status(target, SESSION, "127.0.0.2"), status(target, {})] == [403, 401]
         assert status(target, SESSION | {"Host": "other.test"}) == 200
