@@ -8,22 +8,23 @@ that is killed leaves nothing exposed, and the next run plans the rest.
 import logging
 import os
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from functools import cache
 from itertools import groupby
 from math import inf
-from typing import Any, Final, NamedTuple
+from typing import Annotated, Any, Final, NamedTuple
 
-from msgspec import Struct
+from msgspec import DecodeError, Meta, Struct, msgpack
 
 from dws.bulk.claim import Claim
 from dws.bulk.record import BulkChange, Busy
 from dws.declared.file import FILE_MAX_BYTES, File, file_text, read_file
 from dws.declared.plan import Change, plan, records_in_use
 from dws.declared.review import Review, SealSchedule, Step
+from dws.declared.scope import Scope
 from dws.declared.sections import SECTIONS, World
 from dws.declared.tables import blaming
-from dws.errors import ConfigError, Conflict, ErrorReason
+from dws.errors import BadRequest, ConfigError, Conflict, ErrorReason
 from dws.hazards import Consent, Hazard, Unsafe, unaccepted
 from dws.protocol.messages import Record
 from dws.protocol.names import CONFIG_PREFIX
@@ -33,7 +34,7 @@ from dws.sdk.calls import ClientCalls
 from dws.sdk.client import Client
 from dws.sdk.transport.hosts_behind import require_in_force
 from dws.tenancy.config import ClusterConfig
-from dws.tenancy.records import Bucket, Domain, SitePassword
+from dws.tenancy.records import AccessKey, Bucket, Domain, SitePassword
 from dws.tenancy.records.backup_schedule import SCHEDULE_PAGE
 from dws.tenancy.records.domains import split_domain
 from dws.tenancy.records.marks import mark_in
@@ -45,6 +46,7 @@ _BATCH_PAGES: Final = 200
 #: How long a run waits for other runs.
 _PATIENCE_S: Final = 120.0
 _RETRY_S: Final = 0.5
+_SOURCE_MAX_CHARS: Final = 200
 
 
 class AppliedChange(Struct, frozen=True):
@@ -76,15 +78,24 @@ class Options(NamedTuple):
 
     Attributes:
         consent: Besides the usual options, it may have `prune` and `take_over`.
-        check: Gets the configuration and the plan before the review. It raises if the plan is not allowed.
+        key: The access key for which a gateway applies the file. The plan must stay within its scope.
     """
 
     consent: Consent = Consent()
     dry_run: bool = False
     by: str = ""
     env: Mapping[str, str] = {}
-    check: Callable[[ClusterConfig, list[Change]], None] | None = None
+    key: AccessKey | None = None
     seal_schedule: SealSchedule | None = None
+
+
+class _Sent(Struct, frozen=True):
+    """A file that a gateway applies for a client."""
+
+    text: str
+    source: Annotated[str, Meta(max_length=_SOURCE_MAX_CHARS)]
+    consent: Consent
+    dry_run: bool
 
 
 def load_file(path: str | os.PathLike[str]) -> File:
@@ -149,8 +160,36 @@ async def _read_world(client: ClientCalls, env: Mapping[str, str]) -> tuple[Worl
     return World(config, await client.status(), env, time.time()), pages
 
 
+async def apply_sent(client: ClientCalls, key: AccessKey, body: bytes) -> Applied:
+    """Apply, in a gateway, what `apply_file` has sent with a key that is no admin key."""
+    try:
+        sent = msgpack.decode(body, type=_Sent)
+    except (DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise BadRequest(f"the request body is not from `dws apply`: {error}") from None
+    file = await client.internal.runner.offload(read_file, sent.text.encode(), sent.source)
+    return await apply_file(client, file, Options(sent.consent, sent.dry_run, key.author, key=key))
+
+
+async def _sent_if_no_admin(client: ClientCalls, file: File, options: Options) -> Applied | None:
+    """Have the gateway apply a file if the client's key may not open the tunnel. Otherwise return None."""
+    if (bridge := client.internal.runner.balancers.bridge) is None:
+        return None
+    from dws.deploy.http_client import APPLY, GatewayLink  # direct connections need neither TLS nor HTTP
+    from dws.sdk.tunnel.handshake import NotAnAdmin
+
+    try:
+        await client.internal.identity()
+    except NotAnAdmin:
+        sent = _Sent(file.text, file.source[-_SOURCE_MAX_CHARS:], options.consent, options.dry_run)
+        link = GatewayLink(bridge.url, "", bridge.token, client.timeout_s)
+        return await client.internal.runner.offload(link.post, APPLY, sent, Applied)
+    return None
+
+
 async def apply_file(client: ClientCalls, file: File, options: Options) -> Applied:
     """Apply a file, after any other run that is under way. Raises ConfigError, Unsafe or Conflict."""
+    if applied := await _sent_if_no_admin(client, file, options):
+        return applied
     runner, deadline = client.internal.runner, time.monotonic() + _PATIENCE_S
     warn = cache(runner.on_warning or _log.warning)
     while True:
@@ -199,11 +238,15 @@ async def _reviewed(
 ) -> tuple[list[Step], list[Hazard]]:
     """Return the steps of the plan, and the hazards that the caller has not accepted."""
     before, marks = world.config, {it.name: mark_in(it.extra) for it in pages}
+    if scope := options.key and Scope(options.key, before):
+        scope.check_names(file)
+        # Others may use the same file name, and what they declare must not count as dropped.
+        marks = {page: marks[page] for page in scope.pages()}
     changes = await client.internal.runner.offload(plan, file, world, marks)
     if await client.internal.identity():  # an access key may not even mark the schedule
         changes = [it for it in changes if (it.page, it.action) != (SCHEDULE_PAGE, "mark")]
-    if options.check:
-        options.check(before, changes)
+    if scope:
+        await scope.check_changes(client, changes)
     hazards = unaccepted(_ownership_hazards(file.name, before, changes), options.consent)
     review, steps = Review(client, world, pages, changes, options.by, options.seal_schedule), []
     for change in changes:

@@ -18,6 +18,7 @@ from dws.errors import ErrorReason, NotAllowed, Refused
 from dws.hazards import ALLOW_LOSSES, Hazard, exposure
 from dws.protocol.extras import pack_extra
 from dws.protocol.messages import ABSENT, ClusterStatus, Record
+from dws.routing.domains import first_password_hazards
 from dws.sdk import config_calls, password_review, publication
 from dws.sdk.audited import RecordWrite, check_gateways_serve
 from dws.sdk.calls import ClientCalls
@@ -236,6 +237,9 @@ class Review(config_calls.ConfigCalls, ProxyCalls):
             ):
                 meant = prefix
             hazards = await password_review.new_password_hazards(self, config, prefix, meant, record.previews)
+        if not record.previews and (prefix, False) not in config.passwords:
+            planned = config.changed(domains=self._world.config.domains)
+            hazards += first_password_hazards(planned, prefix, record.user)
         return replace(record, set_at=password_review.password_time(config, prefix)), hazards
 
     async def _password_removal(self, record: SitePassword) -> tuple[SitePassword, list[Hazard]]:

@@ -8,7 +8,7 @@ from http.client import HTTPException, HTTPResponse
 from io import BytesIO
 from pathlib import Path
 from socket import socket
-from typing import BinaryIO, Final
+from typing import BinaryIO, Final, TypeVar
 from urllib.parse import quote
 
 import msgspec
@@ -31,6 +31,9 @@ _UNAVAILABLE: Final = (502, 503, 504)
 _RESPONSE_MAX_BYTES: Final = 16 * MIB
 #: A client that accepts this type gets the hazards of a refused change, instead of a line of text.
 JSON_TYPE: Final = "application/json"
+#: The route at which a gateway applies a file for an access key that is no admin key.
+APPLY: Final = "/_dws/apply"
+_Result = TypeVar("_Result")
 
 
 class GatewayLink:
@@ -50,20 +53,25 @@ class GatewayLink:
         self._headers = {"authorization": f"Bearer {token}"} if token else {}
 
     def take(self, step: Step) -> StepResult:
-        body = msgspec.msgpack.encode(step)
+        return self.post(self._path, step, StepResult)
+
+    def post(self, path: str, message: object, result_type: type[_Result]) -> _Result:
+        body = msgspec.msgpack.encode(message)
         headers = {"content-length": str(len(body)), "accept": f"application/vnd.msgpack, {JSON_TYPE}"}
-        return self._request("POST", "", BytesIO(body), self._headers | headers)
+        return self._request("POST", path, BytesIO(body), self._headers | headers, result_type)
 
     def store_large(self, digest: bytes, path: Path) -> None:
         with path.open("rb") as file:
-            self._request("PUT", f"?{digest.hex()}", file, self._headers)
+            self._request("PUT", f"{self._path}?{digest.hex()}", file, self._headers, StepResult)
 
-    def _request(self, method: str, query: str, body: BinaryIO, headers: dict[str, str]) -> StepResult:
+    def _request(
+        self, method: str, target: str, body: BinaryIO, headers: dict[str, str], result_type: type[_Result]
+    ) -> _Result:
         try:
             stream = self._dialer.open(self._connect_if_alive, self.timeout_s)
             with closing(self._dialer.http_over(stream)) as connection:
                 stream.settimeout(max(self.timeout_s, _SILENCE_MAX_S))
-                connection.request(method, self._path + query, body, headers)
+                connection.request(method, target, body, headers)
                 with connection.getresponse() as response:
                     data = response.read(_RESPONSE_MAX_BYTES)
         except Unreachable as error:
@@ -78,7 +86,7 @@ class GatewayLink:
         # The URL has proved right, so a later failure is probably temporary.
         self.outage_s = 2 * self.timeout_s
         try:
-            return msgspec.msgpack.decode(data, type=StepResult)
+            return msgspec.msgpack.decode(data, type=result_type)
         except (msgspec.DecodeError, UnicodeDecodeError):
             raise GatewayUnreachable(f"{self._url} sent a truncated response or is not a gateway") from None
 

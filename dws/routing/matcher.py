@@ -169,9 +169,10 @@ def match(table: RouteTable, visit: Visit, *, listings: bool = False) -> Asking[
     """Classify a request. With `listings`, a folder without an index page gets a directory listing."""
     matcher = _Matcher(table, visit, listings or bool(table.domain and table.domain.listings))
     action = yield from matcher.action()
+    is_redirecting = table.domain and table.domain.redirect_to
     if visit.is_preflight and type(action) is WrongMethod:
         guards: tuple[Guard, ...] = ()  # a preflight has no credentials, and this response reveals nothing
-    elif type(action) is ReleaseData or (table.domain and table.domain.redirect_to):
+    elif type(action) is ReleaseData or (is_redirecting and type(action) is Redirect):
         guards = matcher.guards.of_rules()  # neither reveals a file, and a preview's link has its own secret
     else:
         guards = matcher.guards.all()

@@ -137,3 +137,10 @@ def test_first_password_is_a_hazard_only_if_a_key_may_have_made_a_hole_in_it():
     assert not first_password_hazards(config_of(domain(HOOK)), "/shop/", "ann")
     [hazard] = first_password_hazards(config_of(domain(HOOK), key), "/shop/", "ann")
     assert hazard.names == [f"{HOST}/hook/*"]
+
+
+def test_password_covers_the_proxy_of_a_domain_that_redirects_everything_else():
+    rules = (Rule(path="/api/*", proxy=PROXY.proxy),)
+    password = SitePassword(f"/_dws/domains/{HOST}/", "ann")
+    shop = Shop(Domain(HOST, redirect_to="https://other.test", rules=rules), password)
+    assert shop.sources("/api/a") and not shop.sources("/a")

@@ -120,7 +120,7 @@ class Bridge:
         """This is set before the first reply is delivered."""
         self.failure: tuple[float, DwsError] | None = None
         """When and why the latest connection or attempt has failed, until another one succeeds."""
-        self._url = url
+        self.url, self.token = url, token
         self._opener = Opener(url, token)
         self._endpoint = f"inproc://dws-tunnel-{os.urandom(8).hex()}"
         self._thread: threading.Thread | None = None
@@ -174,10 +174,10 @@ class Bridge:
             try:
                 if opened := self._open():
                     self.identity, self.failure, backoff_s = opened.identity, None, 0.0
-                    with closing(Connection(self._url, opened)) as connection:
+                    with closing(Connection(self.url, opened)) as connection:
                         self._serve(connection)
             except OSError as error:
-                self._fail(GatewayUnreachable(f"lost the connection to {self._url}: {error}"))
+                self._fail(GatewayUnreachable(f"lost the connection to {self.url}: {error}"))
             except DwsError as error:
                 self._fail(error)
             backoff_s = min(_BACKOFF_MAX_S, max(_BACKOFF_MIN_S, 2 * backoff_s))

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, ClassVar, Final
 
 from dws.auth.key_mismatch import KeyMismatchLog
 from dws.client.tunnel import PATH as TUNNEL
+from dws.deploy.http_client import APPLY
 from dws.protocol.addresses import is_loopback
 from dws.protocol.releases import DEPLOY
 from dws.protocol.urls import (
@@ -70,7 +71,7 @@ class Application(FrontEndApp):
     """
 
     routes: ClassVar[tuple[str, ...]] = (
-        *sorted(HEALTH_PATHS), VERSIONS + "{version}/{page}", DEPLOY + "/{site}/",
+        *sorted(HEALTH_PATHS), VERSIONS + "{version}/{page}", DEPLOY + "/{site}/", APPLY,
     )  # fmt: skip
     """The paths that dws itself serves. From its first `{` on, a path matches any text."""
 
@@ -217,6 +218,8 @@ class Application(FrontEndApp):
 
     async def _authorize(self, request: Exchange, path: str) -> AccessKey | None:
         """Check a request for a route below /_dws/, or raise HttpError. Return a write's access key."""
+        if path == APPLY:  # the handler checks the key's scope
+            return self.permission.check_program(request).key
         if path not in _WITHOUT_READ_GRANT:
             await self.pipeline.guards.check(request, await self.pipeline.resolver.reserved(path))
         return self.permission.check_write(request, path) if request.method not in READS else None
@@ -224,6 +227,8 @@ class Application(FrontEndApp):
     async def _shared_route(self, request: Exchange, path: str, key: AccessKey | None) -> None:
         if request.method in ("POST", "PUT") and path.startswith(f"{DEPLOY}/") and path.endswith("/"):
             await self._deploys.handle(request, path, key.name if key else "")
+        elif request.method == "POST" and path == APPLY:
+            await self._deploys.apply(request, key)
         elif request.method not in READS or path not in HEALTH_PATHS:
             _refuse_reserved(request, path)
         else:

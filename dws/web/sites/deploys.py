@@ -1,4 +1,4 @@
-"""The server side of `dws deploy` over HTTP.
+"""The server side of `dws deploy` over HTTP, and of `dws apply` with a key that is no admin key.
 
 A deploy is a series of requests to `/_dws/deploy/SITE/`. A POST runs one step, such as taking the site's
 lock. A PUT uploads a large file, with its hash as the query string. A request changes only the site in its
@@ -7,12 +7,14 @@ allows. No state is kept, so any process can continue a deploy.
 """
 
 import re
+from collections.abc import Awaitable, Callable
 from contextlib import closing
 from typing import Final
 
 import msgspec
+from msgspec import Struct
 
-from dws.deploy.http_client import ERROR_FIELD, JSON_TYPE, REASON_FIELD
+from dws.deploy.http_client import APPLY, ERROR_FIELD, JSON_TYPE, REASON_FIELD
 from dws.deploy.store import (
     STORE_MAX_BYTES,
     PublishRelease,
@@ -22,7 +24,7 @@ from dws.deploy.store import (
     Step,
     StepResult,
 )
-from dws.errors import BadRequest, DwsError, OverBound, TooFewServers, TryAgain
+from dws.errors import BadRequest, DwsError, NotAllowed, OverBound, TooFewServers, TryAgain
 from dws.hazards import Unsafe, describe
 from dws.protocol.error_table import deploy_status_of
 from dws.protocol.limits import MIB
@@ -32,6 +34,7 @@ from dws.sdk.async_client import AsyncClient
 from dws.sdk.inputs.sources import SizedStream
 from dws.sdk.transport.hosts_behind import hosts_behind_warnings
 from dws.tenancy.history import folder_of
+from dws.tenancy.records import AccessKey
 from dws.web.base.content.reasons import refuse
 from dws.web.base.transfers.resources import Transfers
 from dws.web.base.transfers.upload_buffer import UploadBuffer
@@ -55,20 +58,47 @@ class DeployHandler:
         self._transfers = transfers
         busy = "the gateway has too many deploy requests in progress; retry later"
         self._steps = SharedBudget(_STEPS_MAX, busy)
+        self._applies = SharedBudget(1, "the gateway is busy with other runs of `dws apply`; retry later")
 
     async def handle(self, request: Exchange, path: str, key_name: str = "") -> None:
         """Run one step of a deploy. `key_name` names the access key that authorized the request, if any."""
-        reader = BodyReader(request, -1, self._transfers.body_limits)
-        try:
+
+        async def step(reader: BodyReader) -> StepResult:
             site = checked_site(path.removeprefix(DEPLOY))
             request.site = f"{site}/"
             # A step whose client has disconnected must not undo a release that was made since.
             store = ReleaseStore(self._client, site, is_wanted=request.is_awaited, key_name=key_name)
             with self._transfers.admit(request, bucket := folder_of(f"{site}/")):
                 if request.method == "PUT":
-                    result = await self._store_file(store, request.query_string, reader, bucket)
-                else:
-                    result = await self._run_step(store, reader, bucket)
+                    return await self._store_file(store, request.query_string, reader, bucket)
+                return await self._run_step(store, reader, bucket)
+
+        await self._answer(request, step)
+
+    async def apply(self, request: Exchange, key: AccessKey | None) -> None:
+        """Apply a file within the scope of a verified key."""
+
+        async def run(reader: BodyReader) -> Struct:
+            if key is None or not key.domains:
+                raise NotAllowed("`dws apply` needs an admin access key, or an access key with --domain")
+            from dws.declared.applying import apply_sent  # most processes never need it
+
+            with (
+                self._transfers.admit(request, APPLY), Claim(self._applies, 0) as turn,
+                closing(UploadBuffer(self._transfers, reader, APPLY)) as buffer,
+            ):  # fmt: skip
+                if (body := await buffer.whole(_STEP_MAX_BYTES)) is None:
+                    raise OverBound(f"the request is too large (limit: {_STEP_MAX_BYTES:,} bytes)")
+                await turn.wait_for(1, _STEP_WAIT_S)
+                return await apply_sent(self._client, key, body)
+
+        await self._answer(request, run)
+
+    async def _answer(self, request: Exchange, work: Callable[[BodyReader], Awaitable[Struct]]) -> None:
+        """Send the result of some work, or its error in the form that `GatewayLink` raises again."""
+        reader = BodyReader(request, -1, self._transfers.body_limits)
+        try:
+            result = await work(reader)
         except HttpError as error:
             status, failure = error.status, DwsError(error.text)
         except DwsError as error:

@@ -1,0 +1,114 @@
+"""What an access key that is no admin key may apply: its own domains, with its own folders and upstreams.
+
+Such a key cannot open the tunnel, so a gateway plans and writes for it. The names in a file are checked
+before the plan, because even an empty plan would tell the key about another domain's settings.
+"""
+
+from collections.abc import Iterator
+
+from dws.access.policy import decide
+from dws.access.principal import Action, FrontEnd, Principal
+from dws.declared.file import File
+from dws.declared.plan import Change
+from dws.declared.tables import blaming
+from dws.errors import NotAllowed
+from dws.routing.admission import CONSOLE_DOMAIN, parse_login
+from dws.routing.rules import split_upstream
+from dws.sdk.calls import ClientCalls
+from dws.sdk.publication import files_published_by
+from dws.tenancy.config import ClusterConfig
+from dws.tenancy.passwords import overlap, password_prefix
+from dws.tenancy.records import AccessKey, Domain, Rule, page_of
+from dws.tenancy.upstreams import parse_upstream
+from dws.tenancy.validation import checked_host
+
+
+class Scope:
+    """The checks of one key against one configuration. They raise NotAllowed."""
+
+    def __init__(self, key: AccessKey, config: ClusterConfig) -> None:
+        self._key, self._config = config.keys.get(key.id, key), config
+        self._holder = Principal.of_key(FrontEnd.CONSOLE, self._key)
+
+    def check_names(self, file: File) -> None:
+        """Refuse a file that declares anything but the key's own domains and aliases."""
+        if self._key.revoked_at:
+            raise NotAllowed(f"the access key {self._key.name} was revoked")
+        for entry in file.entries:
+            if entry.section.record_type is not Domain:
+                raise self._refusal(f"declare {entry.section.key}", "move them to an admin's file")
+            with blaming(*entry.place):
+                hosts = list(map(checked_host, (entry.name, *entry.values.get("aliases", ()))))
+            for host in hosts:
+                owner = self._config.domains_by_name.get(host)
+                if not self._is_own(host):
+                    raise self._refusal(f"configure {host}", f"an admin can give it --domain {host}")
+                if owner and not self._is_own(owner.host):
+                    raise self._refusal(f"take {host} from another domain")
+
+    def pages(self) -> list[str]:
+        """Return the pages of the existing domains that the key may apply."""
+        return [page_of(it) for it in self._config.domains.values() if self._is_own(it.host)]
+
+    async def check_changes(self, client: ClientCalls, changes: list[Change]) -> None:
+        """Refuse a plan that goes beyond the key's folders and upstreams, or lifts an admin's guard."""
+        for change in (it for it in changes if it.action != "mark"):
+            if not isinstance(change.new, Domain):
+                raise self._refusal(f"remove the {change.section.subject} {change.name}")
+            old, new = change.old or Domain(change.name, is_for_proxies=True), change.new
+            if old.is_for_previews or new.is_for_previews:
+                raise self._refusal(f"configure {new.host} as a domain for the previews of all sites")
+            is_moved = bool(new.removed_at) or old.target != new.target
+            if is_moved:
+                await self._check_move(client, old, new)
+            for rule in (it for it in new.rules if not new.removed_at and (is_moved or it not in old.rules)):
+                self._check_rule(new, rule)
+
+    async def _check_move(self, client: ClientCalls, old: Domain, new: Domain) -> None:
+        config = self._config
+        # Even a removed domain gets its passwords back.
+        earlier = config.records.get(page_of(new))
+        root = password_prefix(earlier if isinstance(earlier, Domain) else old, "")
+        kept = "" if new.removed_at else password_prefix(new, "")
+        is_unguarded = root != kept and any(not kept.startswith(it) for it in self._foreign_passwords(root))
+        if new.host in config.proxies or is_unguarded:
+            raise self._refusal(f"move or remove {new.host}, which has an admin's proxies or passwords")
+        if new.removed_at or not (prefix := new.prefix):
+            return
+        may_publish = self._may(Action.CHANGE_VISIBILITY, prefix)
+        if not (may_publish or self._may(Action.DEPLOY, prefix)):
+            raise self._refusal(f"serve {prefix}", f"an admin can give it --deploy {prefix}")
+        others = (it for it in config.domains.values() if it.prefix and not self._is_own(it.host))
+        if any(rule.restricts for it in others if overlap(it.prefix, prefix) for rule in it.rules):
+            raise self._refusal(f"serve {prefix}, which an admin has protected")
+        if not may_publish:
+            # A deploy grant reads only releases, and an application may keep its data in the same folder.
+            found = await files_published_by(client, config, new)
+            if found.served.unlisted or any(map(found.served.is_stored, found.private)):
+                raise self._refusal(f"publish the stored files in {prefix}", "deploy the site first")
+
+    def _check_rule(self, domain: Domain, rule: Rule) -> None:
+        for url in (it for it in _servers_of(rule) if it not in self._key.upstreams):
+            raise self._refusal(f"send requests to {url}", f"an admin can give it --upstream {url}")
+        if rule.no_password and self._foreign_passwords(password_prefix(domain, "")):
+            raise self._refusal(f"exempt {domain.host}{rule.path} from an admin's password")
+
+    def _is_own(self, host: str) -> bool:
+        return self._key.may_apply(host) and (host != CONSOLE_DOMAIN or host in self._key.domains)
+
+    def _foreign_passwords(self, root: str) -> list[str]:
+        """Return the prefixes in and around `root` whose passwords the key may not change."""
+        prefixes = (it for it, previews in self._config.passwords if not previews and overlap(it, root))
+        return [it for it in prefixes if not self._may(Action.CHANGE_PASSWORD, it)]
+
+    def _may(self, action: Action, name: str) -> bool:
+        return not decide(self._holder, action, name, self._config)
+
+    def _refusal(self, deed: str, remedy: str = "ask an admin to apply this change") -> NotAllowed:
+        return NotAllowed(f"the access key {self._key.name} may not {deed}; {remedy}")
+
+
+def _servers_of(rule: Rule) -> Iterator[str]:
+    yield from (parse_upstream(split_upstream(it)[0]).url for it in rule.proxy)
+    if rule.forward_auth:
+        yield parse_login(rule.forward_auth)[0].url
