@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from ipaddress import ip_network
+from typing import Final
 from urllib.parse import unquote, urlsplit
 
 from msgspec.structs import replace
@@ -24,14 +25,15 @@ from dws.tenancy.records import Domain, ProxyUpstream, Rule, SitePassword
 from dws.tenancy.records.domains import ALIASES_MAX, CONSOLE_DOMAIN, split_domain
 from dws.tenancy.validation import checked_host
 
+#: A fixed response with such a status keeps visitors from what is behind it, as a block does.
+_DENIALS: Final = (401, 403, 404, 410)
+
 
 def checked_domain(config: ClusterConfig, domain: Domain, host_ids: Mapping[str, str]) -> Domain:
     """Return a domain as it is stored, with its upstreams assigned to hosts. `config` has its earlier record.
 
     Raises RuleError, BadRequest or Refused.
     """
-    if isinstance(domain.aliases, str):
-        raise TypeError(f"expected a list of aliases, such as [{domain.aliases[:80]!r}], not a str")
     aliases = tuple(dict.fromkeys(it for it in map(checked_host, domain.aliases) if it != domain.host))
     if len(aliases) > ALIASES_MAX:
         raise BadRequest(f"{domain.host} has {len(aliases)} aliases (limit: {ALIASES_MAX}); use a wildcard")
@@ -91,7 +93,8 @@ def rule_hazards(before: ClusterConfig, after: ClusterConfig, host: str) -> list
     rules = new.rules if new else ()
     # Without the domain, a rate limit has nothing left to protect.
     guarding = [it for it in old.rules if (it.has_guard if new else it.restricts)] if old else []
-    if lifted := [f"{host}{it.path}" for it in guarding if not _is_kept(it, rules)]:
+    guarding += (it for it in (old.rules if old and new else ()) if it.respond in _DENIALS)
+    if lifted := sorted({f"{host}{it.path}" for it in guarding if not _is_kept(it, rules)}):
         text = "this would lift or weaken the guards of these paths"
         hazards.append(exposure(text, "keep their rules", lifted))
     if new and (exempt := [f"{host}{it.path}" for it in _new_exemptions(before, old, new)]):
@@ -123,6 +126,10 @@ def _is_kept(rule: Rule, rules: Sequence[Rule]) -> bool:
         "rate_limit": lambda it: it.rate_limit,
         "passwords": lambda it: it.passwords and (it.path == rule.path or set(it.passwords) <= users),
     }
+    if rule.respond in _DENIALS and not any(
+        (it.block or it.respond >= 400) and takes_all(it, rule) for it in rules
+    ):
+        return False
     is_blocked = any(it.block for it in wider)
     return is_blocked or all(any(map(keep, wider)) for key, keep in keeps.items() if getattr(rule, key))
 

@@ -67,7 +67,7 @@ def covers_proxy(config: ClusterConfig, prefix: str) -> bool:
 def served_prefix(config: ClusterConfig, host: str, path: str) -> str:
     """Return the prefix whose passwords protect an address, after the redirects of domains, or ""."""
     for _ in range(HOPS_MAX):
-        if (domain := config.domains.get(host)) is None or domain.is_for_previews:
+        if (domain := config.domains_by_name.get(host)) is None or domain.is_for_previews:
             break
         if not domain.redirect_to:
             return password_prefix(domain, path)

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 from dws.errors import BadRequest, Refused
 from dws.routing.domains import checked_domain, rule_hazards
 from dws.routing.validation import RuleError
+from dws.tenancy.proxy_domains import served_prefix
 from dws.tenancy.records import Bucket, Domain, HostCertificate, ProxyUpstream, Rule, SitePassword, view_of
 from dws.tenancy.records.domains import split_domain
 from tests.tenancy.test_config import config_of
@@ -104,6 +105,7 @@ def test_alias_is_served_with_its_certificate_and_belongs_to_one_domain():
     domain = checked(shop(aliases=("WWW.shop.test", "shop.test", "*.shop.example")))
     config = config_of(domain, HostCertificate("www.shop.test", for_domain=True))
     assert [config.domain_of(it) for it in ("www.shop.test", "a.shop.example")] == [domain, domain]
+    assert served_prefix(config, "www.shop.test", "/admin") == "/shop/admin/"
     assert list(config.certificates) == ["www.shop.test"]
     for host, aliases in (("www.shop.test", ()), ("b.test", ("www.shop.test",)), ("b.test", ("shop.test",))):
         with pytest.raises(Refused, match="alias"):
@@ -130,6 +132,9 @@ LIFTS, BYPASS = "lift or weaken", "another address"
         (shop(Rule(path="/a", **OK)), None, (), ""),
         (shop(OFFICE), shop(), (), LIFTS),
         (shop(OFFICE), None, (), LIFTS),
+        (shop(Rule(path="/a/*", respond=403)), shop(), (), LIFTS),
+        (shop(Rule(path="/a/*", respond=403)), shop(Rule(path="/a/*", block=True)), (), ""),
+        (shop(Rule(respond=503)), shop(), (), ""),
         (shop(OFFICE), shop(replace(OFFICE, path="/admin/a/*")), (), LIFTS),
         (shop(OFFICE), shop(replace(OFFICE, methods=("POST",))), (), LIFTS),
         (shop(OFFICE), shop(replace(OFFICE, except_paths=("/admin/a",))), (), LIFTS),

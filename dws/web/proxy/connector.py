@@ -51,7 +51,8 @@ class Connector:
         if self._roster is None:
             raise NotConnected("only the gateways of `dws host run` can reach the upstream of a host")
         if (host := self._roster.host(upstream.host_id)) is None:
-            raise NotConnected(f"its host is no longer in the cluster; run `dws proxy set {proxy.name} URL`")
+            remedy = f"run `dws proxy set {proxy.name} URL`" if type(proxy) is Proxy else "change `on`"
+            raise NotConnected(f"its host is no longer in the cluster; {remedy}")
         return await self._host_link().connect(host, proxy.name, upstream.url)
 
     def tick(self, records: Iterable[Proxy], *, serves_hosts: bool) -> None:
