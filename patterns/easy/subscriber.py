@@ -128,15 +128,19 @@ class Subscribing:
         # The size of each delivery that the application has not taken yet.
         self._unread: deque[int] = deque()
         self._links: Links
+        self._loop: Loop
 
     def open(self, loop: Loop) -> None:
+        self._loop = loop
         self._links = Links(loop, self._on_link, self._WANTED, lambda _endpoint: self._request_more())
         self._links.connect(self._endpoint)
 
     def taken(self) -> None:
-        """Record that the application consumed a batch of updates, and request more from the publisher."""
+        """Record that the application consumed a batch of updates. Call this in the reading thread."""
         self._unread.popleft()
-        self._request_more()
+        if len(self._unread) >= _BATCHES - 1:  # otherwise the buffer was not full, so a request is under way
+            with suppress(RuntimeError):  # already closed, which the next delivery reports
+                self._loop.do(self._request_more)
 
     def tick(self, now: float) -> None:
         self._links.tick(now)
@@ -493,8 +497,7 @@ class Subscriber(ReconnectsAfterFork, Generic[Value]):
             self._loop.wait()
             raise EOFError("the subscriber is closed")
         self._inbox.add(delivery)
-        with suppress(RuntimeError):  # already closed, which the next delivery reports
-            self._loop.do(self._work.taken)
+        self._work.taken()
         return True
 
     def close(self) -> None:
@@ -574,8 +577,7 @@ class AsyncSubscriber(Generic[Value]):
             await loop.ended
             raise EOFError("the subscriber is closed")
         self._inbox.add(delivery)
-        with suppress(RuntimeError):  # already closed, which the next delivery reports
-            loop.do(self._work.taken)
+        self._work.taken()
 
     async def close(self) -> None:
         """Disconnect from the publisher. The last returned update is not marked as processed, so the next
