@@ -5,15 +5,16 @@ values. If the log no longer has all the updates that a subscriber missed, the s
 partitions whose digests differ from its own. The log holds at most `bytes_max`, but always the latest update.
 The latest value of every topic stays in memory.
 
-An update is encoded as the frame `pack([topic, value])`, and the value None deletes the topic. The
-subscriber's side is `Follower` in `patterns/snapshot.py`.
+An update is encoded as the frame `pack([topic, value])`, and the value None deletes the topic. A large
+frame may be a `Split`. The subscriber's side is `Follower` in `patterns/snapshot.py`.
 """
 
 from collections.abc import Iterable
 from hashlib import blake2b
 from typing import Final, Generic, NamedTuple
 
-from patterns.easy.values import Value
+from patterns.easy.channel import joined
+from patterns.easy.values import Split, Value
 from patterns.errors import RemoteError
 
 PARTS: Final = 64
@@ -41,6 +42,18 @@ def part_of(topic: str) -> int:
     return blake2b(topic.encode("utf-8", "surrogatepass"), digest_size=1).digest()[0] % PARTS
 
 
+def pieces_of(frames: Iterable[bytes]) -> list[bytes]:
+    """Return the consecutive pieces of some frames, without copying a large value."""
+    pieces = []
+    for frame in frames:
+        pieces += [bytes(frame), bytes(frame.tail)] if isinstance(frame, Split) else [frame]
+    return pieces
+
+
+def _size(frame: bytes | None) -> int:
+    return len(frame) + len(frame.tail) if isinstance(frame, Split) else len(frame or b"")
+
+
 class Digests:
     """Checksums of pub/sub topics and values, one per hash bucket, to find outdated buckets."""
 
@@ -57,7 +70,7 @@ class Digests:
 
     def put_later(self, topic: str, frame: bytes | None) -> None:
         """Like `put`, but postpone the hashing, because most values are replaced before anyone compares."""
-        self._unhashed_bytes += len(frame or b"") - len(self._unhashed.get(topic) or b"")
+        self._unhashed_bytes += _size(frame) - _size(self._unhashed.get(topic))
         self._unhashed[topic] = frame
         if self._unhashed_bytes > _UNHASHED_MAX_BYTES or len(self._unhashed) > _BATCH_UPDATES:
             self._catch_up()
@@ -68,7 +81,7 @@ class Digests:
         part = part_of(topic)
         topics = self._topics[part]
         before = topics.pop(topic, NOTHING)
-        after = NOTHING if frame is None else blake2b(frame, digest_size=DIGEST_BYTES).digest()
+        after = NOTHING if frame is None else blake2b(joined(frame), digest_size=DIGEST_BYTES).digest()
         if frame is not None:
             topics[topic] = after
         change = int.from_bytes(before, "big") ^ int.from_bytes(after, "big")
@@ -134,7 +147,7 @@ class History:
         size = 0
         start = number - self.first + 1 + self._dropped
         for frame in self._updates[start : start + _BATCH_UPDATES]:
-            size += len(frame)
+            size += _size(frame)
             if found and size > bytes_max:
                 break
             found.append(frame)
@@ -153,7 +166,7 @@ class History:
         size = 0
         for topic in self.digests.topics(part):
             if topic > after and topic.startswith(prefixes):
-                size += len(self._newest[topic])
+                size += _size(self._newest[topic])
                 if found and size > bytes_max:
                     return found, False
                 found.append(self._newest[topic])
@@ -162,9 +175,9 @@ class History:
     def _append(self, frame: bytes) -> None:
         self.number += 1
         self._updates.append(frame)
-        self._bytes += len(frame)
+        self._bytes += _size(frame)
         while self._bytes > self._bytes_max and self.first < self.number:
-            self._bytes -= len(self._updates[self._dropped])
+            self._bytes -= _size(self._updates[self._dropped])
             self._updates[self._dropped] = b""
             self._dropped += 1
         if self._dropped > len(self._updates) // 2:
@@ -177,5 +190,5 @@ class History:
         for topic, frame in self._newest.items():
             made.put(topic, frame)
         assert made.parts == self.digests.parts
-        assert self._bytes == sum(map(len, self._updates))
+        assert self._bytes == sum(map(_size, self._updates))
         assert self._bytes <= self._bytes_max or self.first == self.number

@@ -36,6 +36,7 @@ from typing import TYPE_CHECKING, Final
 import zmq
 
 from patterns.easy.arguments import at_least, to_bind
+from patterns.easy.channel import joined
 from patterns.easy.drain import GRACE_S
 from patterns.easy.feed import (
     COMMON,
@@ -50,7 +51,7 @@ from patterns.easy.feed import (
     RUNS_MAX,
     Position,
 )
-from patterns.easy.history import ALL_TOPICS, History, Update
+from patterns.easy.history import ALL_TOPICS, History, Update, pieces_of
 from patterns.easy.keys import Key
 from patterns.easy.kinds import Kind
 from patterns.easy.links import Promise
@@ -73,7 +74,7 @@ _log: Final = logging.getLogger("patterns.easy")
 
 #: The size limit of one reply. A single larger update is still sent whole.
 _BATCH_BYTES: Final = 1 << 20
-_PARTS_MAX: Final = 8
+_PARTS_MAX: Final = 10
 _DEFERRED_MAX: Final = 1 << 20
 
 
@@ -174,7 +175,7 @@ class Publishing:
             (part,) = PART.unpack_from(rest)
             after = str(rest[PART.size :], "utf-8")
             frames, are_all = self._history.page(part, after, _BATCH_BYTES, prefixes)
-            self.router.reply(peer, frame, bytes([are_all]) + b"".join(frames))
+            self.router.reply(peer, frame, b"".join([bytes([are_all]), *pieces_of(frames)]))
 
     def _compare_runs(self, payload: memoryview) -> bytes:
         """Return the end of the reply to COMPARE, from which a subscriber learns of a restored file."""
@@ -195,7 +196,7 @@ class Publishing:
             frames = [each if first_value(each)[0].startswith(prefixes) else OMITTED for each in frames]
         _, header = self.router.replier.resolve(token, b"")
         # Each part starts a new fragment, so many small updates are joined.
-        parts = [header, *(frames or ())]
+        parts = [header, *pieces_of(frames or ())]
         self.router.send(peer, parts if len(parts) <= _PARTS_MAX else b"".join(parts))
 
     def _commit(self) -> None:
@@ -205,7 +206,7 @@ class Publishing:
             try:
                 with self._file.transaction():
                     for number, (topic, frame, is_end, _) in numbered:
-                        self._file.add(number, topic, frame, self._history.first, is_end=is_end)
+                        self._file.add(number, topic, joined(frame), self._history.first, is_end=is_end)
             except OSError as error:
                 raise OSError(f"cannot publish, because writing to {self._path} failed: {error}") from None
         staged, self._staged = self._staged, []
@@ -234,7 +235,7 @@ def _split_filter(body: memoryview) -> tuple[tuple[str, ...], memoryview]:
 def _publish(loop: Loop | None, work: Publishing, topic: str, value: object, published: Promise) -> None:
     if loop is None:
         raise RuntimeError("AsyncPublisher must be used inside `async with`")
-    frame = frame_of(topic, value)
+    frame = frame_of(topic, value, may_split=True)
 
     def publish_unless_closing() -> None:
         if loop.drain.has_begun:
@@ -317,8 +318,8 @@ class AsyncPublisher(InAsyncio):
         return loop
 
 
-def frame_of(topic: object, value: object) -> bytes:
+def frame_of(topic: object, value: object, *, may_split: bool = False) -> bytes:
     if not isinstance(topic, str) or not topic:
         raise ValueError(f"the topic must be a non-empty string, got {topic!r}")
     topic.encode()
-    return pack([topic, value])
+    return pack([topic, value], may_split=may_split)

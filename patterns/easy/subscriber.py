@@ -343,9 +343,8 @@ def _describe_skip(updates: int | None) -> str:
 
 def _read(frames: memoryview) -> list[tuple[str, object, bytes]]:
     values = unpack(frames)
-    return [
-        (topic, value, pack([topic, value])) for topic, value in zip(values[::2], values[1::2], strict=True)
-    ]
+    pairs = zip(values[::2], values[1::2], strict=True)
+    return [(topic, value, pack([topic, value], may_split=True)) for topic, value in pairs]
 
 
 class _Inbox:

@@ -255,6 +255,18 @@ def test_subscribers_get_all_updates_that_are_published_inside_their_blocks(publ
         assert subscriber.get(60).number == numbers[0]
 
 
+def test_large_values_arrive_whole_from_the_log_the_snapshot_and_the_file(tmp_path: Path) -> None:
+    values = {"bytes": bytes(range(256)) * 400, "small": 1, "text": "é" * 100_000}
+    for initial in (values, {}):
+        with Publisher(ANY_PORT, tmp_path / "updates") as publisher:
+            for topic, value in initial.items():
+                publisher.publish(topic, value)
+            with Subscriber(publisher.endpoint, tmp_path / f"seen {len(initial)}") as subscriber:
+                assert {update.topic: update.value for update in islice(subscriber, 3)} == values
+            with Subscriber(publisher.endpoint) as subscriber:
+                assert subscriber.snapshot(60) == values
+
+
 def test_failed_write_raises_and_the_publisher_continues(tmp_path: Path, monkeypatch, caplog) -> None:
     def add(self, number, topic, *arguments, **options) -> None:
         real_add(self, number, topic, *arguments, **options)
