@@ -33,7 +33,7 @@ def main(arguments: list[str] | None = None) -> int:
     demo = commands.add_parser("demo", help="run a pattern in several processes and explain each step")
     demo.add_argument("name", metavar="NAME", choices=index.NAMES, help=", ".join(index.NAMES))
     demo.add_argument("--fault", action="store_true", help="inject a failure and show the recovery")
-    bench = commands.add_parser("bench", help="benchmark a pattern against plain ZeroMQ sockets")
+    bench = commands.add_parser("bench", help="benchmark a pattern against plain sockets and other libraries")
     bench.add_argument("name", metavar="NAME", nargs="?", choices=index.NAMES, help="default: all patterns")
     diagrams = commands.add_parser("diagrams", help="print the state and sequence diagrams, as Markdown")
     diagrams.add_argument("--write", action="store_true", help="update the table of patterns/README.md")

@@ -137,17 +137,20 @@ async def fetch_async(
         with part.open("ab") as file, PARENT_ONLY.file(file.fileno()):
             if not try_lock_path(file.fileno(), part):
                 raise BlockingIOError(f"another download of {name!r} to {to} is in progress")
-            file.seek(file.truncate(file.tell() // CHUNK_BYTES * CHUNK_BYTES if file.tell() < size else size))
-            await _receive(client, name, changed_ns, size, file)
+            start = file.tell() // CHUNK_BYTES * CHUNK_BYTES if file.tell() < size else size
+            file.truncate(start)
+            await _receive(client, name, changed_ns, start, size, file)
             file.flush()
             os.fsync(file.fileno())
     os.replace(part, to)
     return to
 
 
-async def _receive(client: _FileClient, name: str, changed_ns: int, size: int, file: BinaryIO) -> None:
+async def _receive(
+    client: _FileClient, name: str, changed_ns: int, offset: int, size: int, file: BinaryIO
+) -> None:
     """Append the rest of a download to `file`, in requests whose length follows the speed of the link."""
-    offset, next_bytes = file.tell(), _FIRST_BYTES
+    next_bytes = _FIRST_BYTES
     pending: deque[tuple[asyncio.Task[bytes], float]] = deque()
     try:
         while offset < size or pending:

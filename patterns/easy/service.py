@@ -171,7 +171,10 @@ class Service(ThreadHost):
 
 
 class AsyncService(TaskHost):
-    """The asyncio variant of Service. It runs up to `tasks` calls at once, and methods may be async."""
+    """The asyncio variant of Service. It runs up to `tasks` calls at once, and methods may be async.
+
+    A plain method runs in the event loop, so it must not block.
+    """
 
     def __init__(
         self, endpoint: str, *, tasks: int = 100, waiting_max: int = 1000, grace_s: float = GRACE_S,

@@ -308,3 +308,17 @@ def test_buffer_that_changes_after_the_call_is_sent_as_it_was(service: Service) 
             return await call
 
     assert asyncio.run(main()) == bytes(1 << 20)
+
+
+@pytest.mark.parametrize("make", [Service, AsyncService])
+def test_server_logs_the_failure_that_ends_its_event_loop(make, monkeypatch, caplog) -> None:
+    monkeypatch.setattr("patterns.easy.service._ServiceIO.tick", lambda _self, _now: 1 / 0)
+
+    async def main() -> None:
+        service = make(ANY_PORT)
+        service.stop()
+        await service.run_async()
+
+    with pytest.raises(ZeroDivisionError):
+        asyncio.run(main())
+    assert caplog.messages == [f"the {make.__name__} has stopped working: division by zero"]
