@@ -12,13 +12,14 @@ from dws.declared.file import File
 from dws.declared.plan import Change
 from dws.declared.tables import blaming
 from dws.errors import NotAllowed
-from dws.routing.admission import CONSOLE_DOMAIN, parse_login
+from dws.routing.admission import parse_login
 from dws.routing.rules import split_upstream
 from dws.sdk.calls import ClientCalls
 from dws.sdk.publication import files_published_by
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.passwords import overlap, password_prefix
 from dws.tenancy.records import AccessKey, Domain, Rule, page_of
+from dws.tenancy.records.domains import CONSOLE_DOMAIN
 from dws.tenancy.upstreams import parse_upstream
 from dws.tenancy.validation import checked_host
 

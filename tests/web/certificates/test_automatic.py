@@ -76,6 +76,10 @@ def test_three_gateways_share_one_order(authority, site: Site) -> None:
     assert secure_visit(gateways[0], SHOP, authority.root).serial == visits[0].serial
     assert authority.count(NEW_ORDER) == 1
 
+    site.client.set_domain(SHOP, aliases=[alias := f"www.{SHOP}"])
+    assert secure_visit(gateways[0], alias, authority.root).serial != visits[0].serial
+    assert state_of(site, alias) == "valid"
+
 
 def test_a_renewal_survives_the_death_of_its_gateway_at_each_step(
     authority, site: Site, is_release_run: bool
