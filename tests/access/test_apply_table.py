@@ -87,7 +87,7 @@ def test_keys_apply_only_what_their_table_allows(shared_cluster, tmp_path):
         """Send a file as a client would that checks nothing itself, and that accepts every hazard."""
         sent = {"text": scene.write(text).read_text(), "source": "-", "consent": CONSENT, "dry_run": True}
         headers = {"Authorization": f"Bearer {token}"}
-        reply = fetch(f"{shared_cluster.gateway}/_dws/apply", "POST", msgpack.encode(sent), headers)
+        reply = fetch(f"{shared_cluster.gateway}/_dws/tunnel/apply", "POST", msgpack.encode(sent), headers)
         assert f"staff.{scene.name}".encode() not in reply.body
         deed = re.search(rb"may not (\w+)", reply.body)
         return f"{reply.status} {deed[1].decode()}" if deed else str(reply.status)

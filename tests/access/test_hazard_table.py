@@ -485,6 +485,21 @@ def test_undo_of_a_file_that_a_release_hides_needs_consent(shared_cluster, tmp_p
     assert shared_cluster.admin.get(f"{scene.prefix}/{path}") == OPEN[path]
 
 
+def test_exemption_from_a_password_needs_consent(shared_cluster):
+    admin, name = shared_cluster.admin, shared_cluster.bucket(public=False)
+    admin.put({f"/{name}/hook": b"hook", f"/{name}/a": b"a"})
+    admin.set_password(name, "ann", "sesame")
+    host, rules = admin.add_domain(f"{name}.test", to=name).host, [dws.Rule(path="/hook", no_password=True)]
+
+    def statuses():
+        paths = ("/hook", "/a", "/a/../hook", "/hook", "/HOOK")
+        return [fetch(shared_cluster.gateway + it, headers={"Host": host}).status for it in paths]
+
+    assert reason_of(lambda: admin.set_domain(host, rules=rules)) == "exposure" and statuses() == [401] * 5
+    admin.set_domain(host, rules=rules, **PUBLIC)
+    assert statuses() == [200, 401, 401, 200, 401]
+
+
 def expire_command(scene, days, accepted):
     words = ("bucket", "set", scene.name, "--prefix", "www/", "--expire", f"{days}d")
     return "loss" * ("pass --allow-losses" in scene.command(*words, accepted=accepted))

@@ -105,7 +105,8 @@ class DeployHandler:
             # The client retries for as long as its own timeout allows, which may be longer than this step's.
             is_restart = isinstance(error, TooFewServers) and error.is_temporary
             failure = TryAgain(str(error)) if is_restart else error
-            status = deploy_status_of(failure)
+            is_out_of_scope = isinstance(error, NotAllowed) and request.path == APPLY
+            status = 403 if is_out_of_scope else deploy_status_of(failure)
             await reader.drain()
         else:
             headers = [NO_STORE, ("content-type", "application/vnd.msgpack")]

@@ -112,7 +112,10 @@ def enable_versioning(step: Step) -> None:
 @operation(2, bucket_exists, accepts_uploads)
 def replace_key(step: Step) -> None:
     bucket = step.bucket
-    step.cluster.admin.revoke_access_key(bucket.key.name)
+    if step.number % 2:
+        step.cluster.admin.revoke_access_key(bucket.key.name)
+    else:
+        step.cluster.admin.set_access_key(bucket.key.name, write=["/other/"])
     bucket.former_keys.append(bucket.key)
     bucket.key = new_key(step.cluster, f"key-{step.number}", bucket.folder)
 

@@ -21,6 +21,7 @@ from tests.support.launcher.commands import finish, spawn_dws
 from tests.support.launcher.launch import SupervisedCluster, launch
 from tests.support.launcher.supervised import ROOT
 from tests.support.waiting import until
+from tests.tenancy.test_password_hashes import HTPASSWD
 from tests.web.console.api_client import NASTY, Api, deploy_body, fetch
 from tests.web.sites.protocols import PROTOCOLS, connect, flags_for
 
@@ -83,7 +84,7 @@ FOR_CUSTOMER_B = {
     "DELETE passwords": FOLDER | {"user": "ann"},
     "POST certificate-retries": {"host": "ooo.test"}, "POST upload-reviews": FOLDER,
     "GET keys": {}, "POST keys": {"name": "evil", "admin": True}, "DELETE keys": {"name": "boss"},
-    "GET key-changes": {"name": "boss"},
+    "GET key-changes": {"name": "boss"}, "GET domains": {},
     "GET audit": {}, "GET backup": {}, "GET contents": {}, "GET doctor": {}, "GET events": {},
     "GET alerts": {}, "POST alerts": {"url": ""}, "DELETE alerts": {"id": "0"},
     "POST alert-tests": {"id": "0"},
@@ -126,6 +127,22 @@ def test_read_grant_allows_no_changes_and_reveals_no_preview_url(cluster, api_wi
     secret = cluster.admin_api.ok("GET", "site", **SITE)["releases"][0]["preview_path"].rpartition("/")[2]
     assert len(secret) == 32 and secret.encode() not in reader.send("GET", "site", **SITE).body
     assert [it["name"] for it in reader.ok("GET", "folder", **FOLDER)["files"]] == ["/ooo/secret.txt"]
+
+
+def test_lists_name_the_file_of_each_record_and_show_rules_without_hashes(cluster, tmp_path):
+    (tmp_path / "dws.toml").write_text(f"""
+        name = "main"
+        buckets.marked.public = false
+        keys.marked = {{ read = ["/marked/"], secret_env = "SECRET" }}
+        passwords = [{{ path = "marked.test/a", user = "ann", hash = "{HTPASSWD}" }}]
+        domains."marked.test".rules = [{{ passwords = {{ ann = "{HTPASSWD}" }} }}]
+    """)
+    dws.apply(cluster.admin, tmp_path / "dws.toml", env={"SECRET": "long-secret"})
+    api, queries = cluster.admin_api, {"buckets": {}, "keys": {}, "passwords": {"path": "marked.test/"}}
+    for route, query in (queries | {"domains": {}}).items():
+        [marked] = [it for it in api.ok("GET", route, **query)[route] if "declared_by" in it]
+        assert marked["declared_by"] == "main" and HTPASSWD[7:] not in str(marked)
+    assert marked["rules"] == ['{ path = "/*", passwords = { ann = "(hidden)" } }']
 
 
 def test_the_documentation_lists_exactly_the_routes():

@@ -17,6 +17,7 @@ import dws
 from dws.protocol.limits import GIB, MIB
 from dws.tenancy.orders import Order
 from tests.support.launcher.supervised import SITE
+from tests.tenancy.test_password_hashes import HTPASSWD
 from tests.web.console.api_client import NASTY, Api, deploy_body, fetch, stored, tree
 from tests.web.console.browser import in_both_roles, until
 
@@ -73,6 +74,28 @@ def test_private_bucket_with_a_long_domain_is_shown_as_published(console, client
     console.sign_in(customer)
     console.sees(f"published at {host}")
     console.photograph("published", widths=(380, 1280))
+
+
+@pytest.mark.release
+def test_admin_sees_the_rules_and_what_a_file_declares(console, cluster, client, bucket, tmp_path):
+    name = bucket[1:-1]
+    (tmp_path / "dws.toml").write_text(
+        f'name = "{name}"\n[buckets.{name}]\npublic = false\n[domains."{name}.test"]\nsite = "{bucket}"\n'
+        f'rules = [{{ path = "/team/*", passwords = {{ ann = "{HTPASSWD}" }} }}]'
+    )
+    dws.apply(client, tmp_path / "dws.toml")
+    console.sign_in(cluster.admin_key)
+    console.sees(f"Declared in the file “{name}”")
+    console.go("sites")
+    console.sees('{ path = "/team/*", passwords = { ann = "(hidden)" } }', f"Declared in the file “{name}”")
+    console.photograph("rules", widths=(380, 1280))
+    console.go("sites", site=bucket)
+    console.click(f"Remove {name}.test")
+    console.click("Remove")
+    console.sees("would lift or weaken the guards")
+    console.control("allow_public").click()
+    console.confirm("Remove")
+    console.sees("Removed the domain")
 
 
 def test_a_key_without_delete_gets_no_buttons_that_delete(console, client, bucket):

@@ -34,6 +34,8 @@ class _NewKey(Parameters):
     no_delete: bool = False
     no_list: bool = False
     allow_delete: tuple[str, ...] = ()
+    domains: tuple[str, ...] = ()
+    upstreams: tuple[str, ...] = ()
 
 
 class _KeyQuery(Parameters):
@@ -68,7 +70,7 @@ async def list_keys(call: Call) -> Document:
     call.caller.check(Action.ADMINISTER)
     call.query(Parameters)
     infos = await call.client.access_keys()
-    return {"keys": [it.document for it in infos]}
+    return {"keys": [it.document | call.caller.declaration(it.key) for it in infos]}
 
 
 async def create_key(call: Call) -> Document:

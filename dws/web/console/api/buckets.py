@@ -122,6 +122,7 @@ async def _bucket_document(call: Call, info: BucketInfo) -> Document:
         **selected(
             info.document, "name", "size_bytes", "kept_bytes", "quota_bytes", "domains", "redirects", "space"
         ),
+        **call.caller.declaration(settings),
         "files": info.pages,
         "is_removed": bool(settings and settings.removed_at),
         "may_delete": is_in_use and await may_delete(call, f"/{info.name}/", is_bucket=True),

@@ -2,9 +2,10 @@
 
 from dws.access.principal import Action
 from dws.errors import BadName
-from dws.tenancy.passwords import PasswordInfo, checked_prefix, password_infos, shown_prefix
+from dws.tenancy.passwords import PasswordInfo, checked_prefix, is_folder_prefix, password_infos, shown_prefix
 from dws.tenancy.proxy_domains import host_and_path, resolved_prefix
-from dws.tenancy.records import ROOT
+from dws.tenancy.records import ROOT, SitePassword
+from dws.tenancy.records.proxies import DOMAIN_SCOPES
 from dws.tenancy.records.views import default_view
 from dws.web.console.api.buckets import folder_document
 from dws.web.console.api.call import Call, Document
@@ -42,7 +43,8 @@ async def list_passwords(call: Call) -> Document:
             continue
         # A user name is half of a credential, so only those who may change it see it.
         if caller.may(Action.CHANGE_PASSWORD, it.prefix):
-            found.append(_document(it))
+            stored = it.prefix if is_folder_prefix(it.prefix) else DOMAIN_SCOPES + it.prefix
+            found.append(_document(it) | caller.declaration(SitePassword(stored, it.user, it.previews)))
         elif (it.prefix, it.previews) not in withheld:
             withheld.add((it.prefix, it.previews))
             found.append(_document(it) | {"user": None, "set_at": None, "urls": []})

@@ -109,4 +109,5 @@ def _domain_document(
         "site": domain.prefix or None,
         "password_path": shown_prefix(password_prefix(domain, info.proxy.path)),
         "certificate": certificate_summary(certificate),
+        **call.caller.declaration(info.proxy),
     }

@@ -57,7 +57,7 @@ ROUTES: Final[dict[str, dict[str, Handler]]] = {
         "DELETE": passwords.remove_password,
     },
     "/api/domain-files": {"GET": sites.count_domain_files},
-    "/api/domains": {"POST": sites.add_domain, "DELETE": sites.remove_domain},
+    "/api/domains": {"GET": sites.list_domains, "POST": sites.add_domain, "DELETE": sites.remove_domain},
     "/api/certificate-retries": {"POST": sites.retry_certificate},
     "/api/proxies": {
         "GET": proxies.list_proxies,

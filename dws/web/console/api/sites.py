@@ -7,6 +7,7 @@ from urllib.parse import quote, urlsplit
 
 from dws.access.principal import Action
 from dws.access.visibility import visibility
+from dws.declared.tables import toml_value
 from dws.deploy.domains import url_on_domain
 from dws.deploy.preview_links import at_gateway
 from dws.deploy.site import Activation, ReleaseInfo, Site
@@ -26,6 +27,7 @@ from dws.tenancy.certificates import (
 )
 from dws.tenancy.orders import ORDERS, orders_of
 from dws.tenancy.records import Domain, view_of
+from dws.tenancy.records.domains import rule_view
 from dws.tenancy.records.restrictions import Right
 from dws.tenancy.records.views import selected
 from dws.tenancy.redirects import redirecting_to, redirects_of
@@ -79,6 +81,10 @@ class _AcceptedDomain(_NewDomain):
 
 class _Host(Parameters):
     host: str
+
+
+class _RemovedHost(_Host):
+    allow_public: bool = False
 
 
 async def list_sites(call: Call) -> Document:
@@ -190,6 +196,20 @@ async def count_domain_files(call: Call) -> Document:
     }  # fmt: skip
 
 
+async def list_domains(call: Call) -> Document:
+    call.caller.check(Action.ADMINISTER)
+    call.query(Parameters)
+    domains = [
+        {
+            "host": unicode_host(host), "target": it.target, "aliases": list(map(unicode_host, it.aliases)),
+            "rules": [toml_value(rule_view(rule)) for rule in it.rules],
+            **call.caller.declaration(it),
+        }
+        for host, it in sorted(call.caller.config.domains.items())
+    ]  # fmt: skip
+    return {"domains": domains}
+
+
 async def add_domain(call: Call) -> Document:
     call.caller.check(Action.ADMINISTER)
     new, by = await call.body(_AcceptedDomain), call.caller.author
@@ -202,7 +222,8 @@ async def add_domain(call: Call) -> Document:
 
 async def remove_domain(call: Call) -> Document:
     call.caller.check(Action.ADMINISTER)
-    return {"host": (await call.client.remove_domain(call.query(_Host).host, by=call.caller.author)).host}
+    old, by = call.query(_RemovedHost), call.caller.author
+    return {"host": (await call.client.remove_domain(old.host, by=by, allow_public=old.allow_public)).host}
 
 
 async def retry_certificate(call: Call) -> Document:
@@ -258,6 +279,7 @@ def _domain_document(call: Call, domain: Domain, site: str, info: CertificateInf
         "url": url,
         "certificate": certificate_summary(info),
         "proxies": sorted(it.name for it in call.caller.config.proxies.get(domain.host, ())),
+        **call.caller.declaration(domain),
     }
 
 

@@ -9,7 +9,7 @@ from dws.protocol.names import check_path, checked_site, format_version
 from dws.protocol.releases import Release
 from dws.tenancy.config import ClusterConfig
 from dws.tenancy.history import folder_of
-from dws.tenancy.records import ROOT
+from dws.tenancy.records import ROOT, Setting, page_of
 from dws.tenancy.records.restrictions import Right
 from dws.web.server.headers import HttpError
 
@@ -34,6 +34,11 @@ class Caller(Struct, frozen=True):
         """Return the outermost folders in which the caller may do any of the actions."""
         granted = self.principal.folders(*actions)
         return [it for it in granted if not has_ended(self.principal, it, self.config)]
+
+    def declaration(self, record: Setting | None) -> dict[str, object]:
+        """Return the JSON field with the name of the file that declares a record, if a file does."""
+        file = record and self.config.declared_by.get(page_of(record))
+        return {"declared_by": file} if file else {}
 
     def may_see_version(self, name: str, version: int) -> bool:
         """Return False for a version that a removed bucket left. 0 stands for no kept version."""

@@ -21,6 +21,7 @@ export const text = value => el("span", {class: "text"}, value);
 export const note = (...children) => el("p", {class: "note"}, children);
 export const sub = value => value && el("span", {class: "sub text"}, value);
 export const pill = (label, tone = "") => el("span", {class: `pill ${tone}`}, label);
+export const declared = ({declared_by: file}) => sub(file && `Declared in the file “${file}”, which wins at the next dws apply`);
 export const actions = (...buttons) => el("div", {class: "actions"}, buttons);
 export const link = (label, page, parameters) => el("a", {href: hrefOf(page, parameters), class: "text"}, typeof label === "string" ? visible(label) : label);
 export const linkButton = (label, page, parameters) => el("a", {href: hrefOf(page, parameters), class: "button"}, label);

@@ -4,7 +4,7 @@ import {get} from "../api.js";
 import {dws} from "../commands.js";
 import {bytes, count} from "../dashboard/format.js";
 import {BUTTONS, NUMBER, loader, table} from "../lists.js";
-import {actions, button, card, command, el, heading, link, pill, sub} from "../ui.js";
+import {actions, button, card, command, declared, el, heading, link, pill, sub} from "../ui.js";
 import {historyText, isPartlyPublic} from "../wording.js";
 import {bucketSettingsDialog, newBucketDialog} from "./bucket_settings.js";
 import {deleteBucketButton} from "./removal.js";
@@ -33,7 +33,7 @@ function row(bucket, session) {
     session.is_admin && button("Settings", () => bucketSettingsDialog(bucket), "quiet", `of ${bucket.name}`), deleteBucketButton(bucket));
   const hosts = isCounted ? withRedirects(bucket.domains, bucket.redirects) : [];
   return [
-    [name, sub(bucket.is_removed ? "Removed; its history remains" : hosts.join(", "))],
+    [name, sub(bucket.is_removed ? "Removed; its history remains" : hosts.join(", ")), declared(bucket)],
     isCounted && usage(bucket, session), isCounted && count(bucket.files), visibility(bucket), historyText(bucket), buttons,
   ];
 }

@@ -1,12 +1,12 @@
-// A site's domains and the state of their certificates.
+// A site's domains with the state of their certificates, and all domains with their rules.
 
-import {post, remove} from "../api.js";
+import {get, post, remove} from "../api.js";
 import {dws} from "../commands.js";
 import {consent} from "../consent.js";
 import {openDialog} from "../dialog.js";
-import {BUTTONS, table} from "../lists.js";
+import {BUTTONS, loader, table} from "../lists.js";
 import {refresh} from "../routing.js";
-import {actions, button, card, checkbox, command, el, field, input, link, message, note, notify, pill, siteLink, sub, text} from "../ui.js";
+import {actions, button, card, checkbox, command, declared, el, field, input, link, message, note, notify, pill, siteLink, sub, text} from "../ui.js";
 import {date} from "../wording.js";
 
 export const TONES = {valid: "good", pending: "warn", expiring: "warn", failed: "bad", expired: "bad"};
@@ -22,14 +22,23 @@ export const retryButton = (host, certificate) => certificate?.retry_at && butto
 
 export function domainsCard(session, site) {
   const proxyNote = name => sub(["a proxy answers ", session.is_admin ? link(name, "proxies", {name}) : name]);
-  const row = ({host, url, prefix, redirect_to: target, certificate, proxies}) => [
-    [url ? siteLink(host, url) : text(host), sub(target && `redirects to ${target}`), proxies.map(proxyNote)],
+  const row = ({host, url, prefix, redirect_to: target, certificate, proxies, ...domain}) => [
+    [url ? siteLink(host, url) : text(host), sub(target && `redirects to ${target}`), proxies.map(proxyNote), declared(domain)],
     certificatePill(certificate), certificateDetails(session, certificate),
     session.is_admin && actions(retryButton(host, certificate), button("Remove", () => removeDialog(host, target ?? prefix, proxies), "quiet red", host)),
   ];
   return card("Domains", session.is_admin && button("Add domain", () => addDialog(site.site)),
     table(["Domain", "Certificate", "Details", BUTTONS], [...site.domains, ...site.redirects].map(row), "This site has no domain."),
     command(dws("cert", "ls")));
+}
+
+export function rulesCard() {
+  const row = domain => [
+    [text(domain.host), domain.aliases.map(alias => sub(`${alias} (alias)`)), declared(domain)], text(domain.target),
+    domain.rules.length ? el("pre", {class: "preview text", tabindex: "0"}, domain.rules.join("\n")) : "–",
+  ];
+  const list = loader(() => get("domains"), ({domains}) => table(["Domain", "Leads to", "Rules"], domains.map(row), "There are no domains yet."));
+  return card("Domains and rules", null, list, command(dws("domain", "ls")));
 }
 
 async function retry(host) {
@@ -58,15 +67,16 @@ function addDialog(site) {
 }
 
 function removeDialog(host, target, proxies) {
-  const line = () => dws("domain", "rm", host);
+  const asking = consent("allow_public"), line = () => dws("domain", "rm", host, asking.flags());
   openDialog(`Remove ${host}?`, {
     body: [
       el("p", {class: "text"}, `Visitors will no longer reach ${target} on this domain. No files are deleted, and you can add it again.`),
       proxies.length > 0 && message("warn", text(`These proxies and their settings are removed with it: ${proxies.join(", ")}.`)),
+      asking.box,
     ],
     line, submit: "Remove", isDestructive: true,
     run: async () => {
-      await remove("domains", {host});
+      await asking.run(answer => remove("domains", {host, ...answer}));
       refresh();
       notify(`Removed the domain ${host}.`, {line: line()});
     },

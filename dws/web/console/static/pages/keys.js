@@ -5,7 +5,7 @@ import {dws, periodArgument} from "../commands.js";
 import {openDialog} from "../dialog.js";
 import {BUTTONS, DATE, emptyState, loader, table} from "../lists.js";
 import {refresh} from "../routing.js";
-import {actions, button, card, checkbox, command, copyable, el, field, input, message, note, notify, pill, select, sub, text} from "../ui.js";
+import {actions, button, card, checkbox, command, copyable, declared, el, field, input, message, note, notify, pill, select, sub, text} from "../ui.js";
 import {DAY_S, date, period} from "../wording.js";
 import {changesView, hasChanges} from "./key_changes.js";
 import {keyRequestsButton} from "./requests.js";
@@ -17,7 +17,8 @@ const LIFETIMES = [1, 30, 90, 365].map(days => days * DAY_S);
 const THEFT_AGES = [1, 7, 30].map(days => days * DAY_S);
 
 export const grantsText = key =>
-  [...key.admin ? ["admin"] : [], ...Object.keys(GRANTS).flatMap(verb => key[verb].map(prefix => `${verb} ${prefix}`))].join(", ")
+  [...key.admin ? ["admin"] : [], ...Object.keys(GRANTS).flatMap(verb => key[verb].map(prefix => `${verb} ${prefix}`)),
+    ...(key.domains ?? []).map(host => `domain ${host}`), ...(key.upstreams ?? []).map(url => `upstream ${url}`)].join(", ")
   + (key.withheld ? ` (${[...new Set(key.withheld.map(limitText))].join("; ")})` : "");
 
 function limitText({rights: [right], except_in: places}) {
@@ -36,7 +37,7 @@ export function keysCard(session) {
 function row(key, session) {
   const hasExpired = key.expires_at && key.expires_at * 1000 <= Date.now();
   return [
-    [text(key.name), sub(key.id), sub(key.made_by && `made by ${key.made_by}`)],
+    [text(key.name), sub(key.id), sub(key.made_by && `made by ${key.made_by}`), declared(key)],
     key.revoked_at ? pill("revoked", "bad") : hasExpired ? pill("expired", "warn") : pill("valid", "good"),
     text(grantsText(key)), key.expires_at ? date(key.expires_at) : "never", key.last_used_at ? date(key.last_used_at) : "never",
     actions(keyRequestsButton(key), button(key.revoked_at ? "Review" : "Revoke", () => revokeDialog(key, session), key.revoked_at ? "quiet" : "quiet red", key.name)),

@@ -6,7 +6,7 @@ import {consent} from "../consent.js";
 import {openDialog} from "../dialog.js";
 import {BUTTONS, DATE, loader, table} from "../lists.js";
 import {refresh} from "../routing.js";
-import {actions, button, card, checkbox, command, el, field, fill, input, message, note, notify, sub, text} from "../ui.js";
+import {actions, button, card, checkbox, command, declared, el, field, fill, input, message, note, notify, sub, text} from "../ui.js";
 import {date, hasVisitors} from "../wording.js";
 
 const COLUMNS = ["Protects", "User", ["Set", DATE], BUTTONS];
@@ -18,7 +18,7 @@ export function passwordsCard(path, {isSite = false, isProxy = false}) {
   const list = loader(() => get("passwords", {path}), ({passwords, folder, may_change: mayChange}) => {
     fill(controls, mayChange && button("Set password", () => setDialog(path, passwords, {isSite, isProxy, isPrivate: !isProxy && !hasVisitors(folder)})));
     const row = each => [
-      [text(each.previews ? `${each.path} (only previews)` : each.path), each.urls.map(url => sub(url))],
+      [text(each.previews ? `${each.path} (only previews)` : each.path), each.urls.map(url => sub(url)), declared(each)],
       text(each.user ?? "not shown to your key"), each.set_at && date(each.set_at),
       each.user && actions(button("Remove", () => removeDialog(each, passwords), "quiet red", `the password of ${each.user} for ${scopeOf(each)}`)),
     ];

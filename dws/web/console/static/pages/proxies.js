@@ -7,7 +7,7 @@ import {consent} from "../consent.js";
 import {openDialog} from "../dialog.js";
 import {NUMBER, loader, table} from "../lists.js";
 import {hrefOf, navigate} from "../routing.js";
-import {actions, button, card, command, el, field, fill, heading, input, link, notify, pill, select, sub, text} from "../ui.js";
+import {actions, button, card, command, declared, el, field, fill, heading, input, link, notify, pill, select, sub, text} from "../ui.js";
 import {TONES} from "./domains.js";
 import {DEFAULTS, optionsForm} from "./proxy_options.js";
 
@@ -18,7 +18,7 @@ export const statePill = ({state}) => pill(state, STATE_TONES[state]);
 export const upstreamLabel = ({url, host}) => host ? `${url} on ${host}` : url;
 
 const row = proxy => [
-  link(proxy.name, "proxies", {name: proxy.name}),
+  [link(proxy.name, "proxies", {name: proxy.name}), declared(proxy)],
   [statePill(proxy), " ", TONES[proxy.certificate?.state] === "bad" && pill(`certificate ${proxy.certificate.state}`, "bad")],
   proxy.upstreams.map(each => el("div", {}, text(upstreamLabel(each)), sub(each.state !== "up" && `${each.state}${each.text && ": "}${each.text}`))),
   count(proxy.requests), bytes(proxy.sent_bytes),

@@ -6,7 +6,7 @@ import {bytes, count} from "../dashboard/format.js";
 import {NUMBER, loader, table} from "../lists.js";
 import {card, command, el, heading, link, pill, sub, text, warnings} from "../ui.js";
 import {deployZone} from "./deploy.js";
-import {TONES} from "./domains.js";
+import {TONES, rulesCard} from "./domains.js";
 
 const COLUMNS = ["Site", "Domains", ["Release", NUMBER], ["Size", NUMBER], ["Requests", NUMBER], ["Sent", NUMBER]];
 
@@ -28,5 +28,6 @@ export function sitesPage({session, signal}) {
     heading("Sites", {about: "The totals of requests and bytes cover the last 31 days."}),
     card("Sites", null, list, command(dws("sites"))),
     session.deploy_folders.length > 0 && card("Deploy a site", null, deployZone(session, null, signal)),
+    session.is_admin && rulesCard(),
   ];
 }
