@@ -50,6 +50,8 @@ def _config_parser(field: msgspec.structs.FieldInfo) -> Callable[[str], Any]:
         return parse_duration
     if field.type is str:
         return str
+    if field.type is bool:
+        return parse_bool
     is_list = get_origin(field.type) is tuple
 
     def parse(text: str) -> Any:
