@@ -9,26 +9,27 @@ from functools import reduce
 from operator import getitem
 from typing import Any, Final, NamedTuple
 
+from msgspec import Struct
+
 from dws.declared.sections import SECRET_ENV, SECTIONS, Section
-from dws.declared.tables import (
-    BadValue,
-    Place,
-    Table,
-    blaming,
-    check_keys,
-    converted,
-    toml_key,
-    toml_value,
-    values_of,
-)
+from dws.declared.tables import BadValue, Place, Table, blaming, converted, toml_key, toml_value, values_of
 from dws.errors import ConfigError
 from dws.primitives.pasted import checked_text
 
 FILE_MAX_BYTES: Final = 4 << 20
 #: Finding a line parses the file some dozen times, so the errors in a larger file name only the key.
-_SEARCHED_MAX_CHARS: Final = 256 << 10
+_SEARCHED_MAX_CHARS: Final = 128 << 10
 #: The name must fit into the metadata of every record.
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,39}")
+_NAME_RULE: Final = "up to 40 letters, digits and the characters . _ -"
+#: The likely fix for a line that is not TOML.
+_SYNTAX_ADVICE: Final = {
+    "[\u201c\u201d\u2018\u2019]": 'use plain quotes (")',
+    "[\xa0\u200b\ufeff]": "remove the invisible character from this line",
+    r"^[^}]*\{[^}]*$": "a table in braces must end on the same line",
+    r"=\s*(?!true|false)[\w/*]": "put text into quotes",
+    r"^\s*\[[^\"]*[*/]": 'put the name into quotes, as in [domains."*.example.org"]',
+}
 
 
 class Entry(NamedTuple):
@@ -61,23 +62,20 @@ class File(NamedTuple):
     def _line_text(self, place: Place) -> str:
         """Name the first line by whose end the file has a value, or else the table that lacks the value."""
         lines = self.text.split("\n")
-        while place and len(self.text) <= _SEARCHED_MAX_CHARS:
-            index = bisect_left(range(len(lines)), True, key=lambda it: _has(lines, it, place))
-            if index < len(lines):
-                return f", line {index + 1}"
-            place = place[:-1]
+        for each in (place, place[:-1]) if len(self.text) <= _SEARCHED_MAX_CHARS else ():
+            if each and _has(lines, each):
+                return f", line {bisect_left(range(len(lines)), True, key=lambda it: _has(lines[:it], each))}"
         return ""
 
 
-def _has(lines: list[str], index: int, place: Place) -> bool:
-    """Return True if the lines up to `index` have a value at a place. An open list is closed first."""
-    for end in range(index + 1, min(index + 50, len(lines)) + 1):
-        for closing in ("", "\n]", "\n]}]", '"""', "'''"):
-            with suppress(tomllib.TOMLDecodeError):
-                document = tomllib.loads("\n".join(lines[:end]) + closing)
-                with suppress(LookupError, TypeError):
-                    return reduce(getitem, place, document) is not None  # type: ignore[arg-type]
-                return False
+def _has(lines: list[str], place: Place) -> bool:
+    """Return True if the first lines of a file have a value at a place. They may end within a value."""
+    for closing in ("", "\n]", "\n]}]", *(it * 3 + rest for it in "\"'" for rest in ("", "}]"))):
+        with suppress(tomllib.TOMLDecodeError):
+            document: Any = tomllib.loads("\n".join(lines) + closing)
+            with suppress(LookupError, TypeError):
+                return reduce(getitem, place, document) is not None
+            return False
     return True
 
 
@@ -92,36 +90,20 @@ def read_file(data: bytes, source: str) -> File:
     try:
         document = tomllib.loads(file.text)
     except (ValueError, RecursionError) as error:
-        raise ConfigError(
-            f"{source} is not valid TOML: {error}{_syntax_advice(file.text, str(error))}"
-        ) from None
+        advice = _syntax_advice(file.text, str(error))
+        raise ConfigError(f"{source} is not valid TOML: {error}{advice}") from None
     with file.locating():
-        check_keys(document, ["name", *SECTIONS])
+        values_of(Struct, document, dict.fromkeys(["name", *SECTIONS], Any))
         if not (isinstance(name := document.get("name"), str) and _NAME.fullmatch(name)):
-            rule = "of up to 40 letters, digits and the characters . _ -"
-            raise BadValue(f'the file must start with a name {rule}, as in name = "production"', "name")
+            raise BadValue(f'the file must start with a name of {_NAME_RULE}, as in name = "main"', "name")
         entries = (it for key in SECTIONS if key in document for it in _entries(SECTIONS[key], document[key]))
         return file._replace(name=name, entries=tuple(entries))
 
 
 def _syntax_advice(text: str, error: str) -> str:
     found = re.search(r"at line (\d+)", error)
-    line = text.split("\n")[int(found[1]) - 1] if found else ""
-    advice = {
-        "[\u201c\u201d\u2018\u2019]": 'use plain quotes (")',
-        "[\xa0\u200b\ufeff]": "remove the invisible character from this line",
-        r"^[^}]*\{[^}]*$": "a table in braces must end on the same line",
-        r"=\s*(?!true|false)[\w/*]": "put text into quotes",
-        r"^\s*\[[^\"]*[*/]": 'put the name into quotes, as in [domains."*.example.org"]',
-    }
-    return next(
-        (
-            f"; {fix}"
-            for pattern, fix in advice.items()
-            if "overwrite" not in error and re.search(pattern, line)
-        ),
-        "",
-    )
+    line = text.split("\n")[int(found[1]) - 1] if found and "overwrite" not in error else ""
+    return next((f"; {fix}" for pattern, fix in _SYNTAX_ADVICE.items() if re.search(pattern, line[:500])), "")
 
 
 def _entries(section: Section[Any], given: Any) -> Iterator[Entry]:
@@ -134,7 +116,7 @@ def _entries(section: Section[Any], given: Any) -> Iterator[Entry]:
             tables = {(key, index): it for index, it in enumerate(converted(given, list))}
     for place, table in tables.items():
         with blaming(*place):
-            if section.is_named and isinstance(table, dict) and (rest := _rest_of_name(table, key)):
+            if section.is_named and isinstance(table, dict) and (rest := _rest_of_name(table)):
                 raise BadValue(f'a name with dots needs quotes; write [{key}."{place[1]}{rest}"]')
             values = values_of(section.record_type, table, section.extras)
             if not re.fullmatch(r"[A-Za-z_]\w{0,99}", values.get(SECRET_ENV, "_")):
@@ -142,20 +124,18 @@ def _entries(section: Section[Any], given: Any) -> Iterator[Entry]:
         yield Entry(section, str(place[-1]), values, place)
 
 
-def _rest_of_name(table: Table, section: str) -> str:
+def _rest_of_name(table: Table, depth: int = 8) -> str:
     """Return ".example.org" for the tables that TOML makes of `[domains.shop.example.org]`."""
     for key, value in table.items():
-        if isinstance(value, dict) and "headers" not in key and key not in SECTIONS[section].extras:
-            return f".{key}{_rest_of_name(value, section)}"
+        if isinstance(value, dict) and depth and not re.search("_|^(rules|lifecycle|cors|tags)$", key):
+            return f".{key}{_rest_of_name(value, depth - 1)}"
     return ""
 
 
 def file_text(name: str, tables: Iterable[tuple[Section[Any], str, Table]]) -> str:
     """Return the text of a file with these tables, each with its section and name."""
     if not _NAME.fullmatch(name):
-        raise ConfigError(
-            f"invalid name {name[:80]!r}: use up to 40 letters, digits and the characters . _ -"
-        )
+        raise ConfigError(f"invalid name {name[:80]!r}: use {_NAME_RULE}")
     lines = [f"name = {toml_value(name)}"]
     for section, title, table in tables:
         heading = f"{section.key}.{toml_key(title)}" if section.is_named else section.key

@@ -49,7 +49,7 @@ class Change(NamedTuple):
         old = self.old or Bucket(new.name)
         policies = (PublicAccess.of_policy(it) for it in (old, new))
         has_more = any(set(now) - set(before) for before, now in zip(*policies, strict=True))
-        # A new bucket that does not say so is no site only if it has no files.
+        # Unless the file says otherwise, a folder that has files stays a site.
         ends_site = not new.is_site if self.old else new.is_site is False
         return has_more or bool(new.public and not old.public) or bool(old.is_site and ends_site)
 
@@ -62,7 +62,6 @@ class Change(NamedTuple):
             return 3, self.new.host
         if isinstance(self.new, SitePassword):
             return 5 if self.action == "remove" else 2, self.page
-        # A password or a key for a bucket must be newer than the bucket.
         return (4 if self.opens_bucket else 0) if isinstance(self.new, Bucket) else 1, self.page
 
     @property
@@ -116,9 +115,8 @@ def plan(file: File, world: World, marks: dict[str, Mark]) -> list[Change]:
             if name not in declared and (mark.file == file.name or _loses_domain(old, changes)):
                 new = section.removed(world, old)
                 # The mark of a revoked key tells its secret from a new one.
-                changes.append(
-                    Change("remove", section, name, page, old, new, mark if removal_time(new) else Mark(), {})
-                )
+                mark = mark if removal_time(new) else Mark()
+                changes.append(Change("remove", section, name, page, old, new, mark, {}))
     return sorted(changes, key=lambda it: it.order)
 
 
@@ -158,14 +156,8 @@ def _declared(
     if secret:
         digest = hash_password(secret, world.status.cluster + page.encode())[:12]
     elif section.needs_secret and not old and "hash" not in values:
-        advice = (
-            f"set the variable {values[SECRET_ENV]}"
-            if SECRET_ENV in values
-            else f"name its variable in `{SECRET_ENV}`"
-        )
-        raise BadValue(
-            f"the new {section.subject} needs its secret; {advice}", *[SECRET_ENV] * (SECRET_ENV in values)
-        )
+        advice = f"set the variable {values[SECRET_ENV]}" if SECRET_ENV in values else "name its variable"
+        raise BadValue(f"the new {section.subject} needs its secret; {advice}", SECRET_ENV)
     # Whether an alert's URL is valid depends on its other keys.
     if digest == before.secret and (new == old or not isinstance(new, Receiver)):
         secret = ""

@@ -153,11 +153,11 @@ class _Domains(Section[Domain]):
         return record if record.target == old.target else replace(record, created_at=world.now)
 
     def table(self, record: Domain) -> Table:
-        table = table_of(record) | ({"previews": True} if record.is_for_previews else {})
+        table = table_of(record)
         for rule in table.get("rules", ()):
             for key in rule.keys() & _RULE_SECRETS:
                 rule[key] = {name: it if it in PLACEHOLDERS else HIDDEN for name, it in rule[key].items()}
-        return table
+        return table | ({"previews": True} if record.is_for_previews else {})
 
     def removed(self, world: World, record: Domain) -> Domain:
         return replace(record, removed_at=world.now)
@@ -240,7 +240,7 @@ def request_values(world: World, values: Table) -> dict[str, str | None]:
 
 
 class _Buckets(Section[Bucket]):
-    key, subject, record_type, needs_prune = "buckets", "bucket", Bucket, True
+    key, subject, record_type = "buckets", "bucket", Bucket
     extras: ClassVar = {"object_lock": bool, "retention": str, "allow_compliance": bool, "max_retention": str}
     # S3 clients set most of these for their own buckets. The defaults of the others depend on the cluster.
     optional = ("history_s", "versioning", "lifecycle", "is_site", "cors", "tags", *extras)

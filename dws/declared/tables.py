@@ -6,7 +6,7 @@ the end, and its value then has the unit: `quota_bytes` becomes `quota = "50GB"`
 
 import json
 import re
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from datetime import UTC, date, datetime
 from difflib import get_close_matches
@@ -102,14 +102,6 @@ def keys_of(record_type: type[Struct]) -> dict[str, FieldInfo]:
     }
 
 
-def check_keys(table: Table, known: Collection[str]) -> None:
-    """Raise BadValue for the first key that is unknown."""
-    for key in (it for it in table if it not in known):
-        close = get_close_matches(key.lower(), known, 1)
-        advice = f"did you mean `{close[0]}`?" if close else f"the keys here are {', '.join(known)}"
-        raise BadValue(_REFUSED.get(key) or f"unknown key; {advice}", key)
-
-
 def converted(value: object, kind: Any) -> Any:
     """Return a value of the file as the given type. The error never quotes the value."""
     try:
@@ -123,8 +115,12 @@ def converted(value: object, kind: Any) -> Any:
 def values_of(record_type: type[Struct], given: object, extras: Mapping[str, Any]) -> Table:
     """Return a table's values by field name. `extras` has the types of its keys that are no fields."""
     table, keys, values = converted(given, dict), keys_of(record_type), {}
-    check_keys(table, [*keys, *extras])
+    known = keys.keys() | extras.keys()
     for key, value in table.items():
+        if key not in known:
+            close = get_close_matches(key[:80].lower(), known, 1)
+            advice = f"did you mean `{close[0]}`?" if close else f"the keys are {', '.join(sorted(known))}"
+            raise BadValue(_REFUSED.get(key) or f"unknown key; {advice}", key)
         with blaming(key):
             if key in extras:
                 values[key] = converted(value, extras[key])

@@ -20,6 +20,7 @@ from dws.tenancy.records import Rule
 from tests.cluster.sites.test_password_settings import status
 from tests.support.launcher.cluster import new_name
 from tests.support.launcher.launch import launch
+from tests.support.minio_server import S3Server
 
 pytestmark = pytest.mark.slow
 
@@ -88,6 +89,26 @@ def test_file_of_the_guide_applies_from_ci_and_a_second_run_changes_nothing(shar
         assert checked_rules(entry.values["rules"])
 
 
+@pytest.mark.release
+def test_backup_is_set_on_a_host_and_then_passes_in_ci(file, tmp_path):
+    store, directory = S3Server.of(file.cluster, admin=True), tmp_path / "cluster"
+    directory.mkdir()
+    text = f'[backup]\ntarget = "s3://{file.cluster.bucket()}/dws"\nat = "01:30 Europe/Berlin"\n'
+    with launch(directory) as cluster:
+        cluster.command("backup-key")
+        laptop = {"env": cluster.laptop_environment | store.environment, "check": False}
+        assert cluster.command("apply", file.write(text), **laptop).exit_code == exits.NOT_ALLOWED
+        assert "1 added" in cluster.command("apply", file.path, env=store.environment).stdout
+        assert "no changes" in cluster.command("apply", file.path, **laptop).stdout
+        file.path.write_text(f'name = "other"\n{text}')
+        assert "1 marked" in cluster.command("apply", file.path, "--take-over").stdout
+        cluster.command("backup-schedule", "run")
+        file.path.write_text('name = "other"')
+        assert "1 removed" in cluster.command("apply", file.path, "--prune", **laptop).stdout
+        assert "[backup]" not in dws.export(cluster.admin)
+
+
+@pytest.mark.release
 def test_export_of_what_commands_made_only_marks_it(tmp_path):
     with launch(tmp_path) as cluster:
         cluster.admin.create_bucket("www")

@@ -15,12 +15,13 @@ from dws.doctor.alerts.receivers import RECEIVERS_MAX, UNSEALABLE, ReceiverInfo,
 from dws.doctor.alerts.state import AlertState, decode_state
 from dws.doctor.alerts.urls import masked
 from dws.errors import ConfigError, Conflict, IntegrityError, NotConfigured, NotFound, OverBound, TimedOut
-from dws.protocol.messages import ABSENT
+from dws.protocol.messages import ABSENT, Record
 from dws.protocol.names import ALERT_STATE_PAGE, RECEIVER_PAGES
 from dws.sdk.audited import RecordWrite, write_records
 from dws.sdk.calls import ClientCalls
 from dws.tenancy.audit import AuditEntry
 from dws.tenancy.records.alerts import Receiver
+from dws.tenancy.records.marks import mark_in
 
 _Result = TypeVar("_Result")
 
@@ -49,10 +50,10 @@ class DeliveryTest(Struct, frozen=True):
 
 
 class _Slots(NamedTuple):
-    """The receivers in force, and the versions of the stored pages, both by page name."""
+    """The receivers in force, and the stored pages, both by page name."""
 
     receivers: dict[str, Receiver]
-    versions: dict[str, int]
+    pages: dict[str, Record]
 
     def page_of(self, receiver_id: str) -> str:
         for page, receiver in self.receivers.items():
@@ -220,7 +221,7 @@ async def _read_slots(calls: ClientCalls, cluster: bytes = b"") -> _Slots:
     cluster = cluster or (await calls.status()).cluster
     records = [page.record for page in await calls.stat(RECEIVER_PAGES) if page]
     receivers = {it.name: receiver for it in records if (receiver := receiver_of(it, cluster))}
-    return _Slots(receivers, {it.name: it.version for it in records})
+    return _Slots(receivers, {it.name: it for it in records})
 
 
 def _entry(command: str, receiver: Receiver, by: str) -> AuditEntry:
@@ -231,10 +232,12 @@ def _entry(command: str, receiver: Receiver, by: str) -> AuditEntry:
 async def _store(
     calls: ClientCalls, slots: _Slots, changed: Mapping[str, Receiver | None], entry: AuditEntry
 ) -> None:
-    writes = [
-        RecordWrite(page, it, it.extra if it else {}, slots.versions.get(page, ABSENT))
-        for page, it in changed.items()
-    ]
+    writes = []
+    for page, it in changed.items():
+        stored = slots.pages.get(page)
+        write = RecordWrite(page, it, it.extra if it else {}, stored.version if stored else ABSENT)
+        # A test changes nothing that a file declares.
+        writes.append(write._replace(mark=mark_in(stored.extra)) if stored and it and it.test_id else write)
     await write_records(calls, writes, entry)
 
 

@@ -167,3 +167,19 @@ def add_and_remove_proxy(step: Step) -> None:
     assert answer_to(lambda: visit(cluster, bucket, MEMBERS_PAGE)).body.startswith(BACKEND)
     assert not bucket.has_password or is_refused(step, MEMBERS_PAGE), "the proxy bypasses the password"
     cluster.admin.remove_proxy(name)
+
+
+@operation(2, bucket_exists, accepts_uploads)
+def apply_and_prune(step: Step) -> None:
+    """A file adds and removes a domain in any state of the cluster, and leaves all other records alone."""
+    admin, bucket, path = step.cluster.admin, step.bucket, step.cluster.directory / "declared.toml"
+    host, before = f"declared.{bucket.domain}", dws.export(admin)
+    path.write_text(
+        f'name = "pairs"\n[domains."{host}"]\nsite = "{bucket.folder}"\nrules = [{{ block = true }}]'
+    )
+    assert [it.action for it in dws.apply(admin, path, allow_public=True).changes] == ["add"]
+    assert dws.apply(admin, path).changes == () and f'[domains."{host}"]' in dws.export(admin)
+    path.write_text('name = "pairs"')
+    dws.apply(admin, path, prune=True, allow_public=True)
+    # The first domain of a bucket makes it a site.
+    assert dws.export(admin).replace("site = true\n", "") == before.replace("site = true\n", "")
