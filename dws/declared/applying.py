@@ -24,7 +24,7 @@ from dws.declared.review import Review, SealSchedule, Step
 from dws.declared.scope import Scope
 from dws.declared.sections import SECTIONS, World
 from dws.declared.tables import blaming
-from dws.errors import BadRequest, ConfigError, Conflict, ErrorReason
+from dws.errors import BadRequest, Conflict, ErrorReason
 from dws.hazards import Consent, Hazard, Unsafe, unaccepted
 from dws.protocol.messages import Record
 from dws.protocol.names import CONFIG_PREFIX
@@ -113,7 +113,7 @@ async def apply_async(
     Raises ConfigError for an invalid file, and Unsafe for a hazard. Nothing is changed then.
 
     Args:
-        prune: Remove the domains, keys, buckets' settings and backup schedule that the file has dropped.
+        prune: Remove the domains, keys and backup schedule that the file has dropped.
         take_over: Declare records that a file with another name has declared.
         env: The variables with the secrets. The default is the environment.
     """
@@ -132,21 +132,19 @@ def apply(client: Client, path: str | os.PathLike[str], **options: Any) -> Appli
 async def export_async(client: ClientCalls, name: str = "") -> str:
     """Return the cluster's configuration as the text of a file, without secrets, like `dws export`.
 
-    The file leaves out what files with other names declare. `name` defaults to that of the only file
-    that has been applied, or else to "main".
+    With a `name`, the file leaves out what files with other names declare. By default it has everything, and
+    the name of the only file that has been applied, or else "main".
     """
     world, _ = await _read_world(client, {})
     owners = world.config.declared_by
-    if not name and len(names := sorted(set(owners.values()))) > 1:
-        raise ConfigError(f"several files declare this cluster's records; give one name: {', '.join(names)}")
-    name = name or next(iter(owners.values()), "main")
+    names = set(owners.values())
     tables = (
         (section, title, section.table(record))
         for section in SECTIONS.values()
         for title, (page, record) in sorted(records_in_use(world, section).items())
-        if owners.get(page, name) == name
+        if not name or owners.get(page, name) == name
     )
-    return file_text(name, tables)
+    return file_text(name or (names.pop() if len(names) == 1 else "main"), tables)
 
 
 def export(client: Client, name: str = "") -> str:

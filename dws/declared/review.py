@@ -5,6 +5,7 @@ changes will have left, so a password in the file already protects the domain th
 """
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final, NamedTuple, NoReturn
 
 from msgspec.structs import replace
@@ -23,7 +24,7 @@ from dws.sdk import config_calls, password_review, publication
 from dws.sdk.audited import RecordWrite, check_gateways_serve
 from dws.sdk.calls import ClientCalls
 from dws.sdk.internals import Internals
-from dws.sdk.password_calls import new_hash
+from dws.sdk.password_calls import new_hash, password_detail
 from dws.sdk.proxy_calls import ProxyCalls
 from dws.tenancy import bucket_history, passwords
 from dws.tenancy.audit import AuditEntry
@@ -31,23 +32,12 @@ from dws.tenancy.bucket_history import HistoryChange
 from dws.tenancy.config import ClusterConfig, top_folder
 from dws.tenancy.history import history_of
 from dws.tenancy.proxy_domains import covers_proxy, domain_for
-from dws.tenancy.records import (
-    BY_ADMIN,
-    ROOT,
-    AccessKey,
-    Bucket,
-    Domain,
-    Proxy,
-    Setting,
-    SitePassword,
-    extra_of,
-    page_of,
-)
+from dws.tenancy.records import BY_ADMIN, ROOT, AccessKey, Bucket, Domain, Proxy, Setting, SitePassword
 from dws.tenancy.records.alerts import Receiver
 from dws.tenancy.records.backup_schedule import BackupSchedule
 from dws.tenancy.records.domains import split_domain
 from dws.tenancy.records.marks import Mark, mark_in, with_mark
-from dws.tenancy.records.registry import unstored_page
+from dws.tenancy.records.registry import extra_of, page_of, setting_of, unstored_page
 
 #: Returns the content of a schedule's page, and its hazards. It needs the cluster's key file.
 SealSchedule = Callable[[BackupSchedule], tuple[bytes, list[Hazard]]]
@@ -80,11 +70,12 @@ class Review(config_calls.ConfigCalls, ProxyCalls):
     ) -> None:  # fmt: skip
         super().__init__(client.internal.runner, timeout_s=client.timeout_s)
         self._world, self._by, self._seal_schedule = world, by, seal_schedule
-        self._stored = {it.name: it for it in pages}
-        self._staged, self._config, self._version = dict(self._stored), world.config, _STAGED
+        self._pages = {it.name: it for it in pages}
+        self._staged, self._config, self._version = dict(self._pages), world.config, _STAGED
         self._is_stale = True
-        logins = (it.new for it in changes if isinstance(it.new, SitePassword))
-        self._protected = {it.prefix for it in logins if not it.removed_at}
+        declared = {it: world.config.records.get(it) for it in world.config.declared_by}
+        logins = (declared | {it.page: it.new for it in changes}).values()
+        self._protected = {it.prefix for it in logins if isinstance(it, SitePassword) and not it.removed_at}
         self._written = {it.page for it in changes}
         """The pages that the plan writes. Each is written only once."""
         self._extra: list[Setting] = []
@@ -115,9 +106,9 @@ class Review(config_calls.ConfigCalls, ProxyCalls):
         content, hazards, self._extra = b"", list[Hazard](), []
         if change.action != "mark":
             change, content, hazards = await self._completed(change)
-        if change.new and not content and (stored := self._stored.get(change.page)) and stored.size:
-            # A proxy keeps its error page, and the backup schedule its credentials.
-            content = await self.get(change.page) if change.old and change.action != "remove" else b""
+        # A proxy keeps its error page, and the backup schedule its credentials.
+        if change.action in ("change", "mark") and not content and self._pages[change.page].size:
+            content = await self.get(change.page)
         extra = extra_of(change.new) if change.new else {}
         writes = [RecordWrite(change.page, change.new, extra, ABSENT, content, change.mark)]
         others = (it for it in self._extra if page_of(it) not in self._written)
@@ -136,7 +127,7 @@ class Review(config_calls.ConfigCalls, ProxyCalls):
             stand_in = unstored_page(page, pack_extra(with_mark(extra, write.mark or Mark())))
             self._staged[page] = replace(stand_in, version=self._version)
         self._written.add(write.page)
-        return write._replace(version=stored.version) if (stored := self._stored.get(write.page)) else write
+        return write._replace(version=stored.version) if (stored := self._pages.get(write.page)) else write
 
     async def _completed(self, change: Change) -> tuple[Change, bytes, list[Hazard]]:
         new, content, hazards = change.new, b"", list[Hazard]()
@@ -149,17 +140,15 @@ class Review(config_calls.ConfigCalls, ProxyCalls):
                 new, hazards = await self._proxy(change)
             case AccessKey() if not new.revoked_at:
                 new, hazards = await self._key(change)
+            case SitePassword() if new.removed_at:
+                hazards = await self._password_removal(new)
             case SitePassword():
-                new, hazards = await (
-                    self._password_removal(new) if new.removed_at else self._password(change)
-                )
+                new, hazards = await self._password(change)
             case Receiver() if change.secret:
                 new = await self._receiver(change)
             case BackupSchedule():
                 if self._seal_schedule is None:
-                    raise NotAllowed(
-                        "a change of [backup] needs the cluster's key file; run `dws apply` on a host"
-                    )
+                    raise NotAllowed("[backup] needs the cluster's key file; run `dws apply` on a host")
                 new = replace(new, set_at=self._world.now)
                 content, hazards = self._seal_schedule(new)
         return change._replace(new=new), content, hazards
@@ -167,7 +156,7 @@ class Review(config_calls.ConfigCalls, ProxyCalls):
     async def _bucket(self, change: Change) -> tuple[Bucket, list[Hazard]]:
         before, name, world, new = self.config.buckets, change.name, self._world, change.new
         if change.old is None and name != ROOT:
-            version = stored.version if (stored := self._stored.get(change.page)) else ABSENT
+            version = stored.version if (stored := self._pages.get(change.page)) else ABSENT
             start, _ = await self._new_bucket(name, before.get(name), version, BY_ADMIN)
             if "history_s" not in change.values:
                 default_s = await self._new_history_s(name, history_of(before, name).keep_s, True)
@@ -184,6 +173,8 @@ class Review(config_calls.ConfigCalls, ProxyCalls):
 
     async def _domain(self, old: Domain | None, new: Domain) -> list[Hazard]:
         config, hazards = self.config, list[Hazard]()
+        if new.needs_0_8:
+            check_gateways_serve(self._world.status, "a domain's rules, aliases and listings")
         for name in {new.host, *new.aliases}.difference((old.host, *old.aliases) if old else ()):
             config_calls.check_unreserved(name, self._world.status)
         if old is None or old.target != new.target:
@@ -209,16 +200,17 @@ class Review(config_calls.ConfigCalls, ProxyCalls):
         return proxy, await publication.root_proxy_hazards(self, self.config, domain)
 
     async def _key(self, change: Change) -> tuple[AccessKey, list[Hazard]]:
-        key, stored = change.new, self._stored.get(change.page)
+        key, stored = change.new, self._pages.get(change.page)
         if change.old:
             key = config_calls.reissued(change.old, key, self.config, self._world.now)
         if change.secret:
             _, _, sealed, sealed_for = await config_calls.sealed_credentials(self, (key.id, change.secret))
             key = replace(key, sealed_secret=sealed, sealed_for=sealed_for, made_by="", made_by_id="")
             key = await config_calls.with_maker(self, key, self._by)
-        if stored and not change.old and mark_in(stored.extra).secret in (b"", change.mark.secret):
+        is_revived = stored and not change.old and getattr(setting_of(stored), "id", "") == key.id
+        if is_revived and stored and mark_in(stored.extra).secret in (b"", change.mark.secret):
             text = f"the access key {key.name} was revoked, and could come back with the same secret"
-            return key, [exposure(text, "give it a new secret, or remove it from the file")]
+            return key, [exposure(text, "give it another `id` and a new secret")]
         return key, []
 
     async def _password(self, change: Change) -> tuple[SitePassword, list[Hazard]]:
@@ -231,10 +223,7 @@ class Review(config_calls.ConfigCalls, ProxyCalls):
         if passwords.is_folder_prefix(prefix) and (prefix, record.previews) not in config.passwords:
             meant = await password_review.meant_prefix(self, config, prefix)
             # A folder that the file publishes or creates is no typo, even while it is empty.
-            if prefix.count("/") == 2 and (
-                top_folder(prefix) in config.buckets
-                or top_folder(prefix) in self._world.config.domains_by_folder
-            ):
+            if prefix[1:-1] in config.buckets.keys() | self._world.config.domains_by_folder.keys():
                 meant = prefix
             hazards = await password_review.new_password_hazards(self, config, prefix, meant, record.previews)
         if not record.previews and (prefix, False) not in config.passwords:
@@ -242,12 +231,12 @@ class Review(config_calls.ConfigCalls, ProxyCalls):
             hazards += first_password_hazards(planned, prefix, record.user)
         return replace(record, set_at=password_review.password_time(config, prefix)), hazards
 
-    async def _password_removal(self, record: SitePassword) -> tuple[SitePassword, list[Hazard]]:
+    async def _password_removal(self, record: SitePassword) -> list[Hazard]:
         config, prefix = self.config, record.prefix
         after = config.changed(passwords=dict(config.passwords))
         setting = after.passwords.pop((prefix, record.previews), None)
         if setting is None or len(setting.users) > 1:
-            return record, []
+            return []
         is_folder, apps = passwords.is_folder_prefix(prefix), await self.internal.app_paths("")
         if is_folder:
             is_served = bool(public_prefixes(after, prefix[:-1])) or covers_proxy(after, prefix)
@@ -261,16 +250,15 @@ class Review(config_calls.ConfigCalls, ProxyCalls):
         if is_folder and not record.previews:
             hazards += await publication.password_removal_hazards(self, after, prefix)
             hazards += await password_review.doubling_hazards(self, config, after, prefix) if outer else []
-        return record, hazards
+        return hazards
 
     async def _receiver(self, change: Change) -> Receiver:
         from dws.doctor.alerts import control, urls  # imported late, because few runs change an alert
 
-        url = await self._runner.offload(
-            lambda: urls.checked_url(change.secret, is_heartbeat=change.new.is_heartbeat)
-        )
-        sealed, public_key = await control.seal_url(self, url), await self.internal.cluster_public_key()
         receiver: Receiver = change.new
+        check = partial(urls.checked_url, change.secret, is_heartbeat=receiver.is_heartbeat)
+        url = await self._runner.offload(check)
+        sealed, public_key = await control.seal_url(self, url), await self.internal.cluster_public_key()
         return replace(
             receiver, shown=urls.masked(url), sealed=sealed, sealed_for=(public_key or b"").decode(),
             digest=change.mark.secret.hex(),
@@ -298,9 +286,5 @@ class Review(config_calls.ConfigCalls, ProxyCalls):
             case SitePassword():
                 verb, target = "rm" if record.removed_at else "set", passwords.shown_prefix(record.prefix)
                 is_first = verb == "set" and (record.prefix, record.previews) not in self.config.passwords
-                detail = (
-                    passwords.FIRST_MARK * is_first
-                    + f"user {record.user}"
-                    + ", previews only" * record.previews
-                )
+                detail = passwords.FIRST_MARK * is_first + password_detail(record.user, record.previews)
         return AuditEntry(self._world.now, self._by, f"{subject} {verb}", target, detail)

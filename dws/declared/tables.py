@@ -18,7 +18,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import FieldInfo, fields
 
-from dws.errors import BadName, BadRequest, ConfigError, ErrorReason, Refused
+from dws.errors import BadName, BadRequest, ConfigError, ErrorReason, NotAllowed, Refused
 from dws.primitives.units import is_off, parse_duration, parse_history, parse_period, parse_size
 from dws.routing.validation import RuleError
 from dws.tenancy.records import FOREVER
@@ -79,7 +79,7 @@ def blaming(*place: str | int) -> Iterator[None]:
     except RuleError as error:
         raise BadValue(error.problem, *place, "rules", error.index, error.key) from None
     except (ValueError, BadName, BadRequest, ConfigError, Refused) as error:
-        if isinstance(error, Refused) and error.reason == ErrorReason.OLD_NODE:
+        if isinstance(error, NotAllowed) or getattr(error, "reason", "") == ErrorReason.OLD_NODE:
             raise
         # The commands share these validations, so a message may name a flag outside of a quoted command.
         text = re.sub(r"`.*?`|--([a-z-]+)", lambda it: _as_key(it[1]) if it[1] else it[0], str(error))

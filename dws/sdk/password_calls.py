@@ -70,7 +70,9 @@ class PasswordCalls(ClientCalls):
         _, version = await self.internal.setting(page_of(record), SitePassword)
         mark = "" if (prefix, record.previews) in config.passwords else passwords.FIRST_MARK
         info = PasswordInfo.of(record, config)
-        entry = AuditEntry(record.set_at, by, "password set", info.prefix, mark + _detail(user, previews))
+        entry = AuditEntry(
+            record.set_at, by, "password set", info.prefix, mark + password_detail(user, previews)
+        )
         await write_records(self, [RecordWrite.of(record, version)], entry)
         await require_in_force(self._runner)
         return info
@@ -95,7 +97,7 @@ class PasswordCalls(ClientCalls):
         pages = {it.name: it for it in await self.internal.records(CONFIG_PREFIX)}
         config = ClusterConfig(pages.values())
         shown = passwords.shown_prefix(prefix := resolved_prefix(config, prefix, is_removal=True))
-        entry = AuditEntry(time.time(), by, "password rm", shown, _detail(user, previews))
+        entry = AuditEntry(time.time(), by, "password rm", shown, password_detail(user, previews))
         in_scope = [
             it for it in passwords.password_infos(config) if (it.prefix, it.previews) == (shown, previews)
         ]
@@ -130,5 +132,5 @@ def new_hash(password: str) -> str:
     return passwords.hash_of(SitePassword("", "", salt=salt, scrypt=hashed))
 
 
-def _detail(user: str | None, previews: bool) -> str:
+def password_detail(user: str | None, previews: bool) -> str:
     return ("all users" if user is None else f"user {user}") + (", previews only" if previews else "")

@@ -30,9 +30,7 @@ Examples:
 )
 @click.argument("path", metavar="FILE", type=PATH_TEXT)
 @prompts.dry_run_option
-@click.option(
-    "--prune", is_flag=True, help="Also remove the domains, keys and buckets that the file has dropped."
-)
+@click.option("--prune", is_flag=True, help="Also remove the domains and keys that the file has dropped.")
 @click.option("--take-over", is_flag=True, help="Declare records that a file with another name has declared.")
 @prompts.allow_public_option
 @prompts.allow_secret_option
@@ -80,7 +78,7 @@ def _text(applied: "Applied") -> str:
 @click.command(epilog="\b\nExamples:\n  dws export > cluster.toml\n")
 @click.option(
     "--name", default="",
-    help="The file's name. What other files declare is left out.  [default: the applied file's, or main]",
+    help="Give the file this name, and leave out what files with other names declare.",
 )  # fmt: skip
 @client_options
 @pass_session
