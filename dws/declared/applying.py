@@ -236,14 +236,14 @@ async def _reviewed(
 ) -> tuple[list[Step], list[Hazard]]:
     """Return the steps of the plan, and the hazards that the caller has not accepted."""
     before, marks = world.config, {it.name: mark_in(it.extra) for it in pages}
-    if scope := options.key and Scope(options.key, before):
+    if (scope := Scope(options.key, before) if options.key else None) is not None:
         scope.check_names(file)
         # Others may use the same file name, and what they declare must not count as dropped.
         marks = {page: marks[page] for page in scope.pages()}
     changes = await client.internal.runner.offload(plan, file, world, marks)
     if await client.internal.identity():  # an access key may not even mark the schedule
         changes = [it for it in changes if (it.page, it.action) != (SCHEDULE_PAGE, "mark")]
-    if scope:
+    if scope is not None:
         await scope.check_changes(client, changes)
     hazards = unaccepted(_ownership_hazards(file.name, before, changes), options.consent)
     review, steps = Review(client, world, pages, changes, options.by, options.seal_schedule), []
