@@ -88,7 +88,6 @@ class LoginService(BaseHTTPRequestHandler):
 def serving(handler):
     with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
         server.questions, server.url = [], f"http://127.0.0.1:{server.server_port}"
-        server.handle_error = lambda *_: None  # the gateway drops connections on purpose
         Thread(target=server.serve_forever, args=[0.02], daemon=True).start()
         try:
             yield server
