@@ -82,6 +82,11 @@ def restricts(guards: Iterable[Guard]) -> bool:
     return any(type(it) is not RateLimit for it in guards)
 
 
+def identifies(guards: Iterable[Guard]) -> bool:
+    """Return True if only certain visitors pass, so that another site could abuse a visitor's browser."""
+    return restricts(it for it in guards if type(it) is not AddressList or it.allowed is not None)
+
+
 def _in_order(*guards: Guard) -> tuple[Guard, ...]:
     return tuple(sorted(guards, key=lambda it: _STAGES.get(type(it), 0)))
 

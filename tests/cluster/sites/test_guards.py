@@ -97,7 +97,12 @@ def serving(handler):
 
 def send(url, method, target, headers, source="127.0.0.1"):
     with closing(HTTPConnection(urlsplit(url).netloc, None, WITHIN_S, (source, 0))) as connection:
-        connection.request(method, target, b"body" if method == "PUT" else None, {"Host": HOST} | headers)
+        connection.request(
+            method,
+            target,
+            bytes(MIB // 2) if method == "PUT" and "session" in str(headers) else None,
+            {"Host": HOST} | headers,
+        )
         response = connection.getresponse()
         return Answer(response.status, response.headers, response.read())
 
@@ -151,6 +156,10 @@ def test_address_lists_guard_every_action_and_believe_only_trusted_proxies(shop)
     assert statuses(shop, {"X-Forwarded-For": "127.0.0.1"}, "127.0.0.4") == {403}
     assert statuses(shop, {"X-Forwarded-For": "127.0.0.1, 192.0.2.1"}, "127.0.0.9") == {403}
     assert "require an address in 127.0.0.0/30" in shop.cluster.command("why", f"{HOST}/f").stdout
+    from_elsewhere = UPGRADE | {"Origin": "https://other.test"}
+    assert shop.visit("/api/", from_elsewhere).status == 403
+    shop.guard(Rule(deny=("127.0.0.2",)))
+    assert shop.visit("/api/", from_elsewhere).status == 101
 
 
 def test_rate_limit_counts_every_action_for_each_address_and_leaves_pages_public(shop):
@@ -174,7 +183,7 @@ def test_login_guards_every_action_and_sends_browsers_to_sign_in(shop):
     for method, target, own, _ in REQUESTS:
         assert shop.visit(target, own | SESSION, method).headers.get_all("set-cookie") == ["a=1", "b=2"]
     assert json.loads(shop.visit("/api/", SESSION).body)["headers"]["x-forwarded-user"] == "ann"
-    assert shop.visit("/api/", SESSION, "PUT").body == b"body"
+    assert shop.visit("/api/", SESSION, "PUT").body == bytes(MIB // 2)
     assert shop.visit("/api/", SESSION | UPGRADE | {"Origin": "https://other.test"}).status == 403
     assert f"ask the login service at {url}" in shop.cluster.command("why", f"{HOST}/f").stdout
 

@@ -91,7 +91,9 @@ def test_site_and_application_are_behind_oauth2_proxy(tmp_path, hosts):
         (tmp_path / "dws.toml").write_text('name = "test"\n' + re.sub("(?=proxy =|forward_auth =)", on, text))
         cluster.admin.create_bucket("wiki", public=False)
         cluster.admin.put({"/wiki/page.html": b"<title>Page</title><script src=a.js></script>"})
-        cluster.admin.put({"/wiki/index.html": b"Home", "/wiki/a.js": b"document.title += ' with its script'"})
+        cluster.admin.put(
+            {"/wiki/index.html": b"Home", "/wiki/a.js": b"document.title += ' with its script'"}
+        )
         cluster.command("apply", tmp_path / "dws.toml")
         for host in cluster.hosts:
             until(lambda it=host: send(it.url, "GET", "/a.js", {"Host": HOST}).status == 401, "oauth2-proxy")

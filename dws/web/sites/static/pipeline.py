@@ -34,6 +34,7 @@ from dws.protocol.error_table import FAILED_READ_STATUS
 from dws.protocol.public_names import is_local_name
 from dws.protocol.releases import DEPLOY, Release, state_name
 from dws.protocol.urls import STATE, is_content, is_reserved, is_rules_file, normalize_path
+from dws.routing.guards import identifies
 from dws.routing.table import RouteTable
 from dws.runtime.log_format import LimitedLog
 from dws.tenancy.history import folder_of
@@ -340,7 +341,7 @@ class Pipeline:
                     guards, copied = route.guards, rules.copied_headers
                     vouched = await self.guards.check(request, guards, host, copied) if guards else None
                     if fields.upgrade:
-                        self._check_websocket(request, table, route, path)
+                        self._check_websocket(request, table, key, route)
                     target = route.target
                     if type(target) is PageTarget:
                         redirector = self._redirector if target.may_redirect else None
@@ -455,9 +456,10 @@ class Pipeline:
             route.lookups, site_files, _SITE_FILES_STALE_S
         )
 
-    def _check_websocket(self, request: Exchange, table: RouteTable, route: Route, path: str) -> None:
+    def _check_websocket(self, request: Exchange, table: RouteTable, key: RouteKey, route: Route) -> None:
         """Refuse another site's WebSocket to private content. Browsers would send the cached password."""
-        if route.is_private or (table.has_folder and self.resolver.is_private(table.root + path)):
+        is_private = route.is_private and (table.preview or key.is_previewing or identifies(route.guards))
+        if is_private or (table.has_folder and self.resolver.is_private(table.root + key.path)):
             if is_websocket_upgrade(request):
                 self._permission.check_origin(request, table.host)
 
