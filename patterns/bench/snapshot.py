@@ -187,7 +187,7 @@ def compare_updates(interface: str, *, is_durable: bool) -> None:
         position_file = [f"{parent.directory}/seen"] if is_durable else []
         parent.start("subscribe", "ours", done, interface, publisher.endpoint, *position_file)
         parent.start("subscribe_to_redis", "theirs", done, port, *position_file)
-        reports.recv()  # Redis delivers only to a subscriber that is already there
+        runner.run(asyncio.to_thread(reports.recv))  # Redis delivers only to a subscriber that is there
         for size in BATCHES:
             peer, pattern = batch_of(send_to_redis, size), batch_of(partial(publisher.publish, "t"), size)
             title = f"{interface}, {'durable' if is_durable else 'in memory'}, {size:,} bytes"

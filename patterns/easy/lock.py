@@ -374,6 +374,13 @@ class _Connection:
         self.work = work = _LocksIO(endpoint)
         self.loop = AsyncioLoop(work, keys=keys) if is_async else ThreadLoop(work, "Lock", keys=keys)
         self.loop.close_with(self)
+        self._linger_at = 0.0
+
+    def linger_in_asyncio(self) -> None:
+        """Stay open for a while. The asyncio loop keeps the reference, so it ends with that loop."""
+        if (now := time.monotonic()) >= self._linger_at:
+            self._linger_at = now + _LINGER_S / 2
+            asyncio.get_running_loop().call_later(_LINGER_S, id, self)
 
 
 _connections: Final[WeakValueDictionary[object, _Connection]] = WeakValueDictionary()
@@ -489,10 +496,7 @@ class AsyncLock:
         """Wait for the lock and return its fencing token. See `Lock.acquire`."""
         timeout_s = self._timeout_s if timeout_s is None else _timeout(timeout_s)
         if self._connection is None and not self._claim.is_closed:
-            loop = asyncio.get_running_loop()
-            self._connection = _connection_for(self._endpoint, self._keys, loop)
-            # The asyncio loop keeps this reference, so that no connection lingers after the loop's end.
-            loop.call_later(_LINGER_S, id, self._connection)
+            self._connection = _connection_for(self._endpoint, self._keys, asyncio.get_running_loop())
         connection = _if_open(self._connection)
         if not timeout_s and self._local_lock.locked():
             raise _not_acquired(self._name, timeout_s, "another task of this process holds it")
@@ -536,6 +540,7 @@ class AsyncLock:
             self._local_lock.release()
             with suppress(RuntimeError, WrongServer):  # the loop has already ended
                 connection.loop.do(lambda: connection.work.release(self._claim, Future()))
+                connection.linger_in_asyncio()
             raise
 
     async def _release(self) -> bool:
@@ -545,6 +550,7 @@ class AsyncLock:
         try:
             connection = _if_open(self._connection)
             connection.loop.do(lambda: connection.work.release(self._claim, released))
+            connection.linger_in_asyncio()
             return await released
         finally:
             self._local_lock.release()
