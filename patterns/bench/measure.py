@@ -11,6 +11,7 @@ import statistics
 import sys
 import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, Final
 
 from patterns.demos.processes import DemoStuck, Parent
@@ -77,11 +78,11 @@ def has_redis() -> bool:
     return peer_module("redis") is not None
 
 
-def start_redis(parent: Parent, directory: str | None = None) -> int:
+def start_redis(parent: Parent, directory: Path | None = None) -> int:
     """Start Redis and return its port. With a directory, Redis syncs each write before it replies."""
     port, options = free_port(), ["--bind", "127.0.0.1", "--save", "", "--logfile", "/dev/null"]
     if directory is not None:
-        options += "--dir", directory, "--appendonly", "yes", "--appendfsync", "always"
+        options += "--dir", str(directory), "--appendonly", "yes", "--appendfsync", "always"
         options += "--auto-aof-rewrite-percentage", "0"
     parent.start_program("redis", "redis-server", "--port", port, *options)
     for _ in range(600):

@@ -67,7 +67,7 @@ _MARGIN_S: Final = 1.0
 _RETRY_S: Final = 0.5
 #: How long a release waits for the server's acknowledgement.
 _RELEASE_S: Final = 2.0
-#: How long an acquisition without a timeout waits for a connection and the server's answer.
+#: How long an acquisition with a timeout of 0 waits for a connection and the server's answer.
 _TRY_S: Final = 5.0
 #: The interval between checks of all leases, so that the cost of a message does not depend on their number.
 _CHECK_S: Final = 0.05
