@@ -50,6 +50,37 @@ $ python steady.py work &
 $ python steady.py
 8530
 """
+# Nor has it a program for a named job that is not periodic.
+PROGRAMS["named.py"] = """\
+import sys
+
+from patterns.easy import JobQueue, Producer, Worker
+
+QUEUE = "tcp://127.0.0.1:5624"
+worker = Worker(QUEUE)
+
+
+@worker.task
+def report(day: str) -> str:
+    print("making the report")
+    return f"the report of {day} is ready"
+
+
+match sys.argv[1:]:
+    case ["queue"]:
+        JobQueue(QUEUE, "named.sqlite").run()
+    case [day]:
+        with worker, Producer(QUEUE) as producer:
+            print(producer.submit_as(f"report {day}", report, day).result())
+"""
+SESSIONS["named.py"] = """\
+$ python named.py queue &
+$ python named.py 2030-01-31
+making the report
+the report of 2030-01-31 is ready
+$ python named.py 2030-01-31
+the report of 2030-01-31 is ready
+"""
 LINES_MAX = 30
 #: Programs whose figures are others each time.
 VARYING = ("send.py", "ticker.py")
@@ -293,18 +324,18 @@ def test_all_pictures_are_resized_when_each_process_is_killed_in_turn(reader: Re
 
 
 @pytest.mark.slow
-def test_nightly_job_completes_once_when_a_host_and_the_queue_are_killed(reader: Reader) -> None:
-    reader.save("nightly.py", ('print("making', HELD + 'print("making'))
-    queue = reader.start("python nightly.py queue")
-    hosts = {host.pid: host for host in (reader.start("python nightly.py Monday") for _ in range(3))}
+def test_named_job_completes_once_when_a_host_and_the_queue_are_killed(reader: Reader) -> None:
+    reader.save("named.py", ('print("making', HELD + 'print("making'))
+    queue = reader.start("python named.py queue")
+    hosts = {host.pid: host for host in (reader.start("python named.py Monday") for _ in range(3))}
     until(lambda: reader.lines("begun"), "a host has begun")
     reader.kill(hosts.pop(int((reader.place / "begun").read_text("utf-8"))))
     (reader.place / "go").touch()
     made = "the report of Monday is ready\n"
     assert sorted(map(reader.finish, hosts.values())) == [f"making the report\n{made}", made]
     reader.kill(queue)
-    reader.start("python nightly.py queue")
-    assert reader.finish(reader.start("python nightly.py Monday")) == made
+    reader.start("python named.py queue")
+    assert reader.finish(reader.start("python named.py Monday")) == made
 
 
 @pytest.mark.slow
