@@ -40,7 +40,7 @@ from typing import Final, NamedTuple
 from patterns import heartbeat
 from patterns.easy.capacity import Capacity
 from patterns.easy.outcomes import CANCELLED, RESULTS_MAX_BYTES, Finished, Outcomes, is_failure
-from patterns.easy.values import is_error, is_given_up, method_of, pack, pack_error, pack_failure
+from patterns.easy.values import first_part, is_error, is_given_up, method_of, pack_error, pack_failure
 from patterns.errors import LocalError
 
 #: Workers that start together, or reconnect to a restarted queue, arrive within this time of each other.
@@ -291,6 +291,10 @@ class Backlog:
             return False
         return self._capacity.has_room(task, is_delayed=is_delayed, may_overflow=may_overflow)
 
+    def has_queued_jobs(self) -> bool:
+        """Return True if any job is due and waits for a worker."""
+        return any(self._waiting.values())
+
     def outcome(self, job: bytes) -> bytes | None:
         return finished.outcome if (finished := self._outcomes.get(job)) else None
 
@@ -354,13 +358,14 @@ class Backlog:
         """
         if not self.accepts(job, may_replace=may_replace):
             return []
-        if not self.has_room(parent, method_of(call), is_delayed=delay_s > 0):
-            raise self._full()
         replaced = self._jobs.get(job) or self._outcomes.get(job)
+        each = _Job(_hashed_id(replaced.run) if replaced else job, call, tries, time_limit_s, schedule)
+        if not self.has_room(parent, each.task, is_delayed=delay_s > 0):
+            raise self._full()
         if isinstance(replaced, _Job) and replaced.schedule == schedule:
             delay_s = self._timers[job] - now  # a submission just at that time must not skip or repeat it
-        self.discard(job)
-        each = _Job(_hashed_id(replaced.run) if replaced else job, call, tries, time_limit_s, schedule)
+        if replaced:
+            self.discard(job)
         if parent in self._runs:
             each.parent = parent
             self._jobs[self._runs[parent]].subjobs += 1
@@ -519,7 +524,7 @@ class Backlog:
 
     def _split(self, call: bytes) -> tuple[bytes, int]:
         """Return the part of a call that stays in memory, and the size of the rest."""
-        kept = pack([method_of(call)]) if self._has_file and call else call
+        kept = first_part(call) if self._has_file else call
         return kept, len(call) - len(kept)
 
     def _insert(self, job: bytes, each: _Job, now: float, delay_s: float, *, is_held: bool) -> None:
@@ -690,7 +695,7 @@ class Backlog:
             self._workers[name].requests -= 1
             self._workers[name].turn = next(self._turns)
             given.append(Give(name, self._jobs[job].run, self._jobs[job].call))
-        if self._check_at is None and any(self._waiting.values()):
+        if self._check_at is None and self.has_queued_jobs():
             self._check_at = now + LOOK_S
         return given
 

@@ -126,6 +126,7 @@ class JobsFile(_File):
     application_id = 0x4A6F6273
 
     def _open(self, path: str | Path) -> None:
+        self._database.execute("PRAGMA page_size = 8192")  # saves system calls for large jobs
         super()._open(path)
         # Files from older releases lack these columns. Those releases ignore them once they are added.
         existing = self._database.execute("SELECT name FROM pragma_table_info('jobs')").fetchall()

@@ -35,6 +35,7 @@ _ERROR: Final = _PART.pack(_JSON, 7) + b'"error"'
 _BUFFERS: Final = (bytes, bytearray, memoryview)
 _to_json: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
 _decode_prefix: Final = json.JSONDecoder().raw_decode
+_ESCAPED: Final = ('"', "\\", *map(chr, range(32)))
 
 
 class HandlerError(Exception):
@@ -74,6 +75,11 @@ class Split(bytes):
         return frame
 
 
+def _is_plain(text: str) -> bool:
+    """Return True if JSON holds this text unchanged, like Base64. This is far faster than encoding it."""
+    return text.isascii() and not any(char in text for char in _ESCAPED)
+
+
 def pack(values: Iterable[object], *, may_split: bool = False) -> bytes:
     """Encode values as a frame. Raises TypeError for an unsupported type, ValueError if it is too large."""
     parts: list[bytes] = []
@@ -82,6 +88,8 @@ def pack(values: Iterable[object], *, may_split: bool = False) -> bytes:
             kind, content = _BYTES, bytes(value)
         elif value.__class__ is list and not value:  # the usual keyword names, for which the encoder is slow
             kind, content = _JSON, b"[]"
+        elif type(value) is str and len(value) >= _TAIL_MIN_BYTES and _is_plain(value):
+            kind, content = _JSON, f'"{value}"'.encode()
         else:
             try:
                 # UTF-8 has no lone surrogates, and Python's escape for one is also JSON's.
@@ -145,10 +153,15 @@ def unpack_call(frame: bytes | memoryview) -> Call:
     raise RemoteError("malformed call: expected a method name and arguments")
 
 
+def first_part(frame: bytes | memoryview) -> bytes:
+    """Return the start of a frame, up to the end of its first value."""
+    size = _PART.unpack_from(frame)[1] if len(frame) >= _PART.size else 0
+    return bytes(frame[: _PART.size + size])
+
+
 def first_value(frame: bytes | memoryview) -> list[Any]:
     """Decode only the first value of a frame, because the others may be large. An empty frame has none."""
-    size = _PART.unpack_from(frame)[1] if len(frame) >= _PART.size else 0
-    return unpack(frame[: _PART.size + size])
+    return unpack(first_part(frame))
 
 
 def method_of(call: bytes) -> str:

@@ -2,6 +2,9 @@
 
 The changes of one loop iteration share a commit, and their replies wait for it. If the commit fails, the new
 jobs are refused. The other changes are written later, and the queue keeps running the jobs that it has.
+
+Waking a process costs more than a small job. While submissions keep coming and workers are free, the queue
+therefore acknowledges each one at once, and sends assignments and results in batches.
 """
 
 import logging
@@ -11,7 +14,6 @@ from collections import deque
 from collections.abc import Callable, Container, Iterable, Iterator
 from functools import lru_cache, partial
 from itertools import chain, islice
-from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -43,7 +45,7 @@ from patterns.easy.loops import Loop, earliest
 from patterns.easy.outcomes import CANCELLED, RESULTS_MAX_BYTES, Finished
 from patterns.easy.servers import Server
 from patterns.easy.values import method_of, pack, pack_error, unpack
-from patterns.errors import RemoteError
+from patterns.errors import LocalError, RemoteError
 
 if TYPE_CHECKING:
     from patterns.easy.journal import JobsFile, StoredJob
@@ -55,15 +57,14 @@ _DEFERRED_MAX: Final = 1 << 20
 #: A reply that lists jobs ends once it has reached one of these sizes.
 _PAGE_BYTES: Final = 1 << 20
 _PAGE_JOBS: Final = 100
-#: How long a worker's report may wait to share its commit with the next submission.
-_COMMIT_DELAY_S: Final = 0.001
+#: A batch of replies ends when submissions pause for this long, or when it is this old.
+_PAUSE_S: Final = 0.004
+_BATCH_S: Final = 0.02
 #: The interval between attempts to write to a failing disk, and that between the log lines about it.
 _REWRITE_S: Final = 0.5
 _FAILURE_LOG_S: Final = 10.0
-_SUBMITS: Final = (
-    protocol.SUBMIT, protocol.SUBMIT_TRIES, protocol.SUBMIT_OPTIONS, protocol.SUBMIT_NAMED,
-    protocol.SUBMIT_PERIODIC, protocol.REPLACE_PERIODIC,
-)  # fmt: skip
+_ADDS: Final = (protocol.SUBMIT, protocol.SUBMIT_TRIES, protocol.SUBMIT_OPTIONS, protocol.SUBMIT_PERIODIC)
+_REPLACES: Final = (protocol.SUBMIT_NAMED, protocol.REPLACE_PERIODIC)
 #: A job in a list: its number, its id, the part of its call that is in memory, and further values.
 _Listed = tuple[int, bytes, bytes, list[object]]
 
@@ -114,12 +115,16 @@ class _QueueIO:
         self._workers: set[bytes] = set()
         # Each worker's traceback for the report that follows it.
         self._tracebacks: dict[bytes, str] = {}
+        self._acknowledgements: list[_Reply] = []
         self._outbox: list[_Reply] = []
         self._receipts: deque[_Reply] = deque(maxlen=_DEFERRED_MAX)
         # What the file lacks: the new jobs with their calls, and the jobs whose state has changed.
         self._new: dict[bytes, tuple[bytes, JobOptions, bytes]] = {}
         self._changed: set[bytes] = set()
-        self._commit_at = self._rewrite_at = self._log_at = -inf
+        self._pause_at = self._batch_ends_at = 0.0
+        # The time of the next attempt to write, while the disk fails.
+        self._rewrite_at: float | None = None
+        self._log_at = 0.0
 
     def open(self, loop: Loop) -> None:
         self._drain = loop.drain
@@ -143,11 +148,32 @@ class _QueueIO:
             )
         self._apply(effects)
         self._absences.tick(now)
-        if now < self._commit_at and not self._drain.has_begun:
+        self._commit_and_reply(now)
+
+    def wake_at(self) -> float | None:
+        if self._outbox:
+            return self._pause_at
+        return earliest(self._backlog.wake_at(), self._absences.wake_at(), self._rewrite_at)
+
+    def end(self) -> None:
+        if self._journal is not None:
+            self._journal.close()
+
+    def _commit_and_reply(self, now: float) -> None:
+        # A single job, which causes up to two replies, has nothing to wait for.
+        is_batch = now < self._batch_ends_at and len(self._backlog) + len(self._outbox) > 2
+        may_wait = is_batch and not (self._backlog.has_queued_jobs() or self._drain.has_begun)
+        outbox, self._acknowledgements = self._acknowledgements, []
+        if may_wait and not outbox and now < self._pause_at:
             return
-        refused = self._commit(now)
-        outbox, self._outbox = self._outbox, []
-        if self._rewrite_at > now:
+        keeps_waiting = may_wait and bool(outbox)
+        refused = self._commit(now, only_new=keeps_waiting)
+        if outbox:
+            self._pause_at = time.monotonic() + _PAUSE_S
+        if refused or not keeps_waiting:
+            outbox += self._outbox
+            self._outbox, self._batch_ends_at = [], now + _BATCH_S
+        if self._rewrite_at is not None:
             self._receipts += (each for each in outbox if each.is_receipt and each.job not in refused)
             outbox = [each for each in outbox if not each.is_receipt or each.job in refused]
         elif self._receipts:
@@ -156,23 +182,13 @@ class _QueueIO:
         for job, send, body, _ in outbox:
             send(NO if job in refused else body)
 
-    def wake_at(self) -> float | None:
-        if self._outbox:
-            return max(0.0, self._commit_at)
-        rewrite_at = self._rewrite_at if self._rewrite_at > -inf else None
-        return earliest(self._backlog.wake_at(), self._absences.wake_at(), rewrite_at)
-
-    def end(self) -> None:
-        if self._journal is not None:
-            self._journal.close()
-
-    def _commit(self, now: float) -> Container[bytes]:
+    def _commit(self, now: float, *, only_new: bool) -> Container[bytes]:
         """Write the changes to the file, if any, and return the new jobs that could not be stored."""
         journal, backlog = self._journal, self._backlog
         if journal is None:
             self._changed.clear()
             return ()
-        if now < self._rewrite_at and not self._new:
+        if now < (self._rewrite_at or 0.0) and not self._new:
             return ()
         new, self._new = self._new, {}
         was_running = journal.running
@@ -182,20 +198,24 @@ class _QueueIO:
                     start_at = _unix_time(progress.due_at) if (progress := backlog.progress(job)) else 0.0
                     schedule = options.schedule or ()
                     journal.add(job, call, options.tries, start_at, options.time_limit_s, run, *schedule)
+                if only_new:
+                    return ()
                 for job in self._changed:
                     self._write_state(journal, job)
                 journal.set_running(backlog.running())
         except OSError as error:
-            journal.running, self._rewrite_at = was_running, now + _REWRITE_S
+            journal.running, self._rewrite_at = was_running, None if new else now + _REWRITE_S
             self._log_failure(error)
             for job, (_, _, run) in new.items():
                 backlog.discard(job)
                 self._notify(job, NO)
                 if run != job:  # it has replaced a job, which is still in the file
                     self._restore(journal.rows(job), ())
+            if new:
+                self._commit(now, only_new=False)  # the other changes may fit
             return new
         self._changed.clear()
-        self._rewrite_at = -inf
+        self._rewrite_at = None
         return ()
 
     def _write_state(self, journal: "JobsFile", job: bytes) -> None:
@@ -262,21 +282,21 @@ class _QueueIO:
             else:
                 self._wait(peer, job, token)
             return
-        may_wait = kind == protocol.DONE and self._journal is not None
-        if not may_wait or not self._outbox:
-            self._commit_at = now + _COMMIT_DELAY_S if may_wait else -inf
         answer = self._answer(peer, kind, rest, now)
         is_receipt = kind in (protocol.DONE, protocol.CANCEL)
-        self._outbox.append(_Reply(job, partial(self._router.reply, peer, frame), answer, is_receipt))
+        reply = _Reply(job, partial(self._router.reply, peer, frame), answer, is_receipt)
+        # The reply to a replacement must not overtake the outcome of the job that it has replaced.
+        (self._acknowledgements if kind in _ADDS else self._outbox).append(reply)
+        if kind not in _ADDS and kind != protocol.DONE:
+            self._batch_ends_at = now
 
     def _answer(self, peer: bytes, kind: bytes, payload: memoryview, now: float) -> bytes:
         """Handle a request whose reply is not deferred, and return that reply."""
         backlog, job = self._backlog, bytes(payload[:JOB_BYTES])
         match kind:
-            case _ if kind in _SUBMITS:
+            case _ if kind in _ADDS or kind in _REPLACES:
                 call, options = protocol.unpack_submit(kind, payload[JOB_BYTES:])
-                may_replace = kind in (protocol.SUBMIT_NAMED, protocol.REPLACE_PERIODIC)
-                if not self._store(job, call, options, now, may_replace=may_replace):
+                if not self._store(job, call, options, now, may_replace=kind in _REPLACES):
                     return NO
                 return YES if kind == protocol.SUBMIT else OK
             case protocol.REQUEUE:
@@ -319,15 +339,15 @@ class _QueueIO:
             return True
         if schedule is not None:
             delay_s += (schedule.offset_s - time.time() - delay_s) % schedule.every_s
-        if not backlog.has_room(parent, method_of(call), is_delayed=delay_s > 0):
+        try:
+            effects = backlog.add(
+                job, call, now, tries, delay_s=delay_s, time_limit_s=time_limit_s, parent=parent,
+                may_replace=may_replace, schedule=schedule,
+            )  # fmt: skip
+        except LocalError:
             return False
-        effects = backlog.add(
-            job, call, now, tries, delay_s=delay_s, time_limit_s=time_limit_s, parent=parent,
-            may_replace=may_replace, schedule=schedule,
-        )  # fmt: skip
         if self._journal is not None:
             self._new[job] = call, options, backlog.run_id(job)
-            self._commit_at = -inf
         self._apply(effects)
         return True
 
@@ -401,7 +421,6 @@ class _QueueIO:
     def _give(self, worker: bytes, run: bytes, in_memory: bytes) -> None:
         job, tries = self._backlog.job_id(run), self._backlog.tries(run)
         token = self._job_requests[worker].popleft()
-        self._commit_at = -inf
         if call := self._call(job, in_memory):
             option = b"" if tries is None else protocol.WITH_TRIES + TRIES.pack(tries)
             self._resolve(token, run + option + call, job)
