@@ -45,7 +45,7 @@ class Block(Struct, frozen=True, gc=False):
 
 Guard = Token | Password | Block | AddressList | RateLimit | Login
 #: A refused address uses up no limit, and a login service gets only the requests that pass everything else.
-_STAGES: Final = {AddressList: -2, RateLimit: -1, Login: 1}
+_STAGES: Final[dict[type, int]] = {AddressList: -2, RateLimit: -1, Login: 1}
 
 #: Each change of the configuration compiles all rules again, and a long list is slow to parse.
 _networks: Final = lru_cache(1_024)(Networks)

@@ -6,9 +6,11 @@ from msgspec.structs import replace
 from dws.doctor.alerts.watching.tracker import Tracker
 from dws.doctor.rules.proxies import proxy_findings
 from dws.protocol.messages import FrontEndStatus, ProxyReport, UpstreamReport
+from dws.routing.rules import rule_proxies
 from dws.tenancy.config import ClusterConfig
-from dws.tenancy.records import Proxy, ProxyUpstream, page_of
+from dws.tenancy.records import Domain, Proxy, ProxyUpstream, Rule, page_of
 from tests.doctor.rules.test_cluster import status
+from tests.tenancy.test_config import config_of
 
 UPSTREAMS = (ProxyUpstream("http://127.0.0.1:3000", "id", "one"), ProxyUpstream("http://10.0.0.7:80"))
 PROXY = Proxy("git.test", "/api", UPSTREAMS, changed_at=5.0)
@@ -42,6 +44,14 @@ CASES = {
 @pytest.mark.parametrize(("gateways", "expected"), CASES.values(), ids=CASES)
 def test_proxy_is_a_problem_if_a_gateway_has_no_healthy_upstream(gateways, expected):
     assert [(it.level, it.code) for it in findings(*gateways)] == expected
+
+
+def test_upstream_of_a_rule_is_reported_with_its_own_remedy():
+    domain = Domain("git.test", is_for_proxies=True, rules=(Rule(proxy=("10.0.0.7:80",)),))
+    report = ProxyReport(rule_proxies([domain])[0].name, 0.0, (UpstreamReport("down", "refused"),))
+    front_ends = [replace(gateway("one", ""), proxies=(report,))]
+    [found] = proxy_findings(config_of(domain), status(front_ends=front_ends))
+    assert found.code == "proxy-down" and "change the rule of git.test" in found.next
 
 
 def test_problem_names_the_gateway_the_upstreams_and_the_cause():
