@@ -34,7 +34,7 @@ from dws.sdk.calls import ClientCalls
 from dws.sdk.client import Client
 from dws.sdk.transport.hosts_behind import require_in_force
 from dws.tenancy.config import ClusterConfig
-from dws.tenancy.records import AccessKey, Bucket, Domain, SitePassword
+from dws.tenancy.records import DOMAINS, AccessKey, Bucket, Domain, SitePassword
 from dws.tenancy.records.backup_schedule import SCHEDULE_PAGE
 from dws.tenancy.records.domains import split_domain
 from dws.tenancy.records.marks import mark_in
@@ -239,7 +239,7 @@ async def _reviewed(
     if (scope := Scope(options.key, before) if options.key else None) is not None:
         scope.check_names(file)
         # Others may use the same file name, and what they declare must not count as dropped.
-        marks = {page: marks[page] for page in scope.pages()}
+        marks = {DOMAINS + it: marks[DOMAINS + it] for it in before.domains if scope.is_own(it)}
     changes = await client.internal.runner.offload(plan, file, world, marks)
     if await client.internal.identity():  # an access key may not even mark the schedule
         changes = [it for it in changes if (it.page, it.action) != (SCHEDULE_PAGE, "mark")]

@@ -17,7 +17,7 @@ from dws.routing.rules import split_upstream
 from dws.sdk.calls import ClientCalls
 from dws.sdk.publication import files_published_by
 from dws.tenancy.config import ClusterConfig
-from dws.tenancy.passwords import overlap, password_prefix
+from dws.tenancy.passwords import is_folder_prefix, overlap, password_prefix
 from dws.tenancy.records import AccessKey, Domain, Rule, page_of
 from dws.tenancy.records.domains import CONSOLE_DOMAIN
 from dws.tenancy.upstreams import parse_upstream
@@ -42,14 +42,10 @@ class Scope:
                 hosts = list(map(checked_host, (entry.name, *entry.values.get("aliases", ()))))
             for host in hosts:
                 owner = self._config.domains_by_name.get(host)
-                if not self._is_own(host):
+                if not self.is_own(host):
                     raise self._refusal(f"configure {host}", f"an admin can give it --domain {host}")
-                if owner and not self._is_own(owner.host):
+                if owner and not self.is_own(owner.host):
                     raise self._refusal(f"take {host} from another domain")
-
-    def pages(self) -> list[str]:
-        """Return the pages of the existing domains that the key may apply."""
-        return [page_of(it) for it in self._config.domains.values() if self._is_own(it.host)]
 
     async def check_changes(self, client: ClientCalls, changes: list[Change]) -> None:
         """Refuse a plan that goes beyond the key's folders and upstreams, or lifts an admin's guard."""
@@ -79,7 +75,7 @@ class Scope:
         may_publish = self._may(Action.CHANGE_VISIBILITY, prefix)
         if not (may_publish or self._may(Action.DEPLOY, prefix)):
             raise self._refusal(f"serve {prefix}", f"an admin can give it --deploy {prefix}")
-        others = (it for it in config.domains.values() if it.prefix and not self._is_own(it.host))
+        others = (it for it in config.domains.values() if it.prefix and not self.is_own(it.host))
         if any(rule.restricts for it in others if overlap(it.prefix, prefix) for rule in it.rules):
             raise self._refusal(f"serve {prefix}, which an admin has protected")
         if not may_publish:
@@ -94,13 +90,13 @@ class Scope:
         if rule.no_password and self._foreign_passwords(password_prefix(domain, "")):
             raise self._refusal(f"exempt {domain.host}{rule.path} from an admin's password")
 
-    def _is_own(self, host: str) -> bool:
+    def is_own(self, host: str) -> bool:
         return self._key.may_apply(host) and (host != CONSOLE_DOMAIN or host in self._key.domains)
 
     def _foreign_passwords(self, root: str) -> list[str]:
         """Return the prefixes in and around `root` whose passwords the key may not change."""
         prefixes = (it for it, previews in self._config.passwords if not previews and overlap(it, root))
-        return [it for it in prefixes if not self._may(Action.CHANGE_PASSWORD, it)]
+        return [it for it in prefixes if not (is_folder_prefix(it) and self._may(Action.CHANGE_PASSWORD, it))]
 
     def _may(self, action: Action, name: str) -> bool:
         return not decide(self._holder, action, name, self._config)
