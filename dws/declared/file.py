@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 from msgspec import Struct
 
 from dws.declared.sections import SECRET_ENV, SECTIONS, Section
-from dws.declared.tables import BadValue, Place, Table, blaming, converted, toml_key, toml_value, values_of
+from dws.declared.tables import BadValue, Place, Table, blaming, toml_key, toml_value, values_of
 from dws.errors import ConfigError
 from dws.primitives.pasted import checked_text
 
@@ -107,14 +107,12 @@ def _syntax_advice(text: str, error: str) -> str:
 
 
 def _entries(section: Section[Any], given: Any) -> Iterator[Entry]:
-    key = section.key
-    with blaming(key):
-        tables: dict[Place, object] = {(key,): given}
-        if section.is_named:
-            tables = {(key, name): it for name, it in converted(given, dict).items()}
-        elif key == "passwords":
-            tables = {(key, index): it for index, it in enumerate(converted(given, list))}
-    for place, table in tables.items():
+    key, is_list = section.key, section.key == "passwords"
+    if not isinstance(given, list if is_list else dict):
+        raise BadValue(f"start each table with {_heading(section, 'NAME')}", key)
+    items = enumerate(given) if is_list else given.items()
+    tables: dict[Place, Any] = {(key, name): it for name, it in items}
+    for place, table in tables.items() if is_list or section.is_named else [((key,), given)]:
         with blaming(*place):
             if section.is_named and isinstance(table, dict) and (rest := _rest_of_name(table)):
                 raise BadValue(f'a name with dots needs quotes; write [{key}."{place[1]}{rest}"]')
@@ -132,14 +130,19 @@ def _rest_of_name(table: Table, depth: int = 8) -> str:
     return ""
 
 
+def _heading(section: Section[Any], name: str) -> str:
+    if section.is_named:
+        return f"[{section.key}.{toml_key(name)}]"
+    return "[[passwords]]" if section.key == "passwords" else f"[{section.key}]"
+
+
 def file_text(name: str, tables: Iterable[tuple[Section[Any], str, Table]]) -> str:
     """Return the text of a file with these tables, each with its section and name."""
     if not _NAME.fullmatch(name):
         raise ConfigError(f"invalid name {name[:80]!r}: use {_NAME_RULE}")
     lines = [f"name = {toml_value(name)}"]
     for section, title, table in tables:
-        heading = f"{section.key}.{toml_key(title)}" if section.is_named else section.key
-        lines += ["", "[[passwords]]" if heading == "passwords" else f"[{heading}]"]
+        lines += ["", _heading(section, title)]
         for key, value in table.items():
             if isinstance(value, list) and value and isinstance(value[0], dict):
                 lines += [f"{key} = [", *(f"  {toml_value(it)}," for it in value), "]"]

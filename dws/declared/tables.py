@@ -19,7 +19,7 @@ from msgspec import Struct
 from msgspec.structs import FieldInfo, fields
 
 from dws.errors import BadName, BadRequest, ConfigError, ErrorReason, NotAllowed, Refused
-from dws.primitives.units import is_off, parse_duration, parse_history, parse_period, parse_size
+from dws.primitives.units import is_off, parse_duration, parse_history, parse_period, parse_size, size_warning
 from dws.routing.validation import RuleError
 from dws.tenancy.records import FOREVER
 
@@ -45,11 +45,11 @@ _RENAMED: Final = {
     ("LifecycleRule", "noncurrent_s"): "expire_noncurrent", ("LifecycleRule", "abort_s"): "abort_uploads",
 }  # fmt: skip
 _FORMS: Final = {
-    "array": 'a list in brackets, such as ["a", "b"]', "bool": "true or false, without quotes",
+    "array": "a list in brackets, even for one item", "bool": "true or false, without quotes",
     "int": "a number, without quotes", "str": "text in quotes", "object": "a table, such as { key = value }",
 }  # fmt: skip
 _UNITS: Final = {
-    "bytes": {"TiB": 1 << 40, "TB": 10**12, "GiB": 1 << 30, "GB": 10**9, "MiB": 1 << 20, "MB": 10**6},
+    "bytes": {"TB": 10**12, "GiB": 1 << 30, "GB": 10**9, "MiB": 1 << 20, "MB": 10**6, "B": 1},
     "s": {"d": 86_400, "h": 3_600, "min": 60, "s": 1},
 }
 #: The keys of later releases, and those under which people would write a secret.
@@ -135,8 +135,8 @@ def _parsed(field: FieldInfo, value: Any) -> Any:
         return [_item(item, index, it) for index, it in enumerate(converted(value, list))]
     if field.name.endswith("_bytes"):
         size = 0 if is_off(str(value)) else parse_size(str(value))
-        if size >= 1 << 63:
-            raise ValueError(f"{value} is too large for a size; write `off` for no limit")
+        if problem := "this is too large for a size" if size >= 1 << 63 else size_warning(str(value)):
+            raise ValueError(problem)
         return size
     if field.name.endswith("_at"):
         if not (isinstance(value, datetime) and value.tzinfo):

@@ -83,7 +83,7 @@ def test_file_of_the_guide_applies_from_ci_and_a_second_run_changes_nothing(shar
     assert "sesame" not in f"{planned}{exported}{log}"
     assert tomllib.loads(exported)["domains"]["git.example.org"] == {"rules": [{"proxy": ["localhost:3000"]}]}
     assert "change access-key gitea\n  + a new secret" in run("apply", path, GITEA_S3_SECRET="sesame-3")
-    cluster.command("alert", "rm", "chat")
+    assert "will win" in cluster.command("alert", "rm", "chat").stderr
     for rule in re.findall(r"`(\{ .*? \})`", GUIDE.partition("## Coming from Caddy")[2]):
         [entry] = read_file(f'name = "a"\ndomains."a.test".rules = [{rule}]'.encode(), "").entries
         assert checked_rules(entry.values["rules"])

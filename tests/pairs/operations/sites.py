@@ -170,16 +170,12 @@ def add_and_remove_proxy(step: Step) -> None:
 
 
 @operation(2, bucket_exists, accepts_uploads)
-def apply_and_prune(step: Step) -> None:
-    """A file adds and removes a domain in any state of the cluster, and leaves all other records alone."""
-    admin, bucket, path = step.cluster.admin, step.bucket, step.cluster.directory / "declared.toml"
-    host, before = f"declared.{bucket.domain}", dws.export(admin)
-    path.write_text(
-        f'name = "pairs"\n[domains."{host}"]\nsite = "{bucket.folder}"\nrules = [{{ block = true }}]'
-    )
-    assert [it.action for it in dws.apply(admin, path, allow_public=True).changes] == ["add"]
-    assert dws.apply(admin, path).changes == () and f'[domains."{host}"]' in dws.export(admin)
-    path.write_text('name = "pairs"')
-    dws.apply(admin, path, prune=True, allow_public=True)
-    # The first domain of a bucket makes it a site.
-    assert dws.export(admin).replace("site = true\n", "") == before.replace("site = true\n", "")
+def apply_export(step: Step) -> None:
+    """In any state, applying an export only marks the records. Later steps then change declared records."""
+    admin, path = step.cluster.admin, step.cluster.directory / "declared.toml"
+    path.write_text((exported := dws.export(admin)) + '[domains."new.test"]\nrules = [{ respond = 204 }]')
+    changes = dws.apply(admin, path, env={}).changes
+    assert [(it.action, it.name) for it in changes if it.action != "mark"] == [("add", "new.test")]
+    path.write_text(exported)
+    assert [it.action for it in dws.apply(admin, path, env={}, prune=True).changes] == ["remove"]
+    assert dws.export(admin) == exported
