@@ -3,7 +3,7 @@
 Every function raises BadRequest for an invalid value, and Refused for a change that is not allowed.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from math import ceil, inf
 from typing import Final
 
@@ -87,13 +87,13 @@ def changed(bucket: Bucket, change: HistoryChange, before: Mapping[str, Bucket],
     return _with_lock_limits(bucket, change)
 
 
-def parse_retention(text: str) -> LockSettings:
+def parse_retention(text: str, to_seconds: Callable[[str], float] = parse_history) -> LockSettings:
     """Parse a default retention such as `governance:30d` or `off`. Raises ValueError."""
     mode, _, period = text.partition(":")
     mode = mode.strip().lower()
     if is_off(mode) and not period:
         return LockSettings()
-    if mode not in LOCK_MODES or not period or not 0 < (period_s := parse_history(period)) < inf:
+    if mode not in LOCK_MODES or not period or not 0 < (period_s := to_seconds(period)) < inf:
         wanted = "governance:30d, compliance:1y or off"
         raise ValueError(f"{text!r} is not a mode and a period: write {wanted}")
     retain_s = ceil(period_s)

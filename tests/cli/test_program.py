@@ -30,7 +30,7 @@ def test_help_states_the_purpose_and_then_lists_every_command_once_by_task(run: 
     assert "websites" in purpose
     groups = [re.findall(r"^  (\S+)", section, re.MULTILINE) for section in sections]
     assert [name for group in groups for name in group] == COMMANDS
-    assert len(COMMANDS) == 50 and max(map(len, groups)) <= 8
+    assert len(COMMANDS) == 52 and max(map(len, groups)) <= 8
 
 
 @pytest.mark.parametrize("group", ["node", "serve", "cluster", "sim", "trace"])

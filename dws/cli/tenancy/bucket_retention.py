@@ -56,7 +56,8 @@ retention_options = stacked(
     ),
     click.option("--object-lock", is_flag=True, help="Turn on Object Lock and versioning, for good."),
     click.option(
-        "--retention", metavar="MODE:PERIOD", type=bucket_history.parse_retention,
+        "--retention", metavar="MODE:PERIOD",
+        type=lambda text: bucket_history.parse_retention(text, retention_seconds),
         help="Lock each new version by default: governance:30d, compliance:1y or `off`.",
     ),
     click.option(
