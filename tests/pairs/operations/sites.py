@@ -122,9 +122,10 @@ def is_refused(step: Step, path: str) -> bool:
 def set_and_remove_password(step: Step) -> None:
     """A password takes effect at once, even on full disks. Its removal leaves other protection in place."""
     area = step.pick("area", AREAS)
-    step.cluster.admin.set_password(step.bucket.folder + area, "guest", "welcome")
+    # A rule file may have a password for a narrower path, and visitors then need both.
+    step.cluster.admin.set_password(step.bucket.folder + area, "guest", "welcome", allow_losses=True)
     assert is_refused(step, area + RELEASE_PAGE), "the password has no effect"
-    step.cluster.admin.remove_password(step.bucket.folder + area, "guest", allow_public=True)
+    step.cluster.admin.remove_password(step.bucket.folder + area, "guest", **INTENDED)
 
 
 @operation(2, bucket_exists, accepts_uploads, lambda step: RELEASE_PAGE in step.bucket.files)
