@@ -673,6 +673,8 @@ class Backlog:
 
     def _next_match(self) -> tuple[bytes, bytes] | None:
         """Return the oldest queued job that an available worker can run, and the least loaded such worker."""
+        if not self.has_queued_jobs():
+            return None
         matches = []
         reserved = self._reserved_workers()
         for isolation, waiting in self._waiting.items():

@@ -76,7 +76,7 @@ class Split(bytes):
 
 
 def _is_plain(text: str) -> bool:
-    """Return True if JSON holds this text unchanged, like Base64. This is far faster than encoding it."""
+    """Return True if JSON holds this text unchanged, like Base64. This is far faster than the json module."""
     return text.isascii() and not any(char in text for char in _ESCAPED)
 
 
@@ -107,6 +107,8 @@ def pack(values: Iterable[object], *, may_split: bool = False) -> bytes:
 def _from_json(content: bytes | memoryview) -> Any:
     """Decode a JSON value. For a short one, this takes half the time of `json.loads`."""
     text = str(content, "utf-8").strip()
+    if len(text) >= _TAIL_MIN_BYTES and text[0] == text[-1] == '"' and _is_plain(inner := text[1:-1]):
+        return inner
     value, end = _decode_prefix(text)
     if end < len(text):
         raise ValueError("a JSON value is followed by other text")

@@ -45,8 +45,9 @@ class _Submitted:
     def request(self) -> bytes:
         if not self.call:
             return protocol.REQUEUE + self.job
-        # The delay does not start again when the job is resubmitted.
-        options = self.options._replace(delay_s=max(0.0, self.start_at - time.monotonic()))
+        options = self.options
+        if options.delay_s:  # the delay does not start again when the job is resubmitted
+            options = options._replace(delay_s=max(0.0, self.start_at - time.monotonic()))
         return protocol.pack_submit(self.job, self.call, options, is_named=self.is_named)
 
 

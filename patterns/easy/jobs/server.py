@@ -11,7 +11,7 @@ import logging
 import secrets
 import time
 from collections import deque
-from collections.abc import Callable, Container, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import lru_cache, partial
 from itertools import chain, islice
 from pathlib import Path
@@ -182,7 +182,7 @@ class _QueueIO:
         for job, send, body, _ in outbox:
             send(NO if job in refused else body)
 
-    def _commit(self, now: float, *, only_new: bool) -> Container[bytes]:
+    def _commit(self, now: float, *, only_new: bool) -> Collection[bytes]:
         """Write the changes to the file, if any, and return the new jobs that could not be stored."""
         journal, backlog = self._journal, self._backlog
         if journal is None:
@@ -244,7 +244,7 @@ class _QueueIO:
             self._log_at = now + _FAILURE_LOG_S
             _log.error("cannot use %s: %s; jobs that cannot be stored are refused", self._path, error)
 
-    def _restore(self, rows: "Iterable[StoredJob]", running: Container[bytes]) -> None:
+    def _restore(self, rows: "Iterable[StoredJob]", running: Collection[bytes]) -> None:
         finished = {}
         for row in rows:
             if row.outcome is not None:
