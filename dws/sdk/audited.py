@@ -22,8 +22,9 @@ from dws.protocol.names import CONFIG_PREFIX
 from dws.protocol.temporary_pages import AUDIT_KEEP_S
 from dws.sdk.calls import ClientCalls, IsWanted
 from dws.tenancy.audit import AuditEntry, with_records
+from dws.tenancy.passwords import password_prefix
 from dws.tenancy.records import Domain, Setting, extra_of, page_of, setting_of
-from dws.tenancy.records.domains import DOMAIN_KIND, DROPS_RULES, RulePart, split_domain
+from dws.tenancy.records.domains import DOMAIN_KIND, DROPS_RULES, GuardMark, RulePart, split_domain
 from dws.tenancy.records.marks import Mark, mark_in, with_mark
 from dws.tenancy.records.registry import check_readable, removal_time
 from dws.tenancy.rewriting import rewritten
@@ -116,7 +117,7 @@ async def write_records(client: ClientCalls, writes: Sequence[RecordWrite], *ent
 
 
 def _with_rule_parts(write: RecordWrite, stored: Record | None) -> list[RecordWrite]:
-    """Return the writes of a record. Those of a domain also store or remove the parts of its rules."""
+    """Return the writes of a record. Those of a domain also store or remove its rule parts and its mark."""
     if not isinstance(new := write.record, Domain):
         return [write]
     if new.removed_at:
@@ -126,7 +127,12 @@ def _with_rule_parts(write: RecordWrite, stored: Record | None) -> list[RecordWr
         unused = range(len(parts), old.rule_parts[0])
         parts += (RulePart(new.host, it, removed_at=time.time()) for it in unused)
     extra = extra_of(head) | ({DROPS_RULES: "true"} if old and old.needs_0_8 and not new.needs_0_8 else {})
-    return [write._replace(record=head, extra=extra), *(RecordWrite.of(it, ANY) for it in parts)]
+    others: list[Setting] = [*parts]
+    if new.is_guarded:
+        others.append(GuardMark(new.host, password_prefix(new, "")))
+    elif old and old.is_guarded:
+        others.append(GuardMark(new.host, removed_at=time.time()))
+    return [write._replace(record=head, extra=extra), *(RecordWrite.of(it, ANY) for it in others)]
 
 
 def check_gateways_serve(status: ClusterStatus, feature: str) -> None:

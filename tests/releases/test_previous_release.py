@@ -103,4 +103,14 @@ def test_three_hosts_are_upgraded_one_by_one_under_load(hosts, previous, old_dws
     assert get(f"{first.url}/closed", host="shop.test").status_code == 403
     old_dws(first, "deploy", site(tmp_path, "redeployed"), "--to", "/shop")
     assert get(first.url, host="shop.test").text == "redeployed"
+    with first.client(timeout_s=WITHIN_S) as client:
+        client.add_proxy("app.test", ["localhost:9"], on=[first.entry.name])
+        client.set_domain("app.test", rules=[Rule(allow=("10.0.0.0/8",))])
+    # A gateway that returns to the previous release cannot read the rules, so it closes their domains.
+    assert others[-1].stop() == 0
+    others[-1].variables = previous
+    old = others[-1].start().url
+    until(lambda: get(old, host="staff.test", authorization="Basic YW5uOnNlY3JldA==").ok, "it serves")
+    assert [get(old, host=it).status_code for it in ("shop.test", "app.test")] == [503, 503]
+    assert "not serving '/_dws/domains/app.test/'" in others[-1].log
     assert "Traceback" not in hosts.output

@@ -23,6 +23,7 @@ DOMAINS: Final = f"{CONFIG_PREFIX}domains/"
 #: The rules of the domain with this name guard the console, however the console is reached.
 CONSOLE_DOMAIN: Final = "dws-console.localhost"
 RULE_PARTS: Final = f"{CONFIG_PREFIX}domain-rules/"
+_GUARD_MARKS: Final = f"{CONFIG_PREFIX}domain-guards/"
 ALIASES_MAX: Final = 32
 RULES_MAX_BYTES: Final = 64 * KIB
 #: The metadata entry by which a writer shows that it removes a domain's rules or aliases on purpose.
@@ -145,6 +146,10 @@ class Domain(Struct, frozen=True, omit_defaults=True):
         return bool(self.rules or self.aliases or self.listings)
 
     @property
+    def is_guarded(self) -> bool:
+        return any(it.restricts or it.respond >= 400 for it in self.rules)
+
+    @property
     def is_for_previews(self) -> bool:
         return not (self.prefix or self.redirect_to or self.is_for_proxies)
 
@@ -159,6 +164,17 @@ class RulePart(Struct, frozen=True, omit_defaults=True):
     host: str
     number: int
     data: bytes = b""
+    removed_at: float = 0.0
+
+
+class GuardMark(Struct, frozen=True, omit_defaults=True):
+    """Closes a guarded domain's `prefix` at a gateway of 0.7.0, which would ignore the rules.
+
+    Such a gateway may join after the rules were stored. It cannot read this kind, so it withholds the prefix.
+    """
+
+    host: str
+    prefix: str = ""
     removed_at: float = 0.0
 
 
@@ -262,5 +278,17 @@ declare(
         omits_required=True,
         is_disposable=True,
         describe=lambda it: f"part {it.number + 1} of the rules of the domain {it.host!r}",
+    )
+)
+declare(
+    RecordKind[GuardMark](
+        prefix=_GUARD_MARKS,
+        record_type=GuardMark,
+        page=lambda it: _GUARD_MARKS + it.host,
+        effect=Effect.PUBLISHES,
+        covers=lambda it: [it.prefix] if it.prefix else [],
+        ends_with_bucket=True,
+        is_disposable=True,
+        describe=lambda it: f"mark of the guards of the domain {it.host!r}",
     )
 )
