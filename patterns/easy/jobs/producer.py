@@ -298,7 +298,12 @@ class Producer(_BaseProducer):
         accepted: Future[None] = Future()
         outcome: Future[bytes] = Future()
         self._connection.do(lambda work: work.submit(job, call, options, accepted, outcome, is_named))
-        result_of(accepted)
+        try:
+            result_of(accepted)
+        except KeyboardInterrupt:
+            if call and not is_named:  # otherwise, another caller may wait for the same job
+                self._connection.do(lambda work: work.forget(job))
+            raise
         return Job(job, outcome, partial(self._cancel, job))
 
     def _list(self, listing: _JobList[_Listed]) -> list[_Listed]:

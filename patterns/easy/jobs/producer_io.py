@@ -96,6 +96,12 @@ class ProducerIO:
         if self._join(each) is each:
             self._offer(each)
 
+    def forget(self, job: bytes) -> None:
+        """Drop a job that nobody waits for, so that it is not sent again."""
+        for each in self._all():
+            if each.job == job:
+                self._drop(each)
+
     def query(self, request: bytes, reply: Promise) -> None:
         """Send an idempotent request, again after each reconnect, and resolve `reply` with the reply."""
         self._queries[reply] = request

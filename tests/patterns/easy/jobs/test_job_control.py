@@ -8,6 +8,7 @@ from contextlib import ExitStack, closing
 from datetime import UTC, datetime
 from math import inf
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -334,3 +335,14 @@ def test_cancelled_async_submit_is_not_sent_later(queue: JobQueue) -> None:
             assert await producer.queue_length() == 0
 
     asyncio.run(main())
+
+
+def test_interrupted_submit_is_not_sent_later() -> None:
+    with JobQueue(ANY_PORT) as stopped:
+        pass
+    with Producer(stopped.endpoint) as producer:
+        interrupted = patch("patterns.easy.jobs.producer.result_of", side_effect=KeyboardInterrupt)
+        with interrupted, pytest.raises(KeyboardInterrupt):
+            producer.submit(abs, -1)
+        with JobQueue(stopped.endpoint):
+            assert producer.queue_length() == 0
