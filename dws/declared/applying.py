@@ -210,9 +210,8 @@ async def apply_file(client: ClientCalls, file: File, options: Options) -> Appli
                     raise Busy("other runs of `dws apply` keep changing the configuration; try again later")
                 for batch in _batches(steps):
                     claim.check()
-                    await write_records(
-                        client, [it for step in batch for it in step.writes], *(it.entry for it in batch)
-                    )
+                    writes = [it for step in batch for it in step.writes]
+                    await write_records(client, writes, *(it.entry for it in batch))
         except Conflict:
             if time.monotonic() > deadline:
                 raise
@@ -267,9 +266,7 @@ def _ownership_hazards(name: str, config: ClusterConfig, changes: list[Change]) 
         remedy = "leave them to their file"
         yield Hazard(ErrorReason.LOSS, "another file declares these records", others, remedy, "take_over")
     if dropped := [label(it) for it in changes if it.action == "remove" and it.section.needs_prune]:
-        yield Hazard(
-            ErrorReason.OUTAGE, "the file has dropped these records", dropped, "put them back", "prune"
-        )
+        yield Hazard(ErrorReason.OUTAGE, "the file no longer declares", dropped, "put them back", "prune")
 
 
 def _batches(steps: list[Step]) -> Iterator[list[Step]]:
@@ -277,10 +274,9 @@ def _batches(steps: list[Step]) -> Iterator[list[Step]]:
     batch, pages = list[Step](), 0
     for _, together in groupby(steps, lambda it: it.change.order):
         group = list(together)
-        domains = (
-            it for step in group for it in (step.change.old, step.change.new) if isinstance(it, Domain)
-        )
-        size = sum(len(it.writes) + 1 for it in group) + sum(len(split_domain(it)[1]) for it in domains)
+        records = (it for step in group for it in (step.change.old, step.change.new))
+        parts = sum(len(split_domain(it)[1]) for it in records if isinstance(it, Domain))
+        size = parts + sum(len(it.writes) + 1 for it in group)
         if batch and pages + size > _BATCH_PAGES:
             yield batch
             batch, pages = [], 0

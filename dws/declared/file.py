@@ -110,7 +110,7 @@ def _entries(section: Section[Any], given: Any) -> Iterator[Entry]:
     key, is_list = section.key, section.key == "passwords"
     if not isinstance(given, list if is_list else dict):
         raise BadValue(f"start each table with {_heading(section, 'NAME')}", key)
-    items = enumerate(given) if is_list else given.items()
+    items = enumerate(given) if isinstance(given, list) else given.items()
     tables: dict[Place, Any] = {(key, name): it for name, it in items}
     for place, table in tables.items() if is_list or section.is_named else [((key,), given)]:
         with blaming(*place):

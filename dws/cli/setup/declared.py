@@ -51,9 +51,8 @@ def apply(session: Session, /, path: str, dry_run: bool, **accepted: Any) -> int
             lambda consent: client.internal.run(apply_file, file, options._replace(consent=consent)),
             Consent.of(**accepted), may_ask=not session.json,
         )  # fmt: skip
-        session.print_result(
-            to_builtins(applied) | {"hazards": [it.document() for it in applied.hazards]}, _text(applied)
-        )
+        hazards = [it.document() for it in applied.hazards]
+        session.print_result(to_builtins(applied) | {"hazards": hazards}, _text(applied))
     if applied.hazards:
         output.say(output.printable(f"dws: error: {exits.line_of(Unsafe(applied.hazards))}"))
     return exits.UNSAFE if applied.hazards else exits.OK
@@ -76,10 +75,7 @@ def _text(applied: "Applied") -> str:
 
 
 @click.command(epilog="\b\nExamples:\n  dws export > cluster.toml\n")
-@click.option(
-    "--name", default="",
-    help="Give the file this name, and leave out what files with other names declare.",
-)  # fmt: skip
+@click.option("--name", default="", help="Give the file this name, and leave out what other files declare.")
 @client_options
 @pass_session
 def export(session: Session, /, name: str) -> None:
