@@ -29,7 +29,7 @@ from patterns.errors import RemoteError
 from patterns.request_reply import REQUEST, Requester
 from patterns.zeromq.calls import Calls
 from patterns.zeromq.handshake import mechanism
-from patterns.zeromq.portable import SIGNAL_CHECK_S
+from patterns.zeromq.portable import wait_steps
 from patterns.zeromq.sockets import HANDSHAKE_MS, RECONNECT_MAX_MS, RECONNECT_MS, Monitor, is_readable
 
 _log: Final = logging.getLogger("patterns.easy")
@@ -85,10 +85,13 @@ class Waiter:
     def exception(self) -> BaseException | None:
         return self._error
 
-    def result(self) -> Any:
-        """Wait for the result, once, in a way that Ctrl-C can interrupt."""
-        while not self._pending.acquire(timeout=SIGNAL_CHECK_S or -1):
-            continue
+    def result(self, timeout_s: float | None = None) -> Any:
+        """Wait for the result, once, in a way that Ctrl-C can interrupt. Raises TimeoutError."""
+        for step_s in wait_steps(timeout_s):
+            if self._pending.acquire(timeout=-1 if step_s is None else step_s):
+                break
+        else:
+            raise TimeoutError
         if self._error is not None:
             raise self._error
         return self._value

@@ -26,7 +26,6 @@ import os
 import secrets
 import threading
 import time
-from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
 from math import inf
@@ -41,7 +40,7 @@ from patterns.easy.drain import GRACE_S
 from patterns.easy.inheritance import PARENT_ONLY
 from patterns.easy.keys import Key, Keys, keys_of
 from patterns.easy.kinds import Kind, WrongServer
-from patterns.easy.links import Links, Promise, Reply
+from patterns.easy.links import Links, Promise, Reply, Waiter
 from patterns.easy.listener import Listener
 from patterns.easy.loops import AsyncioLoop, Loop, ThreadLoop, earliest
 from patterns.easy.servers import Server
@@ -49,7 +48,7 @@ from patterns.errors import RemoteError
 from patterns.mutex.coordinator import RELEASE, REQUEST, Coordinator, Member
 from patterns.mutex.interface import HELD, IDLE, WAITING, Effect, Granted, Message, Send, pack, parse
 from patterns.zeromq.forks import ReconnectsAfterFork
-from patterns.zeromq.portable import lock_file, result_of, sync_path
+from patterns.zeromq.portable import lock_file, sync_path
 
 #: A request is a client id, which survives reconnects, and a message whose realm identifies the lock. The
 #: reply is the coordinator's message once there is one, or is empty. The `time_s` of a renewal says how long
@@ -301,7 +300,7 @@ class _LocksIO:
         """Withdraw a request, or stop renewing a lease."""
         if claim.member.state == WAITING:
             claim.fail(ConnectionError("the lock client was closed"))
-            self.release(claim, Future())
+            self.release(claim, Waiter())
         self._claims.pop(claim, None)
 
     def reason(self) -> str:
@@ -427,14 +426,14 @@ class Lock(ReconnectsAfterFork):
         work = connection.work
         if not self._local_lock.acquire(timeout=timeout_s):
             raise _not_acquired(self._name, timeout_s, "another thread of this process holds it")
-        entered: Future[int] = Future()
+        entered = Waiter()
         try:
             connection.loop.do(lambda: work.request(self._claim, entered, self, is_try=not timeout_s))
-            return result_of(entered, max(0.0, deadline - time.monotonic()))
+            return int(entered.result(max(0.0, deadline - time.monotonic())))
         except BaseException as error:
             # Cancel the request without waiting for the server.
             with suppress(RuntimeError, WrongServer):  # the loop has already ended
-                connection.loop.do(lambda: work.release(self._claim, Future(), connection))
+                connection.loop.do(lambda: work.release(self._claim, Waiter(), connection))
             self._local_lock.release()
             if isinstance(error, TimeoutError):
                 raise _not_acquired(self._name, timeout_s, work.reason()) from None
@@ -449,7 +448,7 @@ class Lock(ReconnectsAfterFork):
         """Raise LockLost if the lock is no longer held. Call this before an action that needs the lock."""
         self._reconnect_if_forked()
         connection = _if_open(self._connection)
-        held: Future[bool] = Future()
+        held = Waiter()
         connection.loop.do(lambda: held.set_result(connection.work.is_held(self._claim)))
         if not held.result():
             raise _lost(self._name)
@@ -471,11 +470,11 @@ class Lock(ReconnectsAfterFork):
         self._reconnect_if_forked()
         if not self._local_lock.locked():
             raise _not_held(self._name)
-        released: Future[bool] = Future()
+        released = Waiter()
         try:
             connection = _if_open(self._connection)
             connection.loop.do(lambda: connection.work.release(self._claim, released, connection))
-            return released.result()
+            return bool(released.result())
         finally:
             self._local_lock.release()
 
@@ -539,7 +538,7 @@ class AsyncLock:
             # This includes cancellation by a timeout. Cancel the request without waiting for the server.
             self._local_lock.release()
             with suppress(RuntimeError, WrongServer):  # the loop has already ended
-                connection.loop.do(lambda: connection.work.release(self._claim, Future()))
+                connection.loop.do(lambda: connection.work.release(self._claim, Waiter()))
                 connection.linger_in_asyncio()
             raise
 
