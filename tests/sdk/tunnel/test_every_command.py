@@ -30,6 +30,7 @@ THROUGH_TUNNEL = {
         "sites", "stat /shop/a", "status", "trace get /shop/a", "trace put site/index.html", "why /shop/a",
         "proxy ls", "bucket uploads", "bucket abort-uploads shop", "bucket prune-releases blog --yes",
         "logs", "bucket confirm shop", "apply cluster.toml", "export --name test",
+        "trace heartbeats --for 100ms",
     ],
     exits.NOT_FOUND: [
         "access-key revoke none", "alert rm none", "alert test none", "app-group rm /none east",
