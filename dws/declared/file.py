@@ -116,6 +116,8 @@ def _entries(section: Section[Any], given: Any) -> Iterator[Entry]:
         with blaming(*place):
             if section.is_named and isinstance(table, dict) and (rest := _rest_of_name(table)):
                 raise BadValue(f'a name with dots needs quotes; write [{key}."{place[1]}{rest}"]')
+            if key == "domains" and "$" in str(place[-1]):
+                raise BadValue("the file does not expand variables; write the name itself")
             values = values_of(section.record_type, table, section.extras)
             if not re.fullmatch(r"[A-Za-z_]\w{0,99}", values.get(SECRET_ENV, "_")):
                 raise BadValue("give the name of an environment variable, without $", SECRET_ENV)

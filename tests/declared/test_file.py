@@ -53,6 +53,7 @@ def planned(data: bytes, **env):
         ('[[passwords]]\npath = "a.test/b"\nuser = "ann"', "line 3: passwords[1].path: a.test is no domain"),
         ('[passwords.ann]', "line 2: passwords: start each table with [[passwords]]"),
         ("[buckets.media]\nquota = 50", "50 means 50 B; add a unit"),
+        ('[domains."${HOST}"]', "does not expand variables"),
         ('[backup]\ntarget = "s3://b"\nkeep_daily = 0', "line 4: backup.keep_daily: expected 1 to"),
         ("a = " + "[" * 5000, "is not valid TOML"),
     ],
