@@ -6,14 +6,16 @@ An IPv4 address equals its IPv4-mapped IPv6 form. No other IPv6 network contains
 from bisect import bisect_right
 from collections.abc import Iterable
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_interface
-from typing import Final, NamedTuple
+from typing import Final
+
+from msgspec import Struct
 
 #: IPv4 addresses are numbered after all IPv6 addresses.
 _IPV4_START: Final = 1 << 128
 _HOST_BITS: Final = 64
 
 
-class Address(NamedTuple):
+class Address(Struct, frozen=True, gc=False, eq=False):
     """A visitor's address. `subscriber` is the same for a whole IPv6 /64, which one computer can use."""
 
     text: str
@@ -29,7 +31,8 @@ def address_of(text: str) -> Address:
     if text == UNKNOWN_ADDRESS.text:
         return UNKNOWN_ADDRESS
     number = _number(ip_address(text))
-    return Address(text, number, number if number >= _IPV4_START else number >> _HOST_BITS)
+    # Small numbers are faster to hash, and negative ones cannot be taken for an IPv6 network.
+    return Address(text, number, _IPV4_START - 2 - number if number >= _IPV4_START else number >> _HOST_BITS)
 
 
 class Networks:

@@ -6,7 +6,9 @@ full, new visitors share a few counts for each limit, which can only make the li
 
 import re
 from collections.abc import Hashable
-from typing import Final, NamedTuple
+from typing import Final
+
+from msgspec import Struct
 
 #: A count takes about 200 bytes.
 COUNTS_MAX: Final = 32_768
@@ -21,7 +23,7 @@ _UNITS_S: Final = {
 _RATE: Final = re.compile(r"([1-9][0-9]{0,8}) */ *([1-9][0-9]{0,3})? *([a-z]+?)s?")
 
 
-class Rate(NamedTuple):
+class Rate(Struct, frozen=True, gc=False):
     """A limit that allows a burst of one period's requests, and then one request in each interval."""
 
     interval_s: float

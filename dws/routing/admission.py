@@ -1,6 +1,7 @@
 """The guards of a domain's rules that decide who is admitted: address lists, rate limits and logins."""
 
 import re
+from functools import lru_cache
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -13,17 +14,19 @@ from dws.tenancy.upstreams import Upstream, parse_upstream
 _URL: Final = re.compile(r"[!-~]+")
 
 
-class AddressList(Struct, frozen=True, gc=False):
+class AddressList(Struct, frozen=True, gc=False, eq=False):
     """Admit only the addresses that are `allowed`, if there is such a list, and are not `denied`."""
 
     allowed: Networks | None
     denied: Networks | None
     source: str
 
-    def admits(self, address: Address) -> bool:
-        if address is UNKNOWN_ADDRESS or (self.denied is not None and address in self.denied):
-            return False
-        return self.allowed is None or address in self.allowed
+
+@lru_cache(1_024)
+def admits(guard: AddressList, address: Address) -> bool:
+    if address is UNKNOWN_ADDRESS or (guard.denied is not None and address in guard.denied):
+        return False
+    return guard.allowed is None or address in guard.allowed
 
 
 class RateLimit(Struct, frozen=True, gc=False):

@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from dws.access.rate_limits import RateLimiter, parse_rate
+from dws.access.rate_limits import Rate, RateLimiter, parse_rate
 
 TWO = parse_rate("2/min")
 
@@ -14,7 +14,7 @@ TWO = parse_rate("2/min")
     [("10/min", (6, 60)), ("5/s", (0.2, 1)), ("100 / 15 Minutes", (9, 900)), ("1/h", (3600,) * 2)],
 )
 def test_rate_is_parsed(text, rate):
-    assert parse_rate(text) == rate
+    assert parse_rate(text) == Rate(*rate)
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ from dws.access.basic_auth import AuthRule, credentials_of
 from dws.access.password_settings import Password, Protection
 from dws.access.rate_limits import RateLimiter
 from dws.primitives.cache import Cache
-from dws.routing.admission import AddressList, Login, RateLimit
+from dws.routing.admission import AddressList, Login, RateLimit, admits
 from dws.routing.guards import Block, Guard, Token
 from dws.web.base.auth.password_checks import PasswordChecks
 from dws.web.base.auth.permission import Permission, authorization
@@ -41,7 +41,7 @@ class GuardChecks:
         address = self._proxies.address(request.connection.host, request.known)
         for guard in guards:
             if type(guard) is AddressList:
-                if not guard.admits(address):
+                if not admits(guard, address):
                     reason = f"{guard.source} does not admit the address {address.text}"
                     raise HttpError(403, f"the address {address.text} may not use this URL", reason=reason)
                 # Otherwise any web page could read the response through an admitted visitor's browser.

@@ -8,6 +8,7 @@ complete.
 import asyncio
 import logging
 from collections.abc import Callable
+from functools import lru_cache
 from typing import Final, Protocol, Self
 from urllib.parse import unquote
 
@@ -285,7 +286,7 @@ class Exchange(Struct, eq=False):
         self.status, self.sent_bytes, self.is_answered = status, len(body), is_complete
         lines = head.lines
         if self.is_origin_refused and not self.is_forwarded:
-            lines = lines.replace(_ANY_ORIGIN_LINE, b"\r\n")
+            lines = _without_any_origin(lines)
         if self.amend_head is not None:
             lines = self.amend_head(status, lines)
         connection.start_response(self, lines, size_bytes, body)
@@ -359,6 +360,11 @@ class Exchange(Struct, eq=False):
             return None
         self.response_prepared(status, head, body, is_complete=False)
         return head
+
+
+@lru_cache(128)
+def _without_any_origin(lines: bytes) -> bytes:
+    return lines.replace(_ANY_ORIGIN_LINE, b"\r\n")
 
 
 class Stream:

@@ -30,6 +30,7 @@ from loadgen.bench.traffic import Traffic
 from patterns.zeromq import interrupts
 
 _DOMAINS: Final = [f"app{number}.test" for number in range(10)]
+_LOGIN_DOMAIN: Final = _DOMAINS[1]
 _REQUESTS: Final = 4_000
 _FORM_BYTES: Final = 400
 _LARGE_BYTES: Final = 191 * MIB  # 200 MB
@@ -51,7 +52,8 @@ _CADDY_PROXY: Final = """\
 reverse_proxy {upstream} {{
         {transport}
     }}
-    forward_auth /api/login/* {upstream} {{
+    @login host {login}
+    forward_auth @login {upstream} {{
         uri /auth
         copy_headers Remote-User
         {transport}
@@ -84,16 +86,16 @@ class _Visitor:
         self.server = server
         self._directory = directory
         self._large = directory / "root" / "large"
-        self._h2load = [find("h2load", "Debian package nghttp2-client"), "-H", f":authority: {_DOMAINS[0]}"]
+        self._h2load = [find("h2load", "Debian package nghttp2-client"), f"-n{_REQUESTS}", "-m16"]
         self._curl = [find("curl", "Debian package curl"), "-sSf", "--http2", "--cacert", str(certificate)]
         self._curl += ["-H", f"Host: {_DOMAINS[0]}", "-o", os.devnull]
 
-    def request(self, *flags: str, folder: str = "/api") -> None:
+    def request(self, *flags: str, domain: str = _DOMAINS[0]) -> None:
         """Send small requests over HTTP/2. Each has a new URL, so that no cached route applies."""
         urls = self._directory / "urls"
-        lines = (f"{self.server.url}{folder}/{os.urandom(6).hex()}\n" for _ in range(_REQUESTS))
+        lines = (f"{self.server.url}/api/{os.urandom(6).hex()}\n" for _ in range(_REQUESTS))
         urls.write_text("".join(lines), "utf-8")
-        parse_h2load(output_of([*self._h2load, f"-n{_REQUESTS}", "-m16", "-i", str(urls), *flags]))
+        parse_h2load(output_of([*self._h2load, "-H", f":authority: {domain}", "-i", str(urls), *flags]))
 
     def download(self, *, is_paced: bool = False) -> float:
         """Download the large file, and return the bytes per second."""
@@ -172,8 +174,8 @@ def _add_proxies(host: DwsHost, pool: Sequence[_Upstream]) -> float:
         _bodies(host.url, "/api/", _DOMAINS)
         added_bytes = family_memory(host.processes).total() - before_bytes
         client.add_proxy(f"{_DOMAINS[0]}/pool", [upstream.url for upstream in pool])
-        login = Rule(path="/api/login/*", forward_auth=f"{pool[0].url}/auth", copy_headers=("Remote-User",))
-        client.set_domain(_DOMAINS[0], rules=[login])
+        login = Rule(forward_auth=f"{pool[0].url}/auth", copy_headers=("Remote-User",))
+        client.set_domain(_LOGIN_DOMAIN, rules=[login])
     return added_bytes / MIB
 
 
@@ -207,14 +209,16 @@ def measure_proxies(run: Run, directory: Path) -> None:
     certificate = self_signed(directory / "server", LOOPBACK)
     jobs: dict[str, Callable[[_Visitor], object]] = {
         "gets": _Visitor.request, "posts": lambda visitor: visitor.request("-d", str(form)),
-        "logins": lambda visitor: visitor.request(folder="/api/login"),
+        "logins": lambda visitor: visitor.request(domain=_LOGIN_DOMAIN),
         "down": _Visitor.download, "up": _Visitor.upload,
     }  # fmt: skip
     samples: dict[str, list[float]] = defaultdict(list)
     with ExitStack() as stack:
         pool = [stack.enter_context(_Upstream(directory / f"nginx-{number}", root)) for number in range(3)]
         run.result.versions["nginx"] = pool[0].version
-        directives = _CADDY_PROXY.format(upstream=pool[0].url, transport=_CADDY_TRANSPORT)
+        directives = _CADDY_PROXY.format(
+            upstream=pool[0].url, transport=_CADDY_TRANSPORT, login=_LOGIN_DOMAIN
+        )
         caddy = Caddy(run, directory / "caddy", root, certificate, directives=directives, one_thread=True)
         stack.enter_context(caddy)
         host = stack.enter_context(DwsHost(run, directory / "host", certificate))
