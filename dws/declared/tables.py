@@ -46,7 +46,8 @@ _RENAMED: Final = {
 }  # fmt: skip
 _FORMS: Final = {
     "array": "a list in brackets, even for one item", "bool": "true or false, without quotes",
-    "int": "a number, without quotes", "str": "text in quotes", "object": "a table, such as { key = value }",
+    "int": "a number, without quotes", "str": "a single text, in quotes",
+    "object": "a table, such as { key = value }",
 }  # fmt: skip
 _UNITS: Final = {
     "bytes": {"TB": 10**12, "GiB": 1 << 30, "GB": 10**9, "MiB": 1 << 20, "MB": 10**6, "B": 1},

@@ -88,7 +88,8 @@ def _checked_rule(index: int, rule: Rule) -> Rule:
                     rule = replace(rule, **{key: normalized})
     if rule.status and rule.status not in (REDIRECTS if rule.redirect else range(400, 600)):
         allowed = "301, 302, 303, 307 or 308" if rule.redirect else "400 to 599"
-        raise RuleError(index, "status", f"expected {allowed}, got {rule.status}")
+        advice = "; for a rewrite, add a line to the site's _redirects" if rule.status == 200 else ""
+        raise RuleError(index, "status", f"expected {allowed}, got {rule.status}{advice}")
     if rule.body and rule.respond in (204, 205):
         raise RuleError(index, "body", f"a response with the status {rule.respond} has no body; use 200")
     if rule.strip_prefix and not Pattern(rule.path).folder:

@@ -635,7 +635,7 @@ def refuse_method(request: Exchange, *, is_domain: bool) -> None:
     if request.method == "OPTIONS":
         request.response_empty(204, PREFLIGHT)
     elif is_domain:
-        text = "a domain is read-only; send uploads and deploys to the gateway's own address"
+        text = "no app answers at this path, and files are read-only; deploy at the gateway's own address"
         refuse(request, 405, [*TEXT_HEADERS, ONLY_READS], text)
     else:
         refuse(request, 405, [*TEXT_HEADERS, ALLOW], f"method {request.method[:20]} is not allowed")
