@@ -112,7 +112,7 @@ def enable_versioning(step: Step) -> None:
 @operation(2, bucket_exists, accepts_uploads)
 def replace_key(step: Step) -> None:
     bucket = step.bucket
-    if step.number % 2:
+    if step.number % 2 == 0:
         step.cluster.admin.revoke_access_key(bucket.key.name)
     else:
         step.cluster.admin.set_access_key(bucket.key.name, write=["/other/"])
