@@ -48,7 +48,7 @@ _SECTIONS: Final = {
         "import": ("backups.importing", "Copy buckets from MinIO or another S3 server."),
         "access-key": (
             "tenancy.access_keys",
-            "Create, list and revoke access keys for S3, HTTP and deploys.",
+            "Create, change, list and revoke access keys for S3, HTTP and deploys.",
         ),
         "token": ("tenancy.token", "Create an HTTP access token or an S3 access key."),
         "password": ("tenancy.passwords", "Protect sites and folders with passwords."),

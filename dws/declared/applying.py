@@ -34,6 +34,7 @@ from dws.sdk.calls import ClientCalls
 from dws.sdk.client import Client
 from dws.sdk.transport.hosts_behind import require_in_force
 from dws.tenancy.config import ClusterConfig
+from dws.tenancy.proxies import host_ids
 from dws.tenancy.records import DOMAINS, AccessKey, Bucket, Domain, SitePassword
 from dws.tenancy.records.backup_schedule import SCHEDULE_PAGE
 from dws.tenancy.records.domains import split_domain
@@ -235,7 +236,8 @@ async def _reviewed(
 ) -> tuple[list[Step], list[Hazard]]:
     """Return the steps of the plan, and the hazards that the caller has not accepted."""
     before, marks = world.config, {it.name: mark_in(it.extra) for it in pages}
-    if (scope := Scope(options.key, before) if options.key else None) is not None:
+    scope = Scope(options.key, before, host_ids(world.status)) if options.key else None
+    if scope is not None:
         scope.check_names(file)
         # Others may use the same file name, and what they declare must not count as dropped.
         marks = {DOMAINS + it: marks[DOMAINS + it] for it in before.domains if scope.is_own(it)}

@@ -4,7 +4,7 @@ Such a key cannot open the tunnel, so a gateway plans and writes for it. The nam
 before the plan, because even an empty plan would tell the key about another domain's settings.
 """
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 
 from dws.access.policy import decide
 from dws.access.principal import Action, FrontEnd, Principal
@@ -27,8 +27,8 @@ from dws.tenancy.validation import checked_host
 class Scope:
     """The checks of one key against one configuration. They raise NotAllowed."""
 
-    def __init__(self, key: AccessKey, config: ClusterConfig) -> None:
-        self._key, self._config = config.keys.get(key.id, key), config
+    def __init__(self, key: AccessKey, config: ClusterConfig, hosts: Collection[str]) -> None:
+        self._key, self._config, self._hosts = config.keys.get(key.id, key), config, set(hosts)
         self._holder = Principal.of_key(FrontEnd.CONSOLE, self._key)
 
     def check_names(self, file: File) -> None:
@@ -59,7 +59,7 @@ class Scope:
             if is_moved:
                 await self._check_move(client, old, new)
             for rule in (it for it in new.rules if not new.removed_at and (is_moved or it not in old.rules)):
-                self._check_rule(new, rule)
+                self._check_rule(old, new, rule)
 
     async def _check_move(self, client: ClientCalls, old: Domain, new: Domain) -> None:
         config = self._config
@@ -84,9 +84,14 @@ class Scope:
             if found.served.unlisted or any(map(found.served.is_stored, found.private)):
                 raise self._refusal(f"publish the stored files in {prefix}", "deploy the site first")
 
-    def _check_rule(self, domain: Domain, rule: Rule) -> None:
+    def _check_rule(self, old: Domain, domain: Domain, rule: Rule) -> None:
         for url in (it for it in _servers_of(rule) if it not in self._key.upstreams):
             raise self._refusal(f"send requests to {url}", f"an admin can give it --upstream {url}")
+        # `localhost:8000` is another server on each host, and the grant names none of them.
+        placed = {(up.url, up.host_name) for it in old.rules for up in it.upstreams + it.login_upstreams}
+        for up in rule.upstreams + rule.login_upstreams:
+            if up.host_id and (up.url, up.host_name) not in placed and self._hosts != {up.host_name}:
+                raise self._refusal(f"choose the host of {up.url}", "an admin must apply its first rule")
         if rule.no_password and self._foreign_passwords(password_prefix(domain, "")):
             raise self._refusal(f"exempt {domain.host}{rule.path} from an admin's password")
 

@@ -13,6 +13,7 @@ from dws.access.principal import Action, FrontEnd, Principal
 from dws.cli import output, windows
 from dws.cli.history_text import command_text
 from dws.cli.local_path import LocalPath
+from dws.cli.option_groups import CLIENT_GROUPS, grouped
 from dws.cli.session import Session, client_command, client_options, pass_session, stacked
 from dws.cli.tenancy.credential_files import read_credentials
 from dws.cli.tenancy.revocation import revoke
@@ -73,12 +74,13 @@ def access_key() -> None:
 
 
 @access_key.command(
+    cls=grouped("--objects --deploy --read --write --admin --for", CLIENT_GROUPS),
     epilog="""\b
 Examples:
   dws access-key create shop-ci --deploy /shop/ --for 90d
   dws access-key create backups --objects /backups/ --no-delete > backups.env
   dws access-key create old-app --objects /media/ --import credentials.json
-"""
+""",
 )
 @click.argument("name")
 @_grant_options

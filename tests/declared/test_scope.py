@@ -1,0 +1,44 @@
+"""The hosts on which a key may reach an upstream. tests/access/test_apply_table.py has the other limits."""
+
+import asyncio
+from unittest.mock import Mock
+
+import pytest
+
+from dws.declared.scope import Scope
+from dws.errors import NotAllowed
+from dws.routing.domains import checked_domain
+from dws.tenancy.records import AccessKey, Domain, Rule
+from tests.tenancy.test_config import config_of
+
+KEY = AccessKey("ci", "id", domains=("a.test",), upstreams=("http://localhost:1", "http://localhost:2"))
+HOSTS = {"one": "1", "two": "2"}
+
+
+def check(rule, hosts=HOSTS):
+    """Check a key's rule in a domain for which an admin has put `localhost:1` on the host `one`."""
+
+    def stored(config, rule):
+        return checked_domain(config, Domain("a.test", is_for_proxies=True, rules=(rule,)), hosts)
+
+    config = config_of(old := stored(config_of(), Rule(proxy=(":1",), on=("one",))))
+    change = Mock(action="change", old=old, new=stored(config, rule))
+    asyncio.run(Scope(KEY, config, hosts).check_changes(None, [change]))
+
+
+def test_key_may_use_a_host_that_an_admin_has_chosen_or_the_only_host():
+    check(Rule(path="/api/*", proxy=(":1",), on=("one",)))
+    check(Rule(proxy=(":2",)), {"one": "1"})
+
+
+@pytest.mark.parametrize(
+    "rule",
+    [
+        Rule(proxy=(":1",), on=("two",)),
+        Rule(proxy=(":1", ":2"), on=("one",)),
+        Rule(forward_auth="http://localhost:1/auth", on=("two",)),
+    ],
+)
+def test_key_may_not_choose_the_host_of_an_upstream(rule):
+    with pytest.raises(NotAllowed, match="may not choose the host"):
+        check(rule)
